@@ -45,12 +45,12 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     published.synced().await;
     let syncs = ctx.families().counter(
         "root_ca_cert_publisher_sync_total",
-        "[ALPHA] Looks at the CA certificate of a namespace, by the API server's answer.",
+        "[ALPHA] Syncs of the CA certificate of a namespace, by the API server's answer.",
         &["code"],
     );
     let sync_time = ctx.families().histogram(
         "root_ca_cert_publisher_sync_duration_seconds",
-        "[ALPHA] How long a look at the CA certificate of a namespace took.",
+        "[ALPHA] How long the sync of the CA certificate of a namespace took.",
         &["code"],
         &[
             0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192,

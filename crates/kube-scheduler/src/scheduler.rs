@@ -483,7 +483,8 @@ impl Scheduler {
             Outcome::Failed(_) => "Error",
             _ => "Unschedulable",
         };
-        let preemption = self.shared.state.lock().preemption_took.take();
+        let is_refused = !matches!(outcome, Outcome::Bind { .. } | Outcome::Found { .. });
+        let preemption = if is_refused { self.shared.state.lock().preemption_took.take() } else { None };
         let filtering = took.saturating_sub(preemption.unwrap_or_default());
         self.metrics.extension_point(ExtensionPoint::Filter, status, profile, filtering);
         if let Some(took) = preemption {

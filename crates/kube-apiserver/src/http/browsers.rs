@@ -1,4 +1,4 @@
-//! What browsers want to know of a server: whose pages may use it, and that it is only to be reached over TLS.
+//! Headers for browsers: whose pages may use the API (CORS), and that it is only to be reached over TLS (HSTS).
 
 use anyhow::{anyhow, ensure};
 use apimachinery::regexp;
@@ -55,8 +55,7 @@ impl Browsers {
         self.origins.iter().any(|allowed| allowed.is_match(text)).then(|| origin.clone())
     }
 
-    /// Adds to an answer what its browser has to know.
-    pub fn inform(&self, headers: &mut HeaderMap, origin: Option<HeaderValue>) {
+    pub fn add_headers(&self, headers: &mut HeaderMap, origin: Option<HeaderValue>) {
         if let Some(directives) = &self.transport_security {
             headers.entry(header::STRICT_TRANSPORT_SECURITY).or_insert_with(|| directives.clone());
         }
@@ -83,7 +82,7 @@ mod tests {
         {
             let request = HeaderMap::from_iter([(header::ORIGIN, origin.parse().unwrap())]);
             let mut answer = HeaderMap::new();
-            browsers.inform(&mut answer, browsers.origin(&request));
+            browsers.add_headers(&mut answer, browsers.origin(&request));
             let is_allowed =
                 answer.get(header::ACCESS_CONTROL_ALLOW_ORIGIN).is_some_and(|value| value == origin);
             assert_eq!((is_allowed, answer.len()), (allowed, if allowed { 5 } else { 0 }), "{origin}");
@@ -95,7 +94,7 @@ mod tests {
     fn the_directives_about_tls_stand_in_every_answer() {
         let browsers = Browsers::new(&[], &texts(&["max-age=31536000", "includeSubDomains"])).unwrap();
         let mut answer = HeaderMap::new();
-        browsers.inform(&mut answer, None);
+        browsers.add_headers(&mut answer, None);
         assert_eq!(answer[header::STRICT_TRANSPORT_SECURITY], "max-age=31536000; includeSubDomains");
         assert!(Browsers::new(&[], &texts(&["maxage=1"])).is_err());
     }

@@ -20,7 +20,6 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName};
 use rustls_pki_types::{CertificateDer, UnixTime};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use transport::calls::{Begun, WithCalls};
@@ -113,11 +112,12 @@ async fn connection(
         .map(|certs| certs.iter().map(|c| c.to_vec()).collect())
         .unwrap_or_default();
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-    let (leave, leaves) = (Arc::new(Notify::new()), server.goaway_chance);
-    let notified = leave.clone();
+    // Ends with the server, or earlier where the client is to connect anew.
+    let leaving = shutdown.child_token();
+    let (goaway, chance) = (leaving.clone(), server.goaway_chance);
     let service = service_fn(move |request: Request<Incoming>| {
-        if leaves > 0.0 && rand::random::<f64>() < leaves {
-            leave.notify_one();
+        if is_http2 && chance > 0.0 && rand::random::<f64>() < chance {
+            goaway.cancel();
         }
         let (server, certificates) = (server.clone(), certificates.clone());
         async move {
@@ -145,7 +145,7 @@ async fn connection(
             let mut serving = WithCalls::new(connection, begun);
             tokio::select! {
                 ended = &mut serving => ended,
-                () = async { tokio::select! { () = shutdown.cancelled() => {}, () = notified.notified() => {} } } => {
+                () = leaving.cancelled() => {
                     serving.connection.as_mut().graceful_shutdown();
                     serving.await
                 }

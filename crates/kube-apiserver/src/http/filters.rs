@@ -53,10 +53,10 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
     let upgrade = parts.extensions.remove::<hyper::upgrade::OnUpgrade>();
     let origin = server.browsers.origin(&parts.headers);
     if origin.is_some() && parts.method == Method::OPTIONS {
-        // A browser that wants to know beforehand, without credentials.
+        // A preflight request, which carries no credentials.
         let mut response = Response::new(Body::Empty);
         *response.status_mut() = StatusCode::NO_CONTENT;
-        server.browsers.inform(response.headers_mut(), origin);
+        server.browsers.add_headers(response.headers_mut(), origin);
         return response;
     }
     let audit_id = audit_id(&parts.headers);
@@ -114,7 +114,7 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
     }
     let headers = response.headers_mut();
     headers.insert(AUDIT_ID.clone(), audit_id);
-    server.browsers.inform(headers, origin);
+    server.browsers.add_headers(headers, origin);
     headers.entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache, private"));
     if let Some(ids) = call.flow.take() {
         headers.insert(FLOW_SCHEMA.clone(), ids.schema);

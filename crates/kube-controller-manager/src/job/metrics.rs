@@ -17,15 +17,15 @@ pub(super) struct Metrics {
     managed_elsewhere: Arc<Family>,
 }
 
-/// What one look at a job did, in upstream's words.
+/// How metrics label one sync of a job, in upstream's words.
 #[derive(Clone, Copy)]
-pub(super) struct Look {
+pub(super) struct SyncLabels {
     mode: &'static str,
     action: &'static str,
 }
 
-impl Look {
-    pub(super) fn new(job: &Job, plan: &Plan, settled: bool) -> Look {
+impl SyncLabels {
+    pub(super) fn new(job: &Job, plan: &Plan, settled: bool) -> SyncLabels {
         let action = match &plan.work {
             _ if plan.finish.is_some() => "reconciling",
             Work::Create(_) => "pods_created",
@@ -33,7 +33,7 @@ impl Look {
             Work::Nothing if settled => "tracking",
             Work::Nothing => "reconciling",
         };
-        Look { mode: mode(job), action }
+        SyncLabels { mode: mode(job), action }
     }
 }
 
@@ -52,10 +52,10 @@ impl Metrics {
             32.768, 65.536,
         ];
         Metrics {
-            syncs: families.counter("job_controller_job_syncs_total", "[STABLE] Looks at jobs.", SYNC),
+            syncs: families.counter("job_controller_job_syncs_total", "[STABLE] Syncs of jobs.", SYNC),
             sync_time: families.histogram(
                 "job_controller_job_sync_duration_seconds",
-                "[STABLE] How long a look at a job took.",
+                "[STABLE] How long the sync of a job took.",
                 SYNC,
                 SECONDS,
             ),
@@ -82,8 +82,8 @@ impl Metrics {
         }
     }
 
-    pub(super) fn synced(&self, look: Look, success: bool, time: Duration) {
-        let labels = [look.mode, if success { "success" } else { "error" }, look.action];
+    pub(super) fn synced(&self, sync: SyncLabels, success: bool, time: Duration) {
+        let labels = [sync.mode, if success { "success" } else { "error" }, sync.action];
         self.syncs.inc(&labels);
         self.sync_time.took(&labels, time);
     }

@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
 
-use self::metrics::{Look, Metrics};
+use self::metrics::{Metrics, SyncLabels};
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound};
 use crate::support::expectations::Expectations;
@@ -196,10 +196,10 @@ impl Controller {
         if plan::is_finished(&job) || managed_elsewhere(&job).is_some() {
             return Ok(None);
         }
-        let (start, mut look) = (Instant::now(), None);
-        let result = self.reconcile(key, job, &mut look).await;
-        if let Some(look) = look {
-            self.metrics.synced(look, result.is_ok(), start.elapsed());
+        let (start, mut sync) = (Instant::now(), None);
+        let result = self.reconcile(key, job, &mut sync).await;
+        if let Some(sync) = sync {
+            self.metrics.synced(sync, result.is_ok(), start.elapsed());
         }
         result
     }
@@ -208,7 +208,7 @@ impl Controller {
         &self,
         key: &str,
         mut job: Job,
-        look: &mut Option<Look>,
+        sync: &mut Option<SyncLabels>,
     ) -> anyhow::Result<Option<Duration>> {
         let spec = job.spec.clone().unwrap_or_default();
         let owner = Owner::of(&job);
@@ -241,7 +241,7 @@ impl Controller {
         }
         let backoff = self.backoffs.lock().get(&owner.uid).copied().unwrap_or_default();
         let mut plan = plan(&job, &all, &counted, backoff, settled, now);
-        *look = Some(Look::new(&job, &plan, settled));
+        *sync = Some(SyncLabels::new(&job, &plan, settled));
 
         let failure = self.work(key, &job, &owner, &mut plan, settled).await;
         self.note_suspension(&mut job, &plan, now);

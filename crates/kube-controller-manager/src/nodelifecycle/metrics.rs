@@ -37,7 +37,7 @@ impl Metrics {
             ),
             sync_time: families.histogram(
                 "node_collector_update_node_health_duration_seconds",
-                "[ALPHA] How long one look at a node took.",
+                "[ALPHA] How long the sync of a node took.",
                 &[],
                 &[0.001, 0.004, 0.016, 0.064, 0.256, 1.024, 4.096, 16.384],
             ),

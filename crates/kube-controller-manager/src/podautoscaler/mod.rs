@@ -223,7 +223,7 @@ impl Controller {
         };
         let start = Instant::now();
         let outcome = self.scale(key, autoscaler, &mut report).await;
-        self.monitor.looked(report.action, outcome.is_err(), start.elapsed());
+        self.monitor.reconciled(report.action, outcome.is_err(), start.elapsed());
         if outcome == Ok(Look::PutOff) {
             return outcome;
         }

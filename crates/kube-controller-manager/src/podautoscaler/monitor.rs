@@ -20,8 +20,8 @@ pub(super) fn action(desired: i32, current: i32) -> &'static str {
 }
 
 pub(super) struct Monitor {
-    looks: Arc<Family>,
-    look_time: Arc<Family>,
+    reconciliations: Arc<Family>,
+    reconciliation_time: Arc<Family>,
     computations: Arc<Family>,
     computation_time: Arc<Family>,
     autoscalers: Arc<Family>,
@@ -30,18 +30,18 @@ pub(super) struct Monitor {
 
 impl Monitor {
     pub(super) fn new(families: &Families) -> Monitor {
-        const LOOK: &[&str] = &["action", "error"];
+        const RECONCILIATION: &[&str] = &["action", "error"];
         const COMPUTATION: &[&str] = &["action", "error", "metric_type"];
         Monitor {
-            looks: families.counter(
+            reconciliations: families.counter(
                 "horizontal_pod_autoscaler_controller_reconciliations_total",
-                "[ALPHA] Looks at autoscalers.",
-                LOOK,
+                "[ALPHA] Reconciliations of autoscalers.",
+                RECONCILIATION,
             ),
-            look_time: families.histogram(
+            reconciliation_time: families.histogram(
                 "horizontal_pod_autoscaler_controller_reconciliation_duration_seconds",
-                "[ALPHA] How long a look at an autoscaler took.",
-                LOOK,
+                "[ALPHA] How long the reconciliation of an autoscaler took.",
+                RECONCILIATION,
                 SECONDS,
             ),
             computations: families.counter(
@@ -68,10 +68,10 @@ impl Monitor {
         }
     }
 
-    pub(super) fn looked(&self, action: &str, failed: bool, time: Duration) {
+    pub(super) fn reconciled(&self, action: &str, failed: bool, time: Duration) {
         let labels = [action, if failed { "internal" } else { "none" }];
-        self.looks.inc(&labels);
-        self.look_time.took(&labels, time);
+        self.reconciliations.inc(&labels);
+        self.reconciliation_time.took(&labels, time);
     }
 
     /// `error` is `none`, `spec` or `internal`.

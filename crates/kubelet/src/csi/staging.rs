@@ -154,6 +154,7 @@ async fn unstage(kubelet: &Kubelet, volume: &Volume, directory: &Path, attempt: 
         return Err(describe(&status));
     }
     csi.staging.forget(directory);
+    csi.staging.attempts.lock().remove(directory);
     kubelet.node_changed.notify_one();
     Ok(())
 }
