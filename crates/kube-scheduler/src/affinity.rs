@@ -22,18 +22,8 @@ pub struct PodTerm {
 }
 
 impl PodTerm {
-    fn parse(
-        term: &PodAffinityTerm,
-        weight: i64,
-        namespace: &str,
-        labels: &BTreeMap<String, String>,
-    ) -> PodTerm {
-        let mut selector = serde_json::to_value(&term.label_selector).unwrap_or(Value::Null);
-        for key in term.match_label_keys.iter().flatten() {
-            if let (Some(value), false) = (labels.get(key), selector.is_null()) {
-                selector["matchLabels"][key] = value.as_str().into();
-            }
-        }
+    fn parse(term: &PodAffinityTerm, weight: i64, namespace: &str) -> PodTerm {
+        let selector = serde_json::to_value(&term.label_selector).unwrap_or(Value::Null);
         let mut namespaces = term.namespaces.clone().unwrap_or_default();
         if namespaces.is_empty() && term.namespace_selector.is_none() {
             namespaces.push(namespace.to_owned());
@@ -74,18 +64,19 @@ pub struct PodTerms {
 }
 
 impl PodTerms {
-    /// `None` where the affinity says nothing of other pods.
+    /// `None` without pod affinity or anti-affinity terms. The pod's labels do not matter: the API server merged `matchLabelKeys`
+    /// into the selectors when the pod was created, and later changes of labels must not change the terms.
     pub fn parse(
         affinity: &Affinity,
         namespace: &str,
-        labels: &BTreeMap<String, String>,
+        _labels: &BTreeMap<String, String>,
     ) -> Option<PodTerms> {
         let required = |terms: Option<&Vec<PodAffinityTerm>>| -> Vec<PodTerm> {
-            terms.into_iter().flatten().map(|t| PodTerm::parse(t, 0, namespace, labels)).collect()
+            terms.into_iter().flatten().map(|t| PodTerm::parse(t, 0, namespace)).collect()
         };
         let preferred = |terms: Option<&Vec<WeightedPodAffinityTerm>>| -> Vec<PodTerm> {
             let parse = |t: &WeightedPodAffinityTerm| {
-                PodTerm::parse(&t.pod_affinity_term, t.weight.into(), namespace, labels)
+                PodTerm::parse(&t.pod_affinity_term, t.weight.into(), namespace)
             };
             terms.into_iter().flatten().map(parse).collect()
         };

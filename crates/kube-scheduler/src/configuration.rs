@@ -17,8 +17,6 @@ use crate::profile::{DOMAIN_SCORES, Plugin, PluginSet, Profile, SpreadDefaults, 
 use crate::queue::Backoff;
 
 const VERSION: &str = "kubescheduler.config.k8s.io/v1";
-/// Plugins of upstream's that are known by name and do nothing here.
-const WITHOUT_EFFECT: [&str; 1] = ["NodeDeclaredFeatures"];
 
 /// Everything that can be configured.
 #[derive(Clone, Debug)]
@@ -290,9 +288,7 @@ fn choose_plugins(sets: &BTreeMap<String, FilePlugins>, profile: &mut Profile) -
     for (point, set) in sets {
         for plugin in &set.enabled {
             let name = plugin.name.as_str();
-            if WITHOUT_EFFECT.contains(&name) {
-                tracing::warn!(plugin = name, "does nothing in this scheduler");
-            } else if Plugin::find(name).is_none() {
+            if Plugin::find(name).is_none() {
                 bail!("plugins.{point}: plugin {name:?} does not exist");
             }
         }
@@ -428,7 +424,7 @@ fn configure(config: PluginConfig, profile: &mut Profile) -> Result<()> {
         let known = members.contains(&member.as_str()) || member == "apiVersion" || member == "kind";
         ensure!(known, "strict decoding error: unknown field {member:?}");
     }
-    if WITHOUT_EFFECT.contains(name) || config.args.is_null() {
+    if config.args.is_null() {
         return Ok(());
     }
     let args: Args = read(config.args)?;

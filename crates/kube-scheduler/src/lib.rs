@@ -8,6 +8,7 @@ pub mod configuration;
 mod device_binding;
 pub mod devices;
 pub mod extender;
+pub mod features;
 pub mod groups;
 mod metrics;
 pub mod node;

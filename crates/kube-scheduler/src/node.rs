@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::Taint;
 use pod_rules::placement::NodeView;
 use serde::Deserialize;
 
+use crate::features::Features;
 use crate::pod::{HostPort, Pod, Resources, normalized_image};
 
 /// One node with the pods assigned to it, those assumed there included.
@@ -21,6 +22,7 @@ pub struct Node {
     pub unschedulable: bool,
     pub allocatable: Resources,
     pub pods_max: i64,
+    pub features: Features,
     /// Image name to bytes.
     pub images: BTreeMap<String, i64>,
     pub pods: Vec<Arc<Pod>>,
@@ -49,7 +51,7 @@ impl Node {
 
     pub fn add(&mut self, pod: Arc<Pod>) {
         self.requested.add(&pod.requests);
-        self.requested_nonzero.add(&pod.requests_nonzero);
+        self.requested_nonzero.add(pod.nonzero_on_node());
         self.ports.extend(pod.host_ports.iter().cloned());
         self.pods.push(pod);
     }
@@ -59,7 +61,7 @@ impl Node {
         let at = self.pods.iter().position(|p| p.uid == uid)?;
         let pod = self.pods.swap_remove(at);
         self.requested.subtract(&pod.requests);
-        self.requested_nonzero.subtract(&pod.requests_nonzero);
+        self.requested_nonzero.subtract(pod.nonzero_on_node());
         for port in &pod.host_ports {
             if let Some(at) = self.ports.iter().position(|p| p == port) {
                 self.ports.swap_remove(at);
@@ -82,11 +84,13 @@ impl Node {
         let images = images
             .flat_map(|i| i.names.into_iter().map(move |n| (normalized_image(&n), i.size_bytes)))
             .collect();
+        let features = Features::declared(&raw.status.declared_features);
         let mut change = NodeChange {
             place: !self.known || self.labels != raw.metadata.labels || self.taints != raw.spec.taints,
             offer: !self.known
                 || self.unschedulable != raw.spec.unschedulable
                 || self.allocatable != allocatable
+                || self.features != features
                 || self.pods_max != pods_max,
             images: None,
         };
@@ -96,6 +100,7 @@ impl Node {
         self.unschedulable = raw.spec.unschedulable;
         self.allocatable = allocatable;
         self.pods_max = pods_max;
+        self.features = features;
         if self.images != images {
             change.images = Some(std::mem::replace(&mut self.images, images));
         }
@@ -128,8 +133,9 @@ struct RawSpec {
 }
 
 #[derive(Default, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 struct RawStatus {
+    declared_features: Vec<String>,
     capacity: BTreeMap<String, String>,
     allocatable: BTreeMap<String, String>,
     images: Vec<RawImage>,

@@ -13,6 +13,7 @@ use serde::Deserialize;
 
 use crate::affinity::PodTerms;
 use crate::devices::extended::{ContainerAsks, is_extended};
+use crate::features::Features;
 use crate::groups::Membership;
 
 /// A claim among a pod's volumes.
@@ -77,6 +78,9 @@ pub struct Pod {
     pub requests: Resources,
     /// Requests with upstream's stand-ins (100 m, 200 MB) where there are none; for scoring.
     pub requests_nonzero: Resources,
+    /// Replaces `requests_nonzero` once a pod with pod-level requests is on a node.
+    pub pod_level_nonzero: Option<Box<Resources>>,
+    pub required_features: Features,
     pub node_selector: BTreeMap<String, String>,
     pub affinity: Option<Box<Affinity>>,
     /// What `affinity` says of other pods; `None` where it says nothing of them.
@@ -139,10 +143,16 @@ impl Pod {
         self.member.as_ref()?.domain.as_ref()
     }
 
+    /// What the pod adds to its node's usage when other pods are scored.
+    pub fn nonzero_on_node(&self) -> &Resources {
+        self.pod_level_nonzero.as_deref().unwrap_or(&self.requests_nonzero)
+    }
+
     /// Whether this pod and `other` are the same to nodes and other pods.
     pub fn weighs_as(&self, other: &Pod) -> bool {
         self.requests == other.requests
-            && self.requests_nonzero == other.requests_nonzero
+            && self.nonzero_on_node() == other.nonzero_on_node()
+            && self.priority == other.priority
             && self.labels == other.labels
             && self.deleting == other.deleting
             && self.host_ports == other.host_ports
@@ -155,8 +165,12 @@ impl Pod {
         let raw: RawPod = apimachinery::object::read(&object.body)?;
         let mut spec = raw.spec;
         spec.init_containers.iter_mut().for_each(|c| c.init = true);
-        let asks = asks(&spec, &raw.status);
-        let (requests, nonzero) = (asks.total(), asks.total_with_stand_ins());
+        let mut asks = asks(&spec, &raw.status);
+        let (requests, pod_level_nonzero) =
+            (asks.total(), asks.pod_level_total_with_stand_ins().map(Box::new));
+        // Upstream's NodeResourcesFit scores an incoming pod by its containers alone.
+        asks.whole.clear();
+        let nonzero = asks.total_with_stand_ins();
         let labels: BTreeMap<String, String> = raw.metadata.labels;
         let terms = spec.affinity.as_deref().and_then(|a| PodTerms::parse(a, object.namespace(), &labels));
         let scheduled =
@@ -173,6 +187,13 @@ impl Pod {
                 .flat_map(|c| &c.ports)
                 .filter_map(|p| HostPort::new(&p.host_ip, &p.protocol, p.host_port))
                 .collect(),
+            pod_level_nonzero,
+            required_features: Features {
+                restart_all_containers: containers()
+                    .flat_map(|c| &c.restart_policy_rules)
+                    .any(|rule| rule.action == "RestartAllContainers"),
+                user_namespace_with_host_network: spec.host_network && spec.host_users == Some(false),
+            },
             containers: spec.containers.len() + spec.init_containers.len(),
             images: containers()
                 .map(|c| c.image.as_str())
@@ -268,12 +289,20 @@ fn asks(spec: &RawSpec, status: &RawStatus) -> Asks {
         }
         ask
     };
-    Asks {
+    let mut asks = Asks {
         containers: spec.containers.iter().map(ask).collect(),
         init_containers: spec.init_containers.iter().map(ask).collect(),
         whole: spec.resources.as_ref().map(|r| r.requests.clone()).unwrap_or_default(),
         overhead: Resources::from_map(&spec.overhead),
+    };
+    if let Some(actual) = status.resources.as_ref().filter(|_| !asks.whole.is_empty()) {
+        asks.resized(
+            &Resources::from_map(&actual.requests),
+            &Resources::from_map(&status.allocated_resources),
+            infeasible,
+        );
     }
+    asks
 }
 
 #[derive(Deserialize)]
@@ -303,6 +332,8 @@ struct RawSpec {
     scheduler_name: String,
     priority: i32,
     preemption_policy: String,
+    host_network: bool,
+    host_users: Option<bool>,
     containers: Vec<RawContainer>,
     init_containers: Vec<RawContainer>,
     overhead: BTreeMap<String, String>,
@@ -323,11 +354,18 @@ struct RawContainer {
     name: String,
     image: String,
     restart_policy: String,
+    restart_policy_rules: Vec<RawRestartRule>,
     ports: Vec<RawPort>,
     resources: RawResources,
     /// Among the init containers; not part of the object.
     #[serde(skip)]
     init: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RawRestartRule {
+    action: String,
 }
 
 impl RawContainer {
@@ -438,18 +476,15 @@ pub(crate) struct RawSpread {
 
 impl RawSpread {
     pub(crate) fn parse(&self, labels: &BTreeMap<String, String>) -> SpreadConstraint {
-        let mut selector = self.label_selector.clone();
-        // Without a selector nothing is meant, whatever the keys say.
-        for key in &self.match_label_keys {
-            if let (Some(value), true) = (labels.get(key), selector.is_object()) {
-                selector["matchLabels"][key] = value.as_str().into();
-            }
-        }
+        let selector =
+            LabelSelector::from_value(&self.label_selector).unwrap_or_else(|_| LabelSelector::nothing());
+        let own =
+            self.match_label_keys.iter().filter_map(|key| Some((key.as_str(), labels.get(key)?.as_str())));
         SpreadConstraint {
             max_skew: self.max_skew,
             topology_key: self.topology_key.clone(),
             hard: self.when_unsatisfiable == "DoNotSchedule",
-            selector: LabelSelector::from_value(&selector).unwrap_or_else(|_| LabelSelector::nothing()),
+            selector: selector.and(&LabelSelector::from_pairs(own)),
             min_domains: self.min_domains.unwrap_or(1),
             honor_affinity: self.node_affinity_policy.as_deref() != Some("Ignore"),
             honor_taints: self.node_taints_policy.as_deref() == Some("Honor"),
@@ -463,6 +498,8 @@ struct RawStatus {
     phase: String,
     nominated_node_name: String,
     start_time: String,
+    resources: Option<RawResources>,
+    allocated_resources: BTreeMap<String, String>,
     conditions: Vec<RawCondition>,
     container_statuses: Vec<RawContainerStatus>,
     init_container_statuses: Vec<RawContainerStatus>,

@@ -156,19 +156,13 @@ pub fn candidates(
     if let Some(reason) = ineligible(pod, snapshot, refusal) {
         return Err(Preemption::NotEligible(reason));
     }
+    let nobody =
+        Arc::new(Rejection::new("DefaultPreemption", "No preemption victims found for incoming pod", false));
     let no_help = |rejections| {
-        // Nodes that were not looked at, and those where evictions change nothing.
-        let others = Some(Arc::new(Rejection::new("DefaultPreemption", NO_HELP, false)));
-        let mut all = Unschedulable { nodes: refusal.nodes, rejections, others, ..Unschedulable::default() };
-        if all.rejections.is_empty() {
-            return Preemption::NoHelp(format!(
-                "0/{} nodes are available: {} {NO_HELP}.",
-                refusal.nodes, refusal.nodes
-            ));
-        }
-        if all.rejections.len() == all.nodes {
-            all.others = None;
-        }
+        let without_victims = refusal.counted.iter().filter(|(r, _)| r.resolvable).map(|(_, n)| n).sum();
+        let counted = vec![(nobody.clone(), without_victims)];
+        let mut all = Unschedulable { nodes: refusal.nodes, rejections, counted, ..Unschedulable::default() };
+        all.reject_remaining(Rejection::new("DefaultPreemption", NO_HELP, false));
         Preemption::NoHelp(all.message())
     };
     let potential: Vec<usize> =
@@ -178,8 +172,6 @@ pub fn candidates(
         true => None,
     };
     let Some(context) = context else { return Err(no_help(Vec::new())) };
-    let nobody =
-        Arc::new(Rejection::new("DefaultPreemption", "No preemption victims found for incoming pod", false));
     let share = potential.len() * profile.candidates_percent / 100;
     let enough = share.max(profile.candidates_least).min(potential.len());
     let (mut sparing, mut violating) = (Vec::new(), Vec::new());

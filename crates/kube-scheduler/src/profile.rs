@@ -49,6 +49,7 @@ plugins! {
     GangScheduling = 19,
     TopologyPlacementGenerator = 20,
     PodGroupPodsCount = 21,
+    NodeDeclaredFeatures = 22,
 }
 
 /// The plugins that score topology domains for groups of pods.
@@ -76,6 +77,7 @@ impl Plugin {
                 | PodTopologySpread
                 | InterPodAffinity
                 | DynamicResources
+                | NodeDeclaredFeatures
         )
     }
 

@@ -95,10 +95,10 @@ impl Spread {
         }
     }
 
-    fn count(&mut self, pod: &Pod, other: &Pod, slot: usize, sign: i64) {
+    fn count(&mut self, pod: &Pod, other: &Pod, slot: usize, sign: i64, simulated: bool) {
         let selector = &self.constraint.selector;
-        // Upstream takes a selector that matches everything for one that counts nothing.
-        if other.deleting || other.namespace != pod.namespace || selector.is_everything() {
+        // Upstream counts no terminating pods, and none for an empty selector, unless it adds or removes them on trial.
+        if other.namespace != pod.namespace || !simulated && (other.deleting || selector.is_everything()) {
             return;
         }
         if !selector.matches_with(|k| other.labels.get(k).map(String::as_str)) {
@@ -138,7 +138,7 @@ impl Shape {
             && self.pod.namespace == pod.namespace
             && self.spread == spread
             && self.pod.terms == pod.terms
-            && (!watched || self.pod.labels == pod.labels)
+            && (!watched && pod.terms.is_none() || self.pod.labels == pod.labels)
             && (spread.is_empty()
                 || self.pod.node_selector == pod.node_selector
                     && self.pod.affinity == pod.affinity
@@ -162,6 +162,10 @@ pub struct Relations {
     forbidden: Vec<Tally>,
     /// What preferred terms, this pod's and others', add up to.
     preferred: Vec<Tally>,
+    /// Whether InterPodAffinity filters; it may only score.
+    filters: bool,
+    /// A copy in which nominated pods are added and victims removed.
+    simulated: bool,
     hard_weight: i64,
     ignore_preferred: bool,
     layout: u64,
@@ -253,6 +257,8 @@ impl Relations {
             anti_affinity: tallies(|t| &t.required_anti),
             forbidden: Vec::new(),
             preferred: Vec::new(),
+            filters,
+            simulated: false,
             hard_weight: profile.hard_pod_affinity_weight,
             ignore_preferred: profile.ignore_preferred_terms_of_existing_pods,
             layout: snapshot.layout,
@@ -269,6 +275,14 @@ impl Relations {
             }
         }
         relations
+    }
+
+    /// A copy for [`Relations::count`]. As upstream, InterPodAffinity is skipped if no running pod gave it anything to check.
+    pub(crate) fn simulation(&self) -> Relations {
+        let applies = !self.affinity.is_empty()
+            || !self.anti_affinity.is_empty()
+            || self.forbidden.iter().flat_map(|tally| &tally.counts).any(|count| *count > 0);
+        Relations { simulated: true, filters: self.filters && applies, ..self.clone() }
     }
 
     /// Takes in what changed; false if that is not possible.
@@ -291,7 +305,7 @@ impl Relations {
         let pod = self.shape.pod.clone();
         let labels = &snapshot.namespace_labels;
         for spread in self.hard.iter_mut().chain(&mut self.soft) {
-            spread.count(&pod, other, slot, sign);
+            spread.count(&pod, other, slot, sign, self.simulated);
         }
         if let Some(terms) = &pod.terms {
             if !self.affinity.is_empty() && terms.required.iter().all(|t| t.matches(other, labels)) {
@@ -310,7 +324,9 @@ impl Relations {
                 add(&mut self.preferred, &term.topology_key, slot, sign * direction * term.weight, snapshot);
             }
         }
-        let Some(terms) = other.terms.as_ref().filter(|_| self.shape.watched) else { return };
+        let Some(terms) = other.terms.as_ref().filter(|_| self.shape.watched || self.simulated) else {
+            return;
+        };
         for term in terms.required_anti.iter().filter(|t| t.matches(&pod, labels)) {
             add(&mut self.forbidden, &term.topology_key, slot, sign, snapshot);
         }
@@ -367,7 +383,7 @@ impl Relations {
         if self.anti_affinity.iter().any(|t| t.get(slot).is_some_and(|n| n > 0)) {
             return Err(&NOT_APART);
         }
-        if self.forbidden.iter().any(|t| t.get(slot).is_some_and(|n| n > 0)) {
+        if self.filters && self.forbidden.iter().any(|t| t.get(slot).is_some_and(|n| n > 0)) {
             return Err(&UNWANTED);
         }
         Ok(())

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Taint;
 use pod_rules::placement;
 
+use crate::devices::extended::is_extended;
 use crate::node::Node;
 use crate::pod::{Pod, Resources};
 use crate::profile::{Plugin, Profile, Strategy, Weights};
@@ -49,8 +50,8 @@ pub struct Rows {
     pod: Arc<Pod>,
     pub rows: Vec<Row>,
     version: u64,
-    /// The same refusals come up again and again.
-    refusals: Vec<Arc<Rejection>>,
+    /// The distinct rejections, each with the number of rows that share it.
+    refusals: Vec<(Arc<Rejection>, usize)>,
     images: ImageScores,
     ranking: Ranking,
     /// How many rows have scores that depend on other nodes.
@@ -125,6 +126,7 @@ impl Rows {
             None => {
                 self.rows = vec![Row::default(); snapshot.nodes.len()];
                 self.relative = 0;
+                self.refusals.clear();
                 for node in &snapshot.nodes {
                     self.update(profile, node);
                 }
@@ -140,10 +142,15 @@ impl Rows {
     fn update(&mut self, profile: &Profile, node: &Node) {
         let mut row = row(profile, &self.pod, node);
         if let Some(refusal) = &mut row.refused {
-            match self.refusals.iter().find(|r| ***r == **refusal) {
-                Some(known) => *refusal = known.clone(),
-                None => self.refusals.push(refusal.clone()),
+            match self.refusals.iter_mut().find(|(known, _)| known == refusal) {
+                Some((known, count)) => (*refusal, *count) = (known.clone(), *count + 1),
+                None => self.refusals.push((refusal.clone(), 1)),
             }
+        }
+        if let Some(old) = &self.rows[node.slot].refused
+            && let Some((_, count)) = self.refusals.iter_mut().find(|(known, _)| Arc::ptr_eq(known, old))
+        {
+            *count -= 1;
         }
         self.relative += usize::from(row.is_relative());
         self.relative -= usize::from(self.rows[node.slot].is_relative());
@@ -158,6 +165,12 @@ impl Rows {
     /// other.
     pub fn choose(&self, tie: u64) -> Option<usize> {
         if self.relative > 0 || self.knows_images() { None } else { self.ranking.choose(tie) }
+    }
+
+    /// Each rejection with its number of nodes, if all nodes are rejected.
+    pub(crate) fn all_rejected(&self) -> Option<Vec<(Arc<Rejection>, usize)>> {
+        let counts = self.refusals.iter().filter(|(_, count)| *count > 0);
+        self.ranking.choose(0).is_none().then(|| counts.cloned().collect())
     }
 
     /// Scores, 0 to 100, by what of the pod's images the nodes have; `None` where no node has any.
@@ -180,24 +193,30 @@ struct ImageScores {
 
 impl ImageScores {
     fn catch_up(&mut self, pod: &Pod, snapshot: &Snapshot) {
-        const LEAST: i64 = 23 << 20;
-        const MOST_PER_CONTAINER: i64 = 1000 << 20;
         if (self.version, self.nodes) == (snapshot.images_version, snapshot.known_nodes()) {
             return;
         }
         (self.version, self.nodes) = (snapshot.images_version, snapshot.known_nodes());
         self.scores.clear();
-        for image in &pod.images {
-            let Some(nodes) = snapshot.images.get(image) else { continue };
-            let spread = nodes.len() as f64 / self.nodes.max(1) as f64;
-            for (slot, bytes) in nodes {
-                *self.scores.entry(*slot).or_default() += (*bytes as f64 * spread) as i64;
-            }
+        for slot in pod.images.iter().filter_map(|image| snapshot.images.get(image)).flat_map(HashMap::keys) {
+            self.scores.entry(*slot).or_insert_with(|| image_score(pod, *slot, snapshot));
         }
-        let most = MOST_PER_CONTAINER * pod.containers.max(1) as i64;
-        self.scores.values_mut().for_each(|s| *s = MAX * ((*s).clamp(LEAST, most) - LEAST) / (most - LEAST));
         self.scores.retain(|_, score| *score > 0);
     }
+}
+
+/// ImageLocality's score of one node, 0 to 100.
+pub(crate) fn image_score(pod: &Pod, slot: usize, snapshot: &Snapshot) -> i64 {
+    const LEAST: i64 = 23 << 20;
+    const MOST_PER_CONTAINER: i64 = 1000 << 20;
+    let weighted_size = |image| {
+        let nodes = snapshot.images.get(image)?;
+        let spread = nodes.len() as f64 / snapshot.known_nodes().max(1) as f64;
+        Some((*nodes.get(&slot)? as f64 * spread) as i64)
+    };
+    let most = MOST_PER_CONTAINER * pod.containers.max(1) as i64;
+    MAX * (pod.images.iter().filter_map(weighted_size).sum::<i64>().clamp(LEAST, most) - LEAST)
+        / (most - LEAST)
 }
 
 /// The first plugin that objects answers.
@@ -311,8 +330,9 @@ fn insufficient(profile: &Profile, pod: &Pod, node: &Node) -> Option<Rejection> 
 /// Resources that somebody else looks after.
 fn ignored(profile: &Profile, name: &str) -> bool {
     let group = name.split('/').next().unwrap_or_default();
-    profile.ignored_resources.iter().any(|r| r == name)
-        || name.contains('/') && profile.ignored_resource_groups.iter().any(|g| g == group)
+    is_extended(name)
+        && (profile.ignored_resources.iter().any(|r| r == name)
+            || profile.ignored_resource_groups.iter().any(|g| g == group))
 }
 
 fn preferred(profile: &Profile, pod: &Pod, node: &Node) -> i64 {

@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::pod::Pod;
 use crate::profile::{Plugin, Profile};
 use crate::relations::{Limits, Relations, RelationsCache};
-use crate::rows::{self, Row, Rows, RowsCache};
+use crate::rows::{self, Row, RowsCache};
 use crate::snapshot::Snapshot;
 use crate::volumes::{self, PodVolumes};
 
@@ -47,7 +47,9 @@ pub struct Unschedulable {
     pub nodes: usize,
     /// Slots of nodes and why not.
     pub rejections: Vec<(usize, Arc<Rejection>)>,
-    /// What holds for all nodes that are not among `rejections`.
+    /// Rejections of further nodes, which preemption need not visit, each with its number of nodes.
+    pub counted: Vec<(Arc<Rejection>, usize)>,
+    /// A rejection of the pod itself, before any node was filtered.
     pub others: Option<Arc<Rejection>>,
     /// What preemption had to say.
     pub preemption: String,
@@ -65,27 +67,18 @@ impl Unschedulable {
             0 => return "no nodes available to schedule pods".into(),
             n => format!("0/{n} nodes are available:"),
         };
-        match &self.others {
-            // What holds for every node is said once.
-            Some(rejection) if self.rejections.is_empty() => {
-                text += &format!(" {}.", rejection.reasons.join(", "));
+        let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
+        for (rejection, n) in self.shared() {
+            for reason in &rejection.reasons {
+                *counts.entry(reason).or_default() += n;
             }
-            others => {
-                let mut shared = self.shared();
-                shared.extend(others.iter().map(|r| (r, self.nodes.saturating_sub(self.rejections.len()))));
-                let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-                for (rejection, n) in shared {
-                    for reason in &rejection.reasons {
-                        *counts.entry(reason).or_default() += n;
-                    }
-                }
-                let mut reasons: Vec<String> =
-                    counts.into_iter().map(|(reason, n)| format!("{n} {reason}")).collect();
-                reasons.sort();
-                if !reasons.is_empty() {
-                    text += &format!(" {}.", reasons.join(", "));
-                }
-            }
+        }
+        let mut reasons: Vec<String> =
+            counts.into_iter().map(|(reason, n)| format!("{n} {reason}")).collect();
+        reasons.sort();
+        reasons.extend(self.others.iter().flat_map(|r| &r.reasons).map(Cow::to_string));
+        if !reasons.is_empty() {
+            text += &format!(" {}.", reasons.join(", "));
         }
         if !self.preemption.is_empty() {
             text += &format!(" {}", self.preemption);
@@ -110,7 +103,14 @@ impl Unschedulable {
                 None => shared.push((rejection, 1)),
             }
         }
+        shared.extend(self.counted.iter().filter(|(_, n)| *n > 0).map(|(rejection, n)| (rejection, *n)));
         shared
+    }
+
+    /// Gives this rejection to all nodes that have none yet.
+    pub(crate) fn reject_remaining(&mut self, rejection: Rejection) {
+        let rejected = self.rejections.len() + self.counted.iter().map(|(_, n)| n).sum::<usize>();
+        self.counted.push((Arc::new(rejection), self.nodes.saturating_sub(rejected)));
     }
 
     fn abort(mut self, why: &Rejection) -> Feasible {
@@ -120,8 +120,8 @@ impl Unschedulable {
 
     /// The plugins that said no.
     pub fn plugins(&self) -> BTreeSet<&'static str> {
-        let shared = self.shared().into_iter().map(|(r, _)| r.plugin);
-        shared.chain(self.others.iter().map(|r| r.plugin)).collect()
+        let shared = self.shared().into_iter().map(|(r, _)| r);
+        shared.chain(self.counted.iter().map(|(r, _)| r)).chain(&self.others).map(|r| r.plugin).collect()
     }
 }
 
@@ -152,7 +152,7 @@ impl Context {
     ) -> Result<Context, Rejection> {
         let volumes = volumes::of_pod(profile, pod, snapshot)?;
         let devices = devices::of_pod(profile, pod, &snapshot.devices)?;
-        let relations = memory.relations.get(profile, pod, snapshot).cloned();
+        let relations = memory.relations.get(profile, pod, snapshot).map(Relations::simulation);
         let limits = relations.as_ref().map(|r| r.for_pod(pod, snapshot)).unwrap_or_default();
         Ok(Context { relations, limits, volumes, devices })
     }
@@ -208,10 +208,22 @@ fn filter_others(
     if volumes.is_some() || !pod.disks.is_empty() {
         volumes::filter(profile, &snapshot.storage, pod, volumes, node).map_err(Arc::new)?;
     }
-    match relations {
-        Some(relations) => relations.filter(limits, node.slot).map_err(Arc::clone),
-        None => Ok(()),
+    if let Some(relations) = relations {
+        relations.filter(limits, node.slot).map_err(Arc::clone)?;
     }
+    // Upstream's last filter. The first test keeps most pods from touching the node's memory.
+    let plugin = Plugin::NodeDeclaredFeatures;
+    if !pod.required_features.is_empty()
+        && profile.filters(plugin)
+        && !node.features.include(pod.required_features)
+    {
+        return Err(Arc::new(Rejection::new(
+            plugin.name(),
+            "node(s) didn't match Pod's required features",
+            false,
+        )));
+    }
+    Ok(())
 }
 
 /// Whether `node` can take `pod`, with and without the pods of no less priority that are nominated to run there: it
@@ -281,12 +293,35 @@ fn choose_alone(
     tie: u64,
 ) -> Option<usize> {
     let alone = pod.disks.is_empty()
+        && pod.required_features.is_empty()
         && snapshot.nominated_nodes().is_empty()
         && named_nodes(pod).is_none()
         && matches!(volumes::of_pod(profile, pod, snapshot), Ok(None))
         && matches!(devices::of_pod(profile, pod, &snapshot.devices), Ok(None))
         && memory.relations.get(profile, pod, snapshot).is_none();
     if alone { memory.rows.get(profile, pod, snapshot).choose(tie) } else { None }
+}
+
+/// Why a pod is unschedulable, in a time that does not grow with the nodes: for the common case that each node by itself
+/// rejects it and that preemption has nothing to try. `None` where [`decide`] is needed.
+pub fn reject_early(
+    profile: &Profile,
+    pod: &Arc<Pod>,
+    snapshot: &Snapshot,
+    memory: &mut Memory,
+) -> Option<Unschedulable> {
+    let applies = snapshot.nominated_nodes().is_empty()
+        && named_nodes(pod).is_none()
+        && pod.claims.is_empty()
+        && pod.device_claims.is_empty()
+        && pod.offered_by_classes.is_empty();
+    let counted = applies.then(|| memory.rows.get(profile, pod, snapshot).all_rejected())??;
+    let may_preempt = snapshot.has_priority_below(pod.priority) && counted.iter().any(|(r, _)| r.resolvable);
+    (!may_preempt).then(|| Unschedulable {
+        nodes: snapshot.known_nodes(),
+        counted,
+        ..Unschedulable::default()
+    })
 }
 
 /// One of the best.
@@ -311,6 +346,10 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
         refused.others = Some(Arc::new(rejection));
         Feasible { scores: Vec::new(), refused }
     };
+    let names = named_nodes(pod).filter(|_| profile.filters(Plugin::NodeAffinity));
+    if names.as_ref().is_some_and(BTreeSet::is_empty) {
+        return none(Rejection::new("NodeAffinity", "pod affinity terms conflict", false), refused);
+    }
     let volumes = match volumes::of_pod(profile, pod, snapshot) {
         Ok(volumes) => volumes,
         Err(rejection) => return none(rejection, refused),
@@ -323,10 +362,24 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
     let Memory { rows, relations } = memory;
     let relations = relations.get(profile, pod, snapshot);
     let limits = relations.map(|r| r.for_pod(pod, snapshot)).unwrap_or_default();
-    let look_beyond = relations.is_some() || volumes.is_some() || !pod.disks.is_empty();
+    let look_beyond = relations.is_some()
+        || volumes.is_some()
+        || !pod.disks.is_empty()
+        || !pod.required_features.is_empty();
     let meant_for_others = snapshot.nominated_nodes();
     let mut judge = |slot: usize, row: &Row| {
         let node = &snapshot.nodes[slot];
+        // Nominated pods are rare, and on few nodes.
+        if !meant_for_others.is_empty() && meant_for_others.contains(node.name.as_str()) {
+            let context = Context {
+                relations: relations.map(Relations::simulation),
+                limits: limits.clone(),
+                volumes: volumes.clone(),
+                // Nominated pods hold no devices yet.
+                devices: None,
+            };
+            fits(profile, &context, pod, node, snapshot)?;
+        }
         match &row.refused {
             Some(refusal) => return Err(refusal.clone()),
             None if look_beyond => {
@@ -338,25 +391,11 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
             let found = devices::allocate(&snapshot.devices, devices, node).map_err(Arc::new)?;
             device_scores.insert(slot, found.score());
         }
-        // Rarely is anybody nominated, and then to few nodes.
-        if meant_for_others.is_empty() || !meant_for_others.contains(node.name.as_str()) {
-            return Ok(());
-        }
-        let context = Context {
-            relations: relations.cloned(),
-            limits: limits.clone(),
-            volumes: volumes.clone(),
-            // Those who are meant for the node have no devices there yet.
-            devices: None,
-        };
-        fits(profile, &context, pod, node, snapshot)
+        Ok(())
     };
     let mut candidates = Vec::new();
     // A pod that names its nodes, as daemon pods do, needs no look at the others.
-    if let Some(names) = named_nodes(pod).filter(|_| profile.filters(Plugin::NodeAffinity)) {
-        if names.is_empty() {
-            return none(Rejection::new("NodeAffinity", "pod affinity terms conflict", false), refused);
-        }
+    if let Some(names) = names {
         let nodes = names.iter().filter_map(|name| snapshot.node(name)).filter(|n| n.known);
         let named: Vec<(usize, Row)> = nodes.map(|node| (node.slot, rows::row(profile, pod, node))).collect();
         for (slot, row) in &named {
@@ -367,8 +406,11 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
             }
         }
         let reason = "node(s) didn't satisfy plugin(s) [NodeAffinity]";
-        refused.others = Some(Arc::new(Rejection::new("NodeAffinity", reason, false)));
-        let mut scores = totals(profile, &candidates, None, relations);
+        refused
+            .counted
+            .push((Arc::new(Rejection::new("NodeAffinity", reason, false)), refused.nodes - named.len()));
+        let mut scores =
+            totals(profile, &candidates, Some(&|slot| rows::image_score(pod, slot, snapshot)), relations);
         add_device_scores(profile, &mut scores, &device_scores);
         return Feasible { scores, refused };
     }
@@ -380,7 +422,8 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
             Err(refusal) => refused.rejections.push((slot, refusal)),
         }
     }
-    let mut scores = totals(profile, &candidates, Some(rows), relations);
+    let image_score: &dyn Fn(usize) -> i64 = &|slot| rows.image_score(slot);
+    let mut scores = totals(profile, &candidates, rows.knows_images().then_some(image_score), relations);
     add_device_scores(profile, &mut scores, &device_scores);
     Feasible { scores, refused }
 }
@@ -421,7 +464,7 @@ fn named_nodes(pod: &Pod) -> Option<BTreeSet<&str>> {
 fn totals(
     profile: &Profile,
     candidates: &[(usize, &Row)],
-    rows: Option<&Rows>,
+    image_score: Option<&dyn Fn(usize) -> i64>,
     relations: Option<&Relations>,
 ) -> Vec<(usize, i64)> {
     const MAX: i64 = 100;
@@ -442,8 +485,8 @@ fn totals(
         })
         .collect();
     let images = profile.weight(Plugin::ImageLocality);
-    if let Some(rows) = rows.filter(|rows| images > 0 && rows.knows_images()) {
-        totals.iter_mut().for_each(|(slot, total)| *total += images * rows.image_score(*slot));
+    if let Some(image_score) = image_score.filter(|_| images > 0) {
+        totals.iter_mut().for_each(|(slot, total)| *total += images * image_score(*slot));
     }
     let Some(relations) = relations.filter(|_| candidates.len() > 1) else { return totals };
     let slots: Vec<usize> = candidates.iter().map(|(slot, _)| *slot).collect();

@@ -31,7 +31,9 @@ use crate::pod::Pod;
 use crate::preemption::{Budget, Candidate, Preemption, best, candidates};
 use crate::profile::Profile;
 use crate::queue::{Event, Queue};
-use crate::schedule::{Decision, Feasible, Memory, Rejection, Unschedulable, choose, decide, feasible};
+use crate::schedule::{
+    Decision, Feasible, Memory, Rejection, Unschedulable, choose, decide, feasible, reject_early,
+};
 use crate::snapshot::Snapshot;
 use crate::volumes::{self, Bindings};
 use crate::watch;
@@ -212,6 +214,9 @@ impl State {
     fn decide(&mut self, pod: &Arc<Pod>) -> Outcome {
         let Some(judge) = self.judges.get_mut(&pod.scheduler_name) else { return Outcome::Nothing };
         let profile = judge.profile.clone();
+        if let Some(why) = reject_early(&profile, pod, &self.snapshot, &mut judge.memory) {
+            return self.refused(&profile, pod, why, false);
+        }
         match decide(&profile, pod, &self.snapshot, &mut judge.memory, rand::random()) {
             Decision::Node(node) => self.assume(&profile, pod, node),
             Decision::Unschedulable(why) => self.refused(&profile, pod, why, false),

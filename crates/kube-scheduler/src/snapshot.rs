@@ -63,6 +63,8 @@ pub struct Snapshot {
     pub devices: Inventory,
     /// How many pods on nodes use a claim, by its key; no entry is none.
     claim_users: HashMap<String, usize>,
+    /// How many pods on nodes have each priority.
+    priorities: BTreeMap<i32, usize>,
     /// Pods that others are evicted for, until they are placed, and the node that is meant for each.
     nominated: Vec<(String, Arc<Pod>)>,
     /// Which nodes have an image, and how large it is there.
@@ -124,7 +126,18 @@ impl Snapshot {
         self.claim_users.get(key).copied().unwrap_or(0)
     }
 
-    fn count_claims(&mut self, pod: &Pod, add: bool) {
+    /// Whether any pod on a node could be preempted by one of this priority.
+    pub fn has_priority_below(&self, priority: i32) -> bool {
+        self.priorities.range(..priority).next().is_some()
+    }
+
+    /// Counts the priority and the claims of a pod that is added to a node or removed.
+    fn count_pod(&mut self, pod: &Pod, add: bool) {
+        let pods = self.priorities.entry(pod.priority).or_default();
+        *pods = if add { *pods + 1 } else { pods.saturating_sub(1) };
+        if *pods == 0 {
+            self.priorities.remove(&pod.priority);
+        }
         for claim in &pod.claims {
             let key = apimachinery::object::object_key(&pod.namespace, &claim.name);
             let users = self.claim_users.entry(key.clone()).or_default();
@@ -273,7 +286,7 @@ impl Snapshot {
             self.with_terms.insert(pod.uid.clone(), (slot, pod.clone()));
         }
         self.placed.insert(pod.uid.clone(), slot);
-        self.count_claims(&pod, true);
+        self.count_pod(&pod, true);
         self.changed(Change::Pod { slot, pod: pod.clone(), added: true });
         self.nodes[slot].add(pod);
     }
@@ -287,7 +300,7 @@ impl Snapshot {
         let Some(slot) = self.placed.remove(uid) else { return false };
         if let Some(pod) = self.nodes[slot].remove(uid) {
             self.with_terms.remove(uid);
-            self.count_claims(&pod, false);
+            self.count_pod(&pod, false);
             self.changed(Change::Pod { slot, pod, added: false });
         }
         self.sweep(slot);

@@ -27,16 +27,17 @@ const ZONE_LABELS: [(&str, &str); 4] = [
 /// What a pod's volumes ask of a node, found out once per decision.
 #[derive(Clone, Debug, Default)]
 pub struct PodVolumes {
-    bound: Vec<Arc<Volume>>,
-    /// A claim is bound to a volume that does not exist.
-    lost_volume: bool,
-    /// Claims that are bound once the pod has a node, smallest first.
+    /// The volumes of bound claims; `None` for one that does not exist.
+    bound: Vec<Option<Arc<Volume>>>,
+    /// Claims that are bound once the pod has a node: those with a selected node, then the smallest first.
     waiting: Vec<Arc<Claim>>,
     /// Label, the label that took its place, and the values a node may have.
     zones: Vec<(&'static str, &'static str, BTreeSet<String>)>,
     /// The pod's claims that one pod at a time may use, and how many others use them.
     exclusive: Vec<String>,
     pub exclusive_users: usize,
+    /// How many of these uses preemption has removed on trial.
+    removed_users: usize,
     /// Volumes to attach, by unique name, with their driver.
     attachable: BTreeMap<String, String>,
 }
@@ -63,8 +64,13 @@ pub fn of_pod(profile: &Profile, pod: &Pod, snapshot: &Snapshot) -> Result<Optio
     }
     let storage = &snapshot.storage;
     let mut out = PodVolumes::default();
-    for claimed in &pod.claims {
-        let refuse = |text: String| Err(Rejection::new(BINDING, text, false));
+    let refuse = |text: String| Err(Rejection::new(BINDING, text, false));
+    // The order of the checks is that of upstream's plugins, and decides which of several problems is reported.
+    let missing =
+        pod.claims.iter().find(|c| !c.ephemeral && storage.claim(&pod.namespace, &c.name).is_none());
+    let missing = missing.filter(|_| profile.filters(Plugin::VolumeRestrictions));
+    let (mut has_unbound_immediate, mut missing_volume) = (false, None);
+    for claimed in missing.into_iter().chain(&pod.claims) {
         let Some(claim) = storage.claim(&pod.namespace, &claimed.name) else {
             return match claimed.ephemeral {
                 true => refuse(format!(
@@ -89,7 +95,10 @@ pub fn of_pod(profile: &Profile, pod: &Pod, snapshot: &Snapshot) -> Result<Optio
                 claim.namespace, claim.name, pod.namespace, pod.name
             ));
         }
-        if !claimed.ephemeral && claim.access_modes.iter().any(|m| m == "ReadWriteOncePod") {
+        if !claimed.ephemeral
+            && !out.exclusive.contains(&claim.name)
+            && claim.access_modes.iter().any(|m| m == "ReadWriteOncePod")
+        {
             out.exclusive.push(claim.name.clone());
             out.exclusive_users += usize::from(snapshot.claim_users(&claim.key()) > 0);
         }
@@ -98,22 +107,26 @@ pub fn of_pod(profile: &Profile, pod: &Pod, snapshot: &Snapshot) -> Result<Optio
         }
         let volume = storage.volume(&claim.volume);
         if claim.bound && !claim.volume.is_empty() {
+            // VolumeZone ignores the claims of ephemeral volumes.
             match volume {
-                Some(volume) => {
-                    out.zones.extend(zones(volume));
-                    out.bound.push(volume.clone());
-                }
-                None => out.lost_volume = true,
+                Some(volume) if !claimed.ephemeral => out.zones.extend(zones(volume)),
+                None if !claimed.ephemeral => missing_volume = missing_volume.or(Some(&claim.volume)),
+                _ => {}
             }
+            out.bound.push(volume.cloned());
             continue;
         }
         let waits = storage.class(&claim.class).is_some_and(|c| c.waits_for_consumer);
-        if !waits || !claim.volume.is_empty() {
-            return refuse("pod has unbound immediate PersistentVolumeClaims".into());
-        }
+        has_unbound_immediate |= !waits || !claim.volume.is_empty();
         out.waiting.push(claim.clone());
     }
-    out.waiting.sort_by_key(|claim| claim.size);
+    if has_unbound_immediate {
+        return refuse("pod has unbound immediate PersistentVolumeClaims".into());
+    }
+    if let Some(name) = missing_volume.filter(|_| profile.filters(Plugin::VolumeZone)) {
+        return Err(Rejection::new(ZONE, format!("persistentvolume {name:?} not found"), false));
+    }
+    out.waiting.sort_by_key(|claim| storage.selected_node(claim).is_none().then_some(claim.size));
     Ok(Some(out))
 }
 
@@ -124,10 +137,10 @@ impl PodVolumes {
             return;
         }
         let shared = other.claims.iter().filter(|c| !c.ephemeral && self.exclusive.contains(&c.name)).count();
-        self.exclusive_users = match add {
-            true => self.exclusive_users + shared,
-            false => self.exclusive_users.saturating_sub(shared),
-        };
+        match add {
+            true => self.exclusive_users += shared,
+            false => self.removed_users += shared,
+        }
     }
 }
 
@@ -173,7 +186,7 @@ fn restrictions(pod: &Pod, volumes: Option<&PodVolumes>, node: &Node) -> Verdict
     if pod.disks.iter().any(taken) {
         return Err(Rejection::new(RESTRICTIONS, "node(s) had no available disk", true));
     }
-    if volumes.is_some_and(|v| v.exclusive_users > 0) {
+    if volumes.is_some_and(|v| v.exclusive_users > v.removed_users) {
         let reason = "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by another pod";
         return Err(Rejection::new(RESTRICTIONS, reason, true));
     }
@@ -199,6 +212,11 @@ fn limits(storage: &Storage, volumes: Option<&PodVolumes>, node: &Node) -> Verdi
         let claims = pod.claims.iter().filter_map(|c| storage.claim(&pod.namespace, &c.name));
         attached.extend(claims.filter_map(|claim| attachment(storage, claim)));
     }
+    // As upstream, a volume that is attached without a pod counts once more for a pod that wants it.
+    let mut wanted: HashMap<&str, i64> = HashMap::new();
+    for (_, driver) in volumes.attachable.iter().filter(|(name, _)| !attached.contains_key(*name)) {
+        *wanted.entry(driver).or_default() += 1;
+    }
     for (_, volume) in storage.attachments.values().filter(|(on, _)| *on == node.name) {
         if let Some((driver, handle)) = storage.volume(volume).and_then(|v| v.csi.clone()) {
             attached.insert(format!("{driver}/{handle}"), driver);
@@ -207,10 +225,6 @@ fn limits(storage: &Storage, volumes: Option<&PodVolumes>, node: &Node) -> Verdi
     let mut counts: HashMap<&str, i64> = HashMap::new();
     for driver in attached.values() {
         *counts.entry(driver).or_default() += 1;
-    }
-    let mut wanted: HashMap<&str, i64> = HashMap::new();
-    for (_, driver) in volumes.attachable.iter().filter(|(name, _)| !attached.contains_key(*name)) {
-        *wanted.entry(driver).or_default() += 1;
     }
     let exceeds = |(driver, n): (&&str, &i64)| {
         limit(driver).is_some_and(|max| counts.get(driver).copied().unwrap_or(0) + n > max)
@@ -245,7 +259,8 @@ pub fn binding(storage: &Storage, volumes: Option<&PodVolumes>, node: &Node) -> 
             .is_none_or(|terms| terms.iter().any(|term| placement::term_matches(term, node.view())))
     };
     let mut reasons = Vec::new();
-    if !volumes.bound.iter().all(|v| reaches(v)) {
+    let unusable = volumes.bound.iter().find(|volume| !volume.as_deref().is_some_and(reaches));
+    if let Some(Some(_)) = unusable {
         reasons.push("node(s) didn't match PersistentVolume's node affinity");
     }
     let mut bindings = Bindings::default();
@@ -253,7 +268,7 @@ pub fn binding(storage: &Storage, volumes: Option<&PodVolumes>, node: &Node) -> 
         Ok(found) => bindings = found,
         Err(reason) => reasons.push(reason),
     }
-    if volumes.lost_volume {
+    if let Some(None) = unusable {
         reasons.push("node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)");
     }
     if reasons.is_empty() {
@@ -309,6 +324,7 @@ fn matching<'s>(
         let owner = storage.owner(volume);
         if chosen.contains(volume.name.as_str())
             || owner.is_some_and(|o| !o.means(claim))
+            || volume.class != claim.class
             || volume.capacity < claim.size
             || volume.mode != claim.mode
             || volume.attributes_class != claim.attributes_class
@@ -320,7 +336,6 @@ fn matching<'s>(
             return reaches(volume).then_some(volume);
         }
         let suits = volume.available
-            && volume.class == claim.class
             && claim
                 .selector
                 .as_ref()

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use apimachinery::object::Encoded;
 use kube_scheduler::pod::Pod;
 use kube_scheduler::profile::Profile;
-use kube_scheduler::schedule::{Decision, Memory, choose, decide, feasible, schedule};
+use kube_scheduler::schedule::{Decision, Memory, choose, decide, feasible, reject_early, schedule};
 use kube_scheduler::snapshot::Snapshot;
 use serde_json::{Value, json};
 
@@ -298,6 +298,9 @@ fn what_is_kept_changes_no_decision() {
             let fresh = feasible(&profile, &new, &snapshot, &mut Memory::default());
             assert_eq!(kept.scores, fresh.scores, "seed {seed}, step {step}, {:?}", new.terms);
             assert_eq!(kept.refused.message(), fresh.refused.message(), "seed {seed}, step {step}");
+            if let Some(early) = reject_early(&profile, &new, &snapshot, &mut memory) {
+                assert_eq!(early.message(), fresh.refused.message(), "seed {seed}, step {step}");
+            }
             let tie = dice.roll(100) as u64;
             let want = choose(&fresh.scores, tie).map(|slot| snapshot.nodes[slot].name.clone());
             let chosen = match decide(&profile, &new, &snapshot, &mut memory, tie) {

@@ -152,6 +152,8 @@ impl Ask {
             self.amounts.at_least(actual);
         }
         self.amounts.at_least(allocated);
+        self.names_cpu = self.names_cpu && !infeasible || self.amounts.milli_cpu > 0;
+        self.names_memory = self.names_memory && !infeasible || self.amounts.memory > 0;
     }
 }
 
@@ -207,7 +209,20 @@ impl Asks {
         {
             resize(std::slice::from_mut(ask), std::slice::from_ref(container), statuses);
         }
+        if let Some(actual) = &status.resources {
+            let allocated = Resources::from_typed(status.allocated_resources.as_ref());
+            asks.resized(&Resources::from_typed(actual.requests.as_ref()), &allocated, infeasible);
+        }
         asks
+    }
+
+    /// As [`Ask::resized`], for pod-level requests.
+    pub fn resized(&mut self, actual: &Resources, allocated: &Resources, infeasible: bool) {
+        let mut held = Ask { amounts: Resources::from_map(&self.whole), ..Ask::default() };
+        held.resized(actual, allocated, infeasible);
+        for (name, amount) in &mut self.whole {
+            *amount = format!("{}{}", held.amounts.get(name), if name == "cpu" { "m" } else { "" });
+        }
     }
 
     /// Either list of a pod's requirements.
@@ -233,12 +248,27 @@ impl Asks {
 
     /// As [`Asks::total`], with a little for containers that name no CPU or memory; for scoring.
     pub fn total_with_stand_ins(&self) -> Resources {
+        self.sum_with_stand_ins(true, true)
+    }
+
+    /// How a pod with pod-level requests counts on its node when others are scored: defaults apply only to a resource that
+    /// nothing in the pod requests. `None` without pod-level requests.
+    pub fn pod_level_total_with_stand_ins(&self) -> Option<Resources> {
+        let all = || self.containers.iter().chain(&self.init_containers);
+        self.whole.keys().any(|name| of_pods(name)).then(|| {
+            let cpu = self.overhead.milli_cpu == 0 && !all().any(|ask| ask.names_cpu);
+            let memory = self.overhead.memory == 0 && !all().any(|ask| ask.names_memory);
+            self.sum_with_stand_ins(cpu, memory)
+        })
+    }
+
+    fn sum_with_stand_ins(&self, cpu: bool, memory: bool) -> Resources {
         self.sum(|ask| {
             let mut amounts = ask.amounts.clone();
-            if !ask.names_cpu {
+            if cpu && !ask.names_cpu {
                 amounts.milli_cpu += CPU_STAND_IN;
             }
-            if !ask.names_memory {
+            if memory && !ask.names_memory {
                 amounts.memory += MEMORY_STAND_IN;
             }
             amounts
