@@ -7,6 +7,7 @@
 mod certificates;
 mod controller;
 mod gateway;
+mod header_timer;
 mod pool;
 mod proxy;
 mod routes;

@@ -26,17 +26,6 @@ use crate::routes::{Backend, Routes};
 
 pub type Body = Either<Full<Bytes>, Returning>;
 
-/// Meant for the next hop alone, besides those that `Connection` names.
-const HOP_BY_HOP: [HeaderName; 7] = [
-    header::CONNECTION,
-    HeaderName::from_static("keep-alive"),
-    HeaderName::from_static("proxy-connection"),
-    header::PROXY_AUTHENTICATE,
-    header::PROXY_AUTHORIZATION,
-    header::TRANSFER_ENCODING,
-    header::UPGRADE,
-];
-
 /// Bodies up to this length are kept where a route may send them more than once. Longer ones, and those of unknown length,
 /// are sent once.
 const KEPT_MAX: u64 = 1 << 20;
@@ -121,7 +110,7 @@ fn host_of(request: &Request<Incoming>) -> Option<Host> {
         Some(authority) => (authority.as_str().try_into().ok()?, authority.clone()),
         None => {
             let written = request.headers().get(header::HOST)?;
-            (written.clone(), written.to_str().ok()?.parse::<Authority>().ok()?)
+            (written.clone(), Authority::try_from(written.as_bytes()).ok()?)
         }
     };
     let name = authority.host().trim_end_matches('.').to_ascii_lowercase();
@@ -147,7 +136,7 @@ impl Proxy {
             return answer(StatusCode::BAD_REQUEST, "the path has elements . or ..");
         }
         let routes = self.tables.routes.load();
-        let table = self.tables.rules.load_full();
+        let table = self.tables.rules.load();
         // A gateway's own address is for its routes alone.
         let own =
             entry.original_destination.and_then(|to| Some((table.at(to.ip().to_canonical())?, to.port())));
@@ -192,7 +181,7 @@ impl Proxy {
         let Some(backend) = rule.backend.clone() else {
             return answer(StatusCode::SERVICE_UNAVAILABLE, "the rule's backend does not exist");
         };
-        drop(routes);
+        drop((routes, table));
         let (request, client_side) = outgoing(request, host, &entry);
         self.send(request, client_side, &backend, true).await.unwrap_or_else(Problem::response)
     }
@@ -400,7 +389,26 @@ fn upgrade_wanted(request: &Request<Incoming>) -> Option<HeaderValue> {
     (requested && request.version() == Version::HTTP_11 && protocol != "h2c").then(|| protocol.clone())
 }
 
+/// Whether a header is meant for the next hop alone, even if `Connection` does not name it.
+fn is_hop_by_hop(name: &HeaderName) -> bool {
+    matches!(
+        name.as_str(),
+        "connection"
+            | "keep-alive"
+            | "proxy-connection"
+            | "proxy-authenticate"
+            | "proxy-authorization"
+            | "te"
+            | "transfer-encoding"
+            | "upgrade"
+    )
+}
+
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    // One pass over the few names costs less than a lookup for each that might be there.
+    if !headers.keys().any(is_hop_by_hop) {
+        return;
+    }
     let named: Vec<HeaderName> = headers
         .get_all(header::CONNECTION)
         .iter()
@@ -410,13 +418,16 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
         .filter(|name| !name.eq_ignore_ascii_case("keep-alive") && !name.eq_ignore_ascii_case("close"))
         .filter_map(|name| name.parse().ok())
         .collect();
-    for name in HOP_BY_HOP.iter().chain(&named) {
+    // Trailers are passed on, and nothing else that TE may request.
+    let te = headers.get(header::TE).and_then(|te| te.to_str().ok());
+    let trailers = te.is_some_and(|te| te.split(',').any(|t| t.trim().eq_ignore_ascii_case("trailers")));
+    for name in named {
         headers.remove(name);
     }
-    // Trailers are passed on, and nothing else that TE may ask for.
-    if let Some(te) = headers.remove(header::TE)
-        && te.to_str().is_ok_and(|te| te.split(',').any(|t| t.trim().eq_ignore_ascii_case("trailers")))
-    {
+    while let Some(name) = headers.keys().find(|name| is_hop_by_hop(name)).cloned() {
+        headers.remove(name);
+    }
+    if trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
 }
@@ -442,6 +453,7 @@ fn outgoing(
         headers.insert(header::COOKIE, whole);
     }
     let scheme = HeaderValue::from_static(if entry.secure { "https" } else { "http" });
+    headers.reserve(5);
     // What the client itself claims of these is not passed on.
     headers.insert(FORWARDED_FOR, entry.client.clone());
     headers.insert(REAL_IP, entry.client.clone());
@@ -459,9 +471,9 @@ fn outgoing(
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, protocol);
     }
-    let mut uri = Uri::default().into_parts();
-    uri.path_and_query = parts.uri.path_and_query().cloned();
-    parts.uri = Uri::from_parts(uri).unwrap_or_default();
+    if parts.uri.authority().is_some() {
+        parts.uri = parts.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+    }
     parts.version = Version::HTTP_11;
     parts.extensions = http::Extensions::new();
     let body = if body.is_end_stream() { Either::Left(Full::default()) } else { Either::Right(body) };

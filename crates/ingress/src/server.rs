@@ -15,6 +15,7 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
+use crate::header_timer::HeaderTimer;
 use crate::proxy::{Entry, Proxy, client_ip};
 use crate::workers::Workers;
 
@@ -60,7 +61,8 @@ pub async fn serve(
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 };
-                let (tls, proxy, shutdown) = (tls.clone(), worker.proxy.clone(), shutdown.clone());
+                // A token is locked whenever its task is polled, so threads must not share one.
+                let (tls, proxy, shutdown) = (tls.clone(), worker.proxy.clone(), shutdown.child_token());
                 let serving = async move {
                     if let Ok(stream) = TcpStream::from_std(stream) {
                         connection(stream, peer, tls, https_port, proxy, shutdown).await;
@@ -110,7 +112,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let mut builder = Builder::new(TokioExecutor::new());
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADERS_WITHIN);
+    builder.http1().timer(HeaderTimer::default()).header_read_timeout(HEADERS_WITHIN);
     builder.http2().timer(TokioTimer::new()).adaptive_window(true);
     let service = service_fn(move |request| {
         // Boxed, as the connection moves it several times.
