@@ -480,7 +480,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_and_ranges() {
+    fn warns_about_non_standard_ips_and_cidrs() {
         let path = Path::new("f");
         for (text, want) in [
             ("1.2.3.4", ""),
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn advice() {
+    fn warns_about_ignored_removed_and_malformed_fields() {
         let none: fn(&Value, Option<&Value>) -> Vec<String> = of_service;
         for (of, object, want) in [
             (

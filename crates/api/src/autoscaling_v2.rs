@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_feature_lets_autoscalers_go_down_to_zero() {
+    fn zero_min_replicas_requires_the_feature_gate() {
         let autoscaler = |min: i64| json!({"spec": {"minReplicas": min}});
         for (min, old, scale_to_zero, want) in [
             (1, None, false, None),

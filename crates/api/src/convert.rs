@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_and_back() {
+    fn conversions_round_trip() {
         for (object, group, version, want) in [
             (
                 json!({"kind": "Event", "apiVersion": "events.k8s.io/v1", "note": "n", "regarding": {"name": "p"},

@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn compares_by_meaning() {
+    fn compares_values_semantically() {
         for (a, b, want) in [
             (json!({}), json!({"a": null, "b": [], "labels": {}}), true),
             (json!({}), json!({"c": ""}), false),

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_of_new_objects() {
+    fn validates_metadata_on_create() {
         for (meta, want) in [
             (json!({"name": "a", "namespace": "b"}), None),
             (json!({"generateName": "a-", "name": "a-x", "namespace": "b"}), None),
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_of_updates() {
+    fn validates_metadata_on_update() {
         let old =
             json!({"name": "a", "namespace": "b", "uid": "u", "finalizers": ["x"], "deletionTimestamp": "t"});
         let mut new = old.clone();

@@ -62,7 +62,7 @@ mod tests {
     use super::Path;
 
     #[test]
-    fn prints() {
+    fn formats_fields_indexes_and_keys() {
         let root = Path::ROOT;
         let spec = root.child("spec");
         assert_eq!(spec.to_string(), "spec");

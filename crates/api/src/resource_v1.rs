@@ -776,7 +776,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claims_ask_for_what_they_name() {
+    fn validates_device_requests_of_claims() {
         let one = json!({"name": "r", "exactly": {"deviceClassName": "c"}});
         for (devices, want) in [
             (json!({"requests": [one]}), None),

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_selectors() {
+    fn formats_selectors_as_query_strings() {
         for (selector, want) in [
             (json!({}), ""),
             (json!("name=foo"), "name=foo"),
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_and_applies() {
+    fn converts_to_scale_and_applies_replicas() {
         let mut object = json!({"metadata": {"name": "a", "labels": {"x": "y"}}, "spec": {"replicas": 3,
             "selector": {"matchLabels": {"app": "x"}}}, "status": {"replicas": 2}});
         let scale = WORKLOAD.of(&object);

@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_workloads() {
+    fn rejects_invalid_workloads() {
         let gang = json!({"gang": {"minCount": 3}});
         let template = |name: &str, policy: &Value| json!({"name": name, "schedulingPolicy": policy});
         let many: Vec<Value> = (0..9).map(|i| template(&format!("t{i}"), &gang)).collect();
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_pod_groups() {
+    fn rejects_invalid_pod_groups() {
         let reference = |workload: &str, template: &str| json!({"workload": {"workloadName": workload, "podGroupTemplateName": template}});
         for (policy, reference, want) in [
             (json!({"gang": {"minCount": 1}}), Value::Null, vec![]),
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn specs_do_not_change() {
+    fn specs_are_immutable() {
         let old = json!({"spec": {"schedulingPolicy": {"basic": {}}, "disruptionMode": "Pod",
             "podGroupTemplates": [{"name": "a"}]}});
         for (member, value, want) in [
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_keep_their_group_where_there_are_groups() {
+    fn pods_keep_their_group_when_pod_groups_are_enabled() {
         for (resource, path) in [("pods", "/spec"), ("podtemplates", "/template/spec")] {
             let rules = crate::strategy("", resource);
             let mut object = json!({"spec": {}, "template": {"spec": {}}});

@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn names_field_labels() {
+    fn converts_field_labels_and_rejects_unsupported_ones() {
         for (group, resource, version, label, want) in [
             ("", "pods", "v1", "spec.nodeName", Ok("spec.nodeName")),
             ("", "pods", "v1", "spec.host", Ok("spec.nodeName")),
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_go_with_their_grace_period() {
+    fn running_pods_are_deleted_gracefully() {
         let pods = strategy("", "pods");
         let running = json!({"spec": {"nodeName": "n", "terminationGracePeriodSeconds": 30}, "status": {"phase": "Running"}});
         for (pod, requested, want) in [

@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn names_line_and_field() {
+    fn errors_include_line_and_field() {
         for (text, why) in [
             ("names: a\n", "line 1: names: expected a list, found a string"),
             (

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tokens_go_round() {
+    fn tokens_round_trip_and_invalid_ones_are_rejected() {
         let text = Continue::encode(7, "ns/a\0".into());
         let token = Continue::decode(&text).unwrap();
         assert_eq!((token.rv, token.start.as_str()), (7, "ns/a\0"));

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn next_times() {
+    fn computes_the_next_time_and_rejects_invalid_schedules() {
         let from: Timestamp = "2026-01-31T23:59:30Z".parse().unwrap();
         for (text, want) in [
             ("* * * * *", "2026-02-01T00:00:00Z"),

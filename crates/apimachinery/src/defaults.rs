@@ -54,7 +54,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn applies() {
+    fn applies_schema_defaults_recursively() {
         let schema = Schema::custom(&json!({"type": "object", "properties": {
             "spec": {"type": "object", "default": {}, "properties": {
                 "size": {"type": "integer", "default": 3},

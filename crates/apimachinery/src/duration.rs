@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trips() {
+    fn parses_and_formats_go_durations() {
         for (text, nanos, printed) in [
             ("1h30m", 5_400_000_000_000, "1h30m0s"),
             ("1.5s", 1_500_000_000, "1.5s"),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn ages() {
+    fn formats_ages_like_kubectl() {
         for (seconds, want) in [
             (5, "5s"),
             (119, "119s"),

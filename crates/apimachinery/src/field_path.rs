@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prints() {
+    fn formats_fields_indexes_and_keys() {
         let p = Path::new("spec").child("containers").index(0).child("ports").key("a/b");
         assert_eq!(p.to_string(), "spec.containers[0].ports[a/b]");
         assert_eq!(Path::root().child("x").to_string(), "x");

@@ -312,7 +312,7 @@ mod tests {
 
     /// `formats.tsv` holds what upstream's v1.36 answers: format, whether the text fits, the text as JSON.
     #[test]
-    fn texts_fit_formats_as_upstream_has_it() {
+    fn format_validation_matches_upstream() {
         let mut different = Vec::new();
         for line in include_str!("formats.tsv").lines() {
             let columns: Vec<&str> = line.splitn(3, '\t').collect();

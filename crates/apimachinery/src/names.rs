@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn generates() {
+    fn generated_names_have_a_random_suffix_and_bounded_length() {
         let name = generate("web-");
         assert!(name.starts_with("web-") && name.len() == 9, "{name}");
         assert_eq!(generate(&"x".repeat(100)).len(), MAX_GENERATED);

@@ -449,7 +449,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_in_order() {
+    fn json_starts_with_kind_and_api_version() {
         let value =
             json!({"apiVersion": "v1", "data": {"a": "b"}, "kind": "ConfigMap", "metadata": {"name": "x"}});
         let body = serde_json::to_vec(&InOrder(value.as_object().unwrap())).unwrap();
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn managed_fields_apart() {
+    fn managed_fields_are_split_off_when_decoding() {
         let managed = json!([{"manager": "a\"]}", "fieldsV1": {"f:metadata": {"f:labels": {}}}}]);
         let object =
             |metadata: Value| json!({"kind": "Pod", "metadata": metadata, "spec": {"managedFields": [1]}});
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_of_their_revision() {
+    fn cached_protobuf_matches_the_revision() {
         let schema = crate::schema::for_kind("", "v1", "ConfigMap").unwrap();
         let body = r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"x"}}"#;
         let first = Encoded::new(Bytes::from(body), 7, |_| vec![]).unwrap();
@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_nobody_asks_for_are_forgotten() {
+    fn unused_cached_protobuf_is_evicted() {
         let schema = crate::schema::for_kind("", "v1", "ConfigMap").unwrap();
         let body = r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"x"}}"#;
         let object = Encoded::new(Bytes::from(body), 7, |_| vec![]).unwrap();

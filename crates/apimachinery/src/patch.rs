@@ -423,7 +423,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn strategic() {
+    fn applies_strategic_merge_patches() {
         let schema = schema::for_kind("", "v1", "Pod").unwrap();
         let pod = json!({"metadata": {"name": "x", "labels": {"a": "1", "b": "2"}, "finalizers": ["f", "g"]},
             "spec": {"nodeName": "n", "containers": [
@@ -530,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn json_and_merge() {
+    fn applies_json_and_merge_patches() {
         let target = json!({"a": {"b": 1, "c": [1, 2]}});
         for (patch, want) in [
             (
@@ -577,7 +577,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_object_of_its_type() {
+    fn reports_type_mismatches_in_patched_objects() {
         let pod = schema::for_kind("", "v1", "Pod").unwrap();
         for (value, want) in [
             (json!({"metadata": {"labels": {"a": "b"}}, "spec": {"priority": 1, "nodeName": null}}), None),

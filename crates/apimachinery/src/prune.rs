@@ -96,7 +96,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn nulls_go_where_none_are_allowed() {
+    fn non_nullable_nulls_are_pruned() {
         let text = json!({"type": "string"});
         let schema = Schema::custom(
             &json!({"type": "object", "properties": {"spec": {"type": "object", "properties": {
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_hand_their_preserving_down_to_items() {
+    fn list_items_inherit_preserve_unknown_fields() {
         let item = json!({"type": "object", "properties": {"known": {"type": "object"}}});
         let list = |items: &Value| json!({"type": "array", "items": items});
         let keeps = |mut schema: Value| {
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn prunes() {
+    fn prunes_and_reports_unknown_fields() {
         let schema = Schema::custom(&json!({"type": "object", "properties": {
             "spec": {"type": "object", "properties": {
                 "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": true},

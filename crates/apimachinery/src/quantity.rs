@@ -334,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn canonical_forms() {
+    fn canonicalizes_quantities() {
         for (text, want) in [
             ("0", "0"),
             ("0Mi", "0"),
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses() {
+    fn rejects_invalid_formats_and_suffixes() {
         for (text, want) in [
             ("", ParseError::Format),
             ("1 Mi", ParseError::Format),
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn arithmetic_and_order() {
+    fn adds_subtracts_compares_and_rounds() {
         let q = |s: &str| Quantity::parse(s).unwrap();
         assert_eq!((q("1Gi") + q("512Mi")).to_string(), "1536Mi");
         assert_eq!((q("1") - q("100m")).to_string(), "900m");

@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn counts() {
+    fn computes_usage_per_resource() {
         let container = json!({"resources": {"requests": {"cpu": "1", "example.com/gpu": "2"}, "limits": {"memory": "1Gi"}}});
         for (group, resource, object, want) in [
             ("apps", "deployments", json!({}), "count/deployments.apps=1"),
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn scopes() {
+    fn matches_pods_against_quota_scopes() {
         let pod =
             json!({"spec": {"activeDeadlineSeconds": 5, "priorityClassName": "high", "containers": [{}]}});
         for (scope, operator, values, want) in [
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn names_what_is_missing() {
+    fn reports_missing_requests_and_limits() {
         let pod = json!({"spec": {"containers": [{"name": "b"}, {"name": "a"}, {"name": "c", "resources": {"requests": {"cpu": "1"}}}]}});
         assert_eq!(
             missing("", "pods", &pod, &["requests.cpu", "pods", "limits.memory"]).unwrap(),

@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds() {
+    fn looks_up_resources_and_their_storage_details() {
         let pods = find("", "v1", "pods").unwrap();
         assert_eq!((pods.kind, pods.namespaced, pods.storage_prefix()), ("Pod", true, "pods"));
         assert_eq!(pods.subresource("eviction").unwrap().group, Some("policy"));

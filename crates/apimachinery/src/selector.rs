@@ -583,7 +583,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn label_selectors() {
+    fn parses_formats_and_matches_label_selectors() {
         for (text, printed, labels, want) in [
             ("", "", json!({}), true),
             ("a=b", "a=b", json!({"a": "b"}), true),
@@ -618,7 +618,7 @@ mod tests {
     }
 
     #[test]
-    fn label_selector_values() {
+    fn converts_structured_label_selectors() {
         let s = LabelSelector::from_value(&json!({"matchLabels": {"a": "b"}, "matchExpressions": [
             {"key": "c", "operator": "In", "values": ["d"]}]}))
         .unwrap();
@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn field_selectors() {
+    fn parses_formats_and_matches_field_selectors() {
         let s = FieldSelector::parse("metadata.name=a,spec.nodeName!=b").unwrap();
         assert_eq!(s.required("metadata.name"), Some("a"));
         assert!(s.matches_with(|f| (f == "metadata.name").then_some("a")));

@@ -565,7 +565,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts() {
+    fn codes_and_messages_match_upstream() {
         let spec = Path::new("spec");
         for (status, code, message) in [
             (Status::not_found("deployments", "apps", "x"), 404, r#"deployments.apps "x" not found"#),
@@ -611,7 +611,7 @@ mod tests {
     }
 
     #[test]
-    fn json_shape() {
+    fn serializes_fields_in_upstream_order() {
         let value = Status::not_found("pods", "", "x").to_value();
         assert_eq!(
             value,

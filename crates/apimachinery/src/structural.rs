@@ -445,7 +445,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn validates() {
+    fn validates_against_the_schema_with_ratcheting() {
         let schema = json!({"type": "object", "required": ["spec"], "properties": {"spec": {"type": "object",
             "required": ["name"], "properties": {
             "name": {"type": "string", "pattern": "^[a-z]+$", "minLength": 2, "maxLength": 4},

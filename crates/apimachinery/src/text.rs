@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_editors_write() {
+    fn decodes_utf8_and_utf16_and_reports_invalid_lines() {
         let text = "a: Zürich 😀\nb\n";
         let units =
             |to_bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(to_bytes).collect::<Vec<u8>>();

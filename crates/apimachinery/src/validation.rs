@@ -424,7 +424,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names() {
+    fn validates_name_formats() {
         for (check, good, bad) in [
             (
                 dns1123_label as fn(&str) -> Vec<String>,
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses() {
+    fn validates_ips_and_cidrs() {
         let p = Path::new("ip");
         assert!(ip(&p, "10.0.0.1").is_empty() && ip(&p, "fd00::1").is_empty());
         assert!(!ip(&p, "010.0.0.1").is_empty() && !ip(&p, "FD00::1").is_empty());

@@ -143,7 +143,7 @@ proptest! {
     }
 
     #[test]
-    fn rubbish_is_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn random_bytes_do_not_panic_decoders(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let pod = schema::for_kind("", "v1", "Pod").unwrap();
         for media_type in [MediaType::Json, MediaType::Yaml, MediaType::Protobuf] {
             let _ = codec::decode(&bytes, media_type, pod, Strictness::Warn);
@@ -160,7 +160,7 @@ proptest! {
     }
 
     #[test]
-    fn almost_protobuf(seed in any::<u64>(), flips in proptest::collection::vec((any::<u16>(), any::<u8>()), 1..8)) {
+    fn corrupted_protobuf_does_not_panic(seed in any::<u64>(), flips in proptest::collection::vec((any::<u16>(), any::<u8>()), 1..8)) {
         let pod = schema::for_kind("", "v1", "Pod").unwrap();
         let mut bytes = protobuf::encode_message(&make(pod, &mut Choices(seed), 0), pod);
         for (at, value) in flips {
@@ -181,7 +181,7 @@ proptest! {
     }
 
     #[test]
-    fn texts(text in ".{0,30}") {
+    fn parsed_strings_round_trip(text in ".{0,30}") {
         if let Ok(q) = quantity::Quantity::parse(&text) {
             prop_assert_eq!(quantity::Quantity::parse(&q.to_string()).unwrap(), q);
         }
@@ -197,7 +197,7 @@ proptest! {
     }
 
     #[test]
-    fn quantities(text in r"[+-]?[0-9]{1,12}(\.[0-9]{0,12})?(n|u|m|k|M|G|T|Ki|Mi|Gi|e3|E-3)?") {
+    fn quantities_round_trip(text in r"[+-]?[0-9]{1,12}(\.[0-9]{0,12})?(n|u|m|k|M|G|T|Ki|Mi|Gi|e3|E-3)?") {
         let q = quantity::Quantity::parse(&text).unwrap();
         let again = quantity::Quantity::parse(&q.to_string()).unwrap();
         prop_assert_eq!(again, q);

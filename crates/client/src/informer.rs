@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn follows_its_source() {
+    async fn source_events_update_the_cache_and_notify_subscribers() {
         let (sender, receiver) = mpsc::unbounded_channel();
         let source = FakeSource(Mutex::new(Some(receiver)));
         let informers = Informers::new(CancellationToken::new());

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_take_a_lease() {
+    fn only_a_free_own_or_expired_lease_can_be_acquired() {
         for (holder, ours, unchanged, want) in
             [("", false, 0, true), ("a", true, 0, true), ("b", false, 14, false), ("b", false, 15, true)]
         {

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths() {
+    fn builds_collection_paths() {
         for (group, version, plural, namespace, want) in [
             ("", "v1", "pods", None, "/api/v1/pods"),
             ("", "v1", "pods", Some("a"), "/api/v1/namespaces/a/pods"),

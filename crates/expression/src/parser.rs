@@ -461,7 +461,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn says_what_is_wrong_and_where() {
+    fn syntax_errors_include_message_and_position() {
         for (source, want) in [
             (
                 "1 +",
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn is_bounded() {
+    fn rejects_deep_nesting_but_accepts_long_logical_chains() {
         for source in ["(".repeat(5000), "-1+".repeat(5000) + "1", "[".repeat(5000), "a.".repeat(5000) + "b"]
         {
             assert!(parse(&source, false).is_err());

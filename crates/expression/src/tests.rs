@@ -19,7 +19,7 @@ fn run(source: &str) -> Result<Json, String> {
 }
 
 #[test]
-fn evaluates() {
+fn evaluates_operators_and_library_functions() {
     for (source, want) in [
         ("1 + 2 * 3", json!(7)),
         ("-7 / 2", json!(-3)),

@@ -216,7 +216,7 @@ mod tests {
 
     /// A little of every target, so that they stay right.
     #[test]
-    fn nothing_is_found_at_once() {
+    fn every_target_passes_a_short_run() {
         for target in TARGETS {
             let mut choices = Choices(1);
             let corpus: Vec<Vec<u8>> =
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn inputs_are_noted() {
+    fn the_last_recorded_input_is_read_back() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("record");
         let file = File::create(&path).unwrap();

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_to_advertise() {
+    fn advertise_address_falls_back_to_a_routable_bind_address() {
         for (advertise, bind, want) in [
             (Some("10.0.0.1"), "0.0.0.0", Some("10.0.0.1")),
             (Some("10.0.0.1"), "10.0.0.2", Some("10.0.0.1")),

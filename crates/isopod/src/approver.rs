@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_makes_new_nodes_only() {
+    fn a_bootstrap_token_cannot_claim_a_ready_node_or_reserved_name() {
         let (ready, lost) = (node("a", "True", "192.0.2.1"), node("a", "Unknown", "192.0.2.1"));
         for (name, present, allowed) in [
             ("a", None, true),
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_serves_under_its_own_names_only() {
+    fn serving_csrs_are_approved_only_for_the_nodes_own_names() {
         let others = [node("b", "True", "192.0.2.2")];
         let reserved = Reserved {
             servers: vec!["192.0.2.1".parse().unwrap()],
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_say_whom_they_name() {
+    fn parses_node_name_and_sans_from_a_csr() {
         let (names, addresses) = (["a".to_owned()], ["192.0.2.3".parse().unwrap()]);
         let subject = crate::pki::Subject {
             common_name: "system:node:a",

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unpacks_what_tools_pack() {
+    fn decompresses_gzip_and_zstd_and_rejects_other_compression() {
         let directory = tempfile::tempdir().unwrap();
         let content = b"an archive of images".repeat(10_000);
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());

@@ -116,7 +116,7 @@ fn archives(directory: &Path) -> Vec<(PathBuf, u64, u64)> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn archives_are_known_by_their_names() {
+    fn archives_are_recognized_by_file_name() {
         let directory = tempfile::tempdir().unwrap();
         for name in ["a.tar", "b.TGZ", "c.tar.zst", "notes.txt", ".d.tar"] {
             std::fs::write(directory.path().join(name), "x").unwrap();

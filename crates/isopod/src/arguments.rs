@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_command_line_goes_before_the_configuration() {
+    fn the_command_line_overrides_the_configuration() {
         let config = "node-name: from-file\ntls-san: [a, b]\ndisable-agent: true\ndata-dir: /nonexistent\nlog-level: debug\nno-such: 1\n";
         let line = complete_line(config, &["isopod", "up", "--node-name", "mine"]).unwrap();
         assert_eq!(
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_leads_to_directories_of_its_own() {
+    fn a_named_cluster_gets_its_own_directories() {
         let line = complete_line("", &["isopod", "status", "--name=blue", "--run-dir=/r"]).unwrap();
         for word in ["--data-dir=/var/lib/isopod-blue", "--write-kubeconfig=/etc/isopod/blue.yaml"] {
             assert!(line.iter().any(|w| w == word), "{line:?}");
@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_first_start_fixed_is_kept() {
+    fn immutable_flags_default_to_their_first_start_values() {
         let directory = tempfile::tempdir().unwrap();
         let fixed = BTreeMap::from([("service-cidr".to_owned(), "10.50.0.0/16".to_owned())]);
         crate::data_dir::claim(directory.path(), &fixed).unwrap();
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_of_the_user_are_absolute() {
+    fn path_flags_are_made_absolute() {
         let here = std::env::current_dir().unwrap();
         for (path, want) in [("data", here.join("data")), ("/data", "/data".into()), ("-", "-".into())] {
             assert_eq!(absolute(path.into()).unwrap(), want);

@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_images_stand_before_and_behind_what_to_do() {
+    fn images_accepts_flags_before_and_after_the_subcommand() {
         for line in [
             "images --run-dir /r import a.tar",
             "images import --run-dir /r a.tar",
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_of_others_get_their_own_arguments() {
+    fn arguments_are_passed_through_to_external_tools() {
         for (line, arguments) in [
             ("kubectl get pods -A --run-dir x", "get pods -A --run-dir x"),
             ("kubectl --name blue get pods", "get pods"),

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn unusable_flags_are_named() {
+    fn errors_name_the_rejected_component_flag() {
         let kubelet = |arg: &str| {
             let node = NodeFlags { kubelet_arg: words(arg), ..NodeFlags::default() };
             node.kubelet().err().map(|error| error.to_string()).unwrap_or_default()

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_file_is_said() {
+    fn invalid_files_are_reported() {
         for (file, word) in [
             (b"- node-name\n".as_slice(), "flags by their names"),
             (b"node-name: {a: b}\n", "node-name: expected"),
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_beside_the_file_comes_after_it() {
+    fn drop_in_files_are_read_after_the_main_file() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("config.yaml");
         let beside = directory.path().join("config.yaml.d");

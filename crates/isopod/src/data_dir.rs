@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_somebody_else_is_left_alone() {
+    fn a_foreign_directory_is_not_deleted() {
         let directory = tempfile::tempdir().unwrap();
         // The names are Isopod's, the content is not.
         files(directory.path(), &["thesis.txt", "etcd/notes", "pki/ca.crt", "containerd/config.toml"]);
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn an_own_directory_goes_whole() {
+    fn a_directory_without_foreign_files_is_deleted_entirely() {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path().join("data");
         claim(&data, &BTreeMap::new()).unwrap();
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_of_what_is_fixed_names_both_values() {
+    fn changing_an_immutable_flag_reports_both_values() {
         let directory = tempfile::tempdir().unwrap();
         let flags = |cidr: &str| BTreeMap::from([("service-cidr".to_owned(), cidr.to_owned())]);
         claim(directory.path(), &flags("10.96.0.0/16")).unwrap();

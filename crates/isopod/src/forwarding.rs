@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_off_goes_off_again_unless_others_need_it() {
+    fn forwarding_is_restored_unless_bridges_or_tunnels_exist() {
         for (interface, left) in
             [("eth0/device", "0"), ("docker0/bridge", "1"), ("tun0/tun_flags", "1"), ("lo", "0")]
         {

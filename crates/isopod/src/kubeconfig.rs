@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_known_by_its_authority() {
+    fn a_cluster_is_identified_by_its_ca() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config");
         std::fs::write(&path, config("isopod-admin")).unwrap();

@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_is_read_with_those_below_it() {
+    fn directories_are_read_recursively() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
         std::fs::create_dir(path.join("more")).unwrap();

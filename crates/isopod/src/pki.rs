@@ -352,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leaves_are_kept_until_they_lack_a_name() {
+    fn leaf_certificates_are_reused_until_a_san_is_missing() {
         let directory = std::env::temp_dir().join(format!("isopod-pki-{}", std::process::id()));
         let pki = Pki::open(&directory).unwrap();
         let one = ["localhost".to_owned()];
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_authority_is_accepted_by_those_who_know_the_old_one() {
+    fn certificates_verify_across_ca_rotation() {
         let directory = std::env::temp_dir().join(format!("isopod-authority-{}", std::process::id()));
         let names = ["localhost".to_owned()];
         let subject =

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn code_that_was_given_back_still_runs() {
+    fn released_code_pages_still_execute() {
         let code = code().expect("this test is code");
         assert!(code.contains(&(code_around as *const () as usize)));
         give_back(&code);

@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_isopod_server_of_the_same_directory_is_taken_for_one() {
+    fn a_server_process_is_identified_by_program_and_run_directory() {
         let words = |line: &str| line.replace(' ', "\0").into_bytes();
         for (exe, command, environment, want) in [
             ("/usr/bin/isopod", "isopod server", "", true),

@@ -345,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_modes() {
+    fn parses_octal_and_decimal_file_modes() {
         for (text, want) in [
             ("600", Some(0o600)),
             ("0644", Some(0o644)),
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_addresses() {
+    fn nth_address_stays_within_the_cidr() {
         for (range, n, want) in [
             ("10.96.0.0/16", 1, Some("10.96.0.1")),
             ("10.96.0.0/16", 10, Some("10.96.0.10")),

@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lifetimes_are_read_as_go_and_people_write_them() {
+    fn parses_ttls_as_go_durations_or_days() {
         for (text, seconds) in [
             ("0", Some(0)),
             ("30m", Some(1800)),
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_tell_how_long_tokens_last() {
+    fn token_list_shows_the_remaining_ttl() {
         let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         for (expiration, ttl) in [
             (None, "<forever>"),

@@ -158,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn services_are_known_by_control_groups() {
+    fn the_unit_is_derived_from_the_cgroup() {
         for (cgroups, want) in [
             ("0::/system.slice/isopod.service\n", Some("isopod.service")),
             ("5:cpu:/\n1:name=systemd:/system.slice/isopod.service\n0::/\n", Some("isopod.service")),

@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_holds_what_was_put_in() {
+    fn the_archive_contains_the_manifest_and_added_entries() {
         let mut image = Image::new(RunConfig { command: vec!["/bin/x".into()], ..RunConfig::default() });
         image.file("/bin/x", 0o755, "hello").link("/x", "bin/x").directory("/tmp", 0o1777, (0, 0));
         let mut bytes = Vec::new();

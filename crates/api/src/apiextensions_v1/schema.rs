@@ -653,7 +653,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_wrong_with_schemas() {
+    fn rejects_invalid_schemas() {
         for (properties, want) in [
             (
                 json!({"a": {}}),
@@ -756,7 +756,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_on_fields_that_the_schema_has() {
+    fn value_validations_must_refer_to_declared_fields() {
         let schema = json!({"type": "object", "properties": {"a": {"type": "object"}},
             "anyOf": [{"required": ["b"]}, {"properties": {"a": {"properties": {"c": {"minLength": 1}}}}}],
             "not": {"properties": {"b": {}}}});

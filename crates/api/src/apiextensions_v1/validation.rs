@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_definitions() {
+    fn rejects_invalid_crds() {
         type Change = fn(&mut Value);
         let cases: Vec<(Change, &[&str])> = vec![
             (|_| {}, &[]),

@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_workloads() {
+    fn rejects_invalid_workloads() {
         type Change = fn(&mut Value);
         let cases: Vec<(&str, Change, &[&str])> = vec![
             ("deployments", |_| {}, &[]),
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_change() {
+    fn updates_cannot_change_immutable_fields() {
         let old = workload("statefulsets", |_| {});
         let mut new = old.clone();
         new["spec"]["replicas"] = json!(7);

@@ -641,7 +641,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_jobs() {
+    fn rejects_invalid_jobs() {
         type Change = fn(&mut Value);
         let cases: Vec<(Change, &[&str])> = vec![
             (
@@ -664,7 +664,7 @@ mod tests {
     }
 
     #[test]
-    fn schedules() {
+    fn validates_cron_schedules_and_index_ranges() {
         for (text, good) in [
             ("*/5 * * * *", true),
             ("0 0 1 JAN mon-fri", true),

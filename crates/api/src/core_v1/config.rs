@@ -416,14 +416,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_becomes_data() {
+    fn string_data_is_merged_into_data() {
         let mut secret = json!({"data": {"a": "AA=="}, "stringData": {"b": "hi"}});
         secret_defaults(&mut secret);
         assert_eq!(secret, json!({"type": "Opaque", "data": {"a": "AA==", "b": "aGk="}}));
     }
 
     #[test]
-    fn limits_follow_each_other() {
+    fn limit_range_defaults_derive_from_max_and_min() {
         let mut range = json!({"spec": {"limits": [{"type": "Container", "max": {"cpu": "2"}, "min": {"memory": "1Mi"}}]}});
         limit_range_defaults(&mut range);
         assert_eq!(

@@ -497,7 +497,7 @@ mod tests {
     }
 
     #[test]
-    fn claims() {
+    fn validates_claims_and_resizes_only_bound_ones() {
         let claim = json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}});
         assert_eq!(texts(&validate_claim(&claim)), Vec::<String>::new());
         assert_eq!(
@@ -515,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes() {
+    fn local_volumes_require_node_affinity() {
         let volume = json!({"spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"}, "local": {"path": "/x"}}});
         assert_eq!(
             texts(&validate_volume(&volume)),

@@ -627,7 +627,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fills_services() {
+    fn applies_service_defaults() {
         for (mut service, want) in [
             (
                 json!({"spec": {"ports": [{"port": 80}]}}),
@@ -648,7 +648,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_services() {
+    fn rejects_invalid_services() {
         for (spec, want) in [
             (json!({"ports": [{"port": 80}]}), None),
             (json!({"clusterIP": "None"}), None),
@@ -683,7 +683,7 @@ mod tests {
     }
 
     #[test]
-    fn gives_up_what_the_old_kind_had() {
+    fn updates_keep_allocations_unless_the_type_change_drops_them() {
         let old = json!({"spec": {"type": "NodePort", "clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"],
             "externalTrafficPolicy": "Cluster", "ports": [{"port": 80, "nodePort": 30000, "protocol": "TCP"}]}});
         let mut new = old.clone();

@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn ingresses() {
+    fn validates_ingress_specs() {
         let backend = json!({"service": {"name": "s", "port": {"number": 80}}});
         for (spec, want) in [
             (json!({"defaultBackend": backend}), None),
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn policies() {
+    fn validates_network_policies() {
         for (spec, want) in [
             (
                 json!({"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}], "ports": [{"port": 80, "endPort": 90}]}]}),
@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_and_addresses() {
+    fn validates_service_cidrs_and_ip_address_names() {
         assert_eq!(ip_name("10.0.0.1", false), Vec::<String>::new());
         assert_eq!(ip_name("2001:DB8::1", false).len(), 1);
         assert_eq!(

@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_given_was_asked_for() {
+    fn allocation_results_must_refer_to_requests() {
         let old =
             json!({"spec": {"devices": {"requests": [{"name": "r", "firstAvailable": [{"name": "s"}]}]}}});
         let result = |request: &str| json!({"request": request, "driver": "d.x", "pool": "p", "device": "e"});

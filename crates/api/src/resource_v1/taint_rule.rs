@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_taint_is_as_old_as_its_effect() {
+    fn time_added_is_reset_when_the_effect_changes() {
         const OLD: &str = "2026-01-01T00:00:00Z";
         const NOW: &str = "2026-01-02T00:00:00Z";
         const OTHER: &str = "2026-01-01T12:00:00Z";

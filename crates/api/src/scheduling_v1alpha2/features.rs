@@ -110,7 +110,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_is_switched_off_is_dropped_unless_it_is_stored() {
+    fn disabled_fields_are_dropped_unless_already_stored() {
         let off = Features::default();
         let topology = Features { topology: true, ..off };
         let all = Features { topology: true, preemption: true, devices: true, ..off };
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_the_features_of_groups() {
+    fn rejects_invalid_feature_gated_fields() {
         let claim = |name: &str| json!({"name": name, "resourceClaimName": "c"});
         let too_many = ["a", "b", "c", "d", "e"].map(claim);
         for (group, want) in [

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rows_are_of_columns_and_say_something() {
+    fn every_description_belongs_to_a_column_and_is_not_empty() {
         for row in ROWS.lines().map(|line| line.split('\t').collect::<Vec<_>>()) {
             let [group, resource, name] = row[..3] else { panic!("{row:?}") };
             let columns = crate::table::columns(group, resource);

@@ -213,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds() {
+    fn finds_values_by_json_path() {
         let object = json!({"spec": {"replicas": 3, "a.b/c": "x"}, "status": {"conditions": [
             {"type": "Ready", "status": "True"}, {"type": "Other", "status": "False"}]}});
         for (path, want) in [

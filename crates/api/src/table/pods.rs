@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ready_status_restarts() {
+    fn computes_the_ready_status_and_restarts_columns() {
         let now: Timestamp = "2026-01-01T01:00:00Z".parse().unwrap();
         let two = json!([{"name": "a"}, {"name": "b"}]);
         for (spec, status, meta, want) in [

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn rows() {
+    fn renders_cells_of_built_in_resources() {
         let now: Timestamp = "2026-01-01T01:00:00Z".parse().unwrap();
         let meta = json!({"name": "x", "creationTimestamp": "2026-01-01T00:00:00Z",
             "labels": {"node-role.kubernetes.io/control-plane": ""}});

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn canonical_values() {
+    fn decoding_canonicalizes_values() {
         let decoded = decode_kind(
             "",
             "Pod",
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn complaints() {
+    fn reports_unknown_and_duplicate_fields() {
         let decoded = decode_kind(
             "",
             "Pod",
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn errors() {
+    fn decode_errors_match_go() {
         for (kind, text, message) in [
             ("Pod", "[]", "json: cannot unmarshal array into Go value of type v1.Pod"),
             (
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn strict_and_applied() {
+    fn strict_and_apply_decoding_reject_unknown_fields() {
         let schema = schema::for_kind("", "v1", "Pod").unwrap();
         let text = br#"{"spec":{"hostNetwork":false},"a":1,"b":2}"#;
         let error = decode(text, MediaType::Json, schema, Strictness::Strict).unwrap_err();

@@ -109,7 +109,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn as_go_writes_them() {
+    fn formats_numbers_like_go() {
         for (read, written) in [
             ("3", "3"),
             ("3.0", "3"),

@@ -750,7 +750,7 @@ mod tests {
     }
 
     #[test]
-    fn round_trips() {
+    fn objects_round_trip() {
         for (group, version, kind, value) in [
             (
                 "",
@@ -829,7 +829,7 @@ mod tests {
     }
 
     #[test]
-    fn known_bytes() {
+    fn encodes_a_config_map_to_the_expected_bytes() {
         let schema = schema::for_kind("", "v1", "ConfigMap").unwrap();
         let value =
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "x"}, "data": {"a": "b"}});
@@ -838,7 +838,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_and_frames() {
+    fn lists_and_watch_frames_round_trip() {
         let pod = schema::for_kind("", "v1", "Pod").unwrap();
         let list = schema::for_kind("", "v1", "PodList").unwrap();
         let value = canonical(&json!({"metadata": {"name": "a"}}), pod);
@@ -864,7 +864,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_rubbish() {
+    fn rejects_malformed_input() {
         let pod = schema::for_kind("", "v1", "Pod").unwrap();
         for bytes in [
             &b""[..],

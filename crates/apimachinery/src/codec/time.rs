@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn normalizes() {
+    fn normalizes_times_to_utc_and_rejects_invalid_ones() {
         for (text, want) in [
             ("2024-02-29T23:59:59Z", Some("2024-02-29T23:59:59Z")),
             ("2023-02-29T23:59:59Z", None),

@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn algebra() {
+    fn set_operations_handle_nested_members() {
         let a = || set(json!({"f:a": {}, "f:b": {".": {}, "f:c": {}}, "f:d": {"f:e": {}}}));
         let b = set(json!({"f:b": {}, "f:d": {"f:e": {}, "f:f": {}}}));
         let mut u = a();
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn prints() {
+    fn formats_paths_and_rejects_malformed_sets() {
         let s = set(
             json!({"f:spec": {"f:containers": {"k:{\"name\":\"a\"}": {".": {}, "f:image": {}}}, "f:x": {"v:\"y\"": {}}}}),
         );

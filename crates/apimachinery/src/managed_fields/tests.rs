@@ -39,7 +39,7 @@ const T1: &str = "2024-01-01T00:00:01Z";
 const T2: &str = "2024-01-01T00:00:02Z";
 
 #[test]
-fn what_stays_in_a_set_stays_with_its_owner() {
+fn an_update_owns_only_the_set_elements_it_adds() {
     let mut first = object(json!({"replicas": 1}));
     update(None, &mut first, deployment(), &writer("one", T1));
     // Nobody owns what admission added.
@@ -106,7 +106,7 @@ fn status_is_not_owned_through_the_object() {
 }
 
 #[test]
-fn applies() {
+fn apply_merges_prunes_and_detects_conflicts() {
     let w = writer("a", T1);
     let first = apply(
         None,
@@ -167,7 +167,7 @@ fn applies() {
 }
 
 #[test]
-fn applies_over_updates() {
+fn apply_conflicts_with_updaters_unless_forced() {
     let mut live = object(json!({"replicas": 1, "paused": true}));
     update(None, &mut live, deployment(), &writer("kubectl-create", T1));
     let live = stored(live);
@@ -186,7 +186,7 @@ fn applies_over_updates() {
 }
 
 #[test]
-fn refuses() {
+fn rejects_invalid_apply_requests() {
     let config = json!({"apiVersion": "v1", "kind": "Deployment"});
     assert_eq!(apply(None, &config, deployment(), &writer("a", T1), false).unwrap_err().code, 400);
     let mut config = applied(json!({}));
@@ -199,7 +199,7 @@ fn refuses() {
 }
 
 #[test]
-fn caps_updaters() {
+fn excess_update_managers_merge_into_ancient_changes() {
     let mut live = stored(object(json!({"replicas": 0})));
     update(None, &mut live, deployment(), &writer("m-00", T1));
     for i in 1..15 {
@@ -215,7 +215,7 @@ fn caps_updaters() {
 }
 
 #[test]
-fn custom_resources() {
+fn apply_tracks_fields_of_custom_resources() {
     let schema = Schema::custom(&json!({"type": "object", "properties": {"spec": {"type": "object",
         "x-kubernetes-preserve-unknown-fields": true, "properties": {"items": {"type": "array",
         "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["id"], "items": {"type": "object",

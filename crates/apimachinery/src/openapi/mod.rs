@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn members_are_named_once() {
+    fn documents_have_no_duplicate_keys() {
         let distinct = |what: &str, bytes: &[u8]| {
             if let Err(error) = serde_json::from_slice::<Distinct>(bytes) {
                 panic!("{what}: {error}");
@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_fields_are() {
+    fn documents_describe_fields_and_operations() {
         let apps = parse(&v3_for_group("apps", "v1").unwrap());
         let schemas = &apps["components"]["schemas"];
         let strategy = &schemas["io.k8s.api.apps.v1.DeploymentStrategy"]["properties"];
@@ -634,7 +634,7 @@ mod tests {
     }
 
     #[test]
-    fn version_3() {
+    fn generates_v3_documents_for_all_groups() {
         for path in v3_paths() {
             let (group, version) = match path.split('/').collect::<Vec<_>>()[..] {
                 ["api", version] => ("", version.to_owned()),
@@ -701,7 +701,7 @@ mod tests {
     }
 
     #[test]
-    fn version_2() {
+    fn v2_and_v3_documents_include_custom_resources() {
         let custom = CustomResource {
             group: "example.com".into(),
             version: "v1".into(),

@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn schemas() {
+    fn encodes_schemas_as_protobuf() {
         for (schema, want) in [
             (json!({"$ref": "#/definitions/a"}), r##"1"#/definitions/a""##),
             (json!({"type": "object", "required": ["a", "b"]}), r#"19"a" 19"b" 22{1"object"}"#),
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn documents() {
+    fn encodes_documents_as_protobuf() {
         let mut document = Document::default();
         let path = json!({"name": "p", "in": "path", "required": true, "type": "string"});
         let query = json!({"name": "q", "in": "query", "type": "string", "uniqueItems": true});

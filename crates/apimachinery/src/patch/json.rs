@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn operations() {
+    fn applies_valid_operations() {
         let target = json!({"a": {"b": 1, "c": [1, 2], "n": null}, "x/y": 1, "t~1": 2});
         let with = |pointer: &str, value: Value| {
             let mut target = target.clone();
@@ -396,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn refused() {
+    fn rejects_failing_and_unknown_operations() {
         let target = json!({"a": {"b": 1, "c": [1, 2]}});
         for (patch, why) in [
             (r#"[{"op":"test","path":"/a/b","value":2}]"#, "testing value /a/b failed: test failed"),
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn mistyped_and_superfluous() {
+    fn reports_mistyped_duplicate_and_unknown_fields() {
         let mistyped = |patch: &str| JsonPatch::decode(patch.as_bytes()).unwrap().mistyped();
         assert_eq!(mistyped(r#"[{"op":"add","path":"/a","from":null}]"#), None);
         assert_eq!(

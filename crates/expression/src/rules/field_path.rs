@@ -99,7 +99,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn resolves() {
+    fn resolves_field_paths_against_the_schema() {
         let schema = json!({"properties": {"spec": {"properties": {"a.b": {"type": "string"},
             "labels": {"additionalProperties": {"type": "string"}}}}}});
         for (path, want) in [

@@ -186,7 +186,7 @@ fn checked(schema: &Json) -> Vec<String> {
 }
 
 #[test]
-fn definitions_are_checked() {
+fn invalid_rules_in_a_crd_are_rejected() {
     let properties = json!({"a": {"type": "integer"}, "s": {"type": "string"}, "l": {"type": "array", "items": {"type": "string"}}});
     let at = "schema.properties[spec].x-kubernetes-validations[0]";
     for (rule, want) in [

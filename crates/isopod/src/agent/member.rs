@@ -180,7 +180,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn servers_follow_the_one_that_was_named() {
+    fn the_configured_server_is_listed_first() {
         let slice = json!({"addressType": "IPv4", "ports": [{"name": "https", "port": 6443}],
             "endpoints": [{"addresses": ["192.0.2.1"]}, {"addresses": ["192.0.2.2"]}]});
         let slice: EndpointSlice = serde_json::from_value(slice).unwrap();

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::control_plane::{ControlPlane, PATIENCE};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_goes_to_the_one_domain_that_has_room_for_it() {
+async fn a_group_is_scheduled_to_the_topology_domain_that_fits_it() {
     let plane = ControlPlane::with_groups(Features { topology: true, ..Features::default() }).await;
     for name in ["b1", "b2"] {
         plane.add_node(name, "2", json!({"rack": "b"})).await;
@@ -95,7 +95,7 @@ async fn groups_evict_and_are_evicted_as_a_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_is_evicted_for_a_group_that_would_not_fit_even_so() {
+async fn no_pod_is_preempted_for_a_group_that_still_would_not_fit() {
     let plane = ControlPlane::with_groups(Features { preemption: true, ..Features::default() }).await;
     plane.create_pod("lesser", "1", json!({})).await;
     plane.create_pod("same", "1", json!({"priorityClassName": "high"})).await;

@@ -45,7 +45,7 @@ async fn a_gang_gets_its_nodes_together_or_not_at_all() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn others_go_where_that_is_enough_for_the_whole_gang() {
+async fn pods_are_preempted_when_the_whole_gang_then_fits() {
     let plane = ControlPlane::with_groups(Features::default()).await;
     plane.create_pod("lesser", "2", json!({})).await;
     plane.create_pod("least", "1", json!({})).await;
@@ -57,7 +57,7 @@ async fn others_go_where_that_is_enough_for_the_whole_gang() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pods_wait_for_their_group_and_a_basic_one_takes_what_there_is() {
+async fn pods_wait_for_their_group_and_basic_groups_schedule_partially() {
     let plane = ControlPlane::with_groups(Features::default()).await;
     plane.create_pod("blocker", "2", json!({"priorityClassName": "high"})).await;
     plane.create_members(&["a", "b", "c"]).await;
@@ -72,7 +72,7 @@ async fn pods_wait_for_their_group_and_a_basic_one_takes_what_there_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_pod_groups_nobody_waits() {
+async fn scheduling_group_is_dropped_when_pod_groups_are_disabled() {
     let plane = ControlPlane::start(&[], Features::default()).await;
     plane.create_members(&["a"]).await;
     plane.pods_become(&["a: node"]).await;

@@ -408,7 +408,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_pod_ends_before_it_is_told_to() {
+    fn a_negative_grace_period_becomes_one_second() {
         for (said, want) in [(-1, 1), (0, 0), (5, 5)] {
             let mut value = json!({"spec": {"containers": [], "terminationGracePeriodSeconds": said}});
             pod(&mut value);
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn pulls_latest_always() {
+    fn pull_policy_defaults_to_always_for_the_latest_tag() {
         for (image, want) in [
             ("nginx", "Always"),
             ("nginx:latest", "Always"),
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn fills_a_pod() {
+    fn pod_defaults_are_applied_idempotently() {
         let mut got = json!({"spec": {"hostNetwork": true,
             "containers": [{"name": "c", "image": "i", "ports": [{"containerPort": 80}],
                 "resources": {"limits": {"cpu": "1"}, "requests": {"memory": "1Gi"}},

@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quality_of_service() {
+    fn qos_class_derives_from_cpu_and_memory() {
         let spec = |containers: Value| json!({"spec": {"containers": containers}});
         let full =
             json!({"limits": {"cpu": "1", "memory": "1Gi"}, "requests": {"cpu": "1000m", "memory": "1Gi"}});
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn subresources_change_only_theirs() {
+    fn subresources_update_only_their_own_fields() {
         let old = json!({"metadata": {"name": "a"}, "spec": {"nodeName": "n", "containers": [{"name": "c", "image": "i"}]}, "status": {"phase": "Running"}});
         let mut new = json!({"metadata": {"name": "a", "labels": {"x": "y"}}, "spec": {"nodeName": "m",
             "containers": [{"name": "c", "image": "j", "resources": {"limits": {"cpu": "1"}}}],

@@ -610,7 +610,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_pods() {
+    fn rejects_invalid_pods() {
         type Change = fn(&mut Value);
         let cases: Vec<(Change, &[&str])> = vec![
             (|_| {}, &[]),
@@ -702,7 +702,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_change() {
+    fn updates_cannot_change_immutable_fields() {
         let old = pod(|p| p["spec"]["tolerations"] = json!([{"key": "a", "operator": "Exists"}]));
         type Change = fn(&mut Value);
         let cases: Vec<(Change, Option<&str>)> = vec![
@@ -747,7 +747,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_ended_stays_ended() {
+    fn terminated_containers_restart_only_if_the_policy_allows() {
         for (policy, code, ok) in
             [("Never", 1, false), ("OnFailure", 0, false), ("OnFailure", 1, true), ("Always", 0, true)]
         {

@@ -348,7 +348,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn advice_about_pods() {
+    fn pod_warnings_are_returned_only_on_create() {
         let spec = |spec: Value| json!({"metadata": {"name": "p"}, "spec": spec});
         let container = |more: Value| {
             let mut container = json!({"name": "c", "image": "i"});
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn advice_about_workloads() {
+    fn workload_warnings_are_returned_on_create_and_spec_change() {
         let deployment = |generation: i64| {
             json!({"metadata": {"name": "a.b", "generation": generation},
                 "spec": {"template": {"spec": {"imagePullSecrets": [{"name": "s"}, {"name": "s"}], "containers": []}}}})

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn nesting_costs_little() {
+    fn nesting_depth_is_bounded() {
         let deep = ["[", "{a: ", "- ", "? "].map(|open| open.repeat(1_000_000));
         for text in deep {
             let error = to_json(text.as_bytes()).unwrap_err().message;
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_cost_little() {
+    fn alias_expansion_is_bounded() {
         let chain = |first: &str, next: &dyn Fn(usize) -> String| -> String {
             (1..400)
                 .fold(format!("a: [{}]\na0: &a0 {first}\n", "y,".repeat(20_000)), |text, i| text + &next(i))
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn names_the_line_that_is_no_text() {
+    fn encoding_errors_include_the_line() {
         for (bytes, why) in [
             (&b"a: 1\nb: Z\xfcrich\n"[..], "yaml: line 2: invalid UTF-8; save the file as UTF-8"),
             (b"a: 1\nb: \x07\n", "yaml: line 2: control characters are not allowed"),
