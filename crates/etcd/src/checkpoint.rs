@@ -13,7 +13,9 @@ use parking_lot::RwLock;
 use storage::{Error, Revision};
 
 use crate::cleaner::SYNC_BYTES;
-use crate::command::{put_alarm, put_bytes, put_i64, take_alarm, take_bytes, take_i64, take_u8};
+use crate::command::{
+    put_alarm, put_bytes, put_i64, put_varint, take_alarm, take_bytes, take_i64, take_u8, take_varint,
+};
 use crate::disk::{AppendFile, Disk, ReadFile};
 use crate::files::FileName;
 use crate::frame::{self, Frames};
@@ -298,26 +300,6 @@ fn take_record(input: &mut &[u8], last_key: &mut Key) -> Option<Record> {
         value = (len, u32::from_le_bytes(*crc), Place { file, offset });
     }
     Some(Record::put(key, (create_revision, mod_revision, sub), version, lease, value))
-}
-
-fn put_varint(out: &mut Vec<u8>, mut n: u64) {
-    while n >= 0x80 {
-        out.push(n as u8 | 0x80);
-        n >>= 7;
-    }
-    out.push(n as u8);
-}
-
-fn take_varint(input: &mut &[u8]) -> Option<u64> {
-    let mut n = 0u64;
-    for shift in (0..64).step_by(7) {
-        let byte = take_u8(input)?;
-        n |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(n);
-        }
-    }
-    None
 }
 
 /// Reads a checkpoint back. `lengths` are those of the files that values lie in; all that are needed must be there.

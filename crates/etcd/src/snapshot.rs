@@ -8,6 +8,7 @@ use storage::{Error, KeyValue, Revision};
 
 use crate::checkpoint::{self, Position};
 use crate::cluster::transfer::Writing;
+use crate::command::put_varint;
 use crate::disk::Disk;
 use crate::engine::{HashKv, Shared};
 use crate::files::without_value;
@@ -144,17 +145,10 @@ pub fn revision_key(out: &mut Vec<u8>, main: Revision, sub: u32, tombstone: bool
 
 /// A value of etcd's key bucket: the protobuf message `mvccpb.KeyValue`. Of a tombstone it has the key only.
 pub fn key_value_message(out: &mut Vec<u8>, kv: &KeyValue) {
-    let varint = |out: &mut Vec<u8>, mut n: u64| {
-        while n >= 0x80 {
-            out.push(n as u8 | 0x80);
-            n >>= 7;
-        }
-        out.push(n as u8);
-    };
     let bytes = |out: &mut Vec<u8>, tag: u8, bytes: &[u8]| {
         if !bytes.is_empty() {
             out.push(tag << 3 | 2);
-            varint(out, bytes.len() as u64);
+            put_varint(out, bytes.len() as u64);
             out.extend_from_slice(bytes);
         }
     };
@@ -164,12 +158,12 @@ pub fn key_value_message(out: &mut Vec<u8>, kv: &KeyValue) {
     }
     for (tag, n) in [(2, kv.create_revision), (3, kv.mod_revision), (4, kv.version)] {
         out.push(tag << 3);
-        varint(out, n as u64);
+        put_varint(out, n as u64);
     }
     bytes(out, 5, &kv.value);
     if kv.lease != 0 {
         out.push(6 << 3);
-        varint(out, kv.lease as u64);
+        put_varint(out, kv.lease as u64);
     }
 }
 

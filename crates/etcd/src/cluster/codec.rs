@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use raft::eraftpb::{ConfChange, ConfState, Entry, EntryType, HardState, Message, MessageType};
 
-use crate::command::{Command, Reader, Writer, take_i64, take_slice, take_u8};
+use crate::command::{Command, Reader, Writer, put_varint, take_i64, take_slice, take_u8, take_varint};
 
 /// First byte of a frame's payload.
 pub const REPLICATED: u8 = 0x7f;
@@ -195,35 +195,15 @@ impl Iterator for Commands<'_> {
     }
 }
 
-fn put_u64(out: &mut Vec<u8>, mut n: u64) {
-    while n >= 0x80 {
-        out.push(n as u8 | 0x80);
-        n >>= 7;
-    }
-    out.push(n as u8);
-}
-
-fn take_u64(input: &mut &[u8]) -> Option<u64> {
-    let mut n = 0u64;
-    for shift in (0..64).step_by(7) {
-        let byte = take_u8(input)?;
-        n |= u64::from(byte & 0x7f) << shift;
-        if byte < 0x80 {
-            return Some(n);
-        }
-    }
-    None
-}
-
 fn put_ids(out: &mut Vec<u8>, ids: &[u64]) {
-    put_u64(out, ids.len() as u64);
-    ids.iter().for_each(|id| put_u64(out, *id));
+    put_varint(out, ids.len() as u64);
+    ids.iter().for_each(|id| put_varint(out, *id));
 }
 
 fn take_ids(input: &mut &[u8]) -> Option<Vec<u64>> {
-    let count = take_u64(input)?;
+    let count = take_varint(input)?;
     (count <= input.len() as u64).then_some(())?;
-    (0..count).map(|_| take_u64(input)).collect()
+    (0..count).map(|_| take_varint(input)).collect()
 }
 
 /// A message between members.
@@ -242,23 +222,23 @@ pub fn put_message(out: &mut Vec<u8>, message: &Message) {
         message.reject_hint,
         message.priority as u64,
     ] {
-        put_u64(out, n);
+        put_varint(out, n);
     }
-    put_u64(out, message.context.len() as u64);
+    put_varint(out, message.context.len() as u64);
     out.extend_from_slice(&message.context);
     let snapshot = message.get_snapshot().get_metadata();
-    put_u64(out, snapshot.index);
+    put_varint(out, snapshot.index);
     if snapshot.index > 0 {
-        put_u64(out, snapshot.term);
+        put_varint(out, snapshot.term);
         put_ids(out, &snapshot.get_conf_state().voters);
         put_ids(out, &snapshot.get_conf_state().learners);
     }
-    put_u64(out, message.entries.len() as u64);
+    put_varint(out, message.entries.len() as u64);
     for entry in message.entries.iter() {
         out.push(entry.get_entry_type() as u8);
-        put_u64(out, entry.term);
-        put_u64(out, entry.index);
-        put_u64(out, entry.data.len() as u64);
+        put_varint(out, entry.term);
+        put_varint(out, entry.index);
+        put_varint(out, entry.data.len() as u64);
         out.extend_from_slice(&entry.data);
     }
 }
@@ -279,23 +259,23 @@ pub fn take_message(input: &mut Bytes) -> Option<Message> {
         &mut message.commit_term,
         &mut message.request_snapshot,
     ] {
-        *field = take_u64(&mut rest)?;
+        *field = take_varint(&mut rest)?;
     }
-    message.reject = take_u64(&mut rest)? != 0;
-    message.reject_hint = take_u64(&mut rest)?;
-    message.priority = take_u64(&mut rest)? as i64;
+    message.reject = take_varint(&mut rest)? != 0;
+    message.reject_hint = take_varint(&mut rest)?;
+    message.priority = take_varint(&mut rest)? as i64;
     let bytes = |rest: &mut &[u8]| {
-        let len = usize::try_from(take_u64(rest)?).ok()?;
+        let len = usize::try_from(take_varint(rest)?).ok()?;
         let (bytes, after) = rest.split_at_checked(len)?;
         *rest = after;
         Some(input.slice_ref(bytes))
     };
     message.context = bytes(&mut rest)?;
-    let index = take_u64(&mut rest)?;
+    let index = take_varint(&mut rest)?;
     if index > 0 {
         let metadata = message.mut_snapshot().mut_metadata();
         metadata.index = index;
-        metadata.term = take_u64(&mut rest)?;
+        metadata.term = take_varint(&mut rest)?;
         let state = ConfState {
             voters: take_ids(&mut rest)?,
             learners: take_ids(&mut rest)?,
@@ -303,7 +283,7 @@ pub fn take_message(input: &mut Bytes) -> Option<Message> {
         };
         metadata.set_conf_state(state);
     }
-    let count = take_u64(&mut rest)?;
+    let count = take_varint(&mut rest)?;
     (count <= rest.len() as u64).then_some(())?;
     let mut entries = Vec::with_capacity(count as usize);
     for _ in 0..count {
@@ -313,8 +293,8 @@ pub fn take_message(input: &mut Bytes) -> Option<Message> {
             1 => entry.set_entry_type(EntryType::EntryConfChange),
             _ => return None,
         }
-        entry.term = take_u64(&mut rest)?;
-        entry.index = take_u64(&mut rest)?;
+        entry.term = take_varint(&mut rest)?;
+        entry.index = take_varint(&mut rest)?;
         entry.data = bytes(&mut rest)?;
         entries.push(entry);
     }
