@@ -1,8 +1,9 @@
 //! How long something took, as a histogram in Prometheus' text format.
 
-use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use metrics::FamilyWriter;
 
 /// Buckets of etcd's disk histograms: 1 ms, and twice as long each.
 const BUCKETS: usize = 14;
@@ -27,17 +28,11 @@ impl Durations {
 
     /// Appends the histogram under `name`.
     pub fn write(&self, out: &mut String, name: &str, help: &str) {
-        // Writing to a string cannot fail.
-        let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} histogram");
         let count = self.count.load(Ordering::Relaxed);
-        let mut below = 0;
-        for (i, bucket) in self.buckets.iter().enumerate() {
-            below += bucket.load(Ordering::Relaxed);
-            let _ = writeln!(out, "{name}_bucket{{le=\"{}\"}} {below}", bound(i).as_secs_f64());
-        }
-        let _ = writeln!(out, "{name}_bucket{{le=\"+Inf\"}} {count}");
+        let bounds: [f64; BUCKETS] = std::array::from_fn(|i| bound(i).as_secs_f64());
+        let buckets = self.buckets.each_ref().map(|bucket| bucket.load(Ordering::Relaxed));
         let seconds = Duration::from_nanos(self.nanos.load(Ordering::Relaxed)).as_secs_f64();
-        let _ = writeln!(out, "{name}_sum {seconds}\n{name}_count {count}");
+        FamilyWriter::new(out, name, "histogram", help).histogram(&[], &bounds, &buckets, seconds, count);
     }
 }
 

@@ -3,10 +3,10 @@
 mod access;
 pub mod requests;
 
-use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
+use ::metrics::FamilyWriter;
 pub use ::metrics::{Families, Family, Process, Timer, hash};
 pub use access::Access;
 use requests::{LABELS, RequestLabels, Requests};
@@ -96,13 +96,10 @@ impl Metrics {
         self.families.render(out);
         self.requests.render(out);
         self.process.render(out);
-        out.push_str(
-            "# HELP apiserver_current_inflight_requests [STABLE] Requests at work, of those that read and those that \
-             write.\n# TYPE apiserver_current_inflight_requests gauge\n",
-        );
-        for (kind, count) in ["readOnly", "mutating"].iter().zip(&self.at_work) {
-            let count = count.load(Ordering::Relaxed);
-            let _ = writeln!(out, "apiserver_current_inflight_requests{{request_kind=\"{kind}\"}} {count}");
+        let help = "[STABLE] Requests at work, of those that read and those that write.";
+        let mut writer = FamilyWriter::new(out, "apiserver_current_inflight_requests", "gauge", help);
+        for (kind, count) in ["readOnly", "mutating"].into_iter().zip(&self.at_work) {
+            writer.sample(&[("request_kind", kind)], count.load(Ordering::Relaxed));
         }
     }
 }

@@ -1,12 +1,13 @@
 //! Families of counters, gauges and histograms, distinguished by labels.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+
+use crate::text::{FamilyWriter, Label};
 
 /// Distinct label sets kept per family; what comes beyond is not counted.
 const SERIES_MAX: usize = 1000;
@@ -202,29 +203,16 @@ impl Family {
             Kind::Gauge => "gauge",
             Kind::Histogram(_) => "histogram",
         };
-        let name = self.name;
-        let _ = writeln!(out, "# HELP {name} {}\n# TYPE {name} {kind}", self.help);
+        let mut writer = FamilyWriter::new(out, self.name, kind, self.help);
         for (values, series) in series.iter() {
-            let labels: Vec<String> =
-                self.labels.iter().zip(values).map(|(l, v)| format!("{l}={}", Quoted(v))).collect();
-            let labels = labels.join(",");
-            let braces = |more: &str| match (labels.is_empty(), more.is_empty()) {
-                (true, true) => String::new(),
-                (false, false) => format!("{{{labels},{more}}}"),
-                _ => format!("{{{labels}{more}}}"),
-            };
-            let Kind::Histogram(bounds) = self.kind else {
-                let _ = writeln!(out, "{name}{} {}", braces(""), series.value);
-                continue;
-            };
-            let mut below = 0;
-            for (bound, n) in bounds.iter().zip(&series.buckets) {
-                below += n;
-                let _ = writeln!(out, "{name}_bucket{} {below}", braces(&format!("le=\"{bound}\"")));
+            let labels: Vec<Label<'_>> =
+                self.labels.iter().zip(values).map(|(l, v)| (*l, v.as_str())).collect();
+            match self.kind {
+                Kind::Histogram(bounds) => {
+                    writer.histogram(&labels, bounds, &series.buckets, series.value, series.count)
+                }
+                Kind::Counter | Kind::Gauge => writer.sample(&labels, series.value),
             }
-            let _ = writeln!(out, "{name}_bucket{} {}", braces("le=\"+Inf\""), series.count);
-            let _ = writeln!(out, "{name}_sum{} {}", braces(""), series.value);
-            let _ = writeln!(out, "{name}_count{} {}", braces(""), series.count);
         }
     }
 }
@@ -311,24 +299,6 @@ impl Families {
     }
 }
 
-/// A label's value between quotes, as Prometheus' text form wants it: every other character stands for itself.
-pub struct Quoted<'a>(pub &'a str);
-
-impl std::fmt::Display for Quoted<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_char('"')?;
-        for c in self.0.chars() {
-            match c {
-                '\\' => f.write_str("\\\\")?,
-                '"' => f.write_str("\\\"")?,
-                '\n' => f.write_str("\\n")?,
-                c => f.write_char(c)?,
-            }
-        }
-        f.write_char('"')
-    }
-}
-
 /// `sha256:` and the digest of a text, as upstream labels what is too long or too private for a label; nothing of
 /// nothing.
 pub fn hash(text: &[u8]) -> String {
@@ -344,12 +314,6 @@ pub fn hash(text: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_quotes_backslashes_and_line_feeds_of_a_label_are_escaped() {
-        assert_eq!(Quoted("a\0:\t\u{301}'").to_string(), "\"a\0:\t\u{301}'\"");
-        assert_eq!(Quoted("\\ \" \n").to_string(), r#""\\ \" \n""#);
-    }
 
     #[test]
     fn families_without_labels_are_exported_from_the_beginning() {

@@ -3,7 +3,9 @@
 mod families;
 mod process;
 mod samples;
+mod text;
 
-pub use families::{Bounds, Families, Family, Quoted, Timer, hash};
+pub use families::{Bounds, Families, Family, Timer, hash};
 pub use process::Process;
 pub use samples::Samples;
+pub use text::{FamilyWriter, Label, Quoted};

@@ -1,8 +1,8 @@
 //! What the process itself uses, under the names of Prometheus' own clients.
 
-use std::fmt::Write;
-
 use jiff::{SignedDuration, Timestamp};
+
+use crate::text::FamilyWriter;
 
 /// Since when the process runs.
 pub struct Process {
@@ -126,7 +126,7 @@ impl Process {
 /// What the system does not report is left out.
 fn one(out: &mut String, name: &str, kind: &str, help: &str, value: Option<f64>) {
     if let Some(value) = value {
-        let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
+        FamilyWriter::new(out, name, kind, help).sample(&[], value);
     }
 }
 

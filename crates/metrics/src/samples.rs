@@ -3,21 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
+use crate::text::write_sample;
+
 /// Samples by family: Prometheus wants those of one family to stand together.
 #[derive(Default)]
 pub struct Samples(BTreeMap<&'static str, (&'static str, String)>);
-
-/// A label's value as it stands between quotes.
-fn escape(value: &str, out: &mut String) {
-    for c in value.chars() {
-        match c {
-            '\\' => out.push_str("\\\\"),
-            '"' => out.push_str("\\\""),
-            '\n' => out.push_str("\\n"),
-            c => out.push(c),
-        }
-    }
-}
 
 impl Samples {
     /// Adds one to a family of type `kind`: `counter` or `gauge`.
@@ -46,20 +36,10 @@ impl Samples {
         at: Option<i64>,
     ) {
         let (_, out) = self.0.entry(name).or_insert_with(|| (kind, String::new()));
-        out.push_str(name);
-        for (i, (label, text)) in labels.iter().enumerate() {
-            let _ = write!(out, "{}{label}=\"", if i == 0 { '{' } else { ',' });
-            escape(text, out);
-            out.push('"');
+        match at {
+            Some(at) => write_sample(out, name, labels, &format_args!("{value} {at}")),
+            None => write_sample(out, name, labels, &value),
         }
-        if !labels.is_empty() {
-            out.push('}');
-        }
-        let _ = write!(out, " {value}");
-        if let Some(at) = at {
-            let _ = write!(out, " {at}");
-        }
-        out.push('\n');
     }
 
     pub fn render(&self, out: &mut String) {

@@ -1,9 +1,9 @@
 //! The member's metrics, served at `/metrics` under etcd's names.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use metrics::FamilyWriter;
 use parking_lot::Mutex;
 use tonic::Code;
 
@@ -95,7 +95,7 @@ fn code_name(code: Code) -> &'static str {
 }
 
 fn one(out: &mut String, name: &str, kind: &str, help: &str, value: impl std::fmt::Display) {
-    let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
+    FamilyWriter::new(out, name, kind, help).sample(&[], value);
 }
 
 /// A metric without labels: name, kind, help, value.
@@ -298,7 +298,7 @@ impl Member {
                 CLUSTER_VERSION,
             ),
         ] {
-            let _ = writeln!(o, "# HELP {name} {help}\n# TYPE {name} gauge\n{name}{{{label}=\"{value}\"}} 1");
+            FamilyWriter::new(o, name, "gauge", help).sample(&[(label, value)], 1);
         }
     }
 
@@ -312,39 +312,33 @@ impl Member {
         for ((path, _), n) in &handled {
             *started.entry(path).or_default() += n;
         }
-        let labels = |path: &str| {
-            let (service, method) = path.trim_start_matches('/').split_once('/')?;
-            let kind = match method {
-                "Watch" | "LeaseKeepAlive" => "bidi_stream",
-                "Snapshot" | "Observe" => "server_stream",
-                _ => "unary",
-            };
-            let clean = |s: &str| s.replace(['"', '\\', '\n'], "_");
-            Some(format!(
-                "grpc_method=\"{}\",grpc_service=\"{}\",grpc_type=\"{kind}\"",
-                clean(method),
-                clean(service)
-            ))
-        };
-        let name = "grpc_server_handled_total";
-        let _ =
-            writeln!(o, "# HELP {name} Calls that were answered, by method and code.\n# TYPE {name} counter");
+        let help = "Calls that were answered, by method and code.";
+        let mut writer = FamilyWriter::new(o, "grpc_server_handled_total", "counter", help);
         for ((path, code), n) in &handled {
-            if let Some(labels) = labels(path) {
-                let _ = writeln!(o, "{name}{{grpc_code=\"{code}\",{labels}}} {n}");
-            }
+            write_calls(&mut writer, path, Some(*code), *n);
         }
-        let name = "grpc_server_started_total";
-        let _ = writeln!(
-            o,
-            "# HELP {name} Calls that were begun, by method; counted when they are answered.\n# TYPE {name} counter"
-        );
+        let help = "Calls that were begun, by method; counted when they are answered.";
+        let mut writer = FamilyWriter::new(o, "grpc_server_started_total", "counter", help);
         for (path, n) in started {
-            if let Some(labels) = labels(path) {
-                let _ = writeln!(o, "{name}{{{labels}}} {n}");
-            }
+            write_calls(&mut writer, path, None, n);
         }
     }
+}
+
+/// Writes the call count of the gRPC method at `path`; skips a path that names no method.
+fn write_calls(writer: &mut FamilyWriter<'_>, path: &str, code: Option<&str>, count: u64) {
+    let path = path.replace(['"', '\\', '\n'], "_");
+    let Some((service, method)) = path.trim_start_matches('/').split_once('/') else { return };
+    let kind = match method {
+        "Watch" | "LeaseKeepAlive" => "bidi_stream",
+        "Snapshot" | "Observe" => "server_stream",
+        _ => "unary",
+    };
+    let mut labels = vec![("grpc_method", method), ("grpc_service", service), ("grpc_type", kind)];
+    if let Some(code) = code {
+        labels.insert(0, ("grpc_code", code));
+    }
+    writer.sample(&labels, count);
 }
 
 /// What the process itself uses, under the names of Prometheus' own client.

@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use http::{HeaderValue, Response, StatusCode, header};
+use metrics::FamilyWriter;
 
 use crate::http::Body;
 use crate::http::call::Call;
@@ -186,21 +187,21 @@ pub fn render(server: &Server, out: &mut String) {
         }),
     ];
     for (name, help, value) in families {
-        let _ = writeln!(out, "# HELP {name} [ALPHA] {help}\n# TYPE {name} gauge");
+        let mut writer = FamilyWriter::new(out, name, "gauge", &format!("[ALPHA] {help}"));
         for (group, resource, objects) in &counted {
-            let _ = writeln!(out, "{name}{{group={group:?},resource={resource:?}}} {}", value(*objects));
+            writer.sample(&[("group", *group), ("resource", *resource)], value(*objects));
         }
     }
     let name = "apiserver_storage_objects";
     let help = "[STABLE] (Deprecated since 1.34.0) Objects that are stored; see apiserver_resource_objects.";
-    let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} gauge");
+    let mut writer = FamilyWriter::new(out, name, "gauge", help);
     for (group, resource, objects) in &counted {
         let dot = if group.is_empty() { "" } else { "." };
-        let _ = writeln!(out, "{name}{{resource=\"{resource}{dot}{group}\"}} {objects}");
+        writer.sample(&[("resource", format!("{resource}{dot}{group}").as_str())], objects);
     }
     let name = "kubernetes_build_info";
     let version = super::version();
-    let labels: Vec<String> = [
+    let labels = [
         ("build_date", "buildDate"),
         ("compiler", "compiler"),
         ("git_commit", "gitCommit"),
@@ -211,12 +212,7 @@ pub fn render(server: &Server, out: &mut String) {
         ("minor", "minor"),
         ("platform", "platform"),
     ]
-    .iter()
-    .map(|(label, field)| format!("{label}={}", version[field]))
-    .collect();
-    let _ = writeln!(
-        out,
-        "# HELP {name} [ALPHA] Always 1; the labels say what was built.\n# TYPE {name} gauge\n{name}{{{}}} 1",
-        labels.join(",")
-    );
+    .map(|(label, field)| (label, version[field].as_str().unwrap_or_default()));
+    let help = "[ALPHA] Always 1; the labels say what was built.";
+    FamilyWriter::new(out, name, "gauge", help).sample(&labels, 1);
 }

@@ -9,11 +9,11 @@ mod level_metrics;
 mod queues;
 
 use std::collections::HashMap;
-use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use ::metrics::FamilyWriter;
 use apimachinery::status::Status;
 use apimachinery::user::UserInfo;
 use arc_swap::ArcSwap;
@@ -350,9 +350,9 @@ impl FlowControl {
         let of = |n: &AtomicU32| n.load(Ordering::Relaxed);
         let mut family = |name: &str, help: &str, value: &dyn Fn(&Level) -> u32| {
             let name = format!("apiserver_flowcontrol_{name}");
-            let _ = writeln!(out, "# HELP {name} [ALPHA] {help}\n# TYPE {name} gauge");
+            let mut writer = FamilyWriter::new(out, &name, "gauge", &format!("[ALPHA] {help}"));
             for level in &levels {
-                let _ = writeln!(out, "{name}{{priority_level={:?}}} {}", level.name, value(level));
+                writer.sample(&[("priority_level", &*level.name)], value(level));
             }
         };
         let lower = |l: &Level| of(&l.nominal).saturating_sub(of(&l.lendable));

@@ -1,10 +1,10 @@
 //! Requests by their labels and how they ended.
 
-use std::fmt::Write;
 use std::time::Duration;
 
 use hashbrown::{Equivalent, HashMap};
 use http::{HeaderMap, Method};
+use metrics::{FamilyWriter, Label};
 use parking_lot::Mutex;
 
 use crate::http::request_info::Query;
@@ -107,15 +107,22 @@ impl<'a> RequestLabels<'a> {
         request_labels
     }
 
-    /// Labels and their values, without the client and whether it was a dry run.
-    fn labels(&self) -> String {
-        format!(
-            "component={:?},group={:?},resource={:?},scope={:?},subresource={:?},verb={:?},version={:?}",
-            self.component, self.group, self.resource, self.scope, self.subresource, self.verb, self.version
-        )
+    /// `leading`, followed by the labels that all request metrics share.
+    fn labels(&self, leading: &[Label<'a>]) -> Vec<Label<'a>> {
+        let mut labels = leading.to_vec();
+        labels.extend([
+            ("component", self.component),
+            ("group", self.group),
+            ("resource", self.resource),
+            ("scope", self.scope),
+            ("subresource", self.subresource),
+            ("verb", self.verb),
+            ("version", self.version),
+        ]);
+        labels
     }
 
-    /// The same, as the families of its own have them.
+    /// The values of the shared labels, in the order of [`LABELS`].
     pub fn values(&self) -> [&str; 7] {
         [self.verb, self.group, self.version, self.resource, self.subresource, self.scope, self.component]
     }
@@ -201,17 +208,6 @@ impl<const N: usize> Histogram<N> {
             *a += b;
         }
     }
-
-    fn render(&self, out: &mut String, name: &str, labels: &str, bounds: &[f64]) {
-        let mut below = 0;
-        for (bound, n) in bounds.iter().zip(&self.buckets) {
-            below += n;
-            let _ = writeln!(out, "{name}_bucket{{{labels},le=\"{bound}\"}} {below}");
-        }
-        let _ = writeln!(out, "{name}_bucket{{{labels},le=\"+Inf\"}} {}", self.count);
-        let _ = writeln!(out, "{name}_sum{{{labels}}} {}", self.sum);
-        let _ = writeln!(out, "{name}_count{{{labels}}} {}", self.count);
-    }
 }
 
 #[derive(Default)]
@@ -268,26 +264,16 @@ impl Requests {
         if requests.is_empty() {
             return;
         }
-        out.push_str(
-            "# HELP apiserver_request_total [STABLE] Requests answered, by their labels and the code of the \
-             answer.\n# TYPE apiserver_request_total counter\n",
-        );
+        let help = "[STABLE] Requests answered, by their labels and the code of the answer.";
+        let mut writer = FamilyWriter::new(out, "apiserver_request_total", "counter", help);
         for (key, series) in requests.iter() {
-            let request_labels = key.request_labels();
-            let _ = writeln!(
-                out,
-                "apiserver_request_total{{code=\"{}\",dry_run={:?},system_client={:?},{}}} {}",
-                key.code,
-                request_labels.dry_run,
-                request_labels.client,
-                request_labels.labels(),
-                series.took.count
-            );
+            let code = key.code.to_string();
+            let request = key.request_labels();
+            let leading =
+                [("code", code.as_str()), ("dry_run", request.dry_run), ("system_client", request.client)];
+            writer.sample(&request.labels(&leading), series.took.count);
         }
-        let dry = |request_labels: &RequestLabels<'_>| {
-            format!("dry_run={:?},{}", request_labels.dry_run, request_labels.labels())
-        };
-        let took = merged(&requests, |s| &s.took, dry);
+        let took = merged(&requests, |s| &s.took, |request| request.labels(&[("dry_run", request.dry_run)]));
         family(
             out,
             "request_duration_seconds",
@@ -296,7 +282,7 @@ impl Requests {
             &BOUNDS,
             &took,
         );
-        let own = merged(&requests, |s| &s.own, |request_labels| request_labels.labels());
+        let own = merged(&requests, |s| &s.own, |request| request.labels(&[]));
         family(
             out,
             "request_sli_duration_seconds",
@@ -305,18 +291,18 @@ impl Requests {
             LEVEL_BOUNDS,
             &own,
         );
-        let sizes = merged(&requests, |s| &s.sizes, |request_labels| request_labels.labels());
+        let sizes = merged(&requests, |s| &s.sizes, |request| request.labels(&[]));
         family(out, "response_sizes", "STABLE", "Bytes of the answers to what was read.", &SIZES, &sizes);
     }
 }
 
 /// The histograms of all series that `labels` does not distinguish.
-fn merged<const N: usize>(
-    requests: &HashMap<Key, Series>,
+fn merged<'a, const N: usize>(
+    requests: &'a HashMap<Key, Series>,
     of: impl Fn(&Series) -> &Histogram<N>,
-    labels: impl Fn(&RequestLabels<'_>) -> String,
-) -> HashMap<String, Histogram<N>> {
-    let mut merged: HashMap<String, Histogram<N>> = HashMap::new();
+    labels: impl Fn(&RequestLabels<'a>) -> Vec<Label<'a>>,
+) -> HashMap<Vec<Label<'a>>, Histogram<N>> {
+    let mut merged: HashMap<Vec<Label<'a>>, Histogram<N>> = HashMap::new();
     for (key, series) in requests.iter().filter(|(_, series)| of(series).count > 0) {
         merged.entry(labels(&key.request_labels())).or_default().add(of(series));
     }
@@ -329,15 +315,15 @@ fn family<const N: usize>(
     stability: &str,
     help: &str,
     bounds: &[f64],
-    all: &HashMap<String, Histogram<N>>,
+    all: &HashMap<Vec<Label<'_>>, Histogram<N>>,
 ) {
     if all.is_empty() {
         return;
     }
     let name = format!("apiserver_{name}");
-    let _ = writeln!(out, "# HELP {name} [{stability}] {help}\n# TYPE {name} histogram");
+    let mut writer = FamilyWriter::new(out, &name, "histogram", &format!("[{stability}] {help}"));
     for (labels, histogram) in all {
-        histogram.render(out, &name, labels, bounds);
+        writer.histogram(labels, bounds, &histogram.buckets, histogram.sum, histogram.count);
     }
 }
 
