@@ -192,7 +192,7 @@ fn alarm_record(alarm: &Alarm) -> Vec<u8> {
     api::AlarmMember { member_id: alarm.member, alarm: kind as i32 }.encode_to_vec()
 }
 
-/// What `snapshot status` reports.
+/// The output of `snapshot status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     pub hash: u32,
@@ -268,7 +268,7 @@ fn revision(key: &[u8]) -> Option<(Revision, u32, bool)> {
     Some((i64::from_be_bytes(*main), u32::try_from(i64::from_be_bytes(*sub)).ok()?, tombstone))
 }
 
-/// What a restored member is and how its revisions go on.
+/// The identity and revision options of a restored member.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
     pub identity: Identity,
@@ -290,7 +290,7 @@ pub fn restore(
     let file = open(path, !options.skip_hash_check)?;
     let mut header = Header { revision: 1, ..Header::default() };
     file.each(b"meta", |key, value| {
-        // A compaction that was planned goes on when the member starts.
+        // A scheduled compaction resumes when the member starts.
         if (key == b"finishedCompactRev" || key == b"scheduledCompactRev")
             && let Some((compacted, ..)) = revision(value)
         {

@@ -1,4 +1,4 @@
-//! What a data directory holds before there is a store in it, and when the store has lost its log.
+//! Distinguishes a new data directory from one whose store has lost its log.
 
 use std::io;
 
@@ -19,7 +19,7 @@ fn is_ours(name: &str) -> bool {
     ["log-", "data-", "checkpoint-", "snapshot-"].iter().any(|kind| name.starts_with(kind))
 }
 
-/// Begins the log of a new store before anything says that there is one, so that a store without a log has lost it.
+/// Creates a new store's log before its version file, so that a store without a log is known to have lost it.
 pub fn log_first(disk: &dyn Disk) -> Result<(), Error> {
     let names = disk.list().map_err(failed)?;
     if names.iter().any(|name| name == ETCDS_DIRECTORY || is_ours(name)) {
@@ -35,7 +35,7 @@ pub fn log_first(disk: &dyn Disk) -> Result<(), Error> {
     disk.sync().map_err(failed)
 }
 
-/// A file with something in it that another version wrote, in a directory that does not say which. Files of etcd are an error.
+/// Finds a non-empty file written by another version in an unversioned directory. Upstream etcd's files are an error.
 pub fn foreign<'a>(disk: &dyn Disk, names: &'a [String]) -> Result<Option<&'a String>, Error> {
     if names.iter().any(|name| name == ETCDS_DIRECTORY) {
         return Err(Error::Unavailable(

@@ -1,5 +1,5 @@
 //! Checkpoints: the state at one log index without the values, so that a start need not read the whole log. Written in
-//! chunks while writers go on; durable under a temporary name before they are renamed into place.
+//! chunks while writes continue; durable under a temporary name before they are renamed into place.
 //!
 //! A file is a sequence of [`frame`]s: a header, records of versions, and an end mark with their number, without which
 //! the file does not count. A record takes about 25 B and its key.
@@ -32,7 +32,7 @@ const CHUNK_KEYS: usize = 512;
 /// Records that go from one thread to the other at once.
 const HANDED_OVER: usize = 1 << 13;
 
-/// Where in the log a checkpoint stands.
+/// A checkpoint's position in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Position {
     /// The last log entry it includes.
@@ -45,7 +45,7 @@ pub struct Position {
     pub mark: Option<Mark>,
 }
 
-/// What a replicated log's member must know of the time before the position.
+/// The Raft term and vote at a checkpoint's position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
     /// Of the entry at the position's index.
@@ -64,7 +64,7 @@ pub fn parse_name(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix("checkpoint-")?, 16).ok()
 }
 
-/// A checkpoint on its way to disk. It counts from [`Writer::finish`] on.
+/// Writes a checkpoint, which is valid only after [`Writer::finish`].
 pub struct Writer {
     file: Box<dyn AppendFile>,
     temporary: String,
@@ -124,8 +124,8 @@ impl Writer {
         let _ = disk.remove(&self.temporary);
     }
 
-    /// Ends the file and puts it in its place. `moved` says where the log goes on when that was not known at the beginning.
-    /// Returns the file's length.
+    /// Completes the file and renames it into place. `moved` is where the log continues, when that was not known at the
+    /// beginning. Returns the file's length.
     pub fn finish(mut self, disk: &dyn Disk, moved: Option<Position>) -> io::Result<u64> {
         let count = self.count;
         self.emit(|out| {
@@ -302,7 +302,7 @@ fn take_record(input: &mut &[u8], last_key: &mut Key) -> Option<Record> {
     Some(Record::put(key, (create_revision, mod_revision, sub), version, lease, value))
 }
 
-/// Reads a checkpoint back. `lengths` are those of the files that values lie in; all that are needed must be there.
+/// Reads a checkpoint back. `lengths` are those of the files that hold values; all that are needed must exist.
 pub fn read(
     name: &str,
     file: Arc<dyn ReadFile>,
@@ -371,7 +371,7 @@ struct Records {
     count: i64,
     /// Where in each file the last value ends.
     extents: HashMap<u32, u64>,
-    /// Where the log goes on, when the end mark says so.
+    /// Where the log continues, if the end mark records it.
     moved: Option<(u32, u64, Option<Mark>)>,
     /// Whether the end mark was read and held the right number.
     end: io::Result<bool>,

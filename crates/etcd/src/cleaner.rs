@@ -1,6 +1,6 @@
-//! Copies what is still in use out of files that mostly are not, so that they can be removed. Runs beside the log
-//! thread: it reads the files, asks the state which values are still needed, writes those to data files, and only when
-//! they are durable moves the records over, a few at a time. A data file holds frames of puts, as a log does.
+//! Copies live values out of mostly dead files, so that they can be removed. Runs beside the log thread: it reads the
+//! files, asks the state which values are still needed, writes those to data files, and only when they are durable
+//! moves the records over, a few at a time. A data file holds frames of puts, as a log does.
 
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -26,7 +26,7 @@ const FRAME_BYTES: usize = 256 << 10;
 /// What is left to the disk at a time, so that a sync of the log never waits behind a large one.
 pub(crate) const SYNC_BYTES: u64 = 2 << 20;
 
-/// Files that were written, and their lengths. Nothing lies in the victims any more.
+/// Files that were written, and their lengths. The victims hold no live values any more.
 #[derive(Debug, Default)]
 pub struct Cleaned {
     pub created: Vec<(FileName, u64)>,
@@ -60,7 +60,7 @@ impl<'a> DataWriter<'a> {
         }
     }
 
-    /// Adds a value and says where it will lie. It is there after [`DataWriter::finish`].
+    /// Adds a value and returns its location, which is readable after [`DataWriter::finish`].
     pub fn add(&mut self, key: Bytes, value: Value) -> io::Result<Place> {
         if self.open.is_none() {
             let name = FileName::Data { file: self.next_file.fetch_add(1, Ordering::Relaxed) };

@@ -1,5 +1,5 @@
-//! The commands of the state machine, and their encoding in the log. Commands are proposals: what they do is
-//! decided when they are applied, so that a replicated log can stand between proposing and applying.
+//! The commands of the state machine, and their encoding in the log. Commands are proposals: what they do is decided
+//! when they are applied, so that a replicated log can sit between proposing and applying.
 //!
 //! Values stay where the log puts them: encoding notes the place of each value in the file, decoding finds it again.
 
@@ -81,7 +81,7 @@ const NESTED: u8 = 3;
 /// Deeper transactions are taken for damage. The gRPC decoder allows no more.
 const DEPTH_MAX: usize = 100;
 
-/// Where commands are written: a buffer that will stand at `base` of file `file`.
+/// A buffer for encoded commands that will be written at offset `base` of file `file`.
 pub struct Writer<'a> {
     pub out: &'a mut Vec<u8>,
     pub file: u32,
@@ -361,7 +361,7 @@ impl Reader<'_> {
 }
 
 impl Command {
-    /// Appends the command and notes where its values will lie.
+    /// Appends the command and records the locations of its values.
     pub fn encode(&mut self, writer: &mut Writer<'_>) {
         match self {
             Command::Write { key, expect, change } => {

@@ -69,7 +69,7 @@ impl Directory {
         Ok(Directory { path: path.to_owned(), _lock: lock, released: CancellationToken::new().drop_guard() })
     }
 
-    /// Cancelled when nobody uses the directory any more, and another may open it.
+    /// Cancelled when the directory is no longer in use and can be reopened.
     pub fn released(&self) -> CancellationToken {
         self.released.token().clone()
     }

@@ -1,4 +1,4 @@
-//! How long something took, as a histogram in Prometheus' text format.
+//! A latency histogram with etcd's buckets.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -32,7 +32,7 @@ use crate::request::{Alarm, AlarmKind, DeleteRange, Op, Put, Query, Txn, TxnOutc
 use crate::snapshot::Snapshot;
 use crate::state::{Applied, EventsMax, Found, Happened, Scan, State, is_one_key};
 
-/// How the engine behaves; the defaults suit a cluster's API server.
+/// The engine's options; the defaults suit a cluster's API server.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Whether a write waits for the disk. Off, a crash of the machine (not of the process) loses the newest writes.
@@ -127,7 +127,7 @@ pub struct LeaseStatus {
     pub keys: Vec<Bytes>,
 }
 
-/// What [`Engine::hash_kv`] answers.
+/// The result of [`Engine::hash_kv`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HashKv {
     pub hash: u32,
@@ -136,7 +136,7 @@ pub struct HashKv {
     pub compacted: Revision,
 }
 
-/// What the log thread and the engine's handles share.
+/// State shared by the log thread and the engine's handles.
 pub(crate) struct Shared {
     pub state: RwLock<State>,
     pub files: Files,
@@ -588,8 +588,8 @@ impl Engine {
         }
     }
 
-    /// Forgets history below `revision`. `physical` also waits until what that made unreachable is gone from memory,
-    /// so that its space on disk can be reused.
+    /// Compacts history below `revision`. `physical` also waits until the unreachable versions are dropped from memory,
+    /// so that their space on disk can be reused.
     pub async fn compact_to(&self, revision: Revision, physical: bool) -> Result<(), Error> {
         self.propose(Command::Compact { revision }).await?;
         if physical {
@@ -599,7 +599,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Gives unused space back to the file system. Writes go on meanwhile.
+    /// Gives unused space back to the file system. Writes continue meanwhile.
     pub async fn defragment(&self) -> Result<(), Error> {
         let (reply, answer) = oneshot::channel();
         self.messages.send(Message::Defragment(reply)).await.map_err(|_| self.stopped())?;
@@ -636,7 +636,7 @@ impl Engine {
             .map_err(|e| Error::Unavailable(format!("hash: {e}")))?
     }
 
-    /// Why nothing can be written: what the disk said, until it takes a write of that size again.
+    /// The disk error that blocks writes, until a write of that size succeeds again.
     pub async fn write_failure(&self) -> Option<Error> {
         if let Some(error) = self.lost() {
             return Some(error);
@@ -748,7 +748,7 @@ impl Engine {
         Snapshot::new(self.shared.clone())
     }
 
-    /// How long making batches durable took, and applying them.
+    /// The latencies of syncing and of applying batches.
     pub fn durations(&self) -> (&Durations, &Durations) {
         (&self.shared.syncs, &self.shared.commits)
     }

@@ -1,7 +1,7 @@
 //! Where values are read from: the files of the data directory, behind a bounded cache of key-values.
 //!
-//! What was just written is in the cache, so that watchers and caches above share the writer's bytes; the oldest go
-//! first unless they were read meanwhile. A value read from disk is checked against its checksum.
+//! Recent writes are cached, so that watchers and caches above share the writer's bytes; the oldest are evicted first
+//! unless they were read meanwhile. A value read from disk is checked against its checksum.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -22,7 +22,7 @@ const GAP_MAX: u64 = 4096;
 /// One read is no longer than this, unless a value is.
 const READ_MAX: u64 = 256 << 10;
 
-/// What kind of file: its name is the kind, the file's number and, for a log, the index of its first entry.
+/// A file name: the kind, the file's number and, for a log, the index of its first entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileName {
     Log { file: u32, first: u64 },
@@ -113,7 +113,7 @@ impl Cache {
     }
 }
 
-/// The files that values lie in.
+/// The files that hold values.
 pub struct Files {
     disk: Arc<dyn Disk>,
     open: RwLock<HashMap<u32, Open>>,
@@ -140,7 +140,7 @@ impl Files {
         Ok(file)
     }
 
-    /// Forgets files that are gone from disk. Whoever still holds a version that lay there can no longer read it.
+    /// Closes deleted files. Versions stored in them can no longer be read, even if still referenced.
     pub fn close(&self, files: &[u32]) {
         let mut open = self.open.write();
         for file in files {
@@ -186,7 +186,7 @@ impl Files {
         self.read_values(records, self.cache_bytes_max / 4)
     }
 
-    /// [`Files::key_values`] for a reader of everything, who leaves no trace in the cache.
+    /// [`Files::key_values`] for full scans: leaves the cache unchanged.
     pub fn key_values_once(&self, records: &[RecordRef]) -> Result<Vec<Arc<KeyValue>>, Error> {
         self.read_values(records, 0)
     }

@@ -168,7 +168,7 @@ pub struct Accepted {
     pub initial_corrupt_check: Option<bool>,
 }
 
-/// How much history is kept.
+/// The history retention of auto-compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
     Everything,

@@ -1,4 +1,5 @@
-//! Frames: what logs, data files and checkpoints are made of. One frame is one append, so a crash tears at most the last one.
+//! Frames: the unit of logs, data files and checkpoints. One frame is one append, so a crash tears at most the last
+//! one.
 //!
 //! Layout, little-endian: `crc32 u32 | payload length u32 | index u64 | payload`. The checksum covers everything
 //! after itself. `index` is the log index of the first entry in a log frame and a running number
@@ -56,7 +57,7 @@ pub fn read(bytes: &[u8], at: usize) -> Option<Frame<'_>> {
     Some(Frame { index, payload: &bytes[at + HEADER_LEN..end], end })
 }
 
-/// What lies behind the last readable frame.
+/// The state of a file after its last readable frame.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Tail {
     /// The file ends with an intact frame.
@@ -147,7 +148,7 @@ impl Frames {
         Ok(Some(&self.window[from..from + n as usize]))
     }
 
-    /// What lies where [`Frames::read_next`] ended.
+    /// Classifies the bytes at which [`Frames::read_next`] stopped.
     pub fn tail(&mut self, next_index: u64) -> io::Result<Tail> {
         let mut rest = vec![0; (self.len - self.at) as usize];
         self.file.read_at(&mut rest, self.at)?;

@@ -34,7 +34,7 @@ pub struct Timers {
     term: Option<u64>,
 }
 
-/// What is to be done now.
+/// The lease expirations and TTL checkpoints that are due.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Due {
     pub expired: Vec<LeaseId>,
@@ -52,7 +52,7 @@ pub fn seconds(n: i64) -> Duration {
 }
 
 impl Timers {
-    /// Starts or restarts a lease with `left` to go.
+    /// Starts or restarts a lease with a remaining TTL of `left`.
     pub fn set(&mut self, lease: LeaseId, left: Duration, noted: bool, now: Instant) {
         self.remove(lease);
         let timer = Timer { deadline: now + left, note: note_after(left).map(|after| now + after), noted };

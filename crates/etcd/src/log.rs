@@ -6,8 +6,8 @@
 //! time; the log thread begins them and takes their results.
 //!
 //! Values stay in the log file that they were first written to. When more is wasted than used, and more than two files,
-//! the cleaner copies what is left in files less than half in use to data files. A file that nothing lies in any more is
-//! removed once a checkpoint that knows so is durable. So disk is bounded by about twice what is in use and a few files,
+//! the cleaner copies what is left in files less than half in use to data files. A file without live values is removed
+//! once a checkpoint that reflects this is durable. So disk is bounded by about twice what is in use and a few files,
 //! and most values are written once in their life.
 
 mod replicated;
@@ -88,7 +88,7 @@ enum Failure {
     Fatal(Error),
 }
 
-/// What runs on the other thread.
+/// A task of the background thread.
 enum Task {
     /// With the files that were empty when it began.
     Checkpoint {
@@ -100,7 +100,7 @@ enum Task {
     },
 }
 
-/// What the log thread owns.
+/// The log thread's state.
 struct Log {
     shared: Arc<Shared>,
     messages: mpsc::WeakSender<Message>,
@@ -125,7 +125,7 @@ struct Log {
     retry_at: Option<Instant>,
     /// Files that could not be cleaned; they are let be.
     bad: Vec<u32>,
-    /// Removed files that somebody may still be reading from.
+    /// Removed files that may still have readers.
     removed: Vec<u32>,
     defragmenting: Vec<oneshot::Sender<Result<(), Error>>>,
     buffer: Vec<u8>,
@@ -298,7 +298,7 @@ impl Log {
                     batch.push(proposal);
                 }
                 Ok(message) => other = Some(message),
-                // Who is about to propose, and waits for this core, goes before a sync that would then be shared.
+                // Yield once, so that proposers waiting for this core can share the sync.
                 Err(mpsc::error::TryRecvError::Empty) if !given_way => {
                     given_way = true;
                     std::thread::yield_now();
@@ -735,7 +735,7 @@ impl Log {
     }
 }
 
-/// Who waits for a command, if anybody does.
+/// The channel to a command's proposer, if one is waiting.
 type Reply = Option<oneshot::Sender<Applied>>;
 
 fn answer(reply: Reply, applied: Applied) {

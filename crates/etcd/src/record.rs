@@ -1,4 +1,4 @@
-//! One version of one key as the store keeps it in memory: everything but the value, which lies on disk.
+//! One version of one key as the store keeps it in memory: everything but the value, which is on disk.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
@@ -53,8 +53,7 @@ impl Borrow<[u8]> for Key {
     }
 }
 
-/// A record as index, history and readers share it. Nobody holds one weakly, so there is no count for that: 8 B less for
-/// every version.
+/// A record as index, history and readers share it. There is no weak count: 8 B less for every version.
 pub type RecordRef = triomphe::Arc<Record>;
 
 /// Immutable but for the place of its value, which moves when its file is cleaned.
@@ -129,12 +128,12 @@ impl Record {
         self.place.store(pack(place), atomic::Ordering::Release);
     }
 
-    /// What the version takes of a log file, where its value lies.
+    /// The bytes that the version occupies in the log file that holds its value.
     pub fn stored(&self) -> u64 {
         STORED_OVERHEAD + self.key.len() as u64 + u64::from(self.len)
     }
 
-    /// What the version adds to the bytes in use.
+    /// The version's contribution to the bytes in use.
     pub fn cost(&self) -> u64 {
         OVERHEAD + self.key.len() as u64 + u64::from(self.len)
     }

@@ -38,7 +38,7 @@ impl Owner {
     }
 }
 
-/// What was read from the files.
+/// The state recovered from disk.
 pub struct Recovered {
     pub state: State,
     /// The index of the last entry applied.
@@ -50,7 +50,7 @@ pub struct Recovered {
     pub files: Vec<(FileName, u64)>,
     /// Bytes of log after the checkpoint.
     pub since_checkpoint: u64,
-    /// What Raft goes on from, where the log is a replicated one.
+    /// The state that Raft resumes from, if the log is replicated.
     pub kept: Option<Kept>,
     /// Whom the directory belongs to, when it has been part of a cluster.
     pub owner: Option<Owner>,
@@ -60,7 +60,7 @@ fn unreadable(what: &str) -> impl Fn(io::Error) -> Error + '_ {
     move |e| Error::Unavailable(format!("{what}: {e}"))
 }
 
-/// Says whom the directory belongs to from now on. Earlier programs then refuse it.
+/// Records the member and cluster that own the directory. Older releases then refuse it.
 pub fn mark_owner(disk: &dyn Disk, owner: Owner) -> io::Result<()> {
     let temporary = format!("{VERSION_FILE}.tmp");
     let mut file = disk.append_to(&temporary, 0)?;
@@ -267,7 +267,7 @@ fn replay(
             return Err(format!("entries {} to {} are missing", *index + 1, entry - 1));
         }
         if entry == *index + 1 {
-            // Whoever proposed a command has had its answer; only its effect counts now.
+            // No proposer waits during replay; only the command's effect matters.
             let _ = state.apply(command, files);
             *index = entry;
         }

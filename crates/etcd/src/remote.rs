@@ -1,10 +1,10 @@
 //! The store's trait over etcd's v3 API: any etcd from 3.4 on, by several endpoints, with TLS.
 //!
-//! Progress: a watcher of one range learns nothing of writes outside it, yet a consistent read of a cache asks whether all
-//! up to the store's revision has arrived. Asking for the revision therefore also asks the watches for their progress.
-//! Servers before 3.4.25 and 3.5.8 may answer that before they sent the events; on those, watches cover the whole key
-//! space and drop what is not theirs, so that every revision shows itself. Where the caller may not read all that, they cover
-//! what it may read, and a key is written there when revisions were made outside it.
+//! Progress: a watcher of one range learns nothing of writes outside it, yet a consistent read of a cache asks whether
+//! all up to the store's revision has arrived. Asking for the revision therefore also asks the watches for their
+//! progress. Servers before 3.4.25 and 3.5.8 may answer that before they sent the events; on those, watches cover the
+//! whole key space and drop what is not theirs, so that every revision is observed. Where the caller may not read all
+//! that, they cover what it may read, and a key is written there when revisions were created outside it.
 
 mod members;
 
@@ -57,7 +57,7 @@ const PROGRESS_KEY: &[u8] = b"/registry/isopod-watch-progress";
 /// Lets a member end the call when it has lost its leader, instead of leaving it without news.
 const REQUIRE_LEADER: &str = "hasleader";
 
-/// What watches cover on the server.
+/// The key range that watches cover on the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Coverage {
     /// Pending requests: the server reports progress in order.
@@ -66,7 +66,7 @@ enum Coverage {
     Prefix,
 }
 
-/// How to reach the store. PEM is given as content.
+/// Connection options. PEM is given as content.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// `http://host:port` or `https://host:port`; of several, any that answers is used.
@@ -204,7 +204,7 @@ impl Remote {
         }
     }
 
-    /// Opens a watch on some member. What is sent to the sender goes to that, too.
+    /// Opens a watch on some member. Requests on the returned sender reach the same member.
     async fn open_watch(&self, create: api::WatchCreateRequest) -> Result<Opened, Error> {
         let deadline = tokio::time::Instant::now() + CALL_TIMEOUT;
         let create =
@@ -543,7 +543,7 @@ impl Store for Remote {
     }
 
     async fn revision(&self) -> Result<Revision, Error> {
-        // A key that whoever may use the prefix may read.
+        // A key readable by any user with access to the prefix.
         let key = self.outward(&Bytes::from([ROOT, b"/"].concat()));
         let ask = api::RangeRequest { key, limit: 1, ..Default::default() };
         let answer: api::RangeResponse = self.read("/etcdserverpb.KV/Range", ask).await?;

@@ -1,4 +1,4 @@
-//! What the store can do: etcd's v3 model as plain data. Ranges, puts, deletes, and transactions of them.
+//! The store's operations: etcd's v3 model as plain data. Ranges, puts, deletes, and transactions of them.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ pub fn key_range(key: Bytes, range_end: Bytes) -> KeyRange {
     }
 }
 
-/// What to read, and how the answer is to be cut and ordered. Bounds on revisions are inclusive; 0 means none.
+/// A range query with its limit and sort order. Bounds on revisions are inclusive; 0 means none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Query {
     pub range: KeyRange,
@@ -108,7 +108,7 @@ impl CompareOp {
     }
 }
 
-/// Where a value lies in the data directory.
+/// A value's location in the data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Place {
     /// The number of the file; 0 is none.
@@ -116,7 +116,7 @@ pub struct Place {
     pub offset: u32,
 }
 
-/// A value on its way into the store: its bytes, and where the log has put them.
+/// A value being written: its bytes and their location in the log.
 #[derive(Clone, Debug, Default)]
 pub struct Value {
     /// Empty when a log is replayed, where only the place counts.
@@ -225,7 +225,7 @@ pub(crate) fn put_cost(key: &[u8], value: &Value) -> u64 {
     256 + key.len() as u64 + u64::from(value.len)
 }
 
-/// How one operation ended, in the order of the operations.
+/// The result of one operation, in the order of the operations.
 #[derive(Clone, Debug)]
 pub enum OpOutcome {
     Range(RangeResponse),
@@ -242,7 +242,7 @@ pub struct TxnOutcome {
     pub outcomes: Vec<OpOutcome>,
 }
 
-/// Something is wrong with the store until an operator says it is not.
+/// A fault of the store, active until an operator disarms it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Alarm {
     pub member: u64,

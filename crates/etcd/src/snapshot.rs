@@ -1,5 +1,5 @@
-//! The whole state at one revision, for backups and hashes: read at leisure in the order of revisions while writers go
-//! on, and written back into an empty directory.
+//! The whole state at one revision, for backups and hashes: read incrementally in the order of revisions while writes
+//! continue, and written back into an empty directory.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
@@ -28,7 +28,7 @@ pub struct Version {
     pub kv: Arc<KeyValue>,
 }
 
-/// The state as it was when this was made.
+/// A point-in-time view of the state.
 pub struct Snapshot {
     shared: Arc<Shared>,
     pub header: Header,

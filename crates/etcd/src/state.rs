@@ -1,11 +1,12 @@
 //! The state machine: a multi-version map, leases, alarms, meta keys, and the history of events. Pure and
-//! deterministic: applying the same commands gives the same state. No I/O, no clock; values, which lie in the log, are
-//! requested through [`Values`] where a transaction compares them.
+//! deterministic: applying the same commands gives the same state. No I/O, no clock; values, which are stored in the
+//! log, are requested through [`Values`] where a transaction compares them.
 //!
 //! Sketch: a version costs one [`Record`] (72 B with its count), a pointer in history, and for the first version of a
-//! key the key itself and a map slot of 24 B; about 180 B in all for a key of 30 B. A write finds its key in the map and
-//! allocates the record. Readers hold the lock for the time of cloning pointers. Compaction only sets a number;
-//! [`State::sweep`] then drops superseded versions a few at a time, in the order of history, so nobody waits for it.
+//! key the key itself and a map slot of 24 B; about 180 B in all for a key of 30 B. A write finds its key in the map
+//! and allocates the record. Readers hold the lock for the time of cloning pointers. Compaction only sets a number;
+//! [`State::sweep`] then drops superseded versions a few at a time, in the order of history, so no request waits for
+//! it.
 
 mod history;
 mod scan;
@@ -42,7 +43,7 @@ pub struct Lease {
     pub keys: BTreeSet<Key>,
 }
 
-/// What a range found, before values are fetched.
+/// The result of a range, before values are fetched.
 #[derive(Debug, Default)]
 pub struct Found {
     pub records: Vec<RecordRef>,
@@ -54,7 +55,7 @@ pub struct Found {
     pub by_value: Option<(bool, usize)>,
 }
 
-/// What a transaction did, before values are fetched.
+/// The result of a transaction, before values are fetched.
 #[derive(Debug)]
 pub struct Transacted {
     pub succeeded: bool,
@@ -70,7 +71,7 @@ pub enum Done {
     Txn(Transacted),
 }
 
-/// What applying a command gave.
+/// The result of applying a command.
 #[derive(Debug)]
 pub enum Applied {
     Written {
@@ -488,7 +489,7 @@ impl State {
         }
     }
 
-    /// What was put since the last call, with the bytes that came with it.
+    /// The versions put since the last call, with their values.
     pub fn take_fresh(&mut self) -> Vec<Fresh> {
         std::mem::take(&mut self.fresh)
     }
@@ -529,7 +530,8 @@ impl State {
         self.pins.lock().first_key_value().map_or(self.compacted, |(pinned, _)| (*pinned).min(self.compacted))
     }
 
-    /// Drops versions that compaction has made unreachable, looking at no more than `max` events. Returns what went.
+    /// Drops versions that compaction has made unreachable, scanning no more than `max` events. Returns the dropped
+    /// versions.
     pub fn sweep(&mut self, max: usize) -> Vec<RecordRef> {
         let upto = self.sweepable();
         let mut gone = Vec::new();
@@ -554,7 +556,7 @@ impl State {
         gone
     }
 
-    /// What can be read at `upto` stays, and all after it; a tombstone no later than that goes.
+    /// Keeps the version visible at `upto` and all later ones; drops a tombstone at or before `upto`.
     fn trim(&mut self, key: &[u8], upto: Revision, gone: &mut Vec<RecordRef>) {
         if let Some(history) = self.keys.get_mut(key)
             && !history.trim(upto, gone)
@@ -611,7 +613,7 @@ impl State {
     }
 
     /// Every version no later than `revision` of at most `max` keys, from `from` on: how snapshots read without
-    /// stopping writers. The second value says where to go on.
+    /// stopping writers. The second value is the key to continue from.
     pub fn chunk(&self, from: &[u8], revision: Revision, max: usize) -> (Vec<RecordRef>, Option<Key>) {
         let mut records = Vec::with_capacity(max);
         for (visited, (key, history)) in
@@ -639,13 +641,13 @@ impl State {
         record.move_to(to);
     }
 
-    /// Forgets a file that no value lies in.
+    /// Forgets a file that holds no live values.
     pub fn forget_file(&mut self, file: u32) {
         self.file_use.remove(&file);
     }
 
     /// Events in any of `ranges` from revision `from` on, whole revisions only, and the revision up to which they are
-    /// all there are. `previous` also looks up what each event replaced.
+    /// complete. `previous` also looks up what each event replaced.
     pub fn events_from(
         &self,
         ranges: &[KeyRange],

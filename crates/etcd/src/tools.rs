@@ -1,5 +1,5 @@
-//! What `isopod etcd` does beside serving: saving, reading and restoring snapshots, defragmenting, hashing. Works with any
-//! etcd of version 3.
+//! The maintenance subcommands of `isopod etcd`: saving, reading and restoring snapshots, defragmenting, hashing. Works
+//! with any etcd of version 3.
 
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -67,7 +67,7 @@ pub enum Format {
     Table,
 }
 
-/// A running member, and who asks.
+/// The endpoint of a running member, and the client's credentials.
 #[derive(Clone, Debug, Args)]
 pub struct Target {
     #[arg(long, env = "ETCDCTL_ENDPOINTS", value_delimiter = ',', default_value = "127.0.0.1:2379")]
@@ -181,7 +181,7 @@ impl Client {
     }
 }
 
-/// Does what the command line says and prints the outcome.
+/// Runs the subcommand and prints its result.
 pub async fn run(tool: Tool) -> Result<()> {
     match tool {
         Tool::Snapshot { command: SnapshotTool::Save { target, path } } => save(&target, &path).await,

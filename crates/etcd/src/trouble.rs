@@ -1,4 +1,4 @@
-//! What is wrong with the disk, for health checks, alarms and the log: writes that it refuses, and values that it damaged.
+//! Tracks disk faults for health checks, alarms and the log: failed writes and corrupt values.
 
 use std::collections::HashSet;
 use std::io;
@@ -98,7 +98,7 @@ impl Trouble {
         }
     }
 
-    /// How many damaged values were found, and when there are more.
+    /// Subscribes to the count of corrupt values found.
     pub fn found_damage(&self) -> watch::Receiver<u64> {
         self.found_damage.subscribe()
     }

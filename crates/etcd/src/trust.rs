@@ -1,7 +1,8 @@
 //! Certificates that may sign others, shown by a client or a server as their own.
 //!
-//! `openssl req -x509` makes such, and Go's TLS takes them, so small setups have one certificate that is server, client and
-//! authority. The library refuses them before it looks at who signed them, so the whole way is checked here.
+//! `openssl req -x509` creates such certificates, and Go's TLS accepts them, so small setups have one certificate that
+//! is server, client and authority. The library refuses them before it checks their issuer, so the whole chain is
+//! checked here.
 
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ const DEPTH_MAX: usize = 8;
 /// Signatures that one peer may have us check.
 const SIGNATURES_MAX: usize = 32;
 
-/// What a certificate is shown for.
+/// The purpose that a certificate is presented for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
     Client,
@@ -48,7 +49,7 @@ pub fn is_trusted_authority(
     way.leads_from(&shown, 0)
 }
 
-/// What there is on the way to an authority.
+/// The state of a search for a chain to a trusted CA.
 struct Way<'a> {
     between: Vec<X509Certificate<'a>>,
     trusted: Vec<X509Certificate<'a>>,

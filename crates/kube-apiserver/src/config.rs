@@ -1,4 +1,4 @@
-//! What the API server is configured with.
+//! The API server's configuration.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -267,7 +267,7 @@ pub struct Accepted {
 }
 
 impl Flags {
-    /// What upstream checks before it starts.
+    /// Upstream's start-up validation of the flags.
     pub fn validate(&self) -> anyhow::Result<()> {
         let mut wrong: Vec<&str> = Vec::new();
         if self.etcd_servers.is_empty() {

@@ -11,7 +11,7 @@ use apimachinery::user::UserInfo;
 use async_trait::async_trait;
 use serde_json::Value;
 
-/// What a request asks for, read from its method, path and query (upstream's RequestInfo).
+/// A request's attributes, parsed from its method, path and query (upstream's RequestInfo).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestInfo {
     /// `get`, `list`, `watch`, `create`, `update`, `patch`, `delete`, `deletecollection`, `proxy`; for non-resource
@@ -32,7 +32,7 @@ pub struct RequestInfo {
     pub field_selector: Option<String>,
 }
 
-/// How a request proved who it is.
+/// The credentials presented with a request.
 #[derive(Clone, Debug)]
 pub struct Credentials<'a> {
     pub headers: &'a http::HeaderMap,
@@ -42,7 +42,7 @@ pub struct Credentials<'a> {
     pub path: &'a str,
 }
 
-/// What a request leaves behind besides its answer.
+/// Side outputs of a request, such as warnings and audit annotations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Notes {
     /// Sent to the client as Warning headers.
@@ -111,7 +111,7 @@ pub trait Versions: std::fmt::Debug + Send + Sync {
     fn restore(&self, object: &Value, original: &Value) -> Result<Value, Status>;
 }
 
-/// One write on its way in. Plugins change `object` in `admit` and only read it in `validate`.
+/// A write under admission. Plugins change `object` in `admit` and only read it in `validate`.
 #[derive(Debug)]
 pub struct AdmissionRequest<'a> {
     pub versions: &'a dyn Versions,
@@ -202,7 +202,7 @@ pub trait Writer: Send + Sync + 'static {
         resource: &str,
         object: Value,
     ) -> Result<Arc<Encoded>, Status>;
-    /// Applies a configuration as `manager`, whoever owned its fields before.
+    /// Applies a configuration as `manager`, forcing conflicts.
     async fn apply(
         &self,
         group: &str,
@@ -222,7 +222,7 @@ pub trait Writer: Send + Sync + 'static {
     async fn delete(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Result<(), Status>;
 }
 
-/// Somebody a request is made as.
+/// An impersonated user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Impersonated {
     pub user: UserInfo,
@@ -230,7 +230,7 @@ pub struct Impersonated {
     pub constraint: String,
 }
 
-/// Questions about identity and policy that clients ask as objects, and tokens they ask for.
+/// Serves authentication and authorization reviews, and token requests.
 #[async_trait]
 pub trait Reviews: Send + Sync + 'static {
     /// Answers `tokenreviews`, `selfsubjectreviews`, `subjectaccessreviews`, `selfsubjectaccessreviews`,

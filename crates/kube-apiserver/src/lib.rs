@@ -1,7 +1,7 @@
 //! The API server: HTTP, authentication, authorization, admission, registry, watch cache, discovery, OpenAPI.
 //!
-//! A request's path reads as the folder list: `http` (socket, filters), `authentication`, `authorization`,
-//! `registry` (with `admission` and `allocators` on the way of a write), `resource`, `cache`, and the store beneath.
+//! A request's path reads as the folder list: `http` (socket, filters), `authentication`, `authorization`, `registry`
+//! (with `admission` and `allocators` for writes), `resource`, `cache`, and the store beneath.
 
 pub mod admission;
 pub mod aggregation;
@@ -97,7 +97,7 @@ impl Handle {
         self.server.registry.list_watch(wanted)
     }
 
-    /// Whether `/readyz` would say ok.
+    /// Whether `/readyz` would succeed.
     pub fn is_ready(&self) -> bool {
         discovery::health::ready(&self.server)
     }
@@ -125,7 +125,7 @@ impl Handle {
         renewable.context("the server was started without this certificate")?.renew(chain, key)
     }
 
-    /// Serves one more path, to those whom the authorizers let.
+    /// Serves an additional path, subject to authorization.
     pub fn extend(&self, path: &'static str, extension: server::Extension) {
         self.server.extensions.write().insert(path, Arc::new(extension));
     }

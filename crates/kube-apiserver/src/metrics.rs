@@ -18,7 +18,7 @@ pub struct Metrics {
     pub process: Process,
     pub requests: Requests,
     pub access: Access,
-    /// Requests at work that read, and that write.
+    /// In-flight requests: read-only, mutating.
     at_work: [AtomicI64; 2],
     terminated: Arc<Family>,
     deprecated: Arc<Family>,
@@ -54,7 +54,7 @@ impl Default for Metrics {
     }
 }
 
-/// A request at work; over when dropped.
+/// Counts a request as in flight until dropped.
 pub struct AtWork<'a>(&'a AtomicI64);
 
 impl Drop for AtWork<'_> {

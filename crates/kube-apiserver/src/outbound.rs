@@ -223,7 +223,7 @@ fn refusal(status: StatusCode, body: &[u8]) -> String {
     }
 }
 
-/// How often, and after which pauses, a request that failed is sent again.
+/// The number of retries of a failed request, and the delays between them.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Backoff {
     pub initial: Duration,
@@ -245,7 +245,7 @@ impl Backoff {
         self.retry_if(call, Failure::is_transient).await
     }
 
-    /// As [`Backoff::retry`], of failures that `again` says to try again after.
+    /// Like [`Backoff::retry`], for the failures that `again` accepts.
     pub async fn retry_if<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         mut call: impl FnMut() -> F,

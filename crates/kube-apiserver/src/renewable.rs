@@ -49,7 +49,7 @@ fn read(chain: &[u8], key: &[u8]) -> anyhow::Result<Arc<CertifiedKey>> {
     Ok(Arc::new(CertifiedKey::from_der(chain, key, &provider)?))
 }
 
-/// A certificate for clients that ask for one of its names.
+/// A certificate served for its SNI names.
 #[derive(Clone, Debug)]
 pub struct NamedCertificate {
     /// In lower case; `*.` stands for one label.
@@ -84,7 +84,7 @@ fn names_of(certificate: &CertificateDer<'_>) -> anyhow::Result<Vec<String>> {
     Ok(names.collect())
 }
 
-/// Chooses a certificate by the name that a client asks for.
+/// Chooses a certificate by SNI.
 #[derive(Debug)]
 pub struct ByName {
     pub named: Vec<NamedCertificate>,

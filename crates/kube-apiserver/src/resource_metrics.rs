@@ -1,6 +1,6 @@
 //! metrics.k8s.io/v1beta1: what nodes and pods use, from the metrics of their kubelets, for `kubectl top` and autoscalers.
 //!
-//! Nothing is gathered while nobody asks. A request compares each kubelet's counters with those of an earlier one; where
+//! Kubelets are scraped only on demand. A request compares each kubelet's counters with those of an earlier one; where
 //! there are none yet, it takes two samples a second apart.
 
 use std::collections::{BTreeMap, HashMap};
@@ -43,7 +43,7 @@ struct Reading {
     memory_bytes: u64,
 }
 
-/// What one kubelet said.
+/// One scrape of a kubelet.
 #[derive(Clone, Debug, PartialEq)]
 struct Sample {
     at: Timestamp,
@@ -75,7 +75,7 @@ struct Node {
     measured: Arc<Measured>,
 }
 
-/// What was measured so far, by node.
+/// The measurements so far, by node.
 #[derive(Default)]
 pub struct ResourceMetrics {
     nodes: tokio::sync::Mutex<HashMap<String, Node>>,

@@ -35,7 +35,7 @@ use crate::tokens::{Issuer, KeySet, SigningKey};
 /// How long users of tokens of issuers are remembered.
 const JWT_CACHE_TTL: Duration = Duration::from_secs(10);
 
-/// Whose tokens are taken, and who may come without.
+/// The configuration of JWT issuers and anonymous access.
 #[derive(Clone, Debug)]
 pub enum Authentication {
     /// A file that was read, and is followed from then on.

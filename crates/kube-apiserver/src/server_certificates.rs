@@ -1,4 +1,4 @@
-//! How the certificates of those this server connects to are checked.
+//! Verification of server certificates on outbound connections.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The name this API server has among those of its cluster, made of the machine's name as upstream makes it.
+//! This API server's identity in its cluster, derived from the hostname as upstream does.
 
 use std::sync::LazyLock;
 

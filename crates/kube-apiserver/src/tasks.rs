@@ -1,4 +1,4 @@
-//! Work that goes on beside requests, and who ends it.
+//! Background tasks and their shutdown.
 
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

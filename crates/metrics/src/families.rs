@@ -32,7 +32,7 @@ struct Series {
 /// Copies that a timer has of its buckets: threads that add to different ones do not take a cache line from each other.
 const SHARDS: usize = 4;
 
-/// A histogram of durations that is kept and added to without further ado.
+/// A handle to one histogram of durations; recording takes no lock and no label lookup.
 pub struct Timer {
     bounds: Bounds,
     /// For each shard the buckets, one more than there are bounds for what is beyond them all, then the sum in nanoseconds, then
@@ -102,8 +102,8 @@ impl Family {
         }
     }
 
-    /// A counter, or gauge of whole numbers, of this family to be kept and counted without further ado. A counter is exported once it is
-    /// not zero.
+    /// Returns a handle to a counter or integer gauge, for updates without a label lookup. A counter is exported once
+    /// it is not zero.
     pub fn cell(&self, values: &[&str]) -> Arc<AtomicU64> {
         let key: Vec<String> = values.iter().map(|v| (*v).to_owned()).collect();
         let mut cells = self.cells.lock();
@@ -113,7 +113,7 @@ impl Family {
         cells.entry(key).or_default().clone()
     }
 
-    /// A histogram of this family to be kept and added to without further ado. It is shown once it holds something.
+    /// Returns a handle to a histogram, for updates without a label lookup. It is exported after its first observation.
     pub fn timer(&self, values: &[&str]) -> Arc<Timer> {
         let Kind::Histogram(bounds) = self.kind else { return Arc::new(Timer::new(&[])) };
         let key: Vec<String> = values.iter().map(|v| (*v).to_owned()).collect();
@@ -158,12 +158,12 @@ impl Family {
         self.observe(values, time.as_secs_f64());
     }
 
-    /// Forgets the series whose label values `gone` says are gone.
+    /// Deletes the series whose label values match `gone`.
     pub fn forget(&self, gone: impl Fn(&[String]) -> bool) {
         self.series.lock().retain(|values, _| !gone(values));
     }
 
-    /// What a series stands at; a histogram's count.
+    /// The value of a series; for a histogram, its count.
     pub fn get(&self, values: &[&str]) -> f64 {
         let series = self.series.lock();
         let found = series.iter().find(|(k, _)| k.iter().map(String::as_str).eq(values.iter().copied()));
@@ -252,7 +252,7 @@ impl Families {
         family
     }
 
-    /// The counter of that name, made where there is none.
+    /// The counter of that name, registered on first use.
     pub fn counter(
         &self,
         name: &'static str,

@@ -1,4 +1,4 @@
-//! What the process itself uses, under the names of Prometheus' own clients.
+//! The process's resource usage, under the names of Prometheus' own clients.
 
 use jiff::{SignedDuration, Timestamp};
 

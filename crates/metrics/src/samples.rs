@@ -1,11 +1,11 @@
-//! Samples that are read when somebody requests them, instead of being counted.
+//! Samples collected at scrape time.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
 use crate::text::write_sample;
 
-/// Samples by family: Prometheus wants those of one family to stand together.
+/// Samples by family: Prometheus requires those of one family to be contiguous.
 #[derive(Default)]
 pub struct Samples(BTreeMap<&'static str, (&'static str, String)>);
 

@@ -64,7 +64,7 @@ impl KeyRange {
     }
 }
 
-/// What to read.
+/// A read of a key range.
 #[derive(Clone, Debug)]
 pub struct RangeRequest {
     pub range: KeyRange,
@@ -82,7 +82,7 @@ impl RangeRequest {
     }
 }
 
-/// What was found, in key order.
+/// The result of a range, in key order.
 #[derive(Clone, Debug, Default)]
 pub struct RangeResponse {
     pub kvs: Vec<Arc<KeyValue>>,
@@ -103,7 +103,7 @@ pub enum Expect {
     ModRevision(Revision),
 }
 
-/// What a write does.
+/// The operation of a write.
 #[derive(Clone, Debug)]
 pub enum Change {
     Put { value: Bytes, lease: LeaseId },
@@ -118,7 +118,7 @@ pub struct WriteRequest {
     pub change: Change,
 }
 
-/// How a write ended. `Written` is returned only once the write is durable.
+/// The outcome of a write. `Written` is returned only once the write is durable.
 #[derive(Clone, Debug)]
 pub enum WriteOutcome {
     Written {
@@ -163,7 +163,7 @@ impl Event {
     }
 }
 
-/// Events of one or more whole revisions. An empty batch says that everything up to `revision` has been sent.
+/// Events of one or more whole revisions. An empty batch means that everything up to `revision` has been sent.
 #[derive(Clone, Debug)]
 pub struct EventBatch {
     pub events: Vec<Event>,
@@ -173,7 +173,7 @@ pub struct EventBatch {
 /// A watch ends with one error, or when the store stops.
 pub type WatchStream = Pin<Box<dyn futures::Stream<Item = Result<EventBatch, Error>> + Send>>;
 
-/// What the caller can do about a failed call is in the variant.
+/// Store errors; the variant determines how the caller can recover.
 #[derive(Debug, thiserror::Error, Clone, PartialEq, Eq)]
 pub enum Error {
     /// Read or watch again from the present state.

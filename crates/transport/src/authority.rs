@@ -1,8 +1,8 @@
 //! Lets HTTP/2 requests in whose `:authority` is no host.
 //!
-//! gRPC clients write their target there as they were given it (`http://localhost:2379`, `#initially=[…]`, or nothing at
-//! all), and no gRPC server minds. hyper resets such a request before anybody sees it. So on the way in the value is
-//! replaced by a host of the same length: then the table of header fields that client and server both keep (RFC 7541)
+//! gRPC clients write their target there as they were given it (`http://localhost:2379`, `#initially=[…]`, or nothing
+//! at all), and no gRPC server minds. hyper resets such a request before it reaches a handler. So on the way in the
+//! value is replaced by a host of the same length: then the HPACK table that client and server both keep (RFC 7541)
 //! stays the same on both sides, and nothing else has to be encoded anew.
 
 use std::collections::VecDeque;
@@ -46,7 +46,7 @@ impl<S> AnyAuthority<S> {
     }
 }
 
-/// What the client sends, followed frame by frame.
+/// Tracks the client's byte stream frame by frame.
 #[derive(Default)]
 struct Requests {
     /// Bytes of the preface that have come.
@@ -162,7 +162,7 @@ impl Requests {
     }
 }
 
-/// What has to be known of the table of fields that client and server keep.
+/// The necessary part of the HPACK dynamic table's state.
 #[derive(Default)]
 struct Table {
     /// Fields ever entered.

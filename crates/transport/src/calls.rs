@@ -1,7 +1,7 @@
 //! Runs the calls of an HTTP/2 connection on the connection's own task.
 //!
-//! Most calls are a few microseconds of work; a task of its own for each would cost as much again, in making it and in waking it
-//! from the log's thread. What is answered together also goes to the socket together.
+//! Most calls are a few microseconds of work; a task of its own for each would cost as much again, in spawning it and
+//! in waking it from the log's thread. Responses that complete together are also written to the socket together.
 
 use std::pin::Pin;
 use std::sync::Arc;

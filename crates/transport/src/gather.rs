@@ -1,9 +1,9 @@
 //! Small writes gathered into big ones.
 //!
-//! HTTP/2 hands a connection every frame by itself and flushes in between, and each of those would be a TLS record
-//! and a system call of its own. Here they go into a buffer, which is sent when the connection has nothing more to
-//! say for now ([`gathered`]) or when it is full. With 500 watchers on ten connections one write carries the event
-//! of fifty of them.
+//! HTTP/2 hands a connection every frame by itself and flushes in between, and each of those would be a TLS record and
+//! a system call of its own. Here they go into a buffer, which is sent when the connection has nothing more to write
+//! for now ([`gathered`]) or when it is full. With 500 watchers on ten connections one write carries the event of fifty
+//! of them.
 
 use std::io;
 use std::pin::Pin;

@@ -1,4 +1,5 @@
-//! The Huffman code of HTTP/2's header fields (RFC 7541, appendix B). It is canonical, so the lengths of the codes say all.
+//! The Huffman code of HTTP/2's header fields (RFC 7541, appendix B). It is canonical, so the lengths of the codes
+//! define it.
 
 /// Bits of each byte's code.
 #[rustfmt::skip]
@@ -22,14 +23,14 @@ const BITS: [u8; 256] = [
 ];
 const BITS_MAX: u8 = 30;
 
-/// The bytes that `input` stands for; `None` where it is no such code.
+/// Decodes `input`; `None` if it is invalid.
 pub fn decode(input: &[u8]) -> Option<Vec<u8>> {
     let mut by_length: Vec<u8> = (0..=255).collect();
     by_length.sort_by_key(|byte| BITS[usize::from(*byte)]);
     let mut out = Vec::with_capacity(input.len() * 8 / 5);
     let mut bits = input.iter().flat_map(|byte| (0..8).rev().map(move |bit| u32::from(byte >> bit & 1)));
     loop {
-        // The codes of one length are consecutive numbers, and the next length goes on from there.
+        // The codes of one length are consecutive numbers, and the next length continues from there.
         let (mut code, mut first, mut before) = (0, 0, 0);
         let mut length = 0;
         let symbol = loop {

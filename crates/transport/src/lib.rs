@@ -1,4 +1,4 @@
-//! What the servers of HTTP/2 share, around hyper's connections.
+//! Connection handling around hyper, shared by the HTTP/2 servers.
 
 pub mod authority;
 pub mod calls;

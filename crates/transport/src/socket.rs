@@ -1,4 +1,4 @@
-//! How servers listen, and the options of an accepted connection's socket.
+//! Listening sockets, and socket options of accepted connections.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -10,8 +10,8 @@ use tokio::net::TcpStream;
 /// Connections that may wait to be accepted.
 const BACKLOG: i32 = 1024;
 
-/// Listens on `address`. As with servers written in Go, 0.0.0.0 stands for all addresses of the machine, those of IPv6
-/// included; peers that come by IPv4 then have IPv4-mapped addresses.
+/// Listens on `address`. As with servers written in Go, 0.0.0.0 means all addresses of the machine, those of IPv6
+/// included; peers that connect over IPv4 then have IPv4-mapped addresses.
 pub fn listen(address: SocketAddr) -> io::Result<std::net::TcpListener> {
     if address.ip() != Ipv4Addr::UNSPECIFIED {
         return bind(address, true);
@@ -40,7 +40,7 @@ fn bind(address: SocketAddr, one_family: bool) -> io::Result<std::net::TcpListen
 
 /// Sends what is written at once, and has the kernel find out whether the peer of a connection that was `quiet` still lives.
 ///
-/// HTTP/2's pings detect the same, but hyper then looks at the clock for every frame.
+/// HTTP/2's pings detect the same, but hyper then reads the clock for every frame.
 pub fn tune(stream: &TcpStream, quiet: Duration) {
     // A socket that takes neither serves all the same.
     let _ = stream.set_nodelay(true);

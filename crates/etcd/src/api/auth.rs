@@ -1,4 +1,4 @@
-//! Service Auth, and authpb as it lies in a snapshot.
+//! Service Auth, and authpb as it is stored in a snapshot.
 
 use super::{ResponseHeader, enums, messages};
 

@@ -40,7 +40,7 @@ pub fn from_value<T: Json>(value: &Value) -> Result<T, String> {
     Ok(message)
 }
 
-/// Whether `given` is the field `name`, as it stands or in lowerCamelCase.
+/// Whether `given` is the field `name`, verbatim or in lowerCamelCase.
 pub fn same_name(given: &str, name: &str) -> bool {
     if given == name {
         return true;
@@ -60,7 +60,7 @@ pub fn same_name(given: &str, name: &str) -> bool {
     given.next().is_none()
 }
 
-/// How a field's type is written and read.
+/// The JSON encoding of a field type.
 pub trait Field: Sized {
     /// `None` when unset.
     fn to_json(&self) -> Option<Value>;
@@ -169,7 +169,7 @@ impl<T: Element> Field for Vec<T> {
     }
 }
 
-/// A field whose type says its form.
+/// A field whose type determines its JSON form.
 pub struct Plain;
 
 impl Plain {

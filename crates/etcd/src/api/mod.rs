@@ -84,7 +84,7 @@ macro_rules! messages {
         $crate::api::messages!(@struct $head [$($done)* #[prost(message, optional, tag = $tag)] pub $f: Option<$t>,] $($rest)*);
     };
 
-    // The JSON form goes by the fields' types, so kinds need no distinction, except enumerations.
+    // The JSON form depends on the fields' types, so kinds need no distinction, except enumerations.
     (@json $name:ident [$($f:ident $j:expr, $with:expr;)*]) => {
         impl $crate::api::json::Json for $name {
             fn write(&self, _out: &mut ::serde_json::Map<String, ::serde_json::Value>) {

@@ -1,8 +1,8 @@
 //! Users, roles and what they may do: etcd's access control.
 //!
-//! The records lie in the engine's meta bucket as etcd keeps them (`authUsers/NAME`, `authRoles/NAME`, `auth/…`), so that they
-//! travel with snapshots. One copy is kept decoded; a change is made on a copy of that, written, and then becomes the present
-//! one.
+//! The records are stored in the engine's meta bucket as etcd keeps them (`authUsers/NAME`, `authRoles/NAME`,
+//! `auth/…`), so that they are included in snapshots. One copy is kept decoded; a change is made on a copy of that,
+//! written, and then becomes the current one.
 
 pub mod permission;
 pub mod token;
@@ -35,7 +35,7 @@ pub(crate) fn first_revision() -> (Bytes, Option<Bytes>) {
     (REVISION.into(), Some(Bytes::copy_from_slice(&1u64.to_be_bytes())))
 }
 
-/// Who makes a request, when access control is on.
+/// The caller's identity, when authentication is enabled.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     pub user: String,
@@ -117,7 +117,7 @@ impl Auth {
         &self.tokens
     }
 
-    /// The caller by token or, failing that, by the common name of a client certificate. `None`: nobody in particular.
+    /// The caller by token or, failing that, by the common name of a client certificate. `None`: anonymous.
     pub fn identify(
         &self,
         token: Option<&str>,
@@ -146,12 +146,12 @@ impl Auth {
         self.state().check_admin(who)
     }
 
-    /// What any user may do, but nobody without a name.
+    /// Allows any authenticated user, and rejects anonymous callers.
     pub fn check_user(&self, who: &Option<Identity>) -> Result<(), Failure> {
         if self.enabled() && who.is_none() { Err(failure::USER_EMPTY) } else { Ok(()) }
     }
 
-    /// What was decided at `who`'s revision holds still.
+    /// Fails if the auth revision of `who` is stale.
     pub fn check_fresh(&self, who: &Option<Identity>) -> Result<(), Failure> {
         match who {
             Some(who) if who.revision != 0 && who.revision != self.revision() => {
@@ -223,7 +223,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Checks the password and makes a token.
+    /// Checks the password and issues a token.
     pub async fn authenticate(&self, name: &str, password: String) -> Result<String, Status> {
         loop {
             let state = arc_swap::Guard::into_inner(self.state());
@@ -369,7 +369,7 @@ impl Auth {
         self.state().roles.keys().cloned().collect()
     }
 
-    /// The permissions of a role, visible to an administrator and to those who have the role.
+    /// The permissions of a role, visible to an administrator and to users with the role.
     pub fn role_permissions(&self, who: &Option<Identity>, name: &str) -> Result<Vec<Permission>, Failure> {
         let state = self.state();
         if let Err(failure) = state.check_admin(who) {

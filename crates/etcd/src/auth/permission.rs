@@ -5,7 +5,7 @@ use storage::KeyRange;
 
 use crate::api::{Permission, PermissionType};
 
-/// What a request does to a range.
+/// The kind of access to a key range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
     Read,
@@ -47,7 +47,7 @@ impl Ranges {
     }
 }
 
-/// What one user may do, over all roles.
+/// A user's permissions, merged over all roles.
 #[derive(Clone, Debug, Default)]
 pub struct Permissions {
     read: Ranges,

@@ -16,7 +16,7 @@ const JWT_TTL: Duration = Duration::from_secs(300);
 /// Expired tokens are dropped when this many are held, and then at every doubling.
 const SWEEP_AT: usize = 1024;
 
-/// Whose a token is, and at which revision of the users and roles it was made.
+/// A token's user, and the auth revision at which it was issued.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holder {
     pub user: String,

@@ -1,4 +1,4 @@
-//! bbolt database files, as etcd's snapshots are: written in one go, and read.
+//! Reads bbolt database files, the format of etcd's snapshots, and writes them in one pass.
 //!
 //! A file is pages of equal size. Pages 0 and 1 are metas (the valid one with the higher transaction counts), then come
 //! leaves (sorted key-values) and branches (first key and page of each child). A bucket is a key-value of the root bucket whose

@@ -38,7 +38,7 @@ fn u64_at(bytes: &[u8], at: usize) -> io::Result<u64> {
     found.ok_or_else(|| corrupt("a page is too short"))
 }
 
-/// What a page holds: branches have children, leaves have values.
+/// An element of a page: branches have children, leaves have values.
 enum Element<'a> {
     Child(u64),
     Value { flags: u32, key: &'a [u8], value: &'a [u8] },
@@ -115,7 +115,7 @@ impl File {
         pages_left: &mut u64,
         visit: &mut dyn FnMut(u32, &[u8], &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        // Each page is in the tree once, so a longer walk goes in circles.
+        // Each page is in the tree once, so a longer walk means a cycle.
         if depth > DEPTH_MAX || *pages_left == 0 {
             return Err(corrupt("its pages form no tree"));
         }

@@ -8,8 +8,8 @@ use storage::Error;
 
 use crate::{Alarm, AlarmKind, Engine};
 
-/// Compares this member's data with that of the others at one revision, and returns who differs from most. Members that are
-/// behind or do not answer are left out.
+/// Compares this member's data with that of the others at one revision, and returns the members that differ from the
+/// majority. Members that are behind or do not answer are left out.
 pub async fn differing(engine: &Engine) -> Result<Vec<u64>, Error> {
     engine.linearize().await?;
     let revision = engine.current_revision();

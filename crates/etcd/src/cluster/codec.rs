@@ -1,4 +1,4 @@
-//! How Raft's entries lie in the log, and how its messages travel.
+//! The log encoding of Raft entries and the wire encoding of Raft messages.
 //!
 //! A frame of a replicated log begins with [`REPLICATED`], which no command begins with, and holds items: a hard state, the
 //! term of the entries that follow, and entries. An entry's data is the same in the log, in memory and on the wire: the
@@ -112,7 +112,7 @@ impl<'a> Iterator for Items<'a> {
     }
 }
 
-/// What an entry asks for.
+/// The decoded content of an entry.
 #[derive(Debug)]
 pub enum EntryContent {
     /// A new leader's first entry.
@@ -136,7 +136,7 @@ pub fn encode(id: u64, command: &mut Command) -> Bytes {
     out.into()
 }
 
-/// Reads an entry whose data lies at `offset` of file `file`; `None` when it is damaged.
+/// Reads an entry whose data is at `offset` of file `file`; `None` when it is damaged.
 pub fn decode(
     kind: EntryType,
     data: &[u8],

@@ -1,5 +1,5 @@
-//! Raft's view of the engine's log. Memory holds where each of the last entries lies and a few megabytes of the newest;
-//! what a slow member lacks is read from the log's files. Who lacks more gets a snapshot.
+//! Raft's view of the engine's log. Memory holds the locations of recent entries and a few megabytes of the newest;
+//! what a slow member lacks is read from the log's files. A member further behind gets a snapshot.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ const KEPT_MAX: usize = 1 << 17;
 /// Newest entries in memory.
 const RECENT_BYTES: usize = 4 << 20;
 
-/// Where an entry lies.
+/// The location of an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Placed {
     pub term: u64,
@@ -26,7 +26,7 @@ pub struct Placed {
     pub len: u32,
 }
 
-/// What a member of a replicated log has to know beside its state.
+/// The Raft state that a member needs in addition to its state machine.
 #[derive(Clone, Debug, Default)]
 pub struct Kept {
     pub hard: HardState,
@@ -103,7 +103,7 @@ impl Entries {
         }
     }
 
-    /// Forgets what lies in files that are about to be removed; all of it is applied.
+    /// Drops the entries in files that are about to be removed; all of them are applied.
     pub fn forget(&mut self, files: &[u32]) {
         let Some(last) = files.iter().max() else { return };
         while self.kept.before.0 < self.applied && self.kept.placed.front().is_some_and(|p| p.file <= *last) {

@@ -1,4 +1,4 @@
-//! What an engine does as a member of a cluster.
+//! The engine's cluster operations.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
@@ -29,7 +29,7 @@ impl WeakEngine {
     }
 }
 
-/// What a change of the members does.
+/// A membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     /// Also makes a learner one that votes.
@@ -69,7 +69,7 @@ impl Engine {
         self.messages.send(message).await.map_err(|_| self.stopped())
     }
 
-    /// A heartbeat interval has passed. A tick that finds the log thread busy is left out.
+    /// A heartbeat interval has passed. A tick that finds the log thread busy is dropped.
     pub fn tick(&self) {
         let _ = self.messages.try_send(Message::Tick);
     }
@@ -104,12 +104,12 @@ impl Engine {
         self.send(Message::Received(Box::new(received))).await
     }
 
-    /// Who leads, and its changes.
+    /// Subscribes to leadership changes.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.shared.leadership.subscribe()
     }
 
-    /// Who leads now.
+    /// The current leadership.
     pub fn lead(&self) -> Leadership {
         *self.shared.leadership.borrow()
     }
@@ -135,7 +135,7 @@ impl Engine {
         self.shared.network.read().clone().ok_or_else(|| Error::Unavailable(NO_LEADER.into()))
     }
 
-    /// Has all other members answer; who does not is left out.
+    /// Sends a request to all other members; those that do not respond are omitted.
     pub async fn ask_others(&self, request: &Value) -> Vec<Value> {
         let me = self.shared.member.load(Ordering::Relaxed);
         let Ok(network) = self.network() else { return Vec::new() };
@@ -150,7 +150,7 @@ impl Engine {
         answers.iter().filter_map(|answer| answer["member"].as_u64()).collect()
     }
 
-    /// Answers what other members ask that the store does not know.
+    /// Registers a handler for peer requests that the store itself does not handle.
     pub fn answer_also(&self, answers: impl Fn(&Value) -> Option<Value> + Send + Sync + 'static) {
         let _ = self.shared.answers.set(Box::new(answers));
     }
@@ -297,7 +297,7 @@ impl Engine {
             Change::AddLearner => ConfChangeType::AddLearnerNode,
             Change::Remove => ConfChangeType::RemoveNode,
         };
-        // Who is promoted may have published itself since whoever promotes it looked.
+        // The promoted member may have published its attributes since the caller read its record.
         let there = self.members().into_iter().find(|there| there.id == id);
         let record = match (change, there) {
             (Change::AddVoter, Some(there)) => Some(Record { learner: false, ..there }),

@@ -1,4 +1,5 @@
-//! The records of a cluster's members, which lie in the meta bucket as in etcd's `members` bucket. Who votes follows from them.
+//! The records of a cluster's members, which are stored in the meta bucket as in etcd's `members` bucket. The set of
+//! voters is derived from them.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 const MEMBERS: &str = "members/";
 const REMOVED: &str = "members_removed/";
 
-/// Who a member is and where it is reached.
+/// A member's identity and URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     pub id: u64,
@@ -55,7 +56,7 @@ impl Record {
         record
     }
 
-    /// What writes the record.
+    /// The meta bucket change that writes the record.
     pub fn change(&self) -> (Bytes, Option<Bytes>) {
         (key(self.id), Some(self.to_json().to_string().into()))
     }
@@ -65,7 +66,7 @@ impl Record {
     }
 }
 
-/// What removes a member for good.
+/// The meta bucket changes that remove a member permanently.
 pub fn removal(id: u64) -> Changes {
     vec![(key(id), None), (format!("{REMOVED}{id:x}").into(), Some("removed".into()))]
 }

@@ -6,26 +6,27 @@
 //! log thread ([`log`](crate::log)), which feeds it what arrives and does what it wants done; time (a message per tick), disk
 //! ([`Disk`](crate::disk::Disk)) and network ([`Network`]) come in through handles, and elections are drawn from a seed.
 //!
-//! **One log.** Raft's log is the engine's log: an entry is written once, in a frame with all that arrived with it, with one
-//! sync, and its value stays where the entry lies. A frame of a replicated log says so with its first byte and holds terms and
-//! hard states beside the commands ([`codec`]). Memory knows where the last entries lie ([`entries`]); slow members are
-//! served from the files.
+//! **One log.** Raft's log is the engine's log: an entry is written once, in a frame with all that arrived with it,
+//! with one sync, and its value stays in the entry. A frame of a replicated log is marked by its first byte and holds
+//! terms and hard states beside the commands ([`codec`]). Memory holds the locations of recent entries ([`entries`]);
+//! slow members are served from the files.
 //!
-//! **A member alone** runs no Raft: its log, and what a write costs, are as they were before there were clusters. The moment
-//! a second member is added, Raft begins at the log's end, with all before it committed in term 1. From then on `VERSION` says
-//! `3` and names member and cluster, so that earlier programs refuse the directory.
+//! **A single member** runs no Raft: its log, and what a write costs, are as they were before there were clusters. The
+//! moment a second member is added, Raft begins at the log's end, with all before it committed in term 1. From then on
+//! `VERSION` holds `3` and names member and cluster, so that older releases refuse the directory.
 //!
 //! **A new cluster** begins with the same first entry on each member, the records of all members. A member that is added
 //! later begins with nothing.
 //!
-//! **State for new and slow members.** Who needs entries that are gone gets the state of this moment, key by key with its
-//! values, on a connection of its own while writes go on ([`transfer`]). It is written to data files and a checkpoint beside
-//! the old state, and takes its place when it is whole.
+//! **State for new and slow members.** A member that needs discarded entries gets the current state, key by key with
+//! its values, on a connection of its own while writes continue ([`transfer`]). It is written to data files and a
+//! checkpoint beside the old state, and replaces it once complete.
 //!
 //! **Reads** are linearizable: they wait until this member has applied what was committed when they came (Raft's ReadIndex, one
 //! question for all readers waiting). Serializable reads and watches are answered from the member's own state.
 //!
-//! **Leases** run out at the leader. What is left of them is noted in the log, and a new leader goes on from that.
+//! **Leases** expire at the leader. Their remaining TTLs are checkpointed in the log, and a new leader resumes from
+//! those.
 //!
 //! # A member within another program
 //!
@@ -76,7 +77,7 @@ pub(crate) const NOT_IN_SYNC: &str = "can only promote a learner member which is
 /// A message of Raft's.
 pub type Letter = raft::eraftpb::Message;
 
-/// How members reach each other.
+/// The transport between members.
 pub trait Network: Send + Sync + 'static {
     /// Sends without waiting. What cannot be sent is lost, which Raft bears.
     fn send(&self, letters: Vec<Letter>);
@@ -91,7 +92,7 @@ pub trait Network: Send + Sync + 'static {
     fn members_changed(&self) {}
 }
 
-/// What makes an engine a member of a cluster.
+/// The parameters for starting an engine as a cluster member.
 pub struct Begin {
     pub owner: Owner,
     pub network: Arc<dyn Network>,
@@ -115,7 +116,7 @@ pub enum Role {
     Learner,
 }
 
-/// Who leads, as far as this member knows.
+/// This member's view of the leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     pub term: u64,

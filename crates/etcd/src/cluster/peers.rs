@@ -1,8 +1,8 @@
 //! Members' connections to each other, over TCP or TLS.
 //!
-//! A connection begins with a line of JSON that says who calls whom and what for, which is answered with a line. Then come
-//! Raft's messages, one way only (each member keeps a connection to each other one); or requests and their answers; or a
-//! state. Each is a number of bytes, little-endian, and so many bytes.
+//! A connection begins with a line of JSON that names sender, receiver and purpose, which is answered with a line. Then
+//! come Raft's messages, one way only (each member keeps a connection to each other one); or requests and their
+//! answers; or a state. Each has a little-endian length prefix.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -49,7 +49,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 type Connection = BufStream<Box<dyn Stream>>;
 
-/// How members' connections are encrypted.
+/// The TLS configuration of peer connections.
 #[derive(Clone, Default)]
 pub struct Security {
     pub server: Option<tokio_rustls::TlsAcceptor>,
@@ -140,7 +140,7 @@ pub async fn ask_members(url: &str, security: &Security) -> anyhow::Result<(u64,
 }
 
 impl Peers {
-    /// `known` says where members are before this one knows the cluster's records.
+    /// `known` holds the members' addresses to use until the cluster's records are available.
     pub fn new(owner: Owner, security: Security, known: &[Record]) -> Arc<Peers> {
         Arc::new_cyclic(|me| Peers {
             owner: Mutex::new(owner),

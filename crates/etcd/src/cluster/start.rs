@@ -1,4 +1,4 @@
-//! How a member begins: alone, as one of a new cluster, as one more of a cluster that is there, or where it left off.
+//! Member bootstrap: alone, in a new cluster, joining an existing cluster, or restarting.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::Engine;
 use crate::rpc::cluster::{Identity, cluster_id};
 use crate::server::{Access, Tls};
 
-/// How a member reaches the others of its cluster, and they it.
+/// A member's peer connection settings, inbound and outbound.
 #[derive(Clone, Debug)]
 pub struct Peering {
     /// URLs to serve other members at, once there are any.
@@ -69,7 +69,7 @@ impl Default for Peering {
 /// Members that took longer to publish themselves try again after this.
 const PUBLISH_AGAIN: Duration = Duration::from_millis(500);
 
-/// What a member is when it starts, and the cluster that it is in, if it is in one.
+/// A member's identity at start-up, and its cluster, if any.
 pub struct Start {
     pub identity: Identity,
     pub cluster: Option<(Owner, Vec<Record>)>,
@@ -186,7 +186,7 @@ fn security(config: &Peering) -> Result<Security> {
     Ok(Security { server: Some(Arc::new(server).into()), client: Some(Arc::new(client).into()) })
 }
 
-/// What turns an engine into a member of a cluster, now or when the first other member is added.
+/// Turns an engine into a member of a cluster, now or when the first other member is added.
 pub struct Replication {
     config: Peering,
     engine: Engine,
@@ -350,7 +350,7 @@ async fn publish(engine: &Engine, member: u64, name: &str, client_urls: &[String
         return Ok(true);
     }
     let changed = Record { name: name.to_owned(), client_urls: client_urls.to_vec(), ..record };
-    // Not over what somebody else changes at the same time; and looked at again, in case somebody did that to this.
+    // Conditional, so as not to overwrite a concurrent change; checked again afterwards in case another write won.
     let _ = engine.meta_write(Some(version), vec![changed.change()]).await?;
     Ok(false)
 }

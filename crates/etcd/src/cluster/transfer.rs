@@ -1,6 +1,6 @@
-//! A whole state on its way to another member: a header, versions in the order of revisions with their values, and an end
-//! mark, each in a [`frame`](crate::frame) with its checksum. Read while writes go on, and written beside what the
-//! receiver has.
+//! Snapshot transfer to another member: a header, versions in the order of revisions with their values, and an end
+//! mark, each in a [`frame`](crate::frame) with its checksum. Read while writes continue, and written beside the
+//! receiver's state.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -83,7 +83,7 @@ fn take_version(input: &mut &[u8]) -> Option<Version> {
     Some(Version { sub, kv: KeyValue { key, value, create_revision, mod_revision, version, lease }.into() })
 }
 
-/// Writes versions as they come to data files, and remembers where each lies.
+/// Writes incoming versions to data files and records their locations.
 pub struct Writing<'a> {
     data: DataWriter<'a>,
     keys: HashMap<Bytes, Key>,

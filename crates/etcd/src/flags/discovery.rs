@@ -12,7 +12,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 const TRIES: usize = 2;
 const PAYLOAD_BYTES: u16 = 1232;
 
-/// Whom to look for.
+/// The parameters of SRV discovery.
 pub struct Wanted<'a> {
     pub domain: &'a str,
     /// Distinguishes clusters that share a domain; may be empty.

@@ -117,7 +117,7 @@ pub struct Alone {
     pub flags: Flags,
 }
 
-/// What there is to know about a setting's name.
+/// The classification of a setting's name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Known {
     Flag,
@@ -160,8 +160,8 @@ impl Names {
     }
 }
 
-/// Refuses variables that would be refused as flags. Others that are no setting of etcd's get a warning: a pod that lies beside
-/// a service named `etcd` has several.
+/// Refuses variables that would be refused as flags. Others that are no setting of etcd's get a warning: a pod in a
+/// namespace with a service named `etcd` has several.
 pub fn check_environment(variables: impl Iterator<Item = (String, String)>) -> Result<()> {
     let mut names = None;
     for (variable, value) in variables {

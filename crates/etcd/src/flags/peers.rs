@@ -66,7 +66,7 @@ impl Flags {
         Ok(members)
     }
 
-    /// Whether the flags say the same about who is in the cluster.
+    /// Checks that the flags agree on the cluster's members.
     pub fn check_cluster(&self) -> anyhow::Result<()> {
         let members = self.initial_members()?;
         let own: Vec<&String> = members.iter().filter(|(n, _)| *n == self.name).map(|(_, url)| url).collect();

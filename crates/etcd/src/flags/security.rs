@@ -1,4 +1,4 @@
-//! Flags about who may connect, and how.
+//! Flags for connection security and access control.
 
 use std::path::PathBuf;
 

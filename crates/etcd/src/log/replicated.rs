@@ -1,8 +1,8 @@
-//! The log thread of a member of a cluster: Raft stands between proposing and applying.
+//! The log thread of a member of a cluster: Raft sits between proposing and applying.
 //!
-//! Everything that has arrived (proposals, messages of other members, ticks) goes to Raft first; what Raft then wants to be
-//! durable is one frame and one sync. A leader's messages leave before its own sync, so that all members write at once.
-//! A member whose disk is full stays silent until there is room, and so loses the lead.
+//! Everything that has arrived (proposals, messages of other members, ticks) is passed to Raft first; what Raft then
+//! wants to be durable is one frame and one sync. A leader's messages are sent before its own sync, so that all members
+//! write at once. A member whose disk is full stays silent until there is room, and so loses leadership.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,7 +83,7 @@ pub(crate) struct Received {
     pub files: Vec<(FileName, u64)>,
 }
 
-/// What Raft makes of the log.
+/// The Raft state of a replicated log.
 pub(super) struct Replica {
     node: RawNode<Entries>,
     network: Arc<dyn Network>,
@@ -280,7 +280,8 @@ impl Replica {
         }
         let adds = change.get_change_type() != ConfChangeType::RemoveNode;
         if adds && members::was_removed(self.shared.state.read().meta(), change.node_id) {
-            // Whoever promotes it may have looked before it was removed. Its disk may be gone, with its votes and acknowledged entries.
+            // The promotion may be based on a read from before its removal. Its disk may be gone, with its votes and
+            // acknowledged entries.
             return Err("the member was removed");
         }
         if change.get_change_type() == ConfChangeType::RemoveNode && change.node_id == raft.id {
@@ -351,7 +352,7 @@ impl Replica {
         if self.reads.confirming.as_ref().is_some_and(|(_, at, _)| *at + READ_AGAIN_TICKS <= now) {
             self.ask_again();
         }
-        // Who has gone does not wait.
+        // Drop cancelled reads.
         self.reads.arrived.retain(|reader| !reader.is_closed());
     }
 
@@ -619,7 +620,7 @@ impl Log {
         for (id, lease) in state.leases() {
             let noted = lease.remaining_seconds > 0;
             let left = if noted { lease.remaining_seconds } else { lease.ttl_seconds };
-            // Who renewed it at the last leader may not have got that into the log.
+            // A renewal at the previous leader may not have reached the log.
             timers.set(*id, seconds(left) + replica.election_timeout, noted, now);
         }
         drop((state, timers));
@@ -796,7 +797,7 @@ impl Log {
         };
         let Received { state, checkpoint, revision, files, .. } = *received;
         let failed = |e: std::io::Error| Error::Unavailable(format!("install the leader's state: {e}"));
-        // The log goes on where it is. What it holds until here is void.
+        // The log continues at its current position; its earlier content is obsolete.
         self.sync_if_lazy().map_err(failed)?;
         let hard = replica.node.raft.hard_state();
         let mark = Mark { term: metadata.term, newest_term: hard.term, vote: hard.vote };

@@ -1,8 +1,8 @@
 //! The members of a cluster, of which only reachable ones are used.
 //!
-//! Each member has a task that keeps a connection. A call goes to the next member that has one. When a call finds its
-//! connection gone, the member is out until the task has a new one, and the call moves on to another member where that can
-//! do no harm.
+//! Each member has a task that keeps a connection. A call is sent to the next member that has one. When a call finds
+//! its connection gone, the member is skipped until the task has a new one, and the call fails over to another member
+//! where that is safe.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(2);
 
-/// What a call does, and so when it may be made again.
+/// A call's side effect, which determines when it may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Making it twice is as good as once.
@@ -136,7 +136,7 @@ async fn keep(member: Arc<Member>, endpoint: Endpoint, made: Arc<watch::Sender<u
     }
 }
 
-/// What follows from a failed call.
+/// How to handle a failed call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Verdict {
     /// The connection is of no more use.

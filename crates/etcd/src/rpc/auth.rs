@@ -107,7 +107,7 @@ impl Member {
     }
 }
 
-/// What gRPC answers to a method that a service does not have.
+/// The gRPC status for an unknown method.
 pub fn unknown(service: &str, method: &str) -> Status {
     Status::unimplemented(format!("unknown method {method} for service {service}"))
 }

@@ -17,7 +17,7 @@ const LEARNERS_MAX: usize = 1;
 /// Looks at the members until a change is here, 10 ms apart.
 const SETTLING: usize = 100;
 
-/// Who a member is and where it is reached.
+/// A member's identity and URLs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     pub cluster_id: u64,

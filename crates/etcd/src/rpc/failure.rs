@@ -74,7 +74,7 @@ failures! {
     DOWNGRADE_IN_PROCESS = FailedPrecondition "cluster has a downgrade job in progress";
 }
 
-/// What the engine's error is to a client.
+/// Converts an engine error to a gRPC status.
 pub fn status(error: Error) -> Status {
     let failure = match error {
         Error::Compacted { .. } => COMPACTED,

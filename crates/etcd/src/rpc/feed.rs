@@ -25,7 +25,7 @@ const TICK: Duration = Duration::from_millis(1);
 const STREAM_TURN: Duration = Duration::from_micros(8);
 const READ: EventsMax = EventsMax { events: 1024, bytes: 1 << 20 };
 
-/// An event and its encodings, made when the first watcher wants them.
+/// An event and its encodings, computed on first use.
 pub struct Entry {
     pub event: Event,
     /// Whether the event was read with what it replaced.
@@ -144,7 +144,7 @@ impl Feed {
         }
     }
 
-    /// Whether nothing comes any more. Who subscribed before looking is woken when it comes to that.
+    /// Whether the feed has stopped. A caller that subscribed before checking is woken when it stops.
     pub fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Acquire)
     }
@@ -175,8 +175,8 @@ impl Feed {
                 self.ring.write().skip_to(now);
                 continue;
             }
-            // While the streams are still at work on the last events (on one core, about), new ones gather: a message of
-            // several events costs hardly more than one of one.
+            // Events accumulate while the streams process the last ones (estimated for one core): a message with
+            // several events costs little more than a message with one.
             let turn = STREAM_TURN * self.tip.receiver_count() as u32;
             if sent.elapsed() + TICK < turn {
                 tokio::select! {

@@ -1,7 +1,7 @@
 //! gRPC over hyper: length-prefixed messages in, length-prefixed messages and a status in the trailers out.
 //!
-//! A handler's answer is one buffer that goes to the socket as it is; a stream is pulled by the connection when the
-//! peer's window has room, so a slow reader holds nothing but its own place.
+//! A handler's response is one buffer that is written to the socket as it is; a stream is pulled by the connection when
+//! the peer's window has room, so a slow reader holds nothing but its own position.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -32,7 +32,7 @@ pub const PREFIX: usize = 5;
 /// Frames of a streamed answer: each item is one or more whole messages with their prefixes.
 pub type Frames = Pin<Box<dyn Stream<Item = Result<Bytes, Status>> + Send>>;
 
-/// What goes back to the client.
+/// A response body.
 pub enum Body {
     Empty,
     /// Plain HTTP.
@@ -174,7 +174,7 @@ enum Source {
     Streamed(Messages),
 }
 
-/// What has arrived. Nearly every request is one piece, which is then not copied.
+/// Received bytes. Nearly every request is one piece, which is then not copied.
 enum Buffer {
     One(Bytes),
     Many(BytesMut),
@@ -289,7 +289,7 @@ impl Requests {
         }
     }
 
-    /// The next message; `None` when the client has said all.
+    /// The next message; `None` when the client has closed its side.
     pub async fn next<M: Message + Default>(&mut self) -> Result<Option<M>, Status> {
         match std::future::poll_fn(|cx| self.poll_next(cx)).await? {
             Some(bytes) => decode(&bytes).map(Some),

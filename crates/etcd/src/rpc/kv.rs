@@ -69,7 +69,7 @@ impl Member {
         self.engine.put(convert::put(request)).await.map_err(status)
     }
 
-    /// Who may not write a key that hangs on the lease may not use the lease.
+    /// Using a lease requires write permission on every key attached to it.
     pub fn check_lease_puts(&self, who: &Who, lease: i64) -> Result<(), Status> {
         if lease == 0 || self.auth.check_admin(who).is_ok() {
             return Ok(());

@@ -36,7 +36,7 @@ impl Member {
         Ok(api::LeaseRevokeResponse { header: self.header.message(self.engine.current_revision()) })
     }
 
-    /// Who may neither write nor end a lease's keys may not keep them alive either.
+    /// A user who may not write or delete a lease's keys may not keep them alive either.
     fn check_lease_use(&self, who: &Option<Identity>, lease: i64) -> Result<(), Status> {
         if !self.auth.enabled() {
             return Ok(());

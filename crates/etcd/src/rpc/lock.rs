@@ -1,7 +1,7 @@
-//! Service Lock (v3lockpb), and the queue of keys that both it and Election stand on.
+//! Service Lock (v3lockpb), and the queue of keys that both it and Election are built on.
 //!
-//! Whoever waits owns the key `NAME/LEASE`; the one that was created first holds the lock. Everybody else waits until those
-//! before are deleted.
+//! Each waiter owns the key `NAME/LEASE`; the oldest key holds the lock. The others wait until all older keys are
+//! deleted.
 
 use std::sync::Arc;
 
@@ -74,7 +74,7 @@ impl Member {
         })
     }
 
-    /// Waits until nobody in the queue `name` is older than `created`. Returns the store's revision then.
+    /// Waits until no key in the queue `name` is older than `created`. Returns the store's revision then.
     pub async fn wait_turn(&self, name: &[u8], created: Revision) -> Result<Revision, Status> {
         let prefix = KeyRange::prefix([name, b"/"].concat());
         loop {
@@ -147,7 +147,7 @@ impl Member {
     }
 }
 
-/// Gives the place in the queue up when the caller goes away before its turn.
+/// Leaves the queue if the call is cancelled before its turn.
 pub struct Waiting {
     pub member: Arc<Member>,
     pub key: Option<Bytes>,

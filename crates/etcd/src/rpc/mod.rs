@@ -89,7 +89,7 @@ pub struct Member {
     pub shutdown: CancellationToken,
 }
 
-/// What a call carries beside its message.
+/// The metadata of a call.
 #[derive(Clone, Debug, Default)]
 pub struct Call {
     pub token: Option<String>,
@@ -140,7 +140,7 @@ impl Member {
         self.limits.request_bytes_max + REQUEST_OVERHEAD
     }
 
-    /// Follows who leads, for as long as the engine runs.
+    /// Tracks leadership, for as long as the engine runs.
     pub async fn follow_terms(&self) {
         let mut leadership = self.engine.leadership();
         let mut leader = 0;
@@ -171,7 +171,7 @@ impl Member {
         }
     }
 
-    /// A learner answers nothing but what is said to be as old as it is.
+    /// A learner serves only serializable reads.
     pub fn is_learner(&self) -> bool {
         self.engine.is_replicated() && self.engine.lead().role == Role::Learner
     }
@@ -188,7 +188,7 @@ impl Member {
         }
     }
 
-    /// Who calls, when access control is on.
+    /// The caller's identity, when authentication is enabled.
     pub fn identify(&self, call: &Call) -> Result<Option<Identity>, Status> {
         let common_name = call.common_name.as_deref().filter(|_| self.limits.certificate_users);
         Ok(self.auth.identify(call.token.as_deref(), common_name)?)

@@ -274,7 +274,7 @@ impl Member {
         let who = self.identify(call)?;
         match method {
             "Status" => self.auth.check_user(&who)?,
-            // Who may see alarms is decided by what is to be done with them.
+            // Authorization of Alarm depends on the requested action.
             "Alarm" => {}
             _ => self.auth.check_admin(&who)?,
         }

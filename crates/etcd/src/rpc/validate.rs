@@ -1,4 +1,4 @@
-//! What is wrong with a request before the store gets it.
+//! Validates requests before they reach the store.
 
 use std::collections::HashSet;
 

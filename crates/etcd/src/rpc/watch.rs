@@ -1,7 +1,7 @@
 //! Service Watch: many watchers on one stream.
 //!
-//! A stream is pulled by its connection. It looks at the requests that came, then at the history for watchers that begin in
-//! the past, then at the [`feed`](super::feed) for all others, and sleeps when none of them has anything.
+//! A stream is pulled by its connection. It polls incoming requests, then the history for watchers that begin in the
+//! past, then the [`feed`](super::feed) for all others, and sleeps when none of them has anything.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::pin::Pin;

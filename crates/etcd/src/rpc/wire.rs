@@ -10,7 +10,7 @@ use storage::{Event, KeyValue, RangeResponse, Revision};
 use super::grpc;
 use crate::{OpOutcome, TxnOutcome};
 
-/// What is the same in every response header.
+/// The constant fields of response headers.
 #[derive(Clone, Debug)]
 pub struct Header {
     pub cluster_id: u64,
@@ -226,7 +226,7 @@ pub fn put_event(event: &Event, with_previous: bool, out: &mut BytesMut) {
     }
 }
 
-/// What a WatchResponse says beside its events.
+/// The fields of a WatchResponse other than its events.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct WatchFields<'a> {
     pub watch_id: i64,

@@ -1,7 +1,7 @@
 //! Whose client certificates are accepted.
 //!
-//! As in etcd, a certificate that may sign others may also be a client's: `openssl req -x509` makes such, and serves small
-//! setups as server, client and authority in one. And serial numbers on a revocation list are refused, whoever issued them.
+//! As in etcd, a CA certificate may also be a client's: `openssl req -x509` creates one, which serves small setups as
+//! server, client and authority in one. And serial numbers on a revocation list are refused, regardless of issuer.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};

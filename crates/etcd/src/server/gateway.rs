@@ -1,5 +1,5 @@
-//! The JSON gateway: `POST /v3/…` with the call's message as JSON; streams answer line by line. Over a WebSocket the client
-//! can go on asking, too ([`websocket`](super::websocket)).
+//! The JSON gateway: `POST /v3/…` with the call's message as JSON; streams answer line by line. Over a WebSocket the
+//! client can send further requests, too ([`websocket`](super::websocket)).
 
 use std::sync::Arc;
 
@@ -152,7 +152,7 @@ pub async fn answer(
     self::call(member, path, &call, Input::Body(body)).await
 }
 
-/// What the client says.
+/// The client's input.
 pub enum Input {
     /// All of it: JSON values one after the other.
     Body(Bytes),

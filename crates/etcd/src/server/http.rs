@@ -1,4 +1,4 @@
-//! What plain HTTP serves: health, version, metrics.
+//! Plain HTTP endpoints: health, version, metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

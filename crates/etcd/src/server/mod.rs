@@ -115,7 +115,7 @@ impl Config {
 }
 
 impl Flags {
-    /// What the flags, the environment and the configuration file say together.
+    /// The configuration merged from flags, environment and configuration file.
     pub fn config(&self) -> Result<Config> {
         let flags = self.settled()?;
         ensure!(
@@ -495,7 +495,7 @@ async fn accept(
     }
 }
 
-/// What a connection needs to be served.
+/// The shared state for serving connections.
 #[derive(Clone)]
 struct Front {
     member: Arc<Member>,
@@ -505,7 +505,7 @@ struct Front {
     refusals: Arc<Refusals>,
 }
 
-/// How a client is connected.
+/// The properties of a client's connection.
 #[derive(Clone, Debug, Default)]
 struct Caller {
     is_secure: bool,
@@ -599,7 +599,8 @@ impl Front {
         let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
         match path {
             Some(path) if self.config.gateway && !self.metrics_only => {
-                // Who relies on the certificate would otherwise be somebody else here than in gRPC.
+                // A client that authenticates by certificate would otherwise have a different identity here than in
+                // gRPC.
                 let named = caller.common_name.as_ref().is_some_and(|name| !name.is_empty());
                 if named && self.member.limits.certificate_users && self.member.auth.enabled() {
                     let why = "CommonName of client sending a request against gateway will be ignored and not used as \

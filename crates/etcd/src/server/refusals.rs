@@ -1,4 +1,4 @@
-//! Connections that end before anybody can ask anything: logged, but not without bound.
+//! Rate-limited logging of connections that fail before their first request.
 
 use std::fmt::Display;
 use std::net::SocketAddr;

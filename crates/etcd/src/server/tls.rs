@@ -32,7 +32,7 @@ pub struct Tls {
 /// How often the files are looked at, at most.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The configuration of a server, and, where clients must show certificates, for whom.
+/// The server's TLS configuration, with client certificate verification if required.
 pub fn config(tls: &Tls, access: &Access) -> Result<rustls::ServerConfig> {
     let reloaded = Reloaded::new(&tls.certificate, &tls.key)?;
     let versions = versions(&access.versions)?;
@@ -84,7 +84,8 @@ fn authorities(path: &Path) -> Result<RootCertStore> {
     Ok(roots)
 }
 
-/// The configuration for calling other members, whose certificates `ca` must have signed; without, any will do.
+/// The configuration for calling other members, whose certificates `ca` must have signed; without `ca`, any certificate
+/// is accepted.
 pub fn client_config(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<rustls::ClientConfig> {
     let provider = Arc::new(default_provider());
     let builder = rustls::ClientConfig::builder_with_provider(provider.clone())
@@ -96,7 +97,7 @@ pub fn client_config(certificate: &Path, key: &Path, ca: Option<&Path>) -> Resul
     Ok(builder.with_client_cert_resolver(Arc::new(Reloaded::new(certificate, key)?)))
 }
 
-/// Takes every certificate, as members do that made their own.
+/// Accepts any certificate, for members with self-signed ones.
 #[derive(Debug)]
 struct Anybody(Arc<CryptoProvider>);
 

@@ -8,8 +8,8 @@ use crate::record::{Record, RecordRef};
 /// A version in its place in the index.
 pub type Version<'a> = ArcBorrow<'a, Record>;
 
-/// A key's life since the last compaction, oldest first, in the width of a pointer: an index of many keys is mostly
-/// these. Most keys have one version, which is then pointed to itself; the others' lie in a vector.
+/// A key's versions since the last compaction, oldest first, in the width of a pointer: an index of many keys is mostly
+/// these. Most keys have one version, which is then pointed to directly; other keys use a vector.
 #[derive(Debug)]
 pub struct History(ArcUnion<Record, Vec<RecordRef>>);
 
@@ -101,7 +101,7 @@ impl History {
         first + usize::from(deleted)
     }
 
-    /// Drops the versions that nobody can see who reads at `upto` or later. Returns whether any are left.
+    /// Drops the versions that are invisible to reads at `upto` or later. Returns whether any are left.
     pub fn trim(&mut self, upto: Revision, gone: &mut Vec<RecordRef>) -> bool {
         let (passed, len) = (self.passed(upto), self.len());
         gone.extend(self.versions().take(passed).map(|v| v.clone_arc()));

@@ -1,5 +1,5 @@
 //! CertificateApproval, CertificateSigning, CertificateSubjectRestriction, ClusterTrustBundleAttest: who may approve,
-//! sign and ask for which certificates.
+//! sign and request which certificates.
 
 use apimachinery::status::Status;
 use base64::Engine as _;

@@ -107,7 +107,7 @@ pub fn condition(source: &str) -> Compiled {
     fresh
 }
 
-/// What expressions see of a request.
+/// The CEL variables of an admission request.
 pub(super) struct Seen {
     pub object: Value,
     old: Value,

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::conditions::condition;
 use super::{items, policies};
 
-/// What is wrong with the expressions of an object that configures admission, unless they were stored before.
+/// Validates the expressions of an admission configuration object, except those that were already stored.
 pub fn errors(resource: &str, object: &Value, old: Option<&Value>) -> Vec<FieldError> {
     if old.is_some_and(|old| old["spec"] == object["spec"] && old["spec"].is_object()) {
         return Vec::new();

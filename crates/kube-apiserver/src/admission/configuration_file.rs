@@ -25,7 +25,7 @@ struct Plugin {
     configuration: Option<Value>,
 }
 
-/// What the plugins are configured with.
+/// The configuration of the admission plugins.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PluginSettings {
     pub pod_security: Settings,

@@ -1,4 +1,4 @@
-//! How long admission took, and what it refused, by plugin and by webhook.
+//! Admission latency and rejections, by plugin and by webhook.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -17,7 +17,7 @@ const WEBHOOK_BOUNDS: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0];
 /// Larger codes are counted as this one.
 const CODE_MAX: u16 = 600;
 
-/// What a request goes through.
+/// An admission phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
     Admit,
@@ -41,7 +41,7 @@ impl Step {
     }
 }
 
-/// How the call of a webhook ended.
+/// The outcome of a webhook call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallOutcome {
     Allowed,
@@ -55,8 +55,8 @@ pub enum CallOutcome {
     Broken,
 }
 
-/// A plugin's timers by step, operation and whether the request was rejected, each made when it is first needed: every
-/// write passes more than a dozen plugins, and must not look for a timer among all there are.
+/// A plugin's timers by step, operation and whether the request was rejected, each created on first use: every write
+/// passes more than a dozen plugins, and must not search the whole family for a timer.
 type Timers = [OnceLock<Arc<Timer>>; 16];
 
 fn place(step: Step, operation: Operation, rejected: bool) -> usize {

@@ -46,7 +46,7 @@ pub use metrics::AdmissionMetrics;
 #[doc(hidden)]
 pub use metrics::AdmissionMetrics as Figures;
 
-/// What plugins may look at.
+/// The dependencies of admission plugins.
 pub struct Context {
     pub objects: Arc<dyn Objects>,
     pub writer: Arc<dyn Writer>,
@@ -58,7 +58,7 @@ pub struct Context {
     pub group_features: Features,
 }
 
-/// How long pods stay on a node that fails, unless they say so themselves.
+/// Default `tolerationSeconds` of pods on a failed node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TolerationSeconds {
     pub not_ready: i64,

@@ -1,4 +1,5 @@
-//! NamespaceLifecycle: nothing is made in a namespace that is missing or going away, and three namespaces stay.
+//! NamespaceLifecycle: rejects creates in a missing or terminating namespace, and protects three namespaces from
+//! deletion.
 
 use apimachinery::status::{Cause, Status};
 

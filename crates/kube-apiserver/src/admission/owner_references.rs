@@ -1,5 +1,5 @@
-//! OwnerReferencesPermissionEnforcement (off by default): who changes owners may delete the object, and who blocks an
-//! owner's deletion may set the owner's finalizers.
+//! OwnerReferencesPermissionEnforcement (off by default): changing owner references requires permission to delete the
+//! object; setting `blockOwnerDeletion` requires permission to set the owner's finalizers.
 
 use apimachinery::resources;
 use apimachinery::status::Status;

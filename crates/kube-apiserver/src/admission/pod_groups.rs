@@ -1,4 +1,5 @@
-//! PodGroups outlive their pods, are made from templates that exist, and keep jobs of gangs at their size.
+//! Admission for gang scheduling: PodGroups outlive their pods and need an existing template; gang Jobs cannot be
+//! resized.
 
 use apimachinery::object;
 use apimachinery::status::Status;

@@ -353,8 +353,8 @@ impl Policies {
         refusal.map_or(Ok(()), Err)
     }
 
-    /// Changes the object as the policies say; whether it changed. In a second round only policies that request it
-    /// run again.
+    /// Applies the mutating policies and returns whether the object changed. On reinvocation only policies that request
+    /// it run.
     pub fn mutate(
         &self,
         context: &Context,

@@ -83,7 +83,7 @@ impl Aggregator {
         })
     }
 
-    /// What extension servers serve; another pointer when it has changed.
+    /// The group versions of extension API servers. The pointer changes whenever they do.
     pub fn known(&self) -> Arc<Vec<Version>> {
         self.known.load_full()
     }

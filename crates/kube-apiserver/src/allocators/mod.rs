@@ -1,8 +1,9 @@
 //! Values reserved outside objects: cluster IPs and node ports.
 //!
-//! What is taken lives in memory and follows the services, which other API servers write, too. Every taken cluster IP also has an
-//! IPAddress object: of several servers that want one address at once, the one that makes the object gets it. A service that gives a value up by an update keeps it until somebody else wants it and the stored service is
-//! seen without it; so an update that fails loses nothing.
+//! Allocations are held in memory and synced from the Services, which other API servers also write. Every allocated
+//! cluster IP also has an IPAddress object: if servers race for an address, the one that creates the object wins. A
+//! value that an update drops stays allocated until another Service requests it and the stored Service no longer has
+//! it, so a failed update loses nothing.
 
 mod families;
 mod fields;

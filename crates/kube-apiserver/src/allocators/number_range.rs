@@ -1,5 +1,5 @@
-//! Which numbers of a range are handed out to whom. The lower part of a range is left to those who ask for a number by
-//! name, as far as possible: dynamic requests take from the upper part first.
+//! Allocates numbers from a range and tracks their owners. Dynamic allocation uses the upper part first, which leaves
+//! the lower part to static allocation as long as possible.
 
 use std::collections::HashMap;
 use std::hash::Hash;

@@ -1,4 +1,4 @@
-//! What a service needs reserved, decided on its spec.
+//! Determines from a Service's spec which addresses and ports to allocate.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Where events go: the log or a webhook, at once or in batches.
+//! Audit backends: log or webhook, blocking or batched.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ use super::options::{Batching, Mode, Options};
 use super::webhook::Webhook;
 use crate::metrics::{Families, Family};
 
-/// Who takes events in the end.
+/// The final destination of events.
 pub enum Sink {
     Log(Log),
     Webhook(Webhook),
@@ -36,7 +36,7 @@ impl Sink {
     }
 }
 
-/// Events that could not be kept, by who failed.
+/// Counts lost events by backend.
 #[derive(Clone)]
 pub struct Errors(Arc<Family>);
 
@@ -79,7 +79,7 @@ impl Backend {
         self.options.mode != Mode::Batch && matches!(*self.sink, Sink::Webhook(_))
     }
 
-    /// Hands an event over; `false` where the request must not go on without.
+    /// Submits an event; `false` if that failed and the request must fail too.
     pub async fn take(&self, event: &Event) -> bool {
         let Some(event) = self.fitting(event) else { return true };
         if self.options.mode == Mode::Batch {

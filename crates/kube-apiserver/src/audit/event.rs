@@ -5,7 +5,7 @@ use serde_json::{Map, Value};
 
 use super::Level;
 
-/// How events are written into the log.
+/// The format of the audit log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Format {
     #[default]
@@ -14,7 +14,7 @@ pub enum Format {
     Legacy,
 }
 
-/// An event, encoded once for all who get it.
+/// An event, encoded once for all backends.
 #[derive(Clone, Debug)]
 pub struct Event {
     pub level: Level,
@@ -41,7 +41,7 @@ impl Event {
         Event::new(self.level, value)
     }
 
-    /// How large it is, with its line's end.
+    /// The encoded size, including the newline.
     pub fn bytes(&self) -> usize {
         self.json.len() + 1
     }

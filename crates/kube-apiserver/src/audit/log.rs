@@ -1,4 +1,4 @@
-//! The file audit events go to, a line each, set aside when it is large or old.
+//! The audit log file: one event per line, rotated by size or age.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use super::event::{Event, Format};
 
-/// Where events go, and how much of them is kept.
+/// The audit log's path and retention.
 #[derive(Clone, Debug, Default)]
 pub struct LogConfig {
     /// `-` is standard output.

@@ -45,7 +45,7 @@ pub fn read_policy(path: &Path) -> anyhow::Result<Vec<u8>> {
     Ok(text)
 }
 
-/// What is logged, and where it goes.
+/// The configuration of audit policy and backends.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The policy, as YAML.
@@ -54,7 +54,7 @@ pub struct Config {
     pub webhook: Option<WebhookConfig>,
 }
 
-/// A policy and where events go.
+/// An audit policy and its backends.
 pub struct Audit {
     policy: Policy,
     backends: Vec<Backend>,
@@ -143,8 +143,8 @@ impl Audit {
         futures::future::join_all(self.backends.iter().map(Backend::end)).await;
     }
 
-    /// Begins the record of a request whose user is known, and whom it acts as and by which constraint; `None` where the policy logs nothing. The error is the
-    /// request's.
+    /// Starts the audit record of an authenticated request, with its impersonated user and constraint; `None` if the
+    /// policy logs nothing. An error fails the request.
     pub async fn begin(
         self: &Arc<Self>,
         id: &str,
@@ -251,7 +251,7 @@ impl Record {
         Some(value)
     }
 
-    /// Ends the record with the answer, which may still be on its way: a stream is complete when it ends.
+    /// Completes the record with the response; for a streaming response, when the stream ends.
     pub async fn end(
         mut self,
         mut response: Response<Body>,

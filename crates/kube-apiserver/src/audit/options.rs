@@ -26,7 +26,7 @@ impl std::str::FromStr for Mode {
     }
 }
 
-/// How events are gathered.
+/// Batching options of a backend.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Batching {
     /// Events that may wait; more are dropped.
@@ -37,7 +37,7 @@ pub struct Batching {
     pub throttle: Option<(f32, u32)>,
 }
 
-/// What is done with events that are large.
+/// Options for truncating large events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Truncation {
     /// In bytes.

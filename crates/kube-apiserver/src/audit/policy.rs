@@ -10,7 +10,7 @@ use serde::Deserialize;
 
 use crate::interfaces::RequestInfo;
 
-/// How much is logged.
+/// An audit level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     None,
@@ -35,7 +35,7 @@ impl Level {
 const STAGES: [&str; 4] = ["RequestReceived", "ResponseStarted", "ResponseComplete", "Panic"];
 const VERSIONS: [&str; 1] = ["audit.k8s.io/v1"];
 
-/// What the policy says of one request.
+/// The result of evaluating the policy for one request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
     pub level: Level,
@@ -173,7 +173,7 @@ impl Policy {
         Policy::read(text).map(|(policy, _)| policy)
     }
 
-    /// What the first rule that is about the request says; nothing is logged where there is none.
+    /// Evaluates the first matching rule; without a match nothing is logged.
     pub fn decide(&self, user: &UserInfo, info: &RequestInfo) -> Decision {
         match self.0.iter().find(|rule| rule.matches.is_about(user, info)) {
             Some(rule) => Decision {

@@ -30,7 +30,7 @@ impl Webhook {
         Ok(Webhook { service, backoff: Backoff { initial: config.initial_backoff, ..Backoff::default() } })
     }
 
-    /// Sends events until they are taken. Whatever goes wrong may be better the next time.
+    /// Sends events, with retries. Every error is treated as transient.
     pub async fn send(&self, events: &[Event]) -> Result<(), String> {
         let mut body =
             br#"{"kind":"EventList","apiVersion":"audit.k8s.io/v1","metadata":{},"items":["#.to_vec();

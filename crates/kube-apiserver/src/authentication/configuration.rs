@@ -1,5 +1,4 @@
-//! `apiserver.config.k8s.io` AuthenticationConfiguration: whose tokens are taken, what is read from them, and who may
-//! come without any. Pure.
+//! `apiserver.config.k8s.io` AuthenticationConfiguration: JWT issuers, claim mappings and anonymous access. Pure.
 
 use std::collections::HashSet;
 use std::sync::{Arc, LazyLock};
@@ -37,7 +36,7 @@ where
     Ok(Option::<T>::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// Who may come without credentials.
+/// The configuration of anonymous authentication.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Anonymous {
@@ -156,7 +155,7 @@ static HTTP_PATH: LazyLock<Option<Regex>> =
     LazyLock::new(|| Regex::new(r"^[A-Za-z0-9/\-._~%!$&'()*+,;=:]+$").ok());
 
 impl AuthenticationConfiguration {
-    /// Reads a configuration file; what it says is checked by [`AuthenticationConfiguration::validate`].
+    /// Reads a configuration file; its content is checked by [`AuthenticationConfiguration::validate`].
     pub fn parse(text: &[u8]) -> anyhow::Result<AuthenticationConfiguration> {
         config_file::decode(text, "AuthenticationConfiguration", &VERSIONS)
     }

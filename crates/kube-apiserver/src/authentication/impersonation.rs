@@ -1,7 +1,7 @@
-//! `Impersonate-*` headers: acting as somebody else, when the authorizers let each part be impersonated.
+//! `Impersonate-*` headers: acting as another user, if impersonating each attribute is authorized.
 //!
-//! There are several ways to be let (KEP-5284). The constrained ones ask whether this request may be made as one of a kind
-//! of user, and whether one may be that user; the last asks, as it always was, only the latter.
+//! There are several modes (KEP-5284). The constrained ones authorize both the action for that kind of user and the
+//! identity; the legacy mode, tried last, authorizes only the identity.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -25,7 +25,7 @@ const BOUNDS: &[f64] = &[
     0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192, 16.384,
 ];
 
-/// A way to be let act as somebody else, in the order they are tried in.
+/// Impersonation modes, in the order they are tried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     /// A service account of a pod as the node the pod runs on.
@@ -83,7 +83,7 @@ fn node_name(name: &str) -> Option<&str> {
     name.strip_prefix("system:node:").filter(|n| apimachinery::validation::is_dns1123_subdomain(n))
 }
 
-/// Whom the headers ask to act as; `None` without such headers.
+/// The user to impersonate; `None` without impersonation headers.
 pub fn wanted(headers: &http::HeaderMap) -> Result<Option<UserInfo>, Status> {
     let text = |name: &str| headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default().to_owned();
     let (name, uid) = (text("impersonate-user"), text("impersonate-uid"));
@@ -129,7 +129,7 @@ fn service_account(name: &str) -> Option<(&str, &str)> {
         .filter(|(ns, n)| !ns.is_empty() && !n.is_empty())
 }
 
-/// Asks the authorizers for the one who wants to act as somebody else.
+/// Runs authorization checks for the impersonating user.
 struct Asking<'a> {
     authorizer: &'a dyn Authorizer,
     requestor: UserInfo,
@@ -262,7 +262,7 @@ fn extra_problem(extra: &BTreeMap<String, Vec<String>>) -> Option<String> {
     None
 }
 
-/// Checks that `user` may make the request as the headers ask, and returns whom it becomes.
+/// Authorizes the impersonation that `user` requests, and returns the impersonated user.
 pub async fn impersonate(
     authorizer: &dyn Authorizer,
     user: &UserInfo,

@@ -157,7 +157,7 @@ impl LegacyTokens {
                 secret["metadata"]["labels"] = json!({});
             }
             secret["metadata"]["labels"][LAST_USED] = json!(today);
-            // Whoever changed the secret meanwhile is not undone; the next use tries again.
+            // A concurrent change to the secret is not overwritten; the next use retries.
             if let Err(error) = writer.update("", "v1", "secrets", secret).await {
                 tracing::warn!(%error, "Failed to label legacy service account token with last-used date");
             }

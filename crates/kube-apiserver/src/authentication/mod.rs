@@ -1,4 +1,4 @@
-//! Who is asking: front-proxy headers, client certificates, then bearer tokens; without credentials, anonymous.
+//! Authentication: front-proxy headers, client certificates, then bearer tokens; without credentials, anonymous.
 
 pub mod bootstrap_token;
 pub mod configuration;
@@ -28,7 +28,7 @@ use token_cache::{Outcome, TokenCache};
 
 const WEBSOCKET_TOKEN_PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
 
-/// Asks each method in turn; the first that recognizes the credentials answers.
+/// Tries each authenticator in turn; the first that recognizes the credentials decides.
 pub struct Chain {
     pub request_header: Option<request_header::RequestHeader>,
     pub x509: Option<x509::ClientCertificates>,
@@ -45,7 +45,7 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// The user a bearer token stands for and those of `audiences` it is good for, or why nobody accepts it.
+    /// Returns a bearer token's user and the subset of `audiences` it is valid for, or why it was rejected.
     pub async fn authenticate_token(
         &self,
         token: &str,

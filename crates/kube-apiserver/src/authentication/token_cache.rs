@@ -1,4 +1,4 @@
-//! What was found out about tokens, remembered for a while; those who ask at the same time share one answer.
+//! A TTL cache of token authentication results. Concurrent lookups of one token share one call.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ use ring::hmac;
 use crate::metrics::{Families, Family};
 use crate::remembered::Remembered;
 
-/// A user and those of the audiences requested that the token is good for; `None` for tokens of nobody known; or why
-/// the token could not be checked.
+/// The user and the requested audiences that the token is valid for; `None` for an unknown token; or why the check
+/// failed.
 pub type Outcome = Result<Option<(UserInfo, Vec<String>)>, String>;
 
 /// Tokens that are remembered.
@@ -79,7 +79,7 @@ impl TokenCache {
         out
     }
 
-    /// What is known of a token, or what `look_up` finds out.
+    /// The cached result for a token, or else that of `look_up`.
     pub async fn get(
         &self,
         token: &str,
@@ -122,7 +122,7 @@ impl TokenCache {
     }
 }
 
-/// Takes a look-up out of those under way, when the first who waited for it has its answer or gave up.
+/// Removes an in-flight lookup when its first waiter finishes or is cancelled.
 struct Forget<'a> {
     cache: &'a TokenCache,
     digest: Digest,

@@ -14,7 +14,7 @@ use super::token_cache::{Outcome, TokenCache};
 use crate::metrics::Families;
 use crate::outbound::{Backoff, Service, TIMEOUT};
 
-/// How the webhook is reached and how long its answers are remembered.
+/// The webhook's connection settings and cache TTL.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// A kubeconfig.

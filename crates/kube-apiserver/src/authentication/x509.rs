@@ -19,7 +19,7 @@ use crate::metrics::{Families, Timer};
 const REMEMBERED_MAX: usize = 4096;
 const UID_OID: &str = "1.3.6.1.4.1.57683.2";
 
-/// Whom the certificates of CA bundles belong to.
+/// The subjects of the certificates in CA bundles.
 pub fn subjects<'a>(bundles: impl Iterator<Item = &'a [u8]>) -> Vec<DistinguishedName> {
     let mut roots = RootCertStore::empty();
     // What is no certificate is reported where the bundle is used.

@@ -74,7 +74,7 @@ impl Policies {
         self.0.iter().any(|p| p.is_about(user) && p.covers(request))
     }
 
-    /// What a user may do in a namespace.
+    /// The rules that apply to a user in a namespace.
     pub fn rules(&self, user: &UserInfo, namespace: &str) -> Vec<PolicyRule> {
         let about = |p: &&Policy| p.is_about(user) && (p.namespace == "*" || p.namespace == namespace);
         let of = |policy: &Policy| {

@@ -1,5 +1,5 @@
-//! `apiserver.config.k8s.io` AuthorizationConfiguration: which authorizers are used, in which order, and how webhooks
-//! among them are. Pure, but for a look at whether kubeconfig files are there.
+//! `apiserver.config.k8s.io` AuthorizationConfiguration: the authorizers, their order and the webhooks' settings. Pure,
+//! except for checking that kubeconfig files exist.
 
 use std::collections::HashSet;
 use std::path::{Path as FilePath, PathBuf};
@@ -79,7 +79,7 @@ impl WebhookConfiguration {
         Duration::from_nanos(self.timeout.max(0) as u64)
     }
 
-    /// How long answers are remembered: of what is allowed, and of all else.
+    /// The cache TTLs of allowed and of all other responses.
     pub fn ttls(&self) -> (Duration, Duration) {
         let of =
             |nanos: i64, cached: bool| Duration::from_nanos(if cached { nanos.max(0) as u64 } else { 0 });
@@ -110,7 +110,7 @@ fn nanos<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error> {
     apimachinery::duration::parse_nanos(&text).ok_or_else(wrong)
 }
 
-/// What the flags say of the one webhook they can name.
+/// The settings of the single webhook that flags can configure.
 #[derive(Clone, Debug)]
 pub struct WebhookFlags {
     pub file: Option<PathBuf>,
@@ -161,7 +161,7 @@ impl AuthorizationConfiguration {
         }
     }
 
-    /// What modes stand for.
+    /// The configuration equivalent to a list of authorization modes.
     pub fn of_modes(modes: &[Mode], webhook: Option<&WebhookFlags>) -> AuthorizationConfiguration {
         let of = |mode: &Mode| {
             let kind = mode.name();

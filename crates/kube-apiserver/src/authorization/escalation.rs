@@ -1,4 +1,4 @@
-//! Nobody grants what they do not have: checks on writes of roles and bindings.
+//! RBAC privilege escalation checks on writes of roles and bindings: users can only grant permissions they hold.
 //!
 //! Upstream does this in the storage of these resources; here it is one more check after admission.
 

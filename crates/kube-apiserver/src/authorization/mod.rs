@@ -1,4 +1,4 @@
-//! Who may do what: the configured authorizers, in their order. The first that allows or denies decides.
+//! Authorization: the configured authorizers, in their order. The first that allows or denies decides.
 
 pub mod abac;
 pub mod configuration;
@@ -74,7 +74,7 @@ pub enum Verdict {
     NoOpinion,
 }
 
-/// What one authorizer, or all of them, made of a request.
+/// The decision of one authorizer, or of the whole chain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Opinion {
     pub verdict: Verdict,
@@ -116,7 +116,7 @@ struct Steps {
     rbac: Option<usize>,
 }
 
-/// What authorizers are made of.
+/// The dependencies of authorizers.
 #[derive(Clone)]
 pub struct Context {
     pub clock: Clock,
@@ -134,7 +134,7 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// Builds the authorizers of `config`, with what those of kinds other than webhooks are made of.
+    /// Builds the authorizers of `config`, given the dependencies of the non-webhook ones.
     pub async fn new(
         config: &AuthorizationConfiguration,
         node: node::NodeAuthorizer,
@@ -147,7 +147,7 @@ impl Chain {
         Ok(Chain { steps: ArcSwap::from_pointee(steps), node, rbac, abac, modes })
     }
 
-    /// Those of modes that need no configuration.
+    /// Builds a chain from modes that need no configuration.
     pub fn of_modes(modes: &[Mode], node: node::NodeAuthorizer, rbac: Arc<rbac::Rbac>) -> Chain {
         let families = Families::default();
         let built_in = modes.iter().filter_map(|m| Some(Step::new(built_in(*m)?, *m, m.name(), &families)));
@@ -285,7 +285,7 @@ impl Chain {
         Opinion { verdict: Verdict::NoOpinion, reason: reasons.join("\n"), error: aggregate(errors) }
     }
 
-    /// As [`Chain::decide`], for those who cannot wait: expressions, and admission plugins that ask in passing.
+    /// Synchronous [`Chain::decide`], for callers that cannot await: CEL expressions and some admission plugins.
     pub fn decide_now(&self, user: &UserInfo, request: &RequestInfo) -> Opinion {
         let asking = self.decide(user, request);
         // Only webhooks take time.

@@ -22,7 +22,7 @@ pub fn node_name(user: &UserInfo) -> Option<&str> {
     user.in_group(NODES_GROUP).then_some(name)
 }
 
-/// What the pods of a node refer to.
+/// The kinds of objects that a node's pods reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     Secret,

@@ -49,7 +49,7 @@ struct BindingObject {
     role_ref: RoleRef,
 }
 
-/// What one binding gives one subject.
+/// The permissions that one binding grants one subject.
 #[derive(Clone, Debug)]
 struct Grant {
     /// `None` when the role does not exist.
@@ -116,7 +116,7 @@ struct Decoded {
     bindings: HashMap<(bool, String), (u64, Arc<BindingObject>)>,
 }
 
-/// What RBAC says to a request.
+/// RBAC's decision on a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// By which binding.

@@ -155,10 +155,11 @@ pub fn defaults() -> Vec<(&'static str, Value)> {
     levels.chain(schemas).collect()
 }
 
-/// Who says whether flow schemas lead anywhere.
+/// The field manager of the flow schemas' `Dangling` condition.
 pub const CONDITIONS_MANAGER: &str = "api-priority-and-fairness-config-consumer-v1";
 
-/// What to apply to a flow schema so that its condition says whether its priority level exists, or `None` when it does.
+/// The apply configuration that makes a flow schema's condition report whether its priority level exists; `None` if it
+/// is up to date.
 pub fn with_condition(schema: &Value, level_exists: bool, now: &str) -> Option<Value> {
     let level = schema["spec"]["priorityLevelConfiguration"]["name"].as_str().unwrap_or_default();
     let (status, reason, words) = if level_exists {

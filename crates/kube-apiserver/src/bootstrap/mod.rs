@@ -1,4 +1,4 @@
-//! Objects the API server makes for itself: roles, namespaces, priorities, flow control, the `kubernetes` service.
+//! Objects the API server creates at bootstrap: roles, namespaces, priorities, flow control, the `kubernetes` service.
 //!
 //! Everything missing is written at once; the writes of an empty store share the store's group commits. Later only
 //! changes wake this up.
@@ -42,7 +42,7 @@ pub const READY_CHECKS: [&str; 5] = [
     "poststarthook/bootstrap-controller",
 ];
 
-/// What is made beyond the fixed tables.
+/// Options for the bootstrap objects that are not in the fixed tables.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Where clients in the cluster reach this server.
@@ -82,7 +82,7 @@ impl Bootstrap {
         options: Options,
         clock: Clock,
     ) -> Bootstrap {
-        // Alone unless somebody follows the others.
+        // Lists only this server unless a task tracks the others.
         let servers = watch::channel(vec![options.advertise_address]).1;
         Bootstrap {
             objects,
@@ -120,7 +120,7 @@ impl Bootstrap {
         self
     }
 
-    /// Becomes true when everything [`READY_CHECKS`] stands for is there.
+    /// Becomes true when all objects covered by [`READY_CHECKS`] exist.
     pub fn ready(&self) -> watch::Receiver<bool> {
         self.done.subscribe()
     }

@@ -192,7 +192,7 @@ fn matches(selector: &Value, labels: &Value) -> bool {
     exact.iter().all(|(k, v)| labels.get(k) == Some(v)) && expressions.iter().all(expression_holds)
 }
 
-/// What an aggregated role's rules should be: those of the roles it selects, in the order of their names, once each.
+/// The desired rules of an aggregated role: those of the roles it selects, in the order of their names, once each.
 /// `None` when the role does not aggregate.
 pub fn aggregated_rules(role: &Value, roles: &[Value]) -> Option<Value> {
     let selectors = role["aggregationRule"]["clusterRoleSelectors"].as_array()?;

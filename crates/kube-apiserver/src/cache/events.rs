@@ -31,7 +31,7 @@ pub struct CachedEvent {
     pub revision: u64,
 }
 
-/// How an event appears to a watcher with a selection.
+/// An event as delivered to a watcher with a selector.
 #[derive(Clone, Debug)]
 pub struct Seen {
     pub kind: EventKind,
@@ -39,7 +39,7 @@ pub struct Seen {
 }
 
 impl CachedEvent {
-    /// What kind of event this is to a watcher who sees only objects that `matches` accepts.
+    /// The event type for a watcher that only receives objects that `matches` accepts.
     pub fn kind_for(&self, matches: impl Fn(&Attributes) -> bool) -> Option<EventKind> {
         let now = self.kind != EventKind::Deleted && matches(&self.object.attributes);
         let before = match (&self.previous, self.kind) {
@@ -67,7 +67,7 @@ impl CachedEvent {
     }
 }
 
-/// An event on its way to watchers, who share the frames encoded from it.
+/// An event being dispatched; its encoded frames are shared by all watchers.
 #[derive(Debug)]
 pub struct Frame {
     pub event: Arc<CachedEvent>,
@@ -90,7 +90,7 @@ impl Frame {
         })
     }
 
-    /// The frame of a protobuf watch, made by `encode` the first time.
+    /// The frame of a protobuf watch, encoded by `encode` on first use.
     pub fn protobuf(
         &self,
         kind: EventKind,
@@ -100,7 +100,7 @@ impl Frame {
     }
 }
 
-/// Events that go to watchers together, and which of them one watcher receives.
+/// A batch of dispatched events, and the subset that one watcher receives.
 #[derive(Clone, Debug)]
 pub struct WatchBatch {
     frames: Arc<[Frame]>,
@@ -109,7 +109,7 @@ pub struct WatchBatch {
 }
 
 impl WatchBatch {
-    /// What a watcher sees of `frames`; `None` when that is nothing.
+    /// Filters `frames` for a watcher; `None` if none match.
     pub fn new(
         frames: &Arc<[Frame]>,
         kind_for: impl Fn(&CachedEvent) -> Option<EventKind>,
@@ -126,7 +126,7 @@ impl WatchBatch {
         (!seen.is_empty()).then(|| WatchBatch { frames: frames.clone(), seen: Some(seen) })
     }
 
-    /// How many the watcher sees, one at least.
+    /// The number of events the watcher receives; at least one.
     pub fn events(&self) -> usize {
         self.seen.as_ref().map_or(self.frames.len(), |seen| seen.len())
     }

@@ -1,10 +1,9 @@
 //! The watch cache: one watch over the whole store, dispatched to one cache per resource.
 //!
 //! Sketch: a store event costs one parse of the object (for its attributes), one insertion into an ordered map, one
-//! slot in the resource's ring; a batch of them one send of an `Arc` per interested watcher. Watchers share the encoded frame
-//! of an event; nobody copies the body but the one who first needs the frame, and who has several to send at once.
-//! Memory: an object is its bytes, its attributes (~300 B) and a map entry; a ring holds at most [`resource::RING_EVENTS_MAX`]
-//! events.
+//! slot in the resource's ring; a batch of them one send of an `Arc` per interested watcher. Watchers share the encoded
+//! frame of an event; the body is copied only to build the frame, and to send several frames at once. Memory: an object
+//! is its bytes, its attributes (~300 B) and a map entry; a ring holds at most [`resource::RING_EVENTS_MAX`] events.
 //!
 //! One watch means one progress revision: a consistent list waits until that has passed the store's revision.
 

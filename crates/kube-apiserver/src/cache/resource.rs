@@ -1,4 +1,4 @@
-//! The objects of one resource as of now, its latest changes, and those who watch it.
+//! The watch cache of one resource: current objects, recent events and watchers.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::ops::Bound;
@@ -32,7 +32,7 @@ pub type FieldsOf = Arc<dyn Fn(&Value) -> Vec<(&'static str, String)> + Send + S
 /// Turns stored bytes of another encoding into the JSON this server keeps.
 pub type ToJson = Arc<dyn Fn(&Bytes) -> Result<Bytes, String> + Send + Sync>;
 
-/// What a cache must know about its resource.
+/// Describes a resource to its cache.
 #[derive(Clone)]
 pub struct ResourceKind {
     /// Below `/registry/`, with a slash at the end: `pods/`.
@@ -70,7 +70,7 @@ pub struct Snapshot {
     pub unreadable: Option<Box<str>>,
 }
 
-/// A change of the store on its way into a cache.
+/// A store event to be applied to a cache.
 pub(super) struct Incoming {
     pub event: Event,
     /// Where the object's own key begins in the store's.
@@ -110,8 +110,8 @@ struct State {
     next_subscriber: u64,
     /// Events not yet sent to watchers.
     held: Vec<Frame>,
-    /// While the watchers are at work on the last batch (on one core, about), new events gather: several at once
-    /// cost hardly more than one.
+    /// Estimated time, on one core, at which the watchers finish the last batch. Events accumulate until then, because
+    /// a batch costs little more than one event.
     busy_until: Option<Instant>,
     closed: bool,
 }
@@ -389,7 +389,7 @@ impl ResourceCache {
     }
 }
 
-/// What becomes of an object.
+/// A change to a cached object.
 enum Change {
     Put(Arc<Encoded>),
     Delete,

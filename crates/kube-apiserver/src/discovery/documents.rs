@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::http::compression;
 
-/// Documents made from the table, kept until it changes.
+/// Documents generated from the resource table, cached until it changes.
 #[derive(Default)]
 pub struct Documents {
     pub aggregated: Mutex<Option<([usize; 2], [Aggregated; 2])>>,
@@ -22,7 +22,7 @@ pub struct Aggregated {
     pub etag: String,
 }
 
-/// A document under the fingerprint of what it was made from.
+/// A document with the fingerprint of its inputs.
 #[derive(Clone)]
 pub struct Document {
     pub fingerprint: String,
@@ -30,7 +30,7 @@ pub struct Document {
     pub body: Bytes,
 }
 
-/// The documents made so far, by path.
+/// The documents generated so far, by path.
 #[derive(Default)]
 pub struct OpenApi {
     made: Mutex<HashMap<String, Document>>,

@@ -1,4 +1,4 @@
-//! `/healthz`, `/livez`, `/readyz` and what stands behind them.
+//! `/healthz`, `/livez`, `/readyz` and their checks.
 
 use std::fmt::Write;
 

@@ -1,4 +1,4 @@
-//! What is not a resource: discovery, OpenAPI, health, version, metrics.
+//! Non-resource endpoints: discovery, OpenAPI, health, version, metrics.
 
 pub mod documents;
 pub mod groups;
@@ -228,7 +228,7 @@ fn is_of_this_release(version: &str) -> bool {
     })
 }
 
-/// What `/version` says.
+/// The body of `/version`.
 pub fn version() -> serde_json::Value {
     json!({
         "major": "1",

@@ -1,4 +1,4 @@
-//! OpenAPI documents: made when first requested, kept compressed until the resources they describe change.
+//! OpenAPI documents: generated when first requested, kept compressed until the resources they describe change.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -195,7 +195,7 @@ pub async fn v2(server: &Arc<Server>, call: &mut Call) -> Result<Response<Body>,
     Ok(send(call, document, form.content_type(), false))
 }
 
-/// The forms of version 2. Go clients ask for protobuf alone.
+/// The encodings of OpenAPI v2. Go clients accept only protobuf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FormV2 {
     Json,

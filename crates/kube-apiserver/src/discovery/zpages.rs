@@ -1,4 +1,4 @@
-//! `/statusz` and `/flagz`: what the server is and how it was started, for people who look for faults (KEP-4827, KEP-4828).
+//! `/statusz` and `/flagz`: the server's status and flags, for troubleshooting (KEP-4827, KEP-4828).
 
 use std::fmt::Write;
 

@@ -11,7 +11,7 @@ use crate::http::negotiation::Encoding;
 
 pub use apimachinery::codec::Strictness;
 
-/// What an object must be.
+/// The expected type of a decoded object.
 #[derive(Clone, Copy)]
 pub struct Shape<'a> {
     pub group: &'a str,

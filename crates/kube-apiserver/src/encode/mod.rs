@@ -21,7 +21,7 @@ fn schema_of(value: &Value) -> Option<&'static Schema> {
         .or_else(|| apimachinery::schema::builtin(&format!("io.k8s.apimachinery.pkg.apis.meta.v1.{kind}")))
 }
 
-/// A value on its way into JSON. The members of what is built in come in order, those of custom resources by name.
+/// Serializes a value to JSON: fields of built-in types keep their order, those of custom resources are sorted by name.
 struct Ordered<'a>(&'a Value);
 
 impl Serialize for Ordered<'_> {

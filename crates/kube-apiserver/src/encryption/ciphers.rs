@@ -1,4 +1,4 @@
-//! The ciphers values are kept under, in upstream's layout: `k8s:enc:<provider>:v1:<key>:` and what the cipher makes.
+//! The ciphers for encryption at rest, in upstream's layout: `k8s:enc:<provider>:v1:<key>:` and the ciphertext.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ pub struct Key {
 
 type Seal = dyn Fn(&[u8], &[u8], &[u8]) -> Option<Vec<u8>> + Send + Sync;
 
-/// What encrypts and decrypts: nonce, text, context.
+/// Encrypts and decrypts, given nonce, text and context.
 struct Cipher {
     nonce_len: usize,
     seal: Box<Seal>,

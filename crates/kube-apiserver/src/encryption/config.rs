@@ -82,7 +82,7 @@ fn nanos<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<i64>, D::E
     apimachinery::duration::parse_nanos(&text).map(Some).ok_or_else(wrong)
 }
 
-/// What providers are made of.
+/// The dependencies of providers.
 #[derive(Clone)]
 pub struct Context {
     pub clock: Clock,
@@ -92,7 +92,7 @@ pub struct Context {
     pub epoch: Arc<AtomicU64>,
 }
 
-/// A way of keeping values.
+/// An encryption provider.
 enum Provider {
     Identity,
     Keys {
@@ -103,7 +103,7 @@ enum Provider {
     Kms(Arc<Kms>),
 }
 
-/// The resources of one entry and the ways their values may be kept: written the first way, read in any.
+/// The resources of one entry and their providers: the first encrypts, any may decrypt.
 pub struct Rule {
     resources: Vec<String>,
     providers: Vec<Provider>,
@@ -179,7 +179,7 @@ fn read(yaml: &[u8]) -> Result<File> {
     Ok(file)
 }
 
-/// Whether a configuration can be used, as far as that shows without asking KMS plugins.
+/// Validates a configuration without calling KMS plugins.
 pub fn check(yaml: &[u8]) -> Result<()> {
     read(yaml).map(|_| ())
 }
@@ -441,7 +441,7 @@ impl Rule {
         })
     }
 
-    /// What is written for a value; `None` where it is written as it is.
+    /// Encrypts a value; `None` if it is stored unencrypted.
     pub fn seal(&self, value: &[u8], key: &[u8]) -> Result<Option<Vec<u8>>> {
         match self.providers.first() {
             None | Some(Provider::Identity) => Ok(None),

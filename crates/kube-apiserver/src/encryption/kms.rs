@@ -39,7 +39,7 @@ const LATENCY_BOUNDS: &[f64] = &[
     0.8192, 1.6384, 3.2768, 6.5536, 13.1072, 26.2144, 52.4288,
 ];
 
-/// What keys are made of: the key itself, or a seed (HKDF-SHA256, expanded only).
+/// The DEK source: the key itself, or a seed (HKDF-SHA256, expanded only).
 enum Source {
     Key(Box<aead::LessSafeKey>),
     Seed(hkdf::Prk),
@@ -117,7 +117,7 @@ impl Source {
     }
 }
 
-/// What values are written with.
+/// The key material for new writes.
 struct Current {
     source: Arc<Source>,
     /// Its name in log lines and errors; without data.
@@ -220,7 +220,7 @@ impl Kms {
         &self.prefix
     }
 
-    /// Asks the plugin for the first time, and from then on now and again.
+    /// Starts probing the plugin: now, then periodically.
     pub async fn start(self: &Arc<Self>, tasks: &Tasks) {
         let mut well = self.look().await;
         let this = self.clone();
@@ -378,7 +378,7 @@ impl Kms {
         self.metrics.key_id_at.set_to_now(&labels);
     }
 
-    /// What is written for a value, without the prefix. The plugin is not called.
+    /// Encrypts a value, without the prefix. The plugin is not called.
     pub fn seal(&self, value: &[u8], context: &[u8]) -> Result<Vec<u8>> {
         let current = self.current.load_full().ok_or_else(|| anyhow!("got unexpected nil transformer"))?;
         let now = self.clock.now();
@@ -394,7 +394,7 @@ impl Kms {
         Ok(EncryptedObject { encrypted_data, ..current.object.clone() }.encode_to_vec())
     }
 
-    /// A value, and whether it would be written another way now.
+    /// Decrypts a value, and returns whether its encryption is stale.
     pub async fn open(&self, sealed: &[u8], context: &[u8]) -> Result<(Vec<u8>, bool), Unopened> {
         let object = EncryptedObject::decode(sealed).map_err(|e| Unopened::Wrong(e.to_string()))?;
         object.check().map_err(|e| Unopened::Wrong(e.to_string()))?;

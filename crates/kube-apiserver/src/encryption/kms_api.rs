@@ -82,7 +82,7 @@ const KEY_ID_BYTES_MAX: usize = 1 << 10;
 const SOURCE_BYTES_MAX: usize = 1 << 10;
 const ANNOTATIONS_BYTES_MAX: usize = 32 << 10;
 
-/// What is wrong with the name of a key, with upstream's code for it.
+/// Validates a key ID; an error comes with upstream's code.
 pub fn key_id_problem(key_id: &str) -> Option<(&'static str, String)> {
     match key_id.len() {
         0 => Some(("empty", "keyID is empty".to_owned())),
@@ -170,7 +170,7 @@ impl Plugin {
             let socket = socket.clone();
             async move { connect(&socket).await.map(TokioIo::new) }
         });
-        // The address is never resolved: the connector above goes to the socket.
+        // The address is never resolved: the connector above dials the socket.
         let channel = Endpoint::from_static("http://localhost").connect_with_connector_lazy(connector);
         Plugin { channel, timeout }
     }

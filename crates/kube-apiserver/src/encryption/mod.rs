@@ -105,7 +105,7 @@ impl Encrypted {
         Ok(Encrypted { inner, shared })
     }
 
-    /// How the KMS plugins are; `None` where nobody asks after them.
+    /// The health of the KMS plugins; `None` if there are none and automatic reload is off.
     pub async fn health(&self) -> Option<Result<(), String>> {
         let rules = self.shared.rules.load_full();
         (self.shared.follows || !rules.plugins.is_empty()).then_some(())?;

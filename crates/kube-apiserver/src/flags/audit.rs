@@ -65,7 +65,7 @@ pub struct AuditFlags {
     pub webhook: AuditWebhookFlags,
 }
 
-/// Those about the webhook that events are sent to.
+/// Flags of the audit webhook backend.
 #[derive(Clone, Debug, clap::Args)]
 pub struct AuditWebhookFlags {
     /// Kubeconfig of a webhook that audit events are sent to
@@ -162,7 +162,7 @@ impl Common<'_> {
 }
 
 impl AuditFlags {
-    /// What the flags say; nothing where there is no policy, or nowhere for events to go.
+    /// The audit configuration; `None` without a policy or without a backend.
     pub fn config(&self) -> anyhow::Result<Option<Config>> {
         let log = self.log()?;
         let webhook = self.webhook.config()?;

@@ -130,7 +130,7 @@ impl AuthenticationFlags {
         Ok(Some(security::Authentication::Fixed { config, algorithms }))
     }
 
-    /// Fills in `security`; `anonymous` is the flag that says who may come without a token.
+    /// Fills in `security`; `anonymous` is `--anonymous-auth`.
     pub fn apply(&self, anonymous: Option<bool>, security: &mut security::Config) -> anyhow::Result<()> {
         if let Some(problem) = self.problem() {
             bail!(problem);

@@ -1,4 +1,4 @@
-//! Flags about who may do what.
+//! Authorization flags.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::authorization::Mode;
 use crate::authorization::configuration::{AuthorizationConfiguration, WebhookFlags};
 use crate::security;
 
-/// Flags about who may do what.
+/// Authorization flags.
 #[derive(Clone, Debug, clap::Args)]
 pub struct AuthorizationFlags {
     /// Authorizers, in this order: AlwaysAllow, AlwaysDeny, ABAC, Webhook, RBAC, Node
@@ -69,7 +69,7 @@ impl AuthorizationFlags {
         wrong
     }
 
-    /// Fills in `security`; `default` are the modes where no flag says any.
+    /// Fills in `security`; `default` are the modes used if no flag sets any.
     pub fn apply(&self, default: &[&str], security: &mut security::Config) -> anyhow::Result<()> {
         let legacy = !self.authorization_mode.is_empty()
             || self.authorization_webhook_config_file.is_some()

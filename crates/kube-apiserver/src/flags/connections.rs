@@ -1,4 +1,4 @@
-//! Flags about connections and about who they come from.
+//! Flags for connections and their origins.
 
 use std::path::PathBuf;
 

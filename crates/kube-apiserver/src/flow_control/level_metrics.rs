@@ -1,4 +1,4 @@
-//! What became of the requests of each flow schema.
+//! Metrics of request outcomes by flow schema.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -97,7 +97,7 @@ impl Families {
     }
 }
 
-/// Those of one schema.
+/// The metrics of one flow schema.
 pub struct LevelMetrics {
     level: String,
     dispatched: Arc<AtomicU64>,

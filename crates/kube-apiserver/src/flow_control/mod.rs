@@ -1,8 +1,8 @@
 //! API priority and fairness (KEP-1040): which requests run now, which wait, which are turned away.
 //!
-//! A request's flow schema says its priority level and its flow. A level has a share of the server's seats; it may also
-//! use seats that other levels may lend and do not use. Requests beyond that wait in the level's queues, where each flow
-//! is dealt a few of them, and are let in so that flows get their share of the service.
+//! A request's flow schema determines its priority level and its flow. A level has a share of the server's seats; it
+//! may also use seats that other levels may lend and do not use. Requests beyond that wait in the level's queues, where
+//! each flow is assigned a few of them, and are dispatched so that flows get their share of the service.
 
 mod classes;
 mod level_metrics;
@@ -36,7 +36,7 @@ const SEATS_MAX: u32 = 10;
 /// The part of a level that one request may take.
 const SEATS_FRACTION: f64 = 0.15;
 
-/// How many requests run at a time, and whether flow schemas classify them.
+/// Concurrency limits, and whether flow schemas classify requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     pub enabled: bool,
@@ -50,7 +50,7 @@ impl Default for Config {
     }
 }
 
-/// A priority level at work.
+/// The runtime state of a priority level.
 struct Level {
     name: String,
     queues: Mutex<Queues<oneshot::Sender<()>>>,
@@ -134,7 +134,7 @@ pub struct Permit {
 }
 
 impl Permit {
-    /// How long its turn was waited for.
+    /// Time spent queued.
     pub fn waited(&self) -> Duration {
         self.waited
     }
@@ -216,7 +216,7 @@ impl FlowControl {
         fresh
     }
 
-    /// Waits until the request may run. `objects` is how many it may have to look at.
+    /// Waits until the request may run. `objects` is how many it may have to scan.
     pub async fn admit(
         self: &Arc<Self>,
         user: &UserInfo,
@@ -335,7 +335,7 @@ impl FlowControl {
             let Some((queue, seats, sender)) = queues.next(fits) else { return };
             level.executing.fetch_add(seats, Ordering::AcqRel);
             if sender.send(()).is_err() {
-                // Who waited has left.
+                // The queued request was cancelled.
                 level.executing.fetch_sub(seats, Ordering::AcqRel);
                 queues.done(queue, seats, Duration::ZERO);
             }

@@ -1,5 +1,5 @@
-//! The queues of one priority level: shuffle sharding and start-time fair queuing. Pure; the clock and those who wait
-//! are the caller's.
+//! The queues of one priority level: shuffle sharding and start-time fair queuing. Pure; the caller owns the clock and
+//! the waiters.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -48,7 +48,7 @@ pub enum Entered {
 }
 
 impl<T> Queues<T> {
-    /// Sets the number of queues (0: nobody waits), how many each flow is dealt, and how long each may be.
+    /// Sets the number of queues (0 disables queuing), the hand size and the queue length limit.
     pub fn set(&mut self, queues: usize, hand_size: usize, length_max: usize) {
         // Queues in use stay until they are empty; what waits there is let in as ever.
         if queues > self.queues.len() {
@@ -77,7 +77,7 @@ impl<T> Queues<T> {
         })
     }
 
-    /// Takes a request in: it runs when there is room and nobody waits before it.
+    /// Submits a request: it runs immediately if there is room and nothing is queued ahead of it.
     pub fn enter(&mut self, flow: u64, seats: u32, room: bool, token: T) -> Entered {
         let Some(chosen) = self.choose(flow) else {
             return if room { Entered::Runs(None) } else { Entered::Full };
@@ -133,7 +133,7 @@ impl<T> Queues<T> {
         queue.start += f64::from(seats) * (took.as_secs_f64() - EXPECTED_SECONDS);
     }
 
-    /// Takes out those who no longer wait.
+    /// Removes cancelled requests.
     pub fn sweep(&mut self, gone: impl Fn(&T) -> bool) {
         for queue in &mut self.queues {
             queue.waiting.retain(|w| !gone(&w.token));

@@ -1,4 +1,4 @@
-//! One request on its way through the server, and what its parts mean.
+//! An in-flight request, and the parsing of its options and body.
 
 use apimachinery::status::{FieldError, Status};
 use apimachinery::user::UserInfo;
@@ -18,7 +18,7 @@ use crate::metrics::requests::RequestLabels;
 /// Largest request body.
 pub const BODY_BYTES_MAX: usize = 3 << 20;
 
-/// One request on its way through the server.
+/// An in-flight request.
 pub struct Call {
     pub method: Method,
     pub uri: Uri,
@@ -190,7 +190,7 @@ impl Call {
         Ok(())
     }
 
-    /// Appliers say who they are; only they can force.
+    /// Apply requires a field manager, and only apply may set `force`.
     pub fn check_patch_options(&self, kind: PatchKind) -> Result<(), Status> {
         use apimachinery::field_path::Path;
         let error = if kind == PatchKind::Apply && self.query.non_empty("fieldManager").is_none() {

@@ -39,7 +39,7 @@ pub fn compress(response: Response<Body>) -> Response<Body> {
     Response::from_parts(parts, Body::stream(Compressed { body, encoder }))
 }
 
-/// What `write` writes, compressed well: for documents that are kept.
+/// Compresses the output of `write` at a high level, for cached documents.
 pub fn gzip<T>(write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> io::Result<(T, Bytes)> {
     // The encoder takes much longer for many small pieces.
     let mut out = BufWriter::with_capacity(PIECE_BYTES, GzEncoder::new(Vec::new(), Compression::new(6)));
@@ -48,7 +48,7 @@ pub fn gzip<T>(write: impl FnOnce(&mut dyn Write) -> io::Result<T>) -> io::Resul
     Ok((result, encoder.finish()?.into()))
 }
 
-/// A document that [`gzip`] made, as it was before.
+/// Decompresses the output of [`gzip`].
 pub fn gunzip(compressed: Bytes) -> Body {
     let mut decoder = GzDecoder::new(compressed.reader());
     Body::stream(stream::iter(std::iter::from_fn(move || {

@@ -205,7 +205,7 @@ fn http2(begun: Begun) -> http2::Builder<Begun> {
 
 /// The TLS configuration: client certificates are requested, not required; whose they are, authentication decides.
 ///
-/// `authorities` are named to clients, who may have several certificates to choose from.
+/// `authorities` are advertised to clients, which may have several certificates to choose from.
 pub fn tls_config(
     certificate: Arc<dyn ResolvesServerCert>,
     authorities: Vec<DistinguishedName>,

@@ -1,5 +1,4 @@
-//! What every request passes: identification, authentication, impersonation, limits, authorization, and the form of
-//! the answer.
+//! The filter chain: identification, authentication, impersonation, limits, authorization, and the response format.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -35,7 +34,7 @@ static AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 static FLOW_SCHEMA: HeaderName = HeaderName::from_static("x-kubernetes-pf-flowschema-uid");
 static PRIORITY_LEVEL: HeaderName = HeaderName::from_static("x-kubernetes-pf-prioritylevel-uid");
 
-/// Who sent a request.
+/// The origin of a request.
 #[derive(Clone, Debug)]
 pub enum Caller {
     /// A component in this process.

@@ -104,7 +104,7 @@ pub fn accept_header(headers: &HeaderMap) -> String {
     out
 }
 
-/// Chooses among what the server can answer; `None` is a 406. `views` says whether Table and metadata are possible.
+/// Negotiates the response format; `None` is a 406. `views` says whether Table and metadata are possible.
 pub fn choose(accept: &str, views: bool) -> Option<Accept> {
     if accept.is_empty() {
         return Some(Accept::default());

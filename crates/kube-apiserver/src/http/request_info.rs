@@ -1,4 +1,4 @@
-//! What a request asks for, read from its method, path and query.
+//! Parses a request's method, path and query into its `RequestInfo`.
 
 use http::Method;
 use percent_encoding::percent_decode_str;
@@ -117,7 +117,7 @@ pub fn parse(method: &Method, path: &str, query: &Query) -> RequestInfo {
     info
 }
 
-/// What follows the subresource in the path, for the proxy subresources: `/…/proxy/a/b` → `a/b`, undecoded.
+/// The path after the subresource, for the proxy subresources: `/…/proxy/a/b` → `a/b`, undecoded.
 pub fn proxy_tail<'a>(path: &'a str, info: &RequestInfo) -> &'a str {
     let skip = 2 // api, version
         + usize::from(!info.group.is_empty())

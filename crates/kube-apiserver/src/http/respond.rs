@@ -36,7 +36,7 @@ pub fn store_error(error: &storage::Error) -> Status {
 /// Where a Status carries the continue token of its metadata until it is written.
 const CONTINUE: &str = "metadata.continue";
 
-/// Gives a 410 the token with which a list can go on from the present state.
+/// Adds to a 410 a continue token that resumes the list at the current revision.
 pub fn set_continue(status: &mut Status, token: String) {
     let cause = Cause { reason: CONTINUE.to_owned(), message: token, field: String::new() };
     status.details.get_or_insert_default().causes.push(cause);

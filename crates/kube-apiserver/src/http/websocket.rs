@@ -1,4 +1,4 @@
-//! Answers that stream, carried over a WebSocket (RFC 6455) where the client asks for one: a watch as a message per
+//! Streaming responses, carried over a WebSocket (RFC 6455) if the client requests an upgrade: a watch as a message per
 //! event, a log as messages of bytes under `binary.k8s.io` (or without a protocol) and in base64 under
 //! `base64.binary.k8s.io`.
 
@@ -30,7 +30,7 @@ pub fn asked_for(headers: &HeaderMap) -> bool {
     names(header::UPGRADE, "websocket") && names(header::CONNECTION, "upgrade")
 }
 
-/// What a message holds.
+/// The payload format of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Framing {
     /// Whatever bytes come together.

@@ -1,4 +1,4 @@
-//! Who came, and who was let in.
+//! Authentication and authorization metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,7 @@ const BOUNDS: &[f64] = &[
     0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192, 16.384,
 ];
 
-/// How often something came out in one way, and how long it took.
+/// Count and latency of one result.
 struct Outcome {
     count: Arc<AtomicU64>,
     took: Arc<Timer>,
@@ -69,8 +69,8 @@ impl Access {
         }
     }
 
-    /// `user` is whom the request is of. Without it, either it had no credentials that anybody looked at or they are
-    /// not accepted.
+    /// Records an authentication attempt. `user` is `None` if no authenticator examined any credentials, or if they
+    /// were rejected.
     pub fn authenticated(&self, user: Option<&str>, with_credentials: bool, took: Duration) {
         let outcome = match (user, with_credentials) {
             (Some(_), _) => 0,

@@ -155,7 +155,7 @@ impl Key {
     }
 }
 
-/// What is looked for, without a copy of its parts. Hashes as [`Key`] does: the same fields in the same order.
+/// A borrowed lookup key. Hashes as [`Key`] does: the same fields in the same order.
 #[derive(Hash)]
 struct Wanted<'a>(RequestLabels<'a>, u16);
 
@@ -217,7 +217,7 @@ struct Series {
     sizes: Histogram<{ SIZES.len() }>,
 }
 
-/// How a request ended.
+/// The outcome of a request.
 pub struct Answer {
     pub code: u16,
     pub took: Duration,

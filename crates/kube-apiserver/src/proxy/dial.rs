@@ -19,7 +19,7 @@ use crate::server_certificates;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Where a request goes.
+/// The destination of a proxied request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     pub tls: bool,

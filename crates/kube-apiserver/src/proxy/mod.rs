@@ -25,7 +25,7 @@ use dial::{Dialer, Target};
 /// Bytes of a kubelet's error text that are passed on.
 const ERROR_TEXT_MAX: usize = 64 << 10;
 
-/// How the server proves itself to kubelets, as PEM.
+/// The client credentials for kubelets, as PEM.
 #[derive(Clone, Debug, Default)]
 pub struct KubeletClient {
     pub certificate: Option<Vec<u8>>,
@@ -36,7 +36,7 @@ pub struct KubeletClient {
     pub address_types: Vec<String>,
 }
 
-/// How the server reaches kubelets, pods and services.
+/// The client for kubelets, pods and services.
 pub struct Kubelets {
     dialer: Dialer,
     address_types: Vec<String>,
@@ -63,7 +63,7 @@ impl Kubelets {
         self.dialer.identity.as_ref()
     }
 
-    /// Asks a server on this host, whoever it proves to be.
+    /// Sends a request to a server on this host without verifying its certificate.
     pub async fn ask_this_host(&self, port: u16, path: &str) -> Result<Response<Incoming>, Status> {
         let target = Target { tls: true, host: "127.0.0.1".to_owned(), port };
         let request = Request::get(path).header(header::HOST, target.authority());
@@ -71,7 +71,7 @@ impl Kubelets {
         self.dialer.send(&target, false, request).await
     }
 
-    /// Asks the kubelet of a node.
+    /// Sends a request to a node's kubelet.
     pub async fn ask(
         &self,
         registry: &Registry,

@@ -1,4 +1,4 @@
-//! Which address stands behind a node, pod or service name.
+//! Resolves a node, pod or service name to an address.
 
 use std::sync::Arc;
 

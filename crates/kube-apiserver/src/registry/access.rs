@@ -73,8 +73,8 @@ impl Objects for Access {
     }
 }
 
-/// Waits until whoever follows a resource has to look at it again: at its next change, and after `retry` at the latest if
-/// the last pass left something undone. False at `shutdown`.
+/// Waits until a controller must sync a resource again: at its next change, and after `retry` at the latest if the last
+/// pass left something undone. False at `shutdown`.
 pub async fn next_pass(
     changes: &mut watch::Receiver<u64>,
     settled: bool,
@@ -170,7 +170,7 @@ impl Writer for Access {
     }
 }
 
-/// What in-process informers are fed.
+/// An event for in-process informers.
 #[derive(Clone, Debug)]
 pub enum SourceEvent {
     /// The whole state; whatever was known before is void.

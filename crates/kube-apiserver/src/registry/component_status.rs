@@ -16,7 +16,7 @@ use crate::proxy::Kubelets;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 const ANSWER_BYTES_MAX: usize = 10 << 10;
 
-/// How one finds out about a part of the control plane.
+/// How a control plane component is probed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Component {
     /// It runs in this process and is as well as that.

@@ -20,7 +20,7 @@ const GROUP: &str = "apiextensions.k8s.io";
 const RESOURCE: &str = "customresourcedefinitions";
 const RETRY: Duration = Duration::from_millis(500);
 
-/// What is in the table on behalf of one definition.
+/// The resource table's entries for one CRD.
 struct Served {
     /// uid and generation the rows were made from, and whether the definition was being deleted.
     made_from: String,
@@ -89,7 +89,7 @@ impl Controller {
         }
         let known = |d: &Arc<Encoded>| self.known.get(d.name()).map(|k| k.outline.clone());
         let mut outlines: Vec<_> = definitions.iter().filter_map(|d| Some((d, known(d)?))).collect();
-        // Who was accepted before goes first.
+        // CRDs whose names were already accepted take precedence.
         outlines.sort_by_key(|(d, o)| (condition(o, "NamesAccepted") != Some("True"), d.resource_version));
         let mut names = Names::default();
         for (definition, outline) in outlines {

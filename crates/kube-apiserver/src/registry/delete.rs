@@ -79,11 +79,11 @@ impl DeleteOptions {
     }
 }
 
-/// What to do with an object that somebody wants gone.
+/// The action that a delete request results in.
 #[derive(Debug, PartialEq)]
 pub enum Plan {
     Remove,
-    /// Store this state; it goes when its finalizers or its grace period have.
+    /// Store this state; the object is removed once finalizers and grace period no longer block it.
     Mark(Value),
     /// It is going already, at least as fast.
     Wait,
@@ -188,7 +188,7 @@ fn finalizers_for(default: GarbageCollection, existing: &[String], options: &Del
     if sorted.0 == sorted.1 { existing.to_vec() } else { wanted }
 }
 
-/// What a deletion left.
+/// The result of a deletion.
 pub struct Deleted {
     pub object: Arc<Encoded>,
     /// Whether the object is gone.

@@ -287,7 +287,7 @@ impl Registry {
     }
 }
 
-/// The continue token is too old, with one that goes on from the present state.
+/// The error for an expired continue token, with a new token that resumes at the current revision.
 fn expired(start: &str) -> Status {
     let mut status = Status::expired(
         "The provided continue parameter is too old to display a consistent list result. You can start a new list \

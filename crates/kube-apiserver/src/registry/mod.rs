@@ -1,6 +1,6 @@
-//! The generic resource handler: every resource, built in or custom, goes through here. What is special about one is
-//! in its rules (crate `api`), in its [strategy](crate::resource::Resource) or, for subresources with a life of their
-//! own, in [`subresource`].
+//! The generic resource handler: every resource, built in or custom, goes through here. Resource-specific behaviour is
+//! in its rules (crate `api`), in its [strategy](crate::resource::Resource) or, for subresources with their own logic,
+//! in [`subresource`].
 
 pub mod access;
 pub mod compaction;
@@ -58,7 +58,7 @@ pub struct Registry {
     pub ending: CancellationToken,
 }
 
-/// How one conditional write ended.
+/// The outcome of a conditional write.
 pub enum Stored {
     Done {
         revision: u64,
@@ -144,7 +144,7 @@ impl Registry {
     }
 
     /// Reads one object from the store, consistently; shares the cache's copy when that is the same revision. Then the
-    /// store returns the revision alone, since values lie on disk.
+    /// store returns the revision alone, since values are on disk.
     pub async fn read(&self, cache: &ResourceCache, key: &str) -> Result<Option<Arc<Encoded>>, Status> {
         let mut request = RangeRequest::new(KeyRange::key(Self::store_key(cache, key)));
         request.limit = 1;
@@ -169,7 +169,7 @@ impl Registry {
         }
     }
 
-    /// Writes `object` when what is stored is still as `expect` says.
+    /// Writes `object` if the precondition `expect` holds.
     pub async fn put(
         &self,
         cache: &ResourceCache,

@@ -41,7 +41,7 @@ impl IncludeObject {
     }
 }
 
-/// Everything that decides what an object looks like to one client.
+/// The options for rendering objects for one client.
 #[derive(Clone, Copy)]
 pub struct Show<'a> {
     pub entry: &'a Entry,

@@ -1,4 +1,4 @@
-//! Who owns which fields: managed fields on every write, server-side apply.
+//! Field ownership: managed fields on every write, server-side apply.
 //!
 //! A writer owns fields of the version it wrote in, so an object of a built-in kind that came in another version than it is
 //! stored in is turned into that version to be compared.
@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{Entry, meta};
 
-/// Who writes what, as far as it concerns the owners of fields.
+/// The field manager and target of a write.
 pub struct Owner<'a> {
     pub entry: &'a Entry,
     pub subresource: &'a str,
@@ -92,7 +92,7 @@ pub fn created(owner: &Owner<'_>, object: &mut Value) {
     claim(owner, None, object);
 }
 
-/// What [`created`] would put into the object, as JSON; `Err` where only that can decide.
+/// The managed fields that [`created`] would set, as JSON; `Err` if the caller must fall back to it.
 pub fn created_json(owner: &Owner<'_>, object: &Value) -> Result<Option<String>, Unusual> {
     if converts(owner) {
         return Err(Unusual);

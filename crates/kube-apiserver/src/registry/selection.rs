@@ -45,12 +45,12 @@ impl Selection {
         Ok(Selection { namespace: namespace.to_owned(), labels, fields: stored, converted })
     }
 
-    /// What the keys of the selected objects begin with.
+    /// The key prefix of the selected objects.
     pub fn prefix(&self) -> String {
         if self.namespace.is_empty() { String::new() } else { format!("{}/", self.namespace) }
     }
 
-    /// Where a list goes on that has come to `key`.
+    /// The key at which a list continues after `key`.
     pub fn after(&self, key: &str) -> String {
         format!("{}\0", key.strip_prefix(&self.prefix()).unwrap_or(key))
     }
@@ -59,7 +59,7 @@ impl Selection {
         self.labels.is_everything() && self.fields.is_everything() && self.converted.is_none()
     }
 
-    /// What is to be decided on objects in the version of the request, after [`Selection::matcher`]: slow.
+    /// The field selector to evaluate on objects in the version of the request, after [`Selection::matcher`]: slow.
     pub fn converted(&self) -> Option<&FieldSelector> {
         self.converted.as_ref()
     }

@@ -1,4 +1,4 @@
-//! What a request does to the objects of a resource: get, create, update, patch, delete.
+//! The handlers of the resource verbs: get, create, update, patch, delete.
 
 use std::sync::Arc;
 

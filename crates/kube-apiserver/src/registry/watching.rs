@@ -64,7 +64,7 @@ impl WatchOptions {
     }
 }
 
-/// How events become bytes for one client.
+/// Encodes watch events for one client.
 struct Encoder {
     entry: Arc<Entry>,
     accept: Accept,
@@ -117,7 +117,7 @@ impl Encoder {
         }
         if self.accept.encoding == Encoding::Protobuf
             && self.accept.view == View::Whole
-            // Frames are shared by watchers of all versions, so only what is stored goes into them.
+            // Frames are shared by watchers of all versions, so they hold only the storage version.
             && let Some(schema) = encoding::message_schema(&self.entry)
         {
             let encode = |kind: EventKind, object: &Encoded| {
@@ -236,7 +236,7 @@ impl Progress {
             if waiting == 0 {
                 return Some(line.into_owned());
             }
-            // What waits already goes out in the same write.
+            // Events that are already queued are sent in the same write.
             let mut lines = Vec::with_capacity((line.len() * (waiting + 1)).min(2 * CHUNK_BYTES));
             lines.extend_from_slice(&line);
             while lines.len() < CHUNK_BYTES

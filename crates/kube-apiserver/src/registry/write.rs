@@ -47,7 +47,8 @@ pub struct Write<'a> {
     pub notes: Notes,
 }
 
-/// What an update does with the stored object, all in its [working form](crate::resource::Resource) but for configurations.
+/// The change that an update applies to the stored object, all in its [working form](crate::resource::Resource) except
+/// for apply configurations.
 pub enum Change<'a> {
     /// Puts this in its place, decoded and with schema defaults.
     Replace(Value),
@@ -81,7 +82,7 @@ impl<'a> Write<'a> {
 }
 
 impl Write<'_> {
-    /// To whom the fields belong that this writes.
+    /// The owner of the fields that this write sets.
     pub fn owner(&self) -> Owner<'_> {
         let now = self.registry.clock.now_rfc3339();
         Owner { entry: self.entry, subresource: self.subresource, manager: &self.manager, now }
@@ -310,7 +311,7 @@ impl Write<'_> {
         }
     }
 
-    /// Changes a stored object, in as many rounds as it takes while nobody said which revision it must be at.
+    /// Updates a stored object, retrying on conflict unless the request specifies a resource version.
     pub async fn update(
         &mut self,
         namespace: &str,
@@ -538,7 +539,7 @@ impl Write<'_> {
         Ok(new)
     }
 
-    /// As [`Write::amend`], with a change that makes a new object.
+    /// As [`Write::amend`], with a change that returns a new object.
     pub async fn edit(
         &self,
         namespace: &str,
@@ -554,9 +555,9 @@ impl Write<'_> {
         self.amend(namespace, name, &amend).await
     }
 
-    /// Changes the stored object past admission, ownership and the strategy's preparation: for subresources that set one field
-    /// themselves (binding, eviction, deletion marks). `change` says whether it changed anything. The object comes without its
-    /// managed fields, which stay as they are.
+    /// Changes the stored object, bypassing admission, ownership and the strategy's preparation: for subresources that
+    /// set one field themselves (binding, eviction, deletion marks). `change` returns whether it changed anything. The
+    /// object comes without its managed fields, which stay as they are.
     pub async fn amend(
         &self,
         namespace: &str,
@@ -589,7 +590,7 @@ impl Write<'_> {
     }
 }
 
-/// Whether an object on its way out has nothing left that holds it.
+/// Whether nothing blocks the removal of a terminating object any more.
 pub fn should_remove(entry: &Entry, new: &Value) -> bool {
     if !meta::is_deleting(new) || !meta::finalizers(new).is_empty() {
         return false;
@@ -600,7 +601,7 @@ pub fn should_remove(entry: &Entry, new: &Value) -> bool {
     }
 }
 
-/// An object as it goes to the store; takes its resource version away.
+/// Encodes an object for storage; removes its resource version.
 pub fn encode(entry: &Entry, object: &mut Value) -> Encoded {
     encode_with(entry, object, None)
 }

@@ -207,7 +207,7 @@ fn on_by_default(version: &str) -> bool {
     !version.contains("alpha") && !version.contains("beta")
 }
 
-/// The built-in resources. `enabled` says more than the default about `group/version`.
+/// The built-in resources. `enabled` overrides the default for `group/version`.
 pub fn table(cache: &Cache, enabled: &dyn Fn(&str) -> Option<bool>, group_features: Features) -> Table {
     let mut table = Table::default();
     let served = |info: &ResourceInfo| {

@@ -57,7 +57,7 @@ impl Entry {
         self.version == self.storage_version && self.group == self.storage_group
     }
 
-    /// What bodies of requests for it must be.
+    /// The expected type of request bodies.
     pub fn shape(&self) -> Shape<'_> {
         Shape { group: &self.group, version: &self.version, kind: &self.kind, schema: self.strategy.schema() }
     }

@@ -26,7 +26,7 @@ pub fn clear(object: &mut Value, field: &str) -> Option<Value> {
     metadata(object).remove(field)
 }
 
-/// Takes out what nobody says of an object that is yet to be made.
+/// Clears the metadata fields that clients may not set on create.
 pub fn wipe_system_fields(metadata: &mut Map<String, Value>) {
     for name in ["selfLink", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"] {
         metadata.remove(name);
@@ -49,7 +49,7 @@ pub fn finalizers(object: &Value) -> Vec<String> {
         .unwrap_or_default()
 }
 
-/// Whether two states of an object say the same, resource version and the times of managed fields aside.
+/// Whether two states of an object are equal, resource version and the times of managed fields aside.
 pub fn same(a: &Value, b: &Value) -> bool {
     same_members(a, b, |key, x, y| match (key, x, y) {
         ("metadata", Some(x), Some(y)) => same_members(x, y, |key, x, y| match (key, x, y) {

@@ -1,4 +1,4 @@
-//! What is served: the table of resources, built in or custom, and how the objects of each are made, read and changed.
+//! The table of served resources, built in or custom, and how the objects of each are created, read and updated.
 
 pub mod builtin;
 pub mod custom;
@@ -21,7 +21,7 @@ pub use table::Table;
 /// Paths of fields, from the root.
 pub type Fields = &'static [&'static [&'static str]];
 
-/// What is wrong with a changed object, and what was as wrong before.
+/// The validation result of an update: errors, and warnings for ratcheted errors.
 #[derive(Default)]
 pub struct Findings {
     pub errors: Errors,
@@ -66,8 +66,8 @@ pub trait Resource: Send + Sync + 'static {
     fn convert(&self, object: &mut Value, to: &str) -> Result<(), Status>;
     /// Group and version of the other served forms.
     fn other_versions(&self) -> Vec<(String, String)>;
-    /// The schema of another version whose fields somebody owns, where objects must fit it for the owner of a field to be
-    /// determined.
+    /// The schema of another version in which a manager owns fields, where objects must fit it for the owner of a field
+    /// to be determined.
     fn owner_schema(&self, _api_version: &str) -> Option<&Schema> {
         None
     }

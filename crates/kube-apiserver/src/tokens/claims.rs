@@ -1,4 +1,4 @@
-//! What a service account token says.
+//! The claims of a service account token.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -100,7 +100,7 @@ impl LegacyClaims {
         verified(token, |issuer| issuer == LEGACY_ISSUER, keys)
     }
 
-    /// What is wrong with them.
+    /// The reason why these are invalid, if they are.
     pub fn problem(&self) -> Option<&'static str> {
         for (claim, why) in [
             (&self.sub, "sub claim is missing"),

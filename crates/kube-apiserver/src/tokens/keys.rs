@@ -119,7 +119,7 @@ impl KeySet {
         Ok(KeySet(keys))
     }
 
-    /// Whether one of the keys (that with the id, if the token names one that is known) made the signature.
+    /// Whether one of the keys (that with the id, if the token names one that is known) verifies the signature.
     pub fn verifies(&self, algorithm: &str, key_id: Option<&str>, message: &[u8], signature: &[u8]) -> bool {
         let named = self.0.iter().find(|k| Some(k.id.as_str()) == key_id);
         let candidates = match named {

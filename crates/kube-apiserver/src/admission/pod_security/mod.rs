@@ -94,7 +94,7 @@ fn policy<'a>(label: impl Fn(&str) -> Option<&'a str>, defaults: &Policy) -> (Po
     let (enforce, good_enforce, _) = read("enforce", &defaults.enforce, Level::Restricted);
     let (audit, _, _) = read("audit", &defaults.audit, Level::Privileged);
     let (mut warn, _, has_warn_version) = read("warn", &defaults.warn, Level::Privileged);
-    // Whoever enforces a level wants to hear of templates above it.
+    // The warn level defaults to the enforced level, so that violating pod templates get a warning.
     if label(&format!("{PREFIX}warn")).is_none() && good_enforce && enforce.level > warn.level {
         warn.level = enforce.level;
         if !has_warn_version {

@@ -1,4 +1,4 @@
-//! What PodSecurity does where a namespace's labels say nothing, and whom it lets pass.
+//! PodSecurity's defaults for unlabelled namespaces, and its exemptions.
 
 use anyhow::{Result, anyhow, ensure};
 use apimachinery::config_file;

@@ -55,7 +55,7 @@ pub struct Expressions {
     pub mutations: Vec<Mutation>,
 }
 
-/// What `object` and `params` are, where it is known better than "anything".
+/// The CEL types of `object` and `params`, where they are more specific than `dyn`.
 #[derive(Default)]
 pub struct Known {
     pub object: Option<Type>,
@@ -116,7 +116,7 @@ impl Expressions {
         }
     }
 
-    /// What does not compile, with its place below `spec`.
+    /// Compile errors, with their field paths below `spec`.
     pub fn errors(&self) -> Vec<FieldError> {
         let at = |list: &str, i: usize, field: &str| Path::new("spec").child(list).index(i).child(field);
         let mut all: Vec<(Path, &Expression)> = Vec::new();

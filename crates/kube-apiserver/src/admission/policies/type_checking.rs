@@ -1,4 +1,4 @@
-//! What the expressions of validating policies would do with the types they are about: the warnings in a policy's status.
+//! Type-checks validating policies against the kinds they match, for the warnings in a policy's status.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

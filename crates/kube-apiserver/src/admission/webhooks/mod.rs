@@ -84,7 +84,7 @@ impl Source {
     }
 }
 
-/// How a call ended other than by being allowed.
+/// Why a webhook call did not allow the request.
 enum Ending {
     /// The webhook said no.
     Denied(Status),
@@ -94,10 +94,10 @@ enum Ending {
     Fatal(Status),
 }
 
-/// What the mutating webhooks of one request have done so far.
+/// The reinvocation state of one request's mutating webhooks.
 #[derive(Default)]
 pub struct Round {
-    /// Called hooks that want to be called again when somebody else changes the object.
+    /// Webhooks already called that must be reinvoked if the object is mutated after them.
     reinvocable: HashSet<String>,
     /// Those of them after which the object was changed.
     again: HashSet<String>,
@@ -391,7 +391,7 @@ impl Webhooks {
         Ok(())
     }
 
-    /// Asks all validating webhooks at once; the first in order that refuses gives the answer.
+    /// Calls all validating webhooks concurrently; the first denial in their order is returned.
     pub async fn validate(
         &self,
         context: &Context,

@@ -65,7 +65,7 @@ impl Key {
         Some(Key { id: parts.kid, public })
     }
 
-    /// Whether it made the signature of `message` by the algorithm.
+    /// Whether this key verifies the signature of `message` under the algorithm.
     pub fn verifies(&self, algorithm: &str, message: &str, signature: &str) -> bool {
         let (key, algorithm) = match (&self.public, algorithm) {
             (Public::Rsa(key), "RS256") => (key, Algorithm::RS256),

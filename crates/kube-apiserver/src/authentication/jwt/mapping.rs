@@ -45,7 +45,7 @@ pub fn user(config: &JwtAuthenticator, compiled: &Compiled, claims: &Claims) -> 
     Ok(user)
 }
 
-/// What expressions see.
+/// The variable that expressions read.
 struct Seen<'a> {
     name: &'static str,
     data: &'a Json,

@@ -1,5 +1,5 @@
-//! Tokens of issuers elsewhere (OpenID Connect): JWTs whose issuer is configured, whose signature one of the issuer's keys
-//! made, and whose claims say who it is.
+//! JWT authentication for external (OpenID Connect) issuers: verifies a token with the keys of a configured issuer and
+//! maps its claims to a user.
 
 mod keys;
 mod mapping;
@@ -45,7 +45,7 @@ const CLAIM_ISSUERS_MAX: usize = 64;
 /// Google's tokens name their issuer without its scheme.
 const GOOGLE: (&str, &str) = ("accounts.google.com", "https://accounts.google.com");
 
-/// What all issuers share.
+/// Dependencies shared by all issuers.
 #[derive(Clone)]
 pub struct Context {
     pub tasks: Tasks,

@@ -49,7 +49,7 @@ impl Reach {
         Ok((service, target))
     }
 
-    /// Fetches a claim that lies elsewhere.
+    /// Fetches a distributed claim.
     pub async fn fetch(&self, url: &str, bearer: Option<&str>) -> Result<String, String> {
         let (service, target) = self.at(url)?;
         let answer = service.get(&target, bearer).await.map_err(|e| e.to_string())?;
@@ -57,7 +57,7 @@ impl Reach {
             .map_err(|_| "could not decode distributed claim response".to_owned())
     }
 
-    /// Asks an issuer for the place of its keys.
+    /// Discovers an issuer's JWKS URL.
     pub async fn discover(&self, issuer: &str, discovery_url: Option<&str>) -> Result<RemoteKeys, String> {
         let well_known = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
         let url = discovery_url.filter(|u| !u.is_empty()).unwrap_or(&well_known);

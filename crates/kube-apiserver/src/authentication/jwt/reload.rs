@@ -31,7 +31,7 @@ impl Reloading {
         Ok(Arc::new(Reloading { current: ArcSwap::from_pointee(issuers), context }))
     }
 
-    /// Those of a file that was read already, and from then on those it says.
+    /// Builds the authenticators from a file that was already read, and reloads them when it changes.
     pub fn follow(
         path: PathBuf,
         text: Vec<u8>,

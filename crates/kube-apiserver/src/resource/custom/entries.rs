@@ -63,7 +63,7 @@ fn deprecation_warning(spec: &Value, version: &Value) -> String {
     }
 }
 
-/// How the cache of a definition's objects reads them.
+/// Describes a CRD's objects to their watch cache.
 pub fn cache_kind(definition: &Value) -> ResourceKind {
     let group = definition["spec"]["group"].as_str().unwrap_or_default();
     let plural = definition["spec"]["names"]["plural"].as_str().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! A definition without its schemas: all that serving its resource takes before somebody writes to it.
+//! A CRD without its schemas: enough to serve its resource until the first write.
 
 use serde::Deserialize;
 use serde_json::value::RawValue;
@@ -54,8 +54,8 @@ struct Schema<'a> {
     open_api: Option<&'a RawValue>,
 }
 
-/// The members of a definition by their names, without schemas, annotations and managed fields. `hasDefaults` stands in a
-/// version's schema where that may have any.
+/// The members of a definition by their names, without schemas, annotations and managed fields. `hasDefaults` marks a
+/// version's schema that may have defaults.
 pub fn read(definition: &[u8]) -> serde_json::Result<Value> {
     let Definition { metadata, spec, status } = serde_json::from_slice(definition)?;
     let version = |v: Version<'_>| {

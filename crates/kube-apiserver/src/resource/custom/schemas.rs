@@ -25,7 +25,7 @@ pub struct Schemas {
     versions: OnceLock<Vec<Version>>,
 }
 
-/// What objects of one version are held to.
+/// The validation of one version's objects.
 pub struct Checks {
     pub validator: Validator,
     /// Of the status alone, which is all that counts where only that is written.
