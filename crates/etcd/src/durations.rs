@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_count_what_is_not_longer() {
+    fn bucket_bounds_are_inclusive() {
         let durations = Durations::default();
         for millis in [0, 1, 2, 3, 8192, 9000] {
             durations.observe(Duration::from_millis(millis));

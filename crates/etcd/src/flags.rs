@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn durations() {
+    fn parses_durations() {
         for (text, expected) in [
             ("1h30m", Some(5400.0)),
             ("1.5s", Some(1.5)),
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn retentions() {
+    fn parses_compaction_retention() {
         for (mode, text, expected) in [
             ("periodic", "0", Some(Retention::Everything)),
             ("periodic", "2", Some(Retention::Time(HOUR * 2))),
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused() {
+    fn invalid_or_inconsistent_flags_are_rejected() {
         assert!(flags(&["--listen-client-urls=http://a:1"]).client_urls().is_err());
         assert!(flags(&["--name=a", "--initial-cluster=a=http://localhost:2380"]).check_cluster().is_ok());
         let two = "--initial-cluster=a=http://localhost:2380,b=http://b:1";

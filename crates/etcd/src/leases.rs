@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_times_are_noted_until_the_end() {
+    fn remaining_ttl_is_checkpointed_at_each_half() {
         let (mut timers, start) = (Timers::default(), Instant::now());
         let at = |s: u64| start + Duration::from_secs(s);
         timers.set(7, seconds(20), false, start);

@@ -649,7 +649,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn knows_where_progress_is_ordered() {
+    fn detects_versions_with_ordered_progress_notifications() {
         for (version, ordered) in [
             ("3.4.23", false),
             ("3.4.25", true),

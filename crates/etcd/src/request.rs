@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_costs_its_dearer_branch() {
+    fn a_transaction_costs_its_larger_branch() {
         let put = |n: usize| Op::Put(Put::new("k".into(), vec![0; n].into()));
         let txn = Txn { success: vec![put(10)], failure: vec![Op::Txn(Txn::of(put(100)))], ..Txn::default() };
         assert_eq!(txn.cost(), 256 + 1 + 100);

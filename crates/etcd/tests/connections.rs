@@ -91,7 +91,7 @@ async fn channel(address: std::net::SocketAddr) -> tonic::transport::Channel {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_given_up_together_leave_the_others_alone() {
+async fn mass_stream_resets_keep_the_connection_open() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(&directory.path().join("a"), &[]).await;
     let mut stream = tokio::net::TcpStream::connect(running.address).await.unwrap();
@@ -240,7 +240,7 @@ async fn a_damaged_value_raises_the_alarm() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hashes_and_leases_are_told_as_etcd_does() {
+async fn hashes_and_leases_are_reported_as_etcd_does() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(&directory.path().join("a"), &[]).await;
     let at = running.address;

@@ -141,7 +141,7 @@ async fn a_damaged_value_is_never_served() {
 }
 
 #[tokio::test]
-async fn old_files_go_and_a_resumed_watch_misses_nothing() {
+async fn old_files_are_removed_and_a_resumed_watch_misses_nothing() {
     let disk = FakeDisk::default();
     let engine = open(&disk, &small()).unwrap();
     put(&engine, "/stays", &"s".repeat(40)).await.unwrap();

@@ -219,7 +219,7 @@ async fn a_lease_that_is_kept_alive_stays() {
 }
 
 #[tokio::test]
-async fn what_is_too_large_is_refused_and_harms_nobody() {
+async fn oversized_requests_are_rejected_without_affecting_others() {
     let engine = open(&FakeDisk::default(), &Options { frame_bytes_max: 1000, ..small() }).unwrap();
     let huge = Put::new("/huge".into(), vec![0; 1000].into());
     assert!(matches!(engine.put(huge).await, Err(Error::Unavailable(why)) if why.contains("too large")));

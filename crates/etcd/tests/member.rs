@@ -255,7 +255,7 @@ async fn contents(address: std::net::SocketAddr) -> (String, String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshots_go_both_ways() {
+async fn snapshots_are_interchangeable_with_etcds() {
     if !tools_are_installed() {
         return;
     }

@@ -83,7 +83,7 @@ const CALLS: &[(&str, &str, Option<&str>)] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_call_asks_who_calls() {
+async fn every_call_checks_permissions() {
     let directory = tempfile::tempdir().unwrap();
     let running = start(&directory.path().join("a"), &[]).await;
     let at = running.address;

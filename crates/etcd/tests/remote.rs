@@ -124,7 +124,7 @@ async fn behaves(store: Remote, plain: Remote, root: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_of_ours() {
+async fn remote_store_works_against_isopod_etcd() {
     let directory = tempfile::tempdir().unwrap();
     let data = directory.path().join("a");
     let url = "http://127.0.0.1:0";
@@ -157,7 +157,7 @@ impl Drop for Ended {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_distributions_etcd() {
+async fn remote_store_works_against_upstream_etcd() {
     let directory = tempfile::tempdir().unwrap();
     let port = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let (url, peer) = (format!("http://127.0.0.1:{}", port()), format!("http://127.0.0.1:{}", port()));

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_strictly() {
+    fn configuration_files_are_decoded_strictly() {
         let read = |text: &str| {
             decode::<Thing>(text.as_bytes(), "Thing", &["v1", "v1beta1"])
                 .map(|t| t.a)

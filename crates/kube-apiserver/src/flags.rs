@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_is_missing_as_upstream_does() {
+    fn missing_flags_are_reported_as_upstream_does() {
         let text = |arguments: &[&str]| flags(arguments).validate().err().map(|e| e.to_string());
         let issuer = ["--service-account-issuer=https://a", "--service-account-signing-key-file=/k"];
         assert_eq!(text(&issuer).as_deref(), Some("--etcd-servers must be specified"));
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn port_ranges() {
+    fn parses_port_ranges() {
         assert_eq!(port_range("30000-32767").unwrap(), 30000..=32767);
         assert_eq!(port_range("30000+10").unwrap(), 30000..=30010);
         assert!(port_range("5-1").is_err());

@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_are_told() {
+    fn error_responses_are_described() {
         for (code, body, want) in [
             (403, "no", "no"),
             (404, "", "the server could not find the requested resource"),
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn tries_again() {
+    async fn retries_depend_on_the_status_code() {
         let backoff = Backoff { initial: Duration::from_micros(10), ..Backoff::default() };
         for (code, want) in [(500, 5), (429, 5), (504, 5), (401, 1), (503, 1)] {
             let mut calls = 0;

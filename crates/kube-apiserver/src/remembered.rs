@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forgets_in_time_and_in_order() {
+    fn entries_expire_and_are_evicted_in_order() {
         let time = Arc::new(Mutex::new(Timestamp::UNIX_EPOCH));
         let clock = Clock::from_fn({
             let time = time.clone();

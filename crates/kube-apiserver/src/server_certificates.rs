@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whom_to_trust() {
+    async fn only_trusted_server_certificates_are_accepted() {
         let plain = certificate(false, "server.test", false);
         let authority = certificate(true, "server.test", false);
         let elsewhere = certificate(true, "other.test", false);

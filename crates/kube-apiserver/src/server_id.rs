@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_servers() {
+    fn server_ids_derive_from_the_hostname() {
         let name = id("machine");
         assert_eq!(name.len(), "apiserver-".len() + 26);
         assert_ne!(name, id("machine2"));

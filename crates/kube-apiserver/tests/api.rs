@@ -24,7 +24,7 @@ fn config_map(name: &str, labels: Value, data: Value) -> ConfigMap {
 }
 
 #[tokio::test]
-async fn objects_live_and_die() {
+async fn objects_are_created_updated_and_deleted() {
     let cluster = cluster().await;
     let maps: Api<ConfigMap> = Api::namespaced(cluster.client.clone(), "default");
     let (post, patch, delete) = (PostParams::default(), PatchParams::default(), DeleteParams::default());
@@ -63,7 +63,7 @@ async fn objects_live_and_die() {
 }
 
 #[tokio::test]
-async fn lists_come_in_pages_and_selections() {
+async fn lists_support_pagination_and_selectors() {
     let cluster = cluster().await;
     let maps: Api<ConfigMap> = Api::namespaced(cluster.client.clone(), "default");
     for i in 0..25 {
@@ -159,7 +159,7 @@ async fn answers_are_written_as_upstreams() {
 }
 
 #[tokio::test]
-async fn components_are_asked_how_they_are() {
+async fn component_statuses_report_probe_results() {
     let store = tempfile::tempdir().unwrap();
     let cluster = cluster_on(engine(&store), |config| {
         // Nobody serves at port 1.
@@ -188,7 +188,7 @@ async fn components_are_asked_how_they_are() {
 }
 
 #[tokio::test]
-async fn lists_go_on_after_compaction() {
+async fn lists_continue_after_compaction() {
     let cluster = cluster().await;
     let maps: Api<ConfigMap> = Api::namespaced(cluster.client.clone(), "default");
     let make = |name: &str| config_map(name, json!({}), json!({}));
@@ -344,7 +344,7 @@ async fn yaml_bodies_are_read_as_upstream_reads_them() {
 }
 
 #[tokio::test]
-async fn definitions_bring_resources() {
+async fn crds_add_served_resources() {
     let cluster = cluster().await;
     let kind = |group: &str, version: &str, kind: &str, plural: &str| {
         ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, kind), plural)

@@ -83,7 +83,7 @@ async fn events_come_in_batches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_wait_where_they_are_told_to() {
+async fn blocking_modes_wait_for_the_backend() {
     for (mode, code) in [(Mode::Blocking, None), (Mode::BlockingStrict, Some(500))] {
         let (data, hook) = (tempfile::tempdir().unwrap(), hook().await);
         let policy =

@@ -66,7 +66,7 @@ async fn review(cluster: &common::Cluster, spec: Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn webhooks_decide() {
+async fn webhook_decisions_are_applied_and_cached() {
     for version in ["v1", "v1beta1"] {
         let (data, (https, received)) = (tempfile::tempdir().unwrap(), hook().await);
         let kubeconfig = data.path().join("good");

@@ -114,7 +114,7 @@ async fn webhook(answer: fn(&str, &Value) -> Value) -> (String, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rules_are_kept() {
+async fn validation_rules_are_enforced() {
     let cluster = cluster().await;
     let schema = json!({"type": "object", "properties": {"spec": {"type": "object",
         "properties": {"min": {"type": "integer"}, "max": {"type": "integer"}, "name": {"type": "string", "maxLength": 8}},
@@ -232,7 +232,7 @@ fn convert(_: &str, request: &Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn fields_of_every_version_select() {
+async fn field_selectors_work_in_every_version() {
     let cluster = cluster().await;
     let (url, bundle) = webhook(convert).await;
     let schema = |fields: &[&str]| {
@@ -610,7 +610,7 @@ async fn bodies_are_read_without_types() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn policies_tell_what_their_types_say() {
+async fn policies_report_type_checking_warnings() {
     let cluster = cluster().await;
     let kind = of_kind("admissionregistration.k8s.io", "v1", "ValidatingAdmissionPolicy");
     let policies: Api<DynamicObject> = Api::all_with(cluster.client.clone(), &kind);
@@ -643,7 +643,7 @@ async fn policies_tell_what_their_types_say() {
 
 /// A definition goes once its objects are gone, and what it served with it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deleted_definitions_go() {
+async fn deleted_crds_are_removed() {
     let cluster = cluster().await;
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     let versions = json!([{"name": "v1", "served": true, "storage": true, "schema": schema}]);
@@ -667,7 +667,7 @@ async fn deleted_definitions_go() {
 }
 
 #[tokio::test]
-async fn deprecated_versions_say_so() {
+async fn deprecated_versions_return_a_warning() {
     let cluster = cluster().await;
     let schema = json!({"openAPIV3Schema": {"type": "object"}});
     let version =

@@ -160,7 +160,7 @@ fn secret(name: &str) -> Secret {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn values_are_kept_with_a_plugins_help() {
+async fn values_are_encrypted_through_a_kms_plugin() {
     let data = tempfile::tempdir().unwrap();
     let (engine, socket) = (engine(&data), data.path().join("kms.sock"));
     let path: PathBuf = data.path().join("encryption.yaml");
@@ -271,7 +271,7 @@ async fn values_are_kept_with_a_plugins_help() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plugin_may_come_late() {
+async fn a_plugin_may_start_after_the_server() {
     let data = tempfile::tempdir().unwrap();
     let socket = data.path().join("kms.sock");
     let text = yaml(&format!("{}, {{identity: {{}}}}", kms("one", &socket)));

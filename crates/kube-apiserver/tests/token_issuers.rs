@@ -105,7 +105,7 @@ async fn review(cluster: &common::Cluster, token: &str, audiences: &[&str]) -> V
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn issuers_tokens_are_taken() {
+async fn tokens_of_configured_issuers_authenticate() {
     let (data, first) = (tempfile::tempdir().unwrap(), Signer::new("ES256", "one"));
     let issuer = Issuer::serve(&[&first]).await;
     let path = data.path().join("authentication.yaml");
@@ -187,7 +187,7 @@ async fn issuers_tokens_are_taken() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_issuer_may_come_late_and_be_found_elsewhere() {
+async fn an_issuer_may_start_late_and_use_a_discovery_url() {
     let (data, signer) = (tempfile::tempdir().unwrap(), Signer::new("ES512", "one"));
     let issuer = Issuer::serve(&[&signer]).await;
     let text = issuer
@@ -207,7 +207,7 @@ async fn an_issuer_may_come_late_and_be_found_elsewhere() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn webhooks_tell_whose_tokens_are() {
+async fn webhooks_authenticate_tokens() {
     for version in ["v1", "v1beta1"] {
         let (data, requested) = (tempfile::tempdir().unwrap(), Arc::new(Mutex::new(Vec::<Value>::new())));
         let seen = requested.clone();

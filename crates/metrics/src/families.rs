@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn renders() {
+    fn renders_counters_gauges_and_histograms() {
         let families = Families::default();
         families.counter("a_total", "As.", &["x"]).inc(&["1"]);
         families.counter("a_total", "As.", &["x"]).inc(&["1"]);

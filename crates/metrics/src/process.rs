@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_the_system_tells() {
+    fn parses_proc_files() {
         assert_eq!(field("1 (a b) c) S 4 5", 5), Some(5.0));
         let limits = "Limit  Soft Limit  Hard Limit Units\nMax open files  1024  4096 files\nMax address space  unlimited unlimited bytes\n";
         assert_eq!(limit(limits, "Max open files"), Some(1024.0));

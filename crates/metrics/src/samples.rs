@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn samples_of_a_family_stand_together() {
+    fn samples_are_grouped_by_family() {
         let mut samples = Samples::default();
         samples.add("b", "gauge", &[("x", "say \"hi\"\\\n"), ("y", "ä")], 1.5);
         samples.add_at("a_total", "counter", &[], 2.0, 1000);

@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_no_host_is_replaced() {
+    fn only_invalid_authorities_are_replaced() {
         for (value, expected) in [
             (&b"localhost:2379"[..], None),
             (b"[::1]:2379", None),

@@ -162,7 +162,7 @@ mod tests {
 
     /// Small flushed writes arrive in one; a reader that takes a few bytes at a time loses nothing.
     #[tokio::test]
-    async fn gathers_and_loses_nothing() {
+    async fn coalesces_writes_without_losing_bytes() {
         for (pipe, frames, writes_max) in [(1 << 20, 50, 1), (7, 50, 10_000), (1000, 40_000, 100_000)] {
             let (near, mut far) = tokio::io::duplex(pipe);
             let writes = Arc::new(Mutex::new(0));

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn accepted_sockets_look_for_their_peers() {
+    async fn accepted_sockets_enable_keepalive_and_nodelay() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let connecting = TcpStream::connect(listener.local_addr().unwrap());
         let (near, far) = tokio::join!(listener.accept(), connecting);

@@ -120,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn suites_have_gos_names() {
+    fn cipher_suites_are_selected_by_go_names() {
         for (names, left) in [
             (&[][..], Some(6)),
             (&["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"], Some(1)),

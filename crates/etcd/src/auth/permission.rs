@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn valid_ranges() {
+    fn permission_ranges_are_validated() {
         for (key, end, valid) in [
             ("a", "", true),
             ("", "", false),

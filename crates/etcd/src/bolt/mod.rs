@@ -79,7 +79,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(40))]
         #[test]
-        fn what_is_written_is_read(buckets in buckets()) {
+        fn buckets_round_trip(buckets in buckets()) {
             let file = written(&buckets);
             prop_assert_eq!(file.metadata().unwrap().len() % 4096, 0);
             let file = File::open(file).unwrap();

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_that_tune_etcd_are_taken() {
+    fn etcd_tuning_flags_are_accepted() {
         use clap::Parser;
         let line =
             ["--enable-pprof", "--name=a", "--snapshot-catchup-entries", "5000", "--memory-mlock=false"];

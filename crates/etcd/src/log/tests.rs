@@ -9,7 +9,7 @@ use super::*;
 /// A writer holds the channel open that its own request lies in. So a request that is sent while the log thread ends must
 /// be dropped by that thread, or its writer waits forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_request_on_its_way_while_the_log_fails_is_answered() {
+async fn an_in_flight_request_is_answered_when_the_log_fails() {
     let directory = tempfile::tempdir().unwrap();
     let disk = Arc::new(Directory::open(directory.path()).unwrap());
     let engine = Engine::open(disk, Options::default()).unwrap();

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writes_are_repeated_only_where_they_were_not_made() {
+    fn writes_are_retried_only_if_not_applied() {
         let refused = || Status::from_error(Box::new(tonic::ConnectError("refused".into())));
         let broken = || Status::from_error(Box::new(std::io::Error::other("reset")));
         for (status, repeatable, once) in [

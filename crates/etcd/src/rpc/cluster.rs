@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_are_etcds() {
+    fn ids_match_etcds() {
         // What etcd calls itself when it is started without flags.
         let urls = vec!["http://localhost:2380".to_owned()];
         let identity = Identity::new("default", "etcd-cluster", urls, Vec::new());
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn urls() {
+    fn member_urls_are_validated() {
         for (url, valid) in [
             ("http://a:1", true),
             ("https://[::1]:2", true),

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ring_tells_who_was_left_behind() {
+    fn the_ring_detects_lagging_readers() {
         let mut ring = Ring { entries: VecDeque::new(), first: 1, revision: 1, bytes: 0 };
         for revision in 2..5 {
             ring.push(deleted(revision));
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_read_is_not_told() {
+    fn events_are_not_encoded_with_an_unread_previous_value() {
         let entry = deleted(2);
         assert!(entry.encoded(false).is_some());
         assert!(entry.encoded(true).is_none());

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_change_once() {
+    fn transactions_may_change_a_key_only_once() {
         let duplicate = Err(failure::DUPLICATE_KEY);
         for (name, ops, expected) in [
             ("two keys", vec![put_op("a"), put_op("b")], Ok(())),

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn certificates_that_may_sign_others_are_accepted_where_the_way_leads_to_an_authority() {
+    fn ca_certificates_are_accepted_if_they_chain_to_a_trusted_ca() {
         let directory = tempfile::tempdir().unwrap();
         let [root_key, middle_key, leaf_key, other_key] =
             std::array::from_fn(|_| KeyPair::generate().unwrap());

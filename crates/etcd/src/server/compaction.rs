@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn samples_know_where_the_store_stood() {
+    async fn samples_map_times_to_revisions() {
         let start = Instant::now();
         let minute = Duration::from_secs(60);
         let mut samples = Samples::default();

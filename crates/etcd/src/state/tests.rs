@@ -134,7 +134,7 @@ fn expectations_guard_writes() {
 }
 
 #[test]
-fn a_lease_takes_its_keys_in_one_revision() {
+fn revoking_a_lease_deletes_its_keys_in_one_revision() {
     let mut s = Store::default();
     s.apply(Command::LeaseGrant { lease: 7, ttl_seconds: 5 });
     assert!(matches!(

@@ -75,7 +75,7 @@ async fn answer(peer: &Peer, step: &Step) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_are_etcds() {
+async fn responses_match_etcds() {
     if !peer::etcd_is_installed() {
         return;
     }

@@ -204,7 +204,7 @@ const OLD: &[(&str, &str)] =
     &[("a negative revision", "3.4 takes it for the present; later ones refuse it as compacted")];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watchers_are_told_what_etcds_are() {
+async fn watch_responses_match_etcds() {
     if !peer::etcd_is_installed() {
         return;
     }

@@ -261,7 +261,7 @@ mod tests {
 
     /// What the checks are for: each of these histories has one thing wrong.
     #[test]
-    fn what_one_store_could_not_have_given_is_found() {
+    fn non_linearizable_histories_are_detected() {
         let agreed = [put("a", 2), put("b", 3)];
         let both = |history: &History| {
             write(history, "a", 2);

@@ -76,7 +76,7 @@ fn run(seed: u64) -> u64 {
 }
 
 #[test]
-fn every_history_is_what_one_store_could_have_given() {
+fn every_history_is_linearizable() {
     let (first, count) = (number("ISOPOD_SIMULATION_FIRST", 1), number("ISOPOD_SIMULATION_SEEDS", 8));
     let begun = std::time::Instant::now();
     let next = AtomicU64::new(first);

@@ -130,7 +130,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn masters_are_not_made_by_request() {
+    fn client_csrs_for_system_masters_are_rejected() {
         let context = context(&Arc::new(FakeObjects::default()));
         for (organization, want) in [("dev", true), ("system:masters", false)] {
             let mut params = CertificateParams::default();

@@ -35,7 +35,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn bad_expressions_are_refused_with_their_place() {
+    fn invalid_expressions_are_rejected_with_their_field_path() {
         let config = |expression: &str| {
             json!({"kind": "ValidatingWebhookConfiguration", "metadata": {"name": "c"}, "webhooks": [
                 {"matchConditions": [{"name": "x", "expression": expression}]}]})

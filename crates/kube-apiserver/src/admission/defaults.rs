@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn default_classes() {
+    fn claims_get_the_default_storage_class_and_a_finalizer() {
         let objects = Arc::new(FakeObjects::default());
         let class = |name: &str, at: &str| {
             json!({"metadata": {"name": name, "creationTimestamp": at,
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn runtime_classes() {
+    fn runtime_classes_set_overhead_and_scheduling() {
         let objects = Arc::new(FakeObjects::default());
         objects.put(
             "node.k8s.io",

@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_fill_gaps() {
+    fn missing_resources_are_defaulted() {
         let limit = json!({"type": "Container", "default": {"cpu": "1"}, "defaultRequest": {"cpu": "100m"}});
         let mut pod = json!({"spec": {"containers": [
             {"name": "a"}, {"name": "b", "resources": {"requests": {"cpu": "2"}}}]}});
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_kept() {
+    fn limit_range_bounds_are_enforced() {
         let pod = |request: &str, limit: &str| json!({"spec": {"containers": [{"resources": {"requests": {"cpu": request}, "limits": {"cpu": limit}}}]}});
         for (kind, limit, object, want) in [
             (

@@ -119,7 +119,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn rules() {
+    fn rules_match_request_attributes() {
         let pod = json!({"kind": "Pod", "metadata": {"namespace": "a", "name": "p"}});
         let namespace = json!({"kind": "Namespace", "metadata": {"name": "n"}});
         let rule = |operations: &str, groups: &str, versions: &str, resources: &str, scope: &str| {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn selectors() {
+    fn object_selectors_match_labels() {
         let object = json!({"metadata": {"name": "p", "labels": {"a": "b"}}});
         for (selector, want) in [
             (json!({}), true),

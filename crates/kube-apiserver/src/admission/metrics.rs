@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tells_of_plugins_steps_and_webhooks() {
+    fn exports_plugin_step_and_webhook_metrics() {
         let families = Families::default();
         let metrics = AdmissionMetrics::new(&families);
         let took = Duration::from_millis(10);

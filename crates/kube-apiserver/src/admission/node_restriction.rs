@@ -371,7 +371,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn nodes_keep_to_themselves() {
+    fn nodes_may_only_modify_their_own_objects() {
         let objects = Arc::new(FakeObjects::default());
         objects.put("", "nodes", json!({"metadata": {"name": "n1"}}));
         let volumes = json!([{"projected": {"sources": [{"serviceAccountToken": {"path": "t"}}]}}]);

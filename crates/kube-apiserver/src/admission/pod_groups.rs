@@ -85,7 +85,7 @@ mod tests {
     use crate::security::testing::FakeObjects;
 
     #[test]
-    fn groups_are_made_from_templates_that_exist() {
+    fn pod_groups_require_an_existing_template() {
         let objects = Arc::new(FakeObjects::default());
         let workload = |name: &str, more: Value| {
             let mut object = json!({"metadata": {"namespace": "a", "name": name},
@@ -113,7 +113,7 @@ mod tests {
         }
     }
     #[test]
-    fn jobs_of_gangs_keep_their_size() {
+    fn gang_jobs_cannot_be_resized() {
         let objects = Arc::new(FakeObjects::default());
         for (name, policy) in [("gang", json!({"gang": {"minCount": 2}})), ("basic", json!({"basic": {}}))] {
             let owner = json!([{"apiVersion": "batch/v1", "kind": "Job", "name": name, "uid": name, "controller": true}]);

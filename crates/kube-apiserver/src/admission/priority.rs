@@ -141,7 +141,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn computes_the_number() {
+    fn resolves_pod_priority() {
         let objects = Arc::new(FakeObjects::default());
         objects.put(GROUP, "priorityclasses", json!({"metadata": {"name": "high"}, "value": 100}));
         let context = context(&objects);

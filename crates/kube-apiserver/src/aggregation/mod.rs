@@ -559,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn discovery() {
+    fn discovery_lists_aggregated_groups_and_resources() {
         let known = [
             version("w.example.com", "v1alpha1", 1),
             version("w.example.com", "v1", 5),
@@ -581,7 +581,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_of_a_service() {
+    fn unavailable_services_report_a_reason() {
         let objects = crate::security::testing::FakeObjects::default();
         let reference = json!({"namespace": "n", "name": "s", "port": 443});
         let why = |objects: &crate::security::testing::FakeObjects| absence(objects, &reference);

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn updates_add_and_release_the_second_address_only_when_told_to() {
+    fn updates_add_and_release_the_second_address_only_on_request() {
         let both = ["10.0.0.0/24", "fd00::/112"];
         let single = json!({"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"], "ipFamilies": ["IPv4"]});
         let dual = json!({"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1", "fd00::1"], "ipFamilies": ["IPv4", "IPv6"]});

@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn keeps_and_frees() {
+    async fn allocates_and_releases_cluster_ips_and_node_ports() {
         let (objects, allocators) = allocators();
         let mut first = service("s", json!({"type": "NodePort", "ports": [{"port": 80, "nodePort": 30100}]}));
         let reservation = allocators.reserve(&mut first, None).await.unwrap();
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn servers_do_not_give_out_what_others_have() {
+    async fn servers_do_not_reuse_each_others_allocations() {
         let objects = Arc::new(FakeObjects::default());
         let cidr = ["10.96.0.0/28".parse().unwrap()];
         let server = || ServiceAllocators::new(objects.clone(), objects.clone(), &cidr, &(30000..=30003));
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_ranges() {
+    fn ranges_have_bounds_and_a_static_part() {
         for (cidr, first, last, static_part) in [
             ("10.96.0.0/16", "10.96.0.1", "10.96.255.254", 256),
             ("10.96.0.0/24", "10.96.0.1", "10.96.0.254", 16),

@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn shapes() {
+    fn ip_fields_depend_on_the_service_type() {
         let headless = run(json!({"clusterIP": "None"}), None).unwrap();
         assert_eq!(headless["ipFamilies"], json!(["IPv4", "IPv6"]));
         assert_eq!(headless["ipFamilyPolicy"], "RequireDualStack");
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals() {
+    fn invalid_allocations_are_rejected() {
         for (spec, want) in [
             (
                 json!({"clusterIP": "192.168.0.1"}),
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn updates() {
+    fn updates_keep_or_release_allocations() {
         let old = json!({"type": "NodePort", "clusterIP": "10.0.0.9", "clusterIPs": ["10.0.0.9"],
             "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack", "ports": [{"port": 80, "nodePort": 30050}]});
         let manifest = json!({"type": "NodePort", "ports": [{"port": 81}]});

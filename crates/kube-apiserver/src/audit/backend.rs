@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn batches_end_complete() {
+    async fn shutdown_flushes_pending_batches() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("audit.log");
         let families = Families::default();
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn throttles() {
+    fn throttle_delays_batches_beyond_the_burst() {
         let start = Instant::now();
         let mut throttle = Throttle::new(10.0, 2, start);
         let pauses: Vec<u128> = (0..4).map(|_| throttle.pause(start).as_millis()).collect();

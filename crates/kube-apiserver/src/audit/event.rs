@@ -92,7 +92,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn forms() {
+    fn events_are_formatted_and_truncated() {
         let value = json!({"auditID": "i", "stage": "ResponseComplete", "verb": "get", "requestURI": "/x",
             "user": {"username": "u", "groups": ["a", "b"]}, "responseStatus": {"code": 200},
             "requestReceivedTimestamp": "2026-01-01T00:00:00.000000Z", "requestObject": {"a": 1}});

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_set_aside() {
+    fn log_files_are_rotated() {
         for compress in [false, true] {
             let directory = tempfile::tempdir().unwrap();
             let path = directory.path().join("audit.log");

@@ -337,7 +337,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn tells_what_happened() {
+    async fn records_an_event_per_stage() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("audit.log");
         let policy = b"{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: RequestResponse, omitManagedFields: true}]}";

@@ -258,7 +258,7 @@ rules:
 ";
 
     #[test]
-    fn decides() {
+    fn rules_determine_level_and_omissions() {
         let policy = Policy::parse(POLICY.as_bytes()).unwrap();
         let resource =
             |verb: &str, group: &str, resource: &str, sub: &str, namespace: &str, name: &str| RequestInfo {

@@ -528,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn tells_what_is_wrong() {
+    fn invalid_configurations_report_field_errors() {
         let issuer = |issuer: &str| {
             errors_of(&format!(
                 "{{issuer: {issuer}, claimMappings: {{username: {{claim: sub, prefix: ''}}}}}}"
@@ -639,7 +639,7 @@ mod tests {
     }
 
     #[test]
-    fn anonymous() {
+    fn anonymous_access_is_limited_to_listed_paths() {
         let config = |rest: &str| {
             let text = format!(
                 "apiVersion: apiserver.config.k8s.io/v1beta1\nkind: AuthenticationConfiguration\n{rest}"

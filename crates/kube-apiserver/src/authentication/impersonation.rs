@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn there_are_several_ways() {
+    async fn each_mode_runs_only_its_own_checks() {
         let admin = UserInfo::new("admin", &[]);
         let mut robot = UserInfo::new("system:serviceaccount:a:robot", &[]);
         robot.extra.insert(NODE_NAME.to_owned(), vec!["n1".to_owned()]);
@@ -448,7 +448,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn refusals() {
+    async fn invalid_or_unauthorized_impersonation_is_rejected() {
         let admin = UserInfo::new("admin", &[]);
         let (none, _) = of(&[], &admin, &[]).await;
         assert_eq!(none.unwrap(), None);

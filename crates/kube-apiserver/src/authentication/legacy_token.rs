@@ -172,7 +172,7 @@ mod tests {
     use crate::tokens::{LEGACY_ISSUER, SigningKey};
 
     #[tokio::test]
-    async fn tokens_in_secrets() {
+    async fn authenticates_secret_based_tokens() {
         let objects = Arc::new(FakeObjects::default());
         let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
         let key = SigningKey::from_pem(pem.as_bytes()).unwrap();

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn issues_what_it_accepts() {
+    fn issued_tokens_authenticate() {
         let objects = Arc::new(FakeObjects::default());
         objects.put("", "serviceaccounts", json!({"metadata": {"namespace": "a", "name": "default"}}));
         objects.put("", "nodes", json!({"metadata": {"name": "n1"}}));

@@ -155,7 +155,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     #[tokio::test]
-    async fn remembers() {
+    async fn caches_results_and_shares_concurrent_lookups() {
         let families = Families::default();
         let time = Arc::new(Mutex::new(Timestamp::UNIX_EPOCH));
         let clock = Clock::from_fn({

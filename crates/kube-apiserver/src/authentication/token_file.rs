@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_what_people_and_spreadsheets_write() {
+    fn parses_csv_variants() {
         for text in [
             "t1,alice,1,\"a,b\"\n\nt2,bob,2\n",
             "\u{feff}t1,alice,1,\"a,b\"\r\n,,,\r\nt2,bob,2,\r\n,,,\r\n",

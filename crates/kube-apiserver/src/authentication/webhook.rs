@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_answers() {
+    fn parses_token_review_responses() {
         let api = "authentication.k8s.io/v1";
         let ours = vec!["api".to_owned()];
         let of = |status: Value, audiences: &[&str]| {

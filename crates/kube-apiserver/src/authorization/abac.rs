@@ -153,7 +153,7 @@ mod tests {
 "#;
 
     #[test]
-    fn decides() {
+    fn policies_authorize_matching_requests() {
         let policies = Policies::parse("f", FILE).unwrap();
         let of = |user: &str, groups: &[&str], verb: &str, target: &str| {
             let mut request = RequestInfo { verb: verb.into(), ..RequestInfo::default() };

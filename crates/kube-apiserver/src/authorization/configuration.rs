@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn tells_what_is_wrong() {
+    fn invalid_configurations_report_field_errors() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("kubeconfig");
         std::fs::write(&file, "").unwrap();

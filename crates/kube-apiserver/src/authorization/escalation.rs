@@ -132,7 +132,7 @@ mod tests {
     use std::sync::Arc;
 
     #[test]
-    fn nobody_gives_more_than_they_have() {
+    fn users_cannot_grant_permissions_they_lack() {
         let objects = Arc::new(FakeObjects::default());
         let rules = |verbs: Value| json!([{"verbs": verbs, "apiGroups": [""], "resources": ["pods"]}]);
         let role = |name: &str, rules: Value| json!({"metadata": {"name": name}, "rules": rules});

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn allows_what_it_names() {
+    fn allows_matching_resource_requests() {
         for (rule, verb, group, resource, subresource, name, want) in [
             (rule("get", "core", "pods", ""), "get", "", "pods", "", "a", true),
             (rule("get", "core", "pods", ""), "list", "", "pods", "", "", false),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn allows_paths() {
+    fn allows_matching_non_resource_urls() {
         for (pattern, path, want) in [
             ("/healthz", "/healthz", true),
             ("/api/*", "/api/v1", true),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn covering() {
+    fn finds_rules_not_covered_by_owned_ones() {
         for (owned, wanted, want) in [
             (rule("*", "*", "*", ""), rule("get,list", "core", "pods,pods/log", "x"), 0),
             (rule("get", "core", "pods", ""), rule("get,list", "core", "pods", ""), 1),

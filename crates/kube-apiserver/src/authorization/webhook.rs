@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_are_asked() {
+    fn match_conditions_are_evaluated() {
         let of = |sources: &[&str]| {
             let conditions: Vec<MatchCondition> =
                 sources.iter().map(|s| MatchCondition { expression: (*s).to_owned() }).collect();

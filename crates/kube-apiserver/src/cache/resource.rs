@@ -582,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_grow_old_and_go_with_their_objects() {
+    fn cached_protobuf_is_dropped_by_age_or_on_update() {
         let schema = apimachinery::schema::for_kind("", "v1", "ConfigMap").unwrap();
         let cache = cache();
         cache.apply([put(2)]);
@@ -602,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn few_watchers_are_told_at_once() {
+    fn few_watchers_are_notified_immediately() {
         let cache = cache();
         let mut watcher = cache.watch("", None, Start::Now).unwrap();
         for revision in 2..5 {
@@ -612,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn many_watchers_are_told_again_when_they_have_had_time() {
+    fn events_are_batched_while_many_watchers_are_busy() {
         let cache = cache();
         // Long enough that the machine does not get there by itself.
         let many = 2_000_000;

@@ -235,7 +235,7 @@ mod tests {
     use super::FormV2;
 
     #[test]
-    fn forms_of_version_2() {
+    fn negotiates_the_openapi_v2_encoding() {
         const OLD: &str = "application/com.github.proto-openapi.spec.v2@v1.0+protobuf";
         const NEW: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
         for (accept, want) in [

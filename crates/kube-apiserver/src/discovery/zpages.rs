@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_are_told_where_they_are_named() {
+    fn structured_output_requires_its_kind_in_accept() {
         let json = |version| Some(Form::Object(Encoding::Json, version));
         for (accept, want) in [
             ("", Some(Form::Text)),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_of_those_who_run_the_server() {
+    fn lists_only_top_level_debugging_paths() {
         let paths = ["/", "/api", "/apis/apps", "/readyz/ping", "/readyz", "/metrics", "/openapi/v2"];
         assert_eq!(debugging(&paths.map(str::to_owned)), ["/metrics", "/readyz"]);
     }

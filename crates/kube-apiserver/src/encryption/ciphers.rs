@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_go_round() {
+    fn encryption_round_trips() {
         for provider in ["aescbc", "aesgcm", "secretbox"] {
             for len in [16, 24, 32] {
                 let Ok(key) = Key::new(provider, "k", &vec![7; len]) else {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_what_others_wrote() {
+    fn decrypts_known_ciphertexts() {
         let key: Vec<u8> = (0..32).collect();
         for (provider, context, sealed) in [
             (

@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn covers_what_is_named() {
+    fn rules_match_the_configured_resources() {
         for (names, key, want) in [
             ("secrets", "/registry/secrets/a/b", true),
             ("secrets", "/registry/configmaps/a/b", false),
@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_the_first_way_and_reads_all() {
+    fn first_provider_encrypts_and_all_decrypt() {
         let of = |providers: &str| {
             let mut rules = rules(&format!("[{{resources: [secrets], providers: [{providers}]}}]")).unwrap();
             rules.rules.remove(0)
@@ -557,7 +557,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_wrong() {
+    fn invalid_configurations_are_rejected() {
         let kms = |more: &str| {
             format!(
                 "[{{resources: [secrets], providers: [{{kms: {{name: a, endpoint: 'unix:///x', {more}}}}}]}}]"

@@ -456,7 +456,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn values_go_round() {
+    fn encryption_round_trips() {
         let seed = Source::new(&[7; 32], true).unwrap();
         let sealed = seed.seal(b"secret", b"/registry/secrets/a/b").unwrap();
         assert_ne!(sealed, seed.seal(b"secret", b"/registry/secrets/a/b").unwrap());
@@ -469,7 +469,7 @@ mod tests {
 
     /// Made with another implementation of HKDF (RFC 5869) and AES-GCM.
     #[test]
-    fn reads_what_others_wrote() {
+    fn decrypts_known_ciphertexts() {
         let bytes = |hex: &str| -> Vec<u8> {
             (0..hex.len() / 2).map(|i| u8::from_str_radix(&hex[2 * i..2 * i + 2], 16).unwrap()).collect()
         };
@@ -484,7 +484,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn takes_any_bytes(sealed in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_fail_to_decrypt(sealed in proptest::collection::vec(any::<u8>(), 0..200)) {
             for source in [Source::new(&[7; 32], true).unwrap(), Source::new(&[7; 32], false).unwrap()] {
                 prop_assert!(source.open(&sealed, b"x").is_err());
             }

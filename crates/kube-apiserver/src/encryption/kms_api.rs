@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_are_checked() {
+    fn encrypted_objects_are_validated() {
         let good = EncryptedObject {
             encrypted_data: vec![1],
             key_id: "k".into(),
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn sockets() {
+    fn parses_socket_endpoints() {
         for (endpoint, want) in [
             ("unix:///var/run/kms.sock", Some("/var/run/kms.sock")),
             ("unix:///@kms", Some("@kms")),

@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_is_wrong() {
+    fn invalid_audit_flags_are_rejected() {
         for (argument, why) in [
             (
                 "--audit-log-mode=x",

@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_stand_for_an_issuer() {
+    fn oidc_flags_configure_an_issuer() {
         let of = |arguments: &[&str]| {
             let mut security = security::Config::default();
             flags(arguments)

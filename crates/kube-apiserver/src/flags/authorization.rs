@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn flags_stand_for_authorizers() {
+    fn flags_configure_authorizers() {
         let of = |arguments: &[&str]| {
             let mut security = security::Config::default();
             let applied = flags(arguments).authorization.apply(&["AlwaysAllow"], &mut security);

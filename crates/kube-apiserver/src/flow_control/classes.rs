@@ -210,7 +210,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn classifies_and_shares() {
+    fn classifies_requests_and_divides_seats() {
         let levels = [
             json!({"metadata": {"name": "exempt"}, "spec": {"type": "Exempt"}}),
             json!({"metadata": {"name": "a"}, "spec": {"type": "Limited", "limited": {"nominalConcurrencyShares": 30,

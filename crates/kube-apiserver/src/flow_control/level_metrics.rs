@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_what_becomes_of_requests() {
+    fn counts_request_outcomes() {
         let all = metrics::Families::default();
         let level_metrics = Families::new(&all).of("s", "l");
         level_metrics.waits(2);

@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn full_levels_make_wait_or_turn_away() {
+    async fn full_levels_queue_or_reject() {
         let control = control(1);
         let (strict, small) = (UserInfo::new("strict", &[]), UserInfo::new("small", &[]));
         let info = info();
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_leaves_the_queue_takes_no_seat() {
+    async fn cancelled_requests_take_no_seat() {
         let control = control(5);
         let small = UserInfo::new("small", &[]);
         let info = info();

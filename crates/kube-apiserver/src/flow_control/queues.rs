@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn deals_different_cards() {
+    fn shuffle_sharding_picks_distinct_queues() {
         for hash in [0, 1, 7, 12_345_678_901, u64::MAX] {
             let mut hand = deal(hash, 64, 6);
             hand.sort_unstable();
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn wide_requests_are_not_passed_by() {
+    fn wide_requests_are_not_overtaken() {
         let mut queues = Queues::default();
         queues.set(1, 1, 50);
         queues.enter(0, 5, false, "wide");

@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_of_allowed_sites_may_use_the_api() {
+    fn cors_permits_allowed_origins() {
         let browsers = Browsers::new(&texts(&["^https://[a-z]+\\.example$"]), &[]).unwrap();
         for (origin, allowed) in
             [("https://a.example", true), ("https://a.example.org", false), ("http://a.example", false)]
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directives_about_tls_stand_in_every_answer() {
+    fn hsts_directives_are_set_on_every_response() {
         let browsers = Browsers::new(&[], &texts(&["max-age=31536000", "includeSubDomains"])).unwrap();
         let mut answer = HeaderMap::new();
         browsers.add_headers(&mut answer, None);

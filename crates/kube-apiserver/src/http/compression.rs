@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_kept_document_is_sent_as_it_was_written() {
+    async fn compressed_documents_round_trip() {
         let pieces: Vec<Vec<u8>> = (0..200u8).map(|i| vec![i; 1000 + usize::from(i)]).collect();
         let write = |out: &mut dyn Write| pieces.iter().try_for_each(|p| out.write_all(p));
         let ((), compressed) = gzip(write).unwrap();

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chooses_the_best_it_can_answer() {
+    fn negotiates_the_best_supported_media_type() {
         let table = "application/json;as=Table;v=v1;g=meta.k8s.io";
         for (accept, want) in [
             ("", Some((Encoding::Json, View::Whole))),

@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_paths() {
+    fn parses_resource_and_non_resource_paths() {
         // method, path?query, "verb|group|version|namespace|resource|name|subresource"
         for (method, uri, want) in [
             ("GET", "/api/v1/pods", "list||v1||pods||"),
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_what_is_proxied() {
+    fn extracts_the_proxied_path() {
         for (path, want) in [
             ("/api/v1/nodes/n/proxy/metrics/cadvisor", "metrics/cadvisor"),
             ("/api/v1/nodes/n/proxy", ""),

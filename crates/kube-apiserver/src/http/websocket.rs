@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_what_streams() {
+    async fn streams_are_framed_per_protocol() {
         let binary = |b: &'static [u8]| Message::Binary(Bytes::from_static(b));
         let text = |t: &str| Message::Text(t.into());
         let cases: [(&[&[u8]], Framing, Vec<Message>); 4] = [
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn hears_who_asks() {
+    fn detects_upgrade_requests() {
         for (connection, upgrade, asks) in [
             ("Upgrade", "websocket", true),
             ("keep-alive, upgrade", "WebSocket", true),

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_names_are_told() {
+    fn username_labels_have_bounded_cardinality() {
         let families = Families::default();
         let access = Access::new(&families);
         for user in ["admin", "a@b", "system:node:n", "system:node:m"] {

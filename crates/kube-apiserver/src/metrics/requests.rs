@@ -333,7 +333,7 @@ mod tests {
     use crate::http::request_info;
 
     #[test]
-    fn tells_requests_apart_as_upstream_does() {
+    fn labels_requests_as_upstream_does() {
         for (method, uri, header, want) in [
             ("GET", "/api/v1/namespaces/a/pods", "", "LIST||v1|pods||namespace|apiserver"),
             ("GET", "/api/v1/nodes", "", "LIST||v1|nodes||cluster|apiserver"),
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn renders_what_was_answered() {
+    fn renders_request_counts_latencies_and_sizes() {
         let requests = Requests::default();
         let (method, query) = (Method::GET, Query::parse(Some("dryRun=All&dryRun=All")));
         let info = request_info::parse(&method, "/api/v1/nodes", &query);

@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn splits_names() {
+    fn splits_scheme_name_and_port() {
         for (text, want) in [
             ("a", (None, "a", None)),
             ("a:80", (None, "a", Some("80"))),

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_of_a_component() {
+    fn probe_results_become_conditions() {
         for (found, want) in [
             (Found::Healthy("ok".into()), json!({"type": "Healthy", "status": "True", "message": "ok"})),
             (Found::Unhealthy("x".into()), json!({"type": "Healthy", "status": "False", "message": "x"})),

@@ -738,7 +738,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn managed_fields_go_in_their_place() {
+    fn managed_fields_are_serialized_in_field_order() {
         for metadata in [
             json!({"annotations": {}, "labels": {"a": "b"}, "name": "x", "uid": "u"}),
             json!({"labels": {"a": "b"}}),

@@ -287,7 +287,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn reads_what_upstream_stored() {
+    fn decodes_stored_protobuf() {
         let pod = json!({
             "apiVersion": "v1",
             "kind": "Pod",

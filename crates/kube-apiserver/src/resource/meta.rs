@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tells_changes_from_repetitions() {
+    fn detects_no_op_updates() {
         let object = json!({"metadata": {"name": "a", "resourceVersion": "1",
             "managedFields": [{"manager": "m", "time": "t1"}]}, "data": {"x": "1"}});
         let edit = |pointer: &str, value: Value| {

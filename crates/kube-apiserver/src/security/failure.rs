@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn says_what_is_denied() {
+    fn forbidden_messages_describe_the_request() {
         let request = |namespace: &str, name: &str, subresource: &str| RequestInfo {
             verb: "list".into(),
             is_resource: true,

@@ -526,7 +526,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn says_what_is_forbidden() {
+    fn violations_are_described_per_level() {
         let good = json!({"securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}},
             "containers": [{"name": "c", "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}}}],
             "volumes": [{"name": "v", "emptyDir": {}}]});

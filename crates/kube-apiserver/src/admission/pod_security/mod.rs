@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configuration_counts_where_labels_say_nothing() {
+    fn configured_defaults_apply_without_namespace_labels() {
         let settings = "apiVersion: pod-security.admission.config.k8s.io/v1\nkind: PodSecurityConfiguration\n\
                         defaults: {enforce: baseline}\nexemptions: {namespaces: [free], runtimeClasses: [vm]}\n";
         let objects = Arc::new(FakeObjects::default());
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn namespaces() {
+    fn namespace_labels_are_validated_and_warn_about_existing_pods() {
         let objects = Arc::new(FakeObjects::default());
         for name in ["p", "q"] {
             objects.put(

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mistakes_name_their_field() {
+    fn errors_name_their_field() {
         let head = "apiVersion: pod-security.admission.config.k8s.io/v1\nkind: PodSecurityConfiguration\n";
         for (text, want) in [
             ("defaults: {enforce: strict}", "defaults.enforce: \"strict\" must be one of"),

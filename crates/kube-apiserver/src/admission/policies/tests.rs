@@ -24,7 +24,7 @@ fn deployment(replicas: i64) -> Request {
 }
 
 #[test]
-fn validates() {
+fn validating_policies_deny_or_warn() {
     let objects = Arc::new(FakeObjects::default());
     objects.put("", "namespaces", json!({"metadata": {"name": "a"}}));
     put_policy(
@@ -61,7 +61,7 @@ fn validates() {
 }
 
 #[test]
-fn mutates() {
+fn mutating_policies_patch_the_object() {
     let objects = Arc::new(FakeObjects::default());
     put_policy(
         &objects,
@@ -84,7 +84,7 @@ fn mutates() {
 }
 
 #[test]
-fn parameters() {
+fn params_are_resolved_and_missing_ones_deny() {
     let objects = Arc::new(FakeObjects::default());
     let bind = json!({"validationActions": ["Deny"], "paramRef": {"name": "limit", "parameterNotFoundAction": "Deny"}});
     put_policy(

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn charging() {
+    fn usage_is_charged_and_excess_is_denied() {
         let pod = |cpu: &str| json!({"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]}});
         let now = Timestamp::UNIX_EPOCH;
         let run = |quota: &Value, object: &Value, old: Option<&Value>| {
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn charges_in_turn() {
+    async fn successive_creates_exhaust_the_quota() {
         let objects = Arc::new(FakeObjects::default());
         objects.put("", "resourcequotas", quota(json!({"configmaps": "2"}), json!({"configmaps": "0"})));
         let context = context(&objects);

@@ -233,7 +233,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn targets() {
+    fn client_configs_resolve_to_urls_and_addresses() {
         let objects = Arc::new(FakeObjects::default());
         objects.put(
             "",

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_checked() {
+    fn conversion_responses_are_validated() {
         let object = json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "n", "generation": 2, "labels": {"a": "b"}}});
         let answer = |object: Value| json!({"response": {"uid": "u", "result": {"status": "Success"}, "convertedObjects": [object]}});
         let good = json!({"apiVersion": "g/v2", "kind": "K", "metadata": {"name": "n", "generation": 9, "labels": {"c": "d"}}, "x": 1});

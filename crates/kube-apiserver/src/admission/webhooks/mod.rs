@@ -468,7 +468,7 @@ mod tests {
     use hyper_util::rt::TokioIo;
 
     #[test]
-    fn denials() {
+    fn denials_map_to_status_message_and_code() {
         for (result, message, code) in [
             (json!({"message": "no", "code": 403}), "admission webhook \"h\" denied the request: no", 403),
             (json!({"reason": "bad"}), "admission webhook \"h\" denied the request: bad", 400),
@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn asks_a_server() {
+    async fn webhook_calls_patch_warn_deny_or_fail() {
         let (port, pem, task) = serve().await;
         let objects = Arc::new(FakeObjects::default());
         let hook = |bundle: &str, policy: &str| {

@@ -159,7 +159,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn every_algorithm() {
+    fn verifies_signatures_of_every_algorithm() {
         for algorithm in ALGORITHMS {
             let (signer, other) = (Signer::new(algorithm, "a"), Signer::new(algorithm, "b"));
             let keys = parse_set(&key_set(&[&signer, &other])).unwrap();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn useless_keys_are_left_out() {
+    fn unusable_keys_are_skipped() {
         let set = json!({"keys": [{"kty": "oct", "k": "AA"}, {"kty": "EC", "crv": "P-999"}, 5, {"kty": "EC",
             "crv": "P-521", "x": "AA", "y": "AA"}]});
         assert_eq!(parse_set(set.to_string().as_bytes()).unwrap().len(), 0);
@@ -198,7 +198,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn takes_any_text(token in "[a-zA-Z0-9_.{}\"-]{0,200}", set in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_text_never_verifies(token in "[a-zA-Z0-9_.{}\"-]{0,200}", set in proptest::collection::vec(any::<u8>(), 0..200)) {
             let keys = parse_set(&set).unwrap_or_default();
             if let Ok(token) = Token::parse(&token) {
                 prop_assert!(!token.is_signed_by(&keys));

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_users() {
+    fn maps_claims_to_users() {
         let claims = json!({"sub": "jane", "email": "j@a", "email_verified": true, "roles": ["a", "b"], "role": "c",
             "jti": "1", "n": 5, "team": {"name": "t", "x.y": "z"}, "empty": ["", "q"]});
         let user = |name: &str, uid: &str, groups: &[&str], extra: &[(&str, &[&str])]| UserInfo {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_users() {
+    fn invalid_claims_are_rejected_with_a_reason() {
         let plain = "claimMappings: {username: {claim: sub, prefix: ''}}";
         let claims = json!({"sub": "jane", "email": "j@a", "email_verified": false, "n": 5, "hd": "a.com"});
         for (rest, why) in [

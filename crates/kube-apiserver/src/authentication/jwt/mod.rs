@@ -376,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_that_lie_elsewhere() {
+    fn distributed_claims_are_resolved() {
         let of = |claims: Value| distributed("groups", claims.as_object().unwrap());
         let names = json!({"groups": "s"});
         for (claims, want) in [

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ages() {
+    fn parses_cache_control_max_age() {
         for (value, want) in [
             ("max-age=60", Some(60)),
             ("public, max-age=60, s-maxage=\"30\"", Some(30)),

@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn new_finalizers_are_advised_on() {
+    fn new_unqualified_finalizers_get_warnings() {
         let object = |finalizers: &[&str]| json!({"metadata": {"finalizers": finalizers}});
         let new = object(&["b.c", "a", "a/b", "orphan"]);
         let warning = |name: &str, path: &str| {
