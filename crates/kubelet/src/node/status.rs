@@ -17,6 +17,15 @@ use crate::kubelet::Kubelet;
 
 pub const VERSION: &str = "v1.36.2+isopod";
 
+/// `status.declaredFeatures`. The control plane consults it before it schedules a pod, admits a resize or proxies a
+/// WebSocket that needs one of these. API validation requires a sorted list without duplicates.
+const DECLARED_FEATURES: [&str; 4] = [
+    "ExtendWebSocketsToKubelet",
+    "InPlacePodLevelResourcesVerticalScaling",
+    "InPlacePodVerticalScalingInitContainers",
+    "RestartAllContainersOnContainerExits",
+];
+
 /// Resources by name.
 type Amounts = BTreeMap<String, Quantity>;
 
@@ -242,7 +251,7 @@ pub async fn compute(kubelet: &Arc<Kubelet>, old: &NodeStatus) -> (NodeStatus, b
         volumes_in_use: Some(kubelet.csi.in_use()).filter(|v| !v.is_empty()),
         phase: old.phase.clone(),
         config: old.config.clone(),
-        declared_features: old.declared_features.clone(),
+        declared_features: Some(DECLARED_FEATURES.map(String::from).into()),
     };
     (status, ready)
 }
@@ -321,6 +330,16 @@ mod tests {
             [(status("True"), false), (status("Unknown"), true), (NodeStatus::default(), true)]
         {
             assert_eq!(contradicts(&api, &status("True")), expected);
+        }
+    }
+
+    #[test]
+    fn declared_features_are_sorted_and_omit_unsupported_ones() {
+        assert!(DECLARED_FEATURES.is_sorted_by(|a, b| a < b));
+        for (feature, declared) in
+            [("RestartAllContainersOnContainerExits", true), ("UserNamespacesHostNetworkSupport", false)]
+        {
+            assert_eq!(DECLARED_FEATURES.contains(&feature), declared, "{feature}");
         }
     }
 }
