@@ -314,8 +314,9 @@ impl Setup<'_> {
     async fn iscsi(&self, name: &str, source: &impl serde::Serialize, options: Vec<String>) -> Outcome {
         let path = self.dir("iscsi", name);
         let is_new = !is_mount_point(&path);
+        let mode = iscsi::Mode::Filesystem { mount_options: options };
         let read_only =
-            iscsi::mount_for(self.kubelet, spec::namespace(self.pod), source, options, &path).await?;
+            iscsi::set_up(self.kubelet, spec::namespace(self.pod), name, source, mode, &path).await?;
         if let Some(ownership) = Ownership::of(self.pod).filter(|_| is_new && !read_only) {
             ownership.apply(&path).map_err(|e| e.to_string())?;
         }
@@ -524,6 +525,15 @@ impl Setup<'_> {
             let path = PathBuf::from(&source.path);
             host_path::check(&path, "BlockDevice")?;
             return Ok(Mounted::device(path, Measure::Nothing));
+        }
+        if let Some(source) = spec.iscsi.as_ref().filter(|_| block) {
+            let name = volume.metadata.name.as_deref().unwrap_or_default();
+            let path = pod_dir(&self.kubelet.config.root_dir, spec::uid(self.pod))
+                .join(iscsi::POD_DEVICES)
+                .join(name);
+            let read_only =
+                iscsi::set_up(self.kubelet, namespace, name, source, iscsi::Mode::Block, &path).await?;
+            return Ok(Mounted { read_only, ..Mounted::device(path, Measure::Nothing) });
         }
         if block {
             return Err("this kind of persistent volume cannot be used as a block device".into());

@@ -1,0 +1,310 @@
+//! iSCSI volumes. A disk is attached once per node ([`host`]) and gets a global path below `plugins/kubernetes.io/iscsi`.
+//! Pods bind-mount that path or, for raw block volumes, link to it. A JSON record beside it has what detaching needs.
+
+mod host;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use k8s_openapi::api::core::v1::SecretReference;
+use nix::mount::{MntFlags, umount2};
+use serde::{Deserialize, Serialize};
+
+use self::host::Host;
+use super::{disk, is_mount_point};
+use crate::csi::volumes::secrets;
+use crate::kubelet::Kubelet;
+
+/// The directory of a pod's links to raw block devices, relative to the pod's directory.
+pub const POD_DEVICES: &str = "volumeDevices/kubernetes.io~iscsi";
+/// The subdirectory of the plugin's directory for raw block volumes.
+const GLOBAL_DEVICES: &str = "volumeDevices";
+
+/// One login at a time: two volumes may share a target.
+static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+
+/// Identifies a disk. Also the format of the records, so new fields need a default.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Disk {
+    portals: Vec<String>,
+    iqn: String,
+    lun: i32,
+    /// The open-iscsi interface that sessions use.
+    interface: String,
+    /// Set if the kubelet creates `interface` for this disk.
+    #[serde(default)]
+    initiator: Option<Initiator>,
+    /// `volumeMode: Block`
+    #[serde(default)]
+    block: bool,
+}
+
+/// A volume's `initiatorName`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+struct Initiator {
+    name: String,
+    /// The interface from which all other settings are copied.
+    template: String,
+}
+
+impl Disk {
+    fn new(source: &Source, volume_name: &str, block: bool) -> Disk {
+        let configured = source.iscsi_interface.clone().unwrap_or_else(|| "default".into());
+        let (interface, initiator) = match source.initiator_name.clone().filter(|name| !name.is_empty()) {
+            Some(name) => (
+                format!("{}:{volume_name}", portal(&source.target_portal)),
+                Some(Initiator { name, template: configured }),
+            ),
+            None => (configured, None),
+        };
+        let portals = std::iter::once(&source.target_portal).chain(&source.portals).cloned().collect();
+        Disk { portals, iqn: source.iqn.clone(), lun: source.lun, interface, initiator, block }
+    }
+
+    /// The distinct portals, each with its port.
+    fn addresses(&self) -> Vec<String> {
+        let mut addresses = Vec::new();
+        for address in self.portals.iter().map(|text| portal(text)) {
+            if !addresses.contains(&address) {
+                addresses.push(address);
+            }
+        }
+        addresses
+    }
+}
+
+/// How a disk is used.
+#[derive(Clone, Debug, Default)]
+struct Usage {
+    fs_type: String,
+    read_only: bool,
+    options: Vec<String>,
+    /// With the names that `iscsiadm` has for them.
+    discovery_secret: BTreeMap<String, String>,
+    session_secret: BTreeMap<String, String>,
+}
+
+/// What volumes of pods and persistent volumes have in common.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Source {
+    target_portal: String,
+    #[serde(default)]
+    portals: Vec<String>,
+    iqn: String,
+    lun: i32,
+    iscsi_interface: Option<String>,
+    fs_type: Option<String>,
+    #[serde(default)]
+    read_only: bool,
+    #[serde(default)]
+    chap_auth_discovery: bool,
+    #[serde(default)]
+    chap_auth_session: bool,
+    initiator_name: Option<String>,
+    secret_ref: Option<SecretReference>,
+}
+
+/// How a pod accesses a disk.
+pub enum Mode {
+    Filesystem { mount_options: Vec<String> },
+    Block,
+}
+
+/// Makes a volume available to a pod at `path`, as a mount or as a link to the device. Returns whether it is read-only.
+pub async fn set_up(
+    kubelet: &Kubelet,
+    namespace: &str,
+    volume_name: &str,
+    source: &impl Serialize,
+    mode: Mode,
+    path: &Path,
+) -> Result<bool, String> {
+    let source = serde_json::to_value(source).and_then(serde_json::from_value);
+    let source: Source = source.map_err(|e: serde_json::Error| e.to_string())?;
+    let (block, options) = match mode {
+        Mode::Filesystem { mount_options } => (false, mount_options),
+        Mode::Block => (true, Vec::new()),
+    };
+    let (host, disk) = (Host::default(), Disk::new(&source, volume_name, block));
+    if is_set_up(&host, &disk, path) {
+        return Ok(source.read_only);
+    }
+    let named = source.secret_ref.map(|secret| {
+        (secret.namespace.unwrap_or_else(|| namespace.to_owned()), secret.name.unwrap_or_default())
+    });
+    let secret = secrets(kubelet, &named).await?;
+    let part = |wanted: bool, prefix: &str| {
+        secret
+            .iter()
+            .filter(|(name, _)| wanted && name.starts_with(prefix))
+            .map(|(k, v)| (k.clone(), v.clone()))
+            .collect()
+    };
+    let usage = Usage {
+        fs_type: source.fs_type.unwrap_or_default(),
+        read_only: source.read_only,
+        options,
+        discovery_secret: part(source.chap_auth_discovery, "discovery.sendtargets.auth."),
+        session_secret: part(source.chap_auth_session, "node.session.auth."),
+    };
+    publish(&host, &kubelet.config.root_dir, &disk, &usage, path).await?;
+    Ok(source.read_only)
+}
+
+/// A portal with its port.
+fn portal(text: &str) -> String {
+    let has_port = match text.rsplit_once(']') {
+        Some((_, rest)) => rest.starts_with(':'),
+        None => text.matches(':').count() == 1,
+    };
+    match (has_port, text.contains(':') && !text.starts_with('[')) {
+        (true, _) => text.to_owned(),
+        (false, true) => format!("[{text}]:3260"),
+        (false, false) => format!("{text}:3260"),
+    }
+}
+
+fn directory(root: &Path) -> PathBuf {
+    root.join("plugins/kubernetes.io/iscsi")
+}
+
+/// The disk's mount point for the whole node; for a raw block volume, a link to its device.
+fn global_path(root: &Path, disk: &Disk) -> PathBuf {
+    let first = disk.portals.first().map(|text| portal(text)).unwrap_or_default();
+    let base = if disk.block { directory(root).join(GLOBAL_DEVICES) } else { directory(root) };
+    base.join(format!("iface-{}", disk.interface)).join(format!(
+        "{first}-{}-lun-{}",
+        disk.iqn.replace('/', "~"),
+        disk.lun
+    ))
+}
+
+fn record(place: &Path) -> PathBuf {
+    let mut name = place.as_os_str().to_owned();
+    name.push(".json");
+    name.into()
+}
+
+/// Whether `path` leads to the disk. A link's existence is not enough: after a reboot its target may be another disk.
+fn is_set_up(host: &Host, disk: &Disk, path: &Path) -> bool {
+    if disk.block { host.is_device_of(disk, path) } else { is_mount_point(path) }
+}
+
+fn replace_link(target: &Path, link: &Path) -> Result<(), String> {
+    let _ = std::fs::remove_file(link);
+    let created = link.parent().map_or(Ok(()), std::fs::create_dir_all);
+    created
+        .and_then(|()| std::os::unix::fs::symlink(target, link))
+        .map_err(|e| format!("{}: {e}", link.display()))
+}
+
+/// Attaches a disk unless it is attached, and makes it available at `path`.
+async fn publish(host: &Host, root: &Path, wanted: &Disk, usage: &Usage, path: &Path) -> Result<(), String> {
+    // Both become parts of file names.
+    if let Some(name) = wanted.portals.iter().chain([&wanted.interface]).find(|name| name.contains('/')) {
+        return Err(format!("iscsi: {name:?} is not a valid portal or interface"));
+    }
+    let _turn = TURN.lock().await;
+    // Inline volumes of different pods may have the same name, and so the same interface name.
+    if recorded(root)
+        .iter()
+        .any(|(_, other)| other.interface == wanted.interface && other.initiator != wanted.initiator)
+    {
+        return Err(format!(
+            "iscsi: interface {} is in use with another initiator; rename the volume",
+            wanted.interface
+        ));
+    }
+    let place = global_path(root, wanted);
+    if !is_set_up(host, wanted, &place) {
+        // Recorded first, so that a partial attachment is cleaned up too.
+        let content = serde_json::to_vec(wanted).map_err(|e| e.to_string())?;
+        crate::files::replace(&record(&place), &content).map_err(|e| e.to_string())?;
+        let device = host.attach(wanted, usage).await?;
+        if wanted.block {
+            replace_link(&device, &place)?;
+        } else {
+            std::fs::create_dir_all(&place).map_err(|e| e.to_string())?;
+            disk::mount_at(&device, &place, Some(&usage.fs_type), &usage.options, usage.read_only).await?;
+        }
+    }
+    if wanted.block { replace_link(&place, path) } else { disk::bind(&place, path) }
+}
+
+/// Detaches the disks that no pod uses any more.
+pub async fn release(root: &Path) -> Result<(), String> {
+    detach_unused(&Host::default(), root).await
+}
+
+async fn detach_unused(host: &Host, root: &Path) -> Result<(), String> {
+    if !directory(root).exists() {
+        return Ok(());
+    }
+    let _turn = TURN.lock().await;
+    let mounts = std::fs::read_to_string("/proc/self/mountinfo").map_err(|e| e.to_string())?;
+    let linked = linked_by_pods(root).map_err(|e| format!("listing the block devices of pods: {e}"))?;
+    let mut attached = recorded(root);
+    while let Some(index) =
+        attached.iter().position(|(place, _)| !linked.contains(place) && !is_shared(&mounts, place))
+    {
+        let (place, disk) = attached.remove(index);
+        if is_mount_point(&place) {
+            umount2(&place, MntFlags::empty()).map_err(|e| format!("unmount {}: {e}", place.display()))?;
+        }
+        let others: Vec<Disk> = attached.iter().map(|(_, other)| other.clone()).collect();
+        host.detach(&disk, &others).await?;
+        let _ = if disk.block { std::fs::remove_file(&place) } else { std::fs::remove_dir(&place) };
+        let _ = std::fs::remove_file(record(&place));
+        // Succeeds for the interface's last disk only.
+        let _ = place.parent().map(std::fs::remove_dir);
+    }
+    Ok(())
+}
+
+/// The entries of a directory; none if there is no such directory.
+fn entries(path: &Path) -> io::Result<Vec<PathBuf>> {
+    match std::fs::read_dir(path) {
+        Ok(list) => list.map(|entry| entry.map(|entry| entry.path())).collect(),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Ok(Vec::new())
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// The global paths of the raw block volumes that pods use.
+fn linked_by_pods(root: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut targets = Vec::new();
+    for pod in entries(&root.join("pods"))? {
+        targets.extend(entries(&pod.join(POD_DEVICES))?.iter().filter_map(|link| link.read_link().ok()));
+    }
+    Ok(targets)
+}
+
+/// The recorded disks, with the global path of each.
+fn recorded(root: &Path) -> Vec<(PathBuf, Disk)> {
+    let list = |path: PathBuf| entries(&path).unwrap_or_default();
+    let files =
+        [directory(root), directory(root).join(GLOBAL_DEVICES)].into_iter().flat_map(list).flat_map(list);
+    let disks = files.filter_map(|file| {
+        let place = file.to_str()?.strip_suffix(".json")?;
+        Some((PathBuf::from(place), serde_json::from_slice(&std::fs::read(&file).ok()?).ok()?))
+    });
+    disks.collect()
+}
+
+/// Whether the file system at the global path `place` is also mounted outside the plugin's directory.
+fn is_shared(mounts: &str, place: &Path) -> bool {
+    let lines: Vec<Vec<&str>> = mounts.lines().map(|line| line.split(' ').collect()).collect();
+    let device = |line: &Vec<&str>| line.get(2).map(|device| (*device).to_owned());
+    let point = |line: &Vec<&str>| line.get(4).map(|point| super::unescape(point)).map(PathBuf::from);
+    let Some(own) = lines.iter().find(|line| point(line).as_deref() == Some(place)) else { return false };
+    let plugin = place.ancestors().nth(2).unwrap_or(place);
+    lines
+        .iter()
+        .any(|line| device(line) == device(own) && point(line).is_some_and(|at| !at.starts_with(plugin)))
+}
