@@ -6,6 +6,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::distribution;
 use super::hints::{Hint, Mask, mask, of_things};
 use super::machine::{CpuSet, Machine, Place, format, parse};
 
@@ -25,6 +26,10 @@ pub struct CpuOptions {
     pub whole_cores: bool,
     /// `strict-cpu-reservation`
     pub strict_reservation: bool,
+    /// `distribute-cpus-across-numa`
+    pub distribute_across_numa: bool,
+    /// `prefer-align-cpus-by-uncorecache`
+    pub align_by_uncore_cache: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -59,7 +64,7 @@ impl Cpus {
         reserved: Result<usize, CpuSet>,
     ) -> Result<Cpus, String> {
         let reserved = match reserved {
-            Ok(count) => take(&machine, &machine.all(), count)
+            Ok(count) => select(&machine, options, &machine.all(), count)
                 .map_err(|e| format!("[cpumanager] unable to reserve the required amount of CPUs: {e}"))?,
             Err(cpus) => cpus,
         };
@@ -202,10 +207,13 @@ impl Cpus {
             let near =
                 |cpu: &&usize| self.machine.cpus.get(cpu).is_some_and(|p| mask([p.node]) & affinity != 0);
             let aligned: CpuSet = available.iter().filter(near).copied().collect();
-            chosen = take(&self.machine, &aligned, wanted.min(aligned.len())).map_err(Refused::Other)?;
+            chosen = select(&self.machine, self.options, &aligned, wanted.min(aligned.len()))
+                .map_err(Refused::Other)?;
         }
         let rest: CpuSet = available.difference(&chosen).copied().collect();
-        chosen.extend(take(&self.machine, &rest, wanted - chosen.len()).map_err(Refused::Other)?);
+        chosen.extend(
+            select(&self.machine, self.options, &rest, wanted - chosen.len()).map_err(Refused::Other)?,
+        );
         self.shared.retain(|cpu| !chosen.contains(cpu));
         self.own.entry(pod.to_owned()).or_default().insert(container.to_owned(), chosen);
         Ok(())
@@ -223,9 +231,18 @@ impl Cpus {
     }
 }
 
-/// Chooses processors that lie as near to each other as can be had: whole NUMA nodes and sockets, then whole cores, then
-/// what is left over elsewhere.
+/// Selects CPUs with the default options: whole NUMA nodes and sockets, then whole cores, then single threads.
 pub fn take(machine: &Machine, available: &CpuSet, wanted: usize) -> Result<CpuSet, String> {
+    select(machine, CpuOptions::default(), available, wanted)
+}
+
+/// Selects `wanted` of the `available` CPUs. An option that cannot be satisfied falls back to the order of [`take`].
+fn select(
+    machine: &Machine,
+    options: CpuOptions,
+    available: &CpuSet,
+    wanted: usize,
+) -> Result<CpuSet, String> {
     if wanted > available.len() {
         let available = available.len();
         return Err(format!(
@@ -236,8 +253,34 @@ pub fn take(machine: &Machine, available: &CpuSet, wanted: usize) -> Result<CpuS
     let kinds = |of: fn(&Place) -> usize| machine.cpus.values().map(of).collect::<BTreeSet<_>>().len();
     let nodes_first = kinds(NODE) <= kinds(SOCKET);
     let (outer, inner) = if nodes_first { (NODE, SOCKET) } else { (SOCKET, NODE) };
+    let nodes = |t: &Taker<'_>| if nodes_first { t.groups(NODE, None) } else { t.nested(SOCKET, NODE) };
+    if options.distribute_across_numa {
+        let unit = if options.whole_cores { machine.threads_per_core() } else { 1 };
+        let mut ids = nodes(&taker);
+        // A NUMA node that spans sockets is listed once for each.
+        let mut seen = BTreeSet::new();
+        ids.retain(|id| seen.insert(*id));
+        let free: Vec<CpuSet> = ids.iter().map(|id| taker.members(NODE, *id, available)).collect();
+        let counts: Vec<usize> = free.iter().map(CpuSet::len).collect();
+        let node_size = machine.cpus.len().div_ceil(kinds(NODE).max(1));
+        if let Some(shares) = distribution::shares(&counts, node_size, wanted, unit) {
+            for (cpus, share) in free.iter().zip(shares) {
+                taker.take(&take(machine, cpus, share)?);
+            }
+            return Ok(taker.taken);
+        }
+    }
     taker.take_whole(outer, |t| t.groups(outer, None));
     taker.take_whole(inner, |t| t.nested(outer, inner));
+    if options.align_by_uncore_cache {
+        let caches: Vec<usize> =
+            nodes(&taker).into_iter().flat_map(|id| taker.groups(UNCORE_CACHE, Some((NODE, id)))).collect();
+        if wanted - taker.taken.len() >= machine.cpus.len() / kinds(UNCORE_CACHE).max(1) {
+            taker.take_whole(UNCORE_CACHE, |_| caches.clone());
+        }
+        let rest = caches.iter().find_map(|cache| taker.rest_within_cache(*cache));
+        taker.take(&rest.unwrap_or_default());
+    }
     taker.take_whole(CORE, |t| t.cores(outer, inner));
     for core in taker.cores(outer, inner) {
         for cpu in taker.members(CORE, core, &taker.left) {
@@ -252,6 +295,7 @@ pub fn take(machine: &Machine, available: &CpuSet, wanted: usize) -> Result<CpuS
 type Level = fn(&Place) -> usize;
 const NODE: Level = |p| p.node;
 const SOCKET: Level = |p| p.socket;
+const UNCORE_CACHE: Level = |p| p.uncore_cache;
 const CORE: Level = |p| p.core;
 
 struct Taker<'a> {
@@ -295,6 +339,18 @@ impl Taker<'_> {
         cores
     }
 
+    /// All CPUs that are still missing, from the lowest-numbered cores of one uncore cache. `None` if that takes more
+    /// cores than the request would fill.
+    fn rest_within_cache(&self, cache: usize) -> Option<CpuSet> {
+        let missing = self.wanted - self.taken.len();
+        let mut cores = self.groups(CORE, Some((UNCORE_CACHE, cache)));
+        cores.sort_unstable();
+        cores.truncate(missing.div_ceil(self.machine.threads_per_core()));
+        let cpus: CpuSet =
+            cores.into_iter().flat_map(|core| self.members(CORE, core, &self.left)).take(missing).collect();
+        (cpus.len() == missing).then_some(cpus)
+    }
+
     fn take(&mut self, cpus: &CpuSet) {
         self.left.retain(|cpu| !cpus.contains(cpu));
         self.taken.extend(cpus);
@@ -316,7 +372,9 @@ mod tests {
 
     /// Two sockets, each a node with two cores of two threads: 0 and 4 share a core, and so on.
     fn machine() -> Machine {
-        let place = |cpu: usize| (cpu, Place { node: cpu % 4 / 2, socket: cpu % 4 / 2, core: cpu % 4 });
+        let place = |cpu: usize| {
+            (cpu, Place { node: cpu % 4 / 2, socket: cpu % 4 / 2, core: cpu % 4, uncore_cache: cpu % 4 / 2 })
+        };
         Machine { cpus: (0..8).map(place).collect(), ..Machine::default() }
     }
 
@@ -341,7 +399,7 @@ mod tests {
     #[test]
     fn containers_have_processors_until_their_pod_has_ended() {
         let root = tempfile::tempdir().unwrap();
-        let options = CpuOptions { whole_cores: true, strict_reservation: false };
+        let options = CpuOptions { whole_cores: true, ..CpuOptions::default() };
         let start = || Cpus::start(root.path(), machine(), options, Ok(1));
         let mut cpus = start().unwrap();
         let none = CpuSet::new();
@@ -364,5 +422,44 @@ mod tests {
         assert!(Cpus::start(root.path(), smaller, options, Ok(1)).is_err());
         let nothing = Cpus::start(Path::new("/nowhere"), machine(), options, Ok(0));
         assert!(nothing.unwrap_err().contains("greater than zero"));
+    }
+
+    #[test]
+    fn cpus_are_distributed_when_one_numa_node_is_too_small() {
+        for (available, wanted, whole_cores, expected) in [
+            ("0-7", 0, false, ""),
+            ("0-7", 4, false, "0-1,4-5"),
+            ("0-7", 6, false, "0-4,6"),
+            ("0-7", 6, true, "0-2,4-6"),
+            ("1-7", 2, false, "2,6"),
+            // No even split exists.
+            ("0-2,4-5", 5, false, "0-2,4-5"),
+        ] {
+            let options = CpuOptions { distribute_across_numa: true, whole_cores, ..CpuOptions::default() };
+            let taken = select(&machine(), options, &parse(available).unwrap(), wanted).unwrap();
+            assert_eq!(format(&taken), expected, "{wanted} of {available}");
+        }
+    }
+
+    #[test]
+    fn cpus_share_an_uncore_cache_where_possible() {
+        let options = CpuOptions { align_by_uncore_cache: true, ..CpuOptions::default() };
+        // One socket with three caches of four CPUs each.
+        for (threads, available, wanted, expected) in [
+            (1_usize, "2-11", 2, "2-3"),
+            (1, "2-11", 3, "4-6"),
+            (1, "2-11", 4, "4-7"),
+            (1, "3-11", 6, "4-9"),
+            (1, "3,7,11", 2, "3,7"),
+            (2, "2-11", 3, "4-6"),
+            (2, "1-11", 2, "4-5"),
+        ] {
+            let place = |cpu: usize| {
+                (cpu, Place { core: cpu - cpu % threads, uncore_cache: cpu / 4, ..Place::default() })
+            };
+            let machine = Machine { cpus: (0..12).map(place).collect(), ..Machine::default() };
+            let taken = select(&machine, options, &parse(available).unwrap(), wanted).unwrap();
+            assert_eq!(format(&taken), expected, "{wanted} of {available}");
+        }
     }
 }

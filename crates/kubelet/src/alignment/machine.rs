@@ -12,6 +12,8 @@ pub struct Place {
     pub socket: usize,
     /// The first of the threads that share the core.
     pub core: usize,
+    /// The ID of the level 3 cache, or of the socket if the kernel reports none.
+    pub uncore_cache: usize,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -70,7 +72,14 @@ impl Machine {
             let siblings = parse(&text(&topology.join("thread_siblings_list"))).unwrap_or_default();
             let socket = text(&topology.join("physical_package_id")).trim().parse().unwrap_or(0);
             let core = siblings.first().copied().unwrap_or(cpu);
-            machine.cpus.insert(cpu, Place { node: 0, socket, core });
+            let caches = root.join(format!("cpu/cpu{cpu}/cache"));
+            let uncore_cache = numbered(&caches, "index")
+                .into_iter()
+                .map(|index| caches.join(format!("index{index}")))
+                .find(|cache| text(&cache.join("level")).trim() == "3")
+                .and_then(|cache| text(&cache.join("id")).trim().parse::<usize>().ok())
+                .unwrap_or(socket);
+            machine.cpus.insert(cpu, Place { node: 0, socket, core, uncore_cache });
         }
         for node in numbered(&root.join("node"), "node") {
             let directory = root.join(format!("node/node{node}"));
@@ -162,8 +171,11 @@ mod tests {
             );
             write(&format!("node/node{node}/hugepages/hugepages-2048kB/nr_hugepages"), "3\n");
         }
+        write("cpu/cpu0/cache/index3/level", "3\n");
+        write("cpu/cpu0/cache/index3/id", "7\n");
         let machine = Machine::read(root.path());
-        assert_eq!(machine.cpus[&3], Place { node: 1, socket: 1, core: 1 });
+        assert_eq!(machine.cpus[&0].uncore_cache, 7);
+        assert_eq!(machine.cpus[&3], Place { node: 1, socket: 1, core: 1, uncore_cache: 1 });
         assert_eq!(machine.threads_per_core(), 2);
         assert_eq!((machine.memory[&1]["memory"], machine.memory[&1]["hugepages-2Mi"]), (2 << 20, 6 << 20));
     }

@@ -2,6 +2,7 @@
 //! the CPU manager ([`cpus`]), the memory manager ([`memory`]) and the topology manager ([`hints`]).
 
 pub mod cpus;
+mod distribution;
 pub mod hints;
 pub mod machine;
 pub mod memory;

@@ -47,9 +47,8 @@ impl FileAlignment {
             match option.as_str() {
                 "full-pcpus-only" => settings.cpu_options.whole_cores = on,
                 "strict-cpu-reservation" => settings.cpu_options.strict_reservation = on,
-                "distribute-cpus-across-numa" | "prefer-align-cpus-by-uncorecache" => {
-                    ensure!(!on, "cpuManagerPolicyOptions: this kubelet does not support {option}");
-                }
+                "distribute-cpus-across-numa" => settings.cpu_options.distribute_across_numa = on,
+                "prefer-align-cpus-by-uncorecache" => settings.cpu_options.align_by_uncore_cache = on,
                 "align-by-socket" | "distribute-cpus-across-cores" => {
                     bail!(
                         "CPU Manager Policy Alpha-level Options not enabled, but option {option:?} provided"
@@ -58,6 +57,10 @@ impl FileAlignment {
                 _ => bail!("unknown CPU Manager Policy option: {option:?}"),
             }
         }
+        ensure!(
+            !(settings.cpu_options.distribute_across_numa && settings.cpu_options.align_by_uncore_cache),
+            "cpuManagerPolicyOptions: distribute-cpus-across-numa and prefer-align-cpus-by-uncorecache are mutually exclusive"
+        );
         match self.memory_policy.as_deref() {
             None => {}
             Some("None") => settings.static_memory = false,
@@ -163,6 +166,22 @@ mod tests {
         ] {
             let error = config(wrong).map(drop).unwrap_err();
             assert!(error.contains(why), "{error}");
+        }
+    }
+
+    #[test]
+    fn numa_distribution_and_uncore_alignment_are_mutually_exclusive() {
+        for (numa, uncore, valid) in [(true, false, true), (false, true, true), (true, true, false)] {
+            let cpu_options = BTreeMap::from([
+                ("distribute-cpus-across-numa".to_owned(), numa.to_string()),
+                ("prefer-align-cpus-by-uncorecache".to_owned(), uncore.to_string()),
+            ]);
+            let read = config(FileAlignment { cpu_options, ..FileAlignment::default() });
+            let options = read.ok().map(|read| read.alignment.cpu_options);
+            assert_eq!(
+                options.map(|o| (o.distribute_across_numa, o.align_by_uncore_cache)),
+                valid.then_some((numa, uncore))
+            );
         }
     }
 }
