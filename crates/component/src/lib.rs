@@ -4,6 +4,7 @@
 pub mod accepted;
 pub mod delegated;
 pub mod flags;
+pub mod inotify;
 pub mod plain;
 pub mod server;
 pub mod tls;

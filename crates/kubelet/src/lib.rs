@@ -18,7 +18,6 @@ mod files;
 pub mod grpc;
 pub mod image_access;
 mod images;
-pub mod inotify;
 mod kernel;
 mod kubelet;
 mod logind;
@@ -50,6 +49,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Service};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use component::inotify;
 pub use config::{Config, Flags, RuntimeReady};
 
 use crate::kubelet::Kubelet;

@@ -1,4 +1,4 @@
-//! Notifies of changed files, by inotify.
+//! Asynchronous file change notifications through inotify.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
@@ -37,7 +37,7 @@ impl Watcher {
         Ok(())
     }
 
-    /// Waits for a change and takes all that have happened.
+    /// Waits for a change and drains all pending events.
     pub async fn changed(&self) {
         let Ok(mut guard) = self.0.readable().await else { return std::future::pending().await };
         while guard.get_inner().0.read_events().is_ok_and(|e| !e.is_empty()) {}
