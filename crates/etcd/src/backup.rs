@@ -217,10 +217,15 @@ fn open(path: &Path, check: bool) -> anyhow::Result<bolt::File> {
             hash.update(&buffer[..n]);
             at += n as u64;
         }
-        let mut said = [0; CHECKSUM_BYTES as usize];
-        file.read_exact_at(&mut said, at)?;
+        let mut stored_checksum = [0; CHECKSUM_BYTES as usize];
+        file.read_exact_at(&mut stored_checksum, at)?;
         let found = hash.finalize();
-        ensure!(found[..] == said, "expected sha256 {}, got {}", hex(&said), hex(&found));
+        ensure!(
+            found[..] == stored_checksum,
+            "expected sha256 {}, got {}",
+            hex(&stored_checksum),
+            hex(&found)
+        );
     }
     bolt::File::open(file).with_context(|| format!("read {}", path.display()))
 }

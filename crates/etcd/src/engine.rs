@@ -569,7 +569,7 @@ impl Engine {
             if !due.notes.is_empty()
                 && let Err(error) = self.propose_in(term, Command::LeaseRemaining(due.notes)).await
             {
-                tracing::warn!(%error, "could not note what is left of leases");
+                tracing::warn!(%error, "could not checkpoint lease TTLs");
             }
             drop(noting);
         };

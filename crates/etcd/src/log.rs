@@ -287,7 +287,7 @@ impl Log {
         }
         let options = &self.shared.options;
         let mut bytes = batch[0].command.cost();
-        let mut given_way = false;
+        let mut yielded = false;
         while other.is_none()
             && batch.len() < options.batch_commands_max
             && bytes < options.batch_bytes_max as u64
@@ -299,8 +299,8 @@ impl Log {
                 }
                 Ok(message) => other = Some(message),
                 // Yield once, so that proposers waiting for this core can share the sync.
-                Err(mpsc::error::TryRecvError::Empty) if !given_way => {
-                    given_way = true;
+                Err(mpsc::error::TryRecvError::Empty) if !yielded => {
+                    yielded = true;
                     std::thread::yield_now();
                 }
                 Err(_) => break,
@@ -478,7 +478,7 @@ impl Log {
         self.bound_history();
         let done = self.roll(self.shared.options.segment_bytes).and_then(|()| self.begin_task());
         if let Err(error) = done {
-            tracing::warn!(%error, "could not tidy the data directory");
+            tracing::warn!(%error, "could not clean up the data directory");
             self.refuse_defragmenting(&format!("tidy the data directory: {error}"));
         }
     }

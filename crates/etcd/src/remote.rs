@@ -31,7 +31,7 @@ use tonic_prost::ProstCodec;
 
 use crate::api;
 use crate::trust::Servers;
-use members::{Connected, Effect, Members, judge};
+use members::{Connected, Effect, Members, classify_failure};
 
 /// The default prefix of the API server's keys.
 const ROOT: &[u8] = b"/registry";
@@ -144,8 +144,10 @@ impl Remote {
     /// Whether this user may read all keys there are.
     async fn may_read_all(&self) -> bool {
         let (key, range_end) = (Bytes::from_static(b"\0"), Bytes::from_static(b"\0"));
-        let ask = api::RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() };
-        let answer: Result<api::RangeResponse, Error> = self.read("/etcdserverpb.KV/Range", ask).await;
+        let rpc_request =
+            api::RangeRequest { key, range_end, limit: 1, keys_only: true, ..Default::default() };
+        let answer: Result<api::RangeResponse, Error> =
+            self.read("/etcdserverpb.KV/Range", rpc_request).await;
         !matches!(answer, Err(Error::Unavailable(why)) if is_denial(&why))
     }
 
@@ -169,16 +171,16 @@ impl Remote {
         loop {
             let connected = self.members.connected(deadline).await.map_err(|status| error(&status))?;
             let has_others = self.members.len() > 1;
-            let patience =
+            let max_wait =
                 if effect == Effect::Repeatable && has_others { READ_TIMEOUT } else { CALL_TIMEOUT };
             let mut request = Request::new(message.clone());
-            request.set_timeout(patience);
+            request.set_timeout(max_wait);
             let one = async {
                 let mut client = grpc(&connected.channel);
                 client.ready().await.map_err(|e| Status::from_error(Box::new(e)))?;
                 client.unary(request, PathAndQuery::from_static(path), ProstCodec::default()).await
             };
-            let until = deadline.min(tokio::time::Instant::now() + patience);
+            let until = deadline.min(tokio::time::Instant::now() + max_wait);
             let status = match tokio::time::timeout_at(until, one).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) => status,
@@ -190,7 +192,7 @@ impl Remote {
                     return Err(Error::Unavailable(format!("no answer within {CALL_TIMEOUT:?}")));
                 }
             };
-            let verdict = judge(&status, effect);
+            let verdict = classify_failure(&status, effect);
             if verdict.is_lost {
                 connected.give_up();
             }
@@ -224,7 +226,7 @@ impl Remote {
             match tokio::time::timeout(READ_TIMEOUT, opening).await {
                 Ok(Ok(answers)) => return Ok(Opened { answers: answers.into_inner(), sender, connected }),
                 Ok(Err(status)) => {
-                    let verdict = judge(&status, Effect::Repeatable);
+                    let verdict = classify_failure(&status, Effect::Repeatable);
                     if verdict.is_lost {
                         connected.give_up();
                     }
@@ -399,7 +401,7 @@ fn operation(request: api::request_op::Request) -> api::RequestOp {
 impl Store for Remote {
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
         let (start, end) = self.ends(&request.range);
-        let mut ask = api::RangeRequest {
+        let mut rpc_request = api::RangeRequest {
             key: start,
             range_end: end,
             revision: request.revision.unwrap_or(0),
@@ -414,8 +416,8 @@ impl Store for Remote {
             } else {
                 (request.limit - response.kvs.len()).min(PAGE_KEYS)
             };
-            ask.limit = left as i64;
-            let answer: api::RangeResponse = self.read("/etcdserverpb.KV/Range", ask.clone()).await?;
+            rpc_request.limit = left as i64;
+            let answer: api::RangeResponse = self.read("/etcdserverpb.KV/Range", rpc_request.clone()).await?;
             let revision = revision_of(&answer.header);
             if response.revision == 0 {
                 response.revision = revision;
@@ -427,9 +429,9 @@ impl Store for Remote {
             if response.kvs.len() == request.limit {
                 break;
             }
-            ask.key = [&last.key[..], b"\0"].concat().into();
-            if ask.revision == 0 {
-                ask.revision = revision;
+            rpc_request.key = [&last.key[..], b"\0"].concat().into();
+            if rpc_request.revision == 0 {
+                rpc_request.revision = revision;
             }
         }
         Ok(response)
@@ -514,7 +516,7 @@ impl Store for Remote {
                     let answer = match opened.answers.next().await? {
                         Ok(answer) => answer,
                         Err(status) => {
-                            if judge(&status, Effect::Repeatable).is_lost {
+                            if classify_failure(&status, Effect::Repeatable).is_lost {
                                 opened.connected.give_up();
                             }
                             return Some((Err(error(&status)), None));
@@ -545,20 +547,20 @@ impl Store for Remote {
     async fn revision(&self) -> Result<Revision, Error> {
         // A key readable by any user with access to the prefix.
         let key = self.outward(&Bytes::from([ROOT, b"/"].concat()));
-        let ask = api::RangeRequest { key, limit: 1, ..Default::default() };
-        let answer: api::RangeResponse = self.read("/etcdserverpb.KV/Range", ask).await?;
+        let rpc_request = api::RangeRequest { key, limit: 1, ..Default::default() };
+        let answer: api::RangeResponse = self.read("/etcdserverpb.KV/Range", rpc_request).await?;
         let revision = revision_of(&answer.header);
         let is_behind = |watch: &Watching| watch.seen.load(Ordering::Relaxed) < revision as u64;
         match self.coverage {
             Coverage::Everything => {}
             Coverage::Range => {
                 let progress = api::watch_request::RequestUnion::Progress(api::WatchProgressRequest {});
-                let ask = api::WatchRequest { request_union: Some(progress) };
+                let rpc_request = api::WatchRequest { request_union: Some(progress) };
                 // A full queue has requests for progress in it.
                 self.watches.lock().retain(|watch| {
                     !is_behind(watch)
                         || !matches!(
-                            watch.requests.try_send(ask.clone()),
+                            watch.requests.try_send(rpc_request.clone()),
                             Err(mpsc::error::TrySendError::Closed(_))
                         )
                 });
@@ -581,13 +583,16 @@ impl Store for Remote {
     }
 
     async fn compact(&self, revision: Revision) -> Result<(), Error> {
-        let ask = api::CompactionRequest { revision, physical: false };
-        self.call::<_, api::CompactionResponse>("/etcdserverpb.KV/Compact", ask, Effect::Once).await.map(drop)
+        let rpc_request = api::CompactionRequest { revision, physical: false };
+        self.call::<_, api::CompactionResponse>("/etcdserverpb.KV/Compact", rpc_request, Effect::Once)
+            .await
+            .map(drop)
     }
 
     async fn lease_grant(&self, ttl_seconds: i64) -> Result<LeaseId, Error> {
-        let ask = api::LeaseGrantRequest { ttl: ttl_seconds, id: 0 };
-        let answer: api::LeaseGrantResponse = self.read("/etcdserverpb.Lease/LeaseGrant", ask).await?;
+        let rpc_request = api::LeaseGrantRequest { ttl: ttl_seconds, id: 0 };
+        let answer: api::LeaseGrantResponse =
+            self.read("/etcdserverpb.Lease/LeaseGrant", rpc_request).await?;
         Ok(answer.id)
     }
 
@@ -596,12 +601,12 @@ impl Store for Remote {
         loop {
             let connected = self.members.connected(deadline).await.map_err(|status| error(&status))?;
             let one = async {
-                let ask = futures::stream::iter([api::LeaseKeepAliveRequest { id: lease }]);
+                let rpc_request = futures::stream::iter([api::LeaseKeepAliveRequest { id: lease }]);
                 let mut client = grpc(&connected.channel);
                 client.ready().await.map_err(|e| Status::from_error(Box::new(e)))?;
                 let path = PathAndQuery::from_static("/etcdserverpb.Lease/LeaseKeepAlive");
                 let codec = ProstCodec::<api::LeaseKeepAliveRequest, api::LeaseKeepAliveResponse>::default();
-                let answers = client.streaming(Request::new(ask), path, codec).await?;
+                let answers = client.streaming(Request::new(rpc_request), path, codec).await?;
                 let answer = answers.into_inner().next().await;
                 answer.unwrap_or_else(|| Err(Status::unavailable("etcd did not answer the keep-alive")))
             };
@@ -611,7 +616,7 @@ impl Store for Remote {
                 Ok(Err(status)) => status,
                 Err(_) => Status::deadline_exceeded(format!("no answer within {READ_TIMEOUT:?}")),
             };
-            let verdict = judge(&status, Effect::Repeatable);
+            let verdict = classify_failure(&status, Effect::Repeatable);
             if verdict.is_lost || status.code() == tonic::Code::DeadlineExceeded {
                 connected.give_up();
             } else if !verdict.again {
@@ -625,8 +630,8 @@ impl Store for Remote {
     }
 
     async fn lease_revoke(&self, lease: LeaseId) -> Result<(), Error> {
-        let ask = api::LeaseRevokeRequest { id: lease };
-        self.call::<_, api::LeaseRevokeResponse>("/etcdserverpb.Lease/LeaseRevoke", ask, Effect::Once)
+        let rpc_request = api::LeaseRevokeRequest { id: lease };
+        self.call::<_, api::LeaseRevokeResponse>("/etcdserverpb.Lease/LeaseRevoke", rpc_request, Effect::Once)
             .await
             .map(drop)
     }

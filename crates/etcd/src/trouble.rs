@@ -49,7 +49,7 @@ impl Trouble {
         let mut refused = self.refused.lock();
         if refused.as_ref().is_some_and(|before| before.bytes <= bytes) {
             *refused = None;
-            tracing::info!("the disk takes writes again");
+            tracing::info!("the disk accepts writes again");
         }
     }
 

@@ -45,12 +45,12 @@ pub fn is_trusted_authority(
     let trusted: Vec<_> = authorities.iter().filter_map(|c| parsed(c)).collect();
     let between: Vec<_> = between.iter().filter_map(|c| parsed(c)).collect();
     let Some(shown) = parsed(shown).filter(|shown| shown.is_ca()) else { return false };
-    let mut way = Way { between, trusted, now, for_use, signatures: 0 };
-    way.leads_from(&shown, 0)
+    let mut search = ChainSearch { between, trusted, now, for_use, signatures: 0 };
+    search.leads_from(&shown, 0)
 }
 
 /// The state of a search for a chain to a trusted CA.
-struct Way<'a> {
+struct ChainSearch<'a> {
     between: Vec<X509Certificate<'a>>,
     trusted: Vec<X509Certificate<'a>>,
     now: ASN1Time,
@@ -58,7 +58,7 @@ struct Way<'a> {
     signatures: usize,
 }
 
-impl Way<'_> {
+impl ChainSearch<'_> {
     fn leads_from(&mut self, certificate: &X509Certificate<'_>, depth: usize) -> bool {
         if depth > DEPTH_MAX || !certificate.validity().is_valid_at(self.now) || !self.serves(certificate) {
             return false;

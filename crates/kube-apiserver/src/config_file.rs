@@ -19,12 +19,12 @@ pub fn decode<T: DeserializeOwned>(text: &[u8], kind: &str, versions: &[&str]) -
         file.value.is_object(),
         "couldn't get version/kind; json parse error: the document is not an object"
     );
-    let (version, said) = (file.text("apiVersion"), file.text("kind"));
-    ensure!(!said.is_empty(), "Object 'Kind' is missing");
+    let (version, declared_kind) = (file.text("apiVersion"), file.text("kind"));
+    ensure!(!declared_kind.is_empty(), "Object 'Kind' is missing");
     ensure!(!version.is_empty(), "Object 'apiVersion' is missing");
     let known = version.strip_prefix(GROUP).and_then(|v| v.strip_prefix('/'));
-    if said != kind || !known.is_some_and(|v| versions.contains(&v)) {
-        bail!("no kind {said:?} is registered for version {version:?}");
+    if declared_kind != kind || !known.is_some_and(|v| versions.contains(&v)) {
+        bail!("no kind {declared_kind:?} is registered for version {version:?}");
     }
     let decoded = file.decode::<T>()?;
     let unknown = decoded.unknown.iter().map(|p| format!("unknown field {:?} (line {})", p.field, p.line));

@@ -165,10 +165,11 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     let listener = listen(wanted).with_context(|| format!("cannot listen on {wanted}"))?;
     let address = listener.local_addr()?;
     let enabled = |group_version: &str| {
-        let said = |name: &str| config.runtime_config.iter().rev().find(|(k, _)| k == name).map(|(_, v)| *v);
-        said(group_version).or_else(|| {
+        let configured =
+            |name: &str| config.runtime_config.iter().rev().find(|(k, _)| k == name).map(|(_, v)| *v);
+        configured(group_version).or_else(|| {
             let stage = ["alpha", "beta"].into_iter().find(|s| group_version.contains(s));
-            said(&format!("api/{}", stage.unwrap_or("ga"))).or_else(|| said("api/all"))
+            configured(&format!("api/{}", stage.unwrap_or("ga"))).or_else(|| configured("api/all"))
         })
     };
     let metrics = Metrics::default();

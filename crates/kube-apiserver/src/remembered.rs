@@ -9,15 +9,15 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 
 /// At most so many answers, each until its end. When there is no more room, those that ended are forgotten, then all.
-pub struct Remembered<K, V> {
+pub struct TtlCache<K, V> {
     max: usize,
     clock: Clock,
     known: Mutex<HashMap<K, (V, Timestamp)>>,
 }
 
-impl<K: Eq + Hash, V: Clone> Remembered<K, V> {
-    pub fn new(max: usize, clock: Clock) -> Remembered<K, V> {
-        Remembered { max, clock, known: Mutex::default() }
+impl<K: Eq + Hash, V: Clone> TtlCache<K, V> {
+    pub fn new(max: usize, clock: Clock) -> TtlCache<K, V> {
+        TtlCache { max, clock, known: Mutex::default() }
     }
 
     pub fn get(&self, key: &K) -> Option<V> {
@@ -55,7 +55,7 @@ mod tests {
             let time = time.clone();
             move || *time.lock()
         });
-        let known = Remembered::new(2, clock);
+        let known = TtlCache::new(2, clock);
         let second = Duration::from_secs(1);
         known.keep("never", 0, Duration::ZERO);
         known.keep("short", 1, second);

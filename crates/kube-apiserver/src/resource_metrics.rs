@@ -128,7 +128,7 @@ fn measure(before: &Sample, now: &Sample) -> Measured {
     Measured { node, pods: pods.into_iter().filter_map(|(k, v)| Some((k, v?))).collect() }
 }
 
-async fn ask(registry: &Registry, kubelets: &Kubelets, node: &str) -> Result<Sample, Status> {
+async fn scrape(registry: &Registry, kubelets: &Kubelets, node: &str) -> Result<Sample, Status> {
     let requested = async {
         let mut request = Request::new(Body::Empty);
         *request.uri_mut() = http::Uri::from_static("/stats/summary");
@@ -146,9 +146,9 @@ async fn ask(registry: &Registry, kubelets: &Kubelets, node: &str) -> Result<Sam
     }
 }
 
-async fn ask_all(registry: &Registry, kubelets: &Kubelets, nodes: Vec<String>) -> Vec<(String, Sample)> {
-    let asking = futures::stream::iter(nodes).map(|node| async move {
-        match ask(registry, kubelets, &node).await {
+async fn scrape_all(registry: &Registry, kubelets: &Kubelets, nodes: Vec<String>) -> Vec<(String, Sample)> {
+    let scrapes = futures::stream::iter(nodes).map(|node| async move {
+        match scrape(registry, kubelets, &node).await {
             Ok(sample) => Some((node, sample)),
             Err(status) => {
                 tracing::debug!(node, %status, "no metrics from a kubelet");
@@ -156,7 +156,7 @@ async fn ask_all(registry: &Registry, kubelets: &Kubelets, nodes: Vec<String>) -
             }
         }
     });
-    asking.buffer_unordered(KUBELETS_AT_ONCE).filter_map(|found| async { found }).collect().await
+    scrapes.buffer_unordered(KUBELETS_AT_ONCE).filter_map(|found| async { found }).collect().await
 }
 
 impl ResourceMetrics {
@@ -177,7 +177,7 @@ impl ResourceMetrics {
         let old = |node: Option<&Node>, limit| age(node).is_none_or(|a| a > limit);
         let first: Vec<String> = wanted.iter().filter(|n| old(nodes.get(*n), STALE)).cloned().collect();
         if !first.is_empty() {
-            for (name, sample) in ask_all(registry, kubelets, first).await {
+            for (name, sample) in scrape_all(registry, kubelets, first).await {
                 nodes.insert(name, Node { last: Some(sample), measured: Arc::default() });
             }
             tokio::time::sleep(FIRST_WINDOW).await;
@@ -185,7 +185,7 @@ impl ResourceMetrics {
         let due = |node: Option<&Node>| node.is_none_or(|n| n.measured.node.is_none()) || old(node, FRESH);
         let due: Vec<String> =
             wanted.iter().filter(|n| nodes.contains_key(*n) && due(nodes.get(*n))).cloned().collect();
-        for (name, sample) in ask_all(registry, kubelets, due).await {
+        for (name, sample) in scrape_all(registry, kubelets, due).await {
             let node = nodes.entry(name).or_default();
             if let Some(before) = &node.last {
                 node.measured = Arc::new(measure(before, &sample));

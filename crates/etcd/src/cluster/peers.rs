@@ -276,7 +276,7 @@ impl Peers {
         let cut = || anyhow::anyhow!("the state was cut short");
         let first = read_frame(stream).await?.ok_or_else(cut)?;
         let letter = codec::take_message(&mut Bytes::from(first)).ok_or_else(cut)?;
-        tracing::info!(from = format!("{:x}", letter.from), "receiving the leader's state");
+        tracing::info!(from = format!("{:x}", letter.from), "receiving the leader's snapshot");
         let (frames, mut arriving) = mpsc::channel::<Vec<u8>>(4);
         let engine = engine.upgrade().ok_or_else(cut)?;
         let written =
@@ -290,7 +290,7 @@ impl Peers {
         let answer = match written.await? {
             Ok(()) => json!({}),
             Err(error) => {
-                tracing::warn!(%error, "could not take over the leader's state");
+                tracing::warn!(%error, "could not install the leader's snapshot");
                 json!({ "error": error.to_string() })
             }
         };
@@ -481,16 +481,16 @@ impl Network for Peers {
             tracing::info!(
                 member,
                 index = letter.get_snapshot().get_metadata().index,
-                "sending the state to a member"
+                "sending a snapshot to a member"
             );
             let sent = tokio::select! {
                 () = peers.shutdown.cancelled() => return,
                 sent = peers.send_state(&letter, snapshot) => sent,
             };
             match &sent {
-                Ok(()) => tracing::info!(member, "the state has arrived"),
+                Ok(()) => tracing::info!(member, "snapshot transfer completed"),
                 Err(error) => {
-                    tracing::warn!(member, error = format!("{error:#}"), "the state did not arrive")
+                    tracing::warn!(member, error = format!("{error:#}"), "snapshot transfer failed")
                 }
             }
             if let Some(engine) = peers.engine() {

@@ -80,7 +80,7 @@ fn lookup(record: &str, resolvers: &[SocketAddr]) -> Result<Vec<(String, u16)>> 
     let bytes = question.to_vec()?;
     let mut last = None;
     for resolver in resolvers.iter().cycle().take(TRIES * resolvers.len()) {
-        match ask(*resolver, &bytes, question.metadata.id) {
+        match query_resolver(*resolver, &bytes, question.metadata.id) {
             Ok(answer) if answer.metadata.response_code == ResponseCode::NoError => {
                 let mut found: Vec<_> = answer
                     .answers
@@ -103,7 +103,7 @@ fn lookup(record: &str, resolvers: &[SocketAddr]) -> Result<Vec<(String, u16)>> 
     bail!("{}", last.unwrap_or_default())
 }
 
-fn ask(resolver: SocketAddr, question: &[u8], id: u16) -> std::io::Result<Message> {
+fn query_resolver(resolver: SocketAddr, question: &[u8], id: u16) -> std::io::Result<Message> {
     let any = if resolver.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(any)?;
     socket.connect(resolver)?;

@@ -105,7 +105,7 @@ pub(super) struct Replica {
     /// Members to which a state was sent meanwhile, and whether it arrived: Raft sends them nothing until it knows.
     snapshots_sent: Vec<(u64, bool)>,
     /// When each other member was last heard of.
-    heard: BTreeMap<u64, u64>,
+    last_contact: BTreeMap<u64, u64>,
     strict: bool,
     random: u64,
     drawn: (u64, StateRole),
@@ -167,7 +167,7 @@ impl Replica {
             blocked: None,
             received: None,
             snapshots_sent: Vec::new(),
-            heard: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
             strict: begin.strict,
             random,
             drawn: (u64::MAX, StateRole::Follower),
@@ -298,8 +298,8 @@ impl Replica {
         }
         let voters = members::configuration(self.shared.state.read().meta()).voters;
         let answers = |member: u64| {
-            let heard = self.heard.get(&member).copied();
-            member == raft.id || heard.is_some_and(|at| at + 2 * self.election_ticks > self.ticks)
+            let last_contact = self.last_contact.get(&member).copied();
+            member == raft.id || last_contact.is_some_and(|at| at + 2 * self.election_ticks > self.ticks)
         };
         let answering = voters.iter().filter(|member| answers(**member)).count();
         let healthy = match change.get_change_type() {
@@ -350,21 +350,21 @@ impl Replica {
             refuse(proposal, timed_out());
         }
         if self.reads.confirming.as_ref().is_some_and(|(_, at, _)| *at + READ_AGAIN_TICKS <= now) {
-            self.ask_again();
+            self.retry_read_index();
         }
         // Drop cancelled reads.
         self.reads.arrived.retain(|reader| !reader.is_closed());
     }
 
     /// The member that was to confirm the cluster's revision may not answer any more.
-    fn ask_again(&mut self) {
+    fn retry_read_index(&mut self) {
         if let Some((_, _, readers)) = self.reads.confirming.take() {
             self.reads.arrived.splice(0..0, readers);
         }
     }
 
     /// Asks the leader how far the cluster is, once for all who want to know.
-    fn ask(&mut self) {
+    fn request_read_index(&mut self) {
         if self.reads.confirming.is_some() || self.reads.arrived.is_empty() || self.node.raft.leader_id == 0 {
             return;
         }
@@ -468,7 +468,7 @@ impl Log {
         let Some(mut replica) = self.replica.take() else { return false };
         let (mut batch, mut bytes, mut next) = (Vec::new(), 0, Some(first));
         let mut others = Vec::new();
-        let mut given_way = false;
+        let mut yielded = false;
         let (commands_max, bytes_max) =
             (self.shared.options.batch_commands_max, self.shared.options.batch_bytes_max as u64);
         for _ in 0..MESSAGES_MAX {
@@ -491,7 +491,7 @@ impl Log {
                 Message::Letters(letters) => {
                     for letter in letters {
                         bytes += letter.entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
-                        replica.heard.insert(letter.from, replica.ticks);
+                        replica.last_contact.insert(letter.from, replica.ticks);
                         let _ = replica.node.step(letter);
                     }
                 }
@@ -521,8 +521,8 @@ impl Log {
                 break;
             }
             next = receiver.try_recv().ok();
-            if next.is_none() && !given_way && !batch.is_empty() {
-                given_way = true;
+            if next.is_none() && !yielded && !batch.is_empty() {
+                yielded = true;
                 std::thread::yield_now();
                 next = receiver.try_recv().ok();
             }
@@ -572,7 +572,7 @@ impl Log {
                 }
                 None => {
                     replica.release(self.shared.options.frame_bytes_max);
-                    replica.ask();
+                    replica.request_read_index();
                     if replica.node.has_ready() {
                         continue;
                     }
@@ -610,7 +610,7 @@ impl Log {
             "{}",
             if replica.leads() { "this member leads" } else { "the leader changed" }
         );
-        replica.ask_again();
+        replica.retry_read_index();
     }
 
     /// Leases run out at the leader only; a new one gives them what was left when that was last noted. It knows that once it has applied
@@ -745,7 +745,7 @@ impl Log {
         }
         if led_from > 0 {
             replica.give_up_before(led_from);
-            replica.ask_again();
+            replica.retry_read_index();
         }
         if changed {
             let (id, members) = (replica.node.raft.id, &replica.node.store().members);
@@ -820,7 +820,7 @@ impl Log {
         if old.history_len() > 100_000 {
             std::thread::spawn(move || drop(old));
         }
-        tracing::info!(index = metadata.index, revision, "took over the leader's state");
+        tracing::info!(index = metadata.index, revision, "installed the leader's snapshot");
         replica.publish();
         replica.network.members_changed();
         Ok(true)

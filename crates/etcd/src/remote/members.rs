@@ -115,7 +115,7 @@ async fn keep(member: Arc<Member>, endpoint: Endpoint, made: Arc<watch::Sender<u
         match endpoint.connect().await {
             Ok(channel) => {
                 if is_missed {
-                    tracing::info!(endpoint = member.address, "etcd is reached again");
+                    tracing::info!(endpoint = member.address, "etcd is reachable again");
                 }
                 (pause, is_missed) = (RETRY_FIRST, false);
                 let number = *made.borrow() + 1;
@@ -126,7 +126,7 @@ async fn keep(member: Arc<Member>, endpoint: Endpoint, made: Arc<watch::Sender<u
             Err(error) => {
                 if !is_missed {
                     let why = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-                    tracing::warn!(endpoint = member.address, why, "etcd is not reached");
+                    tracing::warn!(endpoint = member.address, why, "etcd is unreachable");
                 }
                 is_missed = true;
                 tokio::time::sleep(pause).await;
@@ -145,7 +145,7 @@ pub struct Verdict {
     pub again: bool,
 }
 
-pub fn judge(status: &Status, effect: Effect) -> Verdict {
+pub fn classify_failure(status: &Status, effect: Effect) -> Verdict {
     // What a server answers has no cause of its own here.
     let is_lost = status.source().is_some();
     let was_not_made = is_lost && never_sent(status) || status.message().contains("etcdserver: no leader");
@@ -183,10 +183,10 @@ mod tests {
             (Status::permission_denied("etcdserver: permission denied"), false, false),
             (Status::out_of_range("etcdserver: mvcc: required revision has been compacted"), false, false),
         ] {
-            assert_eq!(judge(&status, Effect::Repeatable).again, repeatable, "{status:?}");
-            assert_eq!(judge(&status, Effect::Once).again, once, "{status:?}");
+            assert_eq!(classify_failure(&status, Effect::Repeatable).again, repeatable, "{status:?}");
+            assert_eq!(classify_failure(&status, Effect::Once).again, once, "{status:?}");
         }
-        assert!(judge(&broken(), Effect::Once).is_lost);
-        assert!(!judge(&Status::unavailable("etcdserver: no leader"), Effect::Once).is_lost);
+        assert!(classify_failure(&broken(), Effect::Once).is_lost);
+        assert!(!classify_failure(&Status::unavailable("etcdserver: no leader"), Effect::Once).is_lost);
     }
 }

@@ -214,7 +214,7 @@ impl Member {
         let total = file.len();
         let (mut sent, mut hash) = (0u64, Sha256::new());
         let gone = || std::io::Error::other("the client is gone");
-        let say = |remaining_bytes: u64, blob: Bytes| {
+        let emit = |remaining_bytes: u64, blob: Bytes| {
             let message = api::SnapshotResponse {
                 header: None,
                 remaining_bytes,
@@ -226,9 +226,9 @@ impl Member {
         while let Some(piece) = file.next(SNAPSHOT_PIECE_BYTES)? {
             hash.update(&piece);
             sent += piece.len() as u64;
-            say(total - sent, piece)?;
+            emit(total - sent, piece)?;
         }
-        say(0, Bytes::copy_from_slice(&hash.finalize()))
+        emit(0, Bytes::copy_from_slice(&hash.finalize()))
     }
 
     /// grpc.health.v1: healthy unless the data is being defragmented or damaged.

@@ -77,11 +77,11 @@ impl Member {
     fn while_led(self: &Arc<Member>, frames: grpc::Frames) -> grpc::Frames {
         let member = self.clone();
         let lost = Box::pin(async move {
-            let patience = 3 * member.replication.get().map_or(Duration::from_secs(1), |r| r.election());
+            let max_wait = 3 * member.replication.get().map_or(Duration::from_secs(1), |r| r.election());
             let mut leadership = member.engine.leadership();
             while leadership.wait_for(|now| now.leader == 0 && now.term > 0).await.is_ok() {
                 let found = leadership.wait_for(|now| now.leader != 0);
-                if tokio::time::timeout(patience, found).await.is_err() {
+                if tokio::time::timeout(max_wait, found).await.is_err() {
                     return;
                 }
             }

@@ -86,7 +86,7 @@ struct Stream {
     call: Call,
     requests: Requests,
     /// The client will ask nothing more; its watchers stay.
-    said_all: bool,
+    requests_closed: bool,
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
     /// Synced watchers: of one key each, and of ranges.
@@ -96,7 +96,7 @@ struct Stream {
     place: Place,
     tip: watch::Receiver<u64>,
     /// The revision that a progress report which was requested must reach.
-    progress_asked: Option<Revision>,
+    progress_requested: Option<Revision>,
     /// Watchers with progress notifications.
     reported: usize,
     /// Stays registered while the stream sleeps and wakes.
@@ -119,13 +119,13 @@ impl Member {
             tip,
             call,
             requests,
-            said_all: false,
+            requests_closed: false,
             watchers: BTreeMap::new(),
             next_id: 0,
             by_key: HashMap::new(),
             by_range: Vec::new(),
             catching_up: VecDeque::new(),
-            progress_asked: None,
+            progress_requested: None,
             reported: 0,
             tick: Box::pin(tokio::time::sleep_until(next_tick(self))),
             out: BytesMut::new(),
@@ -169,24 +169,24 @@ impl Stream {
             let woken = if behind {
                 // Only what has arrived already.
                 std::future::poll_fn(|cx| match self.requests.poll_next(cx) {
-                    Poll::Ready(request) if !self.said_all => {
+                    Poll::Ready(request) if !self.requests_closed => {
                         Poll::Ready(Some(Woken::Request(decoded(request))))
                     }
                     _ => Poll::Ready(None),
                 })
                 .await
             } else {
-                let Stream { requests, said_all, tip, tick, reported, .. } = self;
+                let Stream { requests, requests_closed, tip, tick, reported, .. } = self;
                 Some(tokio::select! {
                     biased;
-                    request = requests.next(), if !*said_all => Woken::Request(request),
+                    request = requests.next(), if !*requests_closed => Woken::Request(request),
                     _ = tip.changed() => Woken::Feed,
                     () = tick.as_mut(), if *reported > 0 => Woken::Tick,
                 })
             };
             match woken {
                 Some(Woken::Request(Ok(Some(request)))) => self.request(request),
-                Some(Woken::Request(Ok(None))) => self.said_all = true,
+                Some(Woken::Request(Ok(None))) => self.requests_closed = true,
                 Some(Woken::Request(Err(status))) => return Err(status),
                 Some(Woken::Tick) => self.report_all(),
                 Some(Woken::Feed) | None => {
@@ -209,7 +209,7 @@ impl Stream {
             Some(RequestUnion::Create(request)) => self.create(request),
             Some(RequestUnion::Cancel(request)) => self.cancel(request.watch_id),
             Some(RequestUnion::Progress(_)) => {
-                self.progress_asked = Some(self.member.engine.current_revision())
+                self.progress_requested = Some(self.member.engine.current_revision())
             }
             None => {}
         }
@@ -218,7 +218,7 @@ impl Stream {
     fn cancel(&mut self, watch_id: i64) {
         if self.remove(watch_id) {
             let fields = WatchFields { watch_id, canceled: true, ..Default::default() };
-            self.say(self.member.engine.current_revision(), fields);
+            self.respond(self.member.engine.current_revision(), fields);
         }
     }
 
@@ -232,7 +232,7 @@ impl Stream {
                 cancel_reason,
                 ..Default::default()
             };
-            stream.say(revision, fields);
+            stream.respond(revision, fields);
         };
         if request.start_revision < 0 {
             return refuse(self, failure::COMPACTED.text);
@@ -276,7 +276,7 @@ impl Stream {
         self.member.metrics.watchers.add(1);
         self.reported += usize::from(watcher.progress);
         self.watchers.insert(id, watcher);
-        self.say(revision, WatchFields { watch_id: id, created: true, ..Default::default() });
+        self.respond(revision, WatchFields { watch_id: id, created: true, ..Default::default() });
         if begins_now {
             self.join(id);
         } else {
@@ -289,7 +289,7 @@ impl Stream {
         Ok(self.member.auth.check(&who, Access::Read, range)?)
     }
 
-    fn say(&mut self, revision: Revision, fields: WatchFields<'_>) {
+    fn respond(&mut self, revision: Revision, fields: WatchFields<'_>) {
         wire::put_watch_response(&self.member.header, revision, fields, &[], &mut self.out);
     }
 
@@ -384,7 +384,7 @@ impl Stream {
     fn end_compacted(&mut self, id: i64, compact_revision: Revision) {
         self.remove(id);
         let fields = WatchFields { watch_id: id, canceled: true, compact_revision, ..Default::default() };
-        self.say(self.member.engine.current_revision(), fields);
+        self.respond(self.member.engine.current_revision(), fields);
     }
 
     /// Sends what is new to the watchers that want it.
@@ -481,18 +481,18 @@ impl Stream {
             watcher.quiet = true;
         }
         for watch_id in due {
-            self.say(self.place.revision, WatchFields { watch_id, ..Default::default() });
+            self.respond(self.place.revision, WatchFields { watch_id, ..Default::default() });
         }
     }
 
     /// Answers a request for progress once all watchers have come so far.
     fn answer_progress(&mut self) {
-        let Some(wanted) = self.progress_asked else { return };
+        let Some(wanted) = self.progress_requested else { return };
         if self.watchers.is_empty() {
-            self.progress_asked = None;
+            self.progress_requested = None;
         } else if self.catching_up.is_empty() && self.place.revision >= wanted {
-            self.progress_asked = None;
-            self.say(self.place.revision, WatchFields { watch_id: NO_WATCHER, ..Default::default() });
+            self.progress_requested = None;
+            self.respond(self.place.revision, WatchFields { watch_id: NO_WATCHER, ..Default::default() });
         }
     }
 }

@@ -257,7 +257,7 @@ fn messages<M: Message + Json>(body: &[u8]) -> Result<Vec<Bytes>, Status> {
 fn lines<M: Message + Default + Json + 'static>(frames: Frames) -> Response<Body> {
     let chunks = frames.map(|frames| {
         let mut out = String::new();
-        let mut say = |value: Value| {
+        let mut emit = |value: Value| {
             out.push_str(&value.to_string());
             out.push('\n');
         };
@@ -267,12 +267,12 @@ fn lines<M: Message + Default + Json + 'static>(frames: Frames) -> Response<Body
                     let len = u32::from_be_bytes([frames[1], frames[2], frames[3], frames[4]]) as usize;
                     let frame = frames.split_to(PREFIX + len);
                     match as_json::<M>(&frame[PREFIX..]) {
-                        Ok(value) => say(json!({"result": value})),
-                        Err(status) => say(json!({"error": error_json(&status)})),
+                        Ok(value) => emit(json!({"result": value})),
+                        Err(status) => emit(json!({"error": error_json(&status)})),
                     }
                 }
             }
-            Err(status) => say(json!({"error": error_json(&status)})),
+            Err(status) => emit(json!({"error": error_json(&status)})),
         }
         Bytes::from(out)
     });

@@ -30,7 +30,7 @@ pub struct Tls {
 }
 
 /// How often the files are looked at, at most.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The server's TLS configuration, with client certificate verification if required.
 pub fn config(tls: &Tls, access: &Access) -> Result<rustls::ServerConfig> {
@@ -92,16 +92,18 @@ pub fn client_config(certificate: &Path, key: &Path, ca: Option<&Path>) -> Resul
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?;
     let builder = match ca {
         Some(path) => builder.with_root_certificates(authorities(path)?),
-        None => builder.dangerous().with_custom_certificate_verifier(Arc::new(Anybody(provider))),
+        None => {
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
+        }
     };
     Ok(builder.with_client_cert_resolver(Arc::new(Reloaded::new(certificate, key)?)))
 }
 
 /// Accepts any certificate, for members with self-signed ones.
 #[derive(Debug)]
-struct Anybody(Arc<CryptoProvider>);
+struct AcceptAnyCertificate(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for Anybody {
+impl ServerCertVerifier for AcceptAnyCertificate {
     fn verify_server_cert(
         &self,
         _: &CertificateDer<'_>,
@@ -154,13 +156,14 @@ struct Reloaded {
 struct Held {
     pair: Arc<CertifiedKey>,
     modified: [Option<SystemTime>; 2],
-    looked: Instant,
+    last_checked: Instant,
 }
 
 impl Reloaded {
     fn new(certificate: &Path, key: &Path) -> Result<Reloaded> {
         let pair = load(certificate, key)?;
-        let held = Held { pair, modified: [modified(certificate), modified(key)], looked: Instant::now() };
+        let held =
+            Held { pair, modified: [modified(certificate), modified(key)], last_checked: Instant::now() };
         Ok(Reloaded { certificate: certificate.to_owned(), key: key.to_owned(), held: Mutex::new(held) })
     }
 }
@@ -200,8 +203,8 @@ impl ResolvesClientCert for Reloaded {
 impl Reloaded {
     fn newest(&self) -> Arc<CertifiedKey> {
         let mut held = self.held.lock();
-        if held.looked.elapsed() >= LOOK_INTERVAL {
-            held.looked = Instant::now();
+        if held.last_checked.elapsed() >= RELOAD_INTERVAL {
+            held.last_checked = Instant::now();
             let now = [modified(&self.certificate), modified(&self.key)];
             if now != held.modified {
                 match load(&self.certificate, &self.key) {

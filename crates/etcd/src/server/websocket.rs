@@ -24,11 +24,11 @@ const MESSAGES_MAX: usize = 16;
 const BEARER: &str = "Bearer";
 
 pub fn is_asked_for(headers: &HeaderMap) -> bool {
-    let says = |name: header::HeaderName, word: &str| {
+    let header_contains = |name: header::HeaderName, word: &str| {
         let values = headers.get_all(name).into_iter().filter_map(|v| v.to_str().ok());
         values.flat_map(|v| v.split(',')).any(|v| v.trim().eq_ignore_ascii_case(word))
     };
-    says(header::UPGRADE, "websocket") && says(header::CONNECTION, "upgrade")
+    header_contains(header::UPGRADE, "websocket") && header_contains(header::CONNECTION, "upgrade")
 }
 
 /// The token of `Sec-WebSocket-Protocol: Bearer, TOKEN`.

@@ -8,7 +8,7 @@ use etcd::{Engine, Put};
 use futures::StreamExt;
 use storage::{Change, Error, Event, Expect, KeyRange, RangeRequest, Store, WriteOutcome, WriteRequest};
 
-use crate::cluster::{Cluster, PATIENCE};
+use crate::cluster::{CALL_TIMEOUT, Cluster};
 use crate::history::{Action, History, Outcome};
 
 const KEYS: u64 = 4;
@@ -28,7 +28,7 @@ where
         life.wake().await?;
         Some(answer)
     };
-    tokio::time::timeout(2 * PATIENCE, requested).await.ok().flatten()
+    tokio::time::timeout(2 * CALL_TIMEOUT, requested).await.ok().flatten()
 }
 
 /// Reads and writes a few keys until the history ends.

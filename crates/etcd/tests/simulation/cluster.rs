@@ -20,7 +20,7 @@ const TICK: Duration = Duration::from_millis(20);
 const ELECTION_TICKS: usize = 10;
 const FIRST: [u64; 3] = [1, 2, 3];
 /// How long clients and changes of the members wait.
-pub const PATIENCE: Duration = Duration::from_secs(2);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What goes wrong.
 #[derive(Clone, Copy, Debug)]
@@ -87,11 +87,11 @@ fn record(id: u64) -> Record {
 }
 
 async fn succeeds(change: impl Future<Output = Result<(), Error>>) -> bool {
-    matches!(tokio::time::timeout(PATIENCE, change).await, Ok(Ok(())))
+    matches!(tokio::time::timeout(CALL_TIMEOUT, change).await, Ok(Ok(())))
 }
 
 fn options() -> Options {
-    Options { tasks: true, read_timeout: PATIENCE, ..small() }
+    Options { tasks: true, read_timeout: CALL_TIMEOUT, ..small() }
 }
 
 impl Cluster {

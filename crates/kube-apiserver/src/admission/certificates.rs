@@ -36,7 +36,7 @@ pub(super) fn subject(object: &Value) -> Option<Subject> {
 fn may(context: &Context, request: &AdmissionRequest<'_>, verb: &str, signer: &str) -> bool {
     let domain = signer.split_once('/').map(|(d, _)| format!("{d}/*"));
     [Some(signer.to_owned()), domain].into_iter().flatten().any(|name| {
-        let asks = RequestInfo {
+        let access_request = RequestInfo {
             verb: verb.into(),
             is_resource: true,
             group: GROUP.into(),
@@ -45,7 +45,7 @@ fn may(context: &Context, request: &AdmissionRequest<'_>, verb: &str, signer: &s
             name,
             ..RequestInfo::default()
         };
-        context.authorizers.decide_now(request.user, &asks).is_allowed()
+        context.authorizers.decide_now(request.user, &access_request).is_allowed()
     })
 }
 
@@ -94,8 +94,8 @@ pub(super) fn signing(context: &Context, request: &mut AdmissionRequest<'_>) -> 
 
 pub(super) fn subject_restriction(_: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
-    let asks = creates(request, GROUP, "certificatesigningrequests");
-    if !asks || request.object["spec"]["signerName"] != CLIENT {
+    let creates_csr = creates(request, GROUP, "certificatesigningrequests");
+    if !creates_csr || request.object["spec"]["signerName"] != CLIENT {
         return Ok(());
     }
     let Some(subject) = subject(request.object) else {

@@ -108,7 +108,7 @@ pub fn condition(source: &str) -> Compiled {
 }
 
 /// The CEL variables of an admission request.
-pub(super) struct Seen {
+pub(super) struct RequestVariables {
     pub object: Value,
     old: Value,
     request: Value,
@@ -117,12 +117,12 @@ pub(super) struct Seen {
     request_resource: Check,
 }
 
-impl Seen {
+impl RequestVariables {
     pub fn new(
         context: &Context,
         presented: &Presented,
         request: &AdmissionRequest<'_>,
-    ) -> Result<Seen, Status> {
+    ) -> Result<RequestVariables, Status> {
         let kind = |version: &str| json!({"group": request.group, "version": version, "kind": request.kind});
         let resource =
             |version: &str| json!({"group": request.group, "version": version, "resource": request.resource});
@@ -149,7 +149,7 @@ impl Seen {
             context.objects.get("", "namespaces", "", request.namespace)
         };
         let old = request.old_object.map(|o| request.versions.present(o, presented)).transpose()?;
-        Ok(Seen {
+        Ok(RequestVariables {
             object: request.versions.present(request.object, presented)?,
             old: old.unwrap_or(Value::Null),
             request: described,
@@ -230,10 +230,10 @@ pub fn all_hold(
     presented: &Presented,
     request: &AdmissionRequest<'_>,
 ) -> Result<bool, String> {
-    let seen = Seen::new(context, presented, request).map_err(|status| status.message)?;
+    let activation = RequestVariables::new(context, presented, request).map_err(|status| status.message)?;
     let conditions = conditions.as_array().into_iter().flatten().map(|c| {
         let source = c["expression"].as_str().unwrap_or_default();
         (source, condition(source))
     });
-    hold(conditions, &seen.variables())
+    hold(conditions, &activation.variables())
 }

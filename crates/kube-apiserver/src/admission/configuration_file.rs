@@ -64,11 +64,11 @@ impl PluginSettings {
 
 /// The version and kind of a plugin's configuration.
 pub(super) fn check_kind(value: &Value, group: &str, kind: &str) -> Result<()> {
-    let (version, said) = (value["apiVersion"].as_str().unwrap_or_default(), value["kind"].as_str());
+    let (version, declared_kind) = (value["apiVersion"].as_str().unwrap_or_default(), value["kind"].as_str());
     ensure!(
-        said == Some(kind) && version.split('/').next() == Some(group),
+        declared_kind == Some(kind) && version.split('/').next() == Some(group),
         "no kind {:?} is registered for version {version:?}",
-        said.unwrap_or_default()
+        declared_kind.unwrap_or_default()
     );
     Ok(())
 }

@@ -39,7 +39,7 @@ pub(super) fn admit(context: &Context, request: &mut AdmissionRequest<'_>) -> Re
 
 fn decide(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {
     let operation = request.operation;
-    let say = |text: String| Err(refuse(request, text));
+    let deny = |text: String| Err(refuse(request, text));
     let pod_on_node = |name: &str| -> Result<bool, Status> {
         let pod = context.objects.get("", "pods", request.namespace, name);
         let pod = pod.ok_or_else(|| failure::not_found("", "pods", name))?;
@@ -52,9 +52,9 @@ fn decide(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Resu
                 if pod_on_node(request.name)? {
                     return Ok(());
                 }
-                say(format!("node {node:?} can only delete pods with spec.nodeName set to itself"))
+                deny(format!("node {node:?} can only delete pods with spec.nodeName set to itself"))
             }
-            _ => say(format!(
+            _ => deny(format!(
                 "unexpected operation {:?}, node {node:?} can only create and delete mirror pods",
                 super::matching::operation_name(operation)
             )),
@@ -65,39 +65,39 @@ fn decide(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Resu
             if pod_on_node(name)? {
                 return Ok(());
             }
-            say(format!("node {node} can only evict pods with spec.nodeName set to itself"))
+            deny(format!("node {node} can only evict pods with spec.nodeName set to itself"))
         }
         ("", "pods", other) => {
-            say(format!("unexpected pod subresource {other:?}, only 'status' and 'eviction' are allowed"))
+            deny(format!("unexpected pod subresource {other:?}, only 'status' and 'eviction' are allowed"))
         }
         ("", "nodes", _) => own_node(node, request),
         ("", "persistentvolumeclaims", "status") if operation == Operation::Update => {
             claim_status(node, request)
         }
-        ("", "persistentvolumeclaims", _) => say("may only update PVC status".into()),
+        ("", "persistentvolumeclaims", _) => deny("may only update PVC status".into()),
         ("", "serviceaccounts", "token") if operation == Operation::Create => token(context, node, request),
         ("coordination.k8s.io", "leases", _) => {
             if request.namespace != "kube-node-lease" {
-                return say(format!(
+                return deny(format!(
                     "can only access leases in the \"kube-node-lease\" system namespace, not {:?}",
                     request.namespace
                 ));
             }
             if operation == Operation::Create && super::name(request) != node {
-                return say("can only access node lease with the same name as the requesting node".into());
+                return deny("can only access node lease with the same name as the requesting node".into());
             }
             Ok(())
         }
         ("storage.k8s.io", "csinodes", _) => {
             if operation == Operation::Create && super::name(request) != node {
-                return say("can only access CSINode with the same name as the requesting node".into());
+                return deny("can only access CSINode with the same name as the requesting node".into());
             }
             Ok(())
         }
         ("resource.k8s.io", "resourceslices", _) => {
             if operation == Operation::Create && request.object["spec"]["nodeName"] != node {
-                return say(
-                    "can only create ResourceSlice with the same NodeName as the requesting node".into()
+                return deny(
+                    "can only create ResourceSlice with the same NodeName as the requesting node".into(),
                 );
             }
             Ok(())
@@ -111,62 +111,62 @@ fn decide(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Resu
 
 fn pod_create(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {
     let pod = &*request.object;
-    let say = |text: String| Err(refuse(request, text));
+    let deny = |text: String| Err(refuse(request, text));
     if !is_mirror_pod(pod) {
-        return say(format!(
+        return deny(format!(
             "pod does not have \"kubernetes.io/config.mirror\" annotation, node {node:?} can only create mirror pods"
         ));
     }
     if pod["spec"]["nodeName"] != node {
-        return say(format!("node {node:?} can only create pods with spec.nodeName set to itself"));
+        return deny(format!("node {node:?} can only create pods with spec.nodeName set to itself"));
     }
     let owners: Vec<&Value> = items(&pod["metadata"], "ownerReferences").collect();
     let owner = match owners.as_slice() {
         [] => {
-            return say(format!("node {node:?} can only create pods with an owner reference set to itself"));
+            return deny(format!("node {node:?} can only create pods with an owner reference set to itself"));
         }
         [one] => *one,
         _ => {
-            return say(format!(
+            return deny(format!(
                 "node {node:?} can only create pods with a single owner reference set to itself"
             ));
         }
     };
     if owner["apiVersion"] != "v1" || owner["kind"] != "Node" || owner["name"] != node {
-        return say(format!("node {node:?} can only create pods with an owner reference set to itself"));
+        return deny(format!("node {node:?} can only create pods with an owner reference set to itself"));
     }
     if owner["controller"] != true {
-        return say(format!(
+        return deny(format!(
             "node {node:?} can only create pods with a controller owner reference set to itself"
         ));
     }
     if owner["blockOwnerDeletion"] == true {
-        return say(format!("node {node:?} must not set blockOwnerDeletion on an owner reference"));
+        return deny(format!("node {node:?} must not set blockOwnerDeletion on an owner reference"));
     }
     let own = context.objects.get("", "nodes", "", node);
     let own = own.ok_or_else(|| failure::not_found("", "nodes", node))?;
     let uid = owner["uid"].as_str().unwrap_or_default();
     if uid != own.uid() {
-        return say(format!("node {node} UID mismatch: expected {uid} got {}", own.uid()));
+        return deny(format!("node {node} UID mismatch: expected {uid} got {}", own.uid()));
     }
     Ok(())
 }
 
 fn pod_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {
     let old = request.old_object.unwrap_or(&Value::Null);
-    let say = |text: String| Err(refuse(request, text));
+    let deny = |text: String| Err(refuse(request, text));
     if old["spec"]["nodeName"] != node {
-        return say(format!(
+        return deny(format!(
             "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
         ));
     }
     let labels = |v: &Value| v["metadata"]["labels"].as_object().cloned().unwrap_or_default();
     if labels(old) != labels(request.object) {
-        return say(format!("node {node:?} cannot update labels through pod status"));
+        return deny(format!("node {node:?} cannot update labels through pod status"));
     }
     let claims = |v: &Value| v["status"]["resourceClaimStatuses"].as_array().cloned().unwrap_or_default();
     if claims(old) != claims(request.object) {
-        return say(format!("node {node:?} cannot update resource claim statues"));
+        return deny(format!("node {node:?} cannot update resource claim statues"));
     }
     Ok(())
 }
@@ -187,10 +187,10 @@ fn may_label(key: &str) -> bool {
 }
 
 fn own_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {
-    let say = |text: String| Err(refuse(request, text));
+    let deny = |text: String| Err(refuse(request, text));
     let requested = super::name(request);
     if requested != node {
-        return say(format!("node {node:?} is not allowed to modify node {requested:?}"));
+        return deny(format!("node {node:?} is not allowed to modify node {requested:?}"));
     }
     let empty = Value::Null;
     let old = match request.operation {
@@ -211,7 +211,7 @@ fn own_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {
     changed.dedup();
     if request.operation == Operation::Create {
         if !changed.is_empty() {
-            return say(format!(
+            return deny(format!(
                 "node {node:?} is not allowed to set the following labels: {}",
                 changed.join(", ")
             ));
@@ -220,13 +220,13 @@ fn own_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {
     }
     let list = |v: &Value| v.as_array().cloned().unwrap_or_default();
     if list(&request.object["spec"]["taints"]) != list(&old["spec"]["taints"]) {
-        return say(format!("node {node:?} is not allowed to modify taints"));
+        return deny(format!("node {node:?} is not allowed to modify taints"));
     }
     if list(&request.object["metadata"]["ownerReferences"]) != list(&old["metadata"]["ownerReferences"]) {
-        return say(format!("node {node:?} is not allowed to modify ownerReferences"));
+        return deny(format!("node {node:?} is not allowed to modify ownerReferences"));
     }
     if !changed.is_empty() {
-        return say(format!("is not allowed to modify labels: {}", changed.join(", ")));
+        return deny(format!("is not allowed to modify labels: {}", changed.join(", ")));
     }
     Ok(())
 }
@@ -258,39 +258,39 @@ fn claim_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status
 }
 
 fn token(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {
-    let say = |text: &str| Err(refuse(request, text));
+    let deny = |text: &str| Err(refuse(request, text));
     let spec = &request.object["spec"];
     let bound = &spec["boundObjectRef"];
     let text = |field: &str| bound[field].as_str().unwrap_or_default();
     if text("apiVersion") != "v1" || text("kind") != "Pod" || text("name").is_empty() {
-        return say("node requested token not bound to a pod");
+        return deny("node requested token not bound to a pod");
     }
     if text("uid").is_empty() {
-        return say("node requested token with a pod binding without a uid");
+        return deny("node requested token with a pod binding without a uid");
     }
     let pod = context.objects.get("", "pods", request.namespace, text("name"));
     let pod = pod.ok_or_else(|| failure::not_found("", "pods", text("name")))?;
     if pod.uid() != text("uid") {
-        return say(&format!(
+        return deny(&format!(
             "the UID in the bound object reference ({}) does not match the UID in record. The object might have been \
              deleted and then recreated",
             text("uid")
         ));
     }
     if pod.attributes.field("spec.nodeName") != Some(node) {
-        return say("node requested token bound to a pod scheduled on a different node");
+        return deny("node requested token bound to a pod scheduled on a different node");
     }
     let audiences: Vec<&str> = items(spec, "audiences").filter_map(Value::as_str).collect();
     let audience = match audiences.as_slice() {
         [] => "",
         [one] => one,
-        _ => return say("node may only request 0 or 1 audiences"),
+        _ => return deny("node may only request 0 or 1 audiences"),
     };
     let pod: Value = serde_json::from_slice(&pod.body).unwrap_or_default();
     if refers_to_audience(context, &pod, audience) {
         return Ok(());
     }
-    let asks = RequestInfo {
+    let access_request = RequestInfo {
         verb: "request-serviceaccounts-token-audience".into(),
         is_resource: true,
         version: "v1".into(),
@@ -299,10 +299,10 @@ fn token(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Resul
         name: request.name.into(),
         ..RequestInfo::default()
     };
-    if context.authorizers.decide_now(request.user, &asks).is_allowed() {
+    if context.authorizers.decide_now(request.user, &access_request).is_allowed() {
         return Ok(());
     }
-    say(&format!(
+    deny(&format!(
         "audience {audience:?} not found in pod spec volume, {} is not authorized to request tokens for this audience",
         request.user.name
     ))

@@ -18,8 +18,8 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
     if new == old {
         return Ok(());
     }
-    let asks = |verb: &str, group: &str, resource: &str, sub: &str, namespace: &str, name: &str| {
-        let asks = RequestInfo {
+    let authorized = |verb: &str, group: &str, resource: &str, sub: &str, namespace: &str, name: &str| {
+        let access_request = RequestInfo {
             verb: verb.into(),
             is_resource: true,
             group: group.into(),
@@ -30,9 +30,10 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
             name: name.into(),
             ..RequestInfo::default()
         };
-        context.authorizers.decide_now(request.user, &asks).is_allowed()
+        context.authorizers.decide_now(request.user, &access_request).is_allowed()
     };
-    let may_delete = asks("delete", request.group, request.resource, "", request.namespace, request.name);
+    let may_delete =
+        authorized("delete", request.group, request.resource, "", request.namespace, request.name);
     if request.operation == Operation::Update && !may_delete {
         return Err(refuse(request, "cannot set an ownerRef on a resource you can't delete: , <nil>"));
     }
@@ -42,7 +43,7 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
         let known = resources::find_kind(group, version, text("kind"));
         let Some(known) = known else { continue };
         let namespace = if known.namespaced { request.namespace } else { "" };
-        if !asks("update", group, known.resource, "finalizers", namespace, text("name")) {
+        if !authorized("update", group, known.resource, "finalizers", namespace, text("name")) {
             return Err(refuse(
                 request,
                 "cannot set blockOwnerDeletion if an ownerReference refers to a resource you can't set finalizers on: \

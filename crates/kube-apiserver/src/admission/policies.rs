@@ -12,7 +12,7 @@ use arc_swap::ArcSwapOption;
 use serde_json::{Value, json};
 
 use self::compiled::{Evaluation, Expressions, Known, Validation};
-use super::conditions::{Seen, hold};
+use super::conditions::{RequestVariables, hold};
 use super::matching;
 use super::{Context, items, refuse};
 use crate::interfaces::{AdmissionRequest, Presented};
@@ -246,8 +246,8 @@ fn uses<'a>(
     Ok((!out.is_empty()).then_some((presented, out)))
 }
 
-fn conditions_hold(policy: &Policy, seen: &expression::Variables<'_>) -> Result<bool, String> {
-    hold(policy.expressions.conditions.iter().map(|c| (c.source.as_str(), c.program.clone())), seen)
+fn conditions_hold(policy: &Policy, activation: &expression::Variables<'_>) -> Result<bool, String> {
+    hold(policy.expressions.conditions.iter().map(|c| (c.source.as_str(), c.program.clone())), activation)
 }
 
 pub struct Policies {
@@ -288,7 +288,7 @@ impl Policies {
                     continue;
                 }
             };
-            let seen = Seen::new(context, &presented, request)?;
+            let activation = RequestVariables::new(context, &presented, request)?;
             let mut annotations = Annotations::new();
             for used in &uses {
                 let params = match &used.params {
@@ -303,7 +303,7 @@ impl Policies {
                     }
                 };
                 for params in params {
-                    let mut variables = seen.variables();
+                    let mut variables = activation.variables();
                     variables.set("params", expression::Value::from_json(params, None));
                     let findings = match conditions_hold(policy, &variables) {
                         Ok(false) => continue,
@@ -422,8 +422,9 @@ fn apply(
 ) -> Result<bool, String> {
     let before = request.object.clone();
     for (i, mutation) in policy.expressions.mutations.iter().enumerate() {
-        let seen = Seen::new(context, presented, request).map_err(|status| status.message)?;
-        let mut variables = seen.variables();
+        let activation =
+            RequestVariables::new(context, presented, request).map_err(|status| status.message)?;
+        let mut variables = activation.variables();
         variables.set("params", expression::Value::from_json(params, None));
         if i == 0 && !conditions_hold(policy, &variables)? {
             return Ok(false);
@@ -433,9 +434,9 @@ fn apply(
         let value = value.to_json().map_err(|why| why.to_string())?;
         let patched = if mutation.json_patch {
             let operations = serde_json::to_vec(&value).map_err(|e| e.to_string())?;
-            patch::json_patch(&seen.object, &operations).map_err(|e| e.message)?
+            patch::json_patch(&activation.object, &operations).map_err(|e| e.message)?
         } else {
-            merged(&seen.object, value, presented)?
+            merged(&activation.object, value, presented)?
         };
         *request.object =
             request.versions.restore(&patched, request.object).map_err(|status| status.message)?;

@@ -28,8 +28,8 @@ use transport::Transport;
 
 pub const GROUP: &str = "apiregistration.k8s.io";
 /// Extension servers are looked at this often, and whenever what leads to them changes.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
-const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
+const SYNC_INTERVAL: Duration = Duration::from_secs(30);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const REST: Duration = Duration::from_millis(500);
 const DISCOVERY_BYTES_MAX: usize = 8 << 20;
 
@@ -185,7 +185,7 @@ impl Aggregator {
         loop {
             services.mark_unchanged();
             slices.mark_unchanged();
-            let remote = self.look(&*objects, &*writer, &clock).await;
+            let remote = self.sync_services(&*objects, &*writer, &clock).await;
             let again = async {
                 if !remote {
                     return services.changed().await.is_ok();
@@ -193,7 +193,7 @@ impl Aggregator {
                 let changed = tokio::select! {
                     r = services.changed() => r.is_ok(),
                     r = slices.changed() => r.is_ok(),
-                    () = tokio::time::sleep(LOOK_EVERY) => true,
+                    () = tokio::time::sleep(SYNC_INTERVAL) => true,
                 };
                 tokio::time::sleep(REST).await;
                 changed
@@ -206,7 +206,7 @@ impl Aggregator {
     }
 
     /// Reads what every extension server serves and writes the conditions. Whether there are any.
-    async fn look(&self, objects: &dyn Objects, writer: &dyn Writer, clock: &Clock) -> bool {
+    async fn sync_services(&self, objects: &dyn Objects, writer: &dyn Writer, clock: &Clock) -> bool {
         let mut found: Vec<Version> = Vec::new();
         let before = self.known();
         let mut seen: HashSet<String> = HashSet::new();
@@ -306,7 +306,7 @@ impl Aggregator {
             let list: Value = serde_json::from_slice(&body).map_err(|e| format!("{path}: {e}"))?;
             Ok(list["resources"].as_array().cloned().unwrap_or_default())
         };
-        match tokio::time::timeout(LOOK_TIMEOUT, fetch).await {
+        match tokio::time::timeout(PROBE_TIMEOUT, fetch).await {
             Ok(result) => result,
             Err(_) => Err(format!("failing or missing response from {path}: context deadline exceeded")),
         }

@@ -246,7 +246,7 @@ impl ServiceAllocators {
     async fn delete_address(&self, ip: IpAddr) {
         match self.writer.delete(NETWORKING, "ipaddresses", "", &ip.to_string()).await {
             Err(status) if status.code != 404 => {
-                tracing::warn!(%ip, error = %status, "the IPAddress object of a released cluster IP stays");
+                tracing::warn!(%ip, error = %status, "could not delete the IPAddress object of a released cluster IP");
             }
             _ => {}
         }

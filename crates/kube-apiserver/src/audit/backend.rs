@@ -48,7 +48,7 @@ impl Errors {
 
     fn report(&self, plugin: &str, events: usize, why: &str) {
         self.0.add(&[plugin], events as f64);
-        tracing::error!(plugin, events, why, "audit events could not be kept");
+        tracing::error!(plugin, events, why, "could not write audit events");
     }
 }
 

@@ -130,15 +130,15 @@ fn service_account(name: &str) -> Option<(&str, &str)> {
 }
 
 /// Runs authorization checks for the impersonating user.
-struct Asking<'a> {
+struct AccessCheck<'a> {
     authorizer: &'a dyn Authorizer,
     requestor: UserInfo,
     mode: Mode,
     families: &'a Families,
 }
 
-impl Asking<'_> {
-    async fn ask(&self, request: &RequestInfo) -> Result<(), Status> {
+impl AccessCheck<'_> {
+    async fn require(&self, request: &RequestInfo) -> Result<(), Status> {
         let started = Instant::now();
         let decision = self.authorizer.authorize(&self.requestor, request).await;
         let allowed = if decision == Decision::Allow { "allowed" } else { "denied" };
@@ -194,9 +194,9 @@ impl Asking<'_> {
                 groups = Some(vec![all, format!("system:serviceaccounts:{namespace}")]);
             }
         }
-        self.ask(&name).await?;
+        self.require(&name).await?;
         if !target.uid.is_empty() {
-            self.ask(&self.part(false, "uids", &target.uid)).await?;
+            self.require(&self.part(false, "uids", &target.uid)).await?;
         }
         self.groups(&target.groups).await?;
         self.extra(&target.extra).await?;
@@ -213,11 +213,11 @@ impl Asking<'_> {
             let why = "impersonating the system:masters group is not allowed";
             return Err(self.refuse(&part(SYSTEM_MASTERS), why));
         }
-        if constrained && groups.len() >= MANY && self.ask(&part("*")).await.is_ok() {
+        if constrained && groups.len() >= MANY && self.require(&part("*")).await.is_ok() {
             return Ok(());
         }
         for group in groups {
-            self.ask(&part(group)).await?;
+            self.require(&part(group)).await?;
         }
         Ok(())
     }
@@ -232,13 +232,13 @@ impl Asking<'_> {
                 return Err(self.refuse(&part("", ""), &why));
             }
             let many = extra.len() >= MANY || extra.values().map(Vec::len).sum::<usize>() >= MANY;
-            if many && self.ask(&part("*", "*")).await.is_ok() {
+            if many && self.require(&part("*", "*")).await.is_ok() {
                 return Ok(());
             }
         }
         for (key, values) in extra {
             for value in values {
-                self.ask(&part(key, value)).await?;
+                self.require(&part(key, value)).await?;
             }
         }
         Ok(())
@@ -311,12 +311,12 @@ async fn by(
         let keys = user.extra.keys().cloned().collect();
         requestor.extra = BTreeMap::from([(NODE_KEYS.to_owned(), keys)]);
     }
-    let asking = Asking { authorizer, requestor, mode, families };
+    let access_check = AccessCheck { authorizer, requestor, mode, families };
     if mode.is_constrained() {
         let verb = format!("impersonate-on:{}:{}", mode.name(), request.verb);
-        asking.ask(&RequestInfo { verb, ..request.clone() }).await?;
+        access_check.require(&RequestInfo { verb, ..request.clone() }).await?;
     }
-    let groups = asking.become_user(target).await?;
+    let groups = access_check.become_user(target).await?;
     let mut target = target.clone();
     if let Some(groups) = groups {
         target.groups = groups;

@@ -16,7 +16,7 @@ use crate::tokens::claims::Reference;
 use crate::tokens::{Claims, KeySet};
 
 /// How many verified tokens are remembered; the whole memory is dropped when it is full.
-const REMEMBERED_MAX: usize = 10_000;
+const CACHE_ENTRIES_MAX: usize = 10_000;
 /// Clocks may differ by this much, and what is being deleted keeps its tokens this long.
 const LEEWAY_SECONDS: i64 = 60;
 
@@ -66,7 +66,7 @@ impl ServiceAccounts {
                 let Some(claims) = Claims::verify(token, &self.issuers, &self.keys)? else { return Ok(None) };
                 let claims = Arc::new(claims);
                 let mut verified = self.verified.lock();
-                if verified.len() >= REMEMBERED_MAX {
+                if verified.len() >= CACHE_ENTRIES_MAX {
                     verified.clear();
                 }
                 verified.insert(digest, claims.clone());

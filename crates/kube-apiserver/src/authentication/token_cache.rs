@@ -12,14 +12,14 @@ use parking_lot::Mutex;
 use ring::hmac;
 
 use crate::metrics::{Families, Family};
-use crate::remembered::Remembered;
+use crate::remembered::TtlCache;
 
 /// The user and the requested audiences that the token is valid for; `None` for an unknown token; or why the check
 /// failed.
 pub type Outcome = Result<Option<(UserInfo, Vec<String>)>, String>;
 
 /// Tokens that are remembered.
-const REMEMBERED_MAX: usize = 32_768;
+const CACHE_ENTRIES_MAX: usize = 32_768;
 /// How long a look-up may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -31,8 +31,8 @@ pub struct TokenCache {
     failure_ttl: Duration,
     /// Keeps tokens out of memory, and what clients send from choosing where it is kept.
     key: hmac::Key,
-    known: Remembered<Digest, Outcome>,
-    asking: Mutex<HashMap<Digest, Lookup>>,
+    known: TtlCache<Digest, Outcome>,
+    in_flight: Mutex<HashMap<Digest, Lookup>>,
     requests: Arc<Family>,
     fetches: Arc<Family>,
 }
@@ -51,8 +51,8 @@ impl TokenCache {
             success_ttl,
             failure_ttl,
             key: hmac::Key::new(hmac::HMAC_SHA256, &secret),
-            known: Remembered::new(REMEMBERED_MAX, clock),
-            asking: Mutex::default(),
+            known: TtlCache::new(CACHE_ENTRIES_MAX, clock),
+            in_flight: Mutex::default(),
             requests: families.counter(
                 "authentication_token_cache_request_total",
                 "Tokens that were looked for in the cache.",
@@ -93,7 +93,7 @@ impl TokenCache {
         }
         self.requests.inc(&["miss"]);
         let lookup = {
-            let mut asking = self.asking.lock();
+            let mut in_flight = self.in_flight.lock();
             let fresh = || {
                 let bounded = tokio::time::timeout(LOOKUP_TIMEOUT, look_up());
                 bounded
@@ -101,7 +101,7 @@ impl TokenCache {
                     .boxed()
                     .shared()
             };
-            asking.entry(digest).or_insert_with(fresh).clone()
+            in_flight.entry(digest).or_insert_with(fresh).clone()
         };
         let forget = Forget { cache: self, digest, lookup: lookup.clone() };
         let outcome = lookup.await;
@@ -132,10 +132,10 @@ struct Forget<'a> {
 impl Forget<'_> {
     /// Takes it out; whether it was still there.
     fn is_first(&self) -> bool {
-        let mut asking = self.cache.asking.lock();
-        let ours = asking.get(&self.digest).is_some_and(|l| l.ptr_eq(&self.lookup));
+        let mut in_flight = self.cache.in_flight.lock();
+        let ours = in_flight.get(&self.digest).is_some_and(|l| l.ptr_eq(&self.lookup));
         if ours {
-            asking.remove(&self.digest);
+            in_flight.remove(&self.digest);
         }
         ours
     }
@@ -196,6 +196,6 @@ mod tests {
             assert!(cache.get("e", &x, look_up(Err("no".into()))).await.is_err());
             assert_eq!(calls.load(Ordering::SeqCst), before + 1);
         }
-        assert!(cache.asking.lock().is_empty());
+        assert!(cache.in_flight.lock().is_empty());
     }
 }

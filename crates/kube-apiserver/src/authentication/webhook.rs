@@ -89,11 +89,11 @@ impl Client {
 /// What an answer says of a token for `audiences`.
 fn read(answer: &Value, api_version: &str, audiences: &[String], implicit: &[String]) -> Outcome {
     if answer["kind"] != "TokenReview" || answer["apiVersion"] != api_version {
-        let said = |name: &str| answer[name].as_str().unwrap_or_default().to_owned();
+        let text_field = |name: &str| answer[name].as_str().unwrap_or_default().to_owned();
         return Err(format!(
             "the webhook answered with {:?} of {:?}, not with a TokenReview of {api_version:?}",
-            said("kind"),
-            said("apiVersion")
+            text_field("kind"),
+            text_field("apiVersion")
         ));
     }
     let texts = |value: &Value| -> Vec<String> {

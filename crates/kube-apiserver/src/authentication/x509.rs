@@ -16,7 +16,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::metrics::{Families, Timer};
 
 /// How many verified leaves are remembered; the whole memory is dropped when it is full.
-const REMEMBERED_MAX: usize = 4096;
+const CACHE_ENTRIES_MAX: usize = 4096;
 const UID_OID: &str = "1.3.6.1.4.1.57683.2";
 
 /// The subjects of the certificates in CA bundles.
@@ -54,7 +54,7 @@ impl Verifier {
     }
 }
 
-struct Remembered {
+struct CacheEntry {
     user: UserInfo,
     expires: i64,
 }
@@ -63,7 +63,7 @@ struct Remembered {
 pub struct ClientCertificates {
     verifier: Verifier,
     clock: Clock,
-    remembered: Mutex<HashMap<[u8; 32], Remembered>>,
+    cache: Mutex<HashMap<[u8; 32], CacheEntry>>,
     left: Arc<Timer>,
 }
 
@@ -82,14 +82,14 @@ impl ClientCertificates {
             LEFT,
         );
         let left = left.timer(&[]);
-        Ok(ClientCertificates { verifier: Verifier::new(ca_pem)?, clock, remembered: Mutex::default(), left })
+        Ok(ClientCertificates { verifier: Verifier::new(ca_pem)?, clock, cache: Mutex::default(), left })
     }
 
     pub fn user(&self, chain: &[Vec<u8>]) -> Result<UserInfo, String> {
         let leaf = chain.first().ok_or("no certificate")?;
         let fingerprint = fingerprint(leaf);
         let now = self.clock.now().as_second();
-        if let Some(known) = self.remembered.lock().get(&fingerprint)
+        if let Some(known) = self.cache.lock().get(&fingerprint)
             && now < known.expires
         {
             self.observe_expiry(known.expires - now);
@@ -98,11 +98,11 @@ impl ClientCertificates {
         self.verifier.verify(chain, &self.clock)?;
         let (user, expires) = read(leaf, &fingerprint)?;
         self.observe_expiry(expires - now);
-        let mut remembered = self.remembered.lock();
-        if remembered.len() >= REMEMBERED_MAX {
-            remembered.clear();
+        let mut cache = self.cache.lock();
+        if cache.len() >= CACHE_ENTRIES_MAX {
+            cache.clear();
         }
-        remembered.insert(fingerprint, Remembered { user: user.clone(), expires });
+        cache.insert(fingerprint, CacheEntry { user: user.clone(), expires });
         Ok(user)
     }
 }

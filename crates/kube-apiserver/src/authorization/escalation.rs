@@ -28,7 +28,7 @@ fn aggregates(role: &Value) -> bool {
     role["aggregationRule"]["clusterRoleSelectors"].as_array().is_some_and(|s| !s.is_empty())
 }
 
-fn asks(verb: &str, resource: &str, name: &str, namespace: &str) -> RequestInfo {
+fn access_request(verb: &str, resource: &str, name: &str, namespace: &str) -> RequestInfo {
     RequestInfo {
         verb: verb.into(),
         is_resource: true,
@@ -67,7 +67,7 @@ pub fn check(chain: &Chain, request: &AdmissionRequest<'_>) -> Result<(), Status
     let (user, object) = (request.user, &*request.object);
     match request.resource {
         "roles" | "clusterroles" => {
-            let escalate = asks("escalate", request.resource, request.name, request.namespace);
+            let escalate = access_request("escalate", request.resource, request.name, request.namespace);
             if chain.decide_now(user, &escalate).is_allowed() {
                 return Ok(());
             }
@@ -86,7 +86,10 @@ pub fn check(chain: &Chain, request: &AdmissionRequest<'_>) -> Result<(), Status
         "rolebindings" | "clusterrolebindings" => {
             let role: RoleRef = serde_json::from_value(object["roleRef"].clone()).unwrap_or_default();
             let resource = if role.kind == "ClusterRole" { "clusterroles" } else { "roles" };
-            if chain.decide_now(user, &asks("bind", resource, &role.name, request.namespace)).is_allowed() {
+            if chain
+                .decide_now(user, &access_request("bind", resource, &role.name, request.namespace))
+                .is_allowed()
+            {
                 return Ok(());
             }
             let Some(rules) = chain.rbac.role_rules(&role, request.namespace) else {

@@ -169,24 +169,24 @@ impl Chain {
         let watch = FileWatch::new(&path);
         let (this, tasks) = (self.clone(), context.tasks.clone());
         tasks.spawn(async move {
-            let mut seen = text;
+            let mut last_content = text;
             loop {
                 watch.changed().await;
                 let read = tokio::fs::read(watch.path()).await;
-                if read.as_ref().is_ok_and(|text| *text == seen) {
+                if read.as_ref().is_ok_and(|text| *text == last_content) {
                     continue;
                 }
                 let outcome = match read {
                     Ok(text) => {
-                        seen = text;
-                        this.replace(&seen, &context).await
+                        last_content = text;
+                        this.replace(&last_content, &context).await
                     }
                     Err(error) => Err(error.into()),
                 };
                 match outcome {
                     Ok(()) => {
                         tracing::info!("reloaded authorization config");
-                        reloads.succeeded(&seen);
+                        reloads.succeeded(&last_content);
                     }
                     Err(error) => {
                         tracing::error!(error = format!("{error:#}"), "reloading authorization config");
@@ -264,7 +264,7 @@ impl Chain {
         for step in &steps.steps {
             let opinion = match &step.kind {
                 Kind::Webhook(webhook) => webhook.authorize(user, request).await,
-                other => self.ask(other, user, request),
+                other => self.evaluate(other, user, request),
             };
             step.count(opinion.verdict);
             errors.extend(opinion.error.filter(|e| !e.is_empty()));
@@ -287,15 +287,15 @@ impl Chain {
 
     /// Synchronous [`Chain::decide`], for callers that cannot await: CEL expressions and some admission plugins.
     pub fn decide_now(&self, user: &UserInfo, request: &RequestInfo) -> Opinion {
-        let asking = self.decide(user, request);
+        let pending = self.decide(user, request);
         // Only webhooks take time.
         if self.steps.load().steps.iter().any(|s| matches!(s.kind, Kind::Webhook(_))) {
-            return tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(asking));
+            return tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(pending));
         }
-        asking.now_or_never().unwrap_or_default()
+        pending.now_or_never().unwrap_or_default()
     }
 
-    fn ask(&self, kind: &Kind, user: &UserInfo, request: &RequestInfo) -> Opinion {
+    fn evaluate(&self, kind: &Kind, user: &UserInfo, request: &RequestInfo) -> Opinion {
         match kind {
             Kind::AlwaysAllow => Opinion::new(Verdict::Allow, ""),
             Kind::AlwaysDeny => Opinion::new(Verdict::NoOpinion, "Everything is forbidden."),

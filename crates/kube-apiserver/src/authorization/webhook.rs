@@ -16,9 +16,9 @@ use crate::config_file;
 use crate::interfaces::RequestInfo;
 use crate::metrics::{Families, Family};
 use crate::outbound::{Backoff, Failure, Service};
-use crate::remembered::Remembered;
+use crate::remembered::TtlCache;
 
-const REMEMBERED_MAX: usize = 8192;
+const CACHE_ENTRIES_MAX: usize = 8192;
 /// Requests with names longer than this, taken together, are not remembered.
 const NAMES_BYTES_MAX: usize = 10_000;
 const BOUNDS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
@@ -35,7 +35,7 @@ pub struct Webhook {
     conditions: configuration::Compiled,
     authorized_ttl: Duration,
     unauthorized_ttl: Duration,
-    known: Remembered<String, Opinion>,
+    known: TtlCache<String, Opinion>,
     metrics: Metrics,
 }
 
@@ -116,13 +116,13 @@ impl Webhook {
             conditions,
             authorized_ttl,
             unauthorized_ttl,
-            known: Remembered::new(REMEMBERED_MAX, clock),
+            known: TtlCache::new(CACHE_ENTRIES_MAX, clock),
             metrics: Metrics::new(families),
         })
     }
 
     pub async fn authorize(&self, user: &UserInfo, request: &RequestInfo) -> Opinion {
-        match self.is_asked(user, request) {
+        match self.matches_conditions(user, request) {
             Ok(true) => {}
             Ok(false) => return Opinion::default(),
             Err(why) => return Opinion { verdict: self.on_failure, error: Some(why), ..Opinion::default() },
@@ -135,7 +135,7 @@ impl Webhook {
         let review = json!({"kind": "SubjectAccessReview", "apiVersion": self.api_version, "metadata": {},
             "spec": self.in_version(spec), "status": {"allowed": false}});
         let mut result = "success";
-        let answer = self.backoff.retry(|| self.ask(&review)).await;
+        let answer = self.backoff.retry(|| self.send_review(&review)).await;
         let answer =
             answer.and_then(|answer| self.read(&answer)).inspect_err(|failure| result = outcome(failure));
         let opinion = match answer {
@@ -156,7 +156,7 @@ impl Webhook {
         opinion
     }
 
-    async fn ask(&self, review: &Value) -> Result<Value, Failure> {
+    async fn send_review(&self, review: &Value) -> Result<Value, Failure> {
         let started = Instant::now();
         let answer = self.service.post(review, self.timeout).await;
         let result = answer.as_ref().err().map_or("success", outcome);
@@ -199,13 +199,13 @@ impl Webhook {
     }
 
     /// Whether the match conditions let the request through to the webhook.
-    fn is_asked(&self, user: &UserInfo, request: &RequestInfo) -> Result<bool, String> {
+    fn matches_conditions(&self, user: &UserInfo, request: &RequestInfo) -> Result<bool, String> {
         if self.conditions.is_empty() {
             return Ok(true);
         }
         let labels = ["Webhook", self.name.as_str()];
         let started = Instant::now();
-        let holds = hold(&self.conditions, &seen(user, request));
+        let holds = hold(&self.conditions, &activation(user, request));
         self.metrics.condition_seconds.took(&labels, started.elapsed());
         match &holds {
             Ok(true) => {}
@@ -257,7 +257,7 @@ fn hold(conditions: &configuration::Compiled, request: &Value) -> Result<bool, S
 }
 
 /// What match conditions see: every member, even those that say nothing.
-fn seen(user: &UserInfo, request: &RequestInfo) -> Value {
+fn activation(user: &UserInfo, request: &RequestInfo) -> Value {
     let mut out = json!({"user": user.name, "groups": user.groups, "uid": user.uid, "extra": user.extra});
     if request.is_resource {
         let mut resource = json!({"namespace": request.namespace, "verb": request.verb, "group": request.group,
@@ -397,7 +397,7 @@ mod tests {
             let compiled = configuration::compile(&conditions, &Path::root(), &mut errors);
             assert!(errors.is_empty(), "{errors:?}");
             let user = UserInfo { name: "u".into(), groups: vec!["g".into()], ..UserInfo::default() };
-            hold(&compiled, &seen(&user, &request()))
+            hold(&compiled, &activation(&user, &request()))
         };
         for (sources, want) in [
             (&["true"] as &[&str], Ok(true)),

@@ -185,7 +185,7 @@ impl Cache {
         let work = async {
             loop {
                 if let Err(error) = self.follow().await {
-                    tracing::warn!(%error, "watch cache: reading everything again");
+                    tracing::warn!(%error, "watch cache: relisting");
                 }
                 tokio::time::sleep(RELIST_PAUSE).await;
             }

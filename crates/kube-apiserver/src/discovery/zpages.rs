@@ -36,13 +36,13 @@ fn form(accept: &str, kind: &str) -> Option<Form> {
         return Some(Form::Text);
     }
     negotiation::clauses(accept).iter().find_map(|clause| {
-        let said = |name: &str| clause.parameter(name);
-        if said("stream").is_some() || said("sv").is_some() {
+        let param = |name: &str| clause.parameter(name);
+        if param("stream").is_some() || param("sv").is_some() {
             return None;
         }
-        let version = ["v1alpha1", "v1beta1"].into_iter().find(|v| Some(*v) == said("v"));
-        let named = version.filter(|_| said("g") == Some(GROUP) && said("as") == Some(kind));
-        let plain = ["g", "v", "as"].iter().all(|name| said(name).is_none());
+        let version = ["v1alpha1", "v1beta1"].into_iter().find(|v| Some(*v) == param("v"));
+        let named = version.filter(|_| param("g") == Some(GROUP) && param("as") == Some(kind));
+        let plain = ["g", "v", "as"].iter().all(|name| param(name).is_none());
         let (json, yaml) = match clause.media_type {
             "*/*" | "application/*" => (true, false),
             other => (other == "application/json", other == "application/yaml"),

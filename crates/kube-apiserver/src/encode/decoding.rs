@@ -41,20 +41,20 @@ fn media_type(encoding: Encoding) -> MediaType {
 }
 
 /// What upstream says of an object that is of another kind than the resource's.
-fn other_kind(shape: Shape<'_>, said_version: &str, said_kind: &str) -> Status {
-    let (group, version) = said_version.split_once('/').unwrap_or(("", said_version));
+fn other_kind(shape: Shape<'_>, declared_version: &str, declared_kind: &str) -> Status {
+    let (group, version) = declared_version.split_once('/').unwrap_or(("", declared_version));
     let known = |kind: &str| apimachinery::schema::for_kind(group, version, kind).is_some();
-    let why = if known(said_kind) || said_kind.strip_suffix("List").is_some_and(known) {
+    let why = if known(declared_kind) || declared_kind.strip_suffix("List").is_some_and(known) {
         let internal = match shape.group.split('.').next() {
             None | Some("") => "core",
             Some(first) => first,
         };
-        format!("converting ({version}.{said_kind}) to ({internal}.{}): unknown conversion", shape.kind)
+        format!("converting ({version}.{declared_kind}) to ({internal}.{}): unknown conversion", shape.kind)
     } else {
-        not_registered(shape, said_version, said_kind)
+        not_registered(shape, declared_version, declared_kind)
     };
     Status::bad_request(format!(
-        "{said_kind} in version {version:?} cannot be handled as a {}: {why}",
+        "{declared_kind} in version {version:?} cannot be handled as a {}: {why}",
         shape.kind
     ))
 }
@@ -100,26 +100,26 @@ pub fn check_kind(value: &mut Value, shape: Shape<'_>) -> Result<(), Status> {
     let Some(object) = value.as_object_mut() else {
         return Err(Status::bad_request("the request body is not an object"));
     };
-    let said = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
-    let (said_version, said_kind) = (said("apiVersion"), said("kind"));
-    if said_version.is_empty() {
+    let text_field = |name: &str| object.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();
+    let (declared_version, declared_kind) = (text_field("apiVersion"), text_field("kind"));
+    if declared_version.is_empty() {
         object.insert("apiVersion".to_owned(), wanted.clone().into());
-    } else if said_version != wanted && shape.is_builtin() {
-        let said_kind = if said_kind.is_empty() { shape.kind } else { &said_kind };
-        return Err(other_kind(shape, &said_version, said_kind));
-    } else if said_version != wanted {
+    } else if declared_version != wanted && shape.is_builtin() {
+        let declared_kind = if declared_kind.is_empty() { shape.kind } else { &declared_kind };
+        return Err(other_kind(shape, &declared_version, declared_kind));
+    } else if declared_version != wanted {
         return Err(Status::bad_request(format!(
-            "the API version in the data ({said_version}) does not match the expected API version ({wanted})"
+            "the API version in the data ({declared_version}) does not match the expected API version ({wanted})"
         )));
     }
-    if said_kind.is_empty() {
+    if declared_kind.is_empty() {
         object.insert("kind".to_owned(), shape.kind.into());
-    } else if said_kind != shape.kind && shape.is_builtin() {
-        let said_version = if said_version.is_empty() { &wanted } else { &said_version };
-        return Err(other_kind(shape, said_version, &said_kind));
-    } else if said_kind != shape.kind {
+    } else if declared_kind != shape.kind && shape.is_builtin() {
+        let declared_version = if declared_version.is_empty() { &wanted } else { &declared_version };
+        return Err(other_kind(shape, declared_version, &declared_kind));
+    } else if declared_kind != shape.kind {
         return Err(Status::bad_request(format!(
-            "the object provided is unrecognized (must be of type {}): {said_version}, Kind={said_kind}",
+            "the object provided is unrecognized (must be of type {}): {declared_version}, Kind={declared_kind}",
             shape.kind
         )));
     }
@@ -128,16 +128,16 @@ pub fn check_kind(value: &mut Value, shape: Shape<'_>) -> Result<(), Status> {
 
 /// The kind and version of a custom resource that was sent, neither of which may be left out.
 fn check_sent_kind(value: &Value, body: &[u8], shape: Shape<'_>) -> Result<(), Status> {
-    let said = |name: &str| value[name].as_str().unwrap_or_default();
+    let text_field = |name: &str| value[name].as_str().unwrap_or_default();
     let wanted = api_version(shape.group, shape.version);
-    if said("kind").is_empty() {
+    if text_field("kind").is_empty() {
         let text = String::from_utf8_lossy(body);
         return Err(unrecognized(body, shape, &format!("Object 'Kind' is missing in '{text}'")));
     }
-    if said("apiVersion") != wanted {
+    if text_field("apiVersion") != wanted {
         return Err(Status::bad_request(format!(
             "the API version in the data ({}) does not match the expected API version ({wanted})",
-            said("apiVersion")
+            text_field("apiVersion")
         )));
     }
     check_same_kind(value, shape)
@@ -145,20 +145,20 @@ fn check_sent_kind(value: &Value, body: &[u8], shape: Shape<'_>) -> Result<(), S
 
 /// For a custom resource, another kind or version is reported as an invalid object.
 pub(super) fn check_same_kind(value: &Value, shape: Shape<'_>) -> Result<(), Status> {
-    let said = |name: &str| value[name].as_str().unwrap_or_default();
+    let text_field = |name: &str| value[name].as_str().unwrap_or_default();
     let wanted = api_version(shape.group, shape.version);
     let mut errors = Vec::new();
     for (name, must) in [("kind", shape.kind), ("apiVersion", &wanted)] {
-        if said(name) != must {
-            errors.push(FieldError::invalid(&Path::new(name), said(name), format!("must be {must}")));
+        if text_field(name) != must {
+            errors.push(FieldError::invalid(&Path::new(name), text_field(name), format!("must be {must}")));
         }
     }
     if errors.is_empty() {
         return Ok(());
     }
-    let group = said("apiVersion").split_once('/').map_or("", |(group, _)| group);
+    let group = text_field("apiVersion").split_once('/').map_or("", |(group, _)| group);
     let name = value["metadata"]["name"].as_str().unwrap_or_default();
-    Err(Status::invalid(said("kind"), group, name, errors))
+    Err(Status::invalid(text_field("kind"), group, name, errors))
 }
 
 pub type Read = (Value, Vec<String>);
@@ -220,8 +220,8 @@ pub fn decode(
 pub fn decode_apply(body: &[u8], strictness: Strictness, shape: Shape<'_>) -> Result<Read, Status> {
     let refused = |e: codec::DecodeError| e.to_status(shape.kind, shape.version);
     let codec::Decoded { value, complaints } = codec::read_applied(body, strictness).map_err(refused)?;
-    let said = |name: &str| value[name].as_str().unwrap_or_default();
-    let (version, kind) = (said("apiVersion"), said("kind"));
+    let text_field = |name: &str| value[name].as_str().unwrap_or_default();
+    let (version, kind) = (text_field("apiVersion"), text_field("kind"));
     if version != api_version(shape.group, shape.version) || kind != shape.kind {
         let slash = if version.contains('/') { "" } else { "/" };
         return Err(Status::bad_request(format!("invalid object type: {slash}{version}, Kind={kind}")));

@@ -72,8 +72,8 @@ pub fn recheck(
     shape: Shape<'_>,
 ) -> Result<Read, Status> {
     if kind != PatchKind::Strategic && shape.is_builtin() {
-        let said = |name: &str| value[name].as_str().unwrap_or_default();
-        let (version, kind) = (said("apiVersion"), said("kind"));
+        let text_field = |name: &str| value[name].as_str().unwrap_or_default();
+        let (version, kind) = (text_field("apiVersion"), text_field("kind"));
         let (group, bare) = version.split_once('/').unwrap_or(("", version));
         if apimachinery::schema::for_kind(group, bare, kind).is_none()
             && !version.is_empty()

@@ -24,11 +24,11 @@ use crate::metrics::{Families, Family, hash};
 use crate::tasks::Tasks;
 
 /// How often the health of a healthy plugin is checked, and of an unhealthy one.
-const ASK_WELL: Duration = Duration::from_secs(60);
-const ASK_UNWELL: Duration = Duration::from_secs(10);
+const PROBE_INTERVAL_HEALTHY: Duration = Duration::from_secs(60);
+const PROBE_INTERVAL_UNHEALTHY: Duration = Duration::from_secs(10);
 /// How long its answer is good for those who ask after its health.
-const KEPT_WELL: Duration = Duration::from_secs(20);
-const KEPT_UNWELL: Duration = Duration::from_secs(3);
+const HEALTHY_TTL: Duration = Duration::from_secs(20);
+const UNHEALTHY_TTL: Duration = Duration::from_secs(3);
 /// How long values are written with a seed after the plugin last said that it is current.
 const SEED_TTL: Duration = Duration::from_secs(180);
 const SEED_BYTES: usize = 32;
@@ -222,17 +222,18 @@ impl Kms {
 
     /// Starts probing the plugin: now, then periodically.
     pub async fn start(self: &Arc<Self>, tasks: &Tasks) {
-        let mut well = self.look().await;
+        let mut healthy = self.probe().await;
         let this = self.clone();
         tasks.spawn(async move {
             loop {
-                tokio::time::sleep(if well { ASK_WELL } else { ASK_UNWELL }).await;
-                well = this.look().await;
+                tokio::time::sleep(if healthy { PROBE_INTERVAL_HEALTHY } else { PROBE_INTERVAL_UNHEALTHY })
+                    .await;
+                healthy = this.probe().await;
             }
         });
     }
 
-    async fn look(&self) -> bool {
+    async fn probe(&self) -> bool {
         let outcome = self.health().await;
         if let Err(why) = &outcome {
             tracing::error!(provider = self.name, why, "kms plugin failed health check probe");
@@ -244,7 +245,7 @@ impl Kms {
     pub async fn health(&self) -> Result<(), String> {
         let mut health_check = self.health_check.lock().await;
         if let Some((outcome, at)) = &health_check.outcome {
-            let kept = if outcome.is_ok() { KEPT_WELL } else { KEPT_UNWELL };
+            let kept = if outcome.is_ok() { HEALTHY_TTL } else { UNHEALTHY_TTL };
             if at.elapsed() < kept {
                 return outcome.clone();
             }
@@ -403,7 +404,7 @@ impl Kms {
         let source = match known {
             Some(source) => source,
             None => {
-                let source = self.ask_for(&object).await?;
+                let source = self.decrypt_source(&object).await?;
                 self.remember(key, source.clone());
                 source
             }
@@ -419,7 +420,7 @@ impl Kms {
         Ok((value, stale))
     }
 
-    async fn ask_for(&self, object: &EncryptedObject) -> Result<Arc<Source>, Unopened> {
+    async fn decrypt_source(&self, object: &EncryptedObject) -> Result<Arc<Source>, Unopened> {
         let request = DecryptRequest {
             ciphertext: object.encrypted_dek_source.clone(),
             uid: apimachinery::names::uid(),

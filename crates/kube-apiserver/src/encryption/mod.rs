@@ -34,8 +34,8 @@ use config::{Context, Rules};
 /// What all encrypted values begin with.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
 /// How long plugins that are new in a configuration have to be well.
-const PATIENCE: Duration = Duration::from_secs(10);
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// An `apiserver.config.k8s.io/v1` EncryptionConfiguration, as YAML.
 #[derive(Clone, Debug)]
@@ -132,7 +132,7 @@ async fn health(rules: &Rules) -> Result<(), String> {
 
 impl Shared {
     /// Takes what the file says, whenever that is another thing.
-    async fn follow(self: Arc<Self>, watch: FileWatch, mut seen: Vec<u8>, context: Context) {
+    async fn follow(self: Arc<Self>, watch: FileWatch, mut last_content: Vec<u8>, context: Context) {
         let reloads = Reloads::new(
             &context.families,
             [
@@ -140,12 +140,12 @@ impl Shared {
                 "apiserver_encryption_config_controller_automatic_reload_last_timestamp_seconds",
                 "apiserver_encryption_config_controller_last_config_info",
             ],
-            &seen,
+            &last_content,
         );
         loop {
             watch.changed().await;
             let fresh = match tokio::fs::read(watch.path()).await {
-                Ok(text) if text == seen => continue,
+                Ok(text) if text == last_content => continue,
                 Ok(text) => self.replace(&text, &context).await.map(|()| text),
                 Err(error) => Err(error.into()),
             };
@@ -153,7 +153,7 @@ impl Shared {
                 Ok(text) => {
                     tracing::info!("loaded a new encryption configuration");
                     reloads.succeeded(&text);
-                    seen = text;
+                    last_content = text;
                 }
                 Err(error) => {
                     let path = watch.path().display();
@@ -166,15 +166,15 @@ impl Shared {
 
     async fn replace(&self, text: &[u8], context: &Context) -> anyhow::Result<()> {
         let rules = Rules::start(text, context).await?;
-        let well = async {
+        let healthy = async {
             loop {
                 match health(&rules).await {
                     Ok(()) => return,
-                    Err(_) => tokio::time::sleep(LOOK_AGAIN).await,
+                    Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
                 }
             }
         };
-        if tokio::time::timeout(PATIENCE, well).await.is_err() {
+        if tokio::time::timeout(HEALTH_TIMEOUT, healthy).await.is_err() {
             let why = health(&rules).await.err().unwrap_or_default();
             anyhow::bail!(
                 "health check for new transformers failed, polling error timed out waiting for the condition: {why}"

@@ -64,7 +64,7 @@ async fn check(kubelets: &Kubelets, component: &Component) -> Found {
         Component::Port(port) => *port,
     };
     let failed = |why: &str| Found::Unhealthy(format!("Get \"https://127.0.0.1:{port}/healthz\": {why}"));
-    let asking = async {
+    let probing = async {
         let answer = match kubelets.ask_this_host(port, "/healthz").await {
             Ok(answer) => answer,
             Err(status) => {
@@ -82,7 +82,7 @@ async fn check(kubelets: &Kubelets, component: &Component) -> Found {
             Found::Unhealthy(format!("HTTP probe failed with statuscode: {}", code.as_u16()))
         }
     };
-    tokio::time::timeout(PROBE_TIMEOUT, asking).await.unwrap_or_else(|_| failed("context deadline exceeded"))
+    tokio::time::timeout(PROBE_TIMEOUT, probing).await.unwrap_or_else(|_| failed("context deadline exceeded"))
 }
 
 async fn check_store(store: &dyn Store) -> Found {

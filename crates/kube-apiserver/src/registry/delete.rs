@@ -236,7 +236,7 @@ impl Write<'_> {
         for _ in 0..ATTEMPTS_MAX {
             let stored = registry.read(cache, &key).await?.ok_or_else(missing)?;
             let old = output::working(entry, &stored)?;
-            for (said, what, is, so) in [
+            for (precondition, what, is, so) in [
                 (&options.uid, "UID", meta::text(&old, "uid"), "deleted and then recreated"),
                 (
                     &options.resource_version,
@@ -245,9 +245,9 @@ impl Write<'_> {
                     "modified",
                 ),
             ] {
-                if let Some(said) = said.as_deref().filter(|s| *s != is) {
+                if let Some(precondition) = precondition.as_deref().filter(|s| *s != is) {
                     let why = format!(
-                        "the {what} in the precondition ({said}) does not match the {what} in record ({is}). The \
+                        "the {what} in the precondition ({precondition}) does not match the {what} in record ({is}). The \
                          object might have been {so}"
                     );
                     return Err(Status::conflict(&entry.kind, &entry.group, name, why));

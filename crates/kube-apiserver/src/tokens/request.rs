@@ -56,14 +56,14 @@ impl Issuer {
             }
         }
         let account = self.find("serviceaccounts", namespace, name)?;
-        let asked_uid = request["metadata"]["uid"].as_str().unwrap_or_default();
-        if !asked_uid.is_empty() && asked_uid != account.uid() {
+        let requested_uid = request["metadata"]["uid"].as_str().unwrap_or_default();
+        if !requested_uid.is_empty() && requested_uid != account.uid() {
             return Err(failure::conflict(
                 "authentication.k8s.io",
                 "TokenRequest",
                 name,
                 format!(
-                    "the UID in the token request ({asked_uid}) does not match the UID of the service account ({})",
+                    "the UID in the token request ({requested_uid}) does not match the UID of the service account ({})",
                     account.uid()
                 ),
             ));
@@ -79,13 +79,13 @@ impl Issuer {
             audiences = self.audiences.clone();
         }
         let mut seconds = spec["expirationSeconds"].as_i64().unwrap_or(EXPIRATION_DEFAULT_SECONDS);
-        let complaint = match seconds {
+        let violation = match seconds {
             s if s < EXPIRATION_MIN_SECONDS => Some("may not specify a duration less than 10 minutes"),
             s if s > EXPIRATION_MAX_SECONDS => Some("may not specify a duration larger than 2^32 seconds"),
             _ => None,
         };
-        if let Some(complaint) = complaint {
-            return Err(invalid("", "spec.expirationSeconds", &seconds.to_string(), complaint));
+        if let Some(violation) = violation {
+            return Err(invalid("", "spec.expirationSeconds", &seconds.to_string(), violation));
         }
         let mut private = Private {
             namespace: namespace.to_owned(),

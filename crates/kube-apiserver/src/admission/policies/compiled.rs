@@ -164,7 +164,7 @@ fn members(variables: &[(String, Expression)]) -> Type {
 /// evaluation may still cost.
 pub struct Evaluation<'a> {
     expressions: &'a Expressions,
-    seen: Variables<'a>,
+    activation: Variables<'a>,
     computed: RefCell<HashMap<&'a str, Result<expression::Value<'a>, Error>>>,
     budget: Cell<u64>,
 }
@@ -192,8 +192,13 @@ impl<'a> Lazy<'a> for Evaluation<'a> {
 }
 
 impl<'a> Evaluation<'a> {
-    pub fn new(expressions: &'a Expressions, seen: Variables<'a>) -> Evaluation<'a> {
-        Evaluation { expressions, seen, computed: RefCell::default(), budget: Cell::new(TOTAL_COST_MAX) }
+    pub fn new(expressions: &'a Expressions, activation: Variables<'a>) -> Evaluation<'a> {
+        Evaluation {
+            expressions,
+            activation,
+            computed: RefCell::default(),
+            budget: Cell::new(TOTAL_COST_MAX),
+        }
     }
 
     /// The value of an expression that compiles.
@@ -203,7 +208,7 @@ impl<'a> Evaluation<'a> {
             Err(why) => return Err(Error::Failed(why.clone().into())),
         };
         let limit = self.budget.get().min(CALL_COST_MAX);
-        let evaluated = program.evaluate_lazily(&self.seen, "variables", self, limit);
+        let evaluated = program.evaluate_lazily(&self.activation, "variables", self, limit);
         self.budget.set(self.budget.get().saturating_sub(evaluated.cost));
         evaluated.value
     }

@@ -85,7 +85,7 @@ impl Source {
 }
 
 /// Why a webhook call did not allow the request.
-enum Ending {
+enum CallError {
     /// The webhook said no.
     Denied(Status),
     /// It could not be called or did not answer properly; the failure policy decides.
@@ -283,64 +283,64 @@ impl Webhooks {
         hook: &Hook,
         presented: &Presented,
         request: &AdmissionRequest<'_>,
-    ) -> Result<(Value, Vec<String>), Ending> {
+    ) -> Result<(Value, Vec<String>), CallError> {
         if request.dry_run && !matches!(hook.spec["sideEffects"].as_str(), Some("None" | "NoneOnDryRun")) {
             let text = format!("admission webhook {:?} does not support dry run", hook.name);
-            return Err(Ending::Fatal(failure::bad_request(text)));
+            return Err(CallError::Fatal(failure::bad_request(text)));
         }
         let versions: Vec<&str> =
             items(&hook.spec, "admissionReviewVersions").filter_map(Value::as_str).collect();
         let version = versions.into_iter().find(|v| matches!(*v, "v1" | "v1beta1"));
         let Some(version) = version else {
-            return Err(Ending::Failed(
+            return Err(CallError::Failed(
                 "webhook does not accept known AdmissionReview versions (v1, v1beta1)".into(),
             ));
         };
         let uid = uuid::Uuid::new_v4().to_string();
-        let body = review(&uid, presented, request, version).map_err(Ending::Fatal)?;
+        let body = review(&uid, presented, request, version).map_err(CallError::Fatal)?;
         let answer =
             self.client.post(&*context.objects, &hook.spec["clientConfig"], &body, hook.timeout()).await;
-        let answer = answer.map_err(|why| Ending::Failed(format!("failed to call webhook: {why}")))?;
+        let answer = answer.map_err(|why| CallError::Failed(format!("failed to call webhook: {why}")))?;
         let response = verified(&uid, version, &answer)
-            .map_err(|why| Ending::Failed(format!("received invalid webhook response: {why}")))?;
+            .map_err(|why| CallError::Failed(format!("received invalid webhook response: {why}")))?;
         let warnings = items(response, "warnings").filter_map(|w| w.as_str().map(str::to_owned)).collect();
         if response["allowed"] != true {
-            return Err(Ending::Denied(denial(&hook.name, &response["status"])));
+            return Err(CallError::Denied(denial(&hook.name, &response["status"])));
         }
         Ok((response.clone(), warnings))
     }
 
     /// As [`Webhooks::call`], counted in the metrics.
-    async fn ask(
+    async fn call_webhook(
         &self,
         context: &Context,
         hook: &Hook,
         presented: &Presented,
         request: &AdmissionRequest<'_>,
         step: Step,
-    ) -> Result<(Value, Vec<String>), Ending> {
+    ) -> Result<(Value, Vec<String>), CallError> {
         let began = Instant::now();
         let outcome = self.call(context, hook, presented, request).await;
         let call_outcome = match &outcome {
             Ok(_) => CallOutcome::Allowed,
-            Err(Ending::Denied(status)) => CallOutcome::Denied(status.code),
-            Err(Ending::Failed(_)) if hook.ignores_failures() => CallOutcome::Ignored,
-            Err(Ending::Failed(_)) => CallOutcome::Failed,
-            Err(Ending::Fatal(_)) => CallOutcome::Broken,
+            Err(CallError::Denied(status)) => CallOutcome::Denied(status.code),
+            Err(CallError::Failed(_)) if hook.ignores_failures() => CallOutcome::Ignored,
+            Err(CallError::Failed(_)) => CallOutcome::Failed,
+            Err(CallError::Fatal(_)) => CallOutcome::Broken,
         };
         context.metrics.webhook(&hook.name, step, request.operation, call_outcome, began.elapsed());
         outcome
     }
 
     /// What a failed call means for the request.
-    fn settle(hook: &Hook, ending: Ending) -> Result<(), Status> {
-        match ending {
-            Ending::Denied(status) | Ending::Fatal(status) => Err(status),
-            Ending::Failed(why) if hook.ignores_failures() => {
-                tracing::warn!(webhook = hook.name, why, "webhook failed, going on without it");
+    fn settle(hook: &Hook, call_error: CallError) -> Result<(), Status> {
+        match call_error {
+            CallError::Denied(status) | CallError::Fatal(status) => Err(status),
+            CallError::Failed(why) if hook.ignores_failures() => {
+                tracing::warn!(webhook = hook.name, why, "webhook call failed, failing open");
                 Ok(())
             }
-            Ending::Failed(why) => {
+            CallError::Failed(why) => {
                 Err(failure::internal(format!("failed calling webhook {:?}: {why}", hook.name)))
             }
         }
@@ -367,7 +367,7 @@ impl Webhooks {
                 continue;
             }
             let began = Instant::now();
-            let outcome = self.ask(context, hook, &presented, request, Step::Admit).await;
+            let outcome = self.call_webhook(context, hook, &presented, request, Step::Admit).await;
             request.notes.waited += began.elapsed();
             match outcome {
                 Ok((response, warnings)) => {
@@ -379,10 +379,10 @@ impl Webhooks {
                             round.again.extend(round.reinvocable.drain());
                         }
                         Ok(None) => {}
-                        Err(ending) => Self::settle(hook, ending)?,
+                        Err(call_error) => Self::settle(hook, call_error)?,
                     }
                 }
-                Err(ending) => Self::settle(hook, ending)?,
+                Err(call_error) => Self::settle(hook, call_error)?,
             }
             if hook.spec["reinvocationPolicy"] == "IfNeeded" {
                 round.reinvocable.insert(hook.id.clone());
@@ -414,14 +414,15 @@ impl Webhooks {
         }
         let shared = &*request;
         let began = Instant::now();
-        let asking =
-            calls.iter().map(|(hook, presented)| self.ask(context, hook, presented, shared, Step::Validate));
-        let answers = join_all(asking).await;
+        let pending_calls = calls
+            .iter()
+            .map(|(hook, presented)| self.call_webhook(context, hook, presented, shared, Step::Validate));
+        let answers = join_all(pending_calls).await;
         request.notes.waited += began.elapsed();
         for ((hook, _), answer) in calls.iter().zip(answers) {
             match answer {
                 Ok((_, warnings)) => request.notes.warnings.extend(warnings),
-                Err(ending) => Self::settle(hook, ending)?,
+                Err(call_error) => Self::settle(hook, call_error)?,
             }
         }
         Ok(())
@@ -433,13 +434,13 @@ fn patched(
     response: &Value,
     presented: &Presented,
     request: &AdmissionRequest<'_>,
-) -> Result<Option<Value>, Ending> {
+) -> Result<Option<Value>, CallError> {
     let Some(patch) = response["patch"].as_str().filter(|p| !p.is_empty()) else { return Ok(None) };
     if response["patchType"] != "JSONPatch" && !response["patchType"].is_null() {
-        return Err(Ending::Failed(format!("unsupported patch type {}", response["patchType"])));
+        return Err(CallError::Failed(format!("unsupported patch type {}", response["patchType"])));
     }
     let undecodable = |e: &dyn std::fmt::Display| {
-        Ending::Failed(format!("received undecodable patch in webhook response: {e}"))
+        CallError::Failed(format!("received undecodable patch in webhook response: {e}"))
     };
     let patch = STANDARD.decode(patch).map_err(|e| undecodable(&e))?;
     let patch = JsonPatch::decode(&patch).map_err(|e| undecodable(&e))?;
@@ -447,13 +448,13 @@ fn patched(
         return Ok(None);
     }
     if request.operation == Operation::Delete || !request.object.is_object() {
-        return Err(Ending::Fatal(failure::internal(
+        return Err(CallError::Fatal(failure::internal(
             "admission webhook attempted to modify the object, which is not supported for this operation",
         )));
     }
-    let mut object = request.versions.present(request.object, presented).map_err(Ending::Fatal)?;
-    patch.apply(&mut object).map_err(|e| Ending::Fatal(failure::internal(e)))?;
-    let object = request.versions.restore(&object, request.object).map_err(Ending::Fatal)?;
+    let mut object = request.versions.present(request.object, presented).map_err(CallError::Fatal)?;
+    patch.apply(&mut object).map_err(|e| CallError::Fatal(failure::internal(e)))?;
+    let object = request.versions.restore(&object, request.object).map_err(CallError::Fatal)?;
     Ok((object != *request.object).then_some(object))
 }
 

@@ -16,12 +16,12 @@ const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 /// The user that the claims speak of, or why there is none.
 pub fn user(config: &JwtAuthenticator, compiled: &Compiled, claims: &Claims) -> Result<UserInfo, String> {
     let data = Json::Object(claims.clone());
-    let seen = Seen { name: "claims", data: &data };
+    let activation = Activation { name: "claims", data: &data };
     let user = UserInfo {
-        name: username(config, compiled, claims, &seen)?,
-        groups: groups(config, compiled, claims, &seen)?,
-        uid: uid(config, compiled, claims, &seen)?,
-        extra: extra(compiled, claims, &seen)?,
+        name: username(config, compiled, claims, &activation)?,
+        groups: groups(config, compiled, claims, &activation)?,
+        uid: uid(config, compiled, claims, &activation)?,
+        extra: extra(compiled, claims, &activation)?,
     };
     for rule in config.claim_validation_rules.iter().filter(|r| !r.claim.is_empty()) {
         let claim = &rule.claim;
@@ -37,21 +37,22 @@ pub fn user(config: &JwtAuthenticator, compiled: &Compiled, claims: &Claims) -> 
         }
     }
     let rules = compiled.claim_rules.iter().map(|(rule, p)| (&rule.expression, &rule.message, p));
-    check(rules, &seen).map_err(|e| format!("oidc: error evaluating claim validation expression: {e}"))?;
+    check(rules, &activation)
+        .map_err(|e| format!("oidc: error evaluating claim validation expression: {e}"))?;
     let data = json!({"username": user.name, "uid": user.uid, "groups": user.groups, "extra": user.extra});
     let rules = compiled.user_rules.iter().map(|(rule, p)| (&rule.expression, &rule.message, p));
-    check(rules, &Seen { name: "user", data: &data })
+    check(rules, &Activation { name: "user", data: &data })
         .map_err(|e| format!("oidc: error evaluating user info validation rule: {e}"))?;
     Ok(user)
 }
 
 /// The variable that expressions read.
-struct Seen<'a> {
+struct Activation<'a> {
     name: &'static str,
     data: &'a Json,
 }
 
-impl Seen<'_> {
+impl Activation<'_> {
     fn evaluate<T>(
         &self,
         source: &str,
@@ -90,11 +91,11 @@ fn username(
     config: &JwtAuthenticator,
     compiled: &Compiled,
     claims: &Claims,
-    seen: &Seen<'_>,
+    activation: &Activation<'_>,
 ) -> Result<String, String> {
     let mapping = &config.claim_mappings.username;
     if let Some(program) = &compiled.username {
-        let name = seen.evaluate(&mapping.expression, program, |value| match value {
+        let name = activation.evaluate(&mapping.expression, program, |value| match value {
             Value::String(text) => Ok((*text).to_owned()),
             _ => Err("username claim expression must return a string".to_owned()),
         });
@@ -127,7 +128,7 @@ fn groups(
     config: &JwtAuthenticator,
     compiled: &Compiled,
     claims: &Claims,
-    seen: &Seen<'_>,
+    activation: &Activation<'_>,
 ) -> Result<Vec<String>, String> {
     let mapping = &config.claim_mappings.groups;
     if !mapping.claim.is_empty()
@@ -144,7 +145,7 @@ fn groups(
         return Ok(groups.into_iter().map(|g| format!("{prefix}{g}")).collect());
     }
     let Some(program) = &compiled.groups else { return Ok(Vec::new()) };
-    let groups = seen.evaluate(&mapping.expression, program, |value| strings(&value));
+    let groups = activation.evaluate(&mapping.expression, program, |value| strings(&value));
     groups.map_err(|e| format!("oidc: error evaluating group claim expression: {e}"))
 }
 
@@ -152,7 +153,7 @@ fn uid(
     config: &JwtAuthenticator,
     compiled: &Compiled,
     claims: &Claims,
-    seen: &Seen<'_>,
+    activation: &Activation<'_>,
 ) -> Result<String, String> {
     let mapping = &config.claim_mappings.uid;
     if !mapping.claim.is_empty() {
@@ -160,7 +161,7 @@ fn uid(
             .map_err(|e| format!("oidc: parse uid claim {:?}: {e}", mapping.claim));
     }
     let Some(program) = &compiled.uid else { return Ok(String::new()) };
-    let uid = seen.evaluate(&mapping.expression, program, |value| match value {
+    let uid = activation.evaluate(&mapping.expression, program, |value| match value {
         Value::String(text) => Ok((*text).to_owned()),
         _ => Err("uid claim expression must return a string".to_owned()),
     });
@@ -170,7 +171,7 @@ fn uid(
 fn extra(
     compiled: &Compiled,
     claims: &Claims,
-    seen: &Seen<'_>,
+    activation: &Activation<'_>,
 ) -> Result<BTreeMap<String, Vec<String>>, String> {
     let mut extra = BTreeMap::new();
     if let Some(jti) = claims.get("jti").and_then(Json::as_str).filter(|j| !j.is_empty()) {
@@ -178,7 +179,7 @@ fn extra(
     }
     for (mapping, program) in &compiled.extra {
         let source = &mapping.value_expression;
-        let values = seen.evaluate(source, program, |value| {
+        let values = activation.evaluate(source, program, |value| {
             strings(&value)
                 .map_err(|e| format!("oidc: error evaluating extra claim expression: {source}: {e}"))
         })?;
@@ -211,10 +212,10 @@ fn all_of(
 
 fn check<'r>(
     rules: impl Iterator<Item = (&'r String, &'r String, &'r Arc<Program>)>,
-    seen: &Seen<'_>,
+    activation: &Activation<'_>,
 ) -> Result<(), String> {
     for (source, message, program) in rules {
-        let holds = seen.evaluate(source, program, |value| match value {
+        let holds = activation.evaluate(source, program, |value| match value {
             Value::Bool(holds) => Ok(holds),
             _ => Err("validation expression must return a boolean".to_owned()),
         })?;

@@ -37,7 +37,7 @@ pub use keys::ALGORITHMS;
 pub use reload::Reloading;
 
 /// Issuers that cannot be reached are tried again this often.
-const ASK_AGAIN: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Clocks of issuers may be ahead by this much.
 const NOT_BEFORE_LEEWAY_SECONDS: f64 = 60.0;
 /// Issuers of distributed claims that are remembered.
@@ -135,14 +135,14 @@ impl Issuers {
     }
 
     /// Waits until all issuers were reached; the error says which were not.
-    async fn ready(&self, patience: Duration) -> Result<(), String> {
+    async fn ready(&self, ready_timeout: Duration) -> Result<(), String> {
         let all = async {
             for issuer in &self.issuers {
                 // The sender lives in the issuer.
                 let _ = issuer.health.subscribe().wait_for(Option::is_none).await;
             }
         };
-        if tokio::time::timeout(patience, all).await.is_ok() {
+        if tokio::time::timeout(ready_timeout, all).await.is_ok() {
             return Ok(());
         }
         let unwell = self.issuers.iter().filter_map(|i| {
@@ -180,7 +180,7 @@ impl Issuer {
                     self.health.send_replace(Some(why));
                 }
             }
-            tokio::time::sleep(ASK_AGAIN).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 

@@ -16,7 +16,7 @@ use crate::config_file::{self, Reloads};
 use crate::file_watch::FileWatch;
 
 /// How long new issuers have to be reached before the old ones give way.
-const PATIENCE: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The issuers in force.
 pub struct Reloading {
@@ -53,11 +53,11 @@ impl Reloading {
         let this = Reloading::fixed(config, context)?;
         let follower = this.clone();
         this.context.tasks.spawn(async move {
-            let mut seen = text;
+            let mut last_content = text;
             loop {
                 watch.changed().await;
                 let text = match tokio::fs::read(watch.path()).await {
-                    Ok(text) if text == seen => continue,
+                    Ok(text) if text == last_content => continue,
                     Ok(text) => text,
                     Err(error) => {
                         tracing::error!(%error, "failed to read authentication config file");
@@ -78,13 +78,13 @@ impl Reloading {
                         tracing::error!(error = format!("{error:#}"), "failed to load authentication config");
                         reloads.failed();
                         // It will not get better by trying again.
-                        seen = text;
+                        last_content = text;
                     }
                     Ok(config) => match follower.replace(&config).await {
                         Ok(()) => {
                             tracing::info!("reloaded authentication config");
                             reloads.succeeded(&text);
-                            seen = text;
+                            last_content = text;
                         }
                         Err(error) => {
                             tracing::error!(
@@ -102,7 +102,7 @@ impl Reloading {
 
     async fn replace(&self, config: &AuthenticationConfiguration) -> anyhow::Result<()> {
         let fresh = Issuers::start(config, &self.context).context("the new issuers")?;
-        fresh.ready(PATIENCE).await.map_err(anyhow::Error::msg)?;
+        fresh.ready(READY_TIMEOUT).await.map_err(anyhow::Error::msg)?;
         let kept: Vec<String> = fresh.urls().map(str::to_owned).collect();
         let old = self.current.swap(Arc::new(fresh));
         for gone in old.urls().filter(|url| !kept.iter().any(|k| k == url)) {
