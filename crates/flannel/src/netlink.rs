@@ -11,21 +11,13 @@ pub use wireguard::{Key, Wireguard, WireguardPeer};
 
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsRawFd, BorrowedFd};
 
 use ipnet::IpNet;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, sendto, socket,
+use netwatch::netlink::{
+    NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, Payload, Protocol, Socket,
+    as_ip, as_u32, attrs,
 };
-
-const NLM_F_REQUEST: u16 = 0x1;
-const NLM_F_ACK: u16 = 0x4;
-const NLM_F_REPLACE: u16 = 0x100;
-const NLM_F_EXCL: u16 = 0x200;
-const NLM_F_DUMP: u16 = 0x300;
-const NLM_F_CREATE: u16 = 0x400;
-const NLMSG_ERROR: u16 = 2;
-const NLMSG_DONE: u16 = 3;
 
 pub const RTM_NEWLINK: u16 = 16;
 pub const RTM_DELLINK: u16 = 17;
@@ -81,9 +73,6 @@ const NDA_LLADDR: u16 = 2;
 const NUD_PERMANENT: u16 = 0x80;
 const NTF_SELF: u8 = 0x02;
 const RTN_UNICAST: u8 = 1;
-
-const NLA_F_NESTED: u16 = 0x8000;
-const NLA_TYPE_MASK: u16 = 0x3fff;
 
 const IFF_UP: u32 = 1;
 const IFF_PROMISC: u32 = 0x100;
@@ -206,66 +195,14 @@ pub struct Neighbour {
     pub ip: IpAddr,
 }
 
-struct Message(Vec<u8>);
-
-impl Message {
-    fn new() -> Message {
-        Message(Vec::with_capacity(256))
+/// A payload that starts with an `ifinfomsg`.
+fn link_message(family: u8, index: u32, flags: u32, change: u32) -> Payload {
+    let mut m = Payload::default();
+    m.raw(&[family, 0, 0, 0]);
+    for value in [index, flags, change] {
+        m.raw(&value.to_ne_bytes());
     }
-
-    fn link(family: u8, index: u32, flags: u32, change: u32) -> Message {
-        let mut m = Message::new();
-        m.link_header(family, index, flags, change);
-        m
-    }
-
-    fn link_header(&mut self, family: u8, index: u32, flags: u32, change: u32) {
-        self.0.extend([family, 0, 0, 0]);
-        self.0.extend(index.to_ne_bytes());
-        self.0.extend(flags.to_ne_bytes());
-        self.0.extend(change.to_ne_bytes());
-    }
-
-    fn attr(&mut self, kind: u16, value: &[u8]) {
-        let len = (4 + value.len()) as u16;
-        self.0.extend(len.to_ne_bytes());
-        self.0.extend(kind.to_ne_bytes());
-        self.0.extend(value);
-        self.pad();
-    }
-
-    fn text(&mut self, kind: u16, value: &str) {
-        let mut bytes = value.as_bytes().to_vec();
-        bytes.push(0);
-        self.attr(kind, &bytes);
-    }
-
-    fn u32(&mut self, kind: u16, value: u32) {
-        self.attr(kind, &value.to_ne_bytes());
-    }
-
-    fn ip(&mut self, kind: u16, ip: IpAddr) {
-        match ip {
-            IpAddr::V4(v4) => self.attr(kind, &v4.octets()),
-            IpAddr::V6(v6) => self.attr(kind, &v6.octets()),
-        }
-    }
-
-    fn nested(&mut self, kind: u16, fill: impl FnOnce(&mut Message)) {
-        let start = self.0.len();
-        self.0.extend([0; 4]);
-        fill(self);
-        let len = (self.0.len() - start) as u16;
-        self.0[start..start + 2].copy_from_slice(&len.to_ne_bytes());
-        self.0[start + 2..start + 4].copy_from_slice(&kind.to_ne_bytes());
-        self.pad();
-    }
-
-    fn pad(&mut self) {
-        while !self.0.len().is_multiple_of(4) {
-            self.0.push(0);
-        }
-    }
+    m
 }
 
 fn family(ip: IpAddr) -> u8 {
@@ -273,21 +210,6 @@ fn family(ip: IpAddr) -> u8 {
         IpAddr::V4(_) => libc::AF_INET as u8,
         IpAddr::V6(_) => libc::AF_INET6 as u8,
     }
-}
-
-/// Walks the attributes of a message body.
-fn attrs(mut data: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    std::iter::from_fn(move || {
-        let len = u16::from_ne_bytes(data.get(..2)?.try_into().ok()?) as usize;
-        let kind = u16::from_ne_bytes(data.get(2..4)?.try_into().ok()?) & NLA_TYPE_MASK;
-        let value = data.get(4..len)?;
-        data = data.get((len + 3) & !3..).unwrap_or(&[]);
-        Some((kind, value))
-    })
-}
-
-fn as_u32(v: &[u8]) -> u32 {
-    v.get(..4).and_then(|b| b.try_into().ok()).map_or(0, u32::from_ne_bytes)
 }
 
 fn as_text(v: &[u8]) -> String {
@@ -298,113 +220,29 @@ fn as_mac(v: &[u8]) -> Option<Mac> {
     v.try_into().ok().map(Mac)
 }
 
-fn as_ip(v: &[u8]) -> Option<IpAddr> {
-    match v.len() {
-        4 => Some(IpAddr::from(<[u8; 4]>::try_from(v).ok()?)),
-        16 => Some(IpAddr::from(<[u8; 16]>::try_from(v).ok()?)),
-        _ => None,
-    }
-}
-
 /// One rtnetlink socket, bound to the network namespace of the thread that opened it.
 pub struct Netlink {
-    fd: OwnedFd,
-    sequence: u32,
-    buffer: Vec<u8>,
+    socket: Socket,
 }
 
 impl Netlink {
     pub fn open() -> io::Result<Netlink> {
-        Netlink::open_protocol(SockProtocol::NetlinkRoute)
-    }
-
-    fn open_protocol(protocol: SockProtocol) -> io::Result<Netlink> {
-        let fd = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
-        bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-        Ok(Netlink { fd, sequence: 0, buffer: vec![0; 64 * 1024] })
-    }
-
-    fn send(&mut self, kind: u16, flags: u16, body: &[u8]) -> io::Result<()> {
-        self.sequence += 1;
-        let mut out = Vec::with_capacity(16 + body.len());
-        out.extend(((16 + body.len()) as u32).to_ne_bytes());
-        out.extend(kind.to_ne_bytes());
-        out.extend((flags | NLM_F_REQUEST).to_ne_bytes());
-        out.extend(self.sequence.to_ne_bytes());
-        out.extend([0; 4]);
-        out.extend(body);
-        sendto(self.fd.as_raw_fd(), &out, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
-        Ok(())
-    }
-
-    /// Sends a request and calls `each` with the answers, up to the acknowledgement or the end of the dump.
-    fn exchange(
-        &mut self,
-        kind: u16,
-        flags: u16,
-        body: &[u8],
-        mut each: impl FnMut(u16, &[u8]),
-    ) -> io::Result<()> {
-        self.send(kind, flags, body)?;
-        let mut buffer = std::mem::take(&mut self.buffer);
-        let done = loop {
-            let n = match recv(self.fd.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
-                Ok(n) => n,
-                Err(nix::errno::Errno::EINTR) => continue,
-                Err(e) => break Err(e.into()),
-            };
-            match self.read_batch(&buffer[..n], &mut each) {
-                Ok(true) => break Ok(()),
-                Ok(false) => {}
-                Err(e) => break Err(e),
-            }
-        };
-        self.buffer = buffer;
-        done
-    }
-
-    fn read_batch(&self, mut data: &[u8], each: &mut impl FnMut(u16, &[u8])) -> io::Result<bool> {
-        while data.len() >= 16 {
-            let len = as_u32(data) as usize;
-            if len < 16 || len > data.len() {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "truncated netlink message"));
-            }
-            let kind = u16::from_ne_bytes([data[4], data[5]]);
-            let sequence = as_u32(&data[8..]);
-            let body = &data[16..len];
-            data = data.get((len + 3) & !3..).unwrap_or(&[]);
-            if sequence != self.sequence {
-                continue;
-            }
-            match kind {
-                NLMSG_DONE => return Ok(true),
-                NLMSG_ERROR => match as_u32(body) as i32 {
-                    0 => return Ok(true),
-                    errno => return Err(io::Error::from_raw_os_error(-errno)),
-                },
-                _ => each(kind, body),
-            }
-        }
-        Ok(false)
-    }
-
-    fn request(&mut self, kind: u16, flags: u16, message: &Message) -> io::Result<()> {
-        self.exchange(kind, flags | NLM_F_ACK, &message.0, |_, _| {})
+        Ok(Netlink { socket: Socket::open(Protocol::Route)? })
     }
 
     pub fn link(&mut self, name: &str) -> io::Result<Option<Link>> {
-        let mut m = Message::link(0, 0, 0, 0);
+        let mut m = link_message(0, 0, 0, 0);
         m.text(IFLA_IFNAME, name);
         self.one_link(m)
     }
 
     pub fn link_at(&mut self, index: u32) -> io::Result<Option<Link>> {
-        self.one_link(Message::link(0, index, 0, 0))
+        self.one_link(link_message(0, index, 0, 0))
     }
 
-    fn one_link(&mut self, m: Message) -> io::Result<Option<Link>> {
+    fn one_link(&mut self, m: Payload) -> io::Result<Option<Link>> {
         let mut found = None;
-        match self.exchange(RTM_GETLINK, NLM_F_ACK, &m.0, |kind, body| {
+        match self.socket.exchange(RTM_GETLINK, NLM_F_ACK, m.as_bytes(), |kind, body| {
             if kind == RTM_NEWLINK {
                 found = Some(parse_link(body));
             }
@@ -417,16 +255,21 @@ impl Netlink {
 
     pub fn links(&mut self) -> io::Result<Vec<Link>> {
         let mut out = vec![];
-        self.exchange(RTM_GETLINK, NLM_F_DUMP, &Message::link(0, 0, 0, 0).0, |kind, body| {
-            if kind == RTM_NEWLINK {
-                out.push(parse_link(body));
-            }
-        })?;
+        self.socket.exchange(
+            RTM_GETLINK,
+            NLM_F_DUMP,
+            link_message(0, 0, 0, 0).as_bytes(),
+            |kind, body| {
+                if kind == RTM_NEWLINK {
+                    out.push(parse_link(body));
+                }
+            },
+        )?;
         Ok(out)
     }
 
     pub fn create_bridge(&mut self, name: &str, mtu: u32, mac: Option<Mac>) -> io::Result<()> {
-        let mut m = Message::link(0, 0, IFF_UP, IFF_UP);
+        let mut m = link_message(0, 0, IFF_UP, IFF_UP);
         m.text(IFLA_IFNAME, name);
         if mtu > 0 {
             m.u32(IFLA_MTU, mtu);
@@ -435,7 +278,7 @@ impl Netlink {
             m.attr(IFLA_ADDRESS, &mac.0);
         }
         m.nested(IFLA_LINKINFO, |m| m.text(IFLA_INFO_KIND, "bridge"));
-        self.request(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &m)
+        self.socket.request(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &m)
     }
 
     /// Creates a veth pair in one request: `host` here (up, port of `master`), `peer` directly in the namespace of
@@ -449,7 +292,7 @@ impl Netlink {
         peer_mac: Option<Mac>,
         netns: BorrowedFd<'_>,
     ) -> io::Result<()> {
-        let mut m = Message::link(0, 0, IFF_UP, IFF_UP);
+        let mut m = link_message(0, 0, IFF_UP, IFF_UP);
         m.text(IFLA_IFNAME, host);
         if mtu > 0 {
             m.u32(IFLA_MTU, mtu);
@@ -461,7 +304,7 @@ impl Netlink {
             m.text(IFLA_INFO_KIND, "veth");
             m.nested(IFLA_INFO_DATA, |m| {
                 m.nested(VETH_INFO_PEER, |m| {
-                    m.link_header(0, 0, 0, 0);
+                    m.raw(link_message(0, 0, 0, 0).as_bytes());
                     m.text(IFLA_IFNAME, peer);
                     if mtu > 0 {
                         m.u32(IFLA_MTU, mtu);
@@ -473,11 +316,11 @@ impl Netlink {
                 });
             });
         });
-        self.request(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &m)
+        self.socket.request(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &m)
     }
 
     pub fn create_vxlan(&mut self, name: &str, mac: Option<Mac>, vxlan: &Vxlan) -> io::Result<()> {
-        let mut m = Message::link(0, 0, IFF_UP, IFF_UP);
+        let mut m = link_message(0, 0, IFF_UP, IFF_UP);
         m.text(IFLA_IFNAME, name);
         if let Some(mac) = mac {
             m.attr(IFLA_ADDRESS, &mac.0);
@@ -499,16 +342,16 @@ impl Netlink {
                 }
             });
         });
-        self.request(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &m)
+        self.socket.request(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &m)
     }
 
     /// A link that sends back what is sent through it.
     pub fn create_ifb(&mut self, name: &str, mtu: u32) -> io::Result<()> {
-        let mut m = Message::link(0, 0, IFF_UP, IFF_UP);
+        let mut m = link_message(0, 0, IFF_UP, IFF_UP);
         m.text(IFLA_IFNAME, name);
         m.u32(IFLA_MTU, mtu);
         m.nested(IFLA_LINKINFO, |m| m.text(IFLA_INFO_KIND, "ifb"));
-        match self.request(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &m) {
+        match self.socket.request(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &m) {
             Err(e) if e.raw_os_error() == Some(libc::EEXIST) => Ok(()),
             r => r,
         }
@@ -516,32 +359,32 @@ impl Netlink {
 
     /// Down, as it has no key yet.
     pub fn create_wireguard(&mut self, name: &str) -> io::Result<()> {
-        let mut m = Message::link(0, 0, 0, 0);
+        let mut m = link_message(0, 0, 0, 0);
         m.text(IFLA_IFNAME, name);
         m.nested(IFLA_LINKINFO, |m| m.text(IFLA_INFO_KIND, "wireguard"));
-        self.request(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &m)
+        self.socket.request(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &m)
     }
 
     pub fn delete_link(&mut self, index: u32) -> io::Result<()> {
-        self.request(RTM_DELLINK, 0, &Message::link(0, index, 0, 0))
+        self.socket.request(RTM_DELLINK, 0, &link_message(0, index, 0, 0))
     }
 
     pub fn set_up(&mut self, index: u32) -> io::Result<()> {
-        self.request(RTM_SETLINK, 0, &Message::link(0, index, IFF_UP, IFF_UP))
+        self.socket.request(RTM_SETLINK, 0, &link_message(0, index, IFF_UP, IFF_UP))
     }
 
     pub fn set_down(&mut self, index: u32) -> io::Result<()> {
-        self.request(RTM_SETLINK, 0, &Message::link(0, index, 0, IFF_UP))
+        self.socket.request(RTM_SETLINK, 0, &link_message(0, index, 0, IFF_UP))
     }
 
     pub fn set_promiscuous(&mut self, index: u32) -> io::Result<()> {
-        self.request(RTM_SETLINK, 0, &Message::link(0, index, IFF_PROMISC, IFF_PROMISC))
+        self.socket.request(RTM_SETLINK, 0, &link_message(0, index, IFF_PROMISC, IFF_PROMISC))
     }
 
     pub fn set_mtu(&mut self, index: u32, mtu: u32) -> io::Result<()> {
-        let mut m = Message::link(0, index, 0, 0);
+        let mut m = link_message(0, index, 0, 0);
         m.u32(IFLA_MTU, mtu);
-        self.request(RTM_SETLINK, 0, &m)
+        self.socket.request(RTM_SETLINK, 0, &m)
     }
 
     /// Lets a bridge port send a frame back where it came from: a pod reaching itself through its service.
@@ -554,9 +397,9 @@ impl Netlink {
     }
 
     fn set_port(&mut self, port: u32, option: u16, on: bool) -> io::Result<()> {
-        let mut m = Message::link(AF_BRIDGE, port, 0, 0);
+        let mut m = link_message(AF_BRIDGE, port, 0, 0);
         m.nested(IFLA_PROTINFO | NLA_F_NESTED, |m| m.attr(option, &[on.into()]));
-        self.request(RTM_SETLINK, 0, &m)
+        self.socket.request(RTM_SETLINK, 0, &m)
     }
 
     pub fn addresses(&mut self, index: u32) -> io::Result<Vec<IpNet>> {
@@ -566,7 +409,7 @@ impl Netlink {
     /// Every address of the namespace with the index of its link.
     pub fn all_addresses(&mut self) -> io::Result<Vec<(u32, IpNet)>> {
         let mut out = vec![];
-        self.exchange(RTM_GETADDR, NLM_F_DUMP, &[0; 8], |kind, body| {
+        self.socket.exchange(RTM_GETADDR, NLM_F_DUMP, &[0; 8], |kind, body| {
             if kind != RTM_NEWADDR || body.len() < 8 {
                 return;
             }
@@ -588,34 +431,34 @@ impl Netlink {
 
     /// Adds an address; one that is there already is fine.
     pub fn add_address(&mut self, index: u32, net: IpNet) -> io::Result<()> {
-        let mut m = Message::new();
-        m.0.extend([family(net.addr()), net.prefix_len(), 0, 0]);
-        m.0.extend(index.to_ne_bytes());
+        let mut m = Payload::default();
+        m.raw(&[family(net.addr()), net.prefix_len(), 0, 0]);
+        m.raw(&index.to_ne_bytes());
         m.ip(IFA_LOCAL, net.addr());
         m.ip(IFA_ADDRESS, net.addr());
         if net.addr().is_ipv6() {
             m.u32(IFA_FLAGS, IFA_F_NODAD);
         }
-        match self.request(RTM_NEWADDR, NLM_F_CREATE | NLM_F_EXCL, &m) {
+        match self.socket.request(RTM_NEWADDR, NLM_F_CREATE | NLM_F_EXCL, &m) {
             Err(e) if e.raw_os_error() == Some(libc::EEXIST) => Ok(()),
             r => r,
         }
     }
 
     pub fn delete_address(&mut self, index: u32, net: IpNet) -> io::Result<()> {
-        let mut m = Message::new();
-        m.0.extend([family(net.addr()), net.prefix_len(), 0, 0]);
-        m.0.extend(index.to_ne_bytes());
+        let mut m = Payload::default();
+        m.raw(&[family(net.addr()), net.prefix_len(), 0, 0]);
+        m.raw(&index.to_ne_bytes());
         m.ip(IFA_LOCAL, net.addr());
-        self.request(RTM_DELADDR, 0, &m)
+        self.socket.request(RTM_DELADDR, 0, &m)
     }
 
-    fn route_message(route: &Route) -> Message {
-        let mut m = Message::new();
+    fn route_message(route: &Route) -> Payload {
+        let mut m = Payload::default();
         let dst_len = route.dst.prefix_len();
-        m.0.extend([family(route.dst.addr()), dst_len, 0, 0]);
-        m.0.extend([RT_TABLE_MAIN as u8, libc::RTPROT_BOOT, route.scope, RTN_UNICAST]);
-        m.0.extend((if route.onlink { RTNH_F_ONLINK } else { 0 }).to_ne_bytes());
+        m.raw(&[family(route.dst.addr()), dst_len, 0, 0]);
+        m.raw(&[RT_TABLE_MAIN as u8, libc::RTPROT_BOOT, route.scope, RTN_UNICAST]);
+        m.raw(&(if route.onlink { RTNH_F_ONLINK } else { 0 }).to_ne_bytes());
         if dst_len > 0 {
             m.ip(RTA_DST, route.dst.network());
         }
@@ -636,19 +479,19 @@ impl Netlink {
 
     /// Adds a route; the same one being there already is fine.
     pub fn add_route(&mut self, route: &Route) -> io::Result<()> {
-        match self.request(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, &Self::route_message(route)) {
+        match self.socket.request(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, &Self::route_message(route)) {
             Err(e) if e.raw_os_error() == Some(libc::EEXIST) => Ok(()),
             r => r,
         }
     }
 
     pub fn replace_route(&mut self, route: &Route) -> io::Result<()> {
-        self.request(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_REPLACE, &Self::route_message(route))
+        self.socket.request(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_REPLACE, &Self::route_message(route))
     }
 
     /// Removes a route; none being there is fine.
     pub fn delete_route(&mut self, route: &Route) -> io::Result<()> {
-        match self.request(RTM_DELROUTE, 0, &Self::route_message(route)) {
+        match self.socket.request(RTM_DELROUTE, 0, &Self::route_message(route)) {
             Err(e) if matches!(e.raw_os_error(), Some(libc::ESRCH | libc::ENOENT | libc::ENODEV)) => Ok(()),
             r => r,
         }
@@ -657,7 +500,7 @@ impl Netlink {
     /// The unicast routes of the main table.
     pub fn routes(&mut self) -> io::Result<Vec<Route>> {
         let mut out = vec![];
-        self.exchange(RTM_GETROUTE, NLM_F_DUMP, &[0; 12], |kind, body| {
+        self.socket.exchange(RTM_GETROUTE, NLM_F_DUMP, &[0; 12], |kind, body| {
             if kind == RTM_NEWROUTE {
                 out.extend(parse_route(body));
             }
@@ -668,20 +511,24 @@ impl Netlink {
     /// A permanent ARP/ND entry.
     pub fn set_neighbour(&mut self, n: &Neighbour) -> io::Result<()> {
         let m = neighbour_message(n, family(n.ip), 0);
-        self.request(RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE, &m)
+        self.socket.request(RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE, &m)
     }
 
     pub fn delete_neighbour(&mut self, n: &Neighbour) -> io::Result<()> {
-        gone_is_fine(self.request(RTM_DELNEIGH, 0, &neighbour_message(n, family(n.ip), 0)))
+        gone_is_fine(self.socket.request(RTM_DELNEIGH, 0, &neighbour_message(n, family(n.ip), 0)))
     }
 
     /// A permanent forwarding entry of a VXLAN device: frames to `mac` go to the tunnel end at `ip`.
     pub fn set_fdb(&mut self, n: &Neighbour) -> io::Result<()> {
-        self.request(RTM_NEWNEIGH, NLM_F_CREATE | NLM_F_REPLACE, &neighbour_message(n, AF_BRIDGE, NTF_SELF))
+        self.socket.request(
+            RTM_NEWNEIGH,
+            NLM_F_CREATE | NLM_F_REPLACE,
+            &neighbour_message(n, AF_BRIDGE, NTF_SELF),
+        )
     }
 
     pub fn delete_fdb(&mut self, n: &Neighbour) -> io::Result<()> {
-        gone_is_fine(self.request(RTM_DELNEIGH, 0, &neighbour_message(n, AF_BRIDGE, NTF_SELF)))
+        gone_is_fine(self.socket.request(RTM_DELNEIGH, 0, &neighbour_message(n, AF_BRIDGE, NTF_SELF)))
     }
 
     /// The permanent entries of a device.
@@ -691,15 +538,15 @@ impl Netlink {
             Entries::Ipv4 => libc::AF_INET as u8,
             Entries::Ipv6 => libc::AF_INET6 as u8,
         };
-        let mut m = Message::new();
-        m.0.extend([family, 0, 0, 0]);
-        m.0.extend([0; 8]);
+        let mut m = Payload::default();
+        m.raw(&[family, 0, 0, 0]);
+        m.raw(&[0; 8]);
         if of == Entries::Forwarding {
             // The bridge family wants an ifinfomsg here on older kernels; zeros are both.
-            m.0.extend([0; 4]);
+            m.raw(&[0; 4]);
         }
         let mut out = vec![];
-        self.exchange(RTM_GETNEIGH, NLM_F_DUMP, &m.0, |kind, body| {
+        self.socket.exchange(RTM_GETNEIGH, NLM_F_DUMP, m.as_bytes(), |kind, body| {
             if kind != RTM_NEWNEIGH || body.len() < 12 || as_u32(&body[4..]) != device {
                 return;
             }
@@ -722,12 +569,12 @@ impl Netlink {
     }
 }
 
-fn neighbour_message(n: &Neighbour, family: u8, flags: u8) -> Message {
-    let mut m = Message::new();
-    m.0.extend([family, 0, 0, 0]);
-    m.0.extend(n.device.to_ne_bytes());
-    m.0.extend(NUD_PERMANENT.to_ne_bytes());
-    m.0.extend([flags, RTN_UNICAST]);
+fn neighbour_message(n: &Neighbour, family: u8, flags: u8) -> Payload {
+    let mut m = Payload::default();
+    m.raw(&[family, 0, 0, 0]);
+    m.raw(&n.device.to_ne_bytes());
+    m.raw(&NUD_PERMANENT.to_ne_bytes());
+    m.raw(&[flags, RTN_UNICAST]);
     m.ip(NDA_DST, n.ip);
     m.attr(NDA_LLADDR, &n.mac.0);
     m
@@ -830,13 +677,6 @@ mod tests {
         assert_eq!(mac.to_string(), "0a:58:0a:f4:00:05");
         assert!("0a:58".parse::<Mac>().is_err());
         assert!("0a:58:0a:f4:00:05:06".parse::<Mac>().is_err());
-    }
-
-    #[test]
-    fn attributes_survive_garbage() {
-        for bad in [&[][..], &[1], &[3, 0, 1, 0], &[255, 255, 1, 0, 1], &[0, 0, 0, 0, 0]] {
-            assert_eq!(attrs(bad).count(), 0);
-        }
     }
 
     #[test]

@@ -2,20 +2,14 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::os::fd::AsRawFd;
 
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, sendto, socket,
-};
-
-use crate::{Events, Protocol};
+use crate::Events;
+use crate::netlink::{Payload, Protocol, Socket, attrs};
 
 const GROUP_NFTABLES: u32 = 7;
 const SUBSYSTEM_NFTABLES: u16 = 10;
 const GET_TABLE: u16 = SUBSYSTEM_NFTABLES << 8 | 1;
 const NEW_GENERATION: u16 = SUBSYSTEM_NFTABLES << 8 | 15;
-const NLMSG_ERROR: u16 = 2;
-const NLM_F_REQUEST: u16 = 1;
 /// The name of the table comes first in every message but that of a generation.
 const TABLE_NAME: u16 = 1;
 
@@ -92,16 +86,8 @@ impl Firewall {
 }
 
 fn table_name(body: &[u8]) -> Option<&str> {
-    let mut data = body.get(4..)?;
-    loop {
-        let length = usize::from(u16::from_ne_bytes(data.get(..2)?.try_into().ok()?));
-        let kind = u16::from_ne_bytes(data.get(2..4)?.try_into().ok()?);
-        let value = data.get(4..length)?;
-        if kind == TABLE_NAME {
-            return std::str::from_utf8(value.strip_suffix(&[0]).unwrap_or(value)).ok();
-        }
-        data = data.get(length.next_multiple_of(4)..)?;
-    }
+    let (_, value) = attrs(body.get(4..)?).find(|(kind, _)| *kind == TABLE_NAME)?;
+    std::str::from_utf8(value.strip_suffix(&[0]).unwrap_or(value)).ok()
 }
 
 /// Whether the kernel has a table. What cannot be found out counts as there.
@@ -115,31 +101,12 @@ fn exists(family: &str, table: &str) -> bool {
 }
 
 fn look_up(family: u8, table: &str) -> io::Result<bool> {
-    let flags = SockFlag::SOCK_CLOEXEC;
-    let fd = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkNetFilter)?;
-    bind(fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-    let name = [table.as_bytes(), &[0]].concat();
-    let mut body = vec![family, 0, 0, 0];
-    body.extend((4 + name.len() as u16).to_ne_bytes());
-    body.extend(TABLE_NAME.to_ne_bytes());
-    body.extend(&name);
-    body.resize(body.len().next_multiple_of(4), 0);
-    let mut request = (16 + body.len() as u32).to_ne_bytes().to_vec();
-    request.extend(GET_TABLE.to_ne_bytes());
-    request.extend(NLM_F_REQUEST.to_ne_bytes());
-    request.extend([0; 8]);
-    request.extend(body);
-    sendto(fd.as_raw_fd(), &request, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
-    let mut answer = [0; 4096];
-    let length = recv(fd.as_raw_fd(), &mut answer, MsgFlags::empty())?;
-    let kind = answer.get(4..6).filter(|_| length >= 20).map(|b| u16::from_ne_bytes([b[0], b[1]]));
-    match kind {
-        Some(NLMSG_ERROR) => {
-            let code = i32::from_ne_bytes([answer[16], answer[17], answer[18], answer[19]]);
-            if code == -libc::ENOENT { Ok(false) } else { Err(io::Error::from_raw_os_error(-code)) }
-        }
-        Some(_) => Ok(true),
-        None => Err(io::ErrorKind::InvalidData.into()),
+    let mut payload = Payload::default();
+    payload.raw(&[family, 0, 0, 0]);
+    payload.text(TABLE_NAME, table);
+    match Socket::open(Protocol::Netfilter)?.request(GET_TABLE, 0, &payload) {
+        Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(false),
+        result => result.map(|()| true),
     }
 }
 

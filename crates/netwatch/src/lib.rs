@@ -3,8 +3,10 @@
 
 mod events;
 mod firewall;
+pub mod netlink;
 mod pace;
 
-pub use events::{Events, Message, Protocol};
+pub use events::Events;
 pub use firewall::{Changes, Firewall};
+pub use netlink::{Message, Protocol};
 pub use pace::Pace;

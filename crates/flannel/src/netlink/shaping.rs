@@ -2,7 +2,9 @@
 
 use std::io;
 
-use super::{Message, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Netlink};
+use netwatch::netlink::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, Payload};
+
+use super::Netlink;
 
 const RTM_NEWQDISC: u16 = 36;
 const RTM_NEWTFILTER: u16 = 44;
@@ -29,11 +31,11 @@ const EGRESS_REDIRECT: i32 = 1;
 /// How long a packet may wait for its turn.
 const LATENCY_MS: u64 = 25;
 
-fn header(link: u32, handle: u32, parent: u32, info: u32) -> Message {
-    let mut m = Message::new();
-    m.0.extend([0; 4]);
+fn header(link: u32, handle: u32, parent: u32, info: u32) -> Payload {
+    let mut m = Payload::default();
+    m.raw(&[0; 4]);
     for value in [link, handle, parent, info] {
-        m.0.extend(value.to_ne_bytes());
+        m.raw(&value.to_ne_bytes());
     }
     m
 }
@@ -57,14 +59,14 @@ impl Netlink {
                 m.attr(TCA_TBF_RATE64, &rate.to_ne_bytes());
             }
         });
-        self.request(RTM_NEWQDISC, NLM_F_CREATE | NLM_F_REPLACE, &m)
+        self.socket.request(RTM_NEWQDISC, NLM_F_CREATE | NLM_F_REPLACE, &m)
     }
 
     /// Has everything that a link receives pass through another one first.
     pub fn redirect_received(&mut self, link: u32, through: u32) -> io::Result<()> {
         let mut m = header(link, INGRESS, TC_H_INGRESS, 0);
         m.text(TCA_KIND, "ingress");
-        match self.request(RTM_NEWQDISC, NLM_F_CREATE | NLM_F_EXCL, &m) {
+        match self.socket.request(RTM_NEWQDISC, NLM_F_CREATE | NLM_F_EXCL, &m) {
             Err(e) if e.raw_os_error() != Some(libc::EEXIST) => return Err(e),
             _ => {}
         }
@@ -90,6 +92,6 @@ impl Netlink {
                 });
             });
         });
-        self.request(RTM_NEWTFILTER, NLM_F_CREATE | NLM_F_EXCL, &m)
+        self.socket.request(RTM_NEWTFILTER, NLM_F_CREATE | NLM_F_EXCL, &m)
     }
 }

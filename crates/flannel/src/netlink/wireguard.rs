@@ -4,9 +4,9 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
-use nix::sys::socket::SockProtocol;
+use netwatch::netlink::{NLA_F_NESTED, NLM_F_ACK, NLM_F_DUMP, Payload, Protocol, Socket, attrs};
 
-use super::{Message, NLA_F_NESTED, NLM_F_DUMP, Netlink, attrs, family};
+use super::family;
 
 const GENL_ID_CTRL: u16 = 16;
 const CTRL_CMD_GETFAMILY: u8 = 3;
@@ -77,7 +77,7 @@ pub struct WireguardDevice {
 
 /// Devices of the network namespace it was opened in.
 pub struct Wireguard {
-    netlink: Netlink,
+    socket: Socket,
     /// The number the kernel gave to messages about WireGuard.
     messages: u16,
 }
@@ -85,24 +85,24 @@ pub struct Wireguard {
 impl Wireguard {
     /// Fails with `ENOENT` where the kernel has no WireGuard, or has not loaded it yet.
     pub fn open() -> io::Result<Wireguard> {
-        let mut netlink = Netlink::open_protocol(SockProtocol::NetlinkGeneric)?;
-        let mut question = command(CTRL_CMD_GETFAMILY);
-        question.text(CTRL_ATTR_FAMILY_NAME, "wireguard");
+        let mut socket = Socket::open(Protocol::Generic)?;
+        let mut request = command(CTRL_CMD_GETFAMILY);
+        request.text(CTRL_ATTR_FAMILY_NAME, "wireguard");
         let mut messages = None;
-        netlink.exchange(GENL_ID_CTRL, super::NLM_F_ACK, &question.0, |_, body| {
+        socket.exchange(GENL_ID_CTRL, NLM_F_ACK, request.as_bytes(), |_, body| {
             let id = attributes(body).find(|(kind, _)| *kind == CTRL_ATTR_FAMILY_ID);
             messages = messages.or(id.and_then(|(_, value)| as_u16(value)));
         })?;
         let messages = messages.ok_or_else(|| io::Error::from_raw_os_error(libc::ENOENT))?;
-        Ok(Wireguard { netlink, messages })
+        Ok(Wireguard { socket, messages })
     }
 
     pub fn device(&mut self, index: u32) -> io::Result<WireguardDevice> {
-        let mut question = command(WG_CMD_GET_DEVICE);
-        question.u32(WGDEVICE_A_IFINDEX, index);
+        let mut request = command(WG_CMD_GET_DEVICE);
+        request.u32(WGDEVICE_A_IFINDEX, index);
         let mut device = WireguardDevice::default();
         // A device with many peers takes several messages.
-        self.netlink.exchange(self.messages, NLM_F_DUMP, &question.0, |_, body| {
+        self.socket.exchange(self.messages, NLM_F_DUMP, request.as_bytes(), |_, body| {
             for (kind, value) in attributes(body) {
                 match kind {
                     WGDEVICE_A_PUBLIC_KEY => device.public_key = as_key(value),
@@ -163,22 +163,22 @@ impl Wireguard {
         })
     }
 
-    fn set_one_peer(&mut self, index: u32, fill: impl FnOnce(&mut Message)) -> io::Result<()> {
+    fn set_one_peer(&mut self, index: u32, fill: impl FnOnce(&mut Payload)) -> io::Result<()> {
         self.set(index, |m| m.nested(WGDEVICE_A_PEERS | NLA_F_NESTED, |m| m.nested(NLA_F_NESTED, fill)))
     }
 
-    fn set(&mut self, index: u32, fill: impl FnOnce(&mut Message)) -> io::Result<()> {
+    fn set(&mut self, index: u32, fill: impl FnOnce(&mut Payload)) -> io::Result<()> {
         let mut m = command(WG_CMD_SET_DEVICE);
         m.u32(WGDEVICE_A_IFINDEX, index);
         fill(&mut m);
-        self.netlink.request(self.messages, 0, &m)
+        self.socket.request(self.messages, 0, &m)
     }
 }
 
 /// A message's start: the command, the version of its family, and two bytes without a meaning.
-fn command(command: u8) -> Message {
-    let mut m = Message::new();
-    m.0.extend([command, 1, 0, 0]);
+fn command(command: u8) -> Payload {
+    let mut m = Payload::default();
+    m.raw(&[command, 1, 0, 0]);
     m
 }
 
