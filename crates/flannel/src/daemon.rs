@@ -287,9 +287,9 @@ mod tests {
     use std::time::{Duration, Instant};
 
     use serde_json::json;
+    use testkit::fake_api::FakeApi;
 
     use super::*;
-    use crate::fake_api::FakeApi;
     use crate::testing::{Namespace, privileged};
 
     #[test]

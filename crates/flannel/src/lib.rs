@@ -5,8 +5,6 @@ mod backend;
 pub mod cni;
 mod config;
 mod daemon;
-#[cfg(test)]
-mod fake_api;
 mod files;
 mod host_firewall;
 mod lease;
