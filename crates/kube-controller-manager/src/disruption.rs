@@ -14,13 +14,13 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetSpec, PodDisruptionBudgetStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
-use kube::api::PostParams;
 
 use crate::Context;
 use crate::deployment::math::scaled;
 use crate::support::errors::IgnoreNotFound;
 use crate::support::pods;
 use crate::support::selectors;
+use crate::support::status::update_status;
 
 /// An evicted pod that is still there after this long was not deleted after all.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -247,10 +247,8 @@ impl Controller {
             ..s.clone()
         };
         if budget.status.is_none() || bare(&status) != bare(&old) {
-            let name = budget.metadata.name.clone().unwrap_or_default();
             let wanted = PodDisruptionBudget { status: Some(status), ..budget };
-            let api = self.ctx.client.namespaced::<PodDisruptionBudget>(&namespace);
-            api.replace_status(&name, &PostParams::default(), &wanted).await.ignore_not_found()?;
+            update_status(&self.ctx, &wanted).await?;
         }
         Ok(again)
     }

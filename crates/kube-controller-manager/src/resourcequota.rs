@@ -11,13 +11,12 @@ use apimachinery::quota_usage::{count_name, scopes_match, tracks, usage};
 use client::{Delta, Informer, Resource, Selection, WorkQueue, run_workers};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ResourceQuota;
-use kube::api::PostParams;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::Context;
 use crate::support::discovery::discover;
-use crate::support::errors::IgnoreNotFound;
+use crate::support::status::update_status;
 
 /// Everything is counted again this often, in case a deletion and a charge crossed.
 const RECOUNT: Duration = Duration::from_secs(300);
@@ -95,8 +94,7 @@ impl Controller {
             let mut wanted: ResourceQuota = object.decode()?;
             let status = json!({"hard": quota["spec"]["hard"], "used": used});
             wanted.status = serde_json::from_value(status)?;
-            let api = self.ctx.client.namespaced::<ResourceQuota>(object.namespace());
-            api.replace_status(object.name(), &PostParams::default(), &wanted).await.ignore_not_found()?;
+            update_status(&self.ctx, &wanted).await?;
         }
         Ok(Some(RECOUNT))
     }

@@ -14,8 +14,9 @@ use kube::api::{DeleteParams, PostParams};
 use metrics::Family;
 
 use crate::Context;
-use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::support::errors::{ApiError, message};
 use crate::support::ownership::{self, Owner};
+use crate::support::status::update_status;
 
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// More missed times than this look like a clock gone wrong.
@@ -129,8 +130,7 @@ impl Controller {
             again = self.start(&mut cron, &owner, &spec).await?;
         }
         if cron.status.as_ref() != Some(&before) {
-            let api = self.ctx.client.namespaced::<CronJob>(&owner.namespace);
-            api.replace_status(&owner.name, &PostParams::default(), &cron).await.ignore_not_found()?;
+            update_status(&self.ctx, &cron).await?;
         }
         Ok(again)
     }

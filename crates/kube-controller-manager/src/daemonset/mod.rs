@@ -11,7 +11,6 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::apps::v1::{ControllerRevision, DaemonSet, DaemonSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
-use kube::api::PostParams;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -23,6 +22,7 @@ use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slo
 use crate::support::pods;
 use crate::support::revisions::{self, POD_REVISION};
 use crate::support::selectors;
+use crate::support::status::update_status_with_retry;
 use plan::{Observed, Plan};
 
 const GENERATION: &str = "pod-template-generation";
@@ -332,19 +332,9 @@ impl Controller {
         if set.status.as_ref().is_some_and(|s| same(s, &status)) {
             return Ok(());
         }
-        let owner = Owner::of(set);
-        let api = self.ctx.client.namespaced::<DaemonSet>(&owner.namespace);
         let wanted = DaemonSet { status: Some(status.clone()), ..set.clone() };
-        match api.replace_status(&owner.name, &PostParams::default(), &wanted).await.ignore_not_found() {
-            Err(error) if error.is_conflict() => {
-                let Some(live) = api.get_opt(&owner.name).await? else { return Ok(()) };
-                let wanted = DaemonSet { status: Some(status), ..live };
-                api.replace_status(&owner.name, &PostParams::default(), &wanted).await.ignore_not_found()?;
-            }
-            result => {
-                result?;
-            }
-        }
+        let reapply = |live: DaemonSet| Some(DaemonSet { status: Some(status), ..live });
+        update_status_with_retry(&self.ctx, &wanted, reapply).await?;
         Ok(())
     }
 }

@@ -21,6 +21,7 @@ use crate::support::errors::{ApiError, IgnoreNotFound, message};
 use crate::support::ownership::{self, Owner};
 use crate::support::pods;
 use crate::support::selectors;
+use crate::support::status::update_status;
 
 struct Controller {
     ctx: Context,
@@ -446,11 +447,7 @@ impl Controller {
             return Ok(());
         }
         let changed = Deployment { status: Some(status), ..deployment.clone() };
-        let name = changed.metadata.name.clone().unwrap_or_default();
-        self.api(&changed)
-            .replace_status(&name, &PostParams::default(), &changed)
-            .await
-            .ignore_not_found()?;
+        update_status(&self.ctx, &changed).await?;
         Ok(())
     }
 

@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube::api::{Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
@@ -30,6 +30,7 @@ use crate::support::ownership::{self, Owner};
 use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slow_start};
 use crate::support::pods;
 use crate::support::selectors;
+use crate::support::status::update_status;
 use gang::Gangs;
 use plan::{Backoff, FINALIZER, INDEX, INDEX_FAILURES, Plan, Work, has_finalizer, plan};
 
@@ -496,11 +497,7 @@ impl Controller {
     }
 
     async fn write(&self, job: &mut Job) -> kube::Result<()> {
-        let owner = Owner::of(job);
-        let api = self.ctx.client.namespaced::<Job>(&owner.namespace);
-        if let Some(updated) =
-            api.replace_status(&owner.name, &PostParams::default(), job).await.ignore_not_found()?
-        {
+        if let Some(updated) = update_status(&self.ctx, &*job).await? {
             *job = updated;
         }
         Ok(())

@@ -25,12 +25,12 @@ use k8s_openapi::api::autoscaling::v2::{
 };
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube::api::PostParams;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::Context;
-use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::support::errors::{ApiError, message};
+use crate::support::status::update_status;
 use behavior::{Bounds, History};
 use evaluate::Evaluation;
 use monitor::Monitor;
@@ -230,10 +230,7 @@ impl Controller {
         if autoscaler.status.as_ref() != Some(&report.status) {
             let mut wanted = autoscaler.clone();
             wanted.status = Some(report.status);
-            let (namespace, name) = key.split_once('/').unwrap_or_default();
-            let api = self.ctx.client.namespaced::<HorizontalPodAutoscaler>(namespace);
-            let written = api.replace_status(name, &PostParams::default(), &wanted).await;
-            if let Err(error) = written.ignore_not_found()
+            if let Err(error) = update_status(&self.ctx, &wanted).await
                 && !error.is_conflict()
             {
                 self.recorder.warning(&reference(autoscaler), "FailedUpdateStatus", message(&error));

@@ -12,8 +12,6 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 use k8s_openapi::api::core::v1::{Pod, ReplicationController};
-use kube::Api;
-use kube::api::PostParams;
 
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
@@ -21,6 +19,7 @@ use crate::support::expectations::Expectations;
 use crate::support::ownership::{self, Owner};
 use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slow_start};
 use crate::support::pods;
+use crate::support::status::update_status_with_retry;
 use kind::Replicated;
 
 pub(crate) async fn run_replica_sets(ctx: Context) -> anyhow::Result<()> {
@@ -236,23 +235,12 @@ impl<K: Replicated> Controller<K> {
         if set.status() == status && set.meta().generation.unwrap_or(0) == status.observed_generation {
             return Ok(());
         }
-        let owner = Owner::of(&set);
-        let api: Api<K> = self.ctx.client.namespaced(&owner.namespace);
         set.set_status(status.clone());
-        match api.replace_status(&owner.name, &PostParams::default(), &set).await {
-            Err(error) if error.is_conflict() => {
-                let Some(mut live) = api.get_opt(&owner.name).await? else { return Ok(()) };
-                if live.meta().uid.as_deref() != Some(&owner.uid) {
-                    return Ok(());
-                }
-                live.set_status(status);
-                api.replace_status(&owner.name, &PostParams::default(), &live).await?;
-                Ok(())
-            }
-            result => {
-                result.ignore_not_found()?;
-                Ok(())
-            }
-        }
+        let reapply = |mut live: K| {
+            live.set_status(status);
+            (live.meta().uid == set.meta().uid).then_some(live)
+        };
+        update_status_with_retry(&self.ctx, &set, reapply).await?;
+        Ok(())
     }
 }

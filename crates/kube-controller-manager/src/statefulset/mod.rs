@@ -11,11 +11,12 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::api::{DeleteParams, PostParams, Preconditions};
 
 use crate::Context;
-use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::support::errors::{ApiError, message};
 use crate::support::ownership::{self, Owner};
 use crate::support::pods;
 use crate::support::revisions;
 use crate::support::selectors;
+use crate::support::status::update_status_with_retry;
 use plan::{Revision, Step};
 
 const REVISION_HASH: &str = "controller.kubernetes.io/hash";
@@ -256,19 +257,9 @@ impl Controller {
         if set.status.as_ref().is_some_and(|old| filled(old) == filled(&status)) {
             return Ok(());
         }
-        let owner = Owner::of(set);
-        let api = self.ctx.client.namespaced::<StatefulSet>(&owner.namespace);
         let wanted = StatefulSet { status: Some(status.clone()), ..set.clone() };
-        match api.replace_status(&owner.name, &PostParams::default(), &wanted).await.ignore_not_found() {
-            Err(error) if error.is_conflict() => {
-                let Some(live) = api.get_opt(&owner.name).await? else { return Ok(()) };
-                let wanted = StatefulSet { status: Some(status), ..live };
-                api.replace_status(&owner.name, &PostParams::default(), &wanted).await.ignore_not_found()?;
-            }
-            result => {
-                result?;
-            }
-        }
+        let reapply = |live: StatefulSet| Some(StatefulSet { status: Some(status), ..live });
+        update_status_with_retry(&self.ctx, &wanted, reapply).await?;
         Ok(())
     }
 }

@@ -11,3 +11,4 @@ pub(crate) mod pods;
 pub(crate) mod revisions;
 pub(crate) mod selectors;
 pub(crate) mod services;
+pub(crate) mod status;

@@ -1,0 +1,59 @@
+//! Updates of the status subresource of namespaced objects.
+
+use std::fmt::Debug;
+
+use k8s_openapi::NamespaceResourceScope;
+use kube::api::PostParams;
+use kube::{Api, Resource};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::errors::{ApiError, IgnoreNotFound};
+use crate::Context;
+
+/// Writes the status of `object`. Returns the updated object, or `None` if it no longer exists.
+pub(crate) async fn update_status<K>(ctx: &Context, object: &K) -> kube::Result<Option<K>>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+        + Clone
+        + Debug
+        + Serialize
+        + DeserializeOwned,
+{
+    let (api, name) = api_and_name(ctx, object);
+    api.replace_status(name, &PostParams::default(), object).await.ignore_not_found()
+}
+
+/// Like [`update_status`], with one retry after a conflict: `reapply` sets the status on the live object, or returns
+/// `None` to skip the retry.
+pub(crate) async fn update_status_with_retry<K>(
+    ctx: &Context,
+    object: &K,
+    reapply: impl FnOnce(K) -> Option<K>,
+) -> kube::Result<()>
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
+        + Clone
+        + Debug
+        + Serialize
+        + DeserializeOwned,
+{
+    match update_status(ctx, object).await {
+        Err(error) if error.is_conflict() => {}
+        result => return result.map(drop),
+    }
+    let (api, name) = api_and_name(ctx, object);
+    if let Some(live) = api.get_opt(name).await?.and_then(reapply) {
+        update_status(ctx, &live).await?;
+    }
+    Ok(())
+}
+
+fn api_and_name<'a, K>(ctx: &Context, object: &'a K) -> (Api<K>, &'a str)
+where
+    K: Resource<DynamicType = (), Scope = NamespaceResourceScope>,
+{
+    let meta = object.meta();
+    let api = ctx.client.namespaced(meta.namespace.as_deref().unwrap_or_default());
+    (api, meta.name.as_deref().unwrap_or_default())
+}
