@@ -14,7 +14,7 @@ use crate::wireguard;
 
 /// The bridge the plugins attach pods to.
 pub const BRIDGE: &str = "cni0";
-/// What a tunnel adds to a packet: headers of IP, UDP, VXLAN and Ethernet.
+/// Encapsulation overhead: the IP, UDP, VXLAN and Ethernet headers.
 fn vxlan_overhead(family: Family) -> u32 {
     match family {
         Family::V4 => 50,
@@ -31,8 +31,8 @@ pub struct External {
     pub ip: IpAddr,
 }
 
-/// Finds it for traffic of a family: as configured, else where the default route goes, else what carries the node's
-/// address, else the first interface with an address others could reach.
+/// Finds the external interface for an IP family: the configured one, else that of the default route, else the one
+/// with the node's address, else the first with an externally reachable address.
 pub fn find_external(
     netlink: &mut Netlink,
     config: &Config,
@@ -76,7 +76,7 @@ pub fn find_external(
         }
     };
     let link = links.iter().find(|l| l.index == chosen.0).context("the interface disappeared")?;
-    // The node's own address, where this interface has it, is what the other nodes know.
+    // Prefer the node's address if this interface has it, because the other nodes know it.
     let internal = node.internal_ip(family).filter(|ip| carrier(*ip) == Some(link.index));
     let ip = chosen.1.or(internal).or_else(|| first_of(link.index)).or(config.public_ip(family));
     let ip = ip.with_context(|| format!("{} has no {family} address", link.name))?;
@@ -104,7 +104,7 @@ pub fn is_tunnel(link: &Link) -> bool {
     }
 }
 
-/// The kernel's side of a backend, for one family.
+/// The kernel state of a backend for one IP family.
 pub struct Network {
     netlink: Netlink,
     backend: Backend,
@@ -115,16 +115,16 @@ pub struct Network {
     device: u32,
     wireguard: Option<wireguard::Device>,
     pub external: External,
-    /// What other nodes have to know of this one's tunnel.
+    /// The tunnel endpoint that this node announces.
     pub end: Option<End>,
     pub mtu: u32,
-    /// What is in the kernel, by node.
+    /// The peers programmed into the kernel, by node name.
     peers: HashMap<String, Peer>,
 }
 
 impl Network {
-    /// Makes the tunnel device where there is to be one. `mac` is the address that a new one gets: the one other nodes
-    /// know already, where there is such.
+    /// Creates the tunnel device if the backend needs one. A new device gets `mac`, the previously announced
+    /// address, if any.
     pub fn start(
         mut netlink: Netlink,
         backend: Backend,
@@ -180,16 +180,16 @@ impl Network {
         Ok(Network { netlink, backend, direct, family, lease, device, wireguard, external, end, mtu, peers })
     }
 
-    /// Whether an event is about what this network consists of.
-    pub fn consists_of(&self, event: &Event) -> bool {
+    /// Whether an event concerns this network's links, addresses or routes.
+    pub fn is_affected_by(&self, event: &Event) -> bool {
         match event {
             Event::Link(index) | Event::Address(index) => [self.device, self.external.index].contains(index),
-            Event::RouteGone(dst) => self.peers.values().any(|p| p.subnet == *dst),
+            Event::RouteDeleted(dst) => self.peers.values().any(|p| p.subnet == *dst),
         }
     }
 
-    /// Puts back what somebody removed: routes go when a link goes down, and nobody brings them back. An error means that
-    /// the network has to be started anew.
+    /// Restores removed kernel state: routes are deleted when a link goes down and do not return with it. After an
+    /// error the network must be restarted.
     pub fn repair(&mut self) -> anyhow::Result<()> {
         let addresses = self.netlink.addresses(self.external.index).context("listing addresses")?;
         let own = self.external.ip;
@@ -204,7 +204,7 @@ impl Network {
             if !tunnel.up {
                 self.netlink.set_up(self.device).context("setting the tunnel up")?;
             }
-            // IPv6 addresses leave a link that goes down.
+            // A link loses its IPv6 addresses when it goes down.
             give_address(&mut self.netlink, self.device, self.lease)?;
             if let Some(End::Vxlan(_)) = self.end {
                 self.end = tunnel.mac.map(End::Vxlan);
@@ -230,19 +230,19 @@ impl Network {
             let known = self.wireguard.is_none() || keys.iter().any(|key| peer.has_key(*key));
             if !route || !entries || !known {
                 self.add(&peer).with_context(|| format!("restoring the way to {node}"))?;
-                tracing::info!(node, subnet = %peer.subnet, "restored the way to a node's pods");
+                tracing::info!(node, subnet = %peer.subnet, "restored the route to a node's pods");
             }
         }
         Ok(())
     }
 
-    /// Makes the way to `node` what `peer` says; `None` takes it away. No change costs nothing.
+    /// Programs the route to `node` from `peer`; `None` removes it. Does nothing if the peer is unchanged.
     pub fn set(&mut self, node: &str, peer: Option<Peer>) -> anyhow::Result<()> {
         if self.peers.get(node) == peer.as_ref() {
             return Ok(());
         }
         if let Some(old) = self.peers.get(node).cloned() {
-            // The same subnet under another name is no longer this node's to remove.
+            // Keep the subnet's entries if another node has taken it over.
             let taken = self.peers.iter().any(|(n, p)| n != node && p.subnet == old.subnet);
             let same = peer.as_ref().is_some_and(|p| p.subnet == old.subnet);
             if !taken {
@@ -271,7 +271,7 @@ impl Network {
             return Route::via(peer.subnet, peer.public_ip, self.external.index);
         }
         if self.wireguard.is_some() {
-            // The device finds the node by the addresses that are allowed to it.
+            // WireGuard selects the peer by its allowed IPs.
             return Route::on_device(peer.subnet, self.device);
         }
         let mut route = Route::via(peer.subnet, peer.subnet.network(), self.device);
@@ -318,13 +318,13 @@ impl Network {
         Ok(())
     }
 
-    /// Removes what an earlier life left in the kernel for nodes that are gone.
+    /// Removes entries that a previous run left in the kernel for deleted nodes.
     pub fn sweep(&mut self, cluster: IpNet) -> anyhow::Result<()> {
         let wanted: Vec<Peer> = self.peers.values().cloned().collect();
         let routes: Vec<Route> = wanted.iter().map(|p| self.route(p)).collect();
         let own = IpNet::from(self.lease.network());
         for have in self.netlink.routes().context("listing routes")? {
-            // WireGuard's have no gateway; nor has that of the tunnel's own address.
+            // WireGuard routes have no gateway, nor does the route for the tunnel's own address.
             let to_a_node = have.gateway.is_some()
                 || self.wireguard.is_some() && have.device == self.device && have.dst != own;
             let ours = [self.device, self.external.index].contains(&have.device)
@@ -361,7 +361,7 @@ impl Network {
     }
 }
 
-/// Keeps a device that fits, with its address that other nodes know; replaces one that does not.
+/// Reuses a matching device, whose MAC address other nodes know; replaces one that does not match.
 fn ensure_vxlan(
     netlink: &mut Netlink,
     name: &str,
@@ -385,7 +385,7 @@ fn ensure_vxlan(
     let mac = mac.unwrap_or_else(Mac::random);
     netlink.create_vxlan(name, Some(mac), wanted).with_context(|| format!("creating {name}"))?;
     let link = netlink.link(name)?.with_context(|| format!("{name} disappeared"))?;
-    // Not at its creation: kernels refuse one above 1500 there.
+    // Set the MTU separately: kernels reject one above 1500 at creation.
     netlink.set_mtu(link.index, mtu).with_context(|| format!("setting the MTU of {name}"))?;
     Ok(link)
 }
@@ -479,12 +479,12 @@ mod tests {
         talk_within(from, to, address, Duration::from_secs(5))
     }
 
-    fn talk_within(from: &Namespace, to: &Namespace, address: &'static str, patience: Duration) -> bool {
+    fn talk_within(from: &Namespace, to: &Namespace, address: &'static str, timeout: Duration) -> bool {
         let listener = to.run(|| {
             loop {
                 match TcpListener::bind("[::]:80") {
                     Ok(listener) => return listener,
-                    // A program that another test starts has all open sockets until it runs.
+                    // A process forked by another test holds all open sockets until it execs.
                     Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => std::thread::yield_now(),
                     Err(error) => panic!("{error}"),
                 }
@@ -496,7 +496,7 @@ mod tests {
             }
         });
         let reached = from.run(move || {
-            let Ok(mut stream) = TcpStream::connect_timeout(&address.parse().unwrap(), patience) else {
+            let Ok(mut stream) = TcpStream::connect_timeout(&address.parse().unwrap(), timeout) else {
                 return false;
             };
             let mut all = vec![];
@@ -504,7 +504,7 @@ mod tests {
             all.len() == 100_000
         });
         if !reached {
-            // Lets the server go.
+            // Lets the server exit.
             to.run(|| drop(TcpStream::connect("127.0.0.1:80")));
         }
         let _ = server.join();
@@ -545,7 +545,7 @@ mod tests {
             assert!(talk(&a.namespace, &b.namespace, target), "{backend:?} {family}");
             assert_eq!(na.mtu, mtu);
 
-            // A second life finds the device as it was, and sweeps what is no longer wanted.
+            // After a restart the device is reused and stale entries are removed.
             let mut again = a.start(backend, family);
             assert_eq!(again.end, na.end);
             again.set("b", Some(pb.clone())).unwrap();
@@ -564,8 +564,8 @@ mod tests {
     }
 
     #[test]
-    fn ways_that_disappear_are_restored() {
-        if !privileged("ways_that_disappear_are_restored") {
+    fn deleted_routes_are_restored() {
+        if !privileged("deleted_routes_are_restored") {
             return;
         }
         let direct = Tuning { direct_routing: true, ..Tuning::default() };
@@ -596,14 +596,14 @@ mod tests {
                 let index = netlink.link(device).unwrap().unwrap().index;
                 let ways = netlink.routes().unwrap();
                 let way = ways.into_iter().find(|r| r.dst.to_string() == subnet).unwrap();
-                // As a cable that is pulled and put back.
+                // Simulates unplugging and reconnecting the cable.
                 netlink.set_down(index).unwrap();
                 netlink.set_up(index).unwrap();
                 assert!(!netlink.routes().unwrap().contains(&way));
                 (way.device == index).then_some(way)
             });
             assert!(way.is_some(), "{backend:?} {tuning:?}: the route leads to another node");
-            assert!(na.consists_of(&Event::RouteGone(subnet.parse().unwrap())));
+            assert!(na.is_affected_by(&Event::RouteDeleted(subnet.parse().unwrap())));
             na.repair().unwrap();
             assert!(talk(&a.namespace, &b.namespace, target), "{backend:?} {tuning:?}");
         }

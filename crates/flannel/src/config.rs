@@ -1,4 +1,4 @@
-//! The daemon's configuration, and the removal of everything that it and the plugins made.
+//! The daemon's configuration, and cleanup of everything that it and the plugins created.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -40,7 +40,7 @@ impl Backend {
     }
 }
 
-/// What net-conf.json may set beside the kind of backend.
+/// Backend options from net-conf.json.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tuning {
     /// With VXLAN: nodes in the same layer-2 network get plain routes.
@@ -56,7 +56,7 @@ pub struct Tuning {
 #[derive(Clone, Debug)]
 pub struct Config {
     pub node_name: String,
-    /// The networks all pod addresses are from, one of a family.
+    /// The cluster's pod CIDRs, one per IP family.
     pub cluster_cidrs: Vec<IpNet>,
     pub backend: Backend,
     pub tuning: Tuning,
@@ -238,7 +238,7 @@ fn parse_net_conf(text: &[u8]) -> anyhow::Result<(Vec<IpNet>, Backend, Tuning)> 
             let shared_key = match member(conf, "PSK") {
                 Value::Null => None,
                 value => value.as_str().filter(|key| !key.is_empty()).map(|key| {
-                    // Without its value, which is secret.
+                    // The value is secret and is left out of the message.
                     Key::from_base64(key).context("Backend.PSK is no key: wg genpsk makes one")
                 }),
             };
@@ -326,7 +326,7 @@ fn remove_links() -> anyhow::Result<()> {
     let bridge = links.iter().find(|l| l.name == backend::BRIDGE && l.kind == "bridge");
     for link in &links {
         let port = link.kind == "veth" && bridge.is_some_and(|b| link.master == Some(b.index));
-        // A lone veth of ours: its bridge went first.
+        // An orphaned veth of ours whose bridge was already deleted.
         let leftover = link.kind == "veth"
             && link.master.is_none()
             && link.name.len() == 12

@@ -17,16 +17,17 @@ use crate::links::{Event, Links};
 use crate::netlink::Netlink;
 use crate::rules::Rules;
 
-/// A link that comes or goes brings a row of events.
-const SETTLE: Duration = Duration::from_millis(200);
+/// Debounce delay: adding or removing a link causes a burst of events.
+const DEBOUNCE: Duration = Duration::from_millis(200);
 
-/// Runs until `shutdown`. What it made stays, so that pods keep their network; see [`crate::cleanup`].
+/// Runs until `shutdown`. Devices, routes and rules stay in place so that pods keep their network; see
+/// [`crate::cleanup`].
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
     let nodes: Informer<ApiNode> = client.informer();
     let queue: WorkQueue<String> = WorkQueue::new();
     let enqueue = queue.clone();
     nodes.subscribe(move |delta| {
-        // Heartbeats change a node all the time; what is read of it rarely does.
+        // Heartbeats update nodes constantly, but rarely the fields used here.
         if let Delta::Updated { old, new } = delta
             && old.body == new.body
         {
@@ -45,7 +46,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     daemon.catch_up(&mut rules).await;
     loop {
         let matters = |event: &Event| match &daemon.pod_network {
-            Some(pod_network) => pod_network.consists_of(event),
+            Some(pod_network) => pod_network.is_affected_by(event),
             // What was missing may be there now.
             None => matches!(event, Event::Address(_)),
         };
@@ -57,16 +58,16 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
                 continue;
             }
             () = links.changed(matters) => {
-                tokio::time::sleep(SETTLE).await;
+                tokio::time::sleep(DEBOUNCE).await;
                 links.skip();
                 daemon.repair();
-                // A new address of the tunnel has to be announced, and a network that is gone made again.
+                // A new tunnel address must be announced, and a deleted network recreated.
                 queue.add(daemon.config.node_name.clone());
                 continue;
             }
         };
         let Some(name) = key else { return Ok(()) };
-        match daemon.look_at(&name, &mut rules).await {
+        match daemon.sync_node(&name, &mut rules).await {
             Ok(()) => queue.forget(&name),
             Err(error) => {
                 tracing::warn!(node = name, error = format!("{error:#}"), "will be retried");
@@ -85,10 +86,10 @@ struct PodNetwork {
 }
 
 impl PodNetwork {
-    fn consists_of(&self, event: &Event) -> bool {
-        // A family without a way to the other nodes may get one with a new address.
+    fn is_affected_by(&self, event: &Event) -> bool {
+        // A new address may give an IP family connectivity to the other nodes.
         let incomplete = self.families.len() < self.leases.len() && matches!(event, Event::Address(_));
-        incomplete || self.families.iter().any(|network| network.consists_of(event))
+        incomplete || self.families.iter().any(|network| network.is_affected_by(event))
     }
 }
 
@@ -104,12 +105,12 @@ impl Daemon {
         self.nodes.get("", name).and_then(|o| Node::decode(&o))
     }
 
-    async fn look_at(&mut self, name: &str, rules: &mut Rules) -> anyhow::Result<()> {
+    async fn sync_node(&mut self, name: &str, rules: &mut Rules) -> anyhow::Result<()> {
         if name == self.config.node_name {
-            return self.look_at_own(rules).await;
+            return self.sync_own_node(rules).await;
         }
         let node = self.node(name);
-        // Looked at again once the own lease is there.
+        // Synced again once this node has its lease.
         let Some(pod_network) = &mut self.pod_network else { return Ok(()) };
         for network in &mut pod_network.families {
             let peer = node.as_ref().and_then(|n| n.peer(self.config.backend, network.family));
@@ -118,9 +119,9 @@ impl Daemon {
         Ok(())
     }
 
-    /// All nodes as they stand, own node first.
+    /// Syncs all nodes, starting with this one.
     async fn catch_up(&mut self, rules: &mut Rules) {
-        if let Err(error) = self.look_at_own(rules).await {
+        if let Err(error) = self.sync_own_node(rules).await {
             // It is in the queue as well and will be retried from there.
             tracing::warn!(error = format!("{error:#}"), "the network of this node is not up yet");
         }
@@ -132,7 +133,7 @@ impl Daemon {
         families.filter_map(|family| node.subnet(family)).collect()
     }
 
-    async fn look_at_own(&mut self, rules: &mut Rules) -> anyhow::Result<()> {
+    async fn sync_own_node(&mut self, rules: &mut Rules) -> anyhow::Result<()> {
         let Some(node) = self.node(&self.config.node_name) else { return Ok(()) };
         let leases = self.leases(&node);
         if leases.is_empty() {
@@ -228,7 +229,7 @@ impl Daemon {
         rules.apply(&leases).await.context("applying the masquerading rules")?;
         let mtu = families.iter().map(|network| network.mtu).min().unwrap_or(1500);
         files::write_subnet_env(&config, &leases, mtu)?;
-        // Last: with this file the runtime calls the network ready.
+        // Written last: once this file exists, the runtime reports the network as ready.
         files::write_conflist(&config)?;
         let shown: Vec<String> = leases.iter().map(ToString::to_string).collect();
         let interface = families.first().map(|network| network.external.name.as_str());
@@ -243,7 +244,7 @@ impl Daemon {
     }
 }
 
-/// Lets the node route, and lets what stays on a bridge be seen by the rules for services.
+/// Enables IP forwarding and passes bridged traffic through the service rules.
 fn forward(family: Family, netlink: &mut Netlink) -> anyhow::Result<()> {
     match family {
         Family::V4 => {
@@ -268,7 +269,8 @@ fn forward(family: Family, netlink: &mut Netlink) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A node that routes IPv6 no longer listens to its own router by default, and loses its default route some minutes later.
+/// With IPv6 forwarding on, a node ignores router advertisements by default and loses its default route some
+/// minutes later.
 fn keep_advertised_routes(netlink: &mut Netlink) -> anyhow::Result<()> {
     let routes = netlink.routes().context("listing routes")?;
     for route in routes.iter().filter(|r| r.dst.prefix_len() == 0 && r.dst.addr().is_ipv6()) {
@@ -293,8 +295,8 @@ mod tests {
     use crate::testing::{Namespace, privileged};
 
     #[test]
-    fn takes_its_lease_and_follows_the_others() {
-        if !privileged("takes_its_lease_and_follows_the_others") {
+    fn acquires_its_lease_and_tracks_other_nodes() {
+        if !privileged("acquires_its_lease_and_tracks_other_nodes") {
             return;
         }
         let (node, dir) = (Namespace::new(), tempfile::tempdir().unwrap());

@@ -15,7 +15,7 @@ use crate::lease::Family;
 const CONFLIST: &str = "10-flannel.conflist";
 const NETWORK: &str = "cbr0";
 
-/// Replaces a file in one step, unless it already says the same.
+/// Replaces a file atomically, unless its content is unchanged.
 fn write_atomically(path: &Path, content: &str) -> anyhow::Result<()> {
     if fs::read(path).is_ok_and(|have| have == content.as_bytes()) {
         return Ok(());
@@ -58,7 +58,7 @@ fn conflist(config: &Config) -> String {
                 "subnetFile": config.subnet_env,
                 "dataDir": config.cni_state_dir.join("flannel"),
                 "ipam": { "dataDir": config.cni_state_dir.join("networks") },
-                // A node that comes back with another subnet takes the bridge along.
+                // Readdress the bridge if the node returns with a different subnet.
                 "delegate": { "hairpinMode": true, "isDefaultGateway": true, "forceAddress": true },
             },
             { "type": "portmap", "capabilities": { "portMappings": true } },
@@ -76,8 +76,7 @@ pub fn write_conflist(config: &Config) -> anyhow::Result<()> {
     write_atomically(&conflist_path(config), &conflist(config))
 }
 
-/// Links every plugin name to this binary. A file of that name that is no link of ours belongs to somebody else and
-/// stays.
+/// Links every plugin name to this binary. Third-party plugins with the same name are left in place.
 pub fn link_plugins(config: &Config) -> anyhow::Result<()> {
     let target = binary(config)?;
     let dir = &config.cni_bin_dir;
@@ -142,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_come_and_go() {
+    fn files_are_installed_and_removed() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         let config = Config {
@@ -177,7 +176,7 @@ mod tests {
         let list: serde_json::Value =
             serde_json::from_slice(&fs::read(at("net.d/10-flannel.conflist")).unwrap()).unwrap();
         assert_eq!(list["plugins"][1]["capabilities"]["portMappings"], true);
-        // Somebody's own plugin stays.
+        // A third-party plugin is kept.
         fs::remove_file(at("bin/bridge")).unwrap();
         fs::write(at("bin/bridge"), "theirs").unwrap();
         link_plugins(&config).unwrap();

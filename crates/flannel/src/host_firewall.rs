@@ -1,8 +1,8 @@
 //! Accept rules in the host's own filter chains.
 //!
-//! A packet has to pass the chains of every table, so no rule in a table of ours can save one that the host's firewall
-//! drops: Docker and ufw set the policy of FORWARD to drop, ufw that of INPUT too. These are the only rules Isopod puts
-//! into tables of others. They go first, carry a comment, and leave with [`remove`].
+//! A packet must pass the chains of every table, so a rule in our tables cannot accept one that the host's firewall
+//! drops: Docker and ufw set the FORWARD policy to drop, ufw also that of INPUT. These are the only rules that
+//! Isopod adds to other programs' tables. They are inserted first, carry a comment, and are deleted by [`remove`].
 
 use std::io;
 
@@ -44,12 +44,12 @@ pub fn apply(cluster: &[IpNet]) -> io::Result<()> {
             json!({"insert": {"rule": {"family": chain.family, "table": chain.table, "chain": chain.name,
                 "expr": expression, "comment": COMMENT}}})
         };
-        // Each goes to the top, so the last one leads.
+        // Each rule is inserted at the top, so the last one ends up first.
         missing.into_iter().rev().map(insert).collect()
     })
 }
 
-/// Takes them away everywhere.
+/// Removes the accept rules from all chains.
 pub fn remove(cluster: &[IpNet]) -> io::Result<()> {
     each_chain(|chain, rules| {
         let wanted = wanted(chain, cluster);
@@ -63,8 +63,8 @@ pub fn remove(cluster: &[IpNet]) -> io::Result<()> {
     })
 }
 
-/// Carries out what `commands` answers for each chain. Goes on after a failure and reports the first: a firewall may
-/// keep its tables for itself.
+/// Runs the commands that `commands` returns for each chain. Continues after a failure and returns the first: a
+/// firewall may own its tables exclusively.
 fn each_chain(commands: impl Fn(&Chain, &[Value]) -> Vec<Value>) -> io::Result<()> {
     let mut first = Ok(());
     for chain in chains(&nft::json(&["list", "chains"])?) {
@@ -116,7 +116,7 @@ fn rules(listed: &Value) -> Vec<Value> {
     items.filter_map(|item| item.get("rule").cloned()).collect()
 }
 
-/// The rules' expressions, in order: pods may leave, be reached, and speak to their node.
+/// The rule expressions, in order: traffic from pods, to pods, and from pods to their node.
 fn wanted(chain: &Chain, cluster: &[IpNet]) -> Vec<Vec<Value>> {
     let mut out = vec![];
     for net in cluster {
@@ -143,7 +143,7 @@ fn wanted(chain: &Chain, cluster: &[IpNet]) -> Vec<Vec<Value>> {
     out
 }
 
-/// What is missing. A chain that lets everything pass needs nothing.
+/// The missing rules. A chain that accepts everything needs none.
 fn missing(chain: &Chain, rules: &[Value], cluster: &[IpNet]) -> Vec<Vec<Value>> {
     let wanted = wanted(chain, cluster);
     let others = rules.iter().any(|rule| !wanted.iter().any(|w| is(rule, w)));
@@ -177,8 +177,8 @@ mod tests {
     }
 
     #[test]
-    fn pods_pass_the_firewalls_of_others() {
-        if !privileged("pods_pass_the_firewalls_of_others") {
+    fn pod_traffic_passes_the_host_firewall() {
+        if !privileged("pod_traffic_passes_the_host_firewall") {
             return;
         }
         Namespace::new().run(|| {
@@ -229,7 +229,7 @@ mod tests {
         let comment = json!({"xt": {"type": "match", "name": "comment"}});
         let all: Vec<Value> = wanted.iter().map(|w| rule(w, comment.clone())).collect();
         assert!(missing(&chain, &all, &cluster()).is_empty());
-        // Somebody's own rule that says the same is not ours to rely on, or to delete.
+        // An identical rule of another program is neither relied on nor deleted.
         let theirs = json!({"family": "ip", "handle": 6, "expr": wanted[0]});
         assert_eq!(missing(&chain, &[theirs], &cluster()).len(), 2);
     }

@@ -1,5 +1,5 @@
-//! Leases as they stand on nodes: the pod CIDR in the spec, how to get there in the annotations. Names and values
-//! are upstream's, so that nodes of both kinds form one network.
+//! Leases as stored on Node objects: the pod CIDR in the spec, the backend data in annotations. Names and values
+//! match upstream flannel, so that nodes running either form one network.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use crate::netlink::{Key, Mac};
 
 const PREFIX: &str = "flannel.alpha.coreos.com";
 
-/// What is read of a node.
+/// The Node fields that flannel uses.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Node {
@@ -126,7 +126,7 @@ impl Peer {
     }
 }
 
-/// What other nodes have to know of a tunnel's end.
+/// A tunnel endpoint as announced to other nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
     Vxlan(Mac),
@@ -155,7 +155,7 @@ impl Node {
         internal.filter_map(|a| a.address.parse().ok()).find(|ip| Family::of(*ip) == family)
     }
 
-    /// The address an administrator set for this node, whatever its interfaces say.
+    /// The public IP set by an administrator, which overrides the interface's address.
     pub fn public_ip_overwrite(&self, family: Family) -> Option<IpAddr> {
         let ip = self.annotation(&format!("{}-overwrite", family.public_ip()))?.parse().ok()?;
         (Family::of(ip) == family).then_some(ip)
@@ -186,7 +186,7 @@ impl Node {
             Backend::Wireguard(settings) => {
                 let data: WireguardData =
                     serde_json::from_str(self.annotation(family.backend_data())?).ok()?;
-                // Older releases of flannel do not say their port.
+                // Older flannel releases do not announce their port.
                 let port = if data.port == 0 { settings.port(family) } else { data.port };
                 Some(End::Wireguard { key: Key::from_base64(&data.public_key)?, port })
             }
@@ -196,8 +196,8 @@ impl Node {
         Some(Peer { subnet: self.subnet(family)?, public_ip, end })
     }
 
-    /// The patch of the node's status that announces `own`, one of each family, and that its network is up; `None` when
-    /// the node has it all.
+    /// The node status patch that announces `own` (one per IP family) and marks the network as available; `None` if
+    /// the node is up to date.
     pub fn patch(&self, backend: Backend, own: &[Peer], now: &str) -> Option<Value> {
         let mut wanted =
             vec![("backend-type", backend.name().to_owned()), ("kube-subnet-manager", "true".to_owned())];
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_announced_is_read_back_and_written_once() {
+    fn lease_annotations_round_trip_and_are_patched_once() {
         let peer = |subnet: &str, public_ip: &str| Peer {
             subnet: subnet.parse().unwrap(),
             public_ip: public_ip.parse().unwrap(),

@@ -1,4 +1,4 @@
-//! What the kernel reports of links, addresses and routes.
+//! Kernel events for links, addresses and routes.
 
 use std::io;
 
@@ -15,14 +15,14 @@ const GROUP_IPV6_ROUTE: u32 = 11;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A link, by its index, came, went or changed.
+    /// The link with this index was added, removed or changed.
     Link(u32),
-    /// An address of that link did.
+    /// An address of the link with this index was added, removed or changed.
     Address(u32),
-    RouteGone(IpNet),
+    RouteDeleted(IpNet),
 }
 
-/// Follows the network namespace it was opened in.
+/// Watches the network namespace it was opened in.
 pub struct Links {
     events: Option<Events>,
 }
@@ -50,7 +50,7 @@ impl Links {
         }
     }
 
-    /// Takes out of the way what was reported until now.
+    /// Discards pending events.
     pub fn skip(&mut self) {
         if let Some(events) = &mut self.events {
             let _ = events.drain(|_| {});
@@ -71,7 +71,7 @@ fn read(message: Message<'_>) -> Option<Event> {
             let index = message.body.get(4..8)?.try_into().ok()?;
             Some(Event::Address(u32::from_ne_bytes(index)))
         }
-        RTM_DELROUTE => netlink::parse_route(message.body).map(|route| Event::RouteGone(route.dst)),
+        RTM_DELROUTE => netlink::parse_route(message.body).map(|route| Event::RouteDeleted(route.dst)),
         _ => None,
     }
 }

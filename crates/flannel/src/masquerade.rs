@@ -1,4 +1,4 @@
-//! The node's own rules: what leaves the pod network takes the node's address.
+//! Node-wide masquerading of traffic that leaves the pod network.
 
 use ipnet::IpNet;
 

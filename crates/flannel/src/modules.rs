@@ -1,4 +1,4 @@
-//! Kernel modules that pods need, and that nobody loads by itself.
+//! Kernel modules that pods need and that are not loaded automatically.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 /// service whose backend is on its own node.
 const BRIDGE_FILTER: (&str, &str) = ("br_netfilter", "/proc/sys/net/bridge/bridge-nf-call-iptables");
 
-/// Loads `br_netfilter` where it is missing. An error says what that means and what helps.
+/// Loads `br_netfilter` if it is missing. The error describes the consequence and the remedy.
 pub fn load_bridge_filter() -> Result<(), String> {
     let (module, sign) = BRIDGE_FILTER;
     load(module, || Path::new(sign).exists()).map_err(|error| {

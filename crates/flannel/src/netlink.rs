@@ -90,8 +90,8 @@ impl Mac {
         Mac([0x02, a, b, c, d, e])
     }
 
-    /// The stable address of whoever has `ip`: `0a:58` and the last four bytes, so that a reused IP never meets a
-    /// stale neighbour entry.
+    /// A stable MAC address for `ip`: `0a:58` and its last four bytes, so that a reused IP never hits a stale
+    /// neighbour entry.
     pub fn from_ip(ip: IpAddr) -> Mac {
         let tail: [u8; 4] = match ip {
             IpAddr::V4(v4) => v4.octets(),
@@ -133,7 +133,7 @@ impl std::str::FromStr for Mac {
     }
 }
 
-/// What is known of a link.
+/// The attributes of a link.
 #[derive(Clone, Debug, Default)]
 pub struct Link {
     pub index: u32,
@@ -147,7 +147,7 @@ pub struct Link {
     pub vxlan: Option<Vxlan>,
 }
 
-/// The parameters of a VXLAN device that make it ours or not.
+/// The parameters that decide whether an existing VXLAN device can be reused.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Vxlan {
     pub vni: u32,
@@ -182,7 +182,7 @@ impl Route {
 /// A table of a device's neighbours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Entries {
-    /// Which tunnel end a hardware address is behind.
+    /// The forwarding database, which maps MAC addresses to tunnel endpoints.
     Forwarding,
     Ipv4,
     Ipv6,
@@ -345,7 +345,7 @@ impl Netlink {
         self.socket.request(RTM_NEWLINK, NLM_F_CREATE | NLM_F_EXCL, &m)
     }
 
-    /// A link that sends back what is sent through it.
+    /// Creates an `ifb` device, which reinjects the packets sent through it.
     pub fn create_ifb(&mut self, name: &str, mtu: u32) -> io::Result<()> {
         let mut m = link_message(0, 0, IFF_UP, IFF_UP);
         m.text(IFLA_IFNAME, name);
@@ -357,7 +357,7 @@ impl Netlink {
         }
     }
 
-    /// Down, as it has no key yet.
+    /// Creates the device in the down state, because it has no key yet.
     pub fn create_wireguard(&mut self, name: &str) -> io::Result<()> {
         let mut m = link_message(0, 0, 0, 0);
         m.text(IFLA_IFNAME, name);
@@ -515,7 +515,7 @@ impl Netlink {
     }
 
     pub fn delete_neighbour(&mut self, n: &Neighbour) -> io::Result<()> {
-        gone_is_fine(self.socket.request(RTM_DELNEIGH, 0, &neighbour_message(n, family(n.ip), 0)))
+        ignore_not_found(self.socket.request(RTM_DELNEIGH, 0, &neighbour_message(n, family(n.ip), 0)))
     }
 
     /// A permanent forwarding entry of a VXLAN device: frames to `mac` go to the tunnel end at `ip`.
@@ -528,7 +528,7 @@ impl Netlink {
     }
 
     pub fn delete_fdb(&mut self, n: &Neighbour) -> io::Result<()> {
-        gone_is_fine(self.socket.request(RTM_DELNEIGH, 0, &neighbour_message(n, AF_BRIDGE, NTF_SELF)))
+        ignore_not_found(self.socket.request(RTM_DELNEIGH, 0, &neighbour_message(n, AF_BRIDGE, NTF_SELF)))
     }
 
     /// The permanent entries of a device.
@@ -580,7 +580,7 @@ fn neighbour_message(n: &Neighbour, family: u8, flags: u8) -> Payload {
     m
 }
 
-fn gone_is_fine(r: io::Result<()>) -> io::Result<()> {
+fn ignore_not_found(r: io::Result<()>) -> io::Result<()> {
     match r {
         Err(e) if matches!(e.raw_os_error(), Some(libc::ENOENT | libc::ESRCH | libc::ENODEV)) => Ok(()),
         r => r,
@@ -600,7 +600,7 @@ pub fn parse_link(body: &[u8]) -> Link {
             IFLA_ADDRESS => link.mac = as_mac(value),
             IFLA_MTU => link.mtu = as_u32(value),
             IFLA_MASTER => link.master = Some(as_u32(value)),
-            // IF_OPER_UNKNOWN counts: loopback never says more.
+            // IF_OPER_UNKNOWN counts as running: loopback reports nothing else.
             IFLA_OPERSTATE => link.running = matches!(value.first(), Some(0 | 6)),
             IFLA_LINKINFO => {
                 for (kind, value) in attrs(value) {

@@ -10,7 +10,7 @@ pub fn apply(script: &str) -> io::Result<()> {
     feed(&["-f", "-"], script)
 }
 
-/// As [`apply`], with commands as JSON: names of others need no quoting there.
+/// Like [`apply`], with JSON commands, in which other programs' table and chain names need no quoting.
 pub fn apply_json(commands: &Value) -> io::Result<()> {
     feed(&["-j", "-f", "-"], &commands.to_string())
 }

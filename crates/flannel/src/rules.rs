@@ -10,10 +10,10 @@ use netwatch::{Changes, Firewall, Pace};
 use crate::cni::{HOSTPORT_TABLE, MASQUERADE_TABLE};
 use crate::{host_firewall, masquerade, nft};
 
-/// A firewall that is loaded anew changes many tables in a row.
-const SETTLE: Duration = Duration::from_millis(200);
+/// Debounce delay: a firewall reload changes many tables in a row.
+const DEBOUNCE: Duration = Duration::from_millis(200);
 
-/// What the plugins publish for single pods, as it was last; nobody else could restore it.
+/// The last snapshot of the plugins' per-pod rules, which cannot be restored from anywhere else.
 struct Published {
     family: &'static str,
     table: &'static str,
@@ -76,16 +76,15 @@ impl Rules {
             Ok(())
         })
         .await?;
-        // What others did meanwhile is still to be looked at.
+        // Concurrent changes by other programs must still be handled.
         if let Some(firewall) = &mut self.firewall {
             let others = firewall.pending().without(masquerade::TABLE);
-            self.note(others);
+            self.record_changes(others);
         }
         Ok(())
     }
 
-    /// Changes nothing where the rules are there, so that the events of its own changes lead to one more look, and no
-    /// further.
+    /// Idempotent, so the events from its own changes trigger only one more check.
     async fn accept(&self) {
         let cluster = self.cluster.clone();
         if let Err(error) = blocking(move || host_firewall::apply(&cluster)).await {
@@ -94,7 +93,7 @@ impl Rules {
     }
 
     /// Remembers changes that matter here; kube-proxy's tables change with every service.
-    fn note(&mut self, changes: Changes) {
+    fn record_changes(&mut self, changes: Changes) {
         let tables = [masquerade::TABLE, HOSTPORT_TABLE, MASQUERADE_TABLE];
         if changes.touch_others(host_firewall::is_ours) || tables.iter().any(|t| changes.touch(t)) {
             self.changes.push(changes);
@@ -106,7 +105,7 @@ impl Rules {
         while self.changes.is_empty() {
             let Some(firewall) = &mut self.firewall else { return std::future::pending().await };
             match firewall.changed().await {
-                Ok(changes) => self.note(changes),
+                Ok(changes) => self.record_changes(changes),
                 Err(error) => {
                     tracing::warn!(%error, "rules that another program removes will no longer be restored");
                     self.firewall = None;
@@ -116,7 +115,7 @@ impl Rules {
     }
 
     pub async fn restore(&mut self) {
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(DEBOUNCE).await;
         let mut changes = std::mem::take(&mut self.changes);
         changes.extend(self.firewall.as_mut().map(Firewall::pending));
         for Published { family, table, content } in &mut self.published {

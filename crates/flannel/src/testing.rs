@@ -32,7 +32,7 @@ impl Namespace {
         namespace
     }
 
-    /// Runs `work` inside; a panic there is one here.
+    /// Runs `work` in the namespace and propagates its panic.
     pub fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let (tx, rx) = channel();
         let job: Job = Box::new(move || {
@@ -56,7 +56,7 @@ impl Drop for Namespace {
     }
 }
 
-/// Whether namespaces can be made here; says so past the test harness's capture when not.
+/// Whether network namespaces can be created; if not, prints a skip notice that bypasses output capture.
 pub fn privileged(test: &str) -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {

@@ -17,9 +17,9 @@ const OVERHEAD: u32 = 80;
 pub struct Settings {
     pub port: u16,
     pub port_v6: u16,
-    /// A key that all nodes share, beside their own.
+    /// A pre-shared key for all nodes, in addition to their own keys.
     pub shared_key: Option<Key>,
-    /// How often a node without traffic reports to the others, so that gateways between them do not forget it; 0: never.
+    /// The persistent keepalive interval, which keeps state alive in gateways between idle nodes; 0 disables it.
     pub keepalive_seconds: u16,
 }
 
@@ -57,7 +57,7 @@ pub struct Device {
 }
 
 impl Device {
-    /// Keeps a device that is there, with the key that other nodes know.
+    /// Reuses an existing device, whose key other nodes already know.
     pub fn ensure(
         netlink: &mut Netlink,
         family: Family,
@@ -134,7 +134,7 @@ impl Device {
         Ok(self.wireguard.device(self.index)?.peers)
     }
 
-    /// Removes what an earlier life left for nodes that are gone.
+    /// Removes peers that a previous run left for deleted nodes.
     pub fn sweep(&mut self, wanted: &[Peer]) -> io::Result<()> {
         for key in self.peers()? {
             if !wanted.iter().any(|peer| peer.has_key(key)) {

@@ -1,5 +1,5 @@
-//! `bandwidth`: limits what a pod receives and sends. What it receives is limited on the host's end of its link; what it
-//! sends passes through a link of its own (`ifb`) that has the limit.
+//! `bandwidth`: shapes a pod's traffic. Ingress is limited on the host end of its veth; egress is redirected
+//! through a dedicated `ifb` device that has the limit.
 
 use std::collections::hash_map::DefaultHasher;
 use std::hash::{Hash, Hasher};
@@ -10,7 +10,7 @@ use super::Request;
 use super::types::{Doing, Error, INVALID_CONFIG, Success, lower_keys};
 use crate::netlink::{Link, Netlink};
 
-/// A limit in bytes a second, and how many bytes may pass at once.
+/// A rate in bytes per second and a burst in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Limit {
     rate: u64,
@@ -38,12 +38,13 @@ fn limit(config: &Value, direction: &str) -> Result<Option<Limit>, Error> {
         return Err(Error::new(INVALID_CONFIG, "burst cannot be more than 4GB"));
     }
     let rate = (rate / 8).max(1);
-    // Runtimes pass the greatest number for pods that only have a rate, and the limit would begin after half a gigabyte.
+    // Runtimes pass the maximum burst for pods that only have a rate, so the limit would apply only after half a
+    // gigabyte.
     let burst = if burst == u64::from(u32::MAX) { (rate / 10).max(BURST_MIN) } else { burst / 8 };
     Ok(Some(Limit { rate, burst: u32::try_from(burst.max(1)).unwrap_or(u32::MAX) }))
 }
 
-/// What the pod may receive, and what it may send.
+/// The pod's ingress and egress limits.
 fn limits(request: &Request) -> Result<[Option<Limit>; 2], Error> {
     let config = lower_keys(&request.config);
     let of_pod = &config["runtimeconfig"]["bandwidth"];
@@ -51,8 +52,8 @@ fn limits(request: &Request) -> Result<[Option<Limit>; 2], Error> {
     Ok([limit(config, "ingress")?, limit(config, "egress")?])
 }
 
-/// The link through which passes what the pod sends.
-fn passage(request: &Request) -> String {
+/// The name of the `ifb` device for the pod's egress.
+fn ifb_name(request: &Request) -> String {
     let mut hasher = DefaultHasher::new();
     (request.network(), &request.container_id, &request.ifname).hash(&mut hasher);
     format!("bwp{:012x}", hasher.finish() & 0xffff_ffff_ffff)
@@ -86,7 +87,7 @@ pub fn add(request: &Request) -> Result<Success, Error> {
             .doing(|| format!("failed to limit what {} sends", host.name))?;
     }
     if let Some(limit) = sends {
-        let name = passage(request);
+        let name = ifb_name(request);
         netlink.create_ifb(&name, host.mtu).doing(|| format!("failed to create {name}"))?;
         let through = netlink.link(&name).doing(|| format!("failed to find {name}"))?;
         let through = through.ok_or_else(|| Error::generic(format!("{name} disappeared")))?.index;
@@ -101,9 +102,9 @@ pub fn add(request: &Request) -> Result<Success, Error> {
     Ok(previous)
 }
 
-/// The limit on the pod's own link goes with that.
+/// The limit on the pod's veth is removed together with the veth.
 pub fn del(request: &Request) -> Result<(), Error> {
-    let (name, mut netlink) = (passage(request), Netlink::open().doing(|| "failed to open netlink".into())?);
+    let (name, mut netlink) = (ifb_name(request), Netlink::open().doing(|| "failed to open netlink".into())?);
     let Some(link) = netlink.link(&name).doing(|| format!("failed to find {name}"))? else { return Ok(()) };
     match netlink.delete_link(link.index) {
         Err(e) if e.raw_os_error() != Some(libc::ENODEV) => {
@@ -115,7 +116,7 @@ pub fn del(request: &Request) -> Result<(), Error> {
 
 pub fn check(request: &Request) -> Result<(), Error> {
     let mut netlink = Netlink::open().doing(|| "failed to open netlink".into())?;
-    let name = passage(request);
+    let name = ifb_name(request);
     let missing = limits(request)?[1].is_some()
         && netlink.link(&name).doing(|| format!("failed to find {name}"))?.is_none();
     if missing {
@@ -132,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_come_from_the_pod_before_the_network() {
+    fn pod_limits_override_network_limits() {
         let all = u32::MAX;
         for (config, want) in [
             (json!({}), Ok([None, None])),

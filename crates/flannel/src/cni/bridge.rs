@@ -90,7 +90,7 @@ impl Supernet for IpNet {
     }
 }
 
-/// Completes what IPAM gave: gateways, and the default route where the bridge is to be it.
+/// Completes the IPAM result with gateways, and with the default route if the bridge is the default gateway.
 fn complete(conf: &Conf, success: &mut Success) {
     for ip in &mut success.ips {
         ip.interface = Some(2);
@@ -310,7 +310,7 @@ fn create_pair(
                     .doing(|| format!("failed to look up {name:?}"))?
                     .ok_or_else(|| Error::generic(format!("veth {name} disappeared")));
             }
-            // The name may be taken on either side; only on this one does another help.
+            // The name may be taken on either side; retrying with another name helps only on the host side.
             Err(e) if e.raw_os_error() == Some(libc::EEXIST) => {
                 let there = netns::within(ns, &request.netns, |pod| {
                     pod.link(&request.ifname).doing(|| "failed to list links".into())
@@ -351,7 +351,7 @@ fn remove_link(request: &Request) -> Result<(), Error> {
 pub fn del(request: &Request) -> Result<(), Error> {
     let conf = read(request)?;
     ipam(Command::Del, request)?;
-    // A namespace that is gone took the pair with it. One that cannot be entered is as good as gone.
+    // Deleting a namespace deletes the veth pair. A namespace that cannot be entered is treated as deleted.
     match remove_link(request) {
         Err(e)
             if netns::open(&request.netns).is_ok_and(|ns| ns.is_some()) && !e.msg.contains("enter netns") =>

@@ -1,4 +1,4 @@
-//! Executing a plugin that is not ours, from `CNI_PATH`.
+//! Executes third-party plugins from `CNI_PATH`.
 
 use std::io::Write;
 use std::process::{Command as Process, Stdio};

@@ -14,7 +14,7 @@ use super::{Command, Request};
 const SUBNET_FILE: &str = "/run/flannel/subnet.env";
 const DATA_DIR: &str = "/var/lib/cni/flannel";
 
-/// What the daemon wrote about this node.
+/// The node's lease, as written by the daemon.
 #[derive(Clone, Debug, PartialEq)]
 struct Lease {
     networks: Vec<String>,
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn incomplete_leases_and_invalid_delegates_are_rejected() {
         let e = parse_lease("FLANNEL_NETWORK=10.244.0.0/16\n").unwrap_err();
         assert!(e.msg.contains("missing FLANNEL_SUBNET, FLANNEL_MTU, FLANNEL_IPMASQ"));
         let lease = parse_lease(ENV).unwrap();

@@ -130,7 +130,7 @@ fn plan(request: &Request) -> Result<Plan, Error> {
     for set in &ipam.ranges {
         sets.push(set.iter().map(RangeConfig::complete).collect::<Result<_, _>>()?);
     }
-    // What the runtime asks for comes on top of, and before, what is configured.
+    // Ranges from the runtime are added in front of the configured ones.
     if let Some(value) = request.config["runtimeConfig"].get("ipRanges") {
         let dynamic: Vec<Vec<RangeConfig>> = serde_json::from_value(lower_keys(value))
             .map_err(|e| Error::config(format!("failed to read runtimeConfig.ipRanges: {e}")))?;
@@ -191,7 +191,7 @@ impl Store {
         Ok(Store { dir: dir.to_owned(), _lock: lock })
     }
 
-    /// Every allocation: the address and whose it is.
+    /// All allocations: the address and its owner.
     fn entries(&self) -> Result<Vec<(IpAddr, String)>, Error> {
         let what = || format!("failed to read {}", self.dir.display());
         let mut out = vec![];
@@ -244,7 +244,8 @@ impl Store {
         }
     }
 
-    /// Takes the next free address of a set, in turn, so that a released one rests for as long as possible.
+    /// Allocates the next free address of a set round-robin, so that a released address is reused as late as
+    /// possible.
     fn allocate(&self, set: &[Range], index: usize, owner: &str) -> Result<Address, Error> {
         let last = self.last(index).and_then(|ip| Some((set.iter().position(|r| r.contains(ip))?, ip)));
         let (first, from) = match last {
@@ -339,7 +340,7 @@ pub fn del(request: &Request) -> Result<(), Error> {
     let store = Store::open(&plan.dir)?;
     let owner = owner_of(request);
     for (ip, holder) in store.entries()? {
-        // Allocations from before interfaces were noted name the container alone.
+        // Allocations in the older format have a container ID but no interface name.
         if holder == owner || holder == request.container_id {
             store.release(ip)?;
         }
@@ -425,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn hands_out_addresses_in_turn_and_takes_them_back() {
+    fn allocates_round_robin_and_releases_addresses() {
         let dir = tempfile::tempdir().unwrap();
         let ipam = json!({"subnet": "10.1.2.0/29", "routes": [{"dst": "10.0.0.0/8"}]});
         let get = |id: &str| add(&request(dir.path(), id, ipam.clone()));
@@ -468,18 +469,18 @@ mod tests {
     #[test]
     fn a_requested_address_is_given_or_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let ask = |id: &str, ip: &str| {
+        let request_ip = |id: &str, ip: &str| {
             let mut r = request(dir.path(), id, json!({"subnet": "10.1.2.0/24"}));
             r.args.insert("IP".into(), ip.into());
             add(&r)
         };
-        assert_eq!(ask("a", "10.1.2.77").unwrap().ips[0].address.to_string(), "10.1.2.77/24");
+        assert_eq!(request_ip("a", "10.1.2.77").unwrap().ips[0].address.to_string(), "10.1.2.77/24");
         for (ip, why) in [
             ("10.1.2.77", "is not available"),
             ("10.1.2.1", "is subnet's gateway"),
             ("10.9.9.9", "failed to allocate all requested IPs"),
         ] {
-            assert!(ask("b", ip).unwrap_err().msg.contains(why), "{ip}");
+            assert!(request_ip("b", ip).unwrap_err().msg.contains(why), "{ip}");
         }
     }
 

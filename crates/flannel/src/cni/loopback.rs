@@ -29,7 +29,7 @@ pub fn add(request: &Request) -> Result<Success, Error> {
 }
 
 pub fn del(request: &Request) -> Result<(), Error> {
-    // The namespace is about to go, or is gone: nothing here is worth an error.
+    // The namespace is being deleted or already gone, so errors are ignored.
     if let Ok(Some(ns)) = netns::open(&request.netns) {
         let _ = netns::within(&ns, &request.netns, |netlink| {
             netlink.set_down(1).doing(|| "failed to set lo down".into())

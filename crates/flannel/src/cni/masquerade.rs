@@ -1,4 +1,4 @@
-//! `ipMasq` of the bridge plugin when nobody masquerades for the whole node: one set element per attachment.
+//! The bridge plugin's `ipMasq`, used when there is no node-wide masquerading: one set element per attachment.
 
 use std::net::IpAddr;
 
@@ -14,7 +14,7 @@ fn family(ip: IpAddr) -> (&'static str, &'static str) {
     if ip.is_ipv4() { ("ip", "ipv4_addr") } else { ("ip6", "ipv6_addr") }
 }
 
-/// Masquerades what leaves `address` for anywhere but its own network.
+/// Masquerades traffic from `address` to destinations outside its network.
 pub fn add(address: IpNet, owner: &str) -> Result<(), Error> {
     let (family, kind) = family(address.addr());
     let multicast = if address.addr().is_ipv4() { "224.0.0.0/4" } else { "ff00::/8" };
@@ -40,7 +40,7 @@ pub fn add(address: IpNet, owner: &str) -> Result<(), Error> {
     .doing(|| format!("failed to masquerade for {ip}"))
 }
 
-/// Removes what `keep` does not want kept.
+/// Removes the elements that `keep` rejects.
 pub fn retain(keep: impl Fn(&str) -> bool) -> Result<(), Error> {
     for family in ["ip", "ip6"] {
         let Some(table) = nft::table(family, TABLE).doing(|| format!("failed to list {TABLE}"))? else {

@@ -28,7 +28,7 @@ use std::process::ExitCode;
 use serde_json::{Value, json};
 use types::{Doing, Error, Success};
 
-/// The names this binary answers to as a plugin.
+/// The plugin names that this binary implements.
 pub const PLUGINS: &[&str] = &["flannel", "bridge", "host-local", "portmap", "bandwidth", "loopback"];
 
 /// One call of a plugin.
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn tells_its_versions() {
+    fn reports_supported_versions() {
         let env = env_of(&[("CNI_COMMAND", "VERSION")]);
         let out = answer("bridge", &env, r#"{"cniVersion":"0.4.0"}"#).1.unwrap().unwrap();
         assert_eq!(out["cniVersion"], "0.4.0");

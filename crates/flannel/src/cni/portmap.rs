@@ -106,7 +106,7 @@ pub fn add(request: &Request) -> Result<Success, Error> {
         return Ok(previous);
     }
     let owner = owner_of(request);
-    // Addresses of the sandbox, or all where the chain does not say.
+    // The sandbox's addresses, or all addresses if the previous result does not identify them.
     let mut done = (false, false);
     for ip in &previous.ips {
         let in_pod = ip.interface.is_none_or(|i| {
@@ -118,7 +118,7 @@ pub fn add(request: &Request) -> Result<Success, Error> {
             continue;
         }
         let snat = request.config["snat"].as_bool().unwrap_or(true);
-        // What an earlier attachment of the same name left behind would shadow the new one.
+        // Stale elements of an earlier attachment with the same name would shadow the new ones.
         let family = if pod.is_ipv4() { "ip" } else { "ip6" };
         let result = remove(family, &|o| o != owner).and_then(|()| {
             nft::apply(&script(&mappings, pod, &owner, snat)).doing(|| "failed to publish host ports".into())
@@ -146,7 +146,7 @@ fn allow_loopback_sources(previous: &Success) {
     }
 }
 
-/// A UDP client that already talks to the port would stay with whoever answered it before.
+/// Deletes conntrack entries, which would keep existing UDP clients on the port's previous destination.
 fn forget_udp_flows(mappings: &[PortMapping]) {
     for m in mappings.iter().filter(|m| m.protocol == "udp") {
         let port = m.host_port.to_string();

@@ -35,7 +35,7 @@ fn serve(pod: &Namespace, port: u16, text: &'static str) {
     });
 }
 
-fn ask(from: &Namespace, to: &str) -> Result<String, String> {
+fn fetch(from: &Namespace, to: &str) -> Result<String, String> {
     let to: SocketAddr = to.parse().unwrap();
     from.run(move || {
         let mut stream =
@@ -47,8 +47,8 @@ fn ask(from: &Namespace, to: &str) -> Result<String, String> {
     })
 }
 
-/// As [`ask`] with a source address of choice.
-fn ask_from(from: &Namespace, source: &'static str, to: &'static str) -> String {
+/// As [`fetch`] with a source address of choice.
+fn fetch_from(from: &Namespace, source: &'static str, to: &'static str) -> String {
     use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, socket};
     use std::os::fd::AsRawFd;
     from.run(move || {
@@ -101,8 +101,8 @@ fn pods_talk_and_host_ports_reach_them() {
     assert_eq!(rb["ips"][0]["address"], "10.244.3.3/24");
     serve(&a, 80, "a");
     serve(&b, 80, "b");
-    assert_eq!(ask(&a, "10.244.3.3:80").unwrap(), "b 10.244.3.2");
-    assert_eq!(ask(&node, "10.244.3.2:80").unwrap(), "a 10.244.3.1");
+    assert_eq!(fetch(&a, "10.244.3.3:80").unwrap(), "b 10.244.3.2");
+    assert_eq!(fetch(&node, "10.244.3.2:80").unwrap(), "a 10.244.3.1");
 
     // Host ports: from the node by address and by loopback, from the other pod, from the pod itself.
     let mut ports = json!({"cniVersion": "1.0.0", "name": "cbr0", "type": "portmap", "prevResult": ra,
@@ -122,17 +122,17 @@ fn pods_talk_and_host_ports_reach_them() {
         (&b, "10.244.3.1:8081"),
         (&a, "10.244.3.1:8080"),
     ] {
-        assert!(ask(from, to).unwrap().starts_with("a "), "{to}");
+        assert!(fetch(from, to).unwrap().starts_with("a "), "{to}");
     }
-    assert!(ask(&node, "127.0.0.1:8081").is_err());
+    assert!(fetch(&node, "127.0.0.1:8081").is_err());
     // From another address of the node than the loopback one it goes to.
-    assert!(ask_from(&node, "10.244.3.1", "127.0.0.1:8082").starts_with("a "));
+    assert!(fetch_from(&node, "10.244.3.1", "127.0.0.1:8082").starts_with("a "));
     ports["prevResult"] = Value::Null;
     portmap("DEL", &ports).unwrap();
     portmap("DEL", &ports).unwrap();
-    assert!(ask(&node, "10.244.3.1:8080").is_err());
+    assert!(fetch(&node, "10.244.3.1:8080").is_err());
 
-    // CHECK sees the pod; DEL takes everything away, twice without complaint, also when the namespace is gone.
+    // CHECK finds the pod; DEL removes everything, is idempotent, and succeeds when the namespace is gone.
     let flannel = |command: &'static str, id: &'static str, path: &str, previous: &Value| {
         let (mut config, path) = (config.clone(), path.to_owned());
         config["prevResult"] = previous.clone();
@@ -166,8 +166,8 @@ fn send(from: &Namespace, to: &Namespace, address: &'static str, bytes: usize) -
 }
 
 #[test]
-fn pods_send_and_receive_no_faster_than_they_may() {
-    if !privileged("pods_send_and_receive_no_faster_than_they_may") {
+fn bandwidth_limits_apply_to_ingress_and_egress() {
+    if !privileged("bandwidth_limits_apply_to_ingress_and_egress") {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -199,8 +199,8 @@ fn pods_send_and_receive_no_faster_than_they_may() {
 }
 
 #[test]
-fn an_attachment_of_its_own_masquerades() {
-    if !privileged("an_attachment_of_its_own_masquerades") {
+fn bridge_plugin_masquerades_per_attachment() {
+    if !privileged("bridge_plugin_masquerades_per_attachment") {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

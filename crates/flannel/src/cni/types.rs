@@ -1,4 +1,4 @@
-//! What the CNI specification puts on the wire: results, errors, versions.
+//! The wire types of the CNI specification: results, errors, versions.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -51,7 +51,7 @@ impl Error {
     }
 }
 
-/// Says what was being done when an operation failed.
+/// Adds the failed operation to an error as context.
 pub trait Doing<T> {
     fn doing(self, what: impl FnOnce() -> String) -> Result<T, Error>;
 }
@@ -91,7 +91,7 @@ pub struct Route {
     pub rest: Map<String, Value>,
 }
 
-/// The result of ADD. `rest` carries what later versions of the specification may add through a chain unharmed.
+/// The result of ADD. `rest` preserves fields from later versions of the specification along a plugin chain.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Success {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn results_speak_the_version_asked_for() {
+    fn results_use_the_requested_cni_version() {
         let success = Success {
             interfaces: vec![Interface { name: "eth0".into(), sandbox: "/n".into(), ..Default::default() }],
             ips: vec![Address {
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments() {
+    fn parses_cni_args() {
         let args = parse_args("IgnoreUnknown=1;K8S_POD_NAME=a=b;").unwrap();
         assert_eq!(args["K8S_POD_NAME"], "a=b");
         assert!(parse_args("nonsense").is_err());

@@ -1,4 +1,4 @@
-//! Limits on what a link sends and receives.
+//! Traffic shaping with tc qdiscs and filters.
 
 use std::io;
 
@@ -22,13 +22,13 @@ const TCA_MIRRED_PARMS: u16 = 2;
 
 const TC_H_ROOT: u32 = u32::MAX;
 const TC_H_INGRESS: u32 = 0xffff_fff1;
-/// Where the filters of received packets hang.
+/// The handle of the ingress qdisc.
 const INGRESS: u32 = 0xffff_0000;
 const LINKLAYER_ETHERNET: u8 = 1;
 const U32_TERMINAL: u8 = 1;
 const ACTION_STOLEN: i32 = 4;
 const EGRESS_REDIRECT: i32 = 1;
-/// How long a packet may wait for its turn.
+/// Maximum queueing delay of a packet.
 const LATENCY_MS: u64 = 25;
 
 fn header(link: u32, handle: u32, parent: u32, info: u32) -> Payload {
@@ -62,7 +62,7 @@ impl Netlink {
         self.socket.request(RTM_NEWQDISC, NLM_F_CREATE | NLM_F_REPLACE, &m)
     }
 
-    /// Has everything that a link receives pass through another one first.
+    /// Redirects a link's ingress traffic through another link.
     pub fn redirect_received(&mut self, link: u32, through: u32) -> io::Result<()> {
         let mut m = header(link, INGRESS, TC_H_INGRESS, 0);
         m.text(TCA_KIND, "ingress");
@@ -74,7 +74,7 @@ impl Netlink {
         let mut m = header(link, 0, INGRESS, 1 << 16 | all_protocols);
         m.text(TCA_KIND, "u32");
         m.nested(TCA_OPTIONS, |m| {
-            // One key that matches whatever there is.
+            // A single match-all key.
             let mut selector = vec![U32_TERMINAL, 0, 1];
             selector.resize(32, 0);
             m.attr(TCA_U32_SEL, &selector);

@@ -56,7 +56,7 @@ impl Key {
     }
 }
 
-/// What a device sends to another node, and how.
+/// The configuration of one peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WireguardPeer {
     pub key: Key,
@@ -66,7 +66,7 @@ pub struct WireguardPeer {
     pub allowed: IpNet,
 }
 
-/// What is read of a device.
+/// The device attributes that flannel uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WireguardDevice {
     /// The one that belongs to its private key; `None` while it has no key.
@@ -78,8 +78,8 @@ pub struct WireguardDevice {
 /// Devices of the network namespace it was opened in.
 pub struct Wireguard {
     socket: Socket,
-    /// The number the kernel gave to messages about WireGuard.
-    messages: u16,
+    /// WireGuard's generic netlink family ID.
+    family_id: u16,
 }
 
 impl Wireguard {
@@ -88,13 +88,13 @@ impl Wireguard {
         let mut socket = Socket::open(Protocol::Generic)?;
         let mut request = command(CTRL_CMD_GETFAMILY);
         request.text(CTRL_ATTR_FAMILY_NAME, "wireguard");
-        let mut messages = None;
+        let mut family_id = None;
         socket.exchange(GENL_ID_CTRL, NLM_F_ACK, request.as_bytes(), |_, body| {
             let id = attributes(body).find(|(kind, _)| *kind == CTRL_ATTR_FAMILY_ID);
-            messages = messages.or(id.and_then(|(_, value)| as_u16(value)));
+            family_id = family_id.or(id.and_then(|(_, value)| as_u16(value)));
         })?;
-        let messages = messages.ok_or_else(|| io::Error::from_raw_os_error(libc::ENOENT))?;
-        Ok(Wireguard { socket, messages })
+        let family_id = family_id.ok_or_else(|| io::Error::from_raw_os_error(libc::ENOENT))?;
+        Ok(Wireguard { socket, family_id })
     }
 
     pub fn device(&mut self, index: u32) -> io::Result<WireguardDevice> {
@@ -102,7 +102,7 @@ impl Wireguard {
         request.u32(WGDEVICE_A_IFINDEX, index);
         let mut device = WireguardDevice::default();
         // A device with many peers takes several messages.
-        self.socket.exchange(self.messages, NLM_F_DUMP, request.as_bytes(), |_, body| {
+        self.socket.exchange(self.family_id, NLM_F_DUMP, request.as_bytes(), |_, body| {
             for (kind, value) in attributes(body) {
                 match kind {
                     WGDEVICE_A_PUBLIC_KEY => device.public_key = as_key(value),
@@ -119,7 +119,7 @@ impl Wireguard {
                 }
             }
         })?;
-        // One whose allowed addresses fill a message is named again in the next.
+        // A peer whose allowed IPs overflow a message is repeated in the next.
         device.peers.dedup();
         Ok(device)
     }
@@ -155,7 +155,7 @@ impl Wireguard {
         })
     }
 
-    /// None being there is fine.
+    /// Succeeds if the peer does not exist.
     pub fn remove_peer(&mut self, index: u32, key: Key) -> io::Result<()> {
         self.set_one_peer(index, |m| {
             m.attr(WGPEER_A_PUBLIC_KEY, &key.0);
@@ -171,11 +171,11 @@ impl Wireguard {
         let mut m = command(WG_CMD_SET_DEVICE);
         m.u32(WGDEVICE_A_IFINDEX, index);
         fill(&mut m);
-        self.socket.request(self.messages, 0, &m)
+        self.socket.request(self.family_id, 0, &m)
     }
 }
 
-/// A message's start: the command, the version of its family, and two bytes without a meaning.
+/// The generic netlink header: command, family version and two reserved bytes.
 fn command(command: u8) -> Payload {
     let mut m = Payload::default();
     m.raw(&[command, 1, 0, 0]);
