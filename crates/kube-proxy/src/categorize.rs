@@ -1,8 +1,8 @@
-//! Which endpoints traffic to a service may go to from this node.
+//! Selects the endpoints to which this node may send a service's traffic.
 
 use crate::model::{Endpoint, Service, ServicePort};
 
-/// What the choice depends on besides the service.
+/// The node's topology, which affects endpoint selection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Place {
     pub node: String,
@@ -76,7 +76,7 @@ impl Preference {
     }
 }
 
-/// Hints count only when every ready endpoint has them and one of them is for here.
+/// Topology hints apply only if every ready endpoint has them and at least one matches this node or its zone.
 fn preference(endpoints: &[Endpoint], place: &Place) -> Preference {
     let ready = || endpoints.iter().filter(|e| e.ready);
     if ready().next().is_none() {
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn chooses_endpoints() {
+    fn selects_endpoints_by_readiness_hints_and_traffic_policy() {
         // Endpoints; policy (i = internal Local, e = external Local, x = reachable from outside); cluster; local; any.
         let cases: &[(&[&str], &str, &str, &str, bool)] = &[
             (&[], "", "", "", false),

@@ -1,4 +1,4 @@
-//! The proxy's configuration, and the removal of everything it made.
+//! The proxy's configuration, and cleanup of its rules.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ pub struct Config {
     pub node_name: String,
     /// How traffic of pods is recognized; other traffic is masqueraded on its way to a cluster IP.
     pub local_traffic: LocalTraffic,
-    /// The networks cluster IPs are from; traffic to one nobody has is dropped.
+    /// The service CIDRs; traffic to an unallocated cluster IP is dropped.
     pub service_cidrs: Vec<IpNet>,
     pub masquerade_all: bool,
     pub node_port_addresses: NodePortAddresses,
@@ -23,9 +23,9 @@ pub struct Config {
     pub localhost_node_ports: bool,
     pub healthz_bind_address: Option<SocketAddr>,
     pub metrics_bind_address: Option<SocketAddr>,
-    /// The least time between two transactions. The first change after a quiet time is never delayed.
+    /// The minimum interval between transactions. The first change after an idle period is never delayed.
     pub min_sync_period: Duration,
-    /// The address of this node, where the node object is not to say.
+    /// Overrides the address from the Node object.
     pub node_ip: Option<IpAddr>,
     /// The conntrack table holds at least this many flows, and this many per CPU; 0 leaves it alone.
     pub conntrack_min: u32,

@@ -1,7 +1,7 @@
-//! UDP flows that still go to where a service no longer is.
+//! Deletes stale UDP conntrack entries of services.
 //!
-//! UDP has no end the kernel could see: a client that keeps sending keeps its flow, and with it the endpoint chosen
-//! when the flow began, or none if there was none then. TCP and SCTP notice by themselves.
+//! The kernel cannot see the end of a UDP flow: a client that keeps sending keeps its conntrack entry, and with it
+//! the endpoint chosen at the start, or none if there was none. TCP and SCTP recover by themselves.
 
 use std::collections::HashMap;
 use std::io;
@@ -23,15 +23,15 @@ const CTA_ZONE: u16 = 18;
 const CTA_TUPLE_IP: u16 = 1;
 const CTA_TUPLE_PROTO: u16 = 2;
 
-/// What identifies a flow, and how to name it to the kernel.
+/// A conntrack entry.
 struct Flow {
     destination: (IpAddr, u16),
     answered_by: (IpAddr, u16),
-    /// The attributes of its deletion, as they came.
+    /// The attributes that identify the entry in a delete request, as received.
     attributes: Payload,
 }
 
-/// The services whose flows are looked at.
+/// The services whose flows are checked.
 struct Wanted<'a> {
     by_address: HashMap<(IpAddr, u16), &'a UdpService>,
     by_node_port: HashMap<u16, &'a UdpService>,
@@ -44,7 +44,7 @@ impl Wanted<'_> {
             return !service.endpoints.contains(&flow.answered_by);
         }
         let Some(service) = self.by_node_port.get(&flow.destination.1) else { return false };
-        // A port of that number on somebody else's address is nobody's node port.
+        // The same port number on another host's address is not a node port.
         let redirected = flow.destination != flow.answered_by;
         let here = self.node_ips.contains(&flow.destination.0) || flow.destination.0.is_loopback();
         (redirected || here) && !service.endpoints.contains(&flow.answered_by)
@@ -102,7 +102,7 @@ impl Conntrack {
         let mut body = header(family).to_vec();
         body.extend(flow.attributes.as_bytes());
         match self.socket.exchange(CT_DELETE, NLM_F_ACK, &body, |_, _| {}) {
-            // It ended by itself.
+            // The entry has already expired.
             Err(e) if e.raw_os_error() == Some(libc::ENOENT) => Ok(()),
             r => r,
         }

@@ -15,10 +15,10 @@ use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// How long changes may wait for the kernel before the proxy is unhealthy.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// How long changes may remain unapplied before the proxy is unhealthy.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is known of the proxy's own health.
+/// The proxy's health state.
 pub struct Health {
     eligible: AtomicBool,
     state: Mutex<State>,
@@ -51,7 +51,7 @@ impl Health {
     }
 
     pub fn is_healthy(&self) -> bool {
-        self.state.lock().behind_since.is_none_or(|since| since.elapsed() < PATIENCE)
+        self.state.lock().behind_since.is_none_or(|since| since.elapsed() < SYNC_TIMEOUT)
     }
 
     pub fn handler(self: &Arc<Health>) -> Handler {
@@ -60,7 +60,7 @@ impl Health {
             let eligible = health.eligible.load(Ordering::Relaxed);
             let fine = health.is_healthy();
             let ok = match path {
-                // A node about to go away should get no new connections, yet is alive.
+                // A node that is about to be deleted should get no new connections, but is still live.
                 "/healthz" => fine && eligible,
                 "/livez" => fine,
                 _ => return Answer::text(404, "404 page not found\n"),
@@ -87,7 +87,7 @@ struct Server {
 pub struct ServiceHealth {
     health: Arc<Health>,
     servers: HashMap<u16, Server>,
-    /// Ports somebody else has, and the service that wants them.
+    /// Ports that could not be bound, and the service that needs each.
     failed: HashMap<u16, String>,
     events: EventRecorder,
     tasks: JoinSet<()>,
@@ -100,7 +100,7 @@ impl ServiceHealth {
         ServiceHealth { health, servers, failed, events, tasks, shutdown }
     }
 
-    /// Reports a port that cannot be had, once.
+    /// Reports once that a port cannot be bound.
     fn report(&mut self, service: &str, port: u16, error: &std::io::Error) {
         if self.failed.insert(port, service.to_owned()).as_deref() == Some(service) {
             return;
@@ -118,7 +118,7 @@ impl ServiceHealth {
         self.events.warning(&regarding, "FailedToStartServiceHealthcheck", message);
     }
 
-    /// Makes the servers be those of `wanted`: (port, service, endpoints here).
+    /// Starts and stops servers to match `wanted`: (port, service, local endpoints).
     pub async fn set(&mut self, wanted: Vec<(u16, String, usize)>) {
         while self.tasks.try_join_next().is_some() {}
         self.failed.retain(|port, service| wanted.iter().any(|(p, s, _)| p == port && s == service));

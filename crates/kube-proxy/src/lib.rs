@@ -1,7 +1,6 @@
 //! kube-proxy: services and endpoints become nftables rules.
 //!
-//! [`ruleset`] is the thinking, a pure function; [`table`] is what they go into;
-//! [`proxier`] watches and applies.
+//! [`ruleset`] computes the rules (pure), [`table`] holds them, and [`proxier`] watches the API and applies them.
 
 mod categorize;
 mod config;

@@ -1,4 +1,4 @@
-//! What the proxy counts, under upstream's names.
+//! The proxy's metrics, with upstream's names.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

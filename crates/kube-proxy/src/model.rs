@@ -1,4 +1,4 @@
-//! What the rules are made from: services and endpoints, reduced to what matters here.
+//! Services and endpoints, reduced to the fields that the rules depend on.
 
 use std::net::IpAddr;
 
@@ -90,7 +90,7 @@ pub struct Service {
     pub external_ips: Vec<IpAddr>,
     pub load_balancer_ips: Vec<IpAddr>,
     pub source_ranges: Vec<IpNet>,
-    /// Seconds a client stays with its endpoint.
+    /// The session affinity timeout in seconds.
     pub affinity_s: Option<u32>,
     pub internal_local: bool,
     pub external_local: bool,

@@ -1,4 +1,4 @@
-//! The loop: changed services in, transactions out.
+//! The sync loop: turns service changes into nftables transactions.
 
 use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -28,7 +28,7 @@ use crate::table::{Base, NodePortAddresses, TABLE, Table};
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 /// How many services are decoded at a time.
-const PORTION: usize = 250;
+const DECODE_BATCH: usize = 250;
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
@@ -58,7 +58,7 @@ impl Dirty {
 }
 
 fn service_of_slice(slice: &Encoded) -> Option<String> {
-    // Nobody is proxied to those.
+    // These are not proxied.
     if slice.attributes.label(HEADLESS_LABEL).is_some() {
         return None;
     }
@@ -74,12 +74,12 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         [(config.healthz_bind_address, health.handler()), (config.metrics_bind_address, metrics.handler())]
     {
         if let Some(address) = address {
-            // Somebody else having the port is no reason to proxy nothing.
+            // Keep proxying even if the port is in use.
             match plain::bind(address).await {
                 Ok(listener) => {
                     servers.spawn(plain::serve(listener, handler, shutdown.clone()));
                 }
-                Err(error) => tracing::warn!(%error, "going on without"),
+                Err(error) => tracing::warn!(%error, "continuing without this listener"),
             }
         }
     }
@@ -142,15 +142,15 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     Ok(())
 }
 
-/// Sets a kernel parameter. One that cannot be set is logged: most of them matter to few.
+/// Sets a sysctl. A failure is only logged, because few clusters depend on most of them.
 fn set_parameter(key: &str, value: &str) {
     if let Err(error) = std::fs::write(format!("/proc/sys/{key}"), value) {
         tracing::warn!(key, value, %error, "could not set a kernel parameter");
     }
 }
 
-/// Has the kernel track as many connections, and as long, as the configuration says. The parameters are there once rules have
-/// loaded the kernel's module.
+/// Applies the configured conntrack table size and timeouts. The sysctls exist only after rules have loaded the
+/// kernel module.
 fn configure_connection_tracking(config: &Config) {
     let cpus = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
     let wanted = config.conntrack_min.max(config.conntrack_max_per_core.saturating_mul(cpus));
@@ -164,14 +164,14 @@ fn configure_connection_tracking(config: &Config) {
     }
 }
 
-/// A service by its key, and what it and its endpoints are now.
+/// A service's key with its current state and endpoints.
 type Change = (String, Option<(Service, Vec<Slice>)>);
 
-/// What the kernel is to hear of a family's changes.
+/// Changes of one IP family that have not been applied yet.
 #[derive(Default)]
 struct Pending {
     script: String,
-    /// UDP services whose flows may go to the wrong place.
+    /// UDP services that may have stale conntrack entries.
     udp: BTreeSet<UdpService>,
 }
 
@@ -186,7 +186,7 @@ struct Proxier {
     nft: nftables::Nft,
     /// Tables to be replaced as a whole: at first, and after a failure.
     full: HashSet<Family>,
-    /// What others do to the tables: a firewall that is loaded anew takes them along.
+    /// Watches for external changes: a firewall reload deletes the tables.
     firewall: Option<Firewall>,
     restore: Pace,
     health: Arc<Health>,
@@ -210,7 +210,7 @@ impl Proxier {
             }
             let pause = if fine {
                 retry = RETRY_MIN;
-                // A transaction that takes long leaves the CPU to others for as long again.
+                // After a slow transaction, pause equally long to leave CPU for other work.
                 begin.elapsed().clamp(self.config.min_sync_period, Duration::from_secs(1))
             } else {
                 let pause = retry;
@@ -244,10 +244,10 @@ impl Proxier {
         }
     }
 
-    /// Brings the kernel to where the informers are. `false`: to be tried again.
+    /// Syncs the kernel with the informer caches. Returns `false` if a retry is needed.
     async fn sync(&mut self) -> bool {
         let begin = Instant::now();
-        let node_changed = self.dirty.node.swap(false, Ordering::AcqRel) && self.look_at_node();
+        let node_changed = self.dirty.node.swap(false, Ordering::AcqRel) && self.sync_node();
         let mut keys = std::mem::take(&mut *self.dirty.keys.lock());
         if node_changed {
             keys.extend(self.services.list(None).iter().map(|s| s.key()));
@@ -256,12 +256,12 @@ impl Proxier {
         let mut pending = FAMILIES.map(|_| Pending::default());
         let bases = FAMILIES.map(|family| self.base(family));
         let keys: Vec<String> = keys.into_iter().collect();
-        // Once without any: the base may have changed.
-        let portions = std::iter::once(&[][..]).chain(keys.chunks(PORTION));
+        // Run once even without changed services: the base may have changed.
+        let portions = std::iter::once(&[][..]).chain(keys.chunks(DECODE_BATCH));
         for keys in portions {
             let changes = self.decode(keys);
             for (base, pending) in bases.iter().zip(&mut pending) {
-                self.take_in(base, &changes, begin, pending);
+                self.stage_changes(base, &changes, begin, pending);
             }
         }
         let mut fine = true;
@@ -282,7 +282,7 @@ impl Proxier {
             let state = service.map(|service| {
                 let slices = self.slices.by_index(SERVICE_INDEX, key);
                 let node = &self.config.node_name;
-                // The index is shared with others in this process, and has slices that nobody is proxied to.
+                // The index is shared within the process and includes slices that are not proxied.
                 let slices = slices.iter().filter(|slice| slice.attributes.label(HEADLESS_LABEL).is_none());
                 let slices = slices.filter_map(|s| Slice::decode(s, node)).collect();
                 (service, slices)
@@ -292,8 +292,8 @@ impl Proxier {
         keys.iter().map(decode).collect()
     }
 
-    /// Takes changes into a family's table, and into `pending` what the kernel is to hear of them.
-    fn take_in(&mut self, base: &Base, changes: &[Change], begin: Instant, pending: &mut Pending) {
+    /// Applies changes to a family's desired table and records the resulting kernel updates in `pending`.
+    fn stage_changes(&mut self, base: &Base, changes: &[Change], begin: Instant, pending: &mut Pending) {
         let family = base.family;
         let at = match self.tables.iter().position(|(f, _)| *f == family) {
             Some(at) => at,
@@ -325,7 +325,7 @@ impl Proxier {
                 pending.udp.extend(new.udp.iter().filter(known).cloned());
             }
             if let Some(old) = old {
-                // An address the service no longer has: no endpoint is right.
+                // The service no longer has this address, so all flows to it are stale.
                 let kept = |u: &UdpService| {
                     rules.as_ref().is_some_and(|r| r.udp.iter().any(|n| (n.ip, n.port) == (u.ip, u.port)))
                 };
@@ -340,7 +340,7 @@ impl Proxier {
         }
     }
 
-    /// Brings a family's rules in the kernel to where its table is.
+    /// Syncs a family's rules in the kernel with its desired table.
     async fn apply(&mut self, family: Family, pending: Pending, begin: Instant) -> bool {
         let Some(at) = self.tables.iter().position(|(f, _)| *f == family) else { return true };
         if let Some(firewall) = &mut self.firewall
@@ -378,7 +378,7 @@ impl Proxier {
         }
     }
 
-    /// Applies the whole table. Where one is at work, it is replaced in one transaction.
+    /// Applies the whole table. A table that is in use is replaced in a single transaction.
     async fn replace(&mut self, at: usize) -> std::io::Result<()> {
         let (family, table) = &mut self.tables[at];
         let steps = table.full();
@@ -401,8 +401,8 @@ impl Proxier {
             tokio::task::spawn_blocking(move || conntrack::forget_stale(family, &services, &node_ips)).await;
         match outcome {
             Ok(Ok(0)) | Err(_) => {}
-            Ok(Ok(flows)) => tracing::debug!(flows, "ended stale UDP flows"),
-            Ok(Err(error)) => tracing::warn!(%error, "could not end stale UDP flows"),
+            Ok(Ok(flows)) => tracing::debug!(flows, "deleted stale UDP conntrack entries"),
+            Ok(Err(error)) => tracing::warn!(%error, "could not delete stale UDP conntrack entries"),
         }
     }
 
@@ -412,7 +412,7 @@ impl Proxier {
             if !script.is_empty()
                 && let Err(error) = nftables::apply(&script).await
             {
-                // They are empty and nobody goes there; the next full transaction takes them along.
+                // The chains are empty and unreferenced; the next full sync removes them.
                 self.metrics.cleanup_failures.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(%error, "could not delete stale chains");
             }
@@ -426,8 +426,8 @@ impl Proxier {
         }
     }
 
-    /// Takes in the node object; whether anything that rules depend on changed.
-    fn look_at_node(&mut self) -> bool {
+    /// Reads the Node object. Returns whether anything that the rules depend on changed.
+    fn sync_node(&mut self) -> bool {
         let node = self.nodes.get_typed("", &self.config.node_name);
         let mut place = Place { node: self.config.node_name.clone(), zone: String::new() };
         let mut node_ips: Vec<IpAddr> = self.config.node_ip.into_iter().collect();
@@ -497,7 +497,7 @@ fn follow_firewall() -> Option<Firewall> {
         .ok()
 }
 
-/// Returns when somebody else has changed a table, with its family marked to be replaced.
+/// Waits until another program changes a table, and marks its family for a full sync.
 async fn damaged(firewall: &mut Option<Firewall>, tables: &[(Family, Table)], full: &mut HashSet<Family>) {
     let Some(open) = firewall else { return std::future::pending().await };
     loop {

@@ -76,7 +76,7 @@ impl LocalTraffic {
     }
 }
 
-/// What all rules of a node have in common.
+/// Node-wide inputs to the rules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Context {
     pub place: Place,
@@ -158,7 +158,7 @@ impl Port<'_> {
         let ip = e.ip.to_string().replace(':', ".");
         let suffix = format!("__{ip}/{}", e.port);
         let base = self.chain(kind);
-        // A set's timeout is fixed: one with another has another name.
+        // A set's timeout is immutable, so a different timeout needs a different name.
         let timeout = self.service.affinity_s.unwrap_or_default();
         let unique = hash(&format!("{base}{suffix} {timeout}"));
         format!("{}{suffix}", base.replacen(&hash_of(&base), &unique, 1))
@@ -190,8 +190,8 @@ impl Port<'_> {
         self.rules.no_local.internal += u32::from(any && !internal_any);
         self.rules.no_local.external += u32::from(any && external && !external_any);
 
-        // Nobody anywhere: say so. Nobody here, where the policy wants one here: say nothing, so that clients try
-        // another node.
+        // Reject if there are no endpoints at all. Drop if the policy is Local and there are no local ones, so that
+        // clients try another node.
         let refusal = if any { "drop".to_owned() } else { format!("goto {REJECT_CHAIN}") };
 
         self.put(CLUSTER_IPS, self.cluster_ip.to_string(), None);

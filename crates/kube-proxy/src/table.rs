@@ -1,4 +1,4 @@
-//! The proxy's table: what no service owns, and the services' own parts.
+//! The proxy's table: the base rules and a part for each service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ pub enum NodePortAddresses {
     All,
 }
 
-/// What the part of the table that no service owns depends on.
+/// The inputs to the base rules, which belong to no service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Base {
     pub family: Family,
@@ -42,7 +42,7 @@ pub struct Table {
     services: BTreeMap<String, Facts>,
 }
 
-/// What follows from a service's rules besides the rules.
+/// State derived for a service in addition to its rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Facts {
     pub udp: BTreeSet<UdpService>,
@@ -58,7 +58,7 @@ impl Table {
         Table { base, table, services: BTreeMap::new() }
     }
 
-    /// The services that are more than rules.
+    /// The services that have such additional state.
     pub fn services(&self) -> &BTreeMap<String, Facts> {
         &self.services
     }
@@ -73,14 +73,13 @@ impl Table {
         true
     }
 
-    /// Takes in new rules of services and returns the transaction that brings the kernel there; empty when nothing
-    /// changes.
+    /// Stores new service rules and returns the transaction that applies the difference; empty if nothing changed.
     pub fn update(&mut self, changes: Vec<(String, Option<ServiceRules>)>, now: Instant) -> String {
         let parts = changes.into_iter().map(|(service, rules)| {
             let ServiceRules { part, udp, local_ready, health_check_port, no_local } =
                 rules.unwrap_or_default();
             let facts = Facts { udp, local_ready, health_check_port, no_local };
-            // Nothing would ask for those of most services.
+            // Most services have no facts that are ever read.
             let of_interest = Facts { local_ready: 0, ..facts.clone() } != Facts::default();
             match of_interest {
                 true => self.services.insert(service.clone(), facts),
@@ -173,7 +172,7 @@ impl Base {
             true => String::new(),
             false => format!("{ip} daddr {{ {} }} drop", cidrs.join(", ")),
         };
-        // With route_localnet somebody on the wire could address our loopback.
+        // With route_localnet, other hosts on the link could reach our loopback addresses.
         let guard_loopback = match self.localhost_node_ports && self.family == Family::V4 {
             true => "ip daddr 127.0.0.0/8 iifname != \"lo\" ct status & dnat == 0 ct state new drop",
             false => "",

@@ -22,7 +22,7 @@ const TWO: &[(&str, &str)] = &[("10.244.0.2", "n1"), ("10.244.1.2", "n2")];
 const REMOTE: &[(&str, &str)] = &[("10.244.1.2", "n2")];
 
 #[test]
-fn rules_of_services() {
+fn services_produce_the_expected_rules() {
     let cases: &[(&str, Value, Value, &[(&str, &str)], &[&str])] = &[
         (
             "cluster IP",
@@ -180,7 +180,7 @@ fn changes_touch_only_what_differs() {
     assert!(
         table.update(vec![("ns/other".into(), None)], now).contains("delete element ip kube-proxy hairpin")
     );
-    // Chains of a service's own go a moment later, unless they are in use again.
+    // Per-service chains are deleted after a delay, unless they are in use again.
     let node_port = json!({"type": "NodePort", "ports": [{"name": "p80", "port": 80, "nodePort": 30080}]});
     let node_port = rules(&service(node_port, json!([])), &[slice("TCP", 80, TWO)]);
     change(&mut table, Some(node_port.clone()));

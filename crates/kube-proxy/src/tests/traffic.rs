@@ -64,8 +64,8 @@ fn set<const N: usize>(names: [&str; N]) -> BTreeSet<String> {
 }
 
 #[test]
-fn services_forward() {
-    let Some(c) = cluster("services_forward") else { return };
+fn service_traffic_reaches_endpoints() {
+    let Some(c) = cluster("service_traffic_reaches_endpoints") else { return };
     let mut table = Table::new(base(Family::V4));
     c.node.nft(table.full().concat());
     // A cluster IP alone is the plain case, with rules of its own.
@@ -124,7 +124,7 @@ fn services_forward() {
     c.node.nft(change(&mut table, Some(rules(&svc, &[slice("TCP", 8080, ONLY_B)]))));
     assert_eq!(c.outside.ask("192.0.2.1:30080").unwrap(), "b 192.0.2.2");
     assert!(c.node.ask("127.0.0.1:30080").unwrap().starts_with("b "));
-    // Every other shape of the table is one the kernel takes.
+    // The kernel accepts every other variant of the table.
     let primary = Base { node_port_ips: Some(context().node_ips), masquerade_all: true, ..base(Family::V4) };
     for other in [
         base(Family::V6),
@@ -145,8 +145,8 @@ fn services_forward() {
 }
 
 #[test]
-fn clients_stay_and_ranges_hold() {
-    let Some(c) = cluster("clients_stay_and_ranges_hold") else { return };
+fn session_affinity_and_source_ranges_are_enforced() {
+    let Some(c) = cluster("session_affinity_and_source_ranges_are_enforced") else { return };
     let mut table = Table::new(base(Family::V4));
     let mut spec = json!({"type": "LoadBalancer", "sessionAffinity": "ClientIP",
         "loadBalancerSourceRanges": ["198.51.100.0/24"]});
@@ -166,15 +166,15 @@ fn clients_stay_and_ranges_hold() {
     c.node.nft(apply(&spec).0);
     assert_eq!(answers(&c.a, "10.96.0.10:80", 12).len(), 1);
     assert_eq!(answers(&c.outside, "203.0.113.9:80", 12).len(), 1);
-    // No affinity any more: the sets go with their users.
+    // Without affinity, the sets are deleted with the rules that use them.
     spec["sessionAffinity"] = json!("None");
     c.node.nft(apply(&spec).0);
     assert_eq!(answers(&c.a, "10.96.0.10:80", 24), set(["a", "b"]));
 }
 
 #[test]
-fn udp_clients_move_on() {
-    let Some(c) = cluster("udp_clients_move_on") else { return };
+fn stale_udp_flows_move_to_new_endpoints() {
+    let Some(c) = cluster("stale_udp_flows_move_to_new_endpoints") else { return };
     let mut table = Table::new(base(Family::V4));
     c.node.nft(table.full().concat());
     let svc = service(json!({"ports": [{"name": "p80", "protocol": "UDP", "port": 80}]}), json!([]));
@@ -295,7 +295,7 @@ fn the_proxy_follows_the_api() {
     c.node.nft("flush ruleset".into());
     api.put("endpointslices", &slice("two", BOTH));
     eventually("all rules again", &|| answered("10.96.0.10:80", "a "));
-    // As a firewall that is loaded anew does, and nothing changes in the API.
+    // Simulates a firewall reload without any change in the API.
     for damage in ["flush ruleset", "delete table ip kube-proxy", "flush chain ip kube-proxy services"] {
         c.node.nft(damage.into());
         eventually(damage, &|| answered("10.96.0.10:80", "a "));
@@ -303,7 +303,7 @@ fn the_proxy_follows_the_api() {
     api.delete("services", "ns", "two");
     api.delete("endpointslices", "ns", "two-1");
     eventually("a port nobody listens at", &|| status(30999).is_none());
-    // Endpoints that became headless are for those who ask for them by name.
+    // Endpoints that became headless are no longer proxied.
     let mut headless = slice("one", BOTH);
     headless["metadata"]["labels"]["service.kubernetes.io/headless"] = json!("");
     api.put("endpointslices", &headless);
