@@ -9,7 +9,7 @@ use tokio::io::unix::AsyncFd;
 
 use crate::netlink::{DATAGRAM_BYTES_MAX, Message, Protocol, messages, open_socket};
 
-/// What the kernel keeps for a reader that is behind. Only a limit: memory is taken by events that wait.
+/// The receive buffer size. Only a limit: just the queued events use memory.
 const BACKLOG_BYTES: usize = 8 << 20;
 
 pub struct Events {
@@ -22,7 +22,7 @@ impl Events {
     pub fn open(protocol: Protocol, groups: &[u32]) -> io::Result<Events> {
         let mask = groups.iter().fold(0, |mask, group| mask | 1 << (group - 1));
         let fd = open_socket(protocol, SockFlag::SOCK_NONBLOCK, mask)?;
-        // Beyond the system's limit only for those who may; the others get as much as that.
+        // Exceeding the system limit needs privileges; without them the size is capped at that limit.
         if setsockopt(&fd, sockopt::RcvBufForce, &BACKLOG_BYTES).is_err() {
             setsockopt(&fd, sockopt::RcvBuf, &BACKLOG_BYTES)?;
         }
@@ -36,10 +36,10 @@ impl Events {
         self.socket.readable().await.map(drop)
     }
 
-    /// Hands every event that waits to `each`. `false`: the kernel dropped some, because there were too many.
+    /// Passes every queued event to `each`. Returns `false` if the buffer overflowed and the kernel dropped events.
     pub fn drain(&mut self, mut each: impl FnMut(Message<'_>)) -> io::Result<bool> {
         let mut complete = true;
-        // Taken before reading: what arrives meanwhile makes the socket ready anew.
+        // Poll before reading, so that events arriving meanwhile make the socket ready again.
         let mut context = Context::from_waker(Waker::noop());
         let ready = self.socket.poll_read_ready(&mut context);
         loop {

@@ -1,4 +1,4 @@
-//! Which nftables tables somebody changed.
+//! Watches nftables tables for changes.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -13,11 +13,11 @@ const NEW_GENERATION: u16 = SUBSYSTEM_NFTABLES << 8 | 15;
 /// The name of the table comes first in every message but that of a generation.
 const TABLE_NAME: u16 = 1;
 
-/// The changes of a moment.
+/// A batch of changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Changes {
     tables: BTreeSet<String>,
-    /// There were more than the kernel kept for us.
+    /// The kernel dropped events.
     incomplete: bool,
 }
 
@@ -27,7 +27,7 @@ impl Changes {
         self.tables.contains(table)
     }
 
-    /// Leaves out a table, after an own transaction.
+    /// Excludes a table that the caller has just changed itself.
     pub fn without(mut self, table: &str) -> Changes {
         self.tables.remove(table);
         self
@@ -47,8 +47,8 @@ impl Changes {
 
 /// Follows all changes of nftables rules in the network namespace it was opened in.
 ///
-/// Own transactions are reported as well: the kernel has delivered their events by the time `nft` ends, so
-/// [`Firewall::pending`] after each takes them out of the way.
+/// The caller's transactions are reported too. Their events are delivered before `nft` exits, so calling
+/// [`Firewall::pending`] after each discards them.
 pub struct Firewall {
     events: Events,
 }
@@ -90,7 +90,7 @@ fn table_name(body: &[u8]) -> Option<&str> {
     std::str::from_utf8(value.strip_suffix(&[0]).unwrap_or(value)).ok()
 }
 
-/// Whether the kernel has a table. What cannot be found out counts as there.
+/// Whether a table exists in the kernel. Returns `true` if the lookup fails.
 fn exists(family: &str, table: &str) -> bool {
     let family = match family {
         "ip" => libc::NFPROTO_IPV4,
@@ -162,7 +162,7 @@ mod tests {
                     script.contains("theirs") || script == "flush ruleset"
                 );
             }
-            // An own transaction, taken out of the way, wakes nobody.
+            // Drained events of our own transaction cause no wake-up.
             nft("table ip mine { chain a { accept; }; }");
             assert!(firewall.pending().touch("mine"));
             let quiet = tokio::time::timeout(Duration::from_millis(200), firewall.changed()).await;

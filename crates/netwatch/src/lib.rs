@@ -1,5 +1,6 @@
-//! Reports when somebody else changes the machine's firewall, links or routes, so that a component restores what is its
-//! own within a moment. The kernel sends these events; nothing polls.
+//! Reports when another program changes the host's firewall, links or routes, so that a component can restore its
+//! state promptly. The kernel sends these events; nothing polls. [`netlink`] has the sockets and message framing
+//! that the network components share.
 
 mod events;
 mod firewall;

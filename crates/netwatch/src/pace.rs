@@ -1,10 +1,10 @@
-//! How soon to restore: at once when it happens now and then, later and later when somebody keeps at it.
+//! Backoff for restoring rules: immediate after an occasional change, increasingly delayed after repeated ones.
 
 use std::time::{Duration, Instant};
 
 const FIRST: Duration = Duration::from_millis(100);
 const LAST: Duration = Duration::from_secs(30);
-/// Quiet for so long, and the next time counts as the first again.
+/// The backoff resets after this long without a change.
 const QUIET: Duration = Duration::from_secs(60);
 
 /// Two programs that both claim a table must not rewrite it as fast as they can.
@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_quarrel_slows_down_and_is_forgotten() {
+    fn backoff_grows_with_repeated_changes_and_resets() {
         let (mut pace, start) = (Pace::default(), Instant::now());
         assert_eq!(pace.pause(start), FIRST);
         let mut at = start;
