@@ -18,8 +18,8 @@ pub async fn apply(script: &str) -> io::Result<()> {
     finish(start()?, script).await
 }
 
-/// Applies transactions that follow each other. The process for the next one is started ahead, which takes as long as the
-/// transaction itself; it ends when none comes for a while, so that a quiet machine has none.
+/// Applies consecutive transactions. Starting `nft` takes as long as a transaction, so the next process is spawned
+/// in advance. It exits after an idle timeout.
 #[derive(Default)]
 pub struct Nft {
     ahead: Option<(oneshot::Sender<String>, JoinHandle<io::Result<()>>)>,
@@ -36,7 +36,7 @@ impl Nft {
             Some(outcome) => matches!(outcome.await, Ok(Ok(()))),
             None => false,
         };
-        // Whatever may have become of a process that waited: a new one shows whether it is the script.
+        // The pre-spawned process may have died; retrying in a new one shows whether the script is at fault.
         let outcome = if applied { Ok(()) } else { apply(script).await };
         let (process, script) = oneshot::channel();
         self.ahead = Some((process, tokio::spawn(apply_next(script))));

@@ -1,5 +1,5 @@
-//! nftables for components that derive rules from objects: what each object wants is data, and the kernel gets the
-//! difference.
+//! nftables for components that derive rules from objects: each object's desired rules are data, and only
+//! differences are sent to the kernel.
 
 mod command;
 mod table;

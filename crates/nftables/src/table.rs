@@ -1,8 +1,8 @@
-//! A table as it stands in the kernel, and the transactions that move it on.
+//! The state of an nftables table, and the transactions that update it.
 //!
-//! Every object that rules are derived from owns a [`Part`]. A change of one object adds, rewrites and removes what
-//! its part holds; what others have is neither listed nor touched. Several owners may want the same element, chain or
-//! set; it stays until the last of them lets go.
+//! Every object that rules are derived from owns a [`Part`]. A change to an object affects only its part; other
+//! parts are neither listed nor touched. Several owners may share an element, chain or set, which is removed when
+//! the last one releases it.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -30,7 +30,7 @@ pub type ElementKey = (Name, String);
 /// Everything a table holds for one owner.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Part {
-    /// Sets with their type, flags and constant elements. Another of these needs another name.
+    /// Sets with their type, flags and constant elements. A different definition needs a different name.
     pub sets: BTreeMap<Name, String>,
     /// Chains with their rules. One that several owners have must have the same rules with each of them.
     pub chains: BTreeMap<Name, Rules>,
@@ -53,17 +53,17 @@ type Claims = SmallVec<[(Arc<str>, Option<String>); 1]>;
 pub struct Table {
     /// Family and name.
     name: String,
-    /// What no owner has: base chains, maps, sets.
+    /// The base chains, maps and sets, which have no owner.
     base: String,
     parts: BTreeMap<Arc<str>, Part>,
     sets: HashMap<Name, (usize, String)>,
     chains: HashMap<Name, (usize, Rules)>,
-    /// Who wants an element and with which value; the first has it.
+    /// The owners of each element with their values; the first one wins.
     elements: HashMap<ElementKey, Claims>,
     stale: BTreeMap<Name, Instant>,
 }
 
-/// What the kernel had of everything that a transaction touches.
+/// The previous kernel state of everything that a transaction touches.
 #[derive(Default)]
 struct Before {
     sets: BTreeMap<Name, bool>,
@@ -100,7 +100,7 @@ impl Table {
         changed
     }
 
-    /// Takes in new parts and returns the transaction that brings the kernel there; empty when nothing changes.
+    /// Stores new parts and returns the transaction that applies the difference; empty if nothing changed.
     pub fn update(&mut self, changes: Vec<(String, Option<Part>)>, now: Instant) -> String {
         let mut before = Before::default();
         for (owner, new) in changes {
@@ -242,8 +242,8 @@ impl Table {
         out
     }
 
-    /// The transactions that replace whatever is there by the whole table: the first begins it anew, the others add
-    /// elements. Joined to one there is no moment in between; one by one they take a tenth of the memory.
+    /// The transactions that replace the whole table: the first recreates it, the others add elements. Concatenated
+    /// they are atomic; applied one by one they take a tenth of the memory.
     pub fn full(&mut self) -> Vec<String> {
         self.stale.clear();
         let table = &self.name;
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_touches_only_what_differs_and_shared_things_stay_until_nobody_wants_them() {
+    fn updates_are_minimal_and_shared_items_stay_until_their_last_owner_is_removed() {
         let now = Instant::now();
         let mut table = Table::new("inet t", "");
         let change = |table: &mut Table, owner: &str, part: Option<Part>| {
@@ -329,7 +329,7 @@ mod tests {
              add element m { 1 : goto c }\nadd element s { 2 }\n"
         );
         assert_eq!(change(&mut table, "a", Some(one.clone())), "");
-        // Somebody else wants the same and one element more, with a value of his own for one that is there.
+        // A second owner has the same part, one more element, and a different value for an existing element.
         let two = part(&["s"], &[("c", "accept")], &[("m", "1", "goto d"), ("s", "3", "")]);
         assert_eq!(change(&mut table, "b", Some(two.clone())), "add element s { 3 }\n");
         assert_eq!(
@@ -342,7 +342,7 @@ mod tests {
             "add chain c\nflush chain c\nadd rule c drop\ndelete element m { 1 }\ndelete element s { 3 }\n"
         );
         change(&mut table, "b", Some(two));
-        // Elements go with their set; chains a moment later.
+        // Elements are deleted with their set, chains after a delay.
         assert_eq!(change(&mut table, "b", None), "flush chain c\ndelete element m { 1 }\ndelete set s\n");
         assert_eq!(table.sweep(now), "");
         assert_eq!(table.next_sweep(), Some(now + STALE_FOR));
