@@ -44,7 +44,7 @@ impl ClusterKind {
     }
 }
 
-/// When a policy is heard: before all NetworkPolicies, or where none selects the pod.
+/// When a policy is evaluated: before all NetworkPolicies, or only if none selects the pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tier {
     Admin,
@@ -70,7 +70,7 @@ pub struct ClusterPolicy {
     pub kind: ClusterKind,
     pub name: String,
     pub tier: Tier,
-    /// The lowest goes first within its tier.
+    /// Lower values are evaluated first within a tier.
     pub priority: i32,
     /// The pods whose traffic it is about.
     pub subject: PodPeer,
@@ -114,7 +114,7 @@ impl ClusterPolicy {
     }
 }
 
-/// What is read of a policy, whichever kind it is.
+/// The fields that are read from any kind of cluster-wide policy.
 #[derive(Deserialize)]
 pub struct Object {
     metadata: Metadata,
@@ -162,7 +162,7 @@ struct NamespacedPod {
     pod_selector: ApiSelector,
 }
 
-/// One of v1alpha1.
+/// A port in v1alpha1.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct PortView {
@@ -184,7 +184,7 @@ struct PortRange {
     end: u16,
 }
 
-/// One of v1alpha2.
+/// A protocol in v1alpha2.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct ProtocolView {
@@ -247,7 +247,7 @@ impl RuleView {
                 policy,
                 "a rule names peers in a way that is not supported, such as domainNames: it allows nothing to them"
             );
-            // What the API asks for: an unknown peer must not open anything.
+            // The API requires failing closed: an unknown peer must not allow anything.
             if action != Action::Allow {
                 let rule =
                     Rule { anyone: true, pods: vec![], blocks: vec![], blocks_text: vec![], ports: None };

@@ -1,4 +1,4 @@
-//! The loop: changed objects in, transactions out.
+//! The sync loop: turns object changes into nftables transactions.
 
 use std::collections::HashSet;
 use std::net::IpAddr;
@@ -19,14 +19,14 @@ use crate::model::{Labels, Pod, Policy};
 use crate::ruleset::{Cluster, TABLE, TABLE_NAME, base};
 use crate::watch::ClusterPolicies;
 
-/// The least time between two transactions. The first change after a quiet time is never delayed.
+/// The minimum interval between transactions. The first change after an idle period is never delayed.
 const SYNC_PERIOD_MIN: Duration = Duration::from_millis(50);
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// The node whose pods' traffic is judged here.
+    /// The node for whose pods policies are enforced.
     pub node_name: String,
     /// Service addresses of the cluster's DNS, which every pod may reach.
     pub cluster_dns: Vec<IpAddr>,
@@ -37,7 +37,7 @@ pub enum Kind {
     Pod,
     Namespace,
     Policy,
-    /// The resource of a kind of cluster-wide policies came or went.
+    /// The CRD of a cluster-wide policy kind was added or removed.
     Definition(ClusterKind),
     ClusterPolicy(ClusterKind),
     Node,
@@ -115,7 +115,7 @@ struct Controller {
     table: Table,
     /// The table is to be replaced as a whole: at first, and after a failure.
     full: bool,
-    /// What others do to the table: a firewall that is loaded anew takes it along.
+    /// Watches for external changes: a firewall reload deletes the table.
     firewall: Option<Firewall>,
     restore: Pace,
     dirty: Arc<Dirty>,
@@ -159,7 +159,7 @@ impl Controller {
         }
     }
 
-    /// Brings the kernel to where the informers are. `false`: to be tried again.
+    /// Syncs the kernel with the informer caches. Returns `false` if a retry is needed.
     async fn sync(&mut self) -> bool {
         let begin = Instant::now();
         for (kind, key) in self.dirty.take() {
@@ -182,7 +182,7 @@ impl Controller {
                     let policy = self.policies.get_key(&key).and_then(|o| Policy::decode(&o));
                     self.cluster.set_policy(&key, policy);
                 }
-                Kind::Definition(kind) => self.cluster_policies.look_for(kind),
+                Kind::Definition(kind) => self.cluster_policies.watch_if_served(kind),
                 Kind::ClusterPolicy(kind) => {
                     let policy = self.cluster_policies.policy(kind, &key);
                     self.cluster.set_cluster_policy(&format!("{} {key}", kind.name()), policy);
@@ -221,7 +221,7 @@ impl Controller {
     async fn sweep(&mut self) {
         let script = self.table.sweep(Instant::now());
         if let Err(error) = nftables::apply(&script).await {
-            // They are empty and nobody goes there; the next full transaction takes them along.
+            // The chains are empty and unreferenced; the next full sync removes them.
             tracing::warn!(%error, "could not delete stale chains");
         }
         self.skip_own_events();
@@ -234,7 +234,7 @@ impl Controller {
     }
 }
 
-/// Returns when somebody else has changed the table.
+/// Waits until another program changes the table.
 async fn damaged(firewall: &mut Option<Firewall>) {
     while let Some(open) = firewall {
         match open.changed().await {

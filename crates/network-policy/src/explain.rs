@@ -1,4 +1,4 @@
-//! Which policies judge a pod's traffic, what each allows, and what was denied lately.
+//! Explains which policies apply to a pod, what each allows, and which connections were denied recently.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -56,7 +56,7 @@ pub async fn explain(kube: kube::Client, namespace: &str, name: &str) -> anyhow:
     Ok(describe(&pod, &cluster, &denied))
 }
 
-/// Those of the kinds whose resources are installed.
+/// Lists the cluster-wide policies of the kinds whose CRDs are installed.
 async fn cluster_policies(kube: kube::Client) -> anyhow::Result<Vec<ClusterPolicy>> {
     let mut policies = vec![];
     for kind in ClusterKind::ALL {
@@ -79,7 +79,7 @@ async fn cluster_policies(kube: kube::Client) -> anyhow::Result<Vec<ClusterPolic
 }
 
 pub struct Known {
-    /// The most important first.
+    /// In order of precedence.
     pub cluster_policies: Vec<ClusterPolicy>,
     pub policies: Vec<Policy>,
     pub pods: Vec<Pod>,

@@ -1,7 +1,8 @@
 //! NetworkPolicies become nftables rules on the node whose pods they select.
 //!
-//! [`model`] is what policies, pods and namespaces mean here; [`ruleset`] derives rules as data, object by object
-//! (both pure), those of cluster-wide policies with [`tiers`]; [`controller`] watches and applies; [`explain`] says which policy allows what.
+//! [`model`] decodes policies, pods and namespaces; [`ruleset`] derives rules as data, object by object (both
+//! pure), using [`tiers`] for cluster-wide policies; [`controller`] watches and applies; [`explain`] reports which
+//! policy allows which traffic.
 
 mod blocks;
 mod cluster_policy;

@@ -1,4 +1,4 @@
-//! What the rules are made from: pods, namespaces and policies, reduced to what matters here.
+//! Pods, namespaces and policies, reduced to the fields that the rules depend on.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -130,7 +130,7 @@ struct NodeAddressView {
 }
 
 impl Pod {
-    /// `None` for pods without a network of their own: not yet, not any more, or never as they use the node's.
+    /// `None` for pods that have no IP yet, have terminated, or use the host network.
     pub fn decode(object: &Encoded) -> Option<Pod> {
         let view: PodView = object
             .decode()
@@ -147,7 +147,7 @@ impl Pod {
     }
 
     fn of(view: PodView) -> Option<Pod> {
-        // Somebody else may have the address of a pod that ended.
+        // The IP of a terminated pod may have been reused.
         let ended = matches!(view.status.phase.as_deref(), Some("Succeeded" | "Failed"));
         let mut ips: Vec<IpAddr> = view.status.pod_ips.into_iter().flatten().map(|i| i.ip).collect();
         if ips.is_empty() {
@@ -216,7 +216,7 @@ impl Direction {
         }
     }
 
-    /// The verdict on a connection that policies of this direction allow: one that may leave may still not arrive.
+    /// The verdict for a connection allowed in this direction: after egress allows it, ingress may still deny it.
     pub fn allowed(self) -> &'static str {
         match self {
             Direction::Ingress => "accept",
@@ -230,7 +230,7 @@ impl Direction {
 pub enum Scope {
     One(String),
     Matching(LabelSelector),
-    /// None: nodes are meant, not pods.
+    /// The peer selects nodes instead of pods.
     Nodes,
 }
 
@@ -241,7 +241,7 @@ pub struct PodPeer {
     pub id: String,
     pub scope: Scope,
     pub pods: LabelSelector,
-    /// As the policy says it.
+    /// As written in the policy.
     pub text: String,
 }
 
@@ -268,12 +268,12 @@ pub enum Port {
 /// One entry of a policy's `ingress` or `egress`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rule {
-    /// Whether every peer is meant.
+    /// Whether the rule matches all peers.
     pub anyone: bool,
     pub pods: Vec<PodPeer>,
     /// Ranges, their exceptions cut out.
     pub blocks: Vec<IpNet>,
-    /// The ranges as the policy says them.
+    /// The CIDRs as written in the policy.
     pub blocks_text: Vec<String>,
     /// `None`: every port of every protocol.
     pub ports: Option<Vec<Port>>,
@@ -284,7 +284,7 @@ pub struct Policy {
     pub namespace: String,
     pub name: String,
     pub selector: LabelSelector,
-    /// `None`: the policy says nothing about this direction.
+    /// `None` if the policy does not apply to this direction.
     pub ingress: Option<Vec<Rule>>,
     pub egress: Option<Vec<Rule>>,
 }
@@ -303,7 +303,7 @@ impl Policy {
         let spec = policy.spec.clone().unwrap_or_default();
         let types = spec.policy_types.unwrap_or_default();
         let egress = spec.egress.unwrap_or_default();
-        // What the API server fills in where types are missing.
+        // The API server's default for missing `policyTypes`.
         let (has_ingress, has_egress) = match types.is_empty() {
             true => (true, !egress.is_empty()),
             false => (types.iter().any(|t| t == "Ingress"), types.iter().any(|t| t == "Egress")),
@@ -337,7 +337,7 @@ impl Policy {
     }
 }
 
-/// A selector that is there; one that does not parse selects nothing.
+/// Converts a selector; an invalid one selects nothing.
 fn selector(selector: &ApiSelector) -> LabelSelector {
     let value = serde_json::to_value(selector).unwrap_or_default();
     LabelSelector::from_value(&value).unwrap_or_else(|_| LabelSelector::nothing())

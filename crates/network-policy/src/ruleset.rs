@@ -156,7 +156,7 @@ fn any_of(kind: &str, values: &[String], sets: &mut Constants) -> String {
     reference
 }
 
-/// What one rule of a policy allows, as conditions of which each is enough.
+/// The alternative match conditions of one policy rule.
 pub fn conditions(rule: &Rule, direction: Direction, sets: &mut Constants) -> Vec<String> {
     let side = if direction == Direction::Ingress { "saddr" } else { "daddr" };
     let mut peers: Vec<Condition> = vec![];
@@ -293,9 +293,9 @@ fn rules(policy: &Policy) -> impl Iterator<Item = &Rule> {
     policy.ingress.iter().chain(&policy.egress).flatten()
 }
 
-/// All that policies depend on, and which rules have to be derived anew.
+/// All inputs of the policies, and which rules must be recomputed.
 pub struct Cluster {
-    /// Pods of this node are the ones whose traffic is judged here.
+    /// The node for whose pods policies are enforced.
     node: String,
     pods: HashMap<String, Pod>,
     namespaces: HashMap<String, Labels>,
@@ -441,7 +441,7 @@ impl Cluster {
         self.changed_pods.extend(pods.map(|(key, _)| key.clone()));
     }
 
-    /// What everything that changed since the last call holds now.
+    /// The current rules of everything that changed since the last call.
     pub fn take_changes(&mut self) -> Vec<(String, Option<Part>)> {
         let policies = std::mem::take(&mut self.changed_policies).into_iter();
         let pods = std::mem::take(&mut self.changed_pods).into_iter();
@@ -503,8 +503,8 @@ impl Cluster {
         part
     }
 
-    /// The chains that judge a pod's connections, the one they enter last; none when no policy selects it and all is allowed.
-    /// Pods that the same policies select have the same chains.
+    /// The chains that filter a pod's connections, with the entry chain last; none if no policy selects the pod,
+    /// which allows everything. Pods selected by the same policies share chains.
     fn chains(&self, pod: &Pod, namespace: &Labels, direction: Direction) -> Vec<(String, Vec<String>)> {
         let mut chains = vec![];
         let mut next = direction.allowed().to_owned();

@@ -1,4 +1,4 @@
-//! Policies judged by real packets: a node with pods on one bridge, and somebody outside.
+//! Tests policies with real packets: a node with pods on one bridge, and an external host.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ use crate::explain::{Known, describe, read_denied};
 use crate::model::{Direction, Labels, Pod, Policy};
 use crate::ruleset::{Cluster, TABLE, base};
 
-const PATIENCE: Duration = Duration::from_millis(400);
+const TIMEOUT: Duration = Duration::from_millis(400);
 
 fn pod(namespace: &str, name: &str, ip: &str, node: &str) -> Pod {
     let object = json!({
@@ -113,7 +113,7 @@ impl Node {
         let reached: Vec<Vec<bool>> = std::thread::scope(|scope| {
             let ask = |from| {
                 let to = &to;
-                scope.spawn(move || self.pod(from).reaches(to, PATIENCE))
+                scope.spawn(move || self.pod(from).reaches(to, TIMEOUT))
             };
             let asking: Vec<_> = places.map(ask).collect();
             asking.into_iter().map(|a| a.join().unwrap()).collect()
@@ -128,8 +128,8 @@ impl Node {
 const ALL: &str = "00 01 02 10 11 12 20 21 22";
 
 #[test]
-fn policies_allow_what_they_say_and_deny_the_rest() {
-    let Some(mut n) = node("policies_allow_what_they_say_and_deny_the_rest") else { return };
+fn policies_allow_matching_traffic_and_deny_the_rest() {
+    let Some(mut n) = node("policies_allow_matching_traffic_and_deny_the_rest") else { return };
     assert_eq!(n.reached(80), ALL);
     let from =
         |peers: Value| json!({"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{"from": peers}]});
@@ -212,7 +212,7 @@ fn policies_allow_what_they_say_and_deny_the_rest() {
     for (name, spec, want) in cases {
         n.set("p", "x", spec);
         assert_eq!(n.reached(80), want, "{name}");
-        // The node reaches its pods whatever policies say: probes depend on it.
+        // The node reaches its pods regardless of policies: probes depend on it.
         assert!(n.node.ask("10.244.0.2:80").is_ok(), "{name}");
     }
     // Policies add up, and one that is gone allows nothing any more.
@@ -225,7 +225,7 @@ fn policies_allow_what_they_say_and_deny_the_rest() {
     assert_eq!(n.reached(80), ALL);
     let script = n.table.sweep(Instant::now() + Duration::from_secs(2));
     n.node.nft(script);
-    // The whole table is one that the kernel takes over what is there.
+    // The kernel accepts the full table as a replacement for the existing one.
     let script = n.table.full().concat();
     n.node.nft(script);
 }
@@ -278,14 +278,14 @@ fn connections_outlive_a_denial_and_what_is_denied_is_counted() {
         stream.read_exact(&mut buffer).map(|()| buffer)
     });
     assert_eq!(&echo.unwrap(), b"still");
-    // IPv6, UDP and the outside are judged alike.
-    assert!(n.pod(1).ask_within("[fd00::2]:80", PATIENCE).is_ok());
-    assert!(n.pod(1).ask_within("[fd00::2]:82", PATIENCE).is_err());
-    assert!(n.pod(1).ask_udp("10.244.0.2:81", PATIENCE).is_ok());
-    assert!(n.pod(1).ask_udp("10.244.0.2:80", PATIENCE).is_err());
-    assert!(n.outside.ask_within("10.244.0.2:80", PATIENCE).is_ok());
-    assert!(n.outside.ask_within("10.244.0.3:80", PATIENCE).is_err());
-    assert!(n.pod(0).ask_within("192.0.2.2:80", PATIENCE).is_err());
+    // IPv6, UDP and external traffic are filtered the same way.
+    assert!(n.pod(1).ask_within("[fd00::2]:80", TIMEOUT).is_ok());
+    assert!(n.pod(1).ask_within("[fd00::2]:82", TIMEOUT).is_err());
+    assert!(n.pod(1).ask_udp("10.244.0.2:81", TIMEOUT).is_ok());
+    assert!(n.pod(1).ask_udp("10.244.0.2:80", TIMEOUT).is_err());
+    assert!(n.outside.ask_within("10.244.0.2:80", TIMEOUT).is_ok());
+    assert!(n.outside.ask_within("10.244.0.3:80", TIMEOUT).is_err());
+    assert!(n.pod(0).ask_within("192.0.2.2:80", TIMEOUT).is_err());
 
     let mut denied = vec![];
     for direction in Direction::BOTH {
@@ -444,19 +444,19 @@ fn nodes_can_be_named_by_cluster_wide_policies() {
     let other = apimachinery::object::Encoded::new(serde_json::to_vec(&other).unwrap().into(), 1, |_| vec![])
         .unwrap();
     n.cluster.set_pod("/n2", Pod::of_node(&other));
-    assert!(n.pod(0).ask_within("192.0.2.2:80", PATIENCE).is_ok());
+    assert!(n.pod(0).ask_within("192.0.2.2:80", TIMEOUT).is_ok());
     for (zone, reached) in [("b", false), ("c", true)] {
         let to = json!([{"nodes": {"matchLabels": {"zone": zone}}}]);
         let spec =
             json!({"subject": {"namespaces": {}}, "priority": 1, "egress": [{"action": "Deny", "to": to}]});
         n.set_cluster_policy(ClusterKind::Admin, "p", spec);
-        assert_eq!(n.pod(0).ask_within("192.0.2.2:80", PATIENCE).is_ok(), reached, "{zone}");
+        assert_eq!(n.pod(0).ask_within("192.0.2.2:80", TIMEOUT).is_ok(), reached, "{zone}");
     }
     // A selector of all pods does not mean nodes.
     let spec = json!({"subject": {"namespaces": {}}, "priority": 1, "egress": [{"action": "Deny", "to": [{"namespaces": {}}]}]});
     n.set_cluster_policy(ClusterKind::Admin, "p", spec);
-    assert!(n.pod(0).ask_within("192.0.2.2:80", PATIENCE).is_ok());
-    assert!(n.pod(0).ask_within("10.244.0.3:80", PATIENCE).is_err());
+    assert!(n.pod(0).ask_within("192.0.2.2:80", TIMEOUT).is_ok());
+    assert!(n.pod(0).ask_within("10.244.0.3:80", TIMEOUT).is_err());
 }
 
 #[test]

@@ -60,8 +60,8 @@ impl Tiers {
         self.policies.get(key).map(|entry| entry.part.clone())
     }
 
-    /// The rules of a tier for a pod's traffic, the most important first; `None` when the tier says nothing of it. `next` is the
-    /// verdict on what it does not decide.
+    /// A tier's rules for a pod's traffic, in order of precedence; `None` if the tier has none. `next` is the
+    /// verdict for traffic that the tier does not decide.
     pub fn rules(
         &self,
         tier: Tier,

@@ -1,4 +1,4 @@
-//! Follows the cluster-wide policies, from when their resources are installed on, and the nodes that they may name.
+//! Watches the cluster-wide policies once their CRDs are installed, and the nodes that they may select.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -60,15 +60,15 @@ impl ClusterPolicies {
             definition.synced().await;
         }
         for kind in ClusterKind::ALL {
-            self.look_for(kind);
+            self.watch_if_served(kind);
         }
         for informer in self.policies.values().chain(&self.nodes) {
             informer.synced().await;
         }
     }
 
-    /// Starts to follow a kind once its resource is served.
-    pub fn look_for(&mut self, kind: ClusterKind) {
+    /// Starts watching a kind once its resource is served.
+    pub fn watch_if_served(&mut self, kind: ClusterKind) {
         let Some(definition) = self.definitions[&kind].list(None).into_iter().next() else { return };
         if self.policies.contains_key(&kind) {
             return;
