@@ -1,4 +1,4 @@
-//! Lets others in the network find load balancers: one node has each address of the pools, and answers for it.
+//! Announces load balancer IPs on the local network: one node answers for each pool address.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use crate::neighbours::Neighbours;
 use crate::plan::{Serving, addresses_now, announcer, key};
 use crate::pool::Pool;
 
-const GATHER: Duration = Duration::from_millis(50);
+const BATCH_PERIOD: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -59,7 +59,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         neighbours.announce(own);
         tokio::select! {
             () = shutdown.cancelled() => break,
-            () = changed.notified() => tokio::time::sleep(GATHER).await,
+            () = changed.notified() => tokio::time::sleep(BATCH_PERIOD).await,
         }
     }
     neighbours.stop().await;

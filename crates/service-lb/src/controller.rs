@@ -1,4 +1,4 @@
-//! The loop: whatever changed, look at all load balancers and write what differs.
+//! The sync loop: on any change, reconciles all load balancers and writes the differences.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -18,8 +18,8 @@ use crate::plan::{Config, Outcome, Serving, addresses_now, key, plan};
 
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 const TYPE: &str = "\"LoadBalancer\"";
-/// Changes come in crowds, such as a node's endpoints when it goes.
-const GATHER: Duration = Duration::from_millis(100);
+/// Changes arrive in bursts, for example a deleted node's endpoints.
+const BATCH_PERIOD: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(5);
 
 struct Controller {
@@ -29,7 +29,7 @@ struct Controller {
     services: Informer<Service>,
     slices: Informer<EndpointSlice>,
     nodes: Arc<Projection<Serving>>,
-    /// What was refused and why, so that it is said once.
+    /// Rejected services with the reason, so that each is reported once.
     refused: HashMap<String, String>,
 }
 
@@ -58,13 +58,13 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         };
         tokio::select! {
             () = shutdown.cancelled() => return Ok(()),
-            () = changed.notified() => tokio::time::sleep(GATHER).await,
+            () = changed.notified() => tokio::time::sleep(BATCH_PERIOD).await,
             () = tokio::time::sleep(RETRY), if !fine => {}
         }
     }
 }
 
-/// Takes back what [`run`] gave: another controller is to provide load balancers from now on.
+/// Withdraws the addresses that [`run`] assigned, so that another controller can provide load balancers.
 pub async fn release(client: &Client, shutdown: &CancellationToken) -> anyhow::Result<()> {
     let services: Informer<Service> = client.informer();
     tokio::select! {
@@ -127,7 +127,7 @@ async fn write(
 }
 
 impl Controller {
-    /// `false`: something is to be tried again.
+    /// Returns `false` if a retry is needed.
     async fn sync(&mut self) -> bool {
         let services = load_balancers(&self.services);
         if services.is_empty() {
@@ -190,9 +190,9 @@ impl Controller {
         }
     }
 
-    /// The service goes, or is no load balancer any more.
+    /// Handles a service that is being deleted or is no longer of type LoadBalancer.
     async fn delete(&mut self, service: &Service) -> kube::Result<()> {
-        // One of another class is another controller's, finalizer and all.
+        // A service of another class belongs to another controller, including its finalizer.
         if !has_finalizer(service) || is_other_class(service) {
             return Ok(());
         }

@@ -1,5 +1,5 @@
-//! Services of type LoadBalancer get the addresses of nodes, or addresses of their own out of pools. kube-proxy does the
-//! rest: on each node it takes what arrives at such an address and port for the service.
+//! Assigns node addresses, or dedicated addresses from pools, to services of type LoadBalancer. On each node,
+//! kube-proxy forwards traffic for such an address and port to the service.
 //!
 //! [`plan`] and [`pool`] decide (pure); [`controller`] watches and writes; on the nodes [`announce`] lets others find the
 //! addresses of the pools.

@@ -1,4 +1,4 @@
-//! Answers who asks in the network for addresses that no interface has: by ARP for IPv4, by neighbour discovery for IPv6.
+//! Answers ARP requests (IPv4) and neighbour solicitations (IPv6) for addresses that no interface has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,7 +19,7 @@ const ARP_REPLY: u8 = 2;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
-/// Some switches and hosts miss the first.
+/// Some switches and hosts miss the first announcement.
 const REPEATED: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -31,7 +31,7 @@ struct Interface {
     networks: Vec<IpNet>,
 }
 
-/// Those that have a hardware address, by name.
+/// The interfaces that have a hardware address, by name.
 fn interfaces() -> io::Result<BTreeMap<String, Interface>> {
     let mut all: BTreeMap<String, Interface> = BTreeMap::new();
     for found in nix::ifaddrs::getifaddrs()? {
@@ -60,11 +60,12 @@ fn interfaces() -> io::Result<BTreeMap<String, Interface>> {
     Ok(all)
 }
 
-/// Who answers for which addresses.
+/// The responders and the addresses that they answer for.
 pub struct Neighbours {
-    /// The node's own addresses. Their interfaces lead to those of load balancers that are in no network of the node.
+    /// The node's addresses. Their interfaces announce load balancer IPs that are outside all of the node's
+    /// subnets.
     node_ips: Vec<IpAddr>,
-    /// By interface; its answers end with the sender.
+    /// Responders by interface; dropping the sender stops one.
     answering: BTreeMap<String, (Interface, watch::Sender<BTreeSet<IpAddr>>)>,
     tasks: JoinSet<()>,
     stop: CancellationToken,
@@ -80,7 +81,7 @@ impl Neighbours {
         }
     }
 
-    /// Whether an address is looked for on an interface.
+    /// Whether an address is announced on an interface.
     fn leads_to(&self, interface: &Interface, address: IpAddr, all: &BTreeMap<String, Interface>) -> bool {
         let has = |interface: &Interface| interface.networks.iter().any(|net| net.contains(&address));
         let is_nodes = |net: &IpNet| self.node_ips.contains(&net.addr());
@@ -192,7 +193,7 @@ async fn received(arp: &UdpSocket, frame: &mut [u8]) -> usize {
     }
 }
 
-/// The next solicitation: for whom, and from whom.
+/// The next solicitation's target and sender.
 async fn question(discovery: Option<&Discovery>, message: &mut [u8]) -> (Ipv6Addr, SocketAddr) {
     let Some(discovery) = discovery else { return std::future::pending().await };
     loop {
@@ -245,7 +246,7 @@ fn arp_frame(to: [u8; 6], operation: u8, mac: [u8; 6], ip: Ipv4Addr, target: ([u
     frame
 }
 
-/// Says unasked who has an address.
+/// A gratuitous ARP frame for an address.
 fn gratuitous(mac: [u8; 6], ip: Ipv4Addr) -> Vec<u8> {
     arp_frame(BROADCAST, ARP_REQUEST, mac, ip, ([0; 6], ip))
 }
@@ -269,7 +270,7 @@ fn solicited(message: &[u8]) -> Option<Ipv6Addr> {
     (message[0] == SOLICITATION).then(|| target.into())
 }
 
-/// The group in which others look for an address.
+/// The solicited-node multicast group of an address.
 fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = address.octets();
     Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | u16::from(a), u16::from(b) << 8 | u16::from(c))
@@ -287,7 +288,7 @@ impl Discovery {
     fn open(name: &str, interface: &Interface) -> io::Result<Discovery> {
         let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
         socket.bind_device(Some(name.as_bytes()))?;
-        // Others ignore what may have come from outside of the network.
+        // Receivers ignore packets whose hop limit shows that they may have been routed.
         socket.set_unicast_hops_v6(255)?;
         socket.set_multicast_hops_v6(255)?;
         socket.set_multicast_if_v6(interface.index)?;
@@ -295,7 +296,7 @@ impl Discovery {
         Ok(Discovery { socket, index: interface.index, mac: interface.mac, groups: BTreeSet::new() })
     }
 
-    /// Listens for questions about these addresses.
+    /// Listens for solicitations for these addresses.
     fn follow(&mut self, own: &BTreeSet<IpAddr>) {
         let v6 = own
             .iter()
@@ -306,17 +307,17 @@ impl Discovery {
         }
         for group in groups.difference(&self.groups) {
             if let Err(error) = self.socket.join_multicast_v6(group, self.index) {
-                tracing::warn!(%group, %error, "others may not find a load balancer by IPv6");
+                tracing::warn!(%group, %error, "IPv6 neighbour discovery may fail for a load balancer");
             }
         }
         self.groups = groups;
     }
 
-    /// Announces who has an address, to one neighbour or to all.
+    /// Sends a neighbour advertisement, to one neighbour or to all.
     async fn advertise(&self, address: Ipv6Addr, to: Option<SocketAddr>) {
         const SOLICITED: u8 = 0x40;
         const OVERRIDE: u8 = 0x20;
-        // One who only checks that nobody has the address has none himself yet.
+        // A host performing duplicate address detection has no address yet.
         let asker = to.filter(|to| !to.ip().is_unspecified());
         let flags = if asker.is_some() { SOLICITED | OVERRIDE } else { OVERRIDE };
         // The kernel adds the checksum.
@@ -340,19 +341,19 @@ mod tests {
         let (mac, peer) = ([2, 0, 0, 0, 0, 1], [2, 0, 0, 0, 0, 9]);
         let ip = |last: u8| Ipv4Addr::new(192, 0, 2, last);
         let own = BTreeSet::from([IpAddr::V4(ip(200))]);
-        let ask = |operation, target| arp_frame(BROADCAST, operation, peer, ip(9), ([0; 6], target));
-        let reply = arp_reply(&ask(ARP_REQUEST, ip(200)), mac, &own).unwrap();
+        let frame_for = |operation, target| arp_frame(BROADCAST, operation, peer, ip(9), ([0; 6], target));
+        let reply = arp_reply(&frame_for(ARP_REQUEST, ip(200)), mac, &own).unwrap();
         assert_eq!(reply, arp_frame(peer, ARP_REPLY, mac, ip(200), (peer, ip(9))));
-        assert_eq!(arp_reply(&ask(ARP_REQUEST, ip(201)), mac, &own), None);
-        assert_eq!(arp_reply(&ask(ARP_REPLY, ip(200)), mac, &own), None);
+        assert_eq!(arp_reply(&frame_for(ARP_REQUEST, ip(201)), mac, &own), None);
+        assert_eq!(arp_reply(&frame_for(ARP_REPLY, ip(200)), mac, &own), None);
         assert_eq!(arp_reply(&gratuitous(peer, ip(200)), mac, &own), None);
         for length in 0..42 {
-            assert_eq!(arp_reply(&ask(ARP_REQUEST, ip(200))[..length], mac, &own), None);
+            assert_eq!(arp_reply(&frame_for(ARP_REQUEST, ip(200))[..length], mac, &own), None);
         }
     }
 
     #[test]
-    fn ipv6_addresses_have_groups_in_which_they_are_looked_for() {
+    fn computes_solicited_node_multicast_groups() {
         let address: Ipv6Addr = "2001:db8::12:3456".parse().unwrap();
         assert_eq!(solicited_node(address).to_string(), "ff02::1:ff12:3456");
         let mut message = vec![SOLICITATION, 0, 0, 0, 0, 0, 0, 0];

@@ -1,4 +1,4 @@
-//! Which service gets which addresses. Pure.
+//! Assigns load balancer addresses to services. Pure.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -16,19 +16,19 @@ const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 pub struct Config {
     /// TCP ports that belong to the cluster itself on its nodes, with what they are for.
     pub reserved_ports: Vec<(i32, &'static str)>,
-    /// Where services have their addresses from. Without any they share those of the nodes.
+    /// The address pools. Without any, services share the nodes' addresses.
     pub pools: Vec<Pool>,
 }
 
-/// What a service gets.
+/// The result of the assignment for one service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     Addresses(Vec<IpAddr>),
-    /// Somebody else has what it needs.
+    /// A port or address that the service needs is taken.
     Refused(String),
 }
 
-/// Whether a service's load balancer is this one's to provide.
+/// Whether this controller provides the service's load balancer.
 fn is_wanted(service: &Service) -> bool {
     let Some(spec) = &service.spec else { return false };
     service.metadata.deletion_timestamp.is_none()
@@ -92,8 +92,8 @@ fn nodes_with_endpoints(slices: &[EndpointSlice]) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Decides for all services at once, as they share the nodes' ports: who has addresses keeps them, then the older one
-/// comes first. `slices` gives the endpoints of a service.
+/// Plans all services together, because they share the nodes' ports: existing assignments are kept, then older
+/// services take precedence. `slices` returns a service's endpoints.
 pub fn plan(
     services: &[Service],
     nodes: &[Serving],
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_has_one_service_and_whoever_has_it_keeps_it() {
+    fn a_contested_port_stays_with_its_current_service() {
         let nodes = [node("n1", "192.0.2.1", json!({}))];
         let mut services = [
             service("a", json!({})),

@@ -1,4 +1,4 @@
-//! Ranges of addresses that load balancers get, each its own. Pure.
+//! Address pools from which each load balancer gets a dedicated address. Pure.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -53,7 +53,7 @@ impl Pool {
         address.is_ipv4() == self.first.is_ipv4() && self.first <= address && address <= self.last
     }
 
-    /// The lowest address that nobody has. Looks at no more of them than are taken.
+    /// The lowest unallocated address. The search is bounded by the number of allocated ones.
     fn free(&self, taken: &BTreeSet<IpAddr>) -> Option<IpAddr> {
         let mut address = self.first;
         while taken.contains(&address) {
@@ -63,8 +63,8 @@ impl Pool {
     }
 }
 
-/// The addresses of a load balancer out of `pools`, one for each of `families` (`true` is IPv4) that the pools have: the one
-/// it has, the one it wants, or the lowest free one. An error says why it gets none.
+/// Picks an address from `pools` for each of `families` (`true` is IPv4) that the pools cover: the current one, the
+/// requested one, or the lowest free one. The error gives the reason if there is none.
 pub fn choose(
     pools: &[Pool],
     families: &[bool],
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn services_keep_want_or_get_addresses() {
+    fn chooses_the_current_requested_or_lowest_free_address() {
         let pools = pools(&["192.0.2.8-192.0.2.10", "2001:db8::10/127"]);
         let ips =
             |text: &str| -> Vec<IpAddr> { text.split_whitespace().map(|ip| ip.parse().unwrap()).collect() };
