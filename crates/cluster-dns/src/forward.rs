@@ -1,4 +1,4 @@
-//! Names that are not ours: forwarded to the node's resolvers, and cached for a little while.
+//! Forwards queries for names outside the cluster to the node's resolvers and caches the responses briefly.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
@@ -18,8 +18,8 @@ use tokio::sync::Semaphore;
 
 const TRY_FOR: Duration = Duration::from_secs(2);
 const TRIES: usize = 3;
-/// Questions under way at once; more are refused.
-const UNDER_WAY_MAX: usize = 256;
+/// Maximum number of queries in flight; further ones are refused.
+const IN_FLIGHT_MAX: usize = 256;
 const CACHE_ENTRIES_MAX: usize = 1024;
 const CACHE_RECORDS_MAX: usize = 40;
 const CACHE_FOR_MAX: Duration = Duration::from_secs(30);
@@ -55,7 +55,7 @@ struct Cached {
 
 pub struct Forwarder {
     upstreams: Upstreams,
-    /// Our own addresses, not to ask ourselves.
+    /// This server's addresses, excluded to avoid a forwarding loop.
     own: Vec<SocketAddr>,
     known: Mutex<Option<Known>>,
     /// The upstream that answered last.
@@ -73,13 +73,13 @@ impl Forwarder {
             known: Mutex::default(),
             good: AtomicUsize::new(0),
             cache: Mutex::default(),
-            under_way: Semaphore::new(UNDER_WAY_MAX),
+            under_way: Semaphore::new(IN_FLIGHT_MAX),
             random: RandomState::new(),
         }
     }
 
-    /// A remembered answer, its lifetimes shortened by its age.
-    pub fn remembered(&self, query: &Query, dnssec: bool) -> Option<Message> {
+    /// A cached response, with its TTLs reduced by its age.
+    pub fn cached_response(&self, query: &Query, dnssec: bool) -> Option<Message> {
         let key = cache_key(query, dnssec);
         let (reply, age) = {
             let mut cache = self.cache.lock();
@@ -97,9 +97,9 @@ impl Forwarder {
         Some(reply)
     }
 
-    /// Asks upstream. An error is the response code for the client.
+    /// Queries the upstream resolvers. The error is the response code for the client.
     pub async fn resolve(&self, query: &Query, dnssec: bool, tcp: bool) -> Result<Message, ResponseCode> {
-        if let Some(reply) = self.remembered(query, dnssec) {
+        if let Some(reply) = self.cached_response(query, dnssec) {
             return Ok(reply);
         }
         let Ok(_permit) = self.under_way.try_acquire() else { return Err(ResponseCode::ServFail) };
@@ -117,8 +117,8 @@ impl Forwarder {
             let Ok(bytes) = question.to_vec() else { return Err(ResponseCode::ServFail) };
             let requested = async {
                 match tcp {
-                    true => ask_tcp(upstreams[at], &bytes).await,
-                    false => ask_udp(upstreams[at], &bytes, &question).await,
+                    true => query_tcp(upstreams[at], &bytes).await,
+                    false => query_udp(upstreams[at], &bytes, &question).await,
                 }
             };
             let reply = match tokio::time::timeout(TRY_FOR, requested).await {
@@ -133,7 +133,7 @@ impl Forwarder {
                     continue;
                 }
             };
-            // Another one may know better.
+            // Try the next resolver.
             if matches!(reply.metadata.response_code, ResponseCode::ServFail | ResponseCode::Refused)
                 && attempt + 1 < upstreams.len()
             {
@@ -179,7 +179,7 @@ impl Forwarder {
         if cache.len() >= CACHE_ENTRIES_MAX {
             cache.retain(|_, c| c.until > now);
             if cache.len() >= CACHE_ENTRIES_MAX {
-                // All fresh: whoever comes first in no order goes.
+                // Nothing has expired: evict arbitrarily.
                 if let Some(victim) = cache.keys().next().cloned() {
                     cache.remove(&victim);
                 }
@@ -228,7 +228,7 @@ fn cache_key(query: &Query, dnssec: bool) -> CacheKey {
     CacheKey { name: query.name.to_lowercase(), kind: query.query_type, dnssec }
 }
 
-/// Whether `reply` answers `question`: anybody can send a datagram.
+/// Whether `reply` matches `question`: datagrams can be spoofed.
 fn answers(reply: &Message, question: &Message) -> bool {
     reply.metadata.message_type == MessageType::Response
         && reply.metadata.id == question.metadata.id
@@ -240,7 +240,7 @@ fn answers(reply: &Message, question: &Message) -> bool {
         })
 }
 
-async fn ask_udp(upstream: SocketAddr, bytes: &[u8], question: &Message) -> std::io::Result<Message> {
+async fn query_udp(upstream: SocketAddr, bytes: &[u8], question: &Message) -> std::io::Result<Message> {
     let any: IpAddr = if upstream.is_ipv4() { IpAddr::from([0; 4]) } else { IpAddr::from([0; 16]) };
     let socket = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
     socket.connect(upstream).await?;
@@ -256,7 +256,7 @@ async fn ask_udp(upstream: SocketAddr, bytes: &[u8], question: &Message) -> std:
     }
 }
 
-async fn ask_tcp(upstream: SocketAddr, bytes: &[u8]) -> std::io::Result<Message> {
+async fn query_tcp(upstream: SocketAddr, bytes: &[u8]) -> std::io::Result<Message> {
     let mut stream = TcpStream::connect(upstream).await?;
     let mut framed = (bytes.len() as u16).to_be_bytes().to_vec();
     framed.extend(bytes);
@@ -292,7 +292,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_resolvers() {
+    fn parses_nameservers_from_resolv_conf() {
         let text = "# x\nsearch a.b\nnameserver 192.0.2.3\nnameserver 127.0.0.53 # y\nnameserver 10.0.0.1\noptions ndots:5\nnameserver bad\nnameserver fe80::1%eth0\nnameserver 192.0.2.3\n";
         let own = ["10.0.0.1:53".parse().unwrap(), "10.0.0.2:10053".parse().unwrap()];
         let have: Vec<String> = parse_resolv_conf(text, &own).iter().map(ToString::to_string).collect();

@@ -1,6 +1,6 @@
-//! What can be looked up: services and endpoints, reduced to names, addresses and ports.
+//! The lookup index: services and endpoints, reduced to names, addresses and ports.
 //!
-//! Sketch: a service costs some 150 B, an endpoint some 60 B. A question is one or two hash lookups.
+//! A service takes about 150 B, an endpoint about 60 B. A query is one or two hash lookups.
 
 use std::net::IpAddr;
 
@@ -38,7 +38,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// The label it answers to under its service: its host name, or its address with dashes.
+    /// Its DNS label under the service: its hostname, or its address with dashes.
     pub fn label(&self) -> String {
         match &self.hostname {
             Some(hostname) => hostname.to_string(),

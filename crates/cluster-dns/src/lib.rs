@@ -1,7 +1,7 @@
-//! cluster-dns: names for services and pods, and the way out for all other names.
+//! cluster-dns: resolves the names of services and pods, and forwards all other queries.
 //!
-//! [`index`] holds what the API says, [`zone`] answers from it as a pure function, [`server`] speaks the protocol,
-//! [`forward`] asks the node's resolvers.
+//! [`index`] caches services and endpoints, [`zone`] answers from it (pure), [`server`] implements the protocol,
+//! [`forward`] queries the node's resolvers.
 
 mod forward;
 mod http;

@@ -1,4 +1,4 @@
-//! Datagrams and streams in, answers out.
+//! The DNS server, over UDP and TCP.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -21,11 +21,11 @@ const CHASES_MAX: usize = 8;
 /// Datagrams that wait for upstream at once, per socket.
 const WAITING_MAX: usize = 512;
 const CONNECTIONS_MAX: usize = 128;
-/// The encoder panics beyond what two bytes can point at.
+/// The encoder panics at offsets that do not fit into two bytes.
 const MESSAGE_BYTES_MAX: usize = 60_000;
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
-/// What everybody who answers shares.
+/// State shared by all listeners.
 pub struct Shared {
     pub zone: Zone,
     pub index: Arc<RwLock<Index>>,
@@ -44,24 +44,24 @@ pub struct Counts {
     pub other: AtomicU64,
 }
 
-/// What came of looking at a request.
+/// The result of handling a request locally.
 enum First {
     Reply(Vec<u8>),
     /// Needs upstream.
     Wait(Box<Pending>),
-    /// Not worth an answer.
+    /// The request is dropped without a response.
     Nothing,
 }
 
 struct Pending {
     request: Request,
     query: Query,
-    /// What is answered already.
+    /// Records already resolved.
     records: Vec<Record>,
     authoritative: bool,
 }
 
-/// What an answer takes over from its request.
+/// The fields that a response copies from its request.
 struct Request {
     id: u16,
     recursion_desired: bool,
@@ -93,8 +93,8 @@ impl Shared {
         reply
     }
 
-    /// Encodes within the size the client takes: additional records go first, then answers, with the flag that
-    /// makes the client repeat the request over TCP.
+    /// Encodes within the client's size limit: drops additional records first, then answers, setting the TC flag so
+    /// that the client retries over TCP.
     fn encode(&self, request: &Request, mut reply: Message) -> Option<Vec<u8>> {
         let counter = match reply.metadata.response_code {
             ResponseCode::NoError => &self.counts.no_error,
@@ -123,7 +123,7 @@ impl Shared {
         Some(bytes)
     }
 
-    /// Answers what can be answered at once.
+    /// Handles a request as far as possible without forwarding it.
     fn first(&self, bytes: &[u8], stream: bool) -> First {
         self.counts.requests.fetch_add(1, Ordering::Relaxed);
         let encode =
@@ -225,7 +225,7 @@ impl Shared {
         encode(&request, self.reply(&request, ResponseCode::ServFail))
     }
 
-    /// Asks upstream for what is pending.
+    /// Forwards the pending query.
     async fn finish(&self, pending: Pending, stream: bool) -> Option<Vec<u8>> {
         let Pending { request, query, mut records, authoritative } = pending;
         self.counts.forwarded.fetch_add(1, Ordering::Relaxed);
@@ -254,7 +254,7 @@ impl Shared {
     }
 }
 
-/// Cuts what could not be encoded into one message whatever its names compress to.
+/// Drops records that could not fit into one message even with name compression.
 fn bound(reply: &mut Message) {
     let size = |r: &Record| {
         let data = match &r.data {
@@ -294,7 +294,7 @@ pub async fn serve_udp(socket: Socket, shared: Arc<Shared>, shutdown: Cancellati
             received = socket.receive(&mut buffer) => match received {
                 Ok(received) => received,
                 Err(error) => {
-                    // A client's closed port comes back as an error of ours.
+                    // A client's closed port surfaces as an error on this socket.
                     tracing::trace!(%error, "receiving");
                     continue;
                 }

@@ -83,10 +83,10 @@ fn question(name: &str, kind: RecordType, edns: Option<u16>) -> Vec<u8> {
     message.to_vec().unwrap()
 }
 
-fn ask_udp(server: SocketAddr, bytes: &[u8]) -> Option<Message> {
+fn query_udp(server: SocketAddr, bytes: &[u8]) -> Option<Message> {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(Duration::from_millis(1500))).unwrap();
-    // Answers must come from where the question went.
+    // Responses must come from the queried address.
     socket.connect(server).unwrap();
     socket.send(bytes).unwrap();
     let mut buffer = [0; 65535];
@@ -96,7 +96,7 @@ fn ask_udp(server: SocketAddr, bytes: &[u8]) -> Option<Message> {
     Some(reply)
 }
 
-fn ask_tcp(server: SocketAddr, bytes: &[u8]) -> Message {
+fn query_tcp(server: SocketAddr, bytes: &[u8]) -> Message {
     use std::io::{Read, Write};
     let mut stream = TcpStream::connect(server).unwrap();
     stream.write_all(&[&(bytes.len() as u16).to_be_bytes()[..], bytes].concat()).unwrap();
@@ -113,7 +113,7 @@ fn show(reply: &Message) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn serves() {
+async fn serves_cluster_and_forwarded_names_over_udp_and_tcp() {
     let stop = CancellationToken::new();
     let listen = vec!["127.0.0.1:0".parse().unwrap(), "0.0.0.0:0".parse().unwrap()];
     let config = Config { upstreams: vec![resolver().await], ..Config::new(listen) };
@@ -133,35 +133,35 @@ async fn serves() {
             ("loop.default.svc.cluster.local", "Server Failure "),
         ] {
             for server in [server, any] {
-                let reply = ask_udp(server, &question(name, RecordType::A, None)).unwrap();
+                let reply = query_udp(server, &question(name, RecordType::A, None)).unwrap();
                 assert_eq!(show(&reply), want, "{name}");
                 assert!(reply.metadata.recursion_available);
             }
         }
         let negative =
-            ask_udp(server, &question("x.default.svc.cluster.local", RecordType::A, None)).unwrap();
+            query_udp(server, &question("x.default.svc.cluster.local", RecordType::A, None)).unwrap();
         assert!(negative.metadata.authoritative && negative.authorities.len() == 1);
 
         // Too much for a datagram, less so with EDNS, all of it over TCP.
         let many = |edns| question("many.default.svc.cluster.local", RecordType::A, edns);
-        let short = ask_udp(server, &many(None)).unwrap();
+        let short = query_udp(server, &many(None)).unwrap();
         assert!(
             short.metadata.truncation && (10..40).contains(&short.answers.len()),
             "{}",
             short.answers.len()
         );
-        let longer = ask_udp(server, &many(Some(4096))).unwrap();
+        let longer = query_udp(server, &many(Some(4096))).unwrap();
         assert!(longer.metadata.truncation && longer.edns.is_some() && longer.answers.len() > 100);
-        assert_eq!(ask_tcp(server, &many(None)).answers.len(), 300);
+        assert_eq!(query_tcp(server, &many(None)).answers.len(), 300);
         let srv = question("crowd.default.svc.cluster.local", RecordType::SRV, None);
-        let crowd = ask_tcp(server, &srv);
+        let crowd = query_tcp(server, &srv);
         assert!(crowd.metadata.truncation && crowd.answers.len() > 300);
         assert_eq!(
-            show(&ask_tcp(server, &question("web.default.svc.cluster.local", RecordType::A, None))),
+            show(&query_tcp(server, &question("web.default.svc.cluster.local", RecordType::A, None))),
             "No Error 10.96.0.7"
         );
 
-        // Nonsense.
+        // Malformed requests.
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.set_read_timeout(Some(Duration::from_millis(1500))).unwrap();
         socket.connect(server).unwrap();
@@ -172,7 +172,7 @@ async fn serves() {
         assert_eq!(reply.metadata.response_code, ResponseCode::FormErr);
         let mut answer = question("web.default.svc.cluster.local", RecordType::A, None);
         answer[2] |= 0x80;
-        assert!(ask_udp(server, &answer).is_none(), "answered an answer");
+        assert!(query_udp(server, &answer).is_none(), "answered an answer");
     })
     .await
     .unwrap();

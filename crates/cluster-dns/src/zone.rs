@@ -16,7 +16,7 @@ const WEIGHT: usize = 100;
 pub struct Answer {
     pub records: Vec<Record>,
     pub additionals: Vec<Record>,
-    /// A name outside that the records point to and that is to be resolved for the client as well.
+    /// An external name that the records point to, which must also be resolved for the client.
     pub chase: Option<Name>,
 }
 
@@ -26,7 +26,7 @@ pub enum Lookup {
     /// The name exists; it has nothing of the type.
     NoData,
     NxDomain,
-    /// Not a name of ours.
+    /// The name is outside the cluster's zones.
     Foreign,
 }
 
@@ -71,7 +71,7 @@ impl Zone {
         Some(Record::from_rdata(self.origin.clone(), TTL_S, RData::SOA(soa)))
     }
 
-    /// Looks `name` up. `serial` is for the SOA, `turn` rotates what has several records.
+    /// Looks up `name`. `serial` is for the SOA, `turn` rotates multi-record answers.
     pub fn lookup(&self, index: &Index, name: &Name, kind: RecordType, serial: u32, turn: usize) -> Lookup {
         if !self.contains(name) {
             return self.reverse(index, name, kind);
@@ -262,7 +262,7 @@ fn addresses(name: &Name, ips: impl Iterator<Item = IpAddr>, kind: RecordType, t
     Lookup::Found(Answer { records, ..Answer::default() })
 }
 
-/// `10-244-0-5` is an address by itself.
+/// `10-244-0-5` encodes the address, so no lookup is needed.
 fn pod_record(name: &Name, pod: &str, kind: RecordType) -> Lookup {
     let v4 = (pod.bytes().filter(|b| *b == b'-').count() == 3)
         .then(|| pod.replace('-', ".").parse().ok())
@@ -353,7 +353,7 @@ mod tests {
         index
     }
 
-    fn ask(name: &str, kind: RecordType) -> String {
+    fn resolve(name: &str, kind: RecordType) -> String {
         let zone = Zone::new("cluster.local").unwrap();
         let mut name = Name::from_ascii(name).unwrap();
         name.set_fqdn(true);
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_as_the_specification_says() {
+    fn records_follow_the_dns_specification() {
         use RecordType::*;
         let cases = [
             ("web.default.svc.cluster.local", A, "10.96.0.7"),
@@ -428,12 +428,12 @@ mod tests {
             ),
         ];
         for (name, kind, want) in cases {
-            assert_eq!(ask(name, kind), want, "{name} {kind}");
+            assert_eq!(resolve(name, kind), want, "{name} {kind}");
         }
     }
 
     #[test]
-    fn what_is_gone_is_forgotten() {
+    fn deleted_services_and_slices_leave_the_index() {
         let mut index = index();
         index.put_service("default", "web", None);
         index.put_slice("default", "db-1", None);
