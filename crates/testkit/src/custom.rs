@@ -1,4 +1,4 @@
-//! What creating a custom resource costs, without webhooks and with some that it does not concern.
+//! Measures the cost of creating a custom resource, without webhooks and with non-matching ones.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! A stand-in for the API: objects put in come out of informers; patches are kept.
+//! A fake API server: feeds the objects given to it to informers and records patches.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! What tests, examples and measurements need beside Isopod itself: images made of the distribution's packages, a load
-//! generator.
+//! Support for tests, examples and benchmarks: images built from the distribution's packages, a fake API server, a
+//! load generator.
 
 #![allow(clippy::unwrap_used, reason = "a tool of developers may panic")]
 

@@ -18,7 +18,7 @@ pub struct Namespace {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Whether namespaces can be made here; says so past the test harness's capture when not.
+/// Whether network namespaces can be created; if not, prints a skip notice that bypasses output capture.
 pub fn privileged(test: &str) -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
@@ -45,13 +45,13 @@ impl Namespace {
         namespace
     }
 
-    /// Has `work` done inside, without waiting for it.
+    /// Starts `work` in the namespace without waiting for it.
     pub fn start(&self, work: impl FnOnce() + Send + 'static) {
         let jobs = self.jobs.as_ref().expect("it is there until dropped");
         jobs.send(Box::new(work)).expect("its thread lives as long");
     }
 
-    /// Runs `work` inside; a panic there is one here.
+    /// Runs `work` in the namespace and propagates its panic.
     pub fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let (tx, rx) = channel();
         self.start(move || {
@@ -103,11 +103,11 @@ impl Namespace {
         self.ask_within(to, Duration::from_secs(2))
     }
 
-    pub fn ask_within(&self, to: &str, patience: Duration) -> Result<String, ErrorKind> {
+    pub fn ask_within(&self, to: &str, timeout: Duration) -> Result<String, ErrorKind> {
         let to: SocketAddr = to.parse().unwrap();
         self.run(move || {
-            let mut stream = TcpStream::connect_timeout(&to, patience).map_err(|e| e.kind())?;
-            stream.set_read_timeout(Some(patience)).unwrap();
+            let mut stream = TcpStream::connect_timeout(&to, timeout).map_err(|e| e.kind())?;
+            stream.set_read_timeout(Some(timeout)).unwrap();
             let mut out = String::new();
             stream.read_to_string(&mut out).map_err(|e| e.kind())?;
             Ok(out)
@@ -115,23 +115,23 @@ impl Namespace {
     }
 
     /// Which of the addresses take a connection; all are tried at the same time.
-    pub fn reaches(&self, to: &[String], patience: Duration) -> Vec<bool> {
+    pub fn reaches(&self, to: &[String], timeout: Duration) -> Vec<bool> {
         let to: Vec<SocketAddr> = to.iter().map(|t| t.parse().unwrap()).collect();
         self.run(move || {
             // Threads begin in the namespace of the one that starts them.
-            let connect = |to| std::thread::spawn(move || TcpStream::connect_timeout(&to, patience).is_ok());
+            let connect = |to| std::thread::spawn(move || TcpStream::connect_timeout(&to, timeout).is_ok());
             let trying: Vec<_> = to.into_iter().map(connect).collect();
             trying.into_iter().map(|t| t.join().unwrap()).collect()
         })
     }
 
     /// Sends a datagram and returns the answer.
-    pub fn ask_udp(&self, to: &str, patience: Duration) -> Result<String, ErrorKind> {
+    pub fn ask_udp(&self, to: &str, timeout: Duration) -> Result<String, ErrorKind> {
         let to: SocketAddr = to.parse().unwrap();
         self.run(move || {
             let any: SocketAddr = if to.is_ipv4() { ([0; 4], 0).into() } else { ([0u16; 8], 0).into() };
             let socket = UdpSocket::bind(any).unwrap();
-            socket.set_read_timeout(Some(patience)).unwrap();
+            socket.set_read_timeout(Some(timeout)).unwrap();
             socket.send_to(b"?", to).map_err(|e| e.kind())?;
             let mut buffer = [0; 64];
             let n = socket.recv(&mut buffer).map_err(|e| e.kind())?;

@@ -12,7 +12,7 @@ use kube::config::{KubeConfigOptions, Kubeconfig};
 use kube::{Api, Client};
 use serde_json::json;
 
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
@@ -58,7 +58,7 @@ pub async fn run(flags: Flags) -> Result<()> {
 
 /// Waits for a server that may just be starting.
 pub(crate) async fn connect(path: &PathBuf) -> Result<Client> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Ok(kubeconfig) = Kubeconfig::read_from(path) {
             let config =
@@ -80,18 +80,18 @@ fn ready(pod: &Pod) -> bool {
     conditions.iter().any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
-/// Makes a pod, waits until it is Ready, deletes it. The time from the request to the event.
+/// Creates a pod, waits until it is Ready and deletes it. Returns the time from the request to the event.
 async fn one(client: &Client, image: &str, name: &str) -> Result<Duration> {
     let pods: Api<Pod> = Api::default_namespaced(client.clone());
     let pod: Pod = serde_json::from_value(json!({
         "metadata": {"name": name},
         "spec": {"terminationGracePeriodSeconds": 0, "containers": [{"name": "c", "image": image}]},
     }))?;
-    let deadline = Instant::now() + PATIENCE;
-    let (began, made) = loop {
+    let deadline = Instant::now() + TIMEOUT;
+    let (began, created) = loop {
         let began = Instant::now();
         match pods.create(&PostParams::default(), &pod).await {
-            Ok(made) => break (began, made),
+            Ok(created) => break (began, created),
             // The namespace's service account may not be there yet.
             Err(kube::Error::Api(status)) if status.code == 403 && Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -99,7 +99,7 @@ async fn one(client: &Client, image: &str, name: &str) -> Result<Duration> {
             Err(error) => return Err(error).context("create a pod"),
         }
     };
-    let version = made.metadata.resource_version.unwrap_or_default();
+    let version = created.metadata.resource_version.unwrap_or_default();
     let parameters = WatchParams::default().fields(&format!("metadata.name={name}")).timeout(290);
     let mut events = pods.watch(&parameters, &version).await?.boxed();
     while let Some(event) = events.try_next().await? {
@@ -128,8 +128,8 @@ async fn many(client: &Client, image: &str, replicas: usize) -> Result<()> {
         },
     }))?;
     let began = Instant::now();
-    let made = deployments.create(&PostParams::default(), &deployment).await?;
-    let version = made.metadata.resource_version.unwrap_or_default();
+    let created = deployments.create(&PostParams::default(), &deployment).await?;
+    let version = created.metadata.resource_version.unwrap_or_default();
     let parameters = WatchParams::default().fields("metadata.name=many").timeout(290);
     let mut events = deployments.watch(&parameters, &version).await?.boxed();
     while let Some(event) = events.try_next().await? {

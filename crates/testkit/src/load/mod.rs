@@ -97,7 +97,7 @@ pub(crate) struct Request {
     path: String,
     content_type: &'static str,
     accept: &'static str,
-    /// What programs of client-go ask for.
+    /// Requests gzip, as client-go does.
     gzip: bool,
     body: Bytes,
 }
@@ -151,7 +151,7 @@ impl<'a> Load<'a> {
         .await
     }
 
-    /// Creates what need not be new.
+    /// Creates an object unless it already exists.
     async fn make(&self, path: String, object: &Value) -> Result<()> {
         let (code, body) = self.connections[0].send(Request::create(path, object)).await?;
         if !code.is_success() && code != StatusCode::CONFLICT {
@@ -212,7 +212,7 @@ impl<'a> Load<'a> {
         report::memory(&flags.server_pid)
     }
 
-    /// Makes sure that the lists hold what was made: a figure for a list of something else would say nothing.
+    /// Checks that lists return the created objects; otherwise their timings would be meaningless.
     async fn all_there(&self, pods: &str) -> Result<()> {
         let (code, length, _) =
             self.connections[0].send_counting(Request::get(pods.to_owned(), JSON)).await?;
@@ -319,8 +319,8 @@ fn lease(i: usize) -> Value {
             "renewTime": "2029-01-01T00:00:00.000000Z"}})
 }
 
-/// A pod of some 3 KB when it is stored with its defaults and managed fields. Its scheduler is nobody, and it has no owner
-/// whose absence the garbage collector would notice, so that only the API server has work.
+/// A pod of about 3 KB when stored with defaults and managed fields. It names a nonexistent scheduler and has no
+/// owner for the garbage collector to check, so only the API server has work.
 fn pod(i: usize, containers: usize) -> Value {
     let container = |n: usize| {
         let name = if n == 0 { "web".to_owned() } else { format!("sidecar-{n}") };
@@ -345,7 +345,7 @@ fn pod(i: usize, containers: usize) -> Value {
     })
 }
 
-/// The least that is a pod to run, for the same scheduler; some 1.5 KB as it is stored.
+/// A minimal pod with the same scheduler name; about 1.5 KB when stored.
 fn bare_pod(i: usize) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Pod", "metadata": {"name": format!("pod-{i}")},

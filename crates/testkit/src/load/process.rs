@@ -1,4 +1,4 @@
-//! What processes have used, from `/proc`.
+//! CPU and memory usage of processes, from `/proc`.
 
 use std::time::Duration;
 
@@ -62,7 +62,7 @@ pub fn resident(pids: &[u32]) -> Result<(u64, u64)> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn reads_ticks() {
+    fn parses_cpu_ticks_from_proc_stat() {
         let stat = "12 (a) b) S 1 12 12 0 -1 4194560 1 2 3 4 250 50 0 0 20 0 9 0 100 1 1";
         assert_eq!(super::parse_ticks(stat), Some(300));
         assert_eq!(super::parse_ticks("12 (a"), None);

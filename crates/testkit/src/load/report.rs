@@ -1,4 +1,4 @@
-//! The table.
+//! The results table.
 
 use std::time::Duration;
 
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantiles() {
+    fn computes_quantiles_of_sorted_latencies() {
         let sorted: Vec<Duration> = (1..=101).map(Duration::from_millis).collect();
         assert_eq!(quantile(&sorted, 0.5), Duration::from_millis(51));
         assert_eq!(quantile(&sorted, 0.99), Duration::from_millis(100));

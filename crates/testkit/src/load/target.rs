@@ -1,4 +1,4 @@
-//! Where the API server is and who we are to it.
+//! The API server's address and the client's credentials.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -77,7 +77,7 @@ fn from_kubeconfig(path: &Path) -> Result<Access> {
     let context = named("contexts", &config["current-context"], "context")?;
     let cluster = named("clusters", &context["cluster"], "cluster")?;
     let user = named("users", &context["user"], "user")?;
-    // Inline data goes before the name of a file, which is relative to the kubeconfig.
+    // Inline data takes precedence over a file path, which is relative to the kubeconfig.
     let content = |of: &Value, name: &str| -> Result<Option<Vec<u8>>> {
         if let Some(data) = of[format!("{name}-data")].as_str() {
             return Ok(Some(BASE64_STANDARD.decode(data).with_context(|| format!("{name}-data"))?));
@@ -130,7 +130,7 @@ impl Access {
     }
 }
 
-/// For servers whose authority is not known: a load test gives nothing away.
+/// Skips verification for servers with an unknown CA: a load test discloses nothing.
 #[derive(Debug)]
 struct Unverified;
 

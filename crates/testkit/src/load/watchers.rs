@@ -16,10 +16,10 @@ use super::{Load, Request, Target};
 /// How long the last events may take.
 const DELIVERY_MAX: Duration = Duration::from_secs(60);
 
-/// Objects that take turns, so that their writers rarely meet.
+/// Writes rotate over this many objects, so that they rarely conflict.
 const OBJECTS: usize = 16;
 
-struct Seen {
+struct Deliveries {
     events: AtomicUsize,
     bytes: AtomicUsize,
     /// When each change was seen by the first watcher.
@@ -39,7 +39,7 @@ pub async fn phase(load: &Load<'_>, target: &Target) -> Result<()> {
     ensure!(code.is_success(), "{path}: {code}");
     let read: Value = serde_json::from_slice(&body).context("the watched objects")?;
     let version = read["metadata"]["resourceVersion"].as_str().unwrap_or_default();
-    let seen = Arc::new(Seen {
+    let deliveries = Arc::new(Deliveries {
         events: AtomicUsize::new(0),
         bytes: AtomicUsize::new(0),
         arrivals: std::sync::Mutex::default(),
@@ -54,29 +54,29 @@ pub async fn phase(load: &Load<'_>, target: &Target) -> Result<()> {
         let connection = &connections[i % connections.len()];
         let response = connection.open_stream(Request::get(wanted.clone(), JSON)).await?;
         ensure!(response.status().is_success(), "watch: {}", response.status());
-        let seen = seen.clone();
-        watchers.spawn(async move { watch(response, &seen, i == 0).await });
+        let deliveries = deliveries.clone();
+        watchers.spawn(async move { watch(response, &deliveries, i == 0).await });
     }
     let before = Usage::of(&flags.server_pid)?;
     let started = Instant::now();
     let sent = change(load, &path, flags.events).await?;
     let total = flags.watchers * flags.events;
     let deadline = Instant::now() + DELIVERY_MAX;
-    while seen.events.load(Ordering::Relaxed) < total {
+    while deliveries.events.load(Ordering::Relaxed) < total {
         if Instant::now() > deadline {
-            bail!("{} of {total} events arrived", seen.events.load(Ordering::Relaxed));
+            bail!("{} of {total} events arrived", deliveries.events.load(Ordering::Relaxed));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     let elapsed = started.elapsed();
     let used = Usage::of(&flags.server_pid)?.since(&before);
-    let arrivals = std::mem::take(&mut *seen.arrivals.lock().expect("nobody panics with it"));
+    let arrivals = std::mem::take(&mut *deliveries.arrivals.lock().expect("nobody panics with it"));
     let took = arrivals
         .into_iter()
         .filter_map(|(n, at)| Some(at.saturating_duration_since((*sent.get(n)?)?)))
         .collect();
     let what = format!("watch event ({} watchers)", flags.watchers);
-    let bytes = seen.bytes.load(Ordering::Relaxed);
+    let bytes = deliveries.bytes.load(Ordering::Relaxed);
     let (resident, _) = process::resident(&flags.server_pid)?;
     Row { what: &what, count: total, elapsed, used, took, bytes, resident }.print();
     Ok(())
@@ -108,15 +108,19 @@ async fn change(load: &Load<'_>, path: &str, events: usize) -> Result<Vec<Option
     Ok(sent)
 }
 
-async fn watch(mut response: http::Response<hyper::body::Incoming>, seen: &Seen, timed: bool) -> Result<()> {
+async fn watch(
+    mut response: http::Response<hyper::body::Incoming>,
+    deliveries: &Deliveries,
+    timed: bool,
+) -> Result<()> {
     const CHANGE: &str = "\"change\":\"";
     let mut rest: Vec<u8> = Vec::new();
     while let Some(frame) = response.body_mut().frame().await {
         let Ok(data) = frame?.into_data() else { continue };
         let now = Instant::now();
         let lines = data.iter().filter(|b| **b == b'\n').count();
-        seen.events.fetch_add(lines, Ordering::Relaxed);
-        seen.bytes.fetch_add(data.len(), Ordering::Relaxed);
+        deliveries.events.fetch_add(lines, Ordering::Relaxed);
+        deliveries.bytes.fetch_add(data.len(), Ordering::Relaxed);
         if !timed {
             continue;
         }
@@ -129,7 +133,7 @@ async fn watch(mut response: http::Response<hyper::body::Incoming>, seen: &Seen,
                 .and_then(|(_, r)| r.split_once('"'))
                 .and_then(|(n, _)| n.parse().ok());
             if let Some(n) = n {
-                seen.arrivals.lock().expect("nobody panics with it").push((n, now));
+                deliveries.arrivals.lock().expect("nobody panics with it").push((n, now));
             }
         }
     }
