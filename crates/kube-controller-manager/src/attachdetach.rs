@@ -1,7 +1,7 @@
-//! persistentvolume-attach-detach-controller: VolumeAttachments for CSI volumes of pods that have a node, for the
-//! drivers' attachers to carry out; and an end to those that no pod needs any more.
+//! persistentvolume-attach-detach-controller: creates VolumeAttachments for the CSI volumes of scheduled pods, for
+//! the drivers' attachers to act on, and deletes those that no pod needs.
 //!
-//! persistentvolume-expander-controller: says that claims of CSI volumes are resized by their driver.
+//! persistentvolume-expander-controller: reports that claims of CSI volumes are resized by their driver.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use sha2::{Digest, Sha256};
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
 
-/// Changes come in groups.
+/// Changes arrive in bursts.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How long a node that does not answer is waited for before its volumes are taken away.
-const PATIENCE: SignedDuration = SignedDuration::from_mins(6);
-/// How long an attacher is waited for before pods' events say so.
-const ATTACH_PATIENCE: SignedDuration = SignedDuration::from_mins(2);
+/// How long to wait for an unresponsive node before force-detaching its volumes.
+const FORCE_DETACH_TIMEOUT: SignedDuration = SignedDuration::from_mins(6);
+/// How long to wait for an attacher before recording an event on the pods.
+const ATTACH_TIMEOUT: SignedDuration = SignedDuration::from_mins(2);
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// A volume of a driver, as an attachment names it.
@@ -33,7 +33,7 @@ struct Volume {
     name: String,
     driver: String,
     handle: String,
-    /// Whether several nodes may have it.
+    /// Whether it can be attached to several nodes.
     shared: bool,
 }
 
@@ -62,16 +62,16 @@ impl Volume {
     }
 }
 
-/// A node as far as its volumes go.
+/// The node state that affects attaching and detaching.
 #[derive(Clone, Debug, Default)]
 struct NodeState {
     in_use: BTreeSet<String>,
     ready: bool,
-    /// Somebody has said that it will not write any more.
+    /// The node is marked out of service, so it will no longer write.
     out_of_service: bool,
 }
 
-/// An attachment that is there.
+/// An existing VolumeAttachment.
 #[derive(Clone, Debug)]
 struct Present {
     name: String,
@@ -79,7 +79,7 @@ struct Present {
     volume: String,
     attached: bool,
     deleting: bool,
-    /// Others create attachments, too, and delete them themselves.
+    /// Whether this controller created it. Other creators delete theirs themselves.
     own: bool,
 }
 
@@ -90,14 +90,15 @@ enum Action {
         node: String,
     },
     Detach(String),
-    /// The volume is on another node, and only one may have it.
+    /// The volume is attached to another node and does not support multi-attach.
     Refuse {
         volume: String,
         node: String,
     },
 }
 
-/// What is to be done. `unwanted` says since when each attachment is not needed; it is brought up to date.
+/// Plans attach and detach operations. Updates `unwanted`, which records since when each attachment has been
+/// unneeded.
 fn plan(
     wanted: &BTreeSet<(String, Volume)>,
     present: &[Present],
@@ -125,7 +126,7 @@ fn plan(
         let safe = match nodes.get(&attachment.node) {
             None => true,
             Some(node) if node.out_of_service => true,
-            Some(node) => !mounted(node) || !node.ready && now.duration_since(since) >= PATIENCE,
+            Some(node) => !mounted(node) || !node.ready && now.duration_since(since) >= FORCE_DETACH_TIMEOUT,
         };
         if safe {
             actions.push(Action::Detach(attachment.name.clone()));
@@ -156,7 +157,7 @@ struct Controller {
     unwanted: Mutex<HashMap<String, Timestamp>>,
     /// Attachments whose success has been reported.
     reported: Mutex<BTreeSet<String>>,
-    /// Why attachments are not attached, as it was reported last.
+    /// The last reported failure of each attachment.
     failures: Mutex<HashMap<String, String>>,
 }
 
@@ -185,7 +186,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.claims.subscribe(wake(&queue));
     let (q, attachments) = (queue.clone(), controller.attachments.clone());
     controller.nodes.subscribe(move |_| {
-        // Nodes report all the time, and mostly nothing is attached.
+        // Nodes update their status constantly, usually with nothing attached.
         if !attachments.is_empty() {
             q.add_after((), PAUSE);
         }
@@ -216,7 +217,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
 
 impl Controller {
     async fn sync(&self) -> anyhow::Result<Option<Duration>> {
-        // Where a driver does not attach volumes, or no longer does, attachments mean nothing and may go at any time.
+        // If a driver does not (or no longer) require attaching, its attachments can be deleted at any time.
         let attaches = |driver: &str| {
             let known = self.drivers.get_typed("", driver);
             known.and_then(|d| d.spec.attach_required).unwrap_or(true)
@@ -300,7 +301,7 @@ impl Controller {
             }
         }
         self.report_attached(&present, &volumes).await?;
-        // Nodes that do not answer and attachers that are missing are looked at again when their time is up.
+        // Sync again when the timeout for an unresponsive node or a missing attacher expires.
         let waits = !self.unwanted.lock().is_empty() || present.iter().any(|p| !p.attached && !p.deleting);
         Ok(waits.then_some(Duration::from_secs(30)))
     }
@@ -392,7 +393,7 @@ fn failure(attachment: &VolumeAttachment, now: Timestamp) -> Option<String> {
     }
     let created = attachment.metadata.creation_timestamp.as_ref()?.0;
     let driver = &attachment.spec.attacher;
-    (now.duration_since(created) >= ATTACH_PATIENCE).then(|| {
+    (now.duration_since(created) >= ATTACH_TIMEOUT).then(|| {
         format!("timed out waiting for external-attacher of {driver} CSI driver to attach the volume")
     })
 }
@@ -403,7 +404,7 @@ fn is_own_name(name: &str) -> bool {
     hash.len() == 64 && hash.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
-/// Attachments of volumes that have no name of their own are somebody else's.
+/// Attachments without a PersistentVolume name are not managed here.
 fn present(attachment: &VolumeAttachment) -> Option<Present> {
     let name = attachment.metadata.name.clone()?;
     Some(Present {
@@ -505,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn attachments_go_at_once_where_the_driver_no_longer_attaches() {
+    fn detaches_immediately_if_the_driver_no_longer_requires_attach() {
         let present = Present {
             name: "a".into(),
             node: "n".into(),
@@ -525,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_events_say_why_a_volume_is_not_attached() {
+    fn pod_events_report_attach_failures() {
         let now: Timestamp = "2026-01-01T00:02:00Z".parse().unwrap();
         let timeout = "timed out waiting for external-attacher of d CSI driver to attach the volume";
         for (status, created, want) in [

@@ -1,5 +1,5 @@
-//! bootstrap-signer-controller and token-cleaner-controller: `cluster-info`, signed with every bootstrap token that may
-//! sign it, and an end for tokens whose time is up.
+//! bootstrap-signer-controller signs `cluster-info` with every bootstrap token that allows signing;
+//! token-cleaner-controller deletes expired tokens.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +27,7 @@ fn token_secrets() -> Selection {
     Selection::namespace(TOKENS).with_fields("type=bootstrap.kubernetes.io/token")
 }
 
-/// When a token ends; `None` where it never does. One that cannot be read has ended.
+/// When a token expires; `None` if never. An unparsable expiration counts as expired.
 fn ends(secret: &Secret, now: Timestamp) -> Option<Timestamp> {
     let text = field(secret, "expiration").filter(|t| !t.is_empty())?;
     Some(text.parse().unwrap_or(now))
@@ -42,7 +42,7 @@ fn signing_token(secret: &Secret, now: Timestamp) -> Option<(String, String)> {
     (named && live && signs && !key.is_empty()).then(|| (id.to_owned(), key.to_owned()))
 }
 
-/// A signature of `content` apart from it (RFC 7515, appendix F).
+/// A detached JWS signature of `content` (RFC 7515, appendix F).
 fn detached(content: &str, id: &str, key: &str) -> String {
     let header = URL_SAFE_NO_PAD.encode(format!("{{\"alg\":\"HS256\",\"kid\":\"{id}\"}}"));
     let signed = format!("{header}.{}", URL_SAFE_NO_PAD.encode(content));
@@ -50,7 +50,7 @@ fn detached(content: &str, id: &str, key: &str) -> String {
     format!("{header}..{}", URL_SAFE_NO_PAD.encode(tag))
 }
 
-/// The data `cluster-info` should have; `None` where it has it, or nothing to sign.
+/// The desired data of `cluster-info`; `None` if it is up to date or there is nothing to sign.
 fn plan(data: &BTreeMap<String, String>, tokens: &[(String, String)]) -> Option<BTreeMap<String, String>> {
     let content = data.get("kubeconfig")?;
     let mut wanted: BTreeMap<String, String> =
@@ -92,7 +92,7 @@ pub(crate) async fn run_signer(ctx: Context) -> anyhow::Result<()> {
                     result => drop(result?),
                 }
             }
-            // A token that ends takes its signature along.
+            // A token's signature is removed when the token expires.
             let next = secrets.iter().filter_map(|s| ends(s, now)).filter(|end| *end > now).min();
             Ok::<_, kube::Error>(next.and_then(|end| Duration::try_from(end.duration_since(now)).ok()))
         }
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn who_signs() {
+    fn only_unexpired_signing_tokens_sign() {
         let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let usual = [("token-id", "abcdef"), ("token-secret", "s"), ("usage-bootstrap-signing", "true")];
         let with =
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn signatures_come_and_go() {
+    fn signatures_are_added_and_removed_with_tokens() {
         let data = BTreeMap::from([("kubeconfig".to_owned(), "content".to_owned())]);
         let tokens = [("abcdef".to_owned(), "key".to_owned())];
         let signed = plan(&data, &tokens).unwrap();

@@ -1,4 +1,4 @@
-//! clusterrole-aggregation-controller: fills the rules of cluster roles that gather those of others.
+//! clusterrole-aggregation-controller: fills in the rules of aggregated ClusterRoles.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,13 +13,13 @@ use crate::support::errors::IgnoreNotFound;
 use crate::support::selectors;
 
 /// Changes come in bursts (at start, when a chart is installed).
-const GATHER: Duration = Duration::from_millis(100);
+const BATCH_PERIOD: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let roles: Informer<ClusterRole> = ctx.client.informer();
     let queue = ctx.queue("ClusterRoleAggregator");
     let q = queue.clone();
-    roles.subscribe(move |_| q.add_after((), GATHER));
+    roles.subscribe(move |_| q.add_after((), BATCH_PERIOD));
     roles.synced().await;
     let roles = Arc::new(roles);
     run_workers(queue, 1, ctx.shutdown.clone(), move |()| {
@@ -40,7 +40,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The gathering roles whose rules are not what they should be. Roles gathered from may gather themselves.
+/// The aggregated roles whose rules are out of date. Aggregation may be nested.
 fn plan(roles: &[ClusterRole]) -> Vec<(String, Vec<PolicyRule>)> {
     let mut changes = Vec::new();
     for role in roles {
@@ -59,7 +59,7 @@ fn plan(roles: &[ClusterRole]) -> Vec<(String, Vec<PolicyRule>)> {
                 rules.push(rule.clone());
             }
         }
-        // In whatever order: the API server keeps its own roles in one of its own.
+        // Ignore the order: the API server orders the rules of its bootstrap roles differently.
         let present = role.rules.as_deref().unwrap_or_default();
         if present.len() != rules.len() || !rules.iter().all(|r| present.contains(r)) {
             changes.push((role.metadata.name.clone().unwrap_or_default(), rules));
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gathers_rules() {
+    fn aggregates_rules_of_selected_roles() {
         let role = |v: serde_json::Value| -> ClusterRole { serde_json::from_value(v).unwrap() };
         let mut roles = vec![
             role(

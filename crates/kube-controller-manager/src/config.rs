@@ -16,7 +16,7 @@ use crate::{Concurrency, EndpointSettings, SignerFiles, UnhealthyZones};
 const PORT: u16 = 10257;
 
 accepted_flags! {
-    /// What they ask for is so anyway, or is about parts that upstream has removed.
+    /// Flags that request behaviour which is always on, or that concern features removed upstream.
     Accepted:
     "cidr-allocator-type", "cloud-config", "cloud-provider", "cluster-name", "configure-cloud-routes", "controller-start-interval",
     "enable-garbage-collector", "enable-leader-migration", "external-cloud-volume-plugin", "leader-migration-config", "master",
@@ -69,7 +69,7 @@ pub struct Config {
     pub serving: Option<Serving>,
     /// Flags that were given and are not supported.
     pub without_effect: Vec<&'static str>,
-    /// How long a token in a secret, made for its account, may be unused.
+    /// How long an auto-generated legacy token may remain unused.
     pub legacy_token_clean_up_period: Duration,
     pub autoscaling: crate::AutoscalingSettings,
     pub feature_gates: FeatureGates,
@@ -144,7 +144,7 @@ impl Config {
     }
 }
 
-/// A controller's name, from that or one of its older ones.
+/// Resolves a controller's name or legacy alias to its canonical name.
 pub(crate) fn canonical(name: &str) -> &str {
     match name {
         "attachdetach" => "persistentvolume-attach-detach-controller",
@@ -350,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn which_controllers_run() {
+    fn controllers_flag_enables_and_disables_controllers() {
         for (list, name, default, want) in [
             (&["*"][..], "a", true, true),
             (&["*"], "a", false, false),

@@ -41,7 +41,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(10);
 enum Work {
     /// Evict from the devices of a claim.
     Claim(String),
-    /// Write down what a rule does.
+    /// Update a rule's status.
     Rule(String),
 }
 
@@ -51,7 +51,7 @@ struct Controller {
     slices: Informer<ResourceSlice>,
     claims: Informer<ResourceClaim>,
     pods: Informer<Pod>,
-    /// Where the API server has them.
+    /// `None` if the API server does not serve them.
     rules: Option<Informer<DeviceTaintRule>>,
     /// The pods that were evicted because of each rule; both by uid.
     evicted: Mutex<HashMap<String, HashSet<String>>>,
@@ -211,7 +211,7 @@ impl Controller {
         Ok(None)
     }
 
-    /// Notes that pods need not leave the devices of a claim any longer.
+    /// Cancels scheduled evictions for a claim.
     fn cancel(&self, claim: &str) {
         let mut scheduled = self.scheduled.lock();
         for (uid, pod) in scheduled.remove(claim).into_iter().flatten() {
@@ -225,7 +225,7 @@ impl Controller {
         }
     }
 
-    /// Deletes a pod that had to leave its devices at a time.
+    /// Deletes a pod whose eviction is due.
     async fn evict(&self, object: &Encoded, pod: &Pod, at: Timestamp) -> anyhow::Result<()> {
         self.recorder.normal(&reference(pod), "DeviceTaintManagerEviction", "Marking for deletion");
         let condition = (
@@ -282,7 +282,7 @@ impl Controller {
         Ok(None)
     }
 
-    /// What a rule leads to, or would if it evicted.
+    /// Counts the evictions that a rule causes, or would cause with NoExecute.
     fn count(&self, rule: &DeviceTaintRule) -> Counts {
         let uid = rule.metadata.uid.clone().unwrap_or_default();
         let evicted = self.evicted.lock().get(&uid).map_or(0, HashSet::len);

@@ -25,7 +25,7 @@ use crate::support::status::update_status;
 /// An evicted pod that is still there after this long was not deleted after all.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 const ALLOWED: &str = "DisruptionAllowed";
-/// Kinds with a scale that is known without asking.
+/// Kinds whose scale is read from informers.
 const SCALED: [(&str, &str, &str); 4] = [
     ("apps/v1", "ReplicaSet", "replicasets"),
     ("apps/v1", "Deployment", "deployments"),
@@ -71,7 +71,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.pods.synced().await;
     for (kind, informer) in &controller.scaled {
         let (c, kind) = (controller.clone(), *kind);
-        // A new scale moves percentages, without any pod changing yet.
+        // Scaling changes the result of percentages before any pod changes.
         informer.subscribe(move |delta| {
             if let Delta::Updated { old, new } = delta
                 && scale(old) != scale(new)
@@ -103,7 +103,7 @@ fn selector(spec: &PodDisruptionBudgetSpec) -> LabelSelector {
     selectors::from_optional(spec.selector.as_ref())
 }
 
-/// What the status is made from.
+/// The counts from which the status is computed.
 struct Counts {
     expected: i32,
     desired: i32,
@@ -126,7 +126,7 @@ fn counts(spec: &PodDisruptionBudgetSpec, pod_count: usize, scales: &[i32], unma
     }
 }
 
-/// Pods that were evicted and are still to go, and when the first of them is overdue.
+/// Evicted pods that have not been deleted yet, and when the first of them times out.
 fn disrupted(
     status: &PodDisruptionBudgetStatus,
     pods_all: &[Pod],
@@ -231,7 +231,7 @@ impl Controller {
                 }
             }
             Err(pod) => {
-                // Better no disruption than too many.
+                // Fail safe: allow no disruptions.
                 let text = format!("found no controllers for pod {pod:?}");
                 self.recorder.warning(
                     &regarding,
@@ -285,7 +285,7 @@ impl Controller {
                 None => {
                     let (group, version) =
                         owner.api_version.split_once('/').unwrap_or(("", &owner.api_version));
-                    let scale = self.ask_scale(namespace, group, version, &owner.kind, &owner.name).await?;
+                    let scale = self.get_scale(namespace, group, version, &owner.kind, &owner.name).await?;
                     scale.map(|s| (owner.uid.to_string(), Some(s)))
                 }
             };
@@ -300,7 +300,7 @@ impl Controller {
     }
 
     /// The scale subresource of any other kind.
-    async fn ask_scale(
+    async fn get_scale(
         &self,
         namespace: &str,
         group: &str,
@@ -327,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn how_many_are_wanted() {
+    fn computes_expected_and_desired_healthy_pods() {
         let text = |t: &str| Some(IntOrString::String(t.into()));
         for (min, max, pods_seen, scales, want) in [
             (Some(IntOrString::Int(2)), None, 3, vec![5], (3, 2)),

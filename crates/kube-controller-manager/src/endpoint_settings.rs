@@ -1,4 +1,4 @@
-//! How much the controllers of endpoints write, and how often.
+//! Size limits and batch periods of the endpoints controllers.
 
 use std::time::Duration;
 

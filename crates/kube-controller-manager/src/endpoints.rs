@@ -53,7 +53,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.pods.synced().await;
     let q = queue.clone();
     controller.endpoints.subscribe(move |delta| match delta {
-        // What the service's own sync did not delete is made again; leftovers of deleted services go.
+        // Recreate Endpoints that this controller did not delete, and delete those left over from deleted services.
         Delta::Added(_) | Delta::Deleted(_) => q.add(delta.key()),
         Delta::Updated { .. } => {}
     });
@@ -116,7 +116,7 @@ fn is_ours(endpoints: &Endpoints) -> bool {
     !leads && ours == Some(MANAGED_BY.1)
 }
 
-/// The object as it should be, unless it is.
+/// The desired object; `None` if it is up to date.
 fn plan(service: &Service, pods: &[PodView], present: Option<&Endpoints>) -> Option<Endpoints> {
     let spec = service.spec.clone().unwrap_or_default();
     let mut labels = service.metadata.labels.clone().unwrap_or_default();

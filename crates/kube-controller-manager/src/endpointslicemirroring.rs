@@ -1,4 +1,4 @@
-//! endpointslice-mirroring-controller: slices for the Endpoints that somebody else maintains.
+//! endpointslice-mirroring-controller: mirrors user-managed Endpoints to EndpointSlices.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Endpoints without a selector behind them, which nobody marked as not to be mirrored.
+/// Endpoints are mirrored if their service has no selector and they have not opted out.
 fn should_mirror(endpoints: &Endpoints, service: &Service) -> bool {
     let meta = &endpoints.metadata;
     let skip = meta.labels.as_ref().and_then(|l| l.get(SKIP)).is_some_and(|v| v == "true");
@@ -158,7 +158,7 @@ struct Plan {
     delete: Vec<String>,
 }
 
-/// Keeps what is right, rewrites a slice of the same ports and family, makes the rest.
+/// Keeps up-to-date slices, updates those with the same ports and family, and creates the rest.
 fn plan(wanted: Vec<EndpointSlice>, mut present: Vec<EndpointSlice>) -> Plan {
     let mut plan = Plan::default();
     for slice in wanted {

@@ -1,5 +1,5 @@
-//! kube-controller-manager: one module per controller. Each is a function from what the informers hold to what
-//! should be done, with a thin layer around it that reads keys from a queue and carries the plan out.
+//! kube-controller-manager: one module per controller. Each computes a plan from the informer caches; a thin layer
+//! around it reads keys from a work queue and executes the plan.
 
 mod attachdetach;
 mod bootstrap_tokens;

@@ -77,18 +77,21 @@ fn annotation<'a>(object: &'a impl kube::Resource<DynamicType = ()>, key: &str) 
     object.meta().annotations.as_ref()?.get(key).map(String::as_str)
 }
 
-/// What a claim waits for.
+/// The provisioning that a claim needs.
 #[derive(Debug, PartialEq)]
-enum Wish<'a> {
-    /// Nothing that this provisioner gives.
+enum Provisioning<'a> {
+    /// Nothing to provision here.
     Nothing,
     /// A volume on this node.
     Volume { node: &'a str },
-    /// Something that cannot be had.
+    /// The request cannot be satisfied.
     Refused(String),
 }
 
-fn wish<'a>(claim: &'a PersistentVolumeClaim, class: Option<&StorageClass>) -> Wish<'a> {
+fn needed_provisioning<'a>(
+    claim: &'a PersistentVolumeClaim,
+    class: Option<&StorageClass>,
+) -> Provisioning<'a> {
     let spec = claim.spec.clone().unwrap_or_default();
     let ours = class.is_some_and(|c| c.provisioner == PROVISIONER);
     if !ours
@@ -96,34 +99,34 @@ fn wish<'a>(claim: &'a PersistentVolumeClaim, class: Option<&StorageClass>) -> W
         || claim.metadata.deletion_timestamp.is_some()
         || spec.volume_name.is_some_and(|v| !v.is_empty())
     {
-        return Wish::Nothing;
+        return Provisioning::Nothing;
     }
     let modes = spec.access_modes.unwrap_or_default();
     let Some(node) = annotation(claim, SELECTED_NODE) else {
-        return Wish::Refused(
+        return Provisioning::Refused(
             "configuration error, no node was specified: the class must have volumeBindingMode WaitForFirstConsumer"
                 .into(),
         );
     };
     if !modes.iter().all(|m| m == "ReadWriteOnce" || m == "ReadWriteOncePod") {
-        return Wish::Refused(
+        return Provisioning::Refused(
             "NodePath only supports ReadWriteOnce and ReadWriteOncePod (1.22+) access modes".into(),
         );
     }
     if spec.volume_mode.as_deref() == Some("Block") {
-        return Wish::Refused("block volumes are not supported".into());
+        return Provisioning::Refused("block volumes are not supported".into());
     }
     if spec.selector.is_some() {
-        return Wish::Refused("claim.Spec.Selector is not supported".into());
+        return Provisioning::Refused("claim.Spec.Selector is not supported".into());
     }
-    Wish::Volume { node }
+    Provisioning::Volume { node }
 }
 
 fn volume_name(claim: &PersistentVolumeClaim) -> String {
     format!("pvc-{}", claim.metadata.uid.as_deref().unwrap_or_default())
 }
 
-/// The size that a claim asks for.
+/// The claim's requested size.
 fn bytes(claim: &PersistentVolumeClaim) -> i64 {
     let requests = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let storage = requests.and_then(|requests| Quantity::parse(&requests.get("storage")?.0).ok());
@@ -179,14 +182,14 @@ fn volume(
     serde_json::from_value(value)
 }
 
-/// What is to be done about a volume whose claim may be gone.
+/// The reclaim action for a volume whose claim may have been deleted.
 #[derive(Debug, PartialEq)]
 enum End {
     /// It is in use, or not ours.
     None,
     /// Delete the directory, then the volume.
     Delete,
-    /// Somebody deletes a volume whose data stay.
+    /// The volume is being deleted, but its data is retained.
     Release,
 }
 
@@ -212,13 +215,13 @@ impl Provisioner {
         let Some(claim) = self.claims.get_key_typed(key) else { return Ok(None) };
         let class = claim.spec.as_ref().and_then(|s| s.storage_class_name.as_deref()).unwrap_or_default();
         let class = self.classes.get_typed("", class);
-        let node = match wish(&claim, class.as_ref()) {
-            Wish::Nothing => return Ok(None),
-            Wish::Refused(why) => {
+        let node = match needed_provisioning(&claim, class.as_ref()) {
+            Provisioning::Nothing => return Ok(None),
+            Provisioning::Refused(why) => {
                 self.failed(&claim, &why);
                 return Ok(None);
             }
-            Wish::Volume { node } => node,
+            Provisioning::Volume { node } => node,
         };
         let Some(class) = class.filter(|_| self.volumes.get("", &volume_name(&claim)).is_none()) else {
             return Ok(None);
@@ -259,7 +262,7 @@ impl Provisioner {
         self.recorder.warning(&reference(claim), "ProvisioningFailed", text);
     }
 
-    /// Lets the scheduler choose anew.
+    /// Clears the selected node so that the scheduler chooses again.
     async fn forget_node(&self, claim: &PersistentVolumeClaim) -> kube::Result<()> {
         let mut claim = claim.clone();
         if let Some(annotations) = &mut claim.metadata.annotations {
@@ -272,7 +275,7 @@ impl Provisioner {
         Ok(())
     }
 
-    /// Has a node's kubelet make or delete a directory; returns where it is.
+    /// Calls a node's kubelet to create or delete a directory; returns its path.
     async fn directory(&self, method: &str, node: &str, name: &str) -> kube::Result<String> {
         let uri = format!("/api/v1/nodes/{node}/proxy/localVolumes/{name}");
         let request = http::Request::builder().method(method).uri(uri).body(Vec::new());
@@ -308,7 +311,7 @@ impl Provisioner {
         Ok(None)
     }
 
-    /// The directory is gone too where its node is gone from the cluster: nobody could delete it there.
+    /// If the node has left the cluster, the directory is unreachable and counts as deleted.
     async fn delete_directory(&self, volume: &PersistentVolume) -> kube::Result<()> {
         let node = annotation(volume, VOLUME_NODE).unwrap_or_default();
         let spec = volume.spec.clone().unwrap_or_default();
@@ -350,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn what_claims_get_a_volume() {
+    fn provisions_only_eligible_claims() {
         let chosen = json!({CLAIM_PROVISIONER: PROVISIONER, SELECTED_NODE: "a"});
         let cases = [
             ("a node is chosen", json!({}), chosen.clone(), "Volume"),
@@ -362,7 +365,7 @@ mod tests {
         ];
         for (what, spec, annotations, want) in cases {
             let claim = claim(spec, annotations);
-            let got = format!("{:?}", wish(&claim, Some(&class())));
+            let got = format!("{:?}", needed_provisioning(&claim, Some(&class())));
             assert!(got.starts_with(want), "{what}: {got}");
         }
     }
@@ -382,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_go_with_their_volume() {
+    fn directories_are_deleted_with_their_volume() {
         let volume = |policy: &str, phase: &str, deleted: bool, by: &str| -> PersistentVolume {
             serde_json::from_value(json!({
                 "metadata": {"name": "v", "annotations": {PROVISIONED_BY: by},

@@ -1,4 +1,4 @@
-//! Starting the controllers and keeping them.
+//! Starts and supervises the controllers.
 
 use std::collections::BTreeMap;
 use std::hash::Hash;
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Config;
 
-/// What every controller gets.
+/// The dependencies passed to every controller.
 #[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) client: Client,
@@ -41,13 +41,13 @@ impl Context {
         &self.metrics.families
     }
 
-    /// How many keys a controller works on at a time, by the flag that says so.
+    /// The number of workers configured by `flag`.
     pub(crate) fn workers(&self, flag: &str) -> usize {
         self.config.concurrency.of(flag)
     }
 }
 
-/// What `/metrics` shows.
+/// The metrics served at `/metrics`.
 pub(crate) struct Metrics {
     families: Families,
     queues: QueueMetrics,
@@ -135,8 +135,8 @@ const CONTROLLERS: &[(&str, Start)] = controllers! {
     "token-cleaner-controller" => crate::bootstrap_tokens::run_cleaner,
 };
 
-/// Runs the controllers until `shutdown`; with leader election, while holding the lease. Losing the lease is an
-/// error: whoever runs the process decides whether to start over.
+/// Runs the controllers until `shutdown`; with leader election, only while holding the lease. Losing the lease is
+/// an error, and the caller decides whether to restart.
 pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
     for entry in &config.controllers {
         let name = crate::config::canonical(entry.trim_start_matches('-'));
@@ -233,7 +233,7 @@ async fn run_all(ctx: Context) {
             continue;
         }
         let ctx = match &ctx.config.credentials {
-            // It hands out others' credentials, and is no account itself.
+            // It issues service account tokens and has no service account itself.
             Some(_) if *name == "serviceaccount-token-controller" => ctx.clone(),
             Some(credentials) => Context { client: (credentials.0)(service_account(name)), ..ctx.clone() },
             None => ctx.clone(),

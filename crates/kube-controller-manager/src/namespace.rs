@@ -1,4 +1,4 @@
-//! namespace-controller: empties namespaces that are being deleted, pods first, then lets them go.
+//! namespace-controller: deletes the contents of terminating namespaces, pods first, then finalizes them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             q.add(delta.object().name().to_owned());
         }
     });
-    // The last pod leaving is what most namespaces wait for.
+    // Most namespaces are waiting for their last pod to be deleted.
     let (q, known) = (queue.clone(), namespaces.clone());
     ctx.client.informer::<Pod>().subscribe(move |delta| {
         if let Delta::Deleted(pod) = delta
@@ -225,7 +225,8 @@ async fn finalize(ctx: &Context, mut namespace: Namespace) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Deletes all content and says what is left. Pods go first: what they need must outlive them.
+/// Deletes all content and returns what remains. Pods are deleted first, because their dependencies must outlive
+/// them.
 async fn empty(ctx: &Context, namespace: &str, deleted_at: Timestamp) -> anyhow::Result<Remains> {
     let discovery = discover(&ctx.client.kube()).await?;
     let mut remains = Remains { discovery_failures: discovery.failures, ..Remains::default() };
@@ -361,7 +362,7 @@ fn remains(resource: &Resource, left: &[ItemMeta], deleted_at: Timestamp, now: T
     } else if finalizers {
         remains.estimate_seconds = FINALIZER_ESTIMATE_SECONDS;
     } else {
-        // Deletions of what nobody holds back take a moment.
+        // Even deletions without finalizers take a moment.
         remains.estimate_seconds = 1;
     }
     remains
@@ -372,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tells_what_remains() {
+    fn conditions_report_remaining_content() {
         let mut namespace = Namespace::default();
         let resource = Resource::new("apps", "v1", "deployments");
         let item = |finalizers: &[&str]| ItemMeta {

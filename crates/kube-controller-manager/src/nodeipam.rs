@@ -1,4 +1,4 @@
-//! node-ipam-controller: gives each node a part of the cluster's pod range.
+//! node-ipam-controller: allocates each node a pod CIDR from the cluster CIDR.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -18,11 +18,11 @@ use crate::support::errors::IgnoreNotFound;
 const MASK_IPV4: u8 = 24;
 const MASK_IPV6: u8 = 64;
 
-/// Parts of one range, by index. Memory grows with what is in use, not with the range.
+/// The subnets of one CIDR, by index. Memory grows with the allocations, not with the size of the CIDR.
 struct Range {
     range: IpNet,
     mask: u8,
-    /// Part to its user: a node, or nobody's (overlapping the services).
+    /// The node of each used subnet; subnets that overlap the service CIDR have no node.
     used: BTreeMap<u128, String>,
 }
 
@@ -50,7 +50,7 @@ impl Range {
         1u128.checked_shl(u32::from(self.mask - self.range.prefix_len())).unwrap_or(u128::MAX)
     }
 
-    /// The part an address lies in.
+    /// The index of the subnet that contains an address.
     fn index(&self, address: IpAddr) -> Option<u128> {
         self.range.contains(&address).then(|| (bits(address) - bits(self.range.network())) >> self.width())
     }
@@ -64,7 +64,7 @@ impl Range {
         IpNet::new(address, self.mask).ok()
     }
 
-    /// Keeps what overlaps `other` from being given out.
+    /// Excludes subnets that overlap `other` from allocation.
     fn exclude(&mut self, other: &IpNet) {
         let (Some(first), Some(last)) = (self.index(other.network()), self.index(other.broadcast())) else {
             return;
@@ -146,7 +146,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             }
         }
     });
-    // Everything in use must be known before anything is given out.
+    // All existing allocations must be known before allocating.
     controller.nodes.synced().await;
     run_workers(queue, 1, ctx.shutdown.clone(), move |name| {
         let controller = controller.clone();
@@ -173,7 +173,7 @@ impl Controller {
         }
         let parts: Option<Vec<IpNet>> = {
             let mut ranges = self.ranges.lock();
-            // What an earlier try that failed was given.
+            // The allocation from an earlier failed attempt.
             ranges.iter_mut().for_each(|r| r.release(name));
             ranges.iter_mut().map(|r| r.allocate(name)).collect()
         };
@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gives_out_the_lowest_free_part() {
+    fn allocates_the_lowest_free_subnet() {
         let mut range = Range::new("10.244.0.0/22".parse().unwrap(), 24).unwrap();
         range.exclude(&"10.244.1.0/25".parse().unwrap());
         range.occupy(&"10.244.2.0/24".parse().unwrap(), "c");

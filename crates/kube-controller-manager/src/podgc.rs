@@ -1,5 +1,5 @@
-//! pod-garbage-collector-controller: pods nobody else will delete. Those on nodes that are gone, those deleted before
-//! they were scheduled, those finished long ago, those stuck on nodes out of service.
+//! pod-garbage-collector-controller: deletes pods of deleted nodes, unscheduled terminating pods, the oldest
+//! terminated pods, and pods stuck on out-of-service nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::Context;
 use crate::support::errors::IgnoreNotFound;
 use crate::support::pods;
 
-/// How long a node must be gone before its pods go.
+/// How long a node must be missing before its pods are deleted.
 const QUARANTINE: Duration = Duration::from_secs(40);
 /// Finished pods are counted at most this often.
 const COUNT_INTERVAL: Duration = Duration::from_secs(20);
@@ -56,7 +56,7 @@ impl Reason {
         }
     }
 
-    /// What the condition of a pod says that is cut off.
+    /// The text of the condition set on a disrupted pod.
     fn disruption(self) -> Option<&'static str> {
         match self {
             Reason::NodeGone => Some("PodGC: node no longer exists"),

@@ -1,4 +1,4 @@
-//! podgroup-protection-controller: groups of pods outlive their deletion until the last of their pods has ended.
+//! podgroup-protection-controller: delays the deletion of a PodGroup until all of its pods have terminated.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::support::pods;
 
 const FINALIZER: &str = "scheduling.k8s.io/podgroup-protection";
 
-/// The finalizers of a group that may go now.
+/// The remaining finalizers of a group that can now be deleted.
 fn released(group: &PodGroup, pods: impl FnOnce() -> Vec<Pod>) -> Option<Vec<String>> {
     let finalizers = group.metadata.finalizers.as_ref()?;
     if group.metadata.deletion_timestamp.is_none() || !finalizers.iter().any(|f| f == FINALIZER) {
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_goes_with_its_last_pod() {
+    fn a_group_is_released_after_its_last_pod() {
         let pod = |group: &str, phase: &str| -> Pod {
             let spec = json!({"containers": [], "schedulingGroup": {"podGroupName": group}});
             serde_json::from_value(json!({"spec": spec, "status": {"phase": phase}})).unwrap()

@@ -1,4 +1,5 @@
-//! resourcequota-controller: counts what namespaces use. Admission charges what is made; what is gone is counted here.
+//! resourcequota-controller: recalculates quota usage. Admission charges for new objects; this controller accounts
+//! for deleted ones.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::Context;
 use crate::support::discovery::discover;
 use crate::support::status::update_status;
 
-/// Everything is counted again this often, in case a deletion and a charge crossed.
+/// The full resync period, in case a deletion raced with a charge.
 const RECOUNT: Duration = Duration::from_secs(300);
 /// Resources that quotas count under names of their own.
 const NAMED: [&str; 7] = [
@@ -31,14 +32,14 @@ const NAMED: [&str; 7] = [
     "resourcequotas",
 ];
 
-/// Counted by the devices that they ask for, too.
+/// Also counted by the devices that they request.
 const CLAIMS: (&str, &str) = ("resource.k8s.io", "resourceclaims");
 
 struct Controller {
     ctx: Context,
     quotas: Informer<ResourceQuota>,
     queue: WorkQueue<String>,
-    /// Resources whose deletions we hear of.
+    /// Resources watched for deletions.
     watched: Mutex<HashSet<Resource>>,
 }
 
@@ -128,7 +129,7 @@ impl Controller {
         Ok(found)
     }
 
-    /// Listens for what makes usage go down.
+    /// Watches for changes that lower usage.
     fn watch(self: &Arc<Self>, resource: &Resource) -> client::RawInformer {
         let informer = self.ctx.client.raw_informer(resource.clone(), Selection::all());
         if self.watched.lock().insert(resource.clone()) {
@@ -176,7 +177,7 @@ fn changes_usage(resource: &Resource, old: &Encoded, new: &Encoded) -> bool {
     }
 }
 
-/// What objects of one resource count against a quota. Pure.
+/// The quota usage of one resource's objects. Pure.
 fn count(resource: &Resource, quota: &Value, objects: &[Arc<Encoded>], now: Timestamp) -> Amounts {
     let (group, plural) = (resource.group.as_str(), resource.plural.as_str());
     let scoped = quota["spec"]["scopes"].as_array().is_some_and(|s| !s.is_empty())
@@ -185,7 +186,7 @@ fn count(resource: &Resource, quota: &Value, objects: &[Arc<Encoded>], now: Time
         || (group, plural) == CLAIMS;
     let mut total = Amounts::new();
     if !detailed && !scoped {
-        // One of a kind counts as any other.
+        // All objects of such a kind count the same.
         let number = Quantity::new(objects.len() as i64, Format::DecimalSi);
         total.insert(count_name(group, plural), number);
         if group.is_empty() {
@@ -207,7 +208,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counts_what_is_in_scope() {
+    fn usage_counts_only_objects_in_scope() {
         let pod = |phase: &str, deadline: Option<i64>| {
             let value = json!({"metadata": {"name": "p", "namespace": "n"}, "status": {"phase": phase}, "spec": {
                 "activeDeadlineSeconds": deadline, "containers": [{"resources": {"requests": {"cpu": "500m"}}}]}});

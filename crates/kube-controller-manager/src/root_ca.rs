@@ -81,7 +81,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The configmap as it should be, unless it is.
+/// The desired ConfigMap; `None` if it is up to date.
 fn plan(namespace: &str, present: Option<&ConfigMap>, root_ca: &str) -> Option<ConfigMap> {
     let data = BTreeMap::from([(KEY.to_owned(), root_ca.to_owned())]);
     let described = |c: &ConfigMap| {
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restores_what_was_changed() {
+    fn a_modified_configmap_is_restored() {
         let wanted = plan("n", None, "PEM").unwrap();
         assert_eq!(wanted.data.as_ref().unwrap()[KEY], "PEM");
         assert_eq!(plan("n", Some(&wanted), "PEM"), None);

@@ -1,8 +1,8 @@
-//! legacy-serviceaccount-token-cleaner-controller: tokens that the control plane once put into secrets for service accounts, and that
-//! nobody has used for long, are first marked invalid and later deleted (KEP-2799).
+//! legacy-serviceaccount-token-cleaner-controller: invalidates and later deletes auto-generated token Secrets that
+//! have long been unused (KEP-2799).
 //!
-//! Only secrets that their account lists are looked at: the others were made by somebody. The API server notes in a secret on which
-//! day its token was used last, and in a config map since when it does so.
+//! Only Secrets listed by their service account are considered: the others were created manually. The API server
+//! records a token's last day of use in its Secret, and the start of tracking in a ConfigMap.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -26,11 +26,11 @@ const LAST_USED: &str = "kubernetes.io/legacy-token-last-used";
 const INVALID_SINCE: &str = "kubernetes.io/legacy-token-invalid-since";
 const TRACKING: &str = "kube-apiserver-legacy-service-account-token-tracking";
 
-/// What is to be done about a secret.
+/// The action for a Secret.
 #[derive(Debug, PartialEq)]
 enum Plan {
     Keep,
-    /// Nobody uses its token; from this day on nobody can.
+    /// The token is unused and becomes invalid from this day on.
     Invalidate(Date),
     Delete,
 }
@@ -102,14 +102,14 @@ async fn sweep(
         let done = match plan(&secret, account.as_ref(), now, period) {
             Plan::Keep => continue,
             Plan::Invalidate(day) => {
-                tracing::info!(namespace, name, %day, "marks an unused service account token as invalid");
+                tracing::info!(namespace, name, %day, "invalidating an unused service account token");
                 let metadata =
                     json!({"uid": secret.metadata.uid, "labels": {INVALID_SINCE: day.to_string()}});
                 let patch = Patch::Merge(json!({"metadata": metadata}));
                 api.patch(name, &PatchParams::default(), &patch).await.map(drop)
             }
             Plan::Delete => {
-                tracing::info!(namespace, name, "deletes an unused service account token");
+                tracing::info!(namespace, name, "deleting an unused service account token");
                 let resource_version = secret.metadata.resource_version.clone();
                 let preconditions = Some(Preconditions { uid: None, resource_version });
                 let params = DeleteParams { preconditions, ..DeleteParams::default() };
@@ -130,7 +130,7 @@ fn annotation<'a>(secret: &'a Secret, name: &str) -> &'a str {
     secret.metadata.annotations.as_ref().and_then(|a| a.get(name)).map(String::as_str).unwrap_or_default()
 }
 
-/// Whether uses have been noted for a whole period: since the day after the one on which that began.
+/// Whether usage has been tracked for a full period, counted from the day after tracking began.
 fn is_tracked_long_enough(since: Date, now: Timestamp, period: Duration) -> bool {
     let began = since.tomorrow().and_then(|day| day.to_zoned(TimeZone::UTC));
     began.is_ok_and(|began| began.timestamp() + period <= now)
@@ -146,11 +146,11 @@ fn plan(secret: &Secret, account: Option<&ServiceAccount>, now: Timestamp, perio
         return Plan::Keep;
     }
     let label = |name: &str| metadata.labels.as_ref().and_then(|l| l.get(name)).map(String::as_str);
-    // A token without the label has not been used since uses are noted.
+    // A token without the label has not been used since tracking began.
     if let Some(used) = label(LAST_USED) {
         match used.parse::<Date>() {
             Ok(day) if day < day_of(limit) => {}
-            // Used since, or nobody knows when.
+            // Used since, or the last use is unknown.
             _ => return Plan::Keep,
         }
     }
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn what_becomes_of_unused_tokens() {
+    fn unused_tokens_are_invalidated_then_deleted() {
         let now = at("2030-06-01T12:00:00Z");
         let account: ServiceAccount = serde_json::from_value(json!({
             "metadata": {"name": "robot", "namespace": "n", "uid": "u"}, "secrets": [{"name": "s"}]}))
@@ -221,7 +221,7 @@ mod tests {
             (old, json!({LAST_USED: "then"}), "u", "s", Plan::Keep),
             (old, json!({LAST_USED: "2029-05-31"}), "", "s", Plan::Invalidate("2030-06-01".parse().unwrap())),
             (old, json!({}), "another", "s", Plan::Keep),
-            // Somebody's own.
+            // Created manually.
             (old, json!({}), "u", "t", Plan::Keep),
             (old, json!({INVALID_SINCE: "2029-06-01"}), "u", "s", Plan::Keep),
             (old, json!({INVALID_SINCE: "2029-05-31"}), "u", "s", Plan::Delete),
@@ -237,14 +237,14 @@ mod tests {
     }
 
     #[test]
-    fn uses_must_have_been_noted_for_a_period() {
+    fn usage_must_be_tracked_for_a_full_period() {
         let since = "2029-06-01".parse().unwrap();
         assert!(!is_tracked_long_enough(since, at("2030-06-01T23:59:59Z"), YEAR));
         assert!(is_tracked_long_enough(since, at("2030-06-02T00:00:00Z"), YEAR));
     }
 
     #[test]
-    fn secrets_that_pods_use() {
+    fn finds_secrets_referenced_by_pods() {
         let spec = json!({
             "imagePullSecrets": [{"name": "pull"}],
             "volumes": [{"name": "v", "secret": {"secretName": "volume"}},

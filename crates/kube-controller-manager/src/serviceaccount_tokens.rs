@@ -1,6 +1,7 @@
 //! serviceaccount-token-controller: fills secrets of type `kubernetes.io/service-account-token`, and deletes them with their account.
 //!
-//! Such tokens do not expire. Pods have had bound ones instead since Kubernetes 1.24; a secret like this is made by whoever wants it.
+//! These tokens do not expire. Since Kubernetes 1.24 pods use bound tokens instead, and users create such Secrets
+//! explicitly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +27,7 @@ const ROOT_CA: &str = "ca.crt";
 const NAMESPACE: &str = "namespace";
 const ISSUER: &str = "kubernetes/serviceaccount";
 
-/// What tokens are signed with.
+/// The token signing key.
 struct Signer {
     header: Header,
     key: EncodingKey,
@@ -41,7 +42,7 @@ impl Signer {
         };
         let mut header = Header::new(algorithm);
         header.typ = None;
-        // As the API server names its keys. Without a name it tries all it has.
+        // The key ID as the API server computes it. Without one, the API server tries all of its keys.
         header.kid = rcgen::KeyPair::from_pem(pem).ok().map(|key| {
             let info = rcgen::PublicKeyData::subject_public_key_info(&key);
             URL_SAFE_NO_PAD.encode(sha2::Sha256::digest(info))
@@ -62,12 +63,12 @@ impl Signer {
     }
 }
 
-/// What is to be done about a secret.
+/// The action for a Secret.
 #[derive(Debug, PartialEq)]
 enum Plan {
     Nothing,
     Fill(Box<Secret>),
-    /// Its account is not there.
+    /// Its service account does not exist.
     Delete,
 }
 
@@ -179,7 +180,7 @@ async fn sync(
     let api = ctx.client.namespaced::<Secret>(namespace);
     let mut planned = plan(&secret, accounts.get_typed(namespace, &account).as_ref(), root_ca, signer)?;
     if planned == Plan::Delete {
-        // What the informer has not seen yet must not cost a token.
+        // A stale informer cache must not cause a token to be deleted.
         let present = ctx.client.namespaced::<ServiceAccount>(namespace).get_opt(&account).await?;
         planned = plan(&secret, present.as_ref(), root_ca, signer)?;
     }
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn fills_what_is_missing_and_deletes_what_has_no_account() {
+    fn populates_token_secrets_and_deletes_orphaned_ones() {
         let pem = rcgen::KeyPair::generate().unwrap().serialize_pem();
         let signer = Signer::from_pem(&pem).unwrap();
         let of = |secret: &Secret, account: Option<&ServiceAccount>, ca: &str| {

@@ -1,4 +1,5 @@
-//! service-cidr-controller: service ranges say when they are ready, and stay while addresses need them.
+//! service-cidr-controller: sets the Ready condition of ServiceCIDRs and blocks their deletion while IPAddresses
+//! depend on them.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let addresses: Informer<IPAddress> = ctx.client.informer();
     let queue = ctx.queue("servicecidrs");
     let (q, all) = (queue.clone(), ranges.clone());
-    // Only those that wait to go depend on others.
+    // Only terminating ServiceCIDRs depend on other objects.
     let wake = move || {
         all.list(None).iter().filter(|r| r.attributes.deleting).for_each(|r| q.add(r.name().to_owned()))
     };
@@ -56,7 +57,7 @@ fn prefixes(range: &ServiceCIDR) -> Vec<IpNet> {
 }
 
 /// Whether every address stays within some other range. `others` are the ranges that stay.
-fn may_go(going: &[IpNet], others: &[IpNet], addresses: &[IpAddr]) -> bool {
+fn can_delete(going: &[IpNet], others: &[IpNet], addresses: &[IpAddr]) -> bool {
     going.iter().all(|g| others.iter().any(|o| o.contains(g)))
         || !addresses
             .iter()
@@ -91,7 +92,7 @@ async fn sync(
         .flat_map(prefixes)
         .collect();
     let used: Vec<IpAddr> = addresses.list(None).iter().filter_map(|a| a.name().parse().ok()).collect();
-    if !may_go(&prefixes(&range), &others, &used) {
+    if !can_delete(&prefixes(&range), &others, &used) {
         set_ready(ctx, range, "False", "Terminating", BLOCKED, now).await?;
         return Ok(None);
     }
@@ -138,7 +139,7 @@ async fn set_ready(
         last_transition_time: Time(now),
         observed_generation: None,
     });
-    // What was just written may have moved on.
+    // The preceding write may have changed the resource version.
     range.metadata.resource_version = None;
     if let Some(live) = api.get_opt(&name).await? {
         range.metadata = live.metadata;
@@ -152,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_in_use_stay() {
+    fn service_cidrs_in_use_are_not_deleted() {
         let nets = |list: &[&str]| list.iter().map(|n| n.parse().unwrap()).collect::<Vec<IpNet>>();
         for (others, addresses, want) in [
             (vec![], vec![], true),
@@ -164,7 +165,7 @@ mod tests {
         ] {
             let used: Vec<IpAddr> = addresses.iter().map(|a| a.parse().unwrap()).collect();
             assert_eq!(
-                may_go(&nets(&["10.1.0.0/16"]), &nets(&others), &used),
+                can_delete(&nets(&["10.1.0.0/16"]), &nets(&others), &used),
                 want,
                 "{others:?} {addresses:?}"
             );

@@ -67,15 +67,15 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What is to become of a pod under taints.
+/// Whether and when a pod on a tainted node is evicted.
 #[derive(Debug, PartialEq)]
 enum Verdict {
     Stay,
-    /// This long after the taints came.
-    LeaveAfter(Duration),
+    /// Evict this long after the taints were added.
+    EvictAfter(Duration),
 }
 
-fn judge(taints: &[Taint], tolerations: &[Toleration]) -> Verdict {
+fn evaluate(taints: &[Taint], tolerations: &[Toleration]) -> Verdict {
     let mut seconds: Option<i64> = None;
     for taint in taints {
         let mut tolerated = false;
@@ -86,11 +86,11 @@ fn judge(taints: &[Taint], tolerations: &[Toleration]) -> Verdict {
             }
         }
         if !tolerated {
-            return Verdict::LeaveAfter(Duration::ZERO);
+            return Verdict::EvictAfter(Duration::ZERO);
         }
     }
     match seconds {
-        Some(seconds) => Verdict::LeaveAfter(Duration::from_secs(seconds.max(0) as u64)),
+        Some(seconds) => Verdict::EvictAfter(Duration::from_secs(seconds.max(0) as u64)),
         None => Verdict::Stay,
     }
 }
@@ -131,8 +131,8 @@ impl Controller {
         }
         let taints = self.taints.lock().get(pods::node_name(&pod)).cloned().unwrap_or_default();
         let tolerations = pod.spec.as_ref().and_then(|s| s.tolerations.clone()).unwrap_or_default();
-        let verdict = judge(&taints, &tolerations);
-        let Verdict::LeaveAfter(delay) = verdict else {
+        let verdict = evaluate(&taints, &tolerations);
+        let Verdict::EvictAfter(delay) = verdict else {
             if self.since.lock().remove(object.uid()).is_some() {
                 let text = format!("Cancelling deletion of Pod {key}");
                 self.recorder.normal(&reference(&pod), "TaintManagerEviction", text);
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_may_stay_and_how_long() {
+    fn tolerations_decide_whether_and_when_to_evict() {
         let taint = |key: &str, value: &str| Taint {
             key: key.into(),
             value: Some(value.into()),
@@ -187,7 +187,7 @@ mod tests {
             effect: None,
             toleration_seconds: seconds,
         };
-        let leave = |s| Verdict::LeaveAfter(Duration::from_secs(s));
+        let leave = |s| Verdict::EvictAfter(Duration::from_secs(s));
         for (taints, tolerations, want) in [
             (vec![], vec![], Verdict::Stay),
             (vec![taint("a", "1")], vec![], leave(0)),
@@ -202,7 +202,7 @@ mod tests {
             ),
             (vec![taint("a", "1"), taint("b", "1")], vec![toleration("a", "Exists", "", Some(7))], leave(0)),
         ] {
-            assert_eq!(judge(&taints, &tolerations), want, "{taints:?} {tolerations:?}");
+            assert_eq!(evaluate(&taints, &tolerations), want, "{taints:?} {tolerations:?}");
         }
     }
 }

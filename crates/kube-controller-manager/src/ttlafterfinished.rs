@@ -1,4 +1,4 @@
-//! ttl-after-finished-controller: deletes finished jobs when their time is up.
+//! ttl-after-finished-controller: deletes finished jobs when their TTL expires.
 
 use std::time::Duration;
 
@@ -58,7 +58,7 @@ fn expires_at(job: &Job) -> Option<Timestamp> {
     Some(done.last_transition_time.as_ref()?.0 + Duration::from_secs(ttl.max(0) as u64))
 }
 
-/// How long a finished job still has; `None` for those that stay.
+/// The remaining TTL of a finished job; `None` if it is not to be deleted.
 fn left(job: &Job, now: Timestamp) -> Option<Duration> {
     Some(Duration::try_from(expires_at(job)?.duration_since(now)).unwrap_or_default())
 }
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn time_left() {
+    fn computes_the_remaining_ttl() {
         let now: Timestamp = "2026-01-01T00:01:00Z".parse().unwrap();
         for (ttl, finished, want) in [
             (Some(90), true, Some(30)),

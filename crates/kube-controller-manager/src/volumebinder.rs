@@ -55,7 +55,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let c = controller.clone();
     controller.volumes.subscribe(move |delta| {
         c.queue.add(Key::Volume(delta.object().name().to_owned()));
-        // Any claim that waits may want it.
+        // Any pending claim may match the volume.
         for claim in c.claims.list(None) {
             c.queue.add(Key::Claim(claim.key()));
         }
@@ -107,7 +107,7 @@ fn storage(
     Quantity::parse(&amounts?.get("storage")?.0).ok()
 }
 
-/// Whether nothing was said of a class; an empty name says that there shall be none.
+/// Whether the storage class is unset; an empty name explicitly requests no class.
 fn has_no_class(claim: &PersistentVolumeClaim) -> bool {
     claim.spec.as_ref().is_none_or(|s| s.storage_class_name.is_none())
         && annotation(&claim.metadata, "volume.beta.kubernetes.io/storage-class").is_none()
@@ -244,7 +244,7 @@ impl Controller {
         if name.is_empty() && has_no_class(&claim) {
             let classes = self.classes.list_typed(None);
             if let Some(class) = default_class(&classes) {
-                // The claim came before there was a default; the change brings it here again.
+                // The claim predates the default class; the update requeues it.
                 self.patch_claim(&claim, json!({"spec": {"storageClassName": class}})).await?;
                 return Ok(None);
             }
@@ -293,7 +293,7 @@ impl Controller {
         late && !reserved && annotation(&claim.metadata, SELECTED_NODE).is_none()
     }
 
-    /// Says who should make a volume for the claim, or that nobody will.
+    /// Names the provisioner for the claim, or reports that there is none.
     async fn provision(&self, claim: &PersistentVolumeClaim) -> anyhow::Result<()> {
         let regarding = reference(claim);
         let named = claim.spec.as_ref().and_then(|s| s.storage_class_name.as_deref()).unwrap_or_default();
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_that_fits() {
+    fn the_smallest_matching_volume_is_chosen() {
         let volume = |name: &str, size: &str, class: &str, claim: Value| -> PersistentVolume {
             serde_json::from_value(json!({"metadata": {"name": name}, "spec": {"capacity": {"storage": size},
                 "accessModes": ["ReadWriteOnce"], "storageClassName": class, "claimRef": claim}}))

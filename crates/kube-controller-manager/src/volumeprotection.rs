@@ -1,5 +1,5 @@
 //! persistentvolumeclaim-protection-controller, persistentvolume-protection-controller and
-//! volumeattributesclass-protection-controller: claims, volumes and classes in use outlive their deletion.
+//! volumeattributesclass-protection-controller: delay the deletion of claims, volumes and classes that are in use.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ const CLAIM: &str = "kubernetes.io/pvc-protection";
 const VOLUME: &str = "kubernetes.io/pv-protection";
 const CLASS: &str = "kubernetes.io/vac-protection";
 
-/// What the finalizers should be, unless they are: present while the object lives, absent once it may go.
+/// The desired finalizers; `None` if they are up to date. The finalizer is present until the object can be deleted.
 fn plan(finalizers: &[String], ours: &str, deleting: bool, in_use: bool) -> Option<Vec<String>> {
     let has = finalizers.iter().any(|f| f == ours);
     match (deleting, has) {
@@ -52,7 +52,7 @@ pub(crate) async fn run_claims(ctx: Context) -> anyhow::Result<()> {
     claims.synced().await;
     let (q, known, decoder) = (queue.clone(), claims.clone(), all.clone());
     all.subscribe(move |delta| {
-        // Nobody waits for a pod where there are no claims.
+        // Without claims, no deletion is waiting for this pod.
         let pod = delta.object();
         let ended = matches!(delta, Delta::Deleted(_))
             || matches!(pod.attributes.field("status.phase"), Some("Succeeded" | "Failed"));
@@ -143,7 +143,7 @@ pub(crate) async fn run_attributes_classes(ctx: Context) -> anyhow::Result<()> {
         }
     });
     classes.synced().await;
-    // Who let go of a class may have been the last.
+    // The object may have been the last user of the class.
     let (q, known, decoder) = (queue.clone(), classes.clone(), claims.clone());
     claims.subscribe(move |delta| {
         let before = match delta {
@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finalizers_come_and_go() {
+    fn finalizer_is_kept_until_the_object_is_deleted_and_unused() {
         let list = |names: &[&str]| names.iter().map(|n| n.to_string()).collect::<Vec<_>>();
         for (present, deleting, in_use, want) in [
             (list(&["x"]), false, false, Some(list(&["x", CLAIM]))),
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_hold_the_classes_they_pass_through() {
+    fn claims_protect_current_and_target_attributes_classes() {
         let claim: PersistentVolumeClaim = serde_json::from_value(serde_json::json!({
             "spec": {"volumeAttributesClassName": "new"},
             "status": {"currentVolumeAttributesClassName": "old",

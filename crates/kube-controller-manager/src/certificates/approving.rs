@@ -11,7 +11,7 @@ use super::{CLIENT_KUBELET, has_condition, is_issued};
 use crate::Context;
 use crate::support::errors::IgnoreNotFound;
 
-/// What a kubelet must be allowed to create for its request to be approved, and what the approval says.
+/// The permission that a kubelet needs for each kind of request, and the approval's message.
 const KINDS: [(&str, &str); 2] = [
     ("selfnodeclient", "Auto approving self kubelet client certificate after SubjectAccessReview."),
     ("nodeclient", "Auto approving kubelet client certificate after SubjectAccessReview."),

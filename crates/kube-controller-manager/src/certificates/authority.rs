@@ -1,4 +1,4 @@
-//! A certificate authority: its certificate and key, and the certificates it makes.
+//! A certificate authority: its certificate and key, and certificate signing.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ impl Authority {
         })
     }
 
-    /// A certificate, as PEM, for a request and its usages; valid for what it asks, at most for `most`.
+    /// Issues a PEM certificate for a request and its usages, valid for the requested duration but at most `most`.
     pub fn sign(
         &self,
         request: &Request,
@@ -58,7 +58,7 @@ impl Authority {
         let lasting = requested
             .map_or(most, |requested| if requested > most { most } else { requested.max(DURATION_MIN) });
         let not_before = now - BACKDATE;
-        // Short certificates last as long as requested; of the others the backdating is a part.
+        // Short-lived certificates last as long as requested; for the others the duration includes the backdating.
         let not_after = if lasting < SHORT { now + lasting } else { not_before + lasting };
         let not_after = not_after.min(self.not_after);
         if not_after <= now {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn signs_what_is_asked() {
+    fn issued_certificates_match_the_request() {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
@@ -260,13 +260,13 @@ mod tests {
         assert!(extended.server_auth && !extended.client_auth);
         assert!(!certificate.is_ca());
         assert_eq!(certificate.subject_alternative_name().unwrap().unwrap().value.general_names.len(), 1);
-        // Whoever trusts the authority trusts the certificate.
+        // The certificate verifies against the CA.
         let public = ring::signature::UnparsedPublicKey::new(
             &ring::signature::ECDSA_P256_SHA256_ASN1,
             ca_subject(&ca.pem()).public_key().subject_public_key.data.to_vec(),
         );
         public.verify(certificate.tbs_certificate.as_ref(), &certificate.signature_value.data).unwrap();
-        // A short life is as long as requested.
+        // A short-lived certificate gets the requested duration.
         let pem = authority.sign(&request, &usages, Some(Duration::from_secs(60)), day, now).unwrap();
         let (_, block) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
         assert_eq!(block.parse_x509().unwrap().validity().not_after.timestamp(), now.as_second() + 600);
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn signers_take_what_they_are_for() {
+    fn signers_accept_only_matching_requests() {
         let name = || vec![SanType::DnsName("n.example.com".try_into().unwrap())];
         let client = ["digital signature", "client auth"];
         let server = ["digital signature", "key encipherment", "server auth"];

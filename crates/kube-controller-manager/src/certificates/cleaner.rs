@@ -1,4 +1,4 @@
-//! certificatesigningrequest-cleaner-controller: deletes requests that are done with.
+//! certificatesigningrequest-cleaner-controller: deletes old and expired requests.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     .await
 }
 
-/// How long a request may still stay: an hour after it was decided, a day while it waits, and not beyond its
-/// certificate.
+/// The time until a request is deleted: an hour after the decision, a day while pending, and at the latest when its
+/// certificate expires.
 fn left(csr: &CertificateSigningRequest, now: Timestamp) -> Duration {
     let since = |at: Option<Timestamp>, stays: Duration| {
         let at = at.unwrap_or(now) + stays;
@@ -69,7 +69,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn how_long_requests_stay() {
+    fn request_retention_depends_on_its_state() {
         let now: Timestamp = "2026-01-02T00:00:00Z".parse().unwrap();
         for (status, want) in [
             (json!({}), 12 * 3600),

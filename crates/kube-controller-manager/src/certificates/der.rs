@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encodes() {
+    fn encodes_der_primitives() {
         assert_eq!(oid(&[1, 2, 840, 113549]), [6, 6, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d]);
         assert_eq!(positive(&[0, 0x80]), [2, 2, 0, 0x80]);
         assert_eq!(positive(&[]), [2, 1, 0]);

@@ -1,4 +1,4 @@
-//! Certificate requests: who is approved automatically, what is signed, what is thrown away.
+//! CertificateSigningRequests: automatic approval, signing and cleanup.
 
 pub(crate) mod approving;
 mod authority;
@@ -29,7 +29,7 @@ fn is_issued(csr: &CertificateSigningRequest) -> bool {
     csr.status.as_ref().and_then(|s| s.certificate.as_ref()).is_some_and(|c| !c.0.is_empty())
 }
 
-/// Works on every request that comes or changes, and again after the time that `work` asks for.
+/// Calls `work` for every added or updated request, and again after the delay that it returns.
 async fn each<F, Fut>(ctx: Context, workers: usize, work: F) -> anyhow::Result<()>
 where
     F: Fn(Context, CertificateSigningRequest) -> Fut,

@@ -1,4 +1,4 @@
-//! A certificate request (PKCS #10), and whether a signer of kubernetes.io takes it.
+//! Parses certificate requests (PKCS #10) and validates them for the kubernetes.io signers.
 
 use anyhow::Context as _;
 use x509_parser::certification_request::X509CertificationRequest;
@@ -7,7 +7,7 @@ use x509_parser::prelude::{FromDer, ParsedCriAttribute};
 
 use super::{CLIENT, CLIENT_KUBELET, KUBELET_SERVING, LEGACY};
 
-/// What a request asks for.
+/// A parsed certificate request.
 #[derive(Debug, Default)]
 pub struct Request {
     pub common_name: String,
@@ -63,7 +63,7 @@ impl Request {
         Ok(out)
     }
 
-    /// Whether a signer takes the request for these usages; `None` for signers not known here.
+    /// Validates the request and usages for a signer; `None` for unknown signers.
     pub fn fits(&self, signer: &str, usages: &[String]) -> Option<Result<(), String>> {
         Some(match signer {
             KUBELET_SERVING => self.kubelet_serving(usages),

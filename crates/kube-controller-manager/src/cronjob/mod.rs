@@ -1,4 +1,4 @@
-//! cronjob-controller: makes jobs on schedule.
+//! cronjob-controller: creates Jobs on a schedule.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::support::ownership::{self, Owner};
 use crate::support::status::update_status;
 
 const SCHEDULED_AT: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
-/// More missed times than this look like a clock gone wrong.
+/// More missed start times than this suggest clock skew.
 const MISSED_MAX: usize = 100;
 
 struct Controller {
@@ -27,7 +27,7 @@ struct Controller {
     crons: Informer<CronJob>,
     jobs: Informer<Job>,
     recorder: EventRecorder,
-    /// How long after their time jobs are created.
+    /// The delay between a job's scheduled time and its creation.
     delay: Arc<Family>,
 }
 
@@ -81,10 +81,10 @@ fn zone(spec: &CronJobSpec) -> Result<TimeZone, String> {
     apimachinery::clock::time_zone(name).ok_or_else(|| format!("unknown time zone {name}"))
 }
 
-/// What the clock asks for.
+/// The state of a schedule at the current time.
 #[derive(Debug, Default, PartialEq)]
 struct Due {
-    /// The latest time that has come and was not served.
+    /// The most recent unmet schedule time.
     at: Option<Timestamp>,
     missed: usize,
     next: Option<Timestamp>,
@@ -101,7 +101,7 @@ fn due(cron: &CronJob, schedule: &Schedule, zone: &TimeZone, now: Timestamp) -> 
     while let Some(at) = time.filter(|at| *at <= now) {
         (due.at, due.missed) = (Some(at), due.missed + 1);
         time = if due.missed > 10 * MISSED_MAX {
-            // Far behind: only what is near matters.
+            // Far behind schedule: only recent times matter.
             due.missed += 1;
             schedule.next(at.max(now - Duration::from_secs(3600)), zone)
         } else {
@@ -234,7 +234,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Starts the job that is due, and says when the next one is.
+    /// Starts the job that is due and returns the time until the next one.
     async fn start(
         &self,
         cron: &mut CronJob,
@@ -312,19 +312,19 @@ impl Controller {
         }
         let job = new_job(owner, spec, &name, at, &zone);
         let api = self.ctx.client.namespaced::<Job>(&owner.namespace);
-        let made = match api.create(&PostParams::default(), &job).await {
-            Ok(made) => {
+        let created_job = match api.create(&PostParams::default(), &job).await {
+            Ok(created_job) => {
                 self.recorder.normal(&regarding, "SuccessfulCreate", format!("Created job {name}"));
-                let created = made.metadata.creation_timestamp.as_ref().map_or(now, |t| t.0);
+                let created = created_job.metadata.creation_timestamp.as_ref().map_or(now, |t| t.0);
                 self.delay.observe(&[], created.duration_since(at).as_secs_f64());
-                made
+                created_job
             }
             Err(error) if error.is_namespace_terminating() => return Ok(None),
             Err(error) if error.is_already_exists() => {
-                let made = api.get(&name).await?;
-                let ours = made.metadata.owner_references.iter().flatten().any(|r| r.uid == owner.uid);
+                let created_job = api.get(&name).await?;
+                let ours = created_job.metadata.owner_references.iter().flatten().any(|r| r.uid == owner.uid);
                 anyhow::ensure!(ours, "job {name} exists and belongs to somebody else");
-                made
+                created_job
             }
             Err(error) => {
                 let text = format!("Error creating job: {}", message(&error));
@@ -333,14 +333,14 @@ impl Controller {
             }
         };
         let status = cron.status.get_or_insert_default();
-        if ended(made.status.as_ref()).is_none() {
+        if ended(created_job.status.as_ref()).is_none() {
             status.active.get_or_insert_default().push(ObjectReference {
                 api_version: Some("batch/v1".to_owned()),
                 kind: Some("Job".to_owned()),
-                namespace: made.metadata.namespace.clone(),
-                name: made.metadata.name.clone(),
-                uid: made.metadata.uid.clone(),
-                resource_version: made.metadata.resource_version.clone(),
+                namespace: created_job.metadata.namespace.clone(),
+                name: created_job.metadata.name.clone(),
+                uid: created_job.metadata.uid.clone(),
+                resource_version: created_job.metadata.resource_version.clone(),
                 field_path: None,
             });
         }
@@ -381,7 +381,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_due() {
+    fn finds_the_latest_unmet_schedule_time_and_missed_runs() {
         let now: Timestamp = "2026-01-01T00:10:30Z".parse().unwrap();
         let minute = Schedule::parse("* * * * *").unwrap();
         let t = |s: &str| Some(format!("2026-01-01T00:{s}Z").parse::<Timestamp>().unwrap());

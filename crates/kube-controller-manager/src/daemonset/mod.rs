@@ -1,4 +1,4 @@
-//! daemonset-controller: one pod on each node that fits.
+//! daemonset-controller: runs one pod on each eligible node.
 
 mod plan;
 
@@ -26,7 +26,7 @@ use crate::support::status::update_status_with_retry;
 use plan::{Observed, Plan};
 
 const GENERATION: &str = "pod-template-generation";
-/// Failed pods on one node are replaced no faster than this, doubling to the second.
+/// The initial and maximum backoff for replacing failed pods on a node; it doubles each time.
 const FAILED_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(900));
 
 struct Controller {
@@ -229,7 +229,7 @@ impl Controller {
         Ok(by_node)
     }
 
-    /// Moves failed and succeeded pods into `plan.delete` as their turn comes.
+    /// Moves failed and succeeded pods into `plan.delete` once their backoff has expired.
     fn pace_failed(&self, key: &str, set: &DaemonSet, plan: &mut Plan) -> Option<Duration> {
         let regarding = reference(set);
         let mut again: Option<Duration> = None;

@@ -1,4 +1,4 @@
-//! Which nodes want a daemon pod, which pods must go. Pure.
+//! Decides which nodes need a daemon pod and which pods to delete. Pure.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -14,7 +14,7 @@ use crate::deployment::math::scaled;
 use crate::support::pods;
 use crate::support::revisions::POD_REVISION;
 
-/// Daemon pods stay through these.
+/// Taints that daemon pods tolerate.
 const TOLERATED: [(&str, &str); 6] = [
     ("node.kubernetes.io/not-ready", "NoExecute"),
     ("node.kubernetes.io/unreachable", "NoExecute"),
@@ -94,7 +94,7 @@ pub(super) fn fits(spec: &PodSpec, node: &Node) -> (bool, bool) {
     }
 }
 
-/// What a plan is made from.
+/// The inputs of a plan.
 pub(super) struct Observed<'a> {
     pub(super) set: &'a DaemonSet,
     pub(super) nodes: &'a [Node],
@@ -107,7 +107,7 @@ pub(super) struct Observed<'a> {
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// Nodes to make pods for.
+    /// Nodes to create pods for.
     pub(super) create: Vec<String>,
     pub(super) delete: Vec<Pod>,
     /// Among `delete`: failed ones, which are replaced at a measured pace.
@@ -200,7 +200,7 @@ pub(super) fn manage(o: &Observed<'_>) -> Plan {
             plan.delete.extend(here.iter().filter(|p| !pods::is_deleting(p)).cloned());
         }
     }
-    // Pods meant for nodes that are gone wait for nothing.
+    // Pods for deleted nodes can never be scheduled.
     let known: HashSet<&str> = o.nodes.iter().filter_map(|n| n.metadata.name.as_deref()).collect();
     for (node, stranded) in o.pods.iter().filter(|(n, _)| !known.contains(n.as_str())) {
         let waiting = |p: &&Pod| pods::node_name(p).is_empty() && !pods::is_deleting(p) && !node.is_empty();
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn rolls_within_its_limits() {
+    fn rolling_update_respects_max_surge_and_max_unavailable() {
         let nodes = [node("a", "yes", None), node("b", "yes", None), node("c", "yes", None)];
         let at = |states: [(&str, bool); 3]| -> BTreeMap<String, Vec<Pod>> {
             let all = ["a", "b", "c"].into_iter().zip(states);

@@ -1,4 +1,4 @@
-//! The shell: reads keys, moves ReplicaSets.
+//! The sync loop: takes Deployment keys from the queue and creates and scales ReplicaSets.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +61,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A deployment's sets, sorted out.
+/// A Deployment's ReplicaSets, split into new and old.
 struct Sets {
     new: Option<ReplicaSet>,
     /// Oldest first.
@@ -123,11 +123,11 @@ impl Controller {
         let owned =
             ownership::claim::<Deployment, ReplicaSet>(&self.ctx, &self.sets, &owner, &selector).await?;
         let owned: Vec<ReplicaSet> = owned.iter().filter_map(|s| self.sets.decode(s)).collect();
-        let mut sets = sort_out(&deployment, owned);
+        let mut sets = split_new_and_old(&deployment, owned);
         if owner.deleting {
             return self.write_status(&deployment, &sets).await;
         }
-        self.note_pause(&mut deployment).await?;
+        self.record_pause(&mut deployment).await?;
         let paused = deployment.spec.as_ref().and_then(|s| s.paused).unwrap_or(false);
         let targets = Targets::of(&deployment);
         let scaling = sets
@@ -208,7 +208,7 @@ impl Controller {
         })
     }
 
-    /// Makes `sets.new` what it should be: found, annotated, and created if `create`.
+    /// Finds and annotates `sets.new`, creating it if `create` is set.
     async fn take_new(
         &self,
         deployment: &mut Deployment,
@@ -231,13 +231,13 @@ impl Controller {
                 let api = self.sets_api(deployment);
                 wanted = api.replace(name(new), &PostParams::default(), &wanted).await?;
             }
-            self.note_revision(deployment, revision(&wanted)).await?;
+            self.record_revision(deployment, revision(&wanted)).await?;
             let status = deployment.status.clone().unwrap_or_default();
             if progress::deadline(deployment).is_some()
                 && progress::condition(&status, progress::PROGRESSING).is_none()
             {
                 let text = format!("Found new replica set {:?}", name(&wanted));
-                self.note_progress(deployment, "True", "FoundNewReplicaSet", text, now).await?;
+                self.record_progress(deployment, "True", "FoundNewReplicaSet", text, now).await?;
             }
             sets.new = Some(wanted);
             return Ok(());
@@ -255,10 +255,10 @@ impl Controller {
                     let text = format!("Scaled up replica set {} from 0 to {}", name(&set), replicas(&set));
                     self.recorder.normal(&reference(deployment), "ScalingReplicaSet", text);
                 }
-                self.note_revision(deployment, next).await?;
+                self.record_revision(deployment, next).await?;
                 if has_deadline {
                     let text = format!("Created new replica set {:?}", name(&set));
-                    self.note_progress(deployment, "True", "NewReplicaSetCreated", text, now).await?;
+                    self.record_progress(deployment, "True", "NewReplicaSetCreated", text, now).await?;
                 }
                 sets.new = Some(set);
                 Ok(())
@@ -272,11 +272,11 @@ impl Controller {
                     .flatten()
                     .any(|r| r.controller == Some(true) && r.uid == owner.uid);
                 if ours && same_template(deployment, &taken) {
-                    self.note_revision(deployment, revision(&taken)).await?;
+                    self.record_revision(deployment, revision(&taken)).await?;
                     sets.new = Some(taken);
                     return Ok(());
                 }
-                // Another template under this name: the next try hashes to another.
+                // Hash collision: bump the collision count so that the retry gets a different name.
                 let mut changed = deployment.clone();
                 let status = changed.status.get_or_insert_default();
                 status.collision_count = Some(status.collision_count.unwrap_or(0) + 1);
@@ -288,7 +288,7 @@ impl Controller {
                 let text =
                     format!("Failed to create new replica set {:?}: {}", name(&wanted), message(&error));
                 if has_deadline {
-                    self.note_progress(deployment, "False", "ReplicaSetCreateError", text.clone(), now)
+                    self.record_progress(deployment, "False", "ReplicaSetCreateError", text.clone(), now)
                         .await?;
                 }
                 self.recorder.warning(&reference(deployment), "ReplicaSetCreateError", text);
@@ -373,8 +373,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Notes that a deployment was paused or resumed, so that the deadline does not run on.
-    async fn note_pause(&self, deployment: &mut Deployment) -> anyhow::Result<()> {
+    /// Records that a Deployment was paused or resumed, so that the pause does not count towards the progress
+    /// deadline.
+    async fn record_pause(&self, deployment: &mut Deployment) -> anyhow::Result<()> {
         if progress::deadline(deployment).is_none() {
             return Ok(());
         }
@@ -385,18 +386,18 @@ impl Controller {
         match (reason, paused) {
             (Some(progress::TIMED_OUT), _) => Ok(()),
             (Some("DeploymentPaused"), false) => {
-                self.note_progress(deployment, "Unknown", "DeploymentResumed", "Deployment is resumed", now)
+                self.record_progress(deployment, "Unknown", "DeploymentResumed", "Deployment is resumed", now)
                     .await
             }
             (reason, true) if reason != Some("DeploymentPaused") => {
-                self.note_progress(deployment, "Unknown", "DeploymentPaused", "Deployment is paused", now)
+                self.record_progress(deployment, "Unknown", "DeploymentPaused", "Deployment is paused", now)
                     .await
             }
             _ => Ok(()),
         }
     }
 
-    async fn note_progress(
+    async fn record_progress(
         &self,
         deployment: &mut Deployment,
         status: &str,
@@ -413,7 +414,7 @@ impl Controller {
         Ok(())
     }
 
-    async fn note_revision(&self, deployment: &mut Deployment, revision: i64) -> anyhow::Result<()> {
+    async fn record_revision(&self, deployment: &mut Deployment, revision: i64) -> anyhow::Result<()> {
         let revision = revision.to_string();
         let annotations = deployment.metadata.annotations.get_or_insert_default();
         if annotations.get(REVISION) == Some(&revision) {
@@ -430,12 +431,12 @@ impl Controller {
     async fn write_status(&self, deployment: &Deployment, sets: &Sets) -> anyhow::Result<Option<Duration>> {
         let now = self.ctx.clock.now();
         let status = progress::rollout_status(deployment, &sets.all(), sets.new.as_ref(), now);
-        let again = progress::look_again_in(deployment, &status, now);
+        let again = progress::requeue_after(deployment, &status, now);
         self.write(deployment, status).await?;
         Ok(again)
     }
 
-    /// The status without judging progress.
+    /// Writes the status without evaluating progress.
     async fn write_counts(&self, deployment: &Deployment, sets: &Sets) -> anyhow::Result<Option<Duration>> {
         let status = progress::counts(deployment, &sets.all(), sets.new.as_ref(), self.ctx.clock.now());
         self.write(deployment, status).await?;
@@ -503,7 +504,7 @@ fn same_template(deployment: &Deployment, set: &ReplicaSet) -> bool {
 }
 
 /// Of several sets with the deployment's template the oldest is the new one, for as long as it exists.
-fn sort_out(deployment: &Deployment, mut sets: Vec<ReplicaSet>) -> Sets {
+fn split_new_and_old(deployment: &Deployment, mut sets: Vec<ReplicaSet>) -> Sets {
     sets.sort_by(|a, b| created(a).cmp(&created(b)).then_with(|| name(a).cmp(name(b))));
     let new = sets.iter().position(|s| same_template(deployment, s)).map(|i| sets.remove(i));
     Sets { new, old: sets }

@@ -5,7 +5,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::replica_sets::{created, desired_annotation, max_annotation, name, replicas};
 
-/// What the arithmetic asks of a deployment.
+/// The Deployment's inputs to the calculation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Targets {
     pub(crate) replicas: i32,
@@ -43,7 +43,7 @@ impl Targets {
         let max_surge = scaled(surge, replicas, true).max(0);
         let mut max_unavailable = scaled(unavailable, replicas, false).max(0);
         if max_surge == 0 && max_unavailable == 0 {
-            // Nothing could ever move.
+            // The rollout could never progress.
             max_unavailable = 1;
         }
         Targets { replicas, rolling, max_surge, max_unavailable: max_unavailable.min(replicas) }
@@ -77,8 +77,8 @@ pub(crate) struct Size {
     pub(crate) available: i32,
 }
 
-/// The sizes of the old sets (oldest first) after one step: unhealthy replicas go first, then what the new set's
-/// available replicas allow.
+/// The sizes of the old sets (oldest first) after one step: unhealthy replicas are removed first, then as many as
+/// the new set's availability allows.
 pub(crate) fn old_sizes(t: Targets, old: &[Size], new: Size) -> Vec<i32> {
     let mut sizes: Vec<i32> = old.iter().map(|s| s.wanted).collect();
     let old_total: i32 = sizes.iter().sum();
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn limits() {
+    fn resolves_max_surge_and_max_unavailable() {
         let deployment = |replicas: i32,
                           surge: serde_json::Value,
                           unavailable: serde_json::Value|
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn the_new_set_grows_into_the_room() {
+    fn the_new_set_scales_up_within_max_surge() {
         for (targets, total, current, want) in [
             (t(10, 0, 2), 10, 0, 0),
             (t(10, 2, 0), 10, 0, 2),
@@ -222,7 +222,7 @@ mod tests {
             (t(10, 2, 0), vec![s(10, 10)], s(2, 0), vec![10]),
             (t(10, 2, 0), vec![s(10, 10)], s(2, 2), vec![8]),
             (t(10, 0, 2), vec![s(10, 10)], s(0, 0), vec![8]),
-            // Unhealthy ones go first, whatever set they are in.
+            // Unhealthy replicas are removed first, from any set.
             (t(10, 0, 2), vec![s(5, 5), s(5, 2)], s(0, 0), vec![5, 3]),
             (t(3, 1, 1), vec![s(1, 1)], s(3, 3), vec![0]),
             (t(3, 1, 1), vec![s(0, 0)], s(3, 3), vec![0]),

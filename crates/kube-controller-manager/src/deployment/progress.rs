@@ -161,7 +161,7 @@ pub(crate) fn rollout_status(
         } else if is_progressing(&old, &status) {
             let message = format!("{subject} is progressing.");
             let mut condition = new_condition(PROGRESSING, "True", "ReplicaSetUpdated", message, now);
-            // Each bit of progress moves the deadline, so the condition is always put in anew.
+            // Any progress extends the deadline, so the condition is always replaced.
             if let Some(current) = current.filter(|c| c.status == "True") {
                 condition.last_transition_time = current.last_transition_time;
             }
@@ -197,8 +197,8 @@ fn failure(all: &[&ReplicaSet], new: Option<&ReplicaSet>, now: Timestamp) -> Opt
     new.and_then(of).or_else(|| all.iter().find_map(|s| of(s)))
 }
 
-/// When to look again because the deadline may have passed.
-pub(crate) fn look_again_in(
+/// When to requeue in order to check the progress deadline.
+pub(crate) fn requeue_after(
     deployment: &Deployment,
     status: &DeploymentStatus,
     now: Timestamp,
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn tells_of_progress() {
+    fn progressing_condition_reflects_the_rollout() {
         let now: Timestamp = "2026-01-01T00:10:00Z".parse().unwrap();
         let stuck = json!({"replicas": 2, "updatedReplicas": 2, "readyReplicas": 1, "availableReplicas": 1, "conditions": [
             {"type": "Progressing", "status": "True", "reason": "ReplicaSetUpdated",
@@ -256,12 +256,12 @@ mod tests {
     }
 
     #[test]
-    fn looks_again_after_the_deadline() {
+    fn requeues_after_the_progress_deadline() {
         let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let d = deployment(json!({}));
         let status = rollout_status(&d, &[&set(2, 1)], Some(&set(2, 1)), now);
-        assert_eq!(look_again_in(&d, &status, now), Some(Duration::from_secs(61)));
+        assert_eq!(requeue_after(&d, &status, now), Some(Duration::from_secs(61)));
         let done = rollout_status(&d, &[&set(2, 2)], Some(&set(2, 2)), now);
-        assert_eq!(look_again_in(&d, &done, now), None);
+        assert_eq!(requeue_after(&d, &done, now), None);
     }
 }

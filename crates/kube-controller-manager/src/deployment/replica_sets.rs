@@ -1,4 +1,4 @@
-//! What ReplicaSets say about the deployment they belong to.
+//! The Deployment-related annotations of ReplicaSets.
 
 use std::collections::BTreeMap;
 
@@ -80,7 +80,7 @@ pub(crate) fn annotate_new(
         }
     }
     if old_revision < new_revision {
-        // A set that comes back remembers the revisions it was.
+        // A reused ReplicaSet keeps a history of its earlier revisions.
         if old_revision > 0 {
             let history = annotations.get(REVISION_HISTORY).filter(|h| !h.is_empty());
             let history = match history {

@@ -30,7 +30,7 @@ fn prune(value: &mut Value) {
     }
 }
 
-/// A short name for a template, stable across runs; `collisions` makes another of the same.
+/// A short template hash, stable across runs; `collisions` varies it for the same template.
 pub(crate) fn hash(template: &PodTemplateSpec, collisions: Option<i32>) -> String {
     let mut hash: u32 = 0x811c_9dc5;
     let text = canonical(template).to_string();
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn same_but_for_the_hash_label_and_emptiness() {
+    fn comparison_ignores_the_hash_label_and_empty_fields() {
         let a =
             template(json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c"}]}}));
         let b = template(json!({"metadata": {"labels": {"a": "b", HASH_LABEL: "x"}, "annotations": {}},

@@ -1,4 +1,4 @@
-//! What DeviceTaintRules say of the evictions that they cause, or would cause.
+//! The status of DeviceTaintRules: the evictions that they cause or would cause.
 
 use jiff::Timestamp;
 use k8s_openapi::api::resource::v1beta2::DeviceTaintRule;
@@ -6,10 +6,10 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 
 pub(super) const CONDITION: &str = "EvictionInProgress";
 
-/// Found out about a rule for its condition.
+/// The counts reported in a rule's condition.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Counts {
-    /// Pods that have to go, or would with the effect NoExecute, and their namespaces.
+    /// Pods that must be evicted, or would be with the effect NoExecute, and their namespaces.
     pub pods: usize,
     pub namespaces: usize,
     /// Selected devices in slices and in claims; counted for rules without effect.
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn conditions_report_what_evictions_are_for() {
+    fn rule_condition_reports_eviction_counts() {
         let none = Counts::default();
         for (effect, counts, want) in [
             ("NoExecute", none, ("False", "NotStarted", "")),

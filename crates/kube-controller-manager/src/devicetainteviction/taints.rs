@@ -1,4 +1,4 @@
-//! When pods have to leave devices, and because of which DeviceTaintRules.
+//! Computes when pods are evicted from tainted devices, and by which DeviceTaintRules.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use k8s_openapi::api::resource::v1::{
 use k8s_openapi::api::resource::v1beta2::DeviceTaintRule;
 use pod_rules::{claims, device_taints};
 
-/// What makes those who use a claim leave its devices.
+/// The eviction of a claim's consumers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Eviction {
     pub at: Timestamp,
-    /// The uids of the rules that have a part in it.
+    /// The UIDs of the contributing rules.
     pub rules: BTreeSet<String>,
 }
 
@@ -31,8 +31,8 @@ pub(super) fn newest(mut slices: Vec<ResourceSlice>) -> Vec<ResourceSlice> {
     slices
 }
 
-/// When a device with this taint has to be left.
-fn leaves_at(taint: &DeviceTaint, tolerations: &[DeviceToleration]) -> Option<Timestamp> {
+/// The eviction time for a device with this taint.
+fn eviction_time(taint: &DeviceTaint, tolerations: &[DeviceToleration]) -> Option<Timestamp> {
     if taint.effect != "NoExecute" {
         return None;
     }
@@ -55,7 +55,7 @@ pub(super) fn eviction(
     for result in results(claim) {
         let tolerations = result.tolerations.as_deref().unwrap_or_default();
         let mut add = |taint: &DeviceTaint, rule: Option<&DeviceTaintRule>| {
-            let Some(at) = leaves_at(taint, tolerations) else { return };
+            let Some(at) = eviction_time(taint, tolerations) else { return };
             let eviction = found.get_or_insert(Eviction { at, rules: BTreeSet::new() });
             eviction.at = eviction.at.min(at);
             eviction.rules.extend(rule.and_then(|rule| rule.metadata.uid.clone()));
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn when_a_device_has_to_be_left() {
+    fn eviction_time_follows_taints_and_tolerations() {
         let taints = json!([
             {"key": "a", "effect": "NoExecute", "timeAdded": "2026-01-01T00:00:00Z"},
             {"key": "b", "effect": "NoSchedule"},

@@ -96,8 +96,8 @@ impl Controller {
         }
         let (namespace, _) = key.split_once('/').unwrap_or_default();
         let mut slices: Vec<EndpointSlice> = self.slices.by_index_typed(SERVICE_INDEX, key);
-        if !self.written.seen(key, &mut slices) {
-            // The informer's events bring us back; the timer only serves writes whose events never come.
+        if !self.written.observed(key, &mut slices) {
+            // Informer events requeue the key; the timer only covers writes whose events never arrive.
             return Ok(Some(Duration::from_secs(5)));
         }
         let pods: Vec<PodView> = self
@@ -147,8 +147,8 @@ impl Controller {
     }
 }
 
-/// Our own writes that the informer may not have seen yet: planning on a state older than them would make
-/// slices twice.
+/// Our writes that the informer may not have observed yet: planning from a stale cache would create duplicate
+/// slices.
 #[derive(Default)]
 struct Written {
     by_service: Mutex<HashMap<String, Writes>>,
@@ -183,7 +183,7 @@ impl Written {
     }
 
     /// Whether `slices` include all our writes. Takes out those we deleted.
-    fn seen(&self, service: &str, slices: &mut Vec<EndpointSlice>) -> bool {
+    fn observed(&self, service: &str, slices: &mut Vec<EndpointSlice>) -> bool {
         let mut all = self.by_service.lock();
         let Some(writes) = all.get_mut(service) else { return true };
         let present: HashMap<String, u64> =
@@ -191,8 +191,8 @@ impl Written {
         writes.deleted.retain(|name| present.contains_key(name));
         slices.retain(|s| !s.metadata.name.as_ref().is_some_and(|n| writes.deleted.contains(n)));
         writes.revisions.retain(|name, (wrote, at)| {
-            let fresh = present.get(name).is_some_and(|seen| seen >= wrote);
-            // Made and gone again before we looked.
+            let fresh = present.get(name).is_some_and(|observed| observed >= wrote);
+            // Created and deleted again before this sync.
             !fresh && at.elapsed() < Duration::from_secs(5)
         });
         writes.revisions.is_empty()

@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_of_endpoints() {
+    fn derives_ready_serving_and_terminating_conditions() {
         for (ready, deleting, publish, want) in [
             (true, false, false, (true, true, false)),
             (false, false, false, (false, false, false)),
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn both_families() {
+    fn dual_stack_services_get_a_slice_per_family() {
         let s = service(json!({"ipFamilies": ["IPv4", "IPv6"]}));
         let mut p = pod(0, true, false);
         p.status.pod_ips.push(crate::support::services::IpView { ip: "fd00::1".into() });

@@ -1,7 +1,7 @@
-//! garbage-collector-controller: deletes what its owners leave behind, in the order they ask for.
+//! garbage-collector-controller: deletes the dependents of deleted owners according to the propagation policy.
 //!
-//! There is no graph beside the informers: their owner index answers who depends on an object, their objects answer
-//! whether an owner exists, and what they do not know is read from the API before anything is deleted.
+//! There is no separate dependency graph: the informers' owner index gives an object's dependents and their caches
+//! show whether an owner exists. Cache misses are checked against the API before anything is deleted.
 
 mod plan;
 
@@ -31,7 +31,7 @@ const ABSENT_REMEMBERED: usize = 500;
 /// Discovery lags behind a changed CRD, so it is read again after this.
 const REDISCOVER_AFTER: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(4)];
 
-/// An object to look at.
+/// A queued object.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Item {
     resource: Resource,
@@ -116,7 +116,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
 }
 
 impl Collector {
-    /// Watches what is served now, and no longer what is not. Returns the resources.
+    /// Starts and stops informers to match discovery. Returns the resources.
     async fn refresh(self: &Arc<Self>) -> anyhow::Result<Vec<(String, String)>> {
         let discovery = discover(&self.ctx.client.kube()).await?;
         let wanted: HashMap<(String, String), Discovered> = discovery
@@ -170,7 +170,7 @@ impl Collector {
                 self.wake_owners(old);
             }
             Delta::Deleted(_) => {
-                self.note_absent(object.uid());
+                self.record_absent(object.uid());
                 for (dependent, resource) in self.dependents(object.uid()) {
                     self.queue.add(item(&resource, &dependent));
                 }
@@ -179,7 +179,7 @@ impl Collector {
         }
     }
 
-    /// Owners that wait for their dependents may go on once one is gone or no longer blocks them.
+    /// Requeues owners in foreground deletion when a dependent is deleted or no longer blocks them.
     fn wake_owners(&self, object: &Encoded) {
         for owner in &object.attributes.owners {
             if let Some(watched) = self.by_kind(group_of(&owner.api_version), &owner.kind) {
@@ -192,7 +192,7 @@ impl Collector {
         }
     }
 
-    fn note_absent(&self, uid: &str) {
+    fn record_absent(&self, uid: &str) {
         let mut absent = self.absent.lock();
         if absent.len() >= ABSENT_REMEMBERED {
             absent.clear();
@@ -249,7 +249,7 @@ impl Collector {
         !watched.is_empty() && (waiting == 0 || waiting * 20 < watched.len())
     }
 
-    /// Whether an owner is there and stays, as far as the informers know.
+    /// Whether an owner is in the informer cache and not being deleted.
     fn is_cached(&self, object: &Encoded, owner: &apimachinery::object::Owner) -> bool {
         let Some(watched) = self.by_kind(group_of(&owner.api_version), &owner.kind) else { return false };
         let namespace = if watched.found.namespaced { object.namespace() } else { "" };
@@ -278,8 +278,8 @@ impl Collector {
             owners: &owners,
             states: &states,
             has_dependents: !dependents.is_empty(),
-            // Two that wait for each other would wait for ever.
-            circle: dependents
+            // An ownership cycle would block foreground deletion forever.
+            cycle: dependents
                 .iter()
                 .any(|(d, _)| d.attributes.deleting && finalizers(d).iter().any(|f| f == FOREGROUND)),
         };
@@ -359,7 +359,7 @@ impl Collector {
         let live =
             dynamic::get(&self.ctx.client.kube(), &watched.found.resource, namespace, &owner.name).await?;
         let Some(live) = live.filter(|l| l.uid.as_deref() == Some(&owner.uid)) else {
-            self.note_absent(&owner.uid);
+            self.record_absent(&owner.uid);
             return Ok(OwnerState::Absent);
         };
         let waits =
@@ -372,7 +372,7 @@ impl Collector {
         self.watched.read().get(&key).map(|w| w.found.kind.clone())
     }
 
-    /// An object deleted in the foreground goes once nothing that blocks it is left.
+    /// Completes a foreground deletion once no blocking dependent is left.
     async fn wait_for_dependents(&self, item: &Item) -> anyhow::Result<Option<Duration>> {
         let dependents = self.dependents(&item.uid);
         if !dependents.iter().any(|(d, _)| blocks(d, &item.uid)) {
@@ -383,7 +383,7 @@ impl Collector {
                 self.queue.add(self::item(&resource, &dependent));
             }
         }
-        // The last one's deletion brings us back.
+        // The deletion of the last dependent requeues the owner.
         Ok(None)
     }
 

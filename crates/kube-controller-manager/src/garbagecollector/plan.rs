@@ -1,4 +1,4 @@
-//! What to do about an object, given what its owners are up to. Pure.
+//! Decides whether to delete an object, given the state of its owners. Pure.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 
@@ -20,7 +20,7 @@ pub(super) struct Observed<'a> {
     pub(super) states: &'a [OwnerState],
     pub(super) has_dependents: bool,
     /// Whether a dependent waits for its own dependents, of which this object may be one.
-    pub(super) circle: bool,
+    pub(super) cycle: bool,
 }
 
 #[derive(Debug, PartialEq)]
@@ -28,7 +28,7 @@ pub(super) enum Action {
     Keep,
     /// Keep, with only these owners.
     DropOwners(Vec<OwnerReference>),
-    /// Stop holding the owners up, then delete in the foreground.
+    /// Clear `blockOwnerDeletion`, then delete in the foreground.
     UnblockAndDelete,
     /// Delete with this propagation policy.
     Delete(&'static str),
@@ -49,8 +49,8 @@ pub(super) fn plan(o: &Observed<'_>) -> Action {
         );
     }
     if is(OwnerState::WaitsForDependents) && o.has_dependents {
-        // The owner waits for us, so we wait for ours.
-        return if o.circle { Action::UnblockAndDelete } else { Action::Delete("Foreground") };
+        // The owner is in foreground deletion, which propagates to this object.
+        return if o.cycle { Action::UnblockAndDelete } else { Action::Delete("Foreground") };
     }
     // An earlier request to orphan or to wait still holds.
     let has = |finalizer: &str| o.finalizers.iter().any(|f| f == finalizer);
@@ -68,19 +68,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn circles_are_broken() {
+    fn ownership_cycles_are_broken() {
         let observed = Observed {
             finalizers: &[],
             owners: &[OwnerReference::default()],
             states: &[OwnerState::WaitsForDependents],
             has_dependents: true,
-            circle: true,
+            cycle: true,
         };
         assert_eq!(plan(&observed), Action::UnblockAndDelete);
     }
 
     #[test]
-    fn what_becomes_of_dependents() {
+    fn owner_states_and_finalizers_decide_deletion() {
         use OwnerState::*;
         for (states, finalizers, has_dependents, want) in [
             (&[][..], &[][..], false, "keep"),
@@ -100,7 +100,7 @@ mod tests {
                 owners: &owners,
                 states,
                 has_dependents,
-                circle: false,
+                cycle: false,
             }) {
                 Action::Keep => "keep".to_owned(),
                 Action::DropOwners(rest) => format!("drop {}", rest.len()),

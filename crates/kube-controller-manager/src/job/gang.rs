@@ -1,4 +1,5 @@
-//! Jobs whose pods are of use only together: each gets a Workload and a PodGroup, so that all its pods are scheduled or none.
+//! Gang scheduling of Jobs: each gets a Workload and a PodGroup, so that either all of its pods are scheduled or
+//! none.
 
 use std::fmt::Debug;
 
@@ -30,7 +31,7 @@ pub(super) struct Gangs {
     recorder: EventRecorder,
 }
 
-/// Whether the job's pods all run at the same time, and nobody else says how they are scheduled.
+/// Whether all of the job's pods run at the same time and their scheduling is not configured otherwise.
 fn is_gang(spec: &JobSpec) -> bool {
     let pods = spec.parallelism.unwrap_or(1);
     let grouped = spec.template.spec.as_ref().is_some_and(|pod| pod.scheduling_group.is_some());
@@ -120,7 +121,7 @@ fn is_controlled_by(meta: &ObjectMeta, owner: &Owner) -> bool {
 }
 
 impl Gangs {
-    /// `None` where jobs are not to have groups.
+    /// `None` if gang scheduling of jobs is disabled.
     pub(super) async fn start(ctx: &Context) -> Option<Gangs> {
         if !ctx.config.feature_gates.is_on(GATE) || !ctx.client.serves::<PodGroup>().await {
             return None;
@@ -136,7 +137,7 @@ impl Gangs {
         })
     }
 
-    /// Lets the job's pods to come belong to its group, which is made before there are `pods`.
+    /// Assigns the job's future pods to its group, which is created before there are any `pods`.
     pub(super) async fn assign(&self, job: &mut Job, owner: &Owner, pods: &[Pod]) -> kube::Result<()> {
         let of_pod = |pod: &Pod| pod.spec.as_ref()?.scheduling_group.as_ref()?.pod_group_name.clone();
         let group = match pods.iter().find_map(of_pod) {
@@ -183,7 +184,7 @@ impl Gangs {
         Ok(group.metadata.name.clone().filter(|_| is_controlled_by(&group.metadata, owner)))
     }
 
-    /// Creates an object, unless the informer does not show yet that it is there.
+    /// Creates an object; it may already exist if the informer cache is stale.
     async fn create<K>(&self, object: K) -> kube::Result<K>
     where
         K: kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>
@@ -209,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn which_jobs_are_gangs() {
+    fn only_fully_parallel_jobs_are_gang_scheduled() {
         let plain = json!({"parallelism": 3, "completions": 3, "completionMode": "Indexed", "template": {}});
         for (member, value, want) in [
             ("parallelism", json!(3), true),
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_leads_back_to_its_job() {
+    fn workload_and_group_reference_their_job() {
         let job: Job =
             serde_json::from_value(json!({"metadata": {"name": "a", "namespace": "n", "uid": "1-2"}}))
                 .unwrap();

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn round_trips() {
+    fn index_sets_are_parsed_and_formatted() {
         for (text, completions, want) in [
             ("", 5, ""),
             ("0,2,3,4,9", 10, "0,2-4,9"),

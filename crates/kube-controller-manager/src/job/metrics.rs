@@ -1,4 +1,4 @@
-//! What the job controller measures.
+//! The job controller's metrics.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,7 @@ pub(super) struct Metrics {
     finished: Arc<Family>,
     pods_finished: Arc<Family>,
     pods_created: Arc<Family>,
-    managed_elsewhere: Arc<Family>,
+    external_controller: Arc<Family>,
 }
 
 /// How metrics label one sync of a job, in upstream's words.
@@ -74,7 +74,7 @@ impl Metrics {
                 "[ALPHA] Pods created for jobs, by the reason.",
                 &["reason", "status"],
             ),
-            managed_elsewhere: families.counter(
+            external_controller: families.counter(
                 "job_controller_jobs_by_external_controller_total",
                 "[ALPHA] New jobs that another controller manages.",
                 &["controller_name"],
@@ -122,8 +122,8 @@ impl Metrics {
         }
     }
 
-    pub(super) fn managed_elsewhere(&self, controller: &str) {
-        self.managed_elsewhere.inc(&[controller]);
+    pub(super) fn external_controller(&self, controller: &str) {
+        self.external_controller.inc(&[controller]);
     }
 }
 

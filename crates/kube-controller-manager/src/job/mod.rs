@@ -37,22 +37,22 @@ use plan::{Backoff, FINALIZER, INDEX, INDEX_FAILURES, Plan, Work, has_finalizer,
 /// Put on pods of jobs; identifies orphans without decoding.
 const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
 const OURS: &str = "kubernetes.io/job-controller";
-/// Changes to pods are gathered for this long, so that many make one status update.
-const GATHER: Duration = Duration::from_millis(100);
+/// Pod changes are batched for this long into one status update.
+const BATCH_PERIOD: Duration = Duration::from_millis(100);
 
 struct Controller {
     ctx: Context,
     jobs: Informer<Job>,
     pods: Informer<Pod>,
     queue: WorkQueue<String>,
-    /// Pods whose finalizer nobody will remove.
-    strays: WorkQueue<String>,
+    /// Orphaned pods that still have the tracking finalizer.
+    orphan_queue: WorkQueue<String>,
     expectations: Expectations,
     backoffs: Mutex<HashMap<String, Backoff>>,
     /// UIDs of pods whose finalizer was removed and which the informer may still show with it, by job UID.
     counted: Mutex<HashMap<String, HashSet<String>>>,
     recorder: EventRecorder,
-    /// Where jobs get groups to be scheduled with.
+    /// Set if gang scheduling of jobs is enabled.
     gangs: Option<Gangs>,
     metrics: Metrics,
 }
@@ -63,7 +63,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         jobs: ctx.client.informer(),
         pods: ctx.client.informer(),
         queue: ctx.queue("job"),
-        strays: ctx.queue("job_orphan_pod"),
+        orphan_queue: ctx.queue("job_orphan_pod"),
         expectations: Expectations::default(),
         backoffs: Mutex::default(),
         counted: Mutex::default(),
@@ -77,16 +77,16 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.jobs.subscribe(move |delta| {
         if let Delta::Deleted(job) = delta {
             for pod in ownership::controlled_by(&c.pods, job.uid()) {
-                c.strays.add(pod.key());
+                c.orphan_queue.add(pod.key());
             }
             c.counted.lock().remove(job.uid());
             c.backoffs.lock().remove(job.uid());
             c.expectations.forget(&delta.key());
         }
         if let Delta::Added(job) = delta
-            && let Some(manager) = c.jobs.decode(job).and_then(|j| managed_elsewhere(&j).map(str::to_owned))
+            && let Some(manager) = c.jobs.decode(job).and_then(|j| external_controller(&j).map(str::to_owned))
         {
-            c.metrics.managed_elsewhere(&manager);
+            c.metrics.external_controller(&manager);
         }
         c.queue.add(delta.key());
     });
@@ -105,9 +105,9 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
                 async move { controller.sync(&key).await }
             }
         ),
-        run_workers(controller.strays.clone(), 2, ctx.shutdown.clone(), move |key| {
+        run_workers(controller.orphan_queue.clone(), 2, ctx.shutdown.clone(), move |key| {
             let controller = s.clone();
-            async move { controller.release_stray(&key).await }
+            async move { controller.sync_orphan(&key).await }
         }),
     );
     Ok(())
@@ -137,9 +137,9 @@ impl Controller {
             _ => {}
         }
         match job {
-            Some(key) => self.queue.add_after(key, GATHER),
+            Some(key) => self.queue.add_after(key, BATCH_PERIOD),
             None if pod.attributes.label(CONTROLLER_UID).is_some() || owner.is_some() => {
-                self.strays.add(pod.key());
+                self.orphan_queue.add(pod.key());
                 if owner.is_none() && !matches!(delta, Delta::Deleted(_)) {
                     self.offer(pod);
                 }
@@ -159,8 +159,8 @@ impl Controller {
         }
     }
 
-    /// A pod whose job is gone or finished is nobody's to count.
-    async fn release_stray(&self, key: &str) -> anyhow::Result<Option<Duration>> {
+    /// Removes the tracking finalizer from a pod whose job is deleted or finished.
+    async fn sync_orphan(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(pod) = self.pods.get_key_typed(key).filter(has_finalizer) else { return Ok(None) };
         let controller = pod.metadata.owner_references.iter().flatten().find(|o| o.controller == Some(true));
         if let Some(owner) = controller.filter(|o| o.kind == "Job") {
@@ -171,7 +171,7 @@ impl Controller {
                 return Ok(None);
             }
         } else if controller.is_none() {
-            // A moment for a job to adopt it.
+            // Give a job time to adopt the pod.
             let old =
                 pod.metadata.creation_timestamp.as_ref().map(|t| self.ctx.clock.now().duration_since(t.0));
             if old.is_some_and(|age| age.as_secs() < 2) && !pods::is_deleting(&pod) {
@@ -194,7 +194,7 @@ impl Controller {
 
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(job) = self.jobs.get_key_typed(key) else { return Ok(None) };
-        if plan::is_finished(&job) || managed_elsewhere(&job).is_some() {
+        if plan::is_finished(&job) || external_controller(&job).is_some() {
             return Ok(None);
         }
         let (start, mut sync) = (Instant::now(), None);
@@ -245,7 +245,7 @@ impl Controller {
         *sync = Some(SyncLabels::new(&job, &plan, settled));
 
         let failure = self.work(key, &job, &owner, &mut plan, settled).await;
-        self.note_suspension(&mut job, &plan, now);
+        self.record_suspension(&mut job, &plan, now);
         let status = job.status.get_or_insert_default();
         status.active = Some(plan.active.len() as i32);
         status.ready = Some(plan.ready);
@@ -256,7 +256,7 @@ impl Controller {
         Ok(plan.again)
     }
 
-    /// Makes and deletes pods. Afterwards `plan` holds what is active, and `finish` is taken back where that must
+    /// Creates and deletes pods. Afterwards `plan` holds the active pods, and `finish` is cleared if finishing must
     /// wait.
     async fn work(
         &self,
@@ -363,7 +363,7 @@ impl Controller {
         failure.map_or(Ok(()), |e| Err(e.into()))
     }
 
-    fn note_suspension(&self, job: &mut Job, plan: &Plan, now: Timestamp) {
+    fn record_suspension(&self, job: &mut Job, plan: &Plan, now: Timestamp) {
         let Some(suspended) = plan.suspended else { return };
         let (wanted, reason, message, event) = match suspended {
             true => ("True", "JobSuspended", "Job suspended", "Suspended"),
@@ -380,7 +380,7 @@ impl Controller {
         match present {
             Some(c) if c.status == wanted => return,
             Some(c) => *c = new,
-            // A job that never was suspended does not say it was resumed.
+            // A job that was never suspended is not reported as resumed.
             None if !suspended => return,
             None => conditions.push(new),
         }
@@ -388,8 +388,8 @@ impl Controller {
         self.recorder.normal(&regarding, event, message);
     }
 
-    /// Counts finished pods in three steps, so that a crash in between neither loses nor doubles one: their UIDs go
-    /// into the status, their finalizers go, then they go into the counters.
+    /// Counts finished pods in three steps, so that a crash neither loses nor double-counts one: adds their UIDs to
+    /// the status, removes their finalizers, then moves them into the counters.
     async fn track(
         &self,
         job: &mut Job,
@@ -425,7 +425,8 @@ impl Controller {
                 }
             } else if failed || plan.finish.is_some() || deleting {
                 let known = bad.contains(&uid);
-                let counts = policy::judge(spec.pod_failure_policy.as_ref(), pod) != policy::Failure::Ignore;
+                let counts =
+                    policy::failure_action(spec.pod_failure_policy.as_ref(), pod) != policy::Failure::Ignore;
                 let ours = !indexed || plan::index_of(pod, completions).is_some();
                 if !known && counts && ours && (failed || failing) {
                     bad.push(uid);
@@ -521,7 +522,7 @@ impl Controller {
 }
 
 /// The controller that manages a job in place of this one, if one does.
-fn managed_elsewhere(job: &Job) -> Option<&str> {
+fn external_controller(job: &Job) -> Option<&str> {
     job.spec.as_ref()?.managed_by.as_deref().filter(|manager| *manager != OURS)
 }
 

@@ -1,4 +1,4 @@
-//! How a job stands and which pods it needs. Pure.
+//! Computes a job's state and the pods to create or delete. Pure.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
@@ -17,10 +17,10 @@ pub(super) const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 pub(super) const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const BACKOFF_BASE: Duration = Duration::from_secs(10);
 const BACKOFF_MAX: Duration = Duration::from_secs(600);
-/// Pods made or deleted in one go.
+/// Maximum number of pods created or deleted per sync.
 const BURST: usize = 500;
 
-/// Failures since the last success, as they slow down new pods.
+/// Failures since the last success, which determine the backoff for new pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Backoff {
     pub(super) failures: u32,
@@ -57,7 +57,7 @@ pub(super) struct Plan {
     pub(super) failed_indexes: Option<Indexes>,
     pub(super) backoff: Backoff,
     pub(super) again: Option<Duration>,
-    /// The job should say so: suspended, or resumed.
+    /// A change to report in the Suspended condition: suspended or resumed.
     pub(super) suspended: Option<bool>,
 }
 
@@ -104,8 +104,8 @@ fn finished_at(pod: &Pod, now: Timestamp) -> Timestamp {
     ends.map(|t| t.0).max().or(pod.metadata.deletion_timestamp.as_ref().map(|t| t.0)).unwrap_or(now).min(now)
 }
 
-/// `counted` are the UIDs whose finalizer was removed already, `settled` whether the informer has seen all that was
-/// requested.
+/// `counted` holds the UIDs whose finalizer was already removed; `settled` is whether the expectations are
+/// satisfied.
 pub(super) fn plan(
     job: &Job,
     pods_all: &[Pod],
@@ -131,7 +131,7 @@ pub(super) fn plan(
     let new_succeeded: Vec<&&Pod> = fresh.iter().filter(|p| pods::phase(p) == "Succeeded").collect();
     let new_failed: Vec<&&Pod> = fresh.iter().filter(|p| policy::has_failed(&spec, p)).collect();
     let failure_policy = spec.pod_failure_policy.as_ref();
-    let counts = |p: &Pod| policy::judge(failure_policy, p) != Failure::Ignore;
+    let counts = |p: &Pod| policy::failure_action(failure_policy, p) != Failure::Ignore;
 
     let list = |l: &Option<Vec<String>>| l.as_ref().map_or(0, Vec::len) as i32;
     let mut succeeded =
@@ -158,12 +158,13 @@ pub(super) fn plan(
     let mut finish =
         condition(&status, "SuccessCriteriaMet").or(condition(&status, "FailureTarget")).cloned();
     if finish.is_none() {
-        let verdict = pods_all.iter().filter(|p| policy::has_failed(&spec, p)).find_map(|p| {
-            match policy::judge(failure_policy, p) {
-                Failure::FailJob(message) => Some(message),
-                _ => None,
-            }
-        });
+        let verdict =
+            pods_all.iter().filter(|p| policy::has_failed(&spec, p)).find_map(
+                |p| match policy::failure_action(failure_policy, p) {
+                    Failure::FailJob(message) => Some(message),
+                    _ => None,
+                },
+            );
         finish = verdict.and_then(|message| target("PodFailurePolicy", &message));
     }
     if finish.is_none() {
@@ -195,7 +196,7 @@ pub(super) fn plan(
             let mut lost = indexes::parse(text, completions);
             for pod in pods_all.iter().filter(|p| policy::has_failed(&spec, p)) {
                 let Some(index) = index_of(pod, completions) else { continue };
-                let verdict = policy::judge(failure_policy, pod);
+                let verdict = policy::failure_action(failure_policy, pod);
                 let exhausted =
                     verdict != Failure::Ignore && index_failures(pod) as i64 + 1 > i64::from(limit);
                 if verdict == Failure::FailIndex || exhausted {
@@ -317,7 +318,7 @@ fn manage(spec: &JobSpec, pods_all: &[Pod], active: &[Pod], succeeded: i32, now:
     if per_index {
         for pod in pods_all.iter().filter(|p| policy::has_failed(spec, p)) {
             let Some(index) = index_of(pod, completions) else { continue };
-            let ignored = policy::judge(spec.pod_failure_policy.as_ref(), pod) == Failure::Ignore;
+            let ignored = policy::failure_action(spec.pod_failure_policy.as_ref(), pod) == Failure::Ignore;
             let entry = history.entry(index).or_default();
             entry.failures = entry.failures.max(index_failures(pod) + u32::from(!ignored));
             entry.last = entry.last.max(Some(finished_at(pod, now)));
@@ -422,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_pods_as_remain() {
+    fn pod_count_is_limited_by_remaining_completions() {
         let j = job(json!({"parallelism": 3, "completions": 5, "backoffLimit": 6}), json!({"succeeded": 3}));
         assert_eq!(run(&j, &[pod("a", "Running", None, 0)]).work, Work::Create(vec![None]));
         assert_eq!(run(&j, &[]).work, Work::Create(vec![None; 2]));
@@ -435,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_slow_down_and_end_the_job() {
+    fn failures_cause_backoff_and_fail_the_job() {
         let j = job(json!({"parallelism": 1, "completions": 1, "backoffLimit": 1}), json!({}));
         let one = run(&j, &[pod("a", "Failed", None, 0)]);
         assert_eq!((&one.work, one.again), (&Work::Nothing, Some(Duration::from_secs(10))));

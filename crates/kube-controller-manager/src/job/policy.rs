@@ -1,4 +1,4 @@
-//! What a job's policies say about failed pods and finished indexes. Pure.
+//! Evaluates a job's pod failure policy and success policy. Pure.
 
 use k8s_openapi::api::batch::v1::{
     JobSpec, PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement, SuccessPolicy,
@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 use super::indexes::{self, Indexes};
 use crate::support::pods;
 
-/// What a failed pod means.
+/// The action for a failed pod.
 #[derive(Debug, PartialEq)]
 pub(super) enum Failure {
     Count,
@@ -18,7 +18,7 @@ pub(super) enum Failure {
     FailJob(String),
 }
 
-pub(super) fn judge(policy: Option<&PodFailurePolicy>, pod: &Pod) -> Failure {
+pub(super) fn failure_action(policy: Option<&PodFailurePolicy>, pod: &Pod) -> Failure {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     for (index, rule) in policy.iter().flat_map(|p| &p.rules).enumerate() {
         let (what, action) = if let Some(codes) = &rule.on_exit_codes {
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_in_order() {
+    fn the_first_matching_failure_rule_applies() {
         let policy: PodFailurePolicy = serde_json::from_value(json!({"rules": [
             {"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]},
             {"action": "FailJob", "onExitCodes": {"operator": "In", "values": [42]}},
@@ -133,13 +133,13 @@ mod tests {
             (pod(3, false), Failure::FailIndex),
             (pod(1, false), Failure::Count),
         ] {
-            assert_eq!(judge(Some(&policy), &pod), want);
-            assert_eq!(judge(None, &pod), Failure::Count);
+            assert_eq!(failure_action(Some(&policy), &pod), want);
+            assert_eq!(failure_action(None, &pod), Failure::Count);
         }
     }
 
     #[test]
-    fn success_rules() {
+    fn success_policy_reports_the_matching_rule() {
         let policy: SuccessPolicy = serde_json::from_value(json!({"rules": [
             {"succeededIndexes": "0,2-3"}, {"succeededCount": 4}, {"succeededIndexes": "5-9", "succeededCount": 1}]}))
         .unwrap();

@@ -1,4 +1,4 @@
-//! What the node lifecycle controller measures.
+//! The node lifecycle controller's metrics.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! node-lifecycle-controller: notices nodes that fell silent, taints nodes after their conditions.
+//! node-lifecycle-controller: detects nodes whose heartbeats have stopped and taints nodes by condition.
 
 mod metrics;
 mod plan;
@@ -25,8 +25,8 @@ pub use zones::UnhealthyZones;
 use zones::{Change, Turn, Zones, zone_of};
 
 struct Health {
-    /// When the kubelet was last heard of, by our own clock.
-    heard: Instant,
+    /// The time of the last heartbeat, by the local clock.
+    last_heartbeat: Instant,
     heartbeat: Option<Timestamp>,
     /// The Ready status that the pods were last updated with.
     marked: Option<String>,
@@ -58,11 +58,11 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let leases = ctx.client.informer_selected::<Lease>(Selection::namespace("kube-node-lease"));
     let c = controller.clone();
     leases.subscribe(move |delta| {
-        // Nothing to do but to note it: the node's own timer asks.
+        // Only record the heartbeat: the node's timer checks it.
         if let Delta::Updated { new, .. } = delta
             && let Some(health) = c.health.lock().get_mut(new.name())
         {
-            health.heard = Instant::now();
+            health.last_heartbeat = Instant::now();
         }
     });
     controller.pods.synced().await;
@@ -100,7 +100,7 @@ impl Controller {
         let name = object.name().to_owned();
         if let Delta::Deleted(_) = delta {
             self.health.lock().remove(&name);
-            self.note_zone(&name, None);
+            self.record_zone(&name, None);
             let text = format!("Node {name} event: Removing Node {name} from Controller");
             self.recorder.normal(&reference(&name), "RemovingNode", text);
             return;
@@ -113,23 +113,26 @@ impl Controller {
             match health.get_mut(&name) {
                 Some(health) => {
                     if health.heartbeat != heartbeat {
-                        health.heard = Instant::now();
+                        health.last_heartbeat = Instant::now();
                         health.heartbeat = heartbeat;
                     }
                 }
                 None => {
-                    health.insert(name.clone(), Health { heard: Instant::now(), heartbeat, marked: None });
+                    health.insert(
+                        name.clone(),
+                        Health { last_heartbeat: Instant::now(), heartbeat, marked: None },
+                    );
                     let text = format!("Node {name} event: Registered Node {name} in Controller");
                     self.recorder.normal(&reference(&name), "RegisteredNode", text);
                 }
             }
         }
-        self.note_zone(&name, Some((zone_of(&node), plan::ready(&node) == "True")));
+        self.record_zone(&name, Some((zone_of(&node), plan::ready(&node) == "True")));
         self.queue.add(name);
     }
 
     /// Notes a node's zone and whether it is ready; `None` for a node that is gone.
-    fn note_zone(&self, node: &str, state: Option<(String, bool)>) {
+    fn record_zone(&self, node: &str, state: Option<(String, bool)>) {
         let mut zones = self.zones.lock();
         let change = zones.set(node, state);
         if change != Change::Nothing {
@@ -137,7 +140,7 @@ impl Controller {
         }
         drop(zones);
         if change == Change::Rates {
-            // Nodes that had to wait may have their turn, and where no node is left none is evicted from.
+            // Rate-limited nodes may be due now, and evictions stop if no node is ready.
             self.nodes.list(None).iter().for_each(|n| self.queue.add(n.name().to_owned()));
         }
     }
@@ -146,7 +149,7 @@ impl Controller {
         let Some(mut node) = self.nodes.get_typed("", name) else { return Ok(None) };
         let now = self.ctx.clock.now();
         let Some((silent_for, marked)) =
-            self.health.lock().get(name).map(|h| (h.heard.elapsed(), h.marked.clone()))
+            self.health.lock().get(name).map(|h| (h.last_heartbeat.elapsed(), h.marked.clone()))
         else {
             return Ok(None);
         };
@@ -177,12 +180,12 @@ impl Controller {
                 health.marked = Some(status);
             }
         }
-        // A silent node's next word is an event of its own.
-        let next_look = (!silent).then(|| grace - silent_for + Duration::from_millis(10));
-        Ok([again, next_look].into_iter().flatten().min())
+        // An unresponsive node's next heartbeat triggers a sync by itself.
+        let next_check = (!silent).then(|| grace - silent_for + Duration::from_millis(10));
+        Ok([again, next_check].into_iter().flatten().min())
     }
 
-    /// Returns when to try again, if the node must wait for its turn.
+    /// Returns when to retry if the node is rate-limited.
     async fn taint(&self, name: &str, node: &Node, now: Timestamp) -> anyhow::Result<Option<Duration>> {
         let (mut evict, mut again) = (self.zones.lock().any_ready(), None);
         let begins = evict && plan::begins_eviction(node);

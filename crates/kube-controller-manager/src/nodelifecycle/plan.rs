@@ -1,4 +1,4 @@
-//! What a node's conditions mean for its taints, and what silence means for its conditions. Pure.
+//! Derives a node's taints from its conditions, and its conditions from missed heartbeats. Pure.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Node, NodeCondition, Taint};
@@ -26,7 +26,7 @@ pub(super) fn ready(node: &Node) -> &str {
     condition(node, "Ready").map_or("Unknown", |c| &c.status)
 }
 
-/// The conditions of a node that was not heard of for too long; `None` where they say so already.
+/// The conditions of a node whose heartbeat timed out; `None` if they are already set.
 pub(super) fn silence(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>> {
     let mut conditions = node.status.as_ref().and_then(|s| s.conditions.clone()).unwrap_or_default();
     let before = conditions.clone();
@@ -52,7 +52,7 @@ pub(super) fn silence(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>>
     (conditions != before).then_some(conditions)
 }
 
-/// The taints a node should have; `None` where it has them. `evict` lets pods be driven off.
+/// The desired taints of a node; `None` if they are up to date. `evict` allows NoExecute taints.
 pub(super) fn taints(node: &Node, evict: bool, now: Timestamp) -> Option<Vec<Taint>> {
     let present = node.spec.as_ref().and_then(|s| s.taints.clone()).unwrap_or_default();
     let mut wanted: Vec<(&str, &str)> = Vec::new();
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_makes_conditions_unknown() {
+    fn missed_heartbeats_set_conditions_to_unknown() {
         let now = Timestamp::UNIX_EPOCH;
         let mut n = node(json!([{"type": "Ready", "status": "True"}]), json!([]), false);
         let conditions = silence(&n, now).unwrap();

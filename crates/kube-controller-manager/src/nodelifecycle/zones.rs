@@ -1,4 +1,4 @@
-//! How fast nodes are evicted from, by the state of their zone. Pure.
+//! Rate-limits node evictions by zone health. Pure.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -67,12 +67,12 @@ pub(super) enum Turn {
     Halted,
 }
 
-/// What a change to a node changed.
+/// The effect of a node update.
 #[derive(Debug, PartialEq)]
 pub(super) enum Change {
     Nothing,
     Counts,
-    /// How fast nodes are evicted from, in some zone.
+    /// The eviction rate of some zone changed.
     Rates,
 }
 
@@ -99,7 +99,7 @@ impl Zones {
         self.zones.values().any(|zone| zone.ready > 0)
     }
 
-    /// The time between two nodes of a zone; `None` where none is evicted from.
+    /// The interval between node evictions in a zone; `None` if evictions are halted.
     fn interval(&self, zone: &Zone) -> Option<Duration> {
         let all = zone.ready + zone.not_ready;
         let share = zone.not_ready as f32 / all.max(1) as f32;
@@ -134,7 +134,7 @@ impl Zones {
             Some(state) => self.nodes.insert(node.to_owned(), state),
             None => self.nodes.remove(node),
         };
-        // Zones stay when their last node goes, so that rates can be compared one by one.
+        // Empty zones are kept, so that rates can be compared zone by zone.
         if let Some((zone, ready)) = old {
             *self.count(&zone, ready) -= 1;
         }
@@ -144,7 +144,7 @@ impl Zones {
         if before == self.intervals() { Change::Counts } else { Change::Rates }
     }
 
-    /// Takes the next turn of a node's zone, if it has come.
+    /// Takes the next eviction slot of a node's zone, if it is due.
     pub(super) fn take_turn(&mut self, node: &str, now: Instant) -> Turn {
         let Some((name, _)) = self.nodes.get(node) else { return Turn::Halted };
         let name = name.clone();
@@ -189,7 +189,7 @@ mod tests {
             (&[("a", 2, 3)], None),
             (&[("a", 20, 31)], seconds(100)),
             (&[("a", 20, 30)], None),
-            // A zone that is gone is left while others work.
+            // A fully disrupted zone is evacuated while other zones are healthy.
             (&[("a", 0, 3), ("b", 1, 0)], seconds(10)),
             (&[("a", 0, 3), ("b", 0, 1)], None),
             (&[("a", 0, 1)], None),
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_says_whether_other_nodes_are_concerned() {
+    fn a_node_update_reports_whether_it_affects_other_nodes() {
         let mut zones = zones(&[("a", 4, 2)]);
         let mut set =
             |node: &str, state: Option<bool>| zones.set(node, state.map(|ready| ("a".to_owned(), ready)));

@@ -1,4 +1,4 @@
-//! From the size that metrics call for to the size that is set: stabilization, rates and bounds. Pure.
+//! Applies stabilization, rate limits and min/max bounds to the replica count that metrics propose. Pure.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{HPAScalingPolicy, HPAScalingRules, HorizontalPodAutoscalerBehavior};
@@ -6,7 +6,7 @@ use k8s_openapi::api::autoscaling::v2::{HPAScalingPolicy, HPAScalingRules, Horiz
 /// Without a behavior, a workload at most doubles at a time, or grows to this.
 const UP_LEAST: i32 = 4;
 
-/// What was recommended and done lately for one autoscaler.
+/// An autoscaler's recent recommendations and scale events.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     recommendations: Vec<(Timestamp, i32)>,
@@ -15,7 +15,7 @@ pub struct History {
     shrunk: Vec<(Timestamp, i32)>,
 }
 
-/// The size now and its bounds.
+/// The current replica count and its bounds.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     pub current: i32,
@@ -24,31 +24,34 @@ pub struct Bounds {
 }
 
 /// A reason and a message, as conditions have them.
-pub type Why = (&'static str, &'static str);
+pub type ConditionReason = (&'static str, &'static str);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Outcome {
     pub replicas: i32,
-    pub able_to_scale: Why,
+    pub able_to_scale: ConditionReason,
     pub limited: bool,
-    pub limit: Why,
+    pub limit: ConditionReason,
 }
 
-const READY: Why = ("ReadyForNewScale", "recommended size matches current size");
-const DOWN_STABILIZED: Why = (
+const READY: ConditionReason = ("ReadyForNewScale", "recommended size matches current size");
+const DOWN_STABILIZED: ConditionReason = (
     "ScaleDownStabilized",
     "recent recommendations were higher than current one, applying the highest recent recommendation",
 );
-const UP_STABILIZED: Why = (
+const UP_STABILIZED: ConditionReason = (
     "ScaleUpStabilized",
     "recent recommendations were lower than current one, applying the lowest recent recommendation",
 );
-const WITHIN_RANGE: Why = ("DesiredWithinRange", "the desired count is within the acceptable range");
-const TOO_FEW: Why = ("TooFewReplicas", "the desired replica count is less than the minimum replica count");
-const TOO_MANY: Why = ("TooManyReplicas", "the desired replica count is more than the maximum replica count");
-const UP_LIMIT: Why =
+const WITHIN_RANGE: ConditionReason =
+    ("DesiredWithinRange", "the desired count is within the acceptable range");
+const TOO_FEW: ConditionReason =
+    ("TooFewReplicas", "the desired replica count is less than the minimum replica count");
+const TOO_MANY: ConditionReason =
+    ("TooManyReplicas", "the desired replica count is more than the maximum replica count");
+const UP_LIMIT: ConditionReason =
     ("ScaleUpLimit", "the desired replica count is increasing faster than the maximum scale rate");
-const DOWN_LIMIT: Why =
+const DOWN_LIMIT: ConditionReason =
     ("ScaleDownLimit", "the desired replica count is decreasing faster than the maximum scale rate");
 
 /// One direction's rules with their defaults.
@@ -97,8 +100,8 @@ impl History {
         }
     }
 
-    /// The size to set where metrics call for `desired`. `window` is how long the way down is looked back on unless
-    /// the behavior says.
+    /// The replica count to set when metrics propose `desired`. `window` is the scale-down stabilization window
+    /// unless the behavior sets one.
     pub fn normalize(
         &mut self,
         desired: i32,
@@ -140,7 +143,7 @@ impl History {
         self.recommendations.push((now, desired));
     }
 
-    /// The workload was scaled.
+    /// Records a scale event.
     pub fn scaled(
         &mut self,
         from: i32,
@@ -157,7 +160,14 @@ impl History {
         changes.push((now, (to - from).abs()));
     }
 
-    fn at_rate(&self, desired: i32, bounds: Bounds, up: &Rules, down: &Rules, now: Timestamp) -> (i32, Why) {
+    fn at_rate(
+        &self,
+        desired: i32,
+        bounds: Bounds,
+        up: &Rules,
+        down: &Rules,
+        now: Timestamp,
+    ) -> (i32, ConditionReason) {
         let Bounds { current, min, max } = bounds;
         if desired > current {
             let limit = self.limit(current, up, true, now).max(current);
@@ -201,7 +211,7 @@ impl History {
     }
 }
 
-fn within(desired: i32, bounds: Bounds) -> (i32, Why) {
+fn within(desired: i32, bounds: Bounds) -> (i32, ConditionReason) {
     let rate = bounds.current.saturating_mul(2).max(UP_LEAST);
     let (most, why) = if bounds.max > rate { (rate, UP_LIMIT) } else { (bounds.max, TOO_MANY) };
     match desired {
@@ -228,7 +238,7 @@ mod tests {
     const FIVE_MINUTES: SignedDuration = SignedDuration::from_secs(300);
 
     #[test]
-    fn bounds_and_rates() {
+    fn replicas_are_limited_by_bounds_and_scaling_policies() {
         let pods = |n: i32, seconds: i32| json!({"type": "Pods", "value": n, "periodSeconds": seconds});
         let percent = |n: i32, seconds: i32| json!({"type": "Percent", "value": n, "periodSeconds": seconds});
         let up = |policies: Value, select: &str| json!({"scaleUp": {"policies": policies, "selectPolicy": select}});
@@ -273,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_down_looks_back() {
+    fn scale_down_is_stabilized() {
         for rules in [json!(null), json!({})] {
             let rules = behavior(rules);
             let mut history = History::default();
@@ -290,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_up_can_look_back() {
+    fn scale_up_can_be_stabilized() {
         let rules = behavior(json!({"scaleUp": {"stabilizationWindowSeconds": 60}}));
         let mut history = History::default();
         history.begin(2, at(0));
@@ -304,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn a_period_counts_what_was_done_in_it() {
+    fn policies_count_scale_events_within_their_period() {
         let rules =
             behavior(json!({"scaleUp": {"policies": [{"type": "Pods", "value": 4, "periodSeconds": 60}]}}));
         let mut history = History::default();

@@ -1,4 +1,4 @@
-//! One autoscaler's metrics: their figures, the replicas that each calls for, and what its status says of them.
+//! Evaluates an autoscaler's metrics: their values, proposed replica counts and statuses.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,20 +22,20 @@ use super::monitor::{Monitor, action};
 use super::replicas::{self, PodState, Proposal, Samples, Starting, Target, Tolerance};
 use super::{Settings, metrics, signed, target};
 
-/// The reason of a failure that is the autoscaler's own.
+/// The reason for a failure caused by the autoscaler's spec.
 const INVALID_TYPE: &str = "InvalidMetricSourceType";
 
-/// What the metrics together call for.
+/// The combined proposal of all metrics.
 pub struct Evaluation {
     pub replicas: i32,
-    /// The metric that calls for most.
+    /// The metric that proposes the most replicas.
     pub metric: String,
     pub statuses: Vec<MetricStatus>,
-    /// Some metric could not be had, and why; the others call for no fewer than there are.
+    /// The failure of an unavailable metric; the other metrics do not propose scaling down.
     pub incomplete: Option<String>,
 }
 
-/// A metric that could not be had.
+/// A metric that could not be fetched.
 pub struct Failure {
     /// Of the event and of the condition.
     pub reason: &'static str,
@@ -53,7 +53,7 @@ pub struct Evaluator<'a> {
     pub pods: &'a [Pod],
     pub scale: &'a Scale,
     pub now: Timestamp,
-    /// Some pod's use of CPU is that of a moment only.
+    /// Some pod's CPU sample covers too short a window.
     pub momentary: AtomicBool,
     pub monitor: &'a Monitor,
 }
@@ -62,8 +62,7 @@ pub struct Evaluator<'a> {
 type Found = (i32, String, MetricStatus);
 
 impl Evaluator<'_> {
-    /// The greatest of what the metrics call for. Where one is missing, the others may still add replicas, but not
-    /// take any away.
+    /// The highest proposal of all metrics. If a metric is unavailable, the others may scale up but not down.
     pub async fn all(&self) -> (Result<Evaluation, (String, Vec<MetricStatus>)>, Vec<Failure>) {
         let specs = self.autoscaler.spec.metrics.as_deref().unwrap_or_default();
         let (mut best, mut statuses, mut failures) = ((0, String::new()), Vec::new(), Vec::new());
@@ -206,7 +205,7 @@ impl Evaluator<'_> {
         wanted: &MetricTarget,
     ) -> Result<((i32, String), MetricValueStatus), String> {
         let format = if name == "memory" { Format::BinarySi } else { Format::DecimalSi };
-        let figures = || async {
+        let fetch_metrics = || async {
             let samples = metrics::resource(&self.kube, self.namespace, self.selector, name, container)
                 .await
                 .map_err(|e| format!("unable to get metrics for resource {name}: {e}"))?;
@@ -216,7 +215,8 @@ impl Evaluator<'_> {
             Ok::<_, String>(samples)
         };
         if let Some(average) = &wanted.average_value {
-            let found = figures().await.and_then(|f| self.per_pod(f, Target::Average(milli(average)), name));
+            let found =
+                fetch_metrics().await.and_then(|f| self.per_pod(f, Target::Average(milli(average)), name));
             let found = found.map_err(|e| format!("failed to get {name} usage: {e}"))?;
             let current = MetricValueStatus {
                 average_value: Some(quantity(found.average, format)),
@@ -228,7 +228,7 @@ impl Evaluator<'_> {
             "invalid resource metric source: neither an average utilization target nor an average value (usage) target was set",
         )?;
         let target = || Target::Utilization { percent, requests: requests(self.pods, name, container) };
-        let found = figures().await.and_then(|f| self.per_pod(f, target(), name));
+        let found = fetch_metrics().await.and_then(|f| self.per_pod(f, target(), name));
         let found = found.map_err(|e| format!("failed to get {name} utilization: {e}"))?;
         let of = if container.is_some() { "container resource" } else { "resource" };
         let current = MetricValueStatus {
@@ -246,16 +246,16 @@ impl Evaluator<'_> {
     ) -> Result<(i32, MetricValueStatus), String> {
         let name = &metric.name;
         let selector = metrics::text(metric.selector.as_ref());
-        let figures = metrics::pods(&self.kube, self.namespace, self.selector, name, &selector)
+        let fetch_metrics = metrics::pods(&self.kube, self.namespace, self.selector, name, &selector)
             .await
             .map_err(|e| format!("unable to get metric {name}: {e}"))?;
         let target = wanted.average_value.as_ref().map_or(0, milli);
-        let found = self.per_pod(figures, Target::Average(target), "")?;
+        let found = self.per_pod(fetch_metrics, Target::Average(target), "")?;
         let average = quantity(found.average, Format::DecimalSi);
         Ok((found.replicas, MetricValueStatus { average_value: Some(average), ..Default::default() }))
     }
 
-    fn per_pod(&self, figures: Samples, target: Target, resource: &str) -> Result<Proposal, String> {
+    fn per_pod(&self, fetch_metrics: Samples, target: Target, resource: &str) -> Result<Proposal, String> {
         let pods: Vec<PodState> = self.pods.iter().map(state).collect();
         let starting = Starting {
             initialization: signed(self.settings.cpu_initialization_period),
@@ -263,10 +263,10 @@ impl Evaluator<'_> {
         };
         let current = self.scale.spec.as_ref().and_then(|s| s.replicas).unwrap_or(0);
         let starting = Some(starting).filter(|_| resource == "cpu");
-        replicas::per_pod(&pods, figures, &target, current, self.tolerance(), starting, self.now)
+        replicas::per_pod(&pods, fetch_metrics, &target, current, self.tolerance(), starting, self.now)
     }
 
-    /// A figure that all pods bring about together, against a value for all or for each.
+    /// Evaluates a workload-wide metric against a Value or AverageValue target.
     fn shared(
         &self,
         usage: i64,
@@ -394,7 +394,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_of_pods_and_containers() {
+    fn computes_requests_per_pod_or_container() {
         let container = |name: &str, cpu: Option<&str>| json!({"name": name, "resources": {"requests": cpu.map(|c| json!({"cpu": c})).unwrap_or(json!({}))}});
         let pod = |spec| -> Pod {
             serde_json::from_value(json!({"metadata": {"name": "p"}, "spec": spec})).unwrap()

@@ -1,4 +1,4 @@
-//! Where metrics come from: metrics.k8s.io, custom.metrics.k8s.io and external.metrics.k8s.io.
+//! Clients for metrics.k8s.io, custom.metrics.k8s.io and external.metrics.k8s.io.
 
 use std::collections::BTreeMap;
 
@@ -11,9 +11,9 @@ use serde::de::DeserializeOwned;
 use super::replicas::{Sample, Samples};
 use crate::support::errors::message;
 
-/// Use of CPU over less time than this may be a burst. metrics-server tells of no shorter time either.
+/// CPU usage over a shorter window may be a burst. metrics-server reports no shorter windows either.
 const SHORTEST_WINDOW: SignedDuration = SignedDuration::from_secs(10);
-/// What a custom metric covers unless it says.
+/// The default window of a custom metric.
 const WINDOW_SECONDS: i64 = 60;
 
 #[derive(Deserialize)]
@@ -103,7 +103,7 @@ pub async fn resource(
     Ok(list.items.iter().filter_map(|pod| sample(pod, name, container)).collect())
 }
 
-/// Whether some figure covers too little time to scale by.
+/// Whether any sample's window is too short to scale on.
 pub fn momentary(samples: &Samples) -> bool {
     samples.values().any(|sample| sample.window < SHORTEST_WINDOW)
 }
@@ -213,7 +213,7 @@ pub async fn external(
     Ok(list.items.iter().fold(0, |sum: i64, item| sum.saturating_add(milli(&item.value))))
 }
 
-/// A selector in its text form; without one everything is meant.
+/// A selector as a string; a missing one selects everything.
 pub fn text(selector: Option<&LabelSelector>) -> String {
     let Some(selector) = selector else { return String::new() };
     let equal = selector.match_labels.iter().flatten().map(|(key, value)| format!("{key}={value}"));
@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_counts_where_all_its_containers_do() {
+    fn a_pod_counts_only_with_metrics_for_all_containers() {
         let pod: PodMetrics = serde_json::from_value(json!({
             "metadata": {"name": "p"}, "timestamp": "2026-01-01T00:00:00Z", "window": "15.5s", "containers": [
                 {"name": "a", "usage": {"cpu": "250m", "memory": "1Ki"}}, {"name": "b", "usage": {"cpu": "1500000n"}}]}))
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn selectors_and_names_in_urls() {
+    fn selectors_and_names_are_encoded_for_urls() {
         let selector: LabelSelector = serde_json::from_value(json!({"matchLabels": {"a": "b"}, "matchExpressions": [
             {"key": "c", "operator": "NotIn", "values": ["d", "e"]}, {"key": "f", "operator": "DoesNotExist"}]}))
         .unwrap();

@@ -1,7 +1,7 @@
-//! horizontal-pod-autoscaler-controller: sets the number of replicas by what pods use, or by any other figure.
+//! horizontal-pod-autoscaler-controller: scales workloads by resource usage or other metrics.
 //!
-//! [`replicas`] says how many a metric calls for and [`behavior`] how far to go at once, both pure; [`evaluate`] brings
-//! metrics and pods together; this is the loop around them.
+//! [`replicas`] computes a metric's proposal and [`behavior`] limits it (both pure); [`evaluate`] joins metrics
+//! with pods; this module is the sync loop.
 
 mod behavior;
 mod evaluate;
@@ -37,8 +37,8 @@ use monitor::Monitor;
 use target::Target;
 
 const UPDATE_TRIES: usize = 5;
-/// When to look again where the use of CPU was that of a moment only; by then it covers long enough a time.
-const BETTER_METRICS: Duration = Duration::from_secs(11);
+/// The requeue delay when the CPU sample's window was too short; by then it is long enough.
+const SHORT_WINDOW_RETRY: Duration = Duration::from_secs(11);
 
 /// How autoscaling behaves; upstream's flags `--horizontal-pod-autoscaler-…`.
 #[derive(Clone, Debug)]
@@ -66,29 +66,29 @@ fn signed(duration: Duration) -> SignedDuration {
     SignedDuration::try_from(duration).unwrap_or(SignedDuration::MAX)
 }
 
-/// What is remembered of an autoscaler from one look to the next.
+/// Per-autoscaler state kept between syncs.
 #[derive(Default)]
 struct Memory {
     history: History,
     /// The pods it scales.
     selector: Option<LabelSelector>,
-    /// It was put off for better metrics, and has had none since.
-    put_off: bool,
+    /// Scaling was deferred for a longer metrics window, and none has arrived since.
+    deferred: bool,
 }
 
 impl Memory {
-    /// Whether to wait for metrics that cover more than a moment. Once: some sources may have no others.
+    /// Whether to wait for a longer metrics window. Waits only once, because some sources may never provide one.
     fn wait(&mut self, momentary: bool) -> bool {
-        let again = std::mem::replace(&mut self.put_off, momentary);
+        let again = std::mem::replace(&mut self.deferred, momentary);
         momentary && !again
     }
 }
 
-/// How a look at an autoscaler ended.
+/// The outcome of syncing an autoscaler.
 #[derive(Clone, Copy, PartialEq)]
-enum Look {
+enum SyncOutcome {
     Done,
-    PutOff,
+    Deferred,
 }
 
 struct Controller {
@@ -121,7 +121,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             q.add(delta.key());
         }
         Delta::Updated { old, new } => {
-            // What this controller itself writes is no reason to look again.
+            // This controller's own writes do not trigger a sync.
             let spec = |o| c.autoscalers.decode(o).map(|a| a.spec);
             if spec(old) != spec(new) {
                 q.add(delta.key());
@@ -138,9 +138,9 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             let controller = controller.clone();
             async move {
                 let Some(autoscaler) = controller.autoscalers.get_key_typed(&key) else { return Ok(None) };
-                let next = match controller.look(&key, &autoscaler).await {
-                    Ok(Look::PutOff) => BETTER_METRICS,
-                    Ok(Look::Done) => controller.ctx.config.autoscaling.sync_period,
+                let next = match controller.reconcile(&key, &autoscaler).await {
+                    Ok(SyncOutcome::Deferred) => SHORT_WINDOW_RETRY,
+                    Ok(SyncOutcome::Done) => controller.ctx.config.autoscaling.sync_period,
                     Err(error) => {
                         tracing::debug!(autoscaler = key, error, "not scaled");
                         controller.ctx.config.autoscaling.sync_period
@@ -154,12 +154,12 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether some metric can be had where there are no pods.
+/// Whether any metric is available without pods.
 fn works_without_pods(spec: &HorizontalPodAutoscalerSpec) -> bool {
     spec.metrics.iter().flatten().any(|metric| metric.object.is_some() || metric.external.is_some())
 }
 
-/// Whether a workload without replicas is still scaled: only where an autoscaler took them away.
+/// Whether a workload with zero replicas is still scaled: only if an autoscaler scaled it to zero.
 fn returns_from_zero(taken_away: bool, spec: &HorizontalPodAutoscalerSpec) -> bool {
     taken_away && (spec.min_replicas != Some(0) || works_without_pods(spec))
 }
@@ -209,12 +209,16 @@ const TOO_FEW: &str = "Current number of replicas below Spec.MinReplicas";
 const ABLE: &str = "AbleToScale";
 const ACTIVE: &str = "ScalingActive";
 const LIMITED: &str = "ScalingLimited";
-/// Says of a target without replicas that the controller, and not somebody else, took them away.
+/// The condition that records that this controller scaled the target to zero.
 const SCALED_TO_ZERO: &str = "ScaledToZero";
 
 impl Controller {
-    /// One look at one autoscaler; an error says why nothing could be done.
-    async fn look(&self, key: &str, autoscaler: &HorizontalPodAutoscaler) -> Result<Look, String> {
+    /// Syncs one autoscaler. The error gives the reason why it could not scale.
+    async fn reconcile(
+        &self,
+        key: &str,
+        autoscaler: &HorizontalPodAutoscaler,
+    ) -> Result<SyncOutcome, String> {
         let now = self.ctx.clock.now();
         let mut report = Report {
             status: autoscaler.status.clone().unwrap_or_default(),
@@ -224,7 +228,7 @@ impl Controller {
         let start = Instant::now();
         let outcome = self.scale(key, autoscaler, &mut report).await;
         self.monitor.reconciled(report.action, outcome.is_err(), start.elapsed());
-        if outcome == Ok(Look::PutOff) {
+        if outcome == Ok(SyncOutcome::Deferred) {
             return outcome;
         }
         if autoscaler.status.as_ref() != Some(&report.status) {
@@ -244,7 +248,7 @@ impl Controller {
         key: &str,
         autoscaler: &HorizontalPodAutoscaler,
         report: &mut Report,
-    ) -> Result<Look, String> {
+    ) -> Result<SyncOutcome, String> {
         let regarding = reference(autoscaler);
         let spec = autoscaler.spec.clone();
         let namespace = autoscaler.metadata.namespace.as_deref().unwrap_or_default();
@@ -280,7 +284,7 @@ impl Controller {
             let evaluation = self.evaluate(key, autoscaler, &scale, report, &regarding).await;
             let evaluation = match evaluation {
                 Ok(Some(evaluation)) => evaluation,
-                Ok(None) => return Ok(Look::PutOff),
+                Ok(None) => return Ok(SyncOutcome::Deferred),
                 Err((error, statuses)) => {
                     report.sizes(current, report.status.desired_replicas, statuses);
                     self.recorder.warning(&regarding, "FailedComputeMetricsReplicas", error.clone());
@@ -304,7 +308,7 @@ impl Controller {
             );
             report.condition(ABLE, true, outcome.able_to_scale.0, outcome.able_to_scale.1);
             report.condition(LIMITED, outcome.limited, outcome.limit.0, outcome.limit.1);
-            // Metrics call for none, but the fewest are more by now.
+            // Metrics propose zero, but `minReplicas` has been raised since.
             let raised = current == 0 && reason.is_empty();
             (outcome.replicas, if raised { TOO_FEW.to_owned() } else { reason }, incomplete)
         };
@@ -347,11 +351,11 @@ impl Controller {
         report.sizes(current, desired, metrics);
         let name = autoscaler.metadata.name.as_deref().unwrap_or_default();
         self.monitor.wants(namespace, name, desired);
-        incomplete.map_or(Ok(Look::Done), Err)
+        incomplete.map_or(Ok(SyncOutcome::Done), Err)
     }
 
-    /// What the metrics call for, or nothing where better ones are to be waited for. An error comes with the figures that
-    /// could be had.
+    /// The metrics' proposal, or `None` while waiting for a longer window. An error carries the metrics that were
+    /// available.
     async fn evaluate(
         &self,
         key: &str,
@@ -413,8 +417,8 @@ impl Controller {
         }
     }
 
-    /// The pods that a scale means, unless other autoscalers mean some of them too. A refusal is an event's reason, a
-    /// condition's reason, the error and the condition's message.
+    /// The scale's pod selector, unless other autoscalers select some of the same pods. The error holds the event
+    /// reason, condition reason, error text and condition message.
     fn selector(
         &self,
         key: &str,
@@ -452,7 +456,7 @@ impl Controller {
     }
 }
 
-/// Sets the size; where somebody else changed the scale meanwhile, on what it is now.
+/// Updates the scale; after a conflict, retries on the latest version.
 async fn set(target: &Target, kube: &kube::Client, mut scale: Scale, replicas: i32) -> Result<(), String> {
     let mut tries = 1;
     loop {
@@ -473,7 +477,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_autoscaler_waits_once_for_metrics_that_cover_more_than_a_moment() {
+    fn an_autoscaler_waits_once_for_a_longer_metrics_window() {
         let samples = |windows: &[i64]| -> replicas::Samples {
             let sample = |(pod, seconds): (usize, &i64)| {
                 let window = SignedDuration::from_secs(*seconds);
@@ -485,7 +489,7 @@ mod tests {
         for (windows, want) in [
             (&[15, 15][..], false),
             (&[15, 1], true),
-            // Its source has no better ones.
+            // The source provides no longer window.
             (&[1, 1], false),
             (&[1, 1], false),
             (&[10, 15], false),

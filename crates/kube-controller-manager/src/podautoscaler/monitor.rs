@@ -1,4 +1,4 @@
-//! What the autoscalers' controller measures of itself.
+//! The metrics that the autoscaler controller exports.
 
 use std::cmp::Ordering;
 use std::sync::Arc;

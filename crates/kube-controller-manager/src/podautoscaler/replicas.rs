@@ -1,4 +1,4 @@
-//! How many replicas a metric calls for. Pure; values are in thousandths of their unit.
+//! Computes the replica count that a metric proposes. Pure; values are in milli-units.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ pub struct Sample {
 /// By pod.
 pub type Samples = BTreeMap<String, Sample>;
 
-/// What of a pod bears on whether its figures count.
+/// The pod state that decides whether its metrics count.
 #[derive(Clone, Debug, Default)]
 pub struct PodState {
     pub name: String,
@@ -39,7 +39,7 @@ impl Tolerance {
     }
 }
 
-/// For how long the use of CPU of a pod that just started is not taken at its word.
+/// How long the CPU usage of a newly started pod may be disregarded.
 #[derive(Clone, Copy, Debug)]
 pub struct Starting {
     pub initialization: SignedDuration,
@@ -94,7 +94,7 @@ fn group(pods: &[PodState], samples: &Samples, starting: Option<Starting>, now: 
     groups
 }
 
-/// Whether a pod's use of CPU may still be that of its start.
+/// Whether a pod's CPU usage may still reflect its start-up.
 fn is_starting(pod: &PodState, sample: &Sample, starting: Starting, now: Timestamp) -> bool {
     let (Some(started), Some((ready, since))) = (pod.started, pod.ready) else { return true };
     let since = since.unwrap_or(Timestamp::MIN);
@@ -156,7 +156,7 @@ pub fn per_pod(
     if !with_unready && groups.missing.is_empty() {
         return proposal(if tolerance.covers(ratio) { current } else { ceil(ratio * groups.ready as f64) });
     }
-    // Pods that nothing is known of are taken to use what speaks against scaling.
+    // For pods without metrics, assume the usage that dampens scaling.
     let mut assume = |pod: &String, value: i64| {
         samples.insert(pod.clone(), Sample { value, at: now, window: SignedDuration::ZERO });
     };
@@ -187,7 +187,7 @@ pub fn per_pod(
     proposal(if backwards { current } else { wanted })
 }
 
-/// Replicas for one value that all pods bring about together; `ready` counts those that do.
+/// Replicas for a Value target; `ready` counts the ready pods.
 pub fn for_total(
     usage: i64,
     target: i64,
@@ -206,7 +206,7 @@ pub fn for_total(
     Ok(ceil(ratio * ready as f64))
 }
 
-/// Replicas for one value that is to be shared by the pods, and the share of each.
+/// Replicas for an AverageValue target, and the average per pod.
 pub fn for_shares(usage: i64, target: i64, replicas: i32, tolerance: Tolerance) -> (i32, i64) {
     let ratio = usage as f64 / (target as f64 * f64::from(replicas));
     let wanted = if tolerance.covers(ratio) { replicas } else { ceil(usage as f64 / target as f64) };
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn figures_are_reported() {
+    fn proposals_include_average_and_utilization() {
         let got = run("rr", &[300, 500], percent(50), 2).unwrap();
         assert_eq!(got, Proposal { replicas: 2, average: 400, utilization: Some(40) });
         let got = run("rr", &[300, 500], Target::Average(100), 2).unwrap();
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_computed_is_said() {
+    fn unusable_inputs_are_reported_as_errors() {
         let requests = Target::Utilization { percent: 1, requests: Err("missing request".into()) };
         for (states, used, target, want) in [
             ("", &[][..], percent(1), "no pods returned by selector while calculating replica count"),
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_other_objects() {
+    fn computes_replicas_for_value_and_average_value_targets() {
         for (usage, target, current, ready, want) in [
             (20_000, 10_000, 3, 3, 6),
             (10_500, 10_000, 3, 3, 3),

@@ -7,7 +7,7 @@ use k8s_openapi::api::autoscaling::v2::CrossVersionObjectReference;
 use crate::support::discovery;
 use crate::support::errors::message;
 
-/// Kinds found without asking: group, kind, version and plural.
+/// Kinds resolved without discovery: group, kind, version and plural.
 const KNOWN: [(&str, &str, &str, &str); 8] = [
     ("apps", "Deployment", "v1", "deployments"),
     ("apps", "StatefulSet", "v1", "statefulsets"),
@@ -19,7 +19,7 @@ const KNOWN: [(&str, &str, &str, &str); 8] = [
     ("networking.k8s.io", "Ingress", "v1", "ingresses"),
 ];
 
-/// The resource of a kind; the version is the group's preferred one, whatever the reference says.
+/// The resource of a kind in the group's preferred version, regardless of the version in the reference.
 pub async fn resource(
     kube: &kube::Client,
     reference: &CrossVersionObjectReference,

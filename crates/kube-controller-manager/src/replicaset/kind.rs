@@ -1,4 +1,4 @@
-//! ReplicaSets and ReplicationControllers as one thing.
+//! A common interface for ReplicaSets and ReplicationControllers.
 
 use std::fmt::Debug;
 
@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 
 use crate::support::selectors;
 
-/// What the controller writes of either kind.
+/// The status fields that the controller writes for either kind.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Status {
     pub(crate) replicas: i32,
@@ -38,7 +38,7 @@ pub(crate) trait Replicated:
 {
     /// The source of its events.
     const COMPONENT: &str;
-    const TELLS_TERMINATING: bool;
+    const REPORTS_TERMINATING: bool;
     fn replicas(&self) -> i32;
     fn min_ready_seconds(&self) -> i32;
     fn selector(&self) -> LabelSelector;
@@ -49,7 +49,7 @@ pub(crate) trait Replicated:
 
 impl Replicated for ReplicaSet {
     const COMPONENT: &str = "replicaset-controller";
-    const TELLS_TERMINATING: bool = true;
+    const REPORTS_TERMINATING: bool = true;
 
     fn replicas(&self) -> i32 {
         self.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1)
@@ -95,7 +95,7 @@ impl Replicated for ReplicaSet {
 
 impl Replicated for ReplicationController {
     const COMPONENT: &str = "replication-controller";
-    const TELLS_TERMINATING: bool = false;
+    const REPORTS_TERMINATING: bool = false;
 
     fn replicas(&self) -> i32 {
         self.spec.as_ref().and_then(|s| s.replicas).unwrap_or(1)

@@ -1,4 +1,4 @@
-//! replicaset-controller and replicationcontroller-controller: as many pods as requested.
+//! replicaset-controller and replicationcontroller-controller: maintain the desired number of pods.
 
 mod kind;
 mod plan;
@@ -103,7 +103,7 @@ impl<K: Replicated> Controller<K> {
         }
         match set {
             Some(key) => self.queue.add(key),
-            // Somebody may want to adopt it.
+            // A set may adopt the orphan.
             None if pod.attributes.controller().is_none() && !matches!(delta, Delta::Deleted(_)) => {
                 if let Delta::Updated { old, .. } = delta
                     && old.attributes.labels == pod.attributes.labels
@@ -144,7 +144,7 @@ impl<K: Replicated> Controller<K> {
         if let Some(error) = failure {
             return Err(error.into());
         }
-        // Pods that are ready and not yet available become so by the passing of time alone.
+        // Ready pods become available after `minReadySeconds` without any event.
         let waits = active.iter().filter_map(|p| pods::available_in(p, set.min_ready_seconds(), now));
         Ok(waits.filter(|d| !d.is_zero()).min().map(|d| d + Duration::from_millis(10)))
     }
@@ -167,7 +167,7 @@ impl<K: Replicated> Controller<K> {
                     async move {
                         let made = create_pod(&self.ctx, &self.recorder, regarding, pod).await;
                         match made {
-                            // Nothing can be created here any more, and nothing needs to.
+                            // The namespace is terminating, so no pods can or need to be created.
                             Err(error) if error.is_namespace_terminating() => {
                                 self.expectations.creation_observed(key);
                                 Ok(())

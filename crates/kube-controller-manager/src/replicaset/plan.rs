@@ -1,4 +1,4 @@
-//! What to do for a set, and its new status. Pure.
+//! Computes the pods to create or delete for a set, and its new status. Pure.
 
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::ReplicaSetCondition;
@@ -21,7 +21,7 @@ pub(crate) enum Replicas {
     Delete(Vec<Pod>),
 }
 
-/// `related` gives the active pods of the set's siblings; called only when pods must go.
+/// `related` returns the active pods of the set's siblings; called only when scaling down.
 pub(crate) fn replicas<K: Replicated>(
     set: &K,
     active: &[Pod],
@@ -72,7 +72,7 @@ pub(crate) fn status<K: Replicated>(
         fully_labeled: count(&|p| selectors::matches(&template, p.metadata.labels.as_ref())),
         ready: count(&pods::is_ready),
         available: count(&|p| pods::is_available(p, set.min_ready_seconds(), now)),
-        terminating: K::TELLS_TERMINATING.then_some(terminating as i32),
+        terminating: K::REPORTS_TERMINATING.then_some(terminating as i32),
         observed_generation: set.meta().generation.unwrap_or(0),
         conditions,
     }
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn how_many() {
+    fn creates_and_deletes_pods_to_match_replicas() {
         let active = [pod("a", "1", None), pod("b", "1", Some("2026-01-01T00:00:00Z"))];
         assert_eq!(replicas(&set(2, 0), &active, Vec::new), Replicas::Enough);
         assert_eq!(replicas(&set(5, 0), &active, Vec::new), Replicas::Create(3));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn counts() {
+    fn status_counts_replicas_and_reports_failures() {
         let now: Timestamp = "2026-01-01T00:00:10Z".parse().unwrap();
         let active = [
             pod("a", "1", None),

@@ -1,4 +1,4 @@
-//! Which pods go first when there are too many.
+//! Ranks pods for deletion when scaling down.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -8,14 +8,14 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::support::pods;
 
-/// What the order is decided by.
+/// The sort key of a pod.
 struct Rank<'a> {
     pod: &'a Pod,
     /// Active related pods on the same node.
-    crowd: usize,
+    colocated: usize,
 }
 
-/// The `count` pods to delete, those that are missed least.
+/// The `count` pods whose deletion is least disruptive.
 pub(crate) fn choose(active: &[Pod], related: &[Pod], count: usize) -> Vec<Pod> {
     if count >= active.len() {
         return active.to_vec();
@@ -26,7 +26,7 @@ pub(crate) fn choose(active: &[Pod], related: &[Pod], count: usize) -> Vec<Pod> 
     }
     let mut ranks: Vec<Rank<'_>> = active
         .iter()
-        .map(|pod| Rank { pod, crowd: crowds.get(pods::node_name(pod)).copied().unwrap_or(0) })
+        .map(|pod| Rank { pod, colocated: crowds.get(pods::node_name(pod)).copied().unwrap_or(0) })
         .collect();
     ranks.sort_by(order);
     ranks.into_iter().take(count).map(|r| r.pod.clone()).collect()
@@ -48,7 +48,7 @@ fn order(a: &Rank<'_>, b: &Rank<'_>) -> Ordering {
         .then_with(|| phase_order(a.pod).cmp(&phase_order(b.pod)))
         .then_with(|| pods::is_ready(a.pod).cmp(&pods::is_ready(b.pod)))
         .then_with(|| pods::deletion_cost(a.pod).cmp(&pods::deletion_cost(b.pod)))
-        .then_with(|| b.crowd.cmp(&a.crowd))
+        .then_with(|| b.colocated.cmp(&a.colocated))
         .then_with(|| match both_ready {
             true => younger_first(pods::ready_since(a.pod), pods::ready_since(b.pod)),
             false => Ordering::Equal,
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn least_missed_first() {
+    fn least_disruptive_pods_are_deleted_first() {
         let pod =
             |name: &str, node: &str, phase: &str, ready: Option<&str>, cost: i32, created: &str| -> Pod {
                 serde_json::from_value(json!({
@@ -100,9 +100,10 @@ mod tests {
             pod("pending", "n1", "Pending", None, 0, &t(0)),
             pod("unassigned", "", "Pending", None, 0, &t(0)),
         ];
-        let crowd: Vec<Pod> =
+        let colocated: Vec<Pod> =
             (0..9).map(|i| pod(&format!("r{i}"), "n3", "Running", Some(&t(1)), 0, &t(0))).collect();
-        let names: Vec<String> = choose(&all, &crowd, 6).iter().map(|p| pods::name(p).to_owned()).collect();
+        let names: Vec<String> =
+            choose(&all, &colocated, 6).iter().map(|p| pods::name(p).to_owned()).collect();
         assert_eq!(names, ["unassigned", "pending", "unready", "crowded", "young", "old"]);
     }
 }

@@ -1,5 +1,5 @@
-//! resourceclaim-controller: makes claims from the templates that pods and groups of pods name, and ends reservations,
-//! allocations and claims that no pod needs any more.
+//! resourceclaim-controller: creates ResourceClaims from the templates that pods and PodGroups reference, and
+//! removes reservations, allocations and claims that no pod needs.
 
 mod template;
 
@@ -37,7 +37,7 @@ struct Controller {
     pods: Informer<Pod>,
     claims: Informer<ResourceClaim>,
     templates: Informer<ResourceClaimTemplate>,
-    /// Where the API server has them.
+    /// `None` if the API server does not serve them.
     groups: Option<Informer<PodGroup>>,
     recorder: EventRecorder,
 }
@@ -99,7 +99,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.claims.subscribe(move |delta| {
         match delta {
             Delta::Deleted(claim) => {
-                // One that a group still needs is made anew.
+                // A claim that a group still needs is recreated.
                 if let Some(owner) = claim.attributes.controller().filter(|owner| &*owner.kind == "PodGroup")
                 {
                     q.add(Key::Group(object_key(claim.namespace(), &owner.name)));
@@ -186,15 +186,15 @@ fn claim_of_group<'a>(group: &'a PodGroup, entry: &'a PodGroupResourceClaim) -> 
 
 /// What to apply where a status lists claims: those `made` now and what is `known` of others.
 fn statuses(made: Vec<(&str, String)>, known: Vec<Value>) -> Vec<Value> {
-    // What an applied list leaves out is removed.
+    // Server-side apply removes entries that the list omits.
     let others = known.into_iter().filter(|status| !made.iter().any(|(entry, _)| status["name"] == *entry));
     let others: Vec<Value> = others.collect();
     let made = made.iter().map(|(entry, claim)| json!({"name": entry, "resourceClaimName": claim}));
     made.chain(others).collect()
 }
 
-/// A claim without the reservations of pods that are gone; none when there is nothing to change. Without any, the
-/// allocation ends as well, where it is this controller's to end.
+/// The claim without the reservations of deleted pods; `None` if nothing changes. With no reservation left, it is
+/// also deallocated if this controller is responsible for that.
 fn released(claim: &ResourceClaim, remaining: Vec<ResourceClaimConsumerReference>) -> Option<ResourceClaim> {
     let ours = claim.metadata.finalizers.iter().flatten().any(|f| f == FINALIZER);
     let deleted = claim.metadata.deletion_timestamp.is_some();
@@ -217,7 +217,7 @@ impl Controller {
         self.ctx.client.namespaced(namespace)
     }
 
-    /// Makes the claims that a pod waits for, and reserves those of a pod that was bound without the scheduler.
+    /// Creates the claims that a pod waits for, and reserves those of a pod that was bound without the scheduler.
     async fn sync_pod(&self, key: &str) -> anyhow::Result<()> {
         let Some(pod) = self.pods.get_key_typed(key).filter(|pod| !pods::is_deleting(pod)) else {
             return Ok(());
@@ -226,7 +226,7 @@ impl Controller {
         let group = match (&self.groups, claims::group_of(&pod)) {
             (Some(groups), Some(name)) => match groups.get_typed(namespace, name) {
                 Some(group) => Some(group),
-                // Whose claims the pod's are shows with its group.
+                // The pod's group is needed to determine who owns its claims.
                 None => return Ok(()),
             },
             _ => None,
@@ -269,7 +269,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Makes the claims that the pods of a group share.
+    /// Creates the claims that the pods of a group share.
     async fn sync_group(&self, key: &str) -> anyhow::Result<()> {
         let group = self.groups.as_ref().and_then(|groups| groups.get_key_typed(key));
         let Some(group) = group.filter(|group| group.metadata.deletion_timestamp.is_none()) else {
@@ -357,12 +357,12 @@ impl Controller {
         if self.claims.get_typed(namespace, name).is_some_and(|claim| fits(&claim)) {
             return Ok(true);
         }
-        // The informer may not have heard of it yet; a second one would be its owner's for good.
+        // The informer cache may be stale, and a duplicate claim would last as long as its owner.
         let claim = self.api(namespace).get_opt(name).await?;
         Ok(claim.is_some_and(|claim| fits(&claim)))
     }
 
-    /// The claim that was made for an entry of its owner before that one's status could be written.
+    /// A claim that was created for an entry but is not recorded in its owner's status yet.
     fn made(&self, owner: &OwnerReference, entry: &str) -> Option<String> {
         let owned = self.claims.by_owner(&owner.uid);
         let mut owned = owned.iter().filter_map(|claim| self.claims.decode(claim));
@@ -388,7 +388,7 @@ impl Controller {
         Ok(created.context("create ResourceClaim ")?.metadata.name)
     }
 
-    /// Those for whom a claim is reserved and who may still use it.
+    /// The consumers in `reservedFor` that may still use the claim.
     async fn remaining(
         &self,
         namespace: &str,
@@ -430,7 +430,7 @@ impl Controller {
         Ok(group.is_some_and(|group| group.metadata.uid.as_ref() == Some(&consumer.uid)))
     }
 
-    /// Ends what nobody uses: reservations, the allocation, and a claim whose pod is done.
+    /// Removes unused reservations and allocations, and deletes a claim whose pod is done.
     async fn sync_claim(&self, key: &str) -> anyhow::Result<()> {
         let Some(mut claim) = self.claims.get_key_typed(key) else { return Ok(()) };
         let (namespace, name) = key.split_once('/').unwrap_or_default();
@@ -458,7 +458,7 @@ impl Controller {
         }
         let mut owners = claim.metadata.owner_references.iter().flatten();
         let owner = owners.find(|o| o.controller == Some(true) && o.api_version == "v1" && o.kind == "Pod");
-        // What belongs to pods that are gone is the garbage collector's.
+        // Claims of deleted pods are left to the garbage collector.
         if let Some(owner) = owner
             && let Some(pod) = self.pods.get_typed(namespace, &owner.name)
             && (pods::uid(&pod) != owner.uid || is_done(&pod))

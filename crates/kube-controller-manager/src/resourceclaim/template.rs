@@ -1,4 +1,4 @@
-//! Claims as their templates have them, for a pod or for a group of pods that share them.
+//! Builds claims from templates, for a pod or a PodGroup.
 
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimTemplate};
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_made_as_their_template_says() {
+    fn claims_are_built_from_their_template() {
         let template: ResourceClaimTemplate = serde_json::from_value(json!({
             "metadata": {"name": "t"}, "spec": {"metadata": {"labels": {"a": "b"}, "annotations": {"c": "d"}},
             "spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "x"}}]}}}}))
@@ -87,7 +87,7 @@ mod tests {
         assert!(is_of_entry(&claim, &owner, "gpu") && !is_of_entry(&claim, &owner, "other"));
         assert!(claims::is_made_for(&claim, &pod("web")));
         assert_eq!(claim.spec, template.spec.spec);
-        // Both names keep their share.
+        // Truncate both names proportionally.
         let long = claim_from(&template, pod_as_owner(&pod(&"p".repeat(60))), &"g".repeat(60));
         let want = format!("{}-{}", "p".repeat(28), "g".repeat(28));
         assert_eq!(long.metadata.generate_name, Some(want));

@@ -1,4 +1,4 @@
-//! statefulset-controller: pods with names, claims and an order.
+//! statefulset-controller: manages ordered pods with stable names and volume claims.
 
 mod plan;
 
@@ -170,7 +170,7 @@ impl Controller {
                 self.recorder.normal(&reference(set), "SuccessfulCreate", text);
                 Ok(())
             }
-            // Seen by the informer in a moment.
+            // The informer will observe it shortly.
             Err(error) if error.is_already_exists() || error.is_namespace_terminating() => Ok(()),
             Err(error) => {
                 let text = format!(

@@ -1,4 +1,4 @@
-//! What a stateful set does next. Pure.
+//! Plans the next steps for a StatefulSet. Pure.
 //!
 //! Ordered sets take one step at a time and wait for it; parallel ones take all steps that are due.
 
@@ -18,7 +18,7 @@ use crate::support::revisions::POD_REVISION;
 
 const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
 const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
-/// Pods made in one go.
+/// Maximum number of pods created per sync.
 const BURST: usize = 500;
 
 /// A revision by name, with its template.
@@ -175,7 +175,7 @@ pub(super) fn plan(
     Plan { steps, status }
 }
 
-/// The pods of a set by their place in it. Those that are missing are not listed: a set may ask for two billion.
+/// The pods of a set by ordinal. Missing pods are not listed, because `replicas` may be two billion.
 struct Replicas<'a> {
     wanted: i32,
     present: BTreeMap<i32, &'a Pod>,
@@ -196,8 +196,8 @@ impl View<'_> {
         self.is_available(pod) && !pods::is_deleting(pod)
     }
 
-    /// Makes what is missing, at most as many as there is `room` for; the rest follows when the set is looked at again.
-    /// Returns whether the set must wait before anything else happens.
+    /// Creates up to `room` missing pods; the rest follow in the next sync. Returns whether the set must wait
+    /// before any other step.
     fn fill(
         &self,
         replicas: &Replicas<'_>,
@@ -212,7 +212,7 @@ impl View<'_> {
             next += 1;
             let Some(pod) = replicas.present.get(&i) else {
                 if room == 0 {
-                    // Only those that are there matter any more.
+                    // Only existing pods matter from here on.
                     match replicas.present.range(i..).next() {
                         Some((present, _)) => next = *present,
                         None => return blocked,
@@ -246,7 +246,7 @@ impl View<'_> {
         blocked
     }
 
-    /// Deletes what is too many, highest ordinal first.
+    /// Deletes surplus pods, highest ordinal first.
     fn shrink(&self, replicas: &Replicas<'_>, condemned: &[(i32, &Pod)], steps: &mut Vec<Step>) -> bool {
         let lowest_condemned = condemned.iter().rev().map(|(_, p)| *p);
         let first_unhealthy =
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn huge_sets_are_filled_bit_by_bit() {
+    fn huge_sets_are_created_in_batches() {
         for policy in ["Parallel", "OrderedReady"] {
             let set = set(
                 i32::MAX,
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn partitions_and_on_delete() {
+    fn updates_respect_partition_and_on_delete() {
         let split =
             set(3, json!({"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": {"partition": 2}}}));
         assert_eq!(run(&split, "0:1:r 1:1:r 2:1:r").0, "-w-2");

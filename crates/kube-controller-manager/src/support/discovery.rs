@@ -22,7 +22,7 @@ impl Discovered {
     }
 }
 
-/// What was found, and the groups that did not answer.
+/// The discovered resources, and the groups whose discovery failed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Discovery {
     pub(crate) resources: Vec<Discovered>,
@@ -77,7 +77,7 @@ struct Kind {
     kind: String,
 }
 
-/// Asks for aggregated discovery. Each resource comes once, in the first version its group lists it in.
+/// Fetches aggregated discovery. Each resource appears once, in the first version that its group lists it in.
 pub(crate) async fn discover(kube: &kube::Client) -> anyhow::Result<Discovery> {
     let mut found = Discovery::default();
     for path in ["/api", "/apis"] {

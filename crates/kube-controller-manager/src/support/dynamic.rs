@@ -35,7 +35,7 @@ pub(crate) async fn get(
     Ok(kube.request::<Partial>(request).await.ignore_not_found()?.map(|p| p.metadata))
 }
 
-/// Deletes an object if it is still the one meant; one that is gone is fine.
+/// Deletes an object with a precondition on its identity; NotFound is ignored.
 pub(crate) async fn delete(
     kube: &kube::Client,
     resource: &Resource,
@@ -54,7 +54,7 @@ pub(crate) async fn delete(
     Ok(())
 }
 
-/// Merges `patch` into an object; one that is gone is fine.
+/// Applies a merge patch; NotFound is ignored.
 pub(crate) async fn merge(
     kube: &kube::Client,
     resource: &Resource,

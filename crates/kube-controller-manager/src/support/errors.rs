@@ -1,4 +1,4 @@
-//! What an API error means to a controller.
+//! Classifies API errors.
 
 pub(crate) trait ApiError {
     fn code(&self) -> u16;
@@ -13,7 +13,7 @@ pub(crate) trait ApiError {
 
     fn is_already_exists(&self) -> bool;
 
-    /// The namespace is going away: creating in it is pointless.
+    /// The namespace is terminating, so nothing can be created in it.
     fn is_namespace_terminating(&self) -> bool;
 }
 

@@ -1,4 +1,4 @@
-//! What the controllers that evict pods because of taints measure.
+//! Metrics of the taint eviction controllers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,7 +46,7 @@ impl Evictions {
         }
     }
 
-    /// A pod was deleted, this long after it had to go.
+    /// Records a pod deletion and its delay after the eviction was due.
     pub(crate) fn deleted(&self, delay: Duration) {
         self.deletions.inc(&[]);
         self.delay.took(&[], delay);

@@ -1,4 +1,5 @@
-//! What a controller has requested and its informers do not show yet. Acting again before would act twice.
+//! Expectations: creations and deletions that the informers have not observed yet. Syncing before they do would
+//! repeat them.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn met_once_everything_was_seen() {
+    fn satisfied_once_all_changes_are_observed() {
         let e = Expectations::default();
         assert!(e.satisfied("a"));
         e.expect_creations("a", 2);

@@ -1,4 +1,4 @@
-//! What several controllers share.
+//! Code shared by several controllers.
 
 pub(crate) mod discovery;
 pub(crate) mod dynamic;

@@ -1,4 +1,4 @@
-//! Which objects a controller owns: its own by reference, orphans to adopt, strangers to release.
+//! Controller references: finds owned objects, adopts orphans and releases objects that no longer match.
 
 use std::sync::Arc;
 
@@ -71,7 +71,7 @@ impl Owner {
     }
 }
 
-/// What to do about the candidates.
+/// The candidates to keep, adopt and release.
 #[derive(Debug, Default)]
 pub(crate) struct Claims {
     pub(crate) owned: Vec<Arc<Encoded>>,
@@ -79,7 +79,7 @@ pub(crate) struct Claims {
     pub(crate) release: Vec<Arc<Encoded>>,
 }
 
-/// Sorts objects by whether `owner` owns, adopts or releases them; all others are nobody's business.
+/// Sorts objects by whether `owner` owns, adopts or releases them; all others are ignored.
 pub(crate) fn claims(owner: &Owner, selector: &LabelSelector, candidates: Vec<Arc<Encoded>>) -> Claims {
     let mut claims = Claims::default();
     for object in candidates {
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn who_owns_what() {
+    fn objects_are_kept_adopted_or_released() {
         let selector = LabelSelector::parse("app=a").unwrap();
         // (label, controller, object deleting, owner deleting) -> (owned, adopted, released)
         for (label, controller, deleting, owner_deleting, want) in [

@@ -1,4 +1,4 @@
-//! Making and deleting pods for a controller, with the events about it.
+//! Creates and deletes pods for a controller and records the events.
 
 use std::future::Future;
 
@@ -78,8 +78,8 @@ pub(crate) async fn delete_pod(
     }
 }
 
-/// Runs `count` calls in batches that double for as long as all succeed, so that what fails for all fails once.
-/// Returns how many succeeded, and the first error.
+/// Runs `count` calls in batches that double while all succeed, so that a systematic error costs only one call.
+/// Returns the number of successes and the first error.
 pub(crate) async fn slow_start<F, Fut, E>(count: usize, call: F) -> (usize, Option<E>)
 where
     F: Fn(usize) -> Fut,

@@ -1,4 +1,4 @@
-//! Questions about pods.
+//! Pod predicates and helpers.
 
 use std::time::Duration;
 
@@ -31,18 +31,18 @@ pub(crate) fn is_terminal(pod: &Pod) -> bool {
     matches!(phase(pod), "Succeeded" | "Failed")
 }
 
-/// Pods of one owner that may wait for a node. More would only fill the memory of the server that keeps them: an owner
-/// may ask for two billion.
+/// Maximum number of unscheduled pods per owner. More would only fill the API server's memory: `replicas` may be
+/// two billion.
 const WAITING_MAX: usize = 5000;
 
-/// How many more pods an owner may have made, given those it has. More are made as these find a node.
+/// How many more pods may be created for an owner, given its existing ones. More follow as these are scheduled.
 pub(crate) fn room_to_wait(pods: &[Pod]) -> usize {
     let waits = |p: &&Pod| matches!(phase(p), "" | "Pending") && !is_deleting(p) && node_name(p).is_empty();
     let waiting = pods.iter().filter(waits).count();
     WAITING_MAX.saturating_sub(waiting)
 }
 
-/// Neither finished nor going away.
+/// Neither finished nor terminating.
 pub(crate) fn is_active(pod: &Pod) -> bool {
     !is_terminal(pod) && !is_deleting(pod)
 }

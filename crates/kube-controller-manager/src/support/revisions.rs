@@ -44,14 +44,14 @@ pub(crate) struct History {
     /// Oldest first, the present one included.
     pub(crate) all: Vec<ControllerRevision>,
     pub(crate) update: ControllerRevision,
-    /// A new name was needed because another template hashes the same.
+    /// Hash collisions with other templates, each of which forced a new name.
     pub(crate) collisions: Option<i32>,
 }
 
-/// What a set's present revision is made of.
+/// The inputs of a set's current revision.
 #[derive(Clone, Copy)]
 pub(crate) struct Source<'a> {
-    /// Those of the set: they say why it was changed (`kubernetes.io/change-cause`).
+    /// The set's annotations, which include `kubernetes.io/change-cause`.
     pub(crate) annotations: Option<&'a BTreeMap<String, String>>,
     pub(crate) template: &'a PodTemplateSpec,
     /// The label that holds a revision's hash.
@@ -116,9 +116,9 @@ where
         let hash = hash(template, collisions);
         let revision = source.revision(owner, &hash, newest + 1);
         match api.create(&PostParams::default(), &revision).await {
-            Ok(made) => {
-                all.push(made.clone());
-                return Ok(History { all, update: made, collisions });
+            Ok(created) => {
+                all.push(created.clone());
+                return Ok(History { all, update: created, collisions });
             }
             Err(error) if error.is_already_exists() => {
                 let taken = api.get(name(&revision)).await?;
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_revision_says() {
+    fn revisions_carry_hash_labels_and_change_cause() {
         let set: DaemonSet = serde_json::from_value(json!({
             "metadata": {"name": "d", "namespace": "n", "uid": "u",
                 "annotations": {"kubernetes.io/change-cause": "apply"}},
@@ -176,11 +176,11 @@ mod tests {
             hash_label: POD_REVISION,
         };
         let revision = source.revision(&Owner::of(&set), "5f", 3);
-        let said = serde_json::to_value(&revision).unwrap();
-        assert_eq!(said["metadata"]["name"], "d-5f");
-        assert_eq!(said["metadata"]["labels"], json!({"a": "b", "controller-revision-hash": "5f"}));
-        assert_eq!(said["metadata"]["annotations"], json!({"kubernetes.io/change-cause": "apply"}));
-        assert_eq!(said["revision"], 3);
-        assert_eq!(said["data"]["spec"]["template"]["$patch"], "replace");
+        let encoded = serde_json::to_value(&revision).unwrap();
+        assert_eq!(encoded["metadata"]["name"], "d-5f");
+        assert_eq!(encoded["metadata"]["labels"], json!({"a": "b", "controller-revision-hash": "5f"}));
+        assert_eq!(encoded["metadata"]["annotations"], json!({"kubernetes.io/change-cause": "apply"}));
+        assert_eq!(encoded["revision"], 3);
+        assert_eq!(encoded["data"]["spec"]["template"]["$patch"], "replace");
     }
 }

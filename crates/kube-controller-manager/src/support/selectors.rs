@@ -1,4 +1,4 @@
-//! Typed selectors as the apimachinery ones.
+//! Converts typed label selectors to those of apimachinery.
 
 use std::collections::BTreeMap;
 

@@ -71,7 +71,7 @@ impl ServiceSelectors {
     }
 }
 
-/// The selector by which a service finds its pods, if it looks for any.
+/// The service's pod selector, if it has one.
 pub(crate) fn selector(spec: &ServiceSpec) -> Option<LabelSelector> {
     if spec.type_.as_deref() == Some("ExternalName") {
         return None;
@@ -84,7 +84,7 @@ pub(crate) fn has_address(spec: &ServiceSpec) -> bool {
     spec.cluster_ip.as_deref().is_some_and(|ip| !ip.is_empty() && ip != "None")
 }
 
-/// What an endpoint needs of its pod; everything else of the pod is skipped.
+/// The pod fields that endpoints need; the rest is not decoded.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct PodView {
@@ -191,7 +191,7 @@ impl PodView {
         (!s.hostname.is_empty() && s.subdomain == service).then_some(s.hostname.as_str())
     }
 
-    /// The port number a service port means on this pod.
+    /// Resolves a service port's target port on this pod.
     pub(crate) fn port(&self, port: &ServicePort) -> Option<i32> {
         match &port.target_port {
             Some(IntOrString::Int(0)) | None => Some(port.port),
