@@ -246,16 +246,16 @@ impl Evaluator<'_> {
     ) -> Result<(i32, MetricValueStatus), String> {
         let name = &metric.name;
         let selector = metrics::text(metric.selector.as_ref());
-        let fetch_metrics = metrics::pods(&self.kube, self.namespace, self.selector, name, &selector)
+        let pod_samples = metrics::pods(&self.kube, self.namespace, self.selector, name, &selector)
             .await
             .map_err(|e| format!("unable to get metric {name}: {e}"))?;
         let target = wanted.average_value.as_ref().map_or(0, milli);
-        let found = self.per_pod(fetch_metrics, Target::Average(target), "")?;
+        let found = self.per_pod(pod_samples, Target::Average(target), "")?;
         let average = quantity(found.average, Format::DecimalSi);
         Ok((found.replicas, MetricValueStatus { average_value: Some(average), ..Default::default() }))
     }
 
-    fn per_pod(&self, fetch_metrics: Samples, target: Target, resource: &str) -> Result<Proposal, String> {
+    fn per_pod(&self, pod_samples: Samples, target: Target, resource: &str) -> Result<Proposal, String> {
         let pods: Vec<PodState> = self.pods.iter().map(state).collect();
         let starting = Starting {
             initialization: signed(self.settings.cpu_initialization_period),
@@ -263,7 +263,7 @@ impl Evaluator<'_> {
         };
         let current = self.scale.spec.as_ref().and_then(|s| s.replicas).unwrap_or(0);
         let starting = Some(starting).filter(|_| resource == "cpu");
-        replicas::per_pod(&pods, fetch_metrics, &target, current, self.tolerance(), starting, self.now)
+        replicas::per_pod(&pods, pod_samples, &target, current, self.tolerance(), starting, self.now)
     }
 
     /// Evaluates a workload-wide metric against a Value or AverageValue target.
