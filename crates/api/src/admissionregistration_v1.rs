@@ -304,14 +304,14 @@ fn rule(errors: &mut Errors, rule: &Value, path: &Path<'_>) {
             &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"],
         );
     }
-    for (member, said) in [("apiGroups", "API groups"), ("apiVersions", "API versions")] {
+    for (member, noun) in [("apiGroups", "API groups"), ("apiVersions", "API versions")] {
         let list = rule.list(member);
         let at = path.child(member);
         if list.is_empty() {
             errors.required(&at, "");
         }
         if all(list) {
-            errors.invalid(&at, list.to_vec(), format!("if '*' is present, must not specify other {said}"));
+            errors.invalid(&at, list.to_vec(), format!("if '*' is present, must not specify other {noun}"));
         }
         if member == "apiVersions" {
             for (i, version) in list.iter().enumerate() {

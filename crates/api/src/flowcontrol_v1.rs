@@ -178,9 +178,10 @@ fn policy_rule(errors: &mut Errors, rule: &Value, path: &Path<'_>) {
             let names = one.list("namespaces");
             for (j, name) in names.iter().enumerate().filter(|_| names.iter().all(|name| name != "*")) {
                 let name = name.as_str().unwrap_or_default();
-                for said in check::dns1123_label(name) {
-                    let said = format!("each member of this list must be '*' or a DNS-1123 label; {said}");
-                    errors.invalid(&list.index(j), name, said);
+                for detail in check::dns1123_label(name) {
+                    let detail =
+                        format!("each member of this list must be '*' or a DNS-1123 label; {detail}");
+                    errors.invalid(&list.index(j), name, detail);
                 }
             }
         }
@@ -199,7 +200,7 @@ fn policy_rule(errors: &mut Errors, rule: &Value, path: &Path<'_>) {
         );
         for (j, url) in one.list("nonResourceURLs").iter().enumerate() {
             let text = url.as_str().unwrap_or_default();
-            let said = if text.is_empty() {
+            let detail = if text.is_empty() {
                 "must not be empty"
             } else if text == "*" || text == "/" {
                 continue;
@@ -214,13 +215,13 @@ fn policy_rule(errors: &mut Errors, rule: &Value, path: &Path<'_>) {
             } else {
                 continue;
             };
-            errors.invalid(&path.child("nonResourceURLs").index(j), text, said);
+            errors.invalid(&path.child("nonResourceURLs").index(j), text, detail);
         }
     }
 }
 
 /// A list that says something; `*` stands alone.
-fn members(errors: &mut Errors, holder: &Value, name: &str, empty: &str, said: &str, path: &Path<'_>) {
+fn members(errors: &mut Errors, holder: &Value, name: &str, empty: &str, detail: &str, path: &Path<'_>) {
     let list = holder.list(name);
     if list.is_empty() {
         errors.required(&path.child(name), empty);
@@ -228,7 +229,7 @@ fn members(errors: &mut Errors, holder: &Value, name: &str, empty: &str, said: &
         errors.invalid(
             &path.child(name),
             list.to_vec(),
-            format!("if '*' is present, must not specify other {said}"),
+            format!("if '*' is present, must not specify other {detail}"),
         );
     }
 }

@@ -330,13 +330,13 @@ pub fn conditions(errors: &mut Errors, conditions: &[Value], path: &Path<'_>) {
             && !reason.ends_with([',', ':']))
         {
             let pattern = "[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?";
-            let said = format!(
+            let detail = format!(
                 "a condition reason must start with alphabetic character, optionally followed by a string of \
                  alphanumeric characters or '_,:', and must end with an alphanumeric character or '_' (e.g. 'my_name',  \
                  or 'MY_NAME',  or 'MyName',  or 'ReasonA,ReasonB',  or 'ReasonA:ReasonB', regex used for validation \
                  is '{pattern}')"
             );
-            errors.invalid(&path.child("reason"), reason, said);
+            errors.invalid(&path.child("reason"), reason, detail);
         } else if reason.len() > 1024 {
             errors.too_long(&path.child("reason"), 1024);
         }

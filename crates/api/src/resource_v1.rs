@@ -426,26 +426,26 @@ fn set(
 
 /// Where a slice or a device is: which of the ways to say so are used.
 fn place(errors: &mut Errors, holder: &Value, empty: &str, path: &Path<'_>) -> Vec<&'static str> {
-    let mut said = vec![];
+    let mut set_fields = vec![];
     if holder.has("nodeName") {
         let (name, path) = (holder.text("nodeName"), path.child("nodeName"));
         if name.is_empty() {
             errors.invalid(&path, name, empty);
         } else {
-            said.push("`nodeName`");
+            set_fields.push("`nodeName`");
             errors.invalid_each(&path, name, check::dns1123_subdomain(name));
         }
     }
     if holder.has("nodeSelector") {
-        said.push("`nodeSelector`");
+        set_fields.push("`nodeSelector`");
         scheduling::node_selector(errors, holder.at("nodeSelector"), &path.child("nodeSelector"));
     }
     if holder.flag("allNodes") {
-        said.push("`allNodes`");
+        set_fields.push("`allNodes`");
     } else if holder.has("allNodes") {
         errors.invalid(&path.child("allNodes"), false, "must be either unset or set to true");
     }
-    said
+    set_fields
 }
 
 /// A name, or a domain and a name.

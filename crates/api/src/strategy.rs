@@ -392,7 +392,7 @@ impl Rules {
         self.field_labels
             .labels
             .iter()
-            .find(|(said, _)| *said == label)
+            .find(|(external, _)| *external == label)
             .map(|(_, stored)| *stored)
             .ok_or_else(|| (self.field_labels.error)(group_version, label))
     }

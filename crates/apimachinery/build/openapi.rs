@@ -77,12 +77,12 @@ pub fn generate(table: &str) -> Vec<u8> {
     for row in table.lines() {
         let row: Vec<&str> = row.split('\t').collect();
         let column = |i: usize| row.get(i).copied().unwrap_or("");
-        let said = types.entry(row[0].to_owned()).or_default().entry(row[1].to_owned()).or_default();
+        let field_facts = types.entry(row[0].to_owned()).or_default().entry(row[1].to_owned()).or_default();
         if !column(2).is_empty() {
-            said["e"] = column(2).split(',').collect();
+            field_facts["e"] = column(2).split(',').collect();
         }
         if !column(3).is_empty() {
-            said[if row[1].is_empty() { "u" } else { "z" }] =
+            field_facts[if row[1].is_empty() { "u" } else { "z" }] =
                 serde_json::from_str(column(3)).unwrap_or_else(|e| panic!("{row:?}: {e}"));
         }
     }

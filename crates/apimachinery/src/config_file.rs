@@ -158,7 +158,7 @@ impl File {
             }
             Err(error) => {
                 let steps = error_steps(&track.path());
-                Err(self.problem(&steps, said(&error.to_string())))
+                Err(self.problem(&steps, redact_value(&error.to_string())))
             }
         }
     }
@@ -246,7 +246,7 @@ fn error_steps(path: &serde_path_to_error::Path) -> Vec<Step> {
 }
 
 /// An error of decoding without the value that was found: that may be a secret.
-fn said(error: &str) -> String {
+fn redact_value(error: &str) -> String {
     let words = |text: &str| -> String {
         let text = text.trim();
         match text {

@@ -158,7 +158,7 @@ mod tests {
             assert_eq!(parse_nanos(text), Some(nanos), "{text}");
             assert_eq!(format_nanos(nanos), printed);
         }
-        for (bad, said) in [
+        for (bad, message) in [
             ("", "invalid duration \"\""),
             ("-", "invalid duration \"-\""),
             ("s", "invalid duration \"s\""),
@@ -167,7 +167,7 @@ mod tests {
             ("1d", "unknown unit \"d\" in duration \"1d\""),
             ("9999999h", "invalid duration \"9999999h\""),
         ] {
-            assert_eq!(read(bad), Err(format!("time: {said}")));
+            assert_eq!(read(bad), Err(format!("time: {message}")));
         }
     }
 

@@ -98,7 +98,7 @@ impl Clone for Message {
 
 impl Drop for Message {
     fn drop(&mut self) {
-        Message::give_back(self.0.get_mut());
+        Message::release(self.0.get_mut());
     }
 }
 
@@ -133,16 +133,16 @@ impl Message {
             kept.used = false;
             return true;
         }
-        Message::give_back(&mut kept);
+        Message::release(&mut kept);
         false
     }
 
     /// Gives the memory back; whoever asks next makes the message anew.
     pub fn forget(&self) {
-        Message::give_back(&mut self.0.lock());
+        Message::release(&mut self.0.lock());
     }
 
-    fn give_back(kept: &mut Option<Box<Kept>>) {
+    fn release(kept: &mut Option<Box<Kept>>) {
         if let Some(kept) = kept.take() {
             MESSAGES_BYTES.fetch_sub(kept.bytes.len(), Ordering::Relaxed);
         }

@@ -7,12 +7,12 @@ use crate::status::quote;
 
 /// Removes unknown fields; answers `unknown field "path"` for each, up to a hundred.
 pub fn prune(value: &mut Value, schema: &Schema) -> Vec<String> {
-    let mut complaints = vec![];
-    walk(value, schema, &mut String::new(), &mut complaints);
-    complaints
+    let mut warnings = vec![];
+    walk(value, schema, &mut String::new(), &mut warnings);
+    warnings
 }
 
-fn walk(value: &mut Value, schema: &Schema, path: &mut String, complaints: &mut Vec<String>) {
+fn walk(value: &mut Value, schema: &Schema, path: &mut String, warnings: &mut Vec<String>) {
     let length = path.len();
     let enter = |path: &mut String, name: &str| {
         if !path.is_empty() {
@@ -25,13 +25,13 @@ fn walk(value: &mut Value, schema: &Schema, path: &mut String, complaints: &mut 
             enter(path, name);
             let keep = match schema.field(name) {
                 Some(field) => {
-                    walk(member, &field.schema, path, complaints);
+                    walk(member, &field.schema, path, warnings);
                     true
                 }
                 None if schema.preserves_unknown() => true,
                 None => {
-                    if complaints.len() < 100 {
-                        complaints.push(format!("unknown field {}", quote(path)));
+                    if warnings.len() < 100 {
+                        warnings.push(format!("unknown field {}", quote(path)));
                     }
                     false
                 }
@@ -42,14 +42,14 @@ fn walk(value: &mut Value, schema: &Schema, path: &mut String, complaints: &mut 
         (Kind::Map(values), Value::Object(object)) => {
             for (name, member) in object {
                 enter(path, name);
-                walk(member, values, path, complaints);
+                walk(member, values, path, warnings);
                 path.truncate(length);
             }
         }
         (Kind::List(items, _), Value::Array(list)) => {
             for (i, item) in list.iter_mut().enumerate() {
                 path.push_str(&format!("[{i}]"));
-                walk(item, items, path, complaints);
+                walk(item, items, path, warnings);
                 path.truncate(length);
             }
         }
@@ -156,8 +156,8 @@ mod tests {
                 "items": {"type": "array", "items": {"type": "object", "properties": {"a": {"type": "string"}}}}}}}}));
         let mut value = json!({"apiVersion": "a/v1", "kind": "A", "metadata": {"name": "x"}, "extra": 1,
             "spec": {"free": {"x": 1}, "items": [{"a": "b", "c": 1}]}});
-        let complaints = prune(&mut value, &schema);
-        assert_eq!(complaints, [r#"unknown field "extra""#, r#"unknown field "spec.items[0].c""#]);
+        let warnings = prune(&mut value, &schema);
+        assert_eq!(warnings, [r#"unknown field "extra""#, r#"unknown field "spec.items[0].c""#]);
         assert_eq!(
             value,
             json!({"apiVersion": "a/v1", "kind": "A", "metadata": {"name": "x"},

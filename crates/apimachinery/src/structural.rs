@@ -346,7 +346,7 @@ impl Validator {
             schema.check(value, path, None, &mut inner);
             inner
         };
-        let said =
+        let composite_error =
             |text: &str| FieldError::invalid(path, value.clone(), format!("{} {text}", quote(&shown(path))));
         for schema in &self.all_of {
             errors.extend(passes(schema));
@@ -354,7 +354,7 @@ impl Validator {
         if !self.any_of.is_empty() {
             let tries: Vec<Vec<FieldError>> = self.any_of.iter().map(passes).collect();
             if !tries.iter().any(Vec::is_empty) {
-                errors.push(said("must validate at least one schema (anyOf)"));
+                errors.push(composite_error("must validate at least one schema (anyOf)"));
                 errors.extend(tries.into_iter().min_by_key(Vec::len).unwrap_or_default());
             }
         }
@@ -363,10 +363,12 @@ impl Validator {
             match tries.iter().filter(|t| t.is_empty()).count() {
                 1 => {}
                 0 => {
-                    errors.push(said("must validate one and only one schema (oneOf). Found none valid"));
+                    errors.push(composite_error(
+                        "must validate one and only one schema (oneOf). Found none valid",
+                    ));
                     errors.extend(tries.into_iter().min_by_key(Vec::len).unwrap_or_default());
                 }
-                n => errors.push(said(&format!(
+                n => errors.push(composite_error(&format!(
                     "must validate one and only one schema (oneOf). Found {n} valid alternatives"
                 ))),
             }
@@ -374,7 +376,7 @@ impl Validator {
         if let Some(not) = &self.not
             && passes(not).is_empty()
         {
-            errors.push(said("must not validate the schema (not)"));
+            errors.push(composite_error("must not validate the schema (not)"));
         }
     }
 }

@@ -68,7 +68,7 @@ fn since(then: Timestamp, now: Timestamp) -> Duration {
 }
 
 impl Correlator {
-    pub fn judge(&mut self, occurrence: &Occurrence, now: Timestamp) -> Verdict {
+    pub fn correlate(&mut self, occurrence: &Occurrence, now: Timestamp) -> Verdict {
         self.forget_old(now);
         let tokens =
             self.tokens.entry(occurrence.object.clone()).or_insert(Tokens { left: SPAM_BURST, at: now });
@@ -174,11 +174,14 @@ mod tests {
     fn counts_equal_events() {
         let (mut c, now) = (Correlator::default(), Timestamp::UNIX_EPOCH);
         let o = occurrence("a", "m");
-        assert_eq!(c.judge(&o, now), Verdict::Create { message: "m".into() });
+        assert_eq!(c.correlate(&o, now), Verdict::Create { message: "m".into() });
         c.created(&o, "m", "a.1".into(), now);
-        assert_eq!(c.judge(&o, now), Verdict::Count { name: "a.1".into(), count: 2, message: "m".into() });
+        assert_eq!(
+            c.correlate(&o, now),
+            Verdict::Count { name: "a.1".into(), count: 2, message: "m".into() }
+        );
         c.lost(&o, "m");
-        assert_eq!(c.judge(&o, now), Verdict::Create { message: "m".into() });
+        assert_eq!(c.correlate(&o, now), Verdict::Create { message: "m".into() });
     }
 
     #[test]
@@ -186,13 +189,13 @@ mod tests {
         let (mut c, now) = (Correlator::default(), Timestamp::UNIX_EPOCH);
         for i in 0..AGGREGATE_AFTER {
             let o = occurrence("a", &i.to_string());
-            assert!(matches!(c.judge(&o, now), Verdict::Create { .. }));
+            assert!(matches!(c.correlate(&o, now), Verdict::Create { .. }));
         }
         let o = occurrence("a", "x");
         let message = "(combined from similar events): x".to_owned();
-        assert_eq!(c.judge(&o, now), Verdict::Create { message: message.clone() });
+        assert_eq!(c.correlate(&o, now), Verdict::Create { message: message.clone() });
         c.created(&o, &message, "a.1".into(), now);
-        let Verdict::Count { count: 2, message, .. } = c.judge(&occurrence("a", "y"), now) else {
+        let Verdict::Count { count: 2, message, .. } = c.correlate(&occurrence("a", "y"), now) else {
             panic!("not counted")
         };
         assert_eq!(message, "(combined from similar events): y");
@@ -202,11 +205,11 @@ mod tests {
     fn drops_spam_until_tokens_return() {
         let (mut c, now) = (Correlator::default(), Timestamp::UNIX_EPOCH);
         let o = occurrence("a", "m");
-        let kept = (0..100).filter(|_| c.judge(&o, now) != Verdict::Drop).count();
+        let kept = (0..100).filter(|_| c.correlate(&o, now) != Verdict::Drop).count();
         assert_eq!(kept, 25);
-        assert_ne!(c.judge(&occurrence("b", "m"), now), Verdict::Drop);
+        assert_ne!(c.correlate(&occurrence("b", "m"), now), Verdict::Drop);
         let later = now + SPAM_INTERVAL;
-        assert_ne!(c.judge(&o, later), Verdict::Drop);
-        assert_eq!(c.judge(&o, later), Verdict::Drop);
+        assert_ne!(c.correlate(&o, later), Verdict::Drop);
+        assert_eq!(c.correlate(&o, later), Verdict::Drop);
     }
 }

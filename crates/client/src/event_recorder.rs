@@ -140,7 +140,7 @@ impl Writer {
         let occurrence = occurrence(&record);
         let namespace = record.regarding.namespace.clone().unwrap_or_else(|| "default".to_owned());
         let events: Api<Event> = Api::namespaced(self.kube.clone(), &namespace);
-        let message = match self.correlator.judge(&occurrence, record.at) {
+        let message = match self.correlator.correlate(&occurrence, record.at) {
             Verdict::Drop => return,
             Verdict::Create { message } => message,
             Verdict::Count { name, count, message } => {

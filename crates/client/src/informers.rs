@@ -85,11 +85,11 @@ impl Informers {
         self.len() == 0
     }
 
-    /// Ends all tasks and waits for them, at most for `patience`.
-    pub async fn shutdown(&self, patience: Duration) {
+    /// Ends all tasks and waits for them, at most for `max_wait`.
+    pub async fn shutdown(&self, max_wait: Duration) {
         self.inner.shutdown.cancel();
         self.inner.tasks.close();
-        let _ = tokio::time::timeout(patience, self.inner.tasks.wait()).await;
+        let _ = tokio::time::timeout(max_wait, self.inner.tasks.wait()).await;
     }
 
     pub(crate) fn tasks(&self) -> &TaskTracker {

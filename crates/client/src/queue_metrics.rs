@@ -61,9 +61,9 @@ impl QueueMetrics {
         }
     }
 
-    pub(crate) fn of(&self, name: &'static str, unfinished: Unfinished) -> Measures {
+    pub(crate) fn of(&self, name: &'static str, unfinished: Unfinished) -> Instruments {
         self.queues.lock().push((name, unfinished));
-        Measures {
+        Instruments {
             depth: self.depth.cell(&[name]),
             adds: self.adds.cell(&[name]),
             retries: self.retries.cell(&[name]),
@@ -84,7 +84,7 @@ impl QueueMetrics {
 }
 
 /// The metrics of one queue.
-pub(crate) struct Measures {
+pub(crate) struct Instruments {
     depth: Arc<AtomicU64>,
     adds: Arc<AtomicU64>,
     retries: Arc<AtomicU64>,
@@ -92,7 +92,7 @@ pub(crate) struct Measures {
     worked: Arc<Timer>,
 }
 
-impl Measures {
+impl Instruments {
     pub fn added(&self, waiting: usize) {
         self.adds.fetch_add(1, Ordering::Relaxed);
         self.depth.store(waiting as u64, Ordering::Relaxed);

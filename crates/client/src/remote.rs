@@ -223,7 +223,7 @@ impl Reflector {
         let mut stream = Box::pin(stream);
         let mut line = Vec::new();
         let began = tokio::time::Instant::now();
-        let mut heard = false;
+        let mut received_event = false;
         loop {
             line.clear();
             if tokio::time::timeout_at(deadline, stream.read_until(b'\n', &mut line)).await?? == 0 {
@@ -240,7 +240,7 @@ impl Reflector {
                 }
                 return Err(kube::Error::Api(Box::new(status)).into());
             }
-            heard = true;
+            received_event = true;
             let object = self.encode(frame.object, "")?;
             *at = Some(object.resource_version.max(at.unwrap_or(0)));
             let event = match frame.kind {
@@ -252,7 +252,7 @@ impl Reflector {
             events.send(event).await.map_err(|_| Failure::Stopped)?;
         }
         // A server that ends watches as soon as they begin must not be called in a tight loop.
-        if !heard && began.elapsed() < Duration::from_secs(1) {
+        if !received_event && began.elapsed() < Duration::from_secs(1) {
             self.pause().await;
         }
         Ok(())

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::ClientError;
 
 /// How often the files are looked at, at most.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The configuration that a kubeconfig describes.
 pub(crate) async fn load(path: &Path) -> Result<kube::Config, ClientError> {
@@ -31,7 +31,7 @@ pub(crate) struct Renewed<F> {
 struct State {
     client: kube::Client,
     changed: Vec<Option<SystemTime>>,
-    next_look: Instant,
+    next_check: Instant,
 }
 
 fn changed(files: &[PathBuf]) -> Vec<Option<SystemTime>> {
@@ -51,7 +51,8 @@ impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> Renewed<F> {
             return Ok(None);
         }
         let changed = changed(&files);
-        let state = State { client: open(config.clone())?, changed, next_look: Instant::now() + LOOK_EVERY };
+        let state =
+            State { client: open(config.clone())?, changed, next_check: Instant::now() + CHECK_INTERVAL };
         Ok(Some(Renewed { kubeconfig: kubeconfig.to_owned(), files, open, state: Mutex::new(state) }))
     }
 
@@ -59,10 +60,10 @@ impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> Renewed<F> {
     pub(crate) async fn client(&self) -> kube::Client {
         let mut state = self.state.lock().await;
         let now = Instant::now();
-        if now < state.next_look {
+        if now < state.next_check {
             return state.client.clone();
         }
-        state.next_look = now + LOOK_EVERY;
+        state.next_check = now + CHECK_INTERVAL;
         let changed = changed(&self.files);
         if changed != state.changed {
             match load(&self.kubeconfig).await.and_then(&self.open) {

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::queue_metrics::{Measures, QueueMetrics};
+use crate::queue_metrics::{Instruments, QueueMetrics};
 
 /// The first retry of a failed key waits this long, each further one twice as long.
 const BACKOFF_BASE: Duration = Duration::from_millis(5);
@@ -36,7 +36,7 @@ struct Inner<K> {
     state: Mutex<State<K>>,
     wake: Notify,
     backoff: (Duration, Duration),
-    measures: OnceLock<Measures>,
+    instruments: OnceLock<Instruments>,
 }
 
 struct State<K> {
@@ -85,7 +85,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
                 }),
                 wake: Notify::new(),
                 backoff: (base, max),
-                measures: OnceLock::new(),
+                instruments: OnceLock::new(),
             }),
         }
     }
@@ -102,7 +102,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
             let state = inner.state.lock();
             Some(state.processing.values().map(Instant::elapsed).collect())
         };
-        let _ = queue.inner.measures.set(metrics.of(name, Box::new(unfinished)));
+        let _ = queue.inner.instruments.set(metrics.of(name, Box::new(unfinished)));
         queue
     }
 
@@ -112,7 +112,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         if state.closed {
             return;
         }
-        if state.make_ready(key, self.inner.measures.get()) {
+        if state.make_ready(key, self.inner.instruments.get()) {
             drop(state);
             self.inner.wake.notify_one();
         }
@@ -148,8 +148,8 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
 
     /// Queues `key` after its back-off, which grows until [`forget`](Self::forget).
     pub fn add_rate_limited(&self, key: K) {
-        if let Some(measures) = self.inner.measures.get() {
-            measures.retried();
+        if let Some(instruments) = self.inner.instruments.get() {
+            instruments.retried();
         }
         let delay = {
             let mut state = self.inner.state.lock();
@@ -182,14 +182,14 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
                     return None;
                 }
                 let now = Instant::now();
-                let measures = self.inner.measures.get();
-                state.move_due(now, measures);
+                let instruments = self.inner.instruments.get();
+                state.move_due(now, instruments);
                 if let Some(key) = state.ready.pop_front() {
                     state.dirty.remove(&key);
                     state.processing.insert(key.clone(), now);
-                    if let Some(measures) = measures {
+                    if let Some(instruments) = instruments {
                         let since = state.waiting.remove(&key).unwrap_or(now);
-                        measures.taken(now - since, state.ready.len());
+                        instruments.taken(now - since, state.ready.len());
                     }
                     if !state.ready.is_empty() {
                         self.inner.wake.notify_one();
@@ -212,12 +212,12 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
     pub fn done(&self, key: &K) {
         let mut state = self.inner.state.lock();
         let since = state.processing.remove(key);
-        let measures = self.inner.measures.get();
-        if let (Some(measures), Some(since)) = (measures, since) {
-            measures.done(since.elapsed());
+        let instruments = self.inner.instruments.get();
+        if let (Some(instruments), Some(since)) = (instruments, since) {
+            instruments.done(since.elapsed());
         }
         if state.dirty.contains(key) {
-            state.push_ready(key.clone(), measures);
+            state.push_ready(key.clone(), instruments);
             drop(state);
             self.inner.wake.notify_one();
         }
@@ -247,30 +247,30 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
 
 impl<K: Clone + Eq + Hash> State<K> {
     /// Returns whether a worker can take it now.
-    fn make_ready(&mut self, key: K, measures: Option<&Measures>) -> bool {
+    fn make_ready(&mut self, key: K, instruments: Option<&Instruments>) -> bool {
         if !self.dirty.insert(key.clone()) || self.processing.contains_key(&key) {
             return false;
         }
-        self.push_ready(key, measures);
+        self.push_ready(key, instruments);
         true
     }
 
-    fn push_ready(&mut self, key: K, measures: Option<&Measures>) {
-        if let Some(measures) = measures {
+    fn push_ready(&mut self, key: K, instruments: Option<&Instruments>) {
+        if let Some(instruments) = instruments {
             self.waiting.insert(key.clone(), Instant::now());
-            measures.added(self.ready.len() + 1);
+            instruments.added(self.ready.len() + 1);
         }
         self.ready.push_back(key);
     }
 
-    fn move_due(&mut self, now: Instant, measures: Option<&Measures>) {
+    fn move_due(&mut self, now: Instant, instruments: Option<&Instruments>) {
         while let Some(first) = self.delayed.first_entry() {
             if first.key().0 > now {
                 return;
             }
             let key = first.remove();
             self.due.remove(&key);
-            self.make_ready(key, measures);
+            self.make_ready(key, instruments);
         }
     }
 

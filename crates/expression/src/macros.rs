@@ -3,10 +3,16 @@
 use crate::parser::Parser;
 use crate::syntax::{ACCUMULATOR, Comprehension, Expr, Kind, Literal, Offset};
 
-type Made = Option<Expr>;
+type MaybeExpr = Option<Expr>;
 
 /// A call without a receiver.
-pub(crate) fn global(parser: &mut Parser, id: usize, at: Offset, name: &str, mut args: Vec<Expr>) -> Made {
+pub(crate) fn global(
+    parser: &mut Parser,
+    id: usize,
+    at: Offset,
+    name: &str,
+    mut args: Vec<Expr>,
+) -> MaybeExpr {
     if name == "has" && args.len() == 1 {
         let arg = args.remove(0);
         return match arg.kind {
@@ -30,7 +36,7 @@ pub(crate) fn member(
     target: Expr,
     name: &str,
     mut args: Vec<Expr>,
-) -> Made {
+) -> MaybeExpr {
     let looped = matches!(
         (name, args.len()),
         ("all" | "exists" | "exists_one" | "existsOne" | "filter", 2)
@@ -229,7 +235,7 @@ fn optional(parser: &mut Parser, at: Offset, target: Expr, flat: bool, var: Stri
 }
 
 /// `target.sortBy(x, key)`: the keys are gathered by a loop over the bound target.
-fn sort_by(parser: &mut Parser, at: Offset, target: Expr, mut args: Vec<Expr>) -> Made {
+fn sort_by(parser: &mut Parser, at: Offset, target: Expr, mut args: Vec<Expr>) -> MaybeExpr {
     const SORTED: &str = "@__sortBy_input__";
     let plain = matches!(
         target.kind,

@@ -65,7 +65,7 @@ pub(crate) struct Parser {
 }
 
 /// `None` where a problem was reported that cannot be worked around.
-type Made = Option<Expr>;
+type MaybeExpr = Option<Expr>;
 
 impl Parser {
     pub(crate) fn problem(&mut self, at: Offset, message: impl Into<String>) {
@@ -134,7 +134,7 @@ impl Parser {
         None
     }
 
-    fn whole(&mut self) -> Made {
+    fn whole(&mut self) -> MaybeExpr {
         let root = self.expr()?;
         let next = self.peek().clone();
         if next.token != Token::End {
@@ -147,7 +147,7 @@ impl Parser {
     }
 
     /// Runs a nested part unless the nesting is too deep.
-    fn nested(&mut self, part: impl FnOnce(&mut Parser) -> Made) -> Made {
+    fn nested(&mut self, part: impl FnOnce(&mut Parser) -> MaybeExpr) -> MaybeExpr {
         if self.depth >= DEPTH_MAX {
             self.too_deep();
             return None;
@@ -158,7 +158,7 @@ impl Parser {
         made
     }
 
-    fn expr(&mut self) -> Made {
+    fn expr(&mut self) -> MaybeExpr {
         self.nested(|p| {
             let condition = p.or()?;
             let Some(at) = p.take("?") else { return Some(condition) };
@@ -177,16 +177,16 @@ impl Parser {
         self.ids - 1
     }
 
-    fn or(&mut self) -> Made {
+    fn or(&mut self) -> MaybeExpr {
         self.chain("||", "_||_", Parser::and)
     }
 
-    fn and(&mut self) -> Made {
+    fn and(&mut self) -> MaybeExpr {
         self.chain("&&", "_&&_", Parser::relation)
     }
 
     /// A chain of one logical operator, as a balanced tree.
-    fn chain(&mut self, sign: &'static str, function: &str, part: fn(&mut Parser) -> Made) -> Made {
+    fn chain(&mut self, sign: &'static str, function: &str, part: fn(&mut Parser) -> MaybeExpr) -> MaybeExpr {
         let mut terms = vec![part(self)?];
         let mut at = Vec::new();
         while let Some(offset) = self.take(sign) {
@@ -211,7 +211,7 @@ impl Parser {
     }
 
     /// Relations, sums and products, by precedence: parts of operators that bind at least as `from`.
-    fn binary(&mut self, from: u8) -> Made {
+    fn binary(&mut self, from: u8) -> MaybeExpr {
         let mut left = self.unary()?;
         loop {
             let found = BINARY.iter().find(|(sign, _, level)| *level >= from && self.is(sign));
@@ -224,11 +224,11 @@ impl Parser {
         }
     }
 
-    fn relation(&mut self) -> Made {
+    fn relation(&mut self) -> MaybeExpr {
         self.binary(0)
     }
 
-    fn unary(&mut self) -> Made {
+    fn unary(&mut self) -> MaybeExpr {
         let (sign, function) = match &self.peek().token {
             Token::Sign("!") => ("!", "!_"),
             Token::Sign("-") => ("-", "-_"),
@@ -261,12 +261,12 @@ impl Parser {
         self.made(id, at, Kind::Call { function: function.into(), target: None, args: vec![operand] })
     }
 
-    fn member(&mut self) -> Made {
+    fn member(&mut self) -> MaybeExpr {
         let first = self.primary()?;
         self.postfix(first)
     }
 
-    fn postfix(&mut self, first: Expr) -> Made {
+    fn postfix(&mut self, first: Expr) -> MaybeExpr {
         let mut expr = first;
         loop {
             if let Some(at) = self.take(".") {
@@ -335,7 +335,7 @@ impl Parser {
         Some(out)
     }
 
-    fn primary(&mut self) -> Made {
+    fn primary(&mut self) -> MaybeExpr {
         let next = self.advance();
         match next.token {
             Token::Literal(Literal::Int(i64::MIN)) => {
@@ -366,7 +366,7 @@ impl Parser {
     }
 
     /// An identifier, a call or a message, by what follows the name.
-    fn named(&mut self, name: String, at: Offset) -> Made {
+    fn named(&mut self, name: String, at: Offset) -> MaybeExpr {
         let plain = name.trim_start_matches('.');
         if RESERVED.contains(&plain) {
             self.problem(at, format!("reserved identifier: {plain}"));
@@ -407,7 +407,7 @@ impl Parser {
         }
     }
 
-    fn message(&mut self, name: String, open: Offset) -> Made {
+    fn message(&mut self, name: String, open: Offset) -> MaybeExpr {
         let id = self.reserve();
         let mut fields = Vec::new();
         while self.take("}").is_none() {
@@ -424,7 +424,7 @@ impl Parser {
         self.made(id, open, Kind::Struct { name, fields })
     }
 
-    fn list(&mut self, at: Offset) -> Made {
+    fn list(&mut self, at: Offset) -> MaybeExpr {
         let id = self.reserve();
         let (mut elements, mut optional) = (Vec::new(), Vec::new());
         while self.take("]").is_none() {
@@ -438,7 +438,7 @@ impl Parser {
         self.made(id, at, Kind::List { elements, optional })
     }
 
-    fn map(&mut self, at: Offset) -> Made {
+    fn map(&mut self, at: Offset) -> MaybeExpr {
         let id = self.reserve();
         let mut entries = Vec::new();
         while self.take("}").is_none() {

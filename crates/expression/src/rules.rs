@@ -247,7 +247,7 @@ struct Run {
 }
 
 /// Whether anything further is to be evaluated.
-type GoOn = bool;
+type ShouldContinue = bool;
 
 const EXHAUSTED: &str =
     "validation failed due to running out of cost budget, no further validation rules will be run";
@@ -264,7 +264,7 @@ impl Run {
         object: &'a Json,
         old: Option<&'a Json>,
         correlation: Correlation<'a>,
-    ) -> GoOn {
+    ) -> ShouldContinue {
         if object.is_null() {
             return true;
         }
@@ -311,7 +311,7 @@ impl Run {
         object: &'a Json,
         old: Option<&'a Json>,
         correlation: Correlation<'a>,
-    ) -> GoOn {
+    ) -> ShouldContinue {
         let Some(decl) = node.decl.as_ref().filter(|_| !node.rules.is_empty()) else { return true };
         if self.budget == 0 {
             self.invalid(path, &node.kind, EXHAUSTED.into());

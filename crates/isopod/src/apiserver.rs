@@ -14,7 +14,7 @@ use crate::cli::FlagValues;
 use crate::{addresses, pki, residency, settings};
 
 /// How often the files of certificates are looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Serves until `shutdown`.
 pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationToken) -> Result<()> {
@@ -43,7 +43,7 @@ pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationT
     flags.apply(&mut config)?;
     config.flags = flag_values;
     let (handle, prepared) = kube_apiserver::prepare(config).await?;
-    tokio::spawn(residency::give_back_freed(handle.freed(), shutdown.clone()));
+    tokio::spawn(residency::release_freed(handle.freed(), shutdown.clone()));
     tokio::spawn(follow_certificates(handle, flags.clone(), shutdown.clone()));
     prepared.run(shutdown).await
 }
@@ -63,7 +63,7 @@ async fn follow_certificates(handle: Handle, flags: Flags, shutdown: Cancellatio
             Some((certificate, files, changed))
         })
         .collect();
-    while shutdown.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
+    while shutdown.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
         for (certificate, files, before) in &mut followed {
             let now = changed(files);
             if now == *before {

@@ -27,12 +27,12 @@ const CONFIGURED: &[&str] = &[
     "logs",
 ];
 /// Those that act on a cluster of another user at most; a configuration that they may not read is none of theirs.
-const LOOKING: &[&str] = &["status", "kubeconfig", "kubectl", "ctr", "crictl", "logs"];
+const CLIENT_COMMANDS: &[&str] = &["status", "kubeconfig", "kubectl", "ctr", "crictl", "logs"];
 
 const CONFIG: &str = "/etc/isopod/config.yaml";
 
 /// Gives the flags of configured commands their variables, Go's way to write booleans, and paths that are absolute from the start.
-pub fn equip(mut definition: Command) -> Command {
+pub fn extend_command(mut definition: Command) -> Command {
     let names: Vec<String> = definition.get_subcommands().map(|c| c.get_name().to_owned()).collect();
     for name in names.iter().filter(|name| CONFIGURED.contains(&name.as_str())) {
         definition = definition.mut_subcommand(name, |command| command.mut_args(equip_flag));
@@ -89,7 +89,7 @@ pub fn complete(definition: &Command, arguments: Vec<OsString>) -> Result<Vec<Os
     }
     let settings = match read_configuration(&arguments[at + 1..]) {
         Ok(settings) => settings,
-        Err(error) if LOOKING.contains(&command.get_name()) && is_denied(&error) => Vec::new(),
+        Err(error) if CLIENT_COMMANDS.contains(&command.get_name()) && is_denied(&error) => Vec::new(),
         Err(error) => return Err(error),
     };
     for setting in &settings {

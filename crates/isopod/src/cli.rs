@@ -170,7 +170,7 @@ pub fn definition() -> clap::Command {
     for name in ["images", "snapshot"] {
         definition = definition.mut_subcommand(name, |command| command.mut_args(|flag| flag.global(true)));
     }
-    component_version::equip(arguments::equip(definition))
+    component_version::extend_command(arguments::extend_command(definition))
 }
 
 /// The command line of this process. Ends the process where it is wrong, and where it only asked for a version.
@@ -193,7 +193,7 @@ pub fn parse() -> anyhow::Result<Invocation> {
             return Err(arguments::explain(error));
         }
     };
-    if component_version::answered(&matches)? {
+    if component_version::handle_flag(&matches)? {
         std::process::exit(0);
     }
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());

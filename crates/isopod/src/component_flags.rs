@@ -40,9 +40,9 @@ pub struct ControlPlaneFlags {
 }
 
 /// What `isopod` decides on for a component, and by which flag of its own; by none where that is empty.
-type Decided = &'static [(&'static str, &'static str)];
+type ReservedFlags = &'static [(&'static str, &'static str)];
 
-const KUBE_APISERVER: Decided = &[
+const KUBE_APISERVER: ReservedFlags = &[
     ("advertise-address", "--advertise-address"),
     ("bind-address", "--bind-address"),
     ("secure-port", "--https-listen-port"),
@@ -52,14 +52,14 @@ const KUBE_APISERVER: Decided = &[
     ("etcd-certfile", "--datastore-certfile"),
     ("etcd-keyfile", "--datastore-keyfile"),
 ];
-const KUBE_CONTROLLER_MANAGER: Decided = &[
+const KUBE_CONTROLLER_MANAGER: ReservedFlags = &[
     ("kubeconfig", ""),
     ("cluster-cidr", "--cluster-cidr"),
     ("service-cluster-ip-range", "--service-cidr"),
     ("leader-elect", "--cluster-init"),
 ];
-const KUBE_SCHEDULER: Decided = &[("kubeconfig", ""), ("leader-elect", "--cluster-init")];
-const KUBELET: Decided = &[
+const KUBE_SCHEDULER: ReservedFlags = &[("kubeconfig", ""), ("leader-elect", "--cluster-init")];
+const KUBELET: ReservedFlags = &[
     ("kubeconfig", ""),
     ("hostname-override", "--node-name"),
     ("node-ip", "--node-ip"),
@@ -69,7 +69,7 @@ const KUBELET: Decided = &[
     ("pod-manifest-path", "--pod-manifest-path"),
     ("cgroup-root", "--cgroup-root"),
 ];
-const KUBE_PROXY: Decided = &[
+const KUBE_PROXY: ReservedFlags = &[
     ("kubeconfig", ""),
     ("cleanup", ""),
     ("hostname-override", "--node-name"),
@@ -85,13 +85,13 @@ fn name_of(word: &str) -> &str {
 /// Reads flags of a component as its own command line would; `defaults` count where the user says nothing else.
 fn parse<F: Args>(
     component: &'static str,
-    decided: Decided,
+    reserved: ReservedFlags,
     defaults: Vec<String>,
     given: &[String],
 ) -> Result<ArgMatches> {
     for word in given {
         let name = name_of(word);
-        match decided.iter().find(|(flag, _)| *flag == name) {
+        match reserved.iter().find(|(flag, _)| *flag == name) {
             Some((_, "")) => bail!("--{component}-arg {name}: isopod decides on this itself"),
             Some((_, own)) => bail!("--{component}-arg {name}: use {own} instead"),
             None => {}
@@ -168,7 +168,7 @@ impl ControlPlaneFlags {
         )?;
         let mut config: kube_controller_manager::Config =
             kube_controller_manager::Flags::from_arg_matches(&matches)?.into();
-        be_optional(&mut config.serving);
+        make_optional(&mut config.serving);
         // The first entry that names a controller decides.
         config.controllers.retain(|entry| entry != "*");
         config.controllers.extend(controllers);
@@ -179,13 +179,13 @@ impl ControlPlaneFlags {
         let given = &self.kube_scheduler_arg;
         let matches = parse::<kube_scheduler::Flags>("kube-scheduler", KUBE_SCHEDULER, defaults, given)?;
         let mut configuration = kube_scheduler::Flags::from_arg_matches(&matches)?.configuration()?;
-        be_optional(&mut configuration.serving);
+        make_optional(&mut configuration.serving);
         Ok(configuration)
     }
 }
 
 /// Another control plane of this machine may have the port.
-fn be_optional(serving: &mut Option<component::flags::Serving>) {
+fn make_optional(serving: &mut Option<component::flags::Serving>) {
     if let Some(serving) = serving {
         serving.optional = true;
     }

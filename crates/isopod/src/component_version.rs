@@ -11,7 +11,7 @@ const KUBERNETES: [&str; 5] =
 const ETCD: &str = "etcd";
 
 /// Gives these components the flag.
-pub fn equip(mut definition: Command) -> Command {
+pub fn extend_command(mut definition: Command) -> Command {
     for name in KUBERNETES.into_iter().chain([ETCD]) {
         let mut flag = Arg::new("version")
             .long("version")
@@ -34,7 +34,7 @@ pub fn equip(mut definition: Command) -> Command {
 
 /// What is to be printed instead of running a component.
 #[derive(Debug, PartialEq)]
-enum Asked {
+enum VersionRequest {
     Nothing,
     Short,
     Raw,
@@ -42,36 +42,40 @@ enum Asked {
     Report(String),
 }
 
-fn asked(component: &str, value: &str) -> Result<Asked> {
+fn parse_request(component: &str, value: &str) -> Result<VersionRequest> {
     match value {
-        "raw" => Ok(Asked::Raw),
+        "raw" => Ok(VersionRequest::Raw),
         // As Go reads booleans.
-        "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(Asked::Short),
-        "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(Asked::Nothing),
+        "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(VersionRequest::Short),
+        "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(VersionRequest::Nothing),
         version if version.starts_with('v') && component == "kube-apiserver" => {
-            Ok(Asked::Report(version.to_owned()))
+            Ok(VersionRequest::Report(version.to_owned()))
         }
         other => Err(anyhow!("--version: {other:?} is neither true, false nor raw")),
     }
 }
 
 /// Does what `--version` says. True where that was all there is to do.
-pub fn answered(matches: &ArgMatches) -> Result<bool> {
+pub fn handle_flag(matches: &ArgMatches) -> Result<bool> {
     let Some((component, inner)) = matches.subcommand() else { return Ok(false) };
     if component != ETCD && !KUBERNETES.contains(&component) {
         return Ok(false);
     }
     let value = inner.get_one::<String>("version").map_or("false", String::as_str);
     let version = discovery::version();
-    match asked(component, value)? {
-        Asked::Nothing => return Ok(false),
-        Asked::Report(version) => {
+    match parse_request(component, value)? {
+        VersionRequest::Nothing => return Ok(false),
+        VersionRequest::Report(version) => {
             discovery::report_version(&version).map_err(|why| anyhow!("--version: {why}"))?;
             return Ok(false);
         }
-        Asked::Short | Asked::Raw if component == ETCD => print_line!("etcd Version: {}", etcd::rpc::VERSION),
-        Asked::Short => print_line!("Kubernetes {}", version["gitVersion"].as_str().unwrap_or_default()),
-        Asked::Raw => print_line!("{version}"),
+        VersionRequest::Short | VersionRequest::Raw if component == ETCD => {
+            print_line!("etcd Version: {}", etcd::rpc::VERSION)
+        }
+        VersionRequest::Short => {
+            print_line!("Kubernetes {}", version["gitVersion"].as_str().unwrap_or_default())
+        }
+        VersionRequest::Raw => print_line!("{version}"),
     }
     Ok(true)
 }
@@ -90,19 +94,22 @@ mod tests {
     fn components_take_version_as_upstreams_do() {
         for component in KUBERNETES.into_iter().chain([ETCD]) {
             for (flag, want) in [
-                ("", Asked::Nothing),
-                (" --version", Asked::Short),
-                (" --version=true", Asked::Short),
-                (" --version=raw", Asked::Raw),
-                (" --version=false", Asked::Nothing),
+                ("", VersionRequest::Nothing),
+                (" --version", VersionRequest::Short),
+                (" --version=true", VersionRequest::Short),
+                (" --version=raw", VersionRequest::Raw),
+                (" --version=false", VersionRequest::Nothing),
             ] {
                 let line = format!("isopod {component}{flag}");
-                assert_eq!(asked(component, &value(&line)).unwrap(), want, "{line}");
+                assert_eq!(parse_request(component, &value(&line)).unwrap(), want, "{line}");
             }
         }
         let custom = value("isopod kube-apiserver --version=v1.36.2-mine");
-        assert_eq!(asked("kube-apiserver", &custom).unwrap(), Asked::Report("v1.36.2-mine".into()));
-        assert!(asked("kubelet", "v1.36.2-mine").is_err());
-        assert!(asked("kube-apiserver", "new").is_err());
+        assert_eq!(
+            parse_request("kube-apiserver", &custom).unwrap(),
+            VersionRequest::Report("v1.36.2-mine".into())
+        );
+        assert!(parse_request("kubelet", "v1.36.2-mine").is_err());
+        assert!(parse_request("kube-apiserver", "new").is_err());
     }
 }

@@ -50,10 +50,10 @@ fn merge(settings: &mut Vec<Setting>, file: &Path, bytes: &[u8]) -> Result<()> {
     if text.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
         return Ok(());
     }
-    let (json, complaints) =
+    let (json, warnings) =
         apimachinery::codec::yaml::to_json(text.as_bytes()).map_err(|error| anyhow::anyhow!("{error}"))?;
-    if let Some(complaint) = complaints.first() {
-        bail!("{complaint}");
+    if let Some(warning) = warnings.first() {
+        bail!("{warning}");
     }
     let entries = match serde_json::from_slice(&json)? {
         Value::Object(entries) => entries,

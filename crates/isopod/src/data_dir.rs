@@ -27,7 +27,7 @@ const ENTRIES: &[&str] = &[
 /// Those that have a number or a date behind their name once they were set aside.
 const SET_ASIDE: &[&str] = &["isopod.log", crate::snapshots::BEFORE_RESTORE];
 /// Directories that Isopod makes for files of the user, which it never deletes.
-const OF_THE_USER: &[&str] = &["manifests", "images", "snapshots"];
+const USER_DIRECTORIES: &[&str] = &["manifests", "images", "snapshots"];
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -145,9 +145,9 @@ pub fn delete_entries(directory: &Path, own: impl Fn(&str) -> bool) -> Result<Ve
     for entry in entries {
         let entry = entry.with_context(|| format!("read {}", directory.display()))?;
         let (name, path) = (entry.file_name(), entry.path());
-        let of_the_user = OF_THE_USER.iter().any(|user| name == **user);
+        let is_user_directory = USER_DIRECTORIES.iter().any(|user| name == **user);
         // An empty directory holds nobody's files.
-        if of_the_user && std::fs::remove_dir(&path).is_ok() {
+        if is_user_directory && std::fs::remove_dir(&path).is_ok() {
             continue;
         }
         if !name.to_str().is_some_and(&own) {

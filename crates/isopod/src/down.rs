@@ -125,7 +125,7 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path) -> Result<
 fn delete(data_dir: &Path, run_dir: &Path, kubeconfig: &Path) -> Result<()> {
     let authority = std::fs::read_to_string(data_dir.join("pki/ca.crt")).ok();
     if let Some(authority) = authority
-        && kubeconfig::leads_only_to(kubeconfig, &authority)
+        && kubeconfig::has_only_ca(kubeconfig, &authority)
     {
         std::fs::remove_file(kubeconfig).with_context(|| format!("delete {}", kubeconfig.display()))?;
     }

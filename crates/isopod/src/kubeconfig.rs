@@ -16,7 +16,7 @@ use crate::settings::Place;
 pub const ADMIN: &str = "isopod-admin";
 
 /// Whether every cluster of a kubeconfig is the one with this authority.
-pub fn leads_only_to(path: &Path, authority: &str) -> bool {
+pub fn has_only_ca(path: &Path, authority: &str) -> bool {
     let encoded = base64::engine::general_purpose::STANDARD.encode(authority);
     let Ok(config) = Kubeconfig::read_from(path) else { return false };
     let data =
@@ -203,8 +203,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("config");
         std::fs::write(&path, config("isopod-admin")).unwrap();
-        assert!(leads_only_to(&path, "authority"));
-        assert!(!leads_only_to(&path, "another"));
-        assert!(!leads_only_to(&directory.path().join("none"), "authority"));
+        assert!(has_only_ca(&path, "authority"));
+        assert!(!has_only_ca(&path, "another"));
+        assert!(!has_only_ca(&directory.path().join("none"), "authority"));
     }
 }

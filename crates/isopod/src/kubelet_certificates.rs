@@ -20,7 +20,7 @@ use crate::pki::{self, Subject};
 const ISSUED_WITHIN: Duration = Duration::from_secs(15 * 60);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// How often certificates are looked at, at least: clocks are set, and machines sleep.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Where upstream's kubelet keeps them.
 const DIRECTORY: &str = "/var/lib/kubelet/pki";
@@ -196,9 +196,9 @@ impl KubeletCertificates {
         let nodes: Api<Node> = Api::all(client.clone());
         let work = async {
             loop {
-                let mut next = LOOK_EVERY;
+                let mut next = CHECK_INTERVAL;
                 for purpose in &purposes {
-                    next = next.min(match self.look(&client, &nodes, *purpose).await {
+                    next = next.min(match self.renew_if_due(&client, &nodes, *purpose).await {
                         Ok(left) => left,
                         Err(error) => {
                             tracing::warn!("a certificate was not renewed: {error:#}");
@@ -214,7 +214,12 @@ impl KubeletCertificates {
     }
 
     /// Renews a certificate if it is due. Returns when to look again.
-    async fn look(&self, client: &kube::Client, nodes: &Api<Node>, purpose: Purpose) -> Result<Duration> {
+    async fn renew_if_due(
+        &self,
+        client: &kube::Client,
+        nodes: &Api<Node>,
+        purpose: Purpose,
+    ) -> Result<Duration> {
         let names = match purpose {
             Purpose::Client => Default::default(),
             Purpose::Server => match nodes.get_opt(&self.node).await?.map(|node| names_of(&node)) {

@@ -18,7 +18,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
 
-use crate::namespaces::{Keeper, Machine, Overlay};
+use crate::namespaces::{Machine, NamespaceDir, Overlay};
 use crate::output::print_line;
 use crate::settings::{Part, ServerFlags};
 use crate::{node, preflight, run_dir, settings, status, token};
@@ -183,8 +183,8 @@ impl Plan {
         run_dir::server(&self.run_of(1))
     }
 
-    fn keeper(&self) -> Keeper {
-        Keeper::new(self.run_dir.join("machines"))
+    fn namespace_dir(&self) -> NamespaceDir {
+        NamespaceDir::new(self.run_dir.join("machines"))
     }
 
     /// This host's interface to the machines, and its table of rules for them.
@@ -320,7 +320,7 @@ pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
 }
 
 fn machine(plan: &Plan, number: u8) -> Result<Machine> {
-    plan.keeper().find(&plan.name(number)).with_context(|| format!("{} is gone", plan.name(number)))
+    plan.namespace_dir().find(&plan.name(number)).with_context(|| format!("{} is gone", plan.name(number)))
 }
 
 fn start_agents(plan: &Plan, flags: &ServerFlags, program: &Path, token: &Path) -> Result<()> {
@@ -391,22 +391,22 @@ async fn wait_ready(plan: &Plan, flags: &ServerFlags, progress: &impl Fn(&str)) 
 
 /// Makes what is missing of the machines and the network between them.
 fn make_machines(plan: &Plan, flags: &ServerFlags) -> Result<()> {
-    let keeper = plan.keeper();
-    keeper.prepare()?;
-    let switch = match keeper.find(SWITCH) {
+    let namespace_dir = plan.namespace_dir();
+    namespace_dir.prepare()?;
+    let switch = match namespace_dir.find(SWITCH) {
         Some(switch) => switch,
         None => {
-            let switch = keeper.make_network(SWITCH)?;
+            let switch = namespace_dir.make_network(SWITCH)?;
             connect_host(plan, flags, &switch).context("make the network of the nodes")?;
             switch
         }
     };
     for number in plan.numbers() {
         let name = plan.name(number);
-        if keeper.find(&name).is_some() {
+        if namespace_dir.find(&name).is_some() {
             continue;
         }
-        let machine = keeper.make_machine(&name, overlays(plan, flags, number)?)?;
+        let machine = namespace_dir.make_machine(&name, overlays(plan, flags, number)?)?;
         connect(plan, number, &switch, &machine).with_context(|| format!("connect {name}"))?;
     }
     Ok(())
@@ -539,7 +539,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, purge: bool) -> Result<()> {
     let _ = run(ip(&["link", "delete", &plan.host_link()]));
     let table = format!("isopod-{}", plan.id);
     nft(&format!("add table ip {table}\ndelete table ip {table}\n"))?;
-    plan.keeper().remove()?;
+    plan.namespace_dir().remove()?;
     crate::leftovers::remove_cgroups(&plan.cgroup_root);
     remove(&plan.run_dir.join("nodes"))?;
     let _ = std::fs::remove_file(plan.run_dir.join(FILE));

@@ -13,7 +13,7 @@ const SIZE_MAX: u64 = 20 << 20;
 const PARTS: u32 = 4;
 
 /// Rotates the files when they have grown. Their writers append and know nothing of it.
-pub async fn keep_small(files: Vec<PathBuf>, shutdown: CancellationToken) {
+pub async fn rotate_periodically(files: Vec<PathBuf>, shutdown: CancellationToken) {
     while shutdown.run_until_cancelled(tokio::time::sleep(PERIOD)).await.is_some() {
         for file in &files {
             if fs::metadata(file).is_ok_and(|m| m.is_file() && m.len() > SIZE_MAX)

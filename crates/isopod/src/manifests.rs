@@ -192,10 +192,10 @@ fn objects(file: &Path, bytes: &[u8]) -> Result<Vec<(Applied, Value)>> {
         if document.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
             continue;
         }
-        let (json, complaints) = apimachinery::codec::yaml::to_json(document.as_bytes())
+        let (json, warnings) = apimachinery::codec::yaml::to_json(document.as_bytes())
             .map_err(|error| anyhow::anyhow!("{error}"))?;
-        if let Some(complaint) = complaints.first() {
-            bail!("{complaint}");
+        if let Some(warning) = warnings.first() {
+            bail!("{warning}");
         }
         let object: Value = serde_json::from_slice(&json)?;
         let is_list = object["kind"].as_str().is_some_and(|kind| kind.ends_with("List"));

@@ -17,7 +17,7 @@ use nix::unistd::Pid;
 const NONE: Option<&str> = None;
 
 /// The directory that keeps the namespaces of a cluster's machines.
-pub struct Keeper {
+pub struct NamespaceDir {
     directory: PathBuf,
 }
 
@@ -27,9 +27,9 @@ type Prepare = Arc<dyn Fn() -> Result<()> + Send + Sync>;
 /// Where a machine has files of its own in place of the host's: the host's path, and the directory that lies over it.
 pub type Overlay = (PathBuf, PathBuf);
 
-impl Keeper {
-    pub fn new(directory: PathBuf) -> Keeper {
-        Keeper { directory }
+impl NamespaceDir {
+    pub fn new(directory: PathBuf) -> NamespaceDir {
+        NamespaceDir { directory }
     }
 
     /// Makes the directory able to keep namespaces: its mounts must not spread to where they came from.
@@ -256,11 +256,11 @@ mod tests {
 
     fn make_machines() {
         let directory = tempfile::tempdir().unwrap();
-        let keeper = Keeper::new(directory.path().join("machines"));
-        keeper.prepare().unwrap();
+        let namespace_dir = NamespaceDir::new(directory.path().join("machines"));
+        namespace_dir.prepare().unwrap();
         for n in 0..16 {
-            keeper.make_machine(&format!("machine-{n}"), Vec::new()).unwrap();
+            namespace_dir.make_machine(&format!("machine-{n}"), Vec::new()).unwrap();
         }
-        keeper.remove().unwrap();
+        namespace_dir.remove().unwrap();
     }
 }

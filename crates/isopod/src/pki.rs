@@ -18,7 +18,7 @@ const LEAF_DAYS: i64 = 365;
 /// Certificates that run out sooner than this are made anew, at start and while the server runs.
 const RENEW_DAYS: i64 = 120;
 /// After the authority was replaced: the new one as the old one vouches for it, for those who trust the old one alone.
-const VOUCHED: &str = "ca-vouched.crt";
+const CROSS_SIGNED_CA: &str = "ca-vouched.crt";
 
 /// A certificate and its key in PEM.
 #[derive(Clone, PartialEq, Eq)]
@@ -113,13 +113,13 @@ impl Pki {
             (self.path(&format!("{name}.crt")), self.path(&format!("{name}.key")));
         if let (Ok(certificate), Ok(key)) =
             (std::fs::read_to_string(&certificate_path), std::fs::read_to_string(&key_path))
-            && still_good(&certificate, subject)
+            && is_reusable(&certificate, subject)
         {
             return Ok(Pair { certificate, key });
         }
         let mut pair = sign(ca, subject).with_context(|| format!("make the certificate {name}"))?;
         if ca.key == self.ca.key {
-            pair.certificate += &std::fs::read_to_string(self.path(VOUCHED)).unwrap_or_default();
+            pair.certificate += &std::fs::read_to_string(self.path(CROSS_SIGNED_CA)).unwrap_or_default();
         }
         write_private(&key_path, &pair.key)?;
         write_private(&certificate_path, &pair.certificate)?;
@@ -131,7 +131,7 @@ impl Pki {
 const SHARED: [&str; 9] = [
     "ca.crt",
     "ca.key",
-    VOUCHED,
+    CROSS_SIGNED_CA,
     "front-proxy-ca.crt",
     "front-proxy-ca.key",
     "etcd-ca.crt",
@@ -169,8 +169,8 @@ pub fn replace_authority(directory: &Path) -> Result<()> {
     let mut params = authority_params(&name);
     let own = params.self_signed(&key)?;
     params.use_authority_key_identifier_extension = true;
-    let vouched = params.signed_by(&key, &issuer)?;
-    write_private(&directory.join(VOUCHED), &vouched.pem())?;
+    let cross_signed = params.signed_by(&key, &issuer)?;
+    write_private(&directory.join(CROSS_SIGNED_CA), &cross_signed.pem())?;
     write_private(&directory.join("ca.key"), &key.serialize_pem())?;
     write_private(&directory.join("ca.crt"), &format!("{}{}", own.pem(), old.certificate))
 }
@@ -261,7 +261,7 @@ fn validity(params: &mut CertificateParams, days: i64) {
 }
 
 /// Whether a certificate lasts long enough and names everything requested.
-fn still_good(certificate: &str, subject: &Subject<'_>) -> bool {
+fn is_reusable(certificate: &str, subject: &Subject<'_>) -> bool {
     lasts(certificate, subject, Duration::days(RENEW_DAYS))
 }
 

@@ -13,32 +13,32 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 /// How often this looks whether the process has become idle. The first look is at the end of a start.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-const FIRST_LOOK_AFTER: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+const FIRST_CHECK_DELAY: Duration = Duration::from_secs(5);
 /// An idle process runs for less than this between two looks: half a percent of a core.
 const IDLE_CPU_MAX: Duration = Duration::from_millis(50);
 /// Nor is there anything to give back before it has run for this long since the last time.
 const WORK_MIN: Duration = Duration::from_millis(30);
 
 /// Gives memory back whenever the process has become idle, until `shutdown`.
-pub async fn keep_small(shutdown: CancellationToken) {
+pub async fn release_when_idle(shutdown: CancellationToken) {
     let Some(code) = code() else { return };
-    let (mut last_look, mut given_back_at) = (cpu_time(), Duration::ZERO);
-    let mut wait = FIRST_LOOK_AFTER;
+    let (mut cpu_at_last_check, mut released_at) = (cpu_time(), Duration::ZERO);
+    let mut wait = FIRST_CHECK_DELAY;
     while shutdown.run_until_cancelled(tokio::time::sleep(wait)).await.is_some() {
-        wait = LOOK_EVERY;
+        wait = CHECK_INTERVAL;
         let now = cpu_time();
-        let idle = now.saturating_sub(last_look) < IDLE_CPU_MAX;
-        last_look = now;
-        if idle && now.saturating_sub(given_back_at) > WORK_MIN {
-            give_back(&code);
-            given_back_at = now;
+        let idle = now.saturating_sub(cpu_at_last_check) < IDLE_CPU_MAX;
+        cpu_at_last_check = now;
+        if idle && now.saturating_sub(released_at) > WORK_MIN {
+            release_memory(&code);
+            released_at = now;
         }
     }
 }
 
 /// Gives memory back each time `freed` reports much of it, until `shutdown`.
-pub async fn give_back_freed(freed: Arc<Notify>, shutdown: CancellationToken) {
+pub async fn release_freed(freed: Arc<Notify>, shutdown: CancellationToken) {
     while shutdown.run_until_cancelled(freed.notified()).await.is_some() {
         give_back_heap();
     }
@@ -72,7 +72,7 @@ fn give_back_heap() {
     unsafe { libmimalloc_sys::mi_collect(true) };
 }
 
-fn give_back(code: &Range<usize>) {
+fn release_memory(code: &Range<usize>) {
     give_back_heap();
     // SAFETY: the range is a private mapping of a file, and never was writable: the same bytes come back when they are next touched.
     let outcome = unsafe { libc::madvise(code.start as *mut libc::c_void, code.len(), libc::MADV_DONTNEED) };
@@ -112,7 +112,7 @@ mod tests {
     fn released_code_pages_still_execute() {
         let code = code().expect("this test is code");
         assert!(code.contains(&(code_around as *const () as usize)));
-        give_back(&code);
+        release_memory(&code);
         assert_eq!(code_around(1, "0-2 r-xp 0 fe:00 7 x"), Some(0..2));
     }
 }

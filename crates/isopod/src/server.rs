@@ -197,10 +197,10 @@ async fn serve(
         upkeep::run(upkeep.clone(), api.clone(), node_ips.clone(), shutdown)
     });
 
-    tokio::spawn(residency::keep_small(apiserver_shutdown.clone()));
+    tokio::spawn(residency::release_when_idle(apiserver_shutdown.clone()));
     let logs = vec![flags.log_file(), flags.data_dir.join("containerd/containerd.log")];
-    tokio::spawn(log_files::keep_small(logs, apiserver_shutdown.clone()));
-    tokio::spawn(residency::give_back_freed(handle.freed(), apiserver_shutdown.clone()));
+    tokio::spawn(log_files::rotate_periodically(logs, apiserver_shutdown.clone()));
+    tokio::spawn(residency::release_freed(handle.freed(), apiserver_shutdown.clone()));
 
     let mut removed = false;
     let failed = tokio::select! {

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 const BACKOFF_FIRST: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// A component that ran this long is taken to have been well.
-const WELL_AFTER: Duration = Duration::from_secs(60);
+const HEALTHY_AFTER: Duration = Duration::from_secs(60);
 const STOP_WITHIN: Duration = Duration::from_secs(20);
 
 /// Components that stop together.
@@ -53,7 +53,7 @@ impl Supervisor {
                     }
                     Err(panic) => tracing::error!(component = name, "crashed: {panic}; starting it again"),
                 }
-                if started.elapsed() > WELL_AFTER {
+                if started.elapsed() > HEALTHY_AFTER {
                     backoff = BACKOFF_FIRST;
                 }
                 tokio::select! {

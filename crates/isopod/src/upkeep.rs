@@ -13,7 +13,7 @@ use crate::pki::Pki;
 use crate::server::{Certificates, write_kubeconfig};
 use crate::settings::{ServerFlags, join};
 
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Runs until `shutdown`. `addresses` are what the server found at its start.
 pub async fn run(
@@ -25,7 +25,7 @@ pub async fn run(
     let name = flags.node_name()?;
     let mut shown = Certificates::open(&flags, &Pki::open(&flags.pki_dir())?, &addresses)?;
     let mut reported = (addresses.clone(), name.clone());
-    while shutdown.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
+    while shutdown.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
         let pki = Pki::open(&flags.pki_dir())?;
         let current = Certificates::open(&flags, &pki, &addresses)?;
         for (certificate, old, new) in [

@@ -389,8 +389,8 @@ fn nested(errors: &mut Errors, schema: &Value, any_of: bool, path: &Path<'_>, de
     for (name, inner) in schema.entries("properties") {
         nested(errors, inner, false, &properties.key(name), depth + 1);
     }
-    let mut forbid = |name: &str, said: bool, what: &str| {
-        if said {
+    let mut forbid = |name: &str, is_set: bool, what: &str| {
+        if is_set {
             errors.forbidden(&path.child(name), format!("must be {what} to be structural"));
         }
     };

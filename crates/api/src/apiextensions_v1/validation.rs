@@ -200,10 +200,13 @@ fn names(errors: &mut Errors, names: &Value, path: &Path<'_>) {
         let text = if kind { value.to_lowercase() } else { value.to_owned() };
         let messages = check::dns1035_label(&text);
         if !messages.is_empty() {
-            let said = messages.join(",");
-            let said =
-                if kind { format!("may have mixed case, but should otherwise match: {said}") } else { said };
-            errors.invalid(&path.child(name), value, said);
+            let detail = messages.join(",");
+            let detail = if kind {
+                format!("may have mixed case, but should otherwise match: {detail}")
+            } else {
+                detail
+            };
+            errors.invalid(&path.child(name), value, detail);
         }
     }
     for (i, short) in names.list("shortNames").iter().enumerate() {
@@ -399,13 +402,14 @@ enum Approval {
 
 impl Approval {
     fn of(definition: &Value) -> Approval {
-        let said = definition.at("metadata.annotations").get_or_null(APPROVED).as_str().unwrap_or_default();
-        let is_url = said.split_once("://").is_some_and(|(scheme, rest)| {
+        let annotation =
+            definition.at("metadata.annotations").get_or_null(APPROVED).as_str().unwrap_or_default();
+        let is_url = annotation.split_once("://").is_some_and(|(scheme, rest)| {
             !scheme.is_empty() && !rest.split('/').next().unwrap_or_default().is_empty()
         });
-        match said {
+        match annotation {
             "" => Approval::Missing,
-            said if said.starts_with("unapproved") || is_url => Approval::Given,
+            annotation if annotation.starts_with("unapproved") || is_url => Approval::Given,
             _ => Approval::Invalid,
         }
     }

@@ -155,9 +155,13 @@ fn counters(new: &Value, old: &Value, names: &[&str], bounds: &[(&str, &str, &st
     let mut errors = Errors::new();
     let status = new.at("status");
     not_negative(&mut errors, status, names, &STATUS);
-    for (small, large, said) in bounds {
+    for (small, large, bound_name) in bounds {
         if status.int(small) > status.int(large) {
-            errors.invalid(&STATUS.child(small), status.int(small), format!("cannot be greater than {said}"));
+            errors.invalid(
+                &STATUS.child(small),
+                status.int(small),
+                format!("cannot be greater than {bound_name}"),
+            );
         }
     }
     if status.int("collisionCount") < old.int("status.collisionCount") {

@@ -16,7 +16,7 @@ fn is(job: &Value, condition: &str) -> bool {
 }
 
 /// Which indexes are done, or failed, as `1,3-5`.
-fn told_indexes(errors: &mut Errors, new: &Value, old: &Value) {
+fn reported_indexes(errors: &mut Errors, new: &Value, old: &Value) {
     let (spec, status) = (new.at("spec"), new.at("status"));
     let changed = |name: &str| status.at(name) != old.at("status").at(name);
     let (done, failed) = (status.text("completedIndexes"), status.text("failedIndexes"));
@@ -105,10 +105,10 @@ pub fn validate(new: &Value, old: &Value) -> Errors {
     let finished = |job: &Value| is(job, "Complete") || is(job, "Failed");
     let ended = finished(new) != finished(old);
     let conditions = STATUS.child("conditions");
-    let refuse = |errors: &mut Errors, when: bool, said: &str| {
+    let refuse = |errors: &mut Errors, when: bool, detail: &str| {
         if when {
             let kind = apimachinery::status::FieldErrorKind::Invalid;
-            errors.report(kind, &conditions, None, said.to_owned());
+            errors.report(kind, &conditions, None, detail.to_owned());
         }
     };
     for name in ["active", "succeeded", "failed", "ready", "terminating"] {
@@ -165,7 +165,7 @@ pub fn validate(new: &Value, old: &Value) -> Errors {
         let path = STATUS.child("uncountedTerminatedPods");
         errors.invalid(&path, left.clone(), "must be empty for finished job");
     }
-    told_indexes(&mut errors, new, old);
+    reported_indexes(&mut errors, new, old);
     if busy("terminating") {
         let why = "terminating>0 is invalid for finished job";
         errors.invalid(&STATUS.child("terminating"), status.int("terminating"), why);
@@ -180,8 +180,8 @@ pub fn validate(new: &Value, old: &Value) -> Errors {
     let clash = met && is(new, "FailureTarget");
     refuse(&mut errors, clash, "cannot set SuccessCriteriaMet=True and FailureTarget=true conditions");
     let lacks = new.has("spec.successPolicy") && !met && is(new, "Complete");
-    let said = "cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True";
-    refuse(&mut errors, lacks, said);
+    let detail = "cannot set Complete=True for Job with SuccessPolicy unless SuccessCriteriaMet=True";
+    refuse(&mut errors, lacks, detail);
     changes(&mut errors, new, old);
     errors
 }
@@ -190,10 +190,10 @@ pub fn validate(new: &Value, old: &Value) -> Errors {
 fn changes(errors: &mut Errors, new: &Value, old: &Value) {
     let (status, was) = (new.at("status"), old.at("status"));
     let conditions = STATUS.child("conditions");
-    let refuse = |errors: &mut Errors, when: bool, said: &str| {
+    let refuse = |errors: &mut Errors, when: bool, detail: &str| {
         if when {
             let kind = apimachinery::status::FieldErrorKind::Invalid;
-            errors.report(kind, &conditions, None, said.to_owned());
+            errors.report(kind, &conditions, None, detail.to_owned());
         }
     };
     for kind in ["Failed", "Complete", "FailureTarget"] {
@@ -226,6 +226,6 @@ fn changes(errors: &mut Errors, new: &Value, old: &Value) {
     let (met, was_met) = (is(new, "SuccessCriteriaMet"), is(old, "SuccessCriteriaMet"));
     refuse(errors, was_met && !met, "cannot disable the SuccessCriteriaMet=True condition");
     let late = is(old, "Complete") && !was_met && met;
-    let said = "cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions";
-    refuse(errors, late, said);
+    let detail = "cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions";
+    refuse(errors, late, detail);
 }

@@ -197,7 +197,7 @@ fn indexed(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
         );
     }
     if completions.is_some_and(|c| c > MANY_COMPLETIONS) && spec.has("backoffLimitPerIndex") {
-        let said = format!(
+        let detail = format!(
             "must be less than or equal to {LIMIT_FOR_MANY} when completions are above {MANY_COMPLETIONS} and used with backoff limit per index"
         );
         match failed {
@@ -206,12 +206,12 @@ fn indexed(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
                 format!("must be specified when completions is above {MANY_COMPLETIONS}"),
             ),
             Some(failed) if failed > LIMIT_FOR_MANY => {
-                errors.invalid(&path.child("maxFailedIndexes"), failed, said.clone());
+                errors.invalid(&path.child("maxFailedIndexes"), failed, detail.clone());
             }
             Some(_) => {}
         }
         if parallelism > LIMIT_FOR_MANY {
-            errors.invalid(&path.child("parallelism"), parallelism, said);
+            errors.invalid(&path.child("parallelism"), parallelism, detail);
         }
     }
 }
@@ -250,12 +250,12 @@ fn failure_policy(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
             errors.invalid_each(&path.child("type"), kind, check::qualified_name(kind));
             errors.one_of(&path.child("status"), condition.text("status"), &["False", "True", "Unknown"]);
         }
-        let said = match (rule.has("onExitCodes"), conditions.is_empty()) {
+        let detail = match (rule.has("onExitCodes"), conditions.is_empty()) {
             (true, false) => "specifying both OnExitCodes and OnPodConditions is not supported",
             (false, true) => "specifying one of OnExitCodes and OnPodConditions is required",
             _ => continue,
         };
-        errors.report(apimachinery::status::FieldErrorKind::Invalid, &path, None, said.to_owned());
+        errors.report(apimachinery::status::FieldErrorKind::Invalid, &path, None, detail.to_owned());
     }
 }
 

@@ -227,7 +227,7 @@ pub fn validate_limit_range(range: &Value) -> Errors {
         for name in names {
             let of = |member: &str| quantity(limit.at(member).get_or_null(name));
             // (which is blamed, what may not be greater, than what)
-            for (blamed, small, large, said_small, said_large) in [
+            for (blamed, small, large, small_label, large_label) in [
                 ("min", "min", "max", "min", "max"),
                 ("defaultRequest", "min", "defaultRequest", "min", "default request"),
                 ("defaultRequest", "defaultRequest", "max", "default request", "max"),
@@ -248,7 +248,7 @@ pub fn validate_limit_range(range: &Value) -> Errors {
                     errors.invalid(
                         &path.child(blamed).key(name),
                         shown,
-                        format!("{said_small} value {a} is greater than {said_large} value {b}"),
+                        format!("{small_label} value {a} is greater than {large_label} value {b}"),
                     );
                 }
             }

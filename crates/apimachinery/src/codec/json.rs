@@ -13,13 +13,13 @@ use crate::{prune, quantity, text};
 /// Deeper nesting is refused; stored objects are read by readers that go to 128.
 const MAX_DEPTH: usize = 120;
 /// More complaints are not collected.
-const MAX_COMPLAINTS: usize = 100;
+const MAX_WARNINGS: usize = 100;
 
 type Result<T> = std::result::Result<T, DecodeError>;
 
-pub(super) fn decode(bytes: &[u8], schema: &Schema, complain: bool, canonical: bool) -> Result<Decoded> {
+pub(super) fn decode(bytes: &[u8], schema: &Schema, warn: bool, canonical: bool) -> Result<Decoded> {
     let text = text_of(bytes)?;
-    let mut reader = Reader::new(&text, complain, canonical);
+    let mut reader = Reader::new(&text, warn, canonical);
     reader.root = Some(schema);
     reader.custom = schema.is_custom();
     reader.blanks();
@@ -47,8 +47,8 @@ pub(super) fn decode(bytes: &[u8], schema: &Schema, complain: bool, canonical: b
 
 /// Of custom resources, repeated fields are reported first, in their order, then unknown ones: of the metadata, and all
 /// others by name.
-fn rank(complaint: &str) -> (u8, &str) {
-    match complaint.strip_prefix("unknown field ") {
+fn rank(warning: &str) -> (u8, &str) {
+    match warning.strip_prefix("unknown field ") {
         None => (0, ""),
         Some(path) if path.starts_with("\"metadata.") => (1, ""),
         Some(path) => (2, path),
@@ -89,12 +89,12 @@ pub(crate) fn kind_of(value: &Value) -> &'static str {
 }
 
 /// What Go makes of a member that comes twice: it reads the second into what the first has left.
-fn laid_over(before: Value, again: Value) -> Value {
+fn merge_duplicate(before: Value, again: Value) -> Value {
     match (before, again) {
         (Value::Object(mut all), Value::Object(more)) => {
             for (name, value) in more {
                 let value = match all.remove(&name) {
-                    Some(before) => laid_over(before, value),
+                    Some(before) => merge_duplicate(before, value),
                     None => value,
                 };
                 all.insert(name, value);
@@ -124,13 +124,13 @@ pub(super) struct Reader<'a> {
     root: Option<&'a Schema>,
     /// Whether the document is a custom resource, which Go reads without types.
     custom: bool,
-    complain: bool,
+    warn: bool,
     canonical: bool,
     complaints: Vec<String>,
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(text: &'a str, complain: bool, canonical: bool) -> Reader<'a> {
+    pub(super) fn new(text: &'a str, warn: bool, canonical: bool) -> Reader<'a> {
         Reader {
             text,
             bytes: text.as_bytes(),
@@ -140,7 +140,7 @@ impl<'a> Reader<'a> {
             inside: "",
             root: None,
             custom: false,
-            complain,
+            warn,
             canonical,
             complaints: vec![],
         }
@@ -365,7 +365,7 @@ impl<'a> Reader<'a> {
     /// its unknown fields.
     fn schema_or_other(&mut self, kind: &Kind) -> Result<Option<Value>> {
         let Some(schema) = crate::schema::builtin(super::JSON_SCHEMA) else { return self.any().map(Some) };
-        let complain = std::mem::replace(&mut self.complain, false);
+        let warn = std::mem::replace(&mut self.warn, false);
         let value = match (kind, self.peek()) {
             (_, Some(b'{')) => self.object(schema).map(Some),
             (Kind::SchemaOrArray, Some(b'[')) => self.list(schema).map(Some),
@@ -374,7 +374,7 @@ impl<'a> Reader<'a> {
             (Kind::SchemaOrBool, _) => Err(DecodeError::new("boolean or JSON schema expected")),
             _ => self.any().map(|_| None),
         };
-        self.complain = complain;
+        self.warn = warn;
         value
     }
 
@@ -438,14 +438,14 @@ impl<'a> Reader<'a> {
                             _ => Cow::Borrowed(""),
                         };
                         if again {
-                            self.complain("duplicate field", key.clone());
+                            self.warn("duplicate field", key.clone());
                         }
                         if let Some(mut value) = keep {
                             if again
                                 && !self.custom
                                 && let Some(before) = object.remove(&*key)
                             {
-                                value = laid_over(before, value);
+                                value = merge_duplicate(before, value);
                             }
                             object.insert(key.into_owned(), value);
                         }
@@ -459,12 +459,12 @@ impl<'a> Reader<'a> {
                         } else {
                             if custom {
                                 if unknown.iter().any(|k| *k == key) {
-                                    self.complain("duplicate field", key.clone());
-                                } else if self.complain && unknown.len() < MAX_COMPLAINTS {
+                                    self.warn("duplicate field", key.clone());
+                                } else if self.warn && unknown.len() < MAX_WARNINGS {
                                     unknown.push(key.clone().into_owned());
                                 }
                             }
-                            self.complain("unknown field", key);
+                            self.warn("unknown field", key);
                         }
                     }
                 }
@@ -503,7 +503,7 @@ impl<'a> Reader<'a> {
                     _ => Cow::Borrowed(""),
                 };
                 if object.contains_key(&*key) {
-                    self.complain("duplicate field", key.clone());
+                    self.warn("duplicate field", key.clone());
                 }
                 object.insert(key.into_owned(), value);
                 if self.after_member(b'}', "after object key:value pair")? {
@@ -588,8 +588,8 @@ impl<'a> Reader<'a> {
 
     /// Puts a member of what has no type into its object; in custom resources, a repeated one is reported.
     fn insert(&mut self, object: &mut Map<String, Value>, key: Cow<'a, str>, value: Value) {
-        if self.custom && self.complain && object.contains_key(&*key) {
-            self.complain("duplicate field", key.clone());
+        if self.custom && self.warn && object.contains_key(&*key) {
+            self.warn("duplicate field", key.clone());
         }
         object.insert(key.into_owned(), value);
     }
@@ -886,8 +886,8 @@ impl<'a> Reader<'a> {
         fields
     }
 
-    fn complain(&mut self, what: &str, last: Cow<'_, str>) {
-        if !self.complain || self.complaints.len() >= MAX_COMPLAINTS {
+    fn warn(&mut self, what: &str, last: Cow<'_, str>) {
+        if !self.warn || self.complaints.len() >= MAX_WARNINGS {
             return;
         }
         let mut path = String::new();
@@ -906,9 +906,9 @@ impl<'a> Reader<'a> {
             path.push('.');
         }
         path.push_str(&last);
-        let complaint = format!("{what} {}", crate::status::quote(&path));
-        if !self.complaints.contains(&complaint) {
-            self.complaints.push(complaint);
+        let warning = format!("{what} {}", crate::status::quote(&path));
+        if !self.complaints.contains(&warning) {
+            self.complaints.push(warning);
         }
     }
 }

@@ -85,31 +85,31 @@ pub struct Decoded {
 #[error("{message}")]
 pub struct DecodeError {
     pub message: String,
-    says: Says,
+    class: ErrorClass,
 }
 
 /// How an error is answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Says {
+enum ErrorClass {
     /// As a body that is no object of the kind.
-    OfKind,
+    InvalidObject,
     /// As it is, as a bad request.
-    Plainly,
+    BadRequest,
     /// As it is, as a failure of the server.
     Unknown,
 }
 
 impl DecodeError {
     pub fn new(message: impl Into<String>) -> DecodeError {
-        DecodeError { message: message.into(), says: Says::OfKind }
+        DecodeError { message: message.into(), class: ErrorClass::InvalidObject }
     }
 
     /// The 400 that upstream answers to a body that is no `kind` of `version`.
     pub fn to_status(&self, kind: &str, version: &str) -> Status {
-        match self.says {
-            Says::OfKind => {}
-            Says::Plainly => return Status::bad_request(self.message.clone()),
-            Says::Unknown => return Status::unknown(self.message.clone()),
+        match self.class {
+            ErrorClass::InvalidObject => {}
+            ErrorClass::BadRequest => return Status::bad_request(self.message.clone()),
+            ErrorClass::Unknown => return Status::unknown(self.message.clone()),
         }
         Status::bad_request(format!(
             "{kind} in version {} cannot be handled as a {kind}: {}",
@@ -155,7 +155,7 @@ pub fn decode(
 
 /// Reads an applied configuration of whatever kind; also answers what was wrong with it but could be dropped.
 pub fn read_applied(bytes: &[u8], strictness: Strictness) -> Result<Decoded, DecodeError> {
-    let refused = |why: String| DecodeError { message: why, says: Says::Plainly };
+    let refused = |why: String| DecodeError { message: why, class: ErrorClass::BadRequest };
     let (json, mut complaints) =
         yaml::to_json(bytes).map_err(|e| refused(format!("error decoding YAML: {e}")))?;
     if strictness == Strictness::Strict && !complaints.is_empty() {
@@ -184,7 +184,7 @@ pub fn read_applied(bytes: &[u8], strictness: Strictness) -> Result<Decoded, Dec
 pub fn type_applied(config: &Value, schema: &Schema) -> Result<Value, DecodeError> {
     crate::managed_fields::typed::check(config, schema).map_err(|why| DecodeError {
         message: format!("failed to create typed patch object ({}): {why}", described(config)),
-        says: Says::Unknown,
+        class: ErrorClass::Unknown,
     })?;
     Ok(json::decode(&encode_json(config), schema, false, false)?.value)
 }

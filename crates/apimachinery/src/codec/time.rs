@@ -10,7 +10,7 @@ pub fn normalize_time(text: &str) -> Result<String, String> {
     if is_canonical(text.as_bytes()) {
         return Ok(text.to_owned());
     }
-    parse(text).map(rfc3339_seconds).ok_or_else(|| complaint(text, "2006-01-02T15:04:05Z07:00"))
+    parse(text).map(rfc3339_seconds).ok_or_else(|| parse_error(text, "2006-01-02T15:04:05Z07:00"))
 }
 
 /// Microseconds in UTC.
@@ -24,7 +24,7 @@ pub fn normalize_micro_time(text: &str) -> Result<String, String> {
         }
     }
     const LAYOUT: &str = "2006-01-02T15:04:05.000000Z07:00";
-    let at = parse(text).map(micro_time).ok_or_else(|| complaint(text, LAYOUT))?;
+    let at = parse(text).map(micro_time).ok_or_else(|| parse_error(text, LAYOUT))?;
     // Six digits, no more and no less.
     let cannot = |rest: &str, part: &str| {
         let (text, layout) = (quote(text), quote(LAYOUT));
@@ -59,7 +59,7 @@ pub(crate) fn parse(text: &str) -> Option<Timestamp> {
     text.parse().ok()
 }
 
-fn complaint(text: &str, layout: &str) -> String {
+fn parse_error(text: &str, layout: &str) -> String {
     format!(
         "parsing time {} as {}: cannot parse {} as {}",
         quote(text),

@@ -292,9 +292,9 @@ fn member(out: &mut Vec<u8>, field: &Field, value: &Value) {
         }),
         Shape::SchemaOrBool => within(out, number, |out| match value {
             // Of alternatives even a false is written.
-            Value::Bool(said) => {
+            Value::Bool(flag) => {
                 key(out, 2, VARINT);
-                out.push(u8::from(*said));
+                out.push(u8::from(*flag));
             }
             schema => within(out, 1, |out| message(out, &SCHEMA, schema)),
         }),

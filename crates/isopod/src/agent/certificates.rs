@@ -17,7 +17,7 @@ pub const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 const ISSUED_WITHIN: Duration = Duration::from_secs(60);
 /// How often the files are looked at, at least: clocks are set, machines sleep, and administrators delete files to have new ones.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// A certificate of the node.
@@ -128,7 +128,7 @@ impl Certificates {
 
     /// Renews what is due. Returns what was renewed, and after which time to look again.
     pub async fn renew_due(&self, client: &kube::Client) -> (Vec<Identity>, Duration) {
-        let (mut renewed, mut next) = (Vec::new(), LOOK_EVERY);
+        let (mut renewed, mut next) = (Vec::new(), CHECK_INTERVAL);
         for identity in Identity::ALL {
             let left = self.stored(identity).and_then(|p| pki::renew_in(&p.certificate)).unwrap_or_default();
             if !left.is_zero() {

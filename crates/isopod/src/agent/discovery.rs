@@ -8,13 +8,13 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::config::{AuthInfo, Kubeconfig};
 use tokio::time::Instant;
 
-use super::token::{Distrust, Token};
+use super::token::{Token, TrustError};
 
 /// A new token is signed soon after it was made.
 const SIGNED_WITHIN: Duration = Duration::from_secs(5);
 /// A new cluster has its cluster-info soon after its API server answers.
 const PUBLISHED_WITHIN: Duration = Duration::from_secs(30);
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Why a cluster was not joined.
 #[derive(Debug, thiserror::Error)]
@@ -38,8 +38,8 @@ pub async fn authorities(server: &str, token: &Token) -> Result<String, Failure>
         let signature = info.get(&format!("jws-kubeconfig-{}", token.id)).map(String::as_str);
         match token.trusts(&authorities, kubeconfig, signature) {
             Ok(()) => return Ok(authorities),
-            Err(Distrust::Unknown { .. }) if Instant::now() < signed_by => {
-                tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+            Err(TrustError::Unknown { .. }) if Instant::now() < signed_by => {
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             Err(why) => return Err(Failure::Refused(format!("{server} is not trusted: {why}"))),
         }
@@ -52,7 +52,7 @@ pub async fn presented(server: &str) -> Result<String> {
     let info = loop {
         match cluster_info(server).await {
             Err(error) if is_unpublished(&error) && Instant::now() < published_by => {
-                tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
             info => break info?,
         }

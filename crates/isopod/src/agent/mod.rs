@@ -226,9 +226,9 @@ async fn serve(
         let (member, token) = (renewing.clone(), token.clone());
         async move { member.keep_certificates(token.as_ref(), shutdown).await }
     });
-    tokio::spawn(residency::keep_small(end.clone()));
+    tokio::spawn(residency::release_when_idle(end.clone()));
     let logs = vec![plain.log_file(), flags.data_dir.join("containerd/containerd.log")];
-    tokio::spawn(log_files::keep_small(logs, end.clone()));
+    tokio::spawn(log_files::rotate_periodically(logs, end.clone()));
     end.cancelled().await;
     tracing::info!("stopping");
     if shutdown.is_cancelled() {

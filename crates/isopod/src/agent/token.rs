@@ -50,7 +50,7 @@ impl Pin {
 
 /// Why `cluster-info` is not believed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Distrust {
+pub enum TrustError {
     #[error(
         "it is not the cluster that the token is for: its certificate authority has the hash {found}. Either --server leads \
          to another cluster, or somebody impersonates the server"
@@ -113,13 +113,13 @@ impl Token {
         authorities: &str,
         kubeconfig: &str,
         signature: Option<&str>,
-    ) -> Result<(), Distrust> {
+    ) -> Result<(), TrustError> {
         if !self.is_for(authorities) {
-            return Err(Distrust::OtherAuthority { found: certificate_hash(authorities) });
+            return Err(TrustError::OtherAuthority { found: certificate_hash(authorities) });
         }
-        let signature = signature.ok_or_else(|| Distrust::Unknown { id: self.id.clone() })?;
+        let signature = signature.ok_or_else(|| TrustError::Unknown { id: self.id.clone() })?;
         if !self.signed(kubeconfig, signature) {
-            return Err(Distrust::WrongSecret { id: self.id.clone() });
+            return Err(TrustError::WrongSecret { id: self.id.clone() });
         }
         Ok(())
     }
@@ -234,12 +234,12 @@ mod tests {
             (own.clone(), Some(signed.clone()), Ok(())),
             (own.replace('\n', "\r\n"), Some(signed.clone()), Ok(())),
             (format!("{other}{own}"), Some(signed.clone()), Ok(())),
-            (other, Some(signed), Err(Distrust::OtherAuthority { found })),
-            (own.clone(), None, Err(Distrust::Unknown { id: "abcdef".into() })),
+            (other, Some(signed), Err(TrustError::OtherAuthority { found })),
+            (own.clone(), None, Err(TrustError::Unknown { id: "abcdef".into() })),
             (
                 own.clone(),
                 Some(signature("kubeconfig", "x")),
-                Err(Distrust::WrongSecret { id: "abcdef".into() }),
+                Err(TrustError::WrongSecret { id: "abcdef".into() }),
             ),
         ] {
             assert_eq!(token.trusts(&authorities, "kubeconfig", signature.as_deref()), want);

@@ -139,7 +139,7 @@ impl Servers {
             return Err(Status::not_found("servers", "isopod.io", &removal.name));
         };
         let refused = |why: &str| Status::conflict("servers", "isopod.io", &removal.name, why);
-        patiently(|| member.member_remove(record.id)).await.map_err(|why| refused(why.message()))?;
+        with_retries(|| member.member_remove(record.id)).await.map_err(|why| refused(why.message()))?;
         tracing::info!(server = record.name, "removed a server from the cluster");
         self.list().await
     }
@@ -163,11 +163,11 @@ async fn place(member: &Arc<Member>, joining: &Joining) -> Result<Vec<(String, S
             ));
         }
         // Whoever comes without its data is another member, whatever it is called.
-        let removed = patiently(|| member.member_remove(record.id)).await;
+        let removed = with_retries(|| member.member_remove(record.id)).await;
         removed.map_err(|why| Status::service_unavailable(why.message()))?;
         tracing::info!(server = record.name, "removed a lost server, whose place is taken");
     }
-    let added = patiently(|| member.add_member(vec![joining.url.clone()], true)).await;
+    let added = with_retries(|| member.add_member(vec![joining.url.clone()], true)).await;
     let mut members = added.map_err(|why| Status::service_unavailable(why.message()))?;
     for (name, url) in &mut members {
         if *url == joining.url {
@@ -178,7 +178,7 @@ async fn place(member: &Arc<Member>, joining: &Joining) -> Result<Vec<(String, S
 }
 
 /// Tries for a while: members cannot be changed in the moments after another one began to lead.
-async fn patiently<T, E, F>(mut attempt: impl FnMut() -> F) -> Result<T, E>
+async fn with_retries<T, E, F>(mut attempt: impl FnMut() -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
 {

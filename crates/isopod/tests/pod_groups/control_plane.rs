@@ -14,7 +14,7 @@ use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// With their accounts. The manager's own is who reads templates of claims.
 const CONTROLLERS: [(&str, &str); 4] = [
     ("device-taint-eviction-controller", "device-taint-eviction-controller"),
@@ -162,15 +162,15 @@ impl ControlPlane {
             let node = pod.spec.and_then(|spec| spec.node_name);
             let conditions = pod.status.and_then(|status| status.conditions).unwrap_or_default();
             let why = conditions.into_iter().find(|c| c.type_ == "PodScheduled").and_then(|c| c.message);
-            let said = node.or(why).unwrap_or_default();
-            let first = said.split(". ").next().unwrap_or_default();
+            let summary = node.or(why).unwrap_or_default();
+            let first = summary.split(". ").next().unwrap_or_default();
             format!("{}: {first}", pod.metadata.name.unwrap())
         };
         pods.items.into_iter().map(line).collect()
     }
 
     pub async fn pods_become(&self, want: &[&str]) {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let pods = self.pods().await;
             if pods == want {
@@ -183,7 +183,7 @@ impl ControlPlane {
 
     /// Status, reason and message of the PodGroup's condition.
     pub async fn group_becomes(&self, want: [&str; 3]) {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let group = self.api::<PodGroup>().get("group").await.unwrap();
             let conditions = group.status.and_then(|status| status.conditions).unwrap_or_default();

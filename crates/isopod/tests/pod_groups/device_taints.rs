@@ -9,7 +9,7 @@ use k8s_openapi::api::resource::v1beta2::DeviceTaintRule;
 use kube::api::{Api, DeleteParams, Patch, PatchParams};
 use serde_json::json;
 
-use crate::control_plane::{ControlPlane, PATIENCE};
+use crate::control_plane::{ControlPlane, TIMEOUT};
 use crate::features::create_for_all;
 
 async fn create_user(plane: &ControlPlane, name: &str) {
@@ -22,7 +22,7 @@ async fn create_user(plane: &ControlPlane, name: &str) {
 }
 
 async fn rule_reports(rules: &Api<DeviceTaintRule>, status: &str, reason: &str, start: &str) {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
         let conditions = rules.get("rule").await.unwrap().status.and_then(|status| status.conditions);
         let found = conditions.unwrap_or_default().into_iter().find(|c| c.type_ == "EvictionInProgress");

@@ -9,7 +9,7 @@ use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use kube::api::{Api, DeleteParams, ListParams, PostParams};
 use serde_json::{Value, json};
 
-use crate::control_plane::{ControlPlane, PATIENCE};
+use crate::control_plane::{ControlPlane, TIMEOUT};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_is_scheduled_to_the_topology_domain_that_fits_it() {
@@ -25,7 +25,7 @@ async fn a_group_is_scheduled_to_the_topology_domain_that_fits_it() {
     plane.create::<PodGroup>(group).await;
     plane.create_members(&["a", "b", "c", "d"]).await;
     plane.group_becomes(["True", "Scheduled", ""]).await;
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
         let pods = plane.pods().await;
         let mut nodes: Vec<&str> = pods.iter().filter_map(|pod| Some(pod.split_once(": ")?.1)).collect();
@@ -38,13 +38,13 @@ async fn a_group_is_scheduled_to_the_topology_domain_that_fits_it() {
     }
     // Those that come later stay with the others, though there is room elsewhere.
     plane.create_members(&["e"]).await;
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     while !plane.pods().await[4].contains("2 node(s) were outside the topology domain") {
         assert!(tokio::time::Instant::now() < deadline, "{:#?}", plane.pods().await);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     plane.api::<Pod>().delete("a", &DeleteParams::default()).await.unwrap();
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     while !plane.pods().await[3].starts_with("e: b") {
         assert!(tokio::time::Instant::now() < deadline, "{:#?}", plane.pods().await);
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -135,7 +135,7 @@ async fn a_pod_gets_its_own_claims_though_its_group_comes_later() {
     // The controller has looked at the pod by now, or does so with its group; both ways it has to make the claim.
     plane.pods_become(&["a: "]).await;
     plane.create_group(json!({"basic": {}})).await;
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     while plane.api::<ResourceClaim>().list(&ListParams::default()).await.unwrap().items.is_empty() {
         assert!(tokio::time::Instant::now() < deadline, "no claim was made");
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -176,7 +176,7 @@ async fn the_pods_of_a_group_share_a_device() {
         plane.api::<Pod>().delete(name, &DeleteParams::default()).await.unwrap();
     }
     plane.api::<PodGroup>().delete("group", &DeleteParams::default()).await.unwrap();
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     while reserved().await != [Vec::<String>::new()] {
         assert!(tokio::time::Instant::now() < deadline, "{:?}", reserved().await);
         tokio::time::sleep(Duration::from_millis(50)).await;

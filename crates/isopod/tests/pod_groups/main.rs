@@ -15,7 +15,7 @@ use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use kube::api::{DeleteParams, ListParams, Patch, PatchParams};
 use serde_json::json;
 
-use control_plane::{ControlPlane, PATIENCE};
+use control_plane::{ControlPlane, TIMEOUT};
 
 const TOO_FEW: &str = "pod group is unschedulable, waiting for minCount pods from a gang to be scheduled";
 const FULL: &str = "0/1 nodes are available: 1 Insufficient cpu";
@@ -92,7 +92,7 @@ async fn a_deleted_group_stays_until_its_last_pod_has_ended() {
     let group = groups.get("group").await.unwrap();
     assert!(group.metadata.deletion_timestamp.is_some(), "{group:?}");
     plane.api::<Pod>().delete("a", &DeleteParams::default()).await.unwrap();
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     while let Some(group) = groups.get_opt("group").await.unwrap() {
         assert!(tokio::time::Instant::now() < deadline, "{group:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -118,7 +118,7 @@ async fn jobs_whose_pods_run_together_are_gangs_if_that_is_switched_on() {
         found
     };
     for (want, then) in [([FULL, TOO_FEW, TOO_FEW], true), (["node"; 3], false)] {
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let found = pods().await;
             if found == want {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use crate::machine::{Machine, Network, PREFIX, output, try_output};
 
 /// How long anything may take here; machines that run tests are busy.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub const BUSYBOX: &str = "isopod.local/examples/busybox:1";
 
@@ -115,7 +115,7 @@ impl Cluster {
     /// kubectl on the machine, as administrator.
     pub fn kubectl_command(&self, arguments: &[&str]) -> Command {
         let mut kubectl = self.machine.command("timeout");
-        let seconds = (2 * PATIENCE.as_secs()).to_string();
+        let seconds = (2 * TIMEOUT.as_secs()).to_string();
         kubectl
             .args(["-k", "5", &seconds, "kubectl", "--kubeconfig"])
             .arg(self.kubeconfig())
@@ -173,7 +173,7 @@ impl Cluster {
     }
 
     /// What helps to understand a failure.
-    pub fn tell_what_went_on(&self) {
+    pub fn print_diagnostics(&self) {
         for line in ["get pods -A -o wide", "get events -A --sort-by=.lastTimestamp"] {
             let arguments: Vec<&str> = line.split_whitespace().collect();
             let text = try_output(&mut self.kubectl_command(&arguments)).unwrap_or_else(|e| e);
@@ -262,10 +262,10 @@ impl Drop for Namespace<'_> {
 }
 
 /// Looks until there is something to see; panics when it takes too long.
-pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+pub fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        if let Some(seen) = look() {
+        if let Some(seen) = poll() {
             return seen;
         }
         assert!(Instant::now() < deadline, "gave up waiting for {what}");

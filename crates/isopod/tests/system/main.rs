@@ -122,7 +122,7 @@ fn main() -> ExitCode {
             match outcome {
                 Ok(()) => passed += 1,
                 Err(_) => {
-                    cluster.tell_what_went_on();
+                    cluster.print_diagnostics();
                     failed.push(*name);
                 }
             }

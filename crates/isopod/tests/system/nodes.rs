@@ -214,24 +214,24 @@ spec: {type: NodePort, selector: {app: spread}, ports: [{port: 80, nodePort: 300
     assert_eq!(pods.iter().map(|p| p[0]).collect::<Vec<_>>(), ["node-1", NAME], "{pods:?}");
     // From each to the other, by address: through the tunnel between the nodes.
     for (from, to) in [(&pods[0], &pods[1]), (&pods[1], &pods[0])] {
-        let said = until("the way to the other node", || {
+        let response = until("the way to the other node", || {
             let page = format!("timeout 3 wget -q -O- http://{}/", to[2]);
             try_output(&mut n.kubectl_command(&["exec", from[1], "--", "sh", "-c", &page])).ok()
         });
-        assert_eq!(said.trim(), to[1]);
+        assert_eq!(response.trim(), to[1]);
     }
     // By name from the second node, and by its node port from outside: in time both pods answer.
     for what in ["name", "port"] {
         let mut answered = std::collections::BTreeSet::new();
         until("answers of both pods", || {
-            let said = match what {
+            let response = match what {
                 "name" => n.exec(pods[1][1], "timeout 3 wget -q -O- http://spread.nodes.svc.cluster.local/"),
                 _ => {
                     let url = format!("http://{}:30090/", node.machine.address);
                     output(Command::new("curl").args(["-sS", "-m", "5", &url]))
                 }
             };
-            answered.insert(said.trim().to_owned());
+            answered.insert(response.trim().to_owned());
             (answered.len() == 2).then_some(())
         });
         assert!(pods.iter().all(|p| answered.contains(p[1])), "{answered:?}");

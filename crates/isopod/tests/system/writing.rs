@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::cluster::PATIENCE;
+use crate::cluster::TIMEOUT;
 
 /// How long writes go on after what is tried meanwhile, and then until they are prompt again.
 const AFTERWARDS: Duration = Duration::from_secs(2);
@@ -43,7 +43,7 @@ pub fn write_while(
                 if ended.is_none() && done.load(Ordering::Relaxed) {
                     ended = Some(Instant::now());
                 }
-                assert!(last.elapsed() < PATIENCE, "no server takes writes");
+                assert!(last.elapsed() < TIMEOUT, "no server takes writes");
                 let name = format!("{begin}-{}", written.names.len());
                 if write(server, &name) {
                     written.longest = written.longest.max(last.elapsed());

@@ -409,8 +409,8 @@ mod tests {
 
     #[test]
     fn a_negative_grace_period_becomes_one_second() {
-        for (said, want) in [(-1, 1), (0, 0), (5, 5)] {
-            let mut value = json!({"spec": {"containers": [], "terminationGracePeriodSeconds": said}});
+        for (specified, want) in [(-1, 1), (0, 0), (5, 5)] {
+            let mut value = json!({"spec": {"containers": [], "terminationGracePeriodSeconds": specified}});
             pod(&mut value);
             assert_eq!(value.int("spec.terminationGracePeriodSeconds"), want);
         }
