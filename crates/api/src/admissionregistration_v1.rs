@@ -472,7 +472,7 @@ fn validate_policy(policy: &Value) -> Errors {
     errors
 }
 
-/// What is deleted cannot be changed.
+/// A deletion cannot be mutated.
 fn mutable_operations(errors: &mut Errors, matching: &Value, path: &Path<'_>) {
     let path = path.child("resourceRules");
     for operation in matching.list("resourceRules").iter().flat_map(|rule| rule.list("operations")) {
@@ -481,7 +481,7 @@ fn mutable_operations(errors: &mut Errors, matching: &Value, path: &Path<'_>) {
     }
 }
 
-/// What a policy's parameters are.
+/// Validates a policy's `paramKind`.
 fn param_kind(errors: &mut Errors, of: &Value, path: &Path<'_>) {
     let (version, kind) = (of.text("apiVersion"), of.text("kind"));
     let at = path.child("apiVersion");

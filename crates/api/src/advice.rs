@@ -1,5 +1,5 @@
-//! Advice to clients, sent as Warning headers: what is allowed, and deprecated or likely not what was meant. Pods and
-//! their templates have more of it: [`crate::core_v1::pod::warnings`].
+//! Warnings, sent as Warning headers, about values that are valid but deprecated or probably unintended. For pods and
+//! pod templates, see [`crate::core_v1::pod::warnings`].
 
 use std::net::IpAddr;
 
@@ -11,7 +11,7 @@ use crate::core_v1::pod::warnings::{node_label, node_labels_of_term, of_workload
 use crate::path::Path;
 use crate::value::{Read, quantity};
 
-/// An address that is read, though not written as it should be.
+/// Warns about an IP address in a non-standard form.
 fn ip(out: &mut Vec<String>, path: &Path<'_>, text: &str) {
     let Some(address) = parse_ip(text) else { return };
     let canonical = address.to_canonical();
@@ -24,7 +24,7 @@ fn ip(out: &mut Vec<String>, path: &Path<'_>, text: &str) {
     }
 }
 
-/// A range that is read, though not written as it should be.
+/// Warns about a CIDR in a non-standard form.
 fn cidr(out: &mut Vec<String>, path: &Path<'_>, text: &str) {
     let Some((address, prefix)) = parse_cidr(text) else { return };
     let Ok(net) = ipnet::IpNet::new(address, prefix) else { return };
@@ -306,7 +306,7 @@ pub fn of_stateful_set(set: &Value, old: Option<&Value>) -> Vec<String> {
     out
 }
 
-/// Advice about a job, or the jobs of a cron job, whose spec is at that path.
+/// Warnings for the spec of a job or job template at that path.
 fn of_job_spec(out: &mut Vec<String>, spec: &Value, path: &str) {
     let many = spec.int("completions") > 100_000 && spec.int("parallelism") > 10_000;
     if many && spec.text("completionMode") == "Indexed" {

@@ -35,7 +35,7 @@ pub static RULES: &[Rules] = &[Rules {
     ..WITH_STATUS
 }];
 
-/// The version objects are stored in is among those that may be found in storage, from now on.
+/// Adds the storage version to `status.storedVersions`.
 fn add_stored_version(definition: &mut Value) {
     let storage = definition.list("spec.versions").iter().find(|v| v.flag("storage"));
     let Some(name) = storage.map(|v| v.at("name").clone()) else { return };
@@ -46,7 +46,7 @@ fn add_stored_version(definition: &mut Value) {
     }
 }
 
-/// The objects of a definition go first, whatever the request says about dependents.
+/// A CRD's custom resources are deleted first, regardless of the propagation policy.
 fn begin_deletion(definition: &Value, now: &str) -> Value {
     let mut new = definition.clone();
     let mut finalizers = definition.list("metadata.finalizers").to_vec();

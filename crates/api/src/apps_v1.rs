@@ -12,7 +12,7 @@ use crate::value::{Read, Write};
 
 pub const GROUP: &str = "apps";
 
-/// What all but revisions share.
+/// Rules shared by all resources except ControllerRevisions.
 const BASE: Rules = Rules { group: GROUP, ..WITH_STATUS };
 
 pub static RULES: &[Rules] = &[
@@ -128,7 +128,7 @@ fn stateful_set_defaults(set: &mut Value) {
     set.put_default("spec.replicas", 1);
     set.put_default("spec.revisionHistoryLimit", 10);
     for claim in set.list_mut("spec.volumeClaimTemplates") {
-        // Whatever it says.
+        // Overwrites the kind and version that the client sent.
         claim.put("kind", "PersistentVolumeClaim");
         claim.put("apiVersion", "v1");
         persistent_volume::claim_defaults(claim);
@@ -149,7 +149,7 @@ fn daemon_set_defaults(set: &mut Value) {
     template(set);
 }
 
-/// Where daemon sets show how often their template has changed; older clients look there.
+/// The annotation with a DaemonSet's template generation, which older clients read.
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 fn set_template_generation(set: &mut Value, generation: i64) {

@@ -77,7 +77,7 @@ fn validate(autoscaler: &Value) -> Errors {
     errors
 }
 
-/// An autoscaler that could go down to zero replicas keeps that when the feature is turned off.
+/// An autoscaler that already scales to zero stays valid when the feature gate is disabled.
 fn validate_min_replicas(new: &Value, old: Option<&Value>, features: Features) -> Errors {
     const MIN: &str = "spec.minReplicas";
     let mut errors = Errors::new();
@@ -123,7 +123,7 @@ fn metric(errors: &mut Errors, metric: &Value, path: &Path<'_>) {
         errors.required(&path.child("type"), "must specify a metric source type");
     }
     errors.one_of(&path.child("type"), kind, &kinds);
-    // The first source that is given is looked at, whatever is meant to be there.
+    // The first source that is set is validated, regardless of the declared type.
     let given = ["object", "external", "pods", "resource", "containerResource"];
     if let Some(member) = given.into_iter().find(|member| metric.has(member)) {
         metric_source(errors, member, metric.at(member), &path.child(member));

@@ -53,7 +53,7 @@ pub static RULES: &[Rules] = &[
 const JOB_NAME: [&str; 2] = ["batch.kubernetes.io/job-name", "job-name"];
 const CONTROLLER_UID: [&str; 2] = ["batch.kubernetes.io/controller-uid", "controller-uid"];
 
-/// Gives a job its selector, unless its maker chose one by hand.
+/// Generates a job's selector, unless it has a manual one.
 fn prepare_job(job: &mut Value) {
     if job.flag("spec.manualSelector") {
         return;

@@ -72,7 +72,7 @@ pub static RULES: &[Rules] = &[
     },
 ];
 
-/// Who asks is written down by the server, not by the one who asks.
+/// The server records the requester's identity; clients cannot set it.
 fn record_requester(request: &mut Value, user: &UserInfo) {
     request.put("spec.username", user.name.as_str());
     request.put("spec.groups", user.groups.clone());
@@ -94,7 +94,7 @@ fn of_kind<'a>(request: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Va
     request.list("status.conditions").iter().filter(move |c| c.text("type") == kind)
 }
 
-/// A status update leaves the decision alone.
+/// A status update preserves the existing approval conditions.
 fn prepare_status(new: &mut Value, old: &Value) {
     let mut conditions: Vec<Value> = old
         .list("status.conditions")
@@ -110,8 +110,7 @@ fn prepare_status(new: &mut Value, old: &Value) {
     }
 }
 
-/// The decision changes through `approval`, and nothing else does.
-/// When conditions were set, where the client does not say.
+/// Sets the timestamps of conditions that the client left unset.
 fn stamp_conditions(new: &mut Value, old: &Value, now: &str) {
     for condition in new.list_mut("status.conditions") {
         if condition.text("lastUpdateTime").is_empty() {
@@ -213,7 +212,7 @@ fn parse_request(text: &str) -> Result<(), String> {
         .map_err(|e| e.to_string())
 }
 
-/// `example.com/name`: who signs.
+/// Validates a signer name such as `example.com/name`.
 pub fn signer_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
     if name.is_empty() {
         errors.required(path, "");

@@ -1,4 +1,4 @@
-//! Collecting what is wrong, and the checks of names and formats that many kinds share.
+//! Helpers to collect field errors, and name and format checks shared by many kinds.
 
 use apimachinery::status::{FieldError, FieldErrorKind};
 use apimachinery::validation;
@@ -25,11 +25,11 @@ pub trait Report {
     fn not_supported(&mut self, path: &Path<'_>, value: impl Into<Value>, supported: &[&str]);
     /// One `Invalid` for each message.
     fn invalid_each(&mut self, path: &Path<'_>, value: &str, messages: Vec<String>);
-    /// Reports a text that is none of `supported` (which is in the order to be shown).
+    /// Reports a value that is not in `supported`, which is in display order.
     fn one_of(&mut self, path: &Path<'_>, value: &str, supported: &[&str]);
     fn not_negative(&mut self, path: &Path<'_>, value: i64);
     fn positive_value(&mut self, path: &Path<'_>, value: i64);
-    /// Reports what has changed though it may not.
+    /// Reports a change to an immutable field.
     fn immutable(&mut self, path: &Path<'_>, new: &Value, old: &Value);
     /// As [`Report::immutable`] for texts that are never absent, only empty.
     fn immutable_text(&mut self, path: &Path<'_>, new: &Value, old: &Value);
@@ -142,7 +142,7 @@ pub fn fully_qualified_name(errors: &mut Errors, path: &Path<'_>, name: &str, la
     }
 }
 
-/// The first thing wrong with a port number.
+/// The first validation error of a port number.
 pub fn port_number(port: i64) -> Option<String> {
     validation::port_number(port).into_iter().next()
 }
@@ -151,7 +151,7 @@ pub fn is_ip(text: &str) -> bool {
     validation::parse_ip(text).is_some()
 }
 
-/// What is wrong with a segment of a path.
+/// Validates a path segment.
 pub fn path_segment(s: &str) -> Vec<String> {
     match s {
         "." | ".." => vec![format!("may not be '{s}'")],

@@ -1,4 +1,4 @@
-//! Versions of one resource, and the groups that share stored objects.
+//! Conversion between versions of a resource, and between groups that share stored objects.
 
 use serde_json::{Value, json};
 
@@ -14,8 +14,7 @@ pub fn storage_version(group: &str, resource: &str) -> Option<(&'static str, &'s
     })
 }
 
-/// Brings `object` from the group and version it is in into another. Versions that differ in name alone only change
-/// `apiVersion`.
+/// Converts `object` to another group and version. If the versions have the same schema, only `apiVersion` changes.
 pub fn convert(object: &mut Value, to_group: &str, to_version: &str) {
     let wanted = if to_group.is_empty() { to_version.to_owned() } else { format!("{to_group}/{to_version}") };
     let from = object.text("apiVersion").to_owned();

@@ -26,7 +26,7 @@ pub static RULES: &[Rules] = &[Rules {
     },
     prepare_for_update: |new, old| {
         if new.at("endpoints") != old.at("endpoints") {
-            // Counted before it is seen what remains of the change.
+            // The generation is incremented before dropped fields are removed.
             new.put("metadata.generation", old.int("metadata.generation") + 1);
             drop_topology(new);
         }
@@ -172,7 +172,7 @@ fn endpoint(errors: &mut Errors, endpoint: &Value, family: &str, path: &Path<'_>
 
 fn validate_update(new: &Value, old: &Value) -> Errors {
     let mut errors = ports_and_family(new);
-    // What was accepted once is not looked at again.
+    // Previously accepted values are not revalidated.
     if !crate::equality::same_at(new, old, "endpoints") {
         errors.extend(endpoints(new));
     }

@@ -9,7 +9,7 @@ use crate::path::Path;
 use crate::strategy::Errors;
 use crate::value::Read;
 
-/// Adds what is wrong with the resources embedded in a value, which is one itself where its schema says so.
+/// Validates the resources embedded in a value, including the value itself if its schema marks it as embedded.
 pub fn validate(errors: &mut Errors, value: &Value, schema: &Schema, path: &Path<'_>) {
     match value {
         Value::Object(members) => {
@@ -59,7 +59,7 @@ fn resource(errors: &mut Errors, value: &Value, path: &Path<'_>) {
     let mut metadata = value.get_or_null("metadata").clone();
     let Some(members) = metadata.as_object_mut() else { return };
     if members.get("name").is_none_or(|name| name == "") {
-        // It may get one when the resource is made.
+        // It may get one when the resource is created.
         members.insert("name".to_owned(), "name".into());
     }
     let namespaced = !metadata.text("namespace").is_empty();

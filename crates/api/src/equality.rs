@@ -1,12 +1,11 @@
-//! When two values of the API mean the same: what is absent equals what is null or an empty list, and empty maps equal
-//! absent ones where the member is known to be a map. Empty texts that mean nothing are gone since decoding; one that
-//! is still there was chosen.
+//! Semantic equality of API values: absent equals null or an empty list, and an empty map equals an absent one if the
+//! field is known to be a map. Decoding drops insignificant empty strings, so any that remain are significant.
 
 use serde_json::Value;
 
 use crate::value::Read;
 
-/// Whether both mean the same.
+/// Whether both are semantically equal.
 pub fn same(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Object(x), Value::Object(y)) => {
@@ -19,7 +18,7 @@ pub fn same(a: &Value, b: &Value) -> bool {
     }
 }
 
-/// Whether the member at a dotted path means the same in both.
+/// Whether the field at a dotted path is semantically equal in both.
 pub fn same_at(a: &Value, b: &Value, path: &str) -> bool {
     let name = path.rsplit('.').next().unwrap_or(path);
     same_member(name, a.at(path), b.at(path))

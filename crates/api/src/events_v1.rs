@@ -1,4 +1,4 @@
-//! Events through their own group; see [`crate::core_v1::event`] for how they are stored.
+//! The `events.k8s.io` group; see [`crate::core_v1::event`] for how events are stored.
 
 use crate::core_v1::event;
 use crate::strategy::{DEFAULT, FieldLabels, GarbageCollection, Rules, label_not_supported};

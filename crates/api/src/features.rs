@@ -1,4 +1,4 @@
-//! What upstream has behind feature gates that are off by default, and the API server's checks depend on.
+//! Upstream's feature gates that are disabled by default and affect validation.
 
 /// The features that are on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -9,7 +9,7 @@ pub struct Features {
     pub preemption: bool,
     /// `DRAWorkloadResourceClaims`: the pods of a group share devices.
     pub devices: bool,
-    /// `HPAScaleToZero`: autoscalers may take the last pod away.
+    /// `HPAScaleToZero`: autoscalers may scale to zero replicas.
     pub scale_to_zero: bool,
 }
 

@@ -120,7 +120,7 @@ fn validate_schema(schema: &Value) -> Errors {
     errors
 }
 
-/// What can be done to resources.
+/// The supported resource verbs.
 const VERBS: [&str; 9] =
     ["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
 
@@ -220,7 +220,7 @@ fn policy_rule(errors: &mut Errors, rule: &Value, path: &Path<'_>) {
     }
 }
 
-/// A list that says something; `*` stands alone.
+/// The list must be non-empty, and `*` must be its only element if present.
 fn members(errors: &mut Errors, holder: &Value, name: &str, empty: &str, detail: &str, path: &Path<'_>) {
     let list = holder.list(name);
     if list.is_empty() {

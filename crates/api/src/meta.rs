@@ -95,14 +95,14 @@ pub fn validate_update(new: &Value, old: &Value) -> Errors {
     {
         errors.immutable(&path.child(name), new.get_or_null(name), old.get_or_null(name));
     }
-    // What was accepted once and did not change needs no second look; most updates change none of it.
+    // Unchanged values are not revalidated; most updates change none of them.
     if !unchanged(new, old) {
         common(&mut errors, new, &path);
     }
     errors
 }
 
-/// What [`validate`] says beyond [`validate_update`] about what an update changes.
+/// The errors of [`validate`] for changed fields that [`validate_update`] does not cover.
 pub fn revalidate(errors: &mut Errors, new: &Value, old: &Value, name_rule: fn(&str, bool) -> Vec<String>) {
     let path = Path::new("metadata");
     let generate = new.text("generateName");
@@ -289,14 +289,14 @@ pub fn selects(selector: &Value, labels: &Value) -> bool {
         })
 }
 
-/// Whether a `metav1.LabelSelector` can be understood at all.
+/// Whether a `metav1.LabelSelector` parses.
 pub fn is_readable_selector(selector: &Value) -> bool {
     let mut errors = Errors::new();
     label_selector(&mut errors, selector, &Path::ROOT);
     errors.is_empty()
 }
 
-/// Whether a `metav1.LabelSelector` says nothing.
+/// Whether a `metav1.LabelSelector` is empty.
 pub fn is_empty_selector(selector: &Value) -> bool {
     selector.entries("matchLabels").next().is_none() && selector.list("matchExpressions").is_empty()
 }

@@ -1,5 +1,5 @@
-//! Where in an object something is. A path is a chain of borrowed steps on the stack, so that walking a valid object
-//! allocates nothing; it becomes text when there is something to say about it.
+//! Field paths. A path is a chain of borrowed steps on the stack, so validating a valid object allocates nothing; it is
+//! formatted only for a message.
 
 use std::fmt;
 

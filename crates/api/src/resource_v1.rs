@@ -70,7 +70,7 @@ pub static RULES: &[Rules] = &[
         defaults: |slice| slice.put_default("spec.pool.generation", 0),
         prepare_for_create: prepare_slice,
         prepare_for_update: |new, old| {
-            // Counted before it is seen what remains of the change.
+            // The generation is incremented before disabled fields are dropped.
             if !equality::same_at(new, old, "spec") {
                 new.put("metadata.generation", old.int("metadata.generation") + 1);
             }
@@ -99,7 +99,7 @@ pub static RULES: &[Rules] = &[
     },
 ];
 
-/// A request is for exactly one device, where it does not say how many.
+/// A request defaults to exactly one device.
 fn requests(holder: &mut Value, path: &str) {
     let count = |request: &mut Value| {
         request.put_default_text("allocationMode", "ExactCount");
@@ -120,7 +120,7 @@ fn requests(holder: &mut Value, path: &str) {
 
 const SPEC: Path<'static> = Path::new("spec");
 
-/// `devices` of a claim: what is requested, and what the answers must have in common.
+/// Validates a claim's `devices`: its requests and constraints.
 fn devices(errors: &mut Errors, devices: &Value, path: &Path<'_>) {
     const REQUESTS_MAX: usize = 32;
     let all = devices.list("requests");
@@ -336,7 +336,7 @@ fn pool_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
 
 fn slice_spec(slice: &Value, old: Option<&Value>) -> Errors {
     const DEVICES_MAX: usize = 128;
-    /// Where devices have taints or share counters.
+    /// The limit when devices have taints or shared counters.
     const ADVANCED_DEVICES_MAX: usize = 64;
     const COUNTER_SETS_MAX: usize = 8;
     let mut errors = Errors::new();
@@ -401,7 +401,7 @@ fn slice_spec(slice: &Value, old: Option<&Value>) -> Errors {
     errors
 }
 
-/// Checks each item of a list that has no two with the same `key`, and no more than `most`.
+/// Validates each item of a list with unique `key`s and at most `most` items.
 fn set(
     errors: &mut Errors,
     items: &[Value],
@@ -424,7 +424,7 @@ fn set(
     }
 }
 
-/// Where a slice or a device is: which of the ways to say so are used.
+/// Validates the node selection of a slice or device, and returns the fields that are set.
 fn place(errors: &mut Errors, holder: &Value, empty: &str, path: &Path<'_>) -> Vec<&'static str> {
     let mut set_fields = vec![];
     if holder.has("nodeName") {
@@ -485,7 +485,7 @@ fn qualified(errors: &mut Errors, name: &str, path: &Path<'_>) {
     }
 }
 
-/// Counters of a set, or what a device takes of them.
+/// Validates a counter set, or a device's consumption of one.
 fn counter_set(errors: &mut Errors, set: &Value, name: &str, path: &Path<'_>) {
     const COUNTERS_MAX: usize = 32;
     match set.text(name) {
@@ -566,7 +566,7 @@ fn device(errors: &mut Errors, device: &Value, per_device: bool, path: &Path<'_>
     conditions_to_bind(errors, device, path);
 }
 
-/// Conditions that a pod waits for on a device, and those after which it does no longer.
+/// Validates a device's binding conditions and binding failure conditions.
 fn conditions_to_bind(errors: &mut Errors, device: &Value, path: &Path<'_>) {
     const CONDITIONS_MAX: usize = 4;
     let (good, bad) = (device.list("bindingConditions"), device.list("bindingFailureConditions"));
@@ -658,7 +658,7 @@ fn is_semantic_version(text: &str) -> bool {
         && build.is_none_or(|build| build.split('.').all(word))
 }
 
-/// What may be requested of a capacity that is shared.
+/// Validates the request policy of a shared capacity.
 fn request_policy(errors: &mut Errors, capacity: &Value, policy: &Value, path: &Path<'_>) {
     const OPTIONS_MAX: usize = 10;
     let (values, range) = (policy.list("validValues"), policy.at("validRange"));
@@ -737,7 +737,7 @@ fn request_policy(errors: &mut Errors, capacity: &Value, policy: &Value, path: &
     }
 }
 
-/// What features that are off by default would need, and when devices were tainted.
+/// Drops the fields of features that are disabled by default, and timestamps device taints.
 fn prepare_slice(slice: &mut Value) {
     drop_disabled(slice);
     let now = slice.text("metadata.creationTimestamp").to_owned();

@@ -1,10 +1,10 @@
-//! The `scale` subresource: how an object's replica fields look as `autoscaling/v1` Scale and back.
+//! The `scale` subresource: converts an object's replica fields to and from an `autoscaling/v1` Scale.
 
 use serde_json::{Map, Value, json};
 
 use crate::value::{Read, Write};
 
-/// Where an object keeps what its Scale shows.
+/// The paths of the fields that an object's Scale exposes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Scale {
     pub spec_replicas: &'static str,
@@ -44,7 +44,7 @@ impl Scale {
         scale
     }
 
-    /// Puts the replicas a client asks for in `scale` into `object`.
+    /// Copies the requested replicas from `scale` into `object`.
     pub fn apply(&self, scale: &Value, object: &mut Value) {
         object.put(self.spec_replicas, scale.int("spec.replicas"));
     }

@@ -24,7 +24,7 @@ pub static RULES: &[Rules] = &[Rules {
     ..DEFAULT
 }];
 
-/// The highest priority that is not the system's own.
+/// The highest user-definable priority.
 const USER_MAX: i64 = 1_000_000_000;
 
 fn validate(class: &Value) -> Errors {

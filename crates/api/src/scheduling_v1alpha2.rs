@@ -12,7 +12,7 @@ use crate::scheduling_v1::GROUP;
 use crate::strategy::{DEFAULT, Errors, Rules, SPEC_AND_METADATA, WITH_STATUS};
 use crate::value::{Read, Write};
 
-/// Where this set of features stood first, for programs that use it.
+/// Re-exported at its original path for compatibility.
 #[doc(hidden)]
 pub use crate::features::Features;
 

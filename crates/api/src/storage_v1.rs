@@ -1,4 +1,4 @@
-//! Storage classes and what CSI drivers say of themselves.
+//! Storage classes and CSI objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ pub static RULES: &[Rules] = &[
             if !old.has("spec.preventPodSchedulingIfMissing") {
                 new.remove("spec.preventPodSchedulingIfMissing");
             }
-            // It counts changes, but not the creation.
+            // The generation is incremented on update, but not set on create.
             if !equality::same_at(new, old, "spec") {
                 new.put("metadata.generation", old.int("metadata.generation") + 1);
             }
@@ -151,7 +151,7 @@ fn validate_class(class: &Value) -> Errors {
     }
     let terms = Path::new("allowedTopologies");
     let all = class.list("allowedTopologies");
-    // What a term asks of each label, whatever the order.
+    // A term's required values per label, ignoring order.
     let requested = |term: &Value| -> BTreeMap<String, BTreeSet<String>> {
         let mut labels = BTreeMap::<_, BTreeSet<String>>::new();
         for expression in term.list("matchLabelExpressions") {

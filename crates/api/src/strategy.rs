@@ -1,5 +1,5 @@
-//! What the API server's generic handler needs to know of a resource: a row of [`Rules`], facts and functions where it
-//! differs from the rest.
+//! Per-resource strategies for the API server's generic handler: each resource is a row of [`Rules`] that overrides the
+//! defaults.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -16,20 +16,20 @@ use crate::value::{Read, Write};
 
 pub type Errors = Vec<FieldError>;
 
-/// What happens to dependents when a delete does not say.
+/// The default propagation policy of a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GarbageCollection {
     /// In the background, after the owner is gone.
     DeleteDependents,
     OrphanDependents,
-    /// The resource takes no part: finalizers for orphaning and foreground deletion are never set.
+    /// Garbage collection does not apply: the orphan and foreground finalizers are never set.
     Unsupported,
 }
 
 /// Which field labels selectors may use, beyond `metadata.name`.
 #[derive(Clone, Copy, Debug)]
 pub struct FieldLabels {
-    /// (what the client may say, the stored name)
+    /// (label in the selector, stored name)
     pub labels: &'static [(&'static str, &'static str)],
     pub error: fn(group_version: &str, label: &str) -> String,
 }
@@ -47,7 +47,7 @@ pub(crate) const METADATA_LABELS: FieldLabels = FieldLabels {
     error: unknown_field_selector,
 };
 
-/// One resource: a row. `..DEFAULT` fills in what is as for any resource.
+/// The strategy of one resource. `..DEFAULT` supplies the generic behaviour.
 pub struct Rules {
     pub group: &'static str,
     pub resource: &'static str,
@@ -55,36 +55,36 @@ pub struct Rules {
     pub status: bool,
     /// Whether the status may be given at creation.
     pub status_on_create: bool,
-    /// What the status of a new object says, as JSON: members that are always shown.
+    /// The initial status of a new object, as JSON: the fields that are always serialized.
     pub first_status: &'static str,
     /// A status update leaves labels, annotations, finalizers and owners alone too.
     pub status_keeps_metadata: bool,
-    /// Members whose change counts the generation; empty where there is no generation.
+    /// Fields whose change increments the generation; empty if the resource has no generation.
     pub generation: &'static [&'static str],
     /// Where the pod's template is, for kinds that have one.
     pub template: &'static str,
     pub create_on_update: bool,
     pub unconditional_update: bool,
     pub garbage_collection: GarbageCollection,
-    /// What is wrong with a name (`true`: with a name prefix, as in generateName).
+    /// Validates a name or, with `true`, a `generateName` prefix.
     pub name: fn(&str, bool) -> Vec<String>,
     pub defaults: fn(&mut Value),
-    /// Beyond dropping the status and setting the generation.
+    /// Runs in addition to dropping the status and setting the generation.
     pub prepare_for_create: fn(&mut Value),
     pub record_requester: fn(&mut Value, &UserInfo),
-    /// Beyond keeping the status; runs before the generation is counted.
+    /// Runs in addition to preserving the status, before the generation is incremented.
     pub prepare_for_update: fn(&mut Value, &Value),
-    /// Beyond keeping the spec.
+    /// Runs in addition to preserving the spec.
     pub prepare_for_status_update: fn(&mut Value, &Value),
     /// `None` where the subresource is handled as an update.
     pub prepare_for_subresource: Option<fn(&str, &mut Value, &Value)>,
     /// What [`Rules::stamp`] does; the time is RFC 3339.
     pub stamp: Option<fn(&mut Value, &Value, &str)>,
-    /// Beyond metadata.
+    /// Validates everything except metadata.
     pub validate: fn(&Value) -> Errors,
-    /// What features that are off do not allow; the old object is absent on create.
+    /// Rejects values that need a disabled feature; the old object is absent on create.
     pub validate_features: fn(&Value, Option<&Value>, Features) -> Errors,
-    /// Whether an update is looked at as a creation, too, as far as metadata goes.
+    /// Whether updates also run the metadata validation of a create.
     pub revalidates: bool,
     pub validate_update: fn(&Value, &Value) -> Errors,
     pub validate_status_update: fn(&Value, &Value) -> Errors,
@@ -94,7 +94,7 @@ pub struct Rules {
     pub field_labels: FieldLabels,
     pub graceful_deletion: fn(&Value, Option<i64>) -> Option<i64>,
     pub scale: Option<&'static Scale>,
-    /// The warning that comes with each answer, where the resource is deprecated.
+    /// The warning sent with every response, if the resource is deprecated.
     pub deprecated: &'static str,
     /// Its objects are namespaces: for admission, each is within itself.
     pub is_namespace: bool,
@@ -108,13 +108,13 @@ pub struct Rules {
     pub has_expressions: bool,
     /// Why the object of this name cannot be deleted, if so.
     pub protected: fn(&str) -> Option<&'static str>,
-    /// What the first request to delete makes of an object that ends in stages of its own, given the finalizers that
-    /// the request leaves and the time; `None` where it is deleted like any other.
+    /// For objects with their own termination phases: computes the state after the first delete request, from the
+    /// remaining finalizers and the time. `None` for ordinary deletion.
     pub begin_deletion: fn(&Value, &[String], &str) -> Option<Value>,
-    /// Whether more than the finalizers in its metadata keeps an object that is being deleted; `None` where that is
-    /// the grace period.
+    /// Whether anything besides metadata finalizers blocks the removal of a terminating object. If `None`, the grace
+    /// period decides.
     pub held: Option<fn(&Value) -> bool>,
-    /// The warning for a deletion that does not say what becomes of dependents.
+    /// The warning for a deletion without a propagation policy.
     pub orphan_warning: &'static str,
     /// A deletion returns the object and not a Status, also where the OpenAPI document says otherwise.
     pub returns_deleted: bool,
@@ -175,7 +175,7 @@ pub(crate) const STATUS: &[&[&str]] = &[&["status"]];
 pub(crate) const SPEC: &[&[&str]] = &[&["spec"]];
 pub(crate) const SPEC_AND_METADATA: &[&[&str]] = &[&["spec"], &["metadata"]];
 
-/// A resource with a status of its own.
+/// A resource with a status subresource.
 pub const WITH_STATUS: Rules = Rules { status: true, reset: STATUS, reset_by_status: SPEC, ..DEFAULT };
 
 /// System metadata an update cannot change.
@@ -196,7 +196,7 @@ fn keep_system_metadata(new: &mut Value, old: &Value) {
 }
 
 impl Rules {
-    /// Most built-in kinds know the finalizers that are not qualified by a domain.
+    /// For most built-in kinds, a finalizer without a domain must be a standard one.
     fn finalizers(&self, errors: &mut Errors, object: &Value) {
         let any = matches!(self.resource, "" | "events")
             || matches!(
@@ -212,7 +212,7 @@ impl Rules {
         }
     }
 
-    /// Drops what features that are off would need from the pod's template.
+    /// Drops the fields of disabled features from the pod template.
     fn drop_disabled(&self, object: &mut Value) {
         if !self.template.is_empty()
             && let Some(spec) = object.find_mut(self.template).and_then(|template| template.find_mut("spec"))
@@ -221,7 +221,7 @@ impl Rules {
         }
     }
 
-    /// Drops the groups that pods are to be scheduled with, for a server that has none. One that is stored stays.
+    /// Drops a pod's scheduling group on a server without pod groups, unless it is already stored.
     pub fn drop_scheduling_group(&self, new: &mut Value, old: Option<&Value>) {
         let path = match (self.group, self.resource) {
             ("", "pods") => Cow::Borrowed("spec.schedulingGroup"),
@@ -240,8 +240,8 @@ impl Rules {
     }
 }
 
-/// How objects of the resource are made, changed and removed. Objects are in the storage version of the resource
-/// ([`crate::convert::storage_version`]); requests in another version are converted first and answers last.
+/// The create, update and delete strategy. Objects are in the resource's storage version
+/// ([`crate::convert::storage_version`]); requests in another version are converted before, and responses after.
 impl Rules {
     /// Fills in what was left out. Runs after decoding, again after mutating admission, and on what is read from
     /// storage in an older shape. Idempotent.
@@ -249,14 +249,14 @@ impl Rules {
         (self.defaults)(object);
     }
 
-    /// Writes down who asks, for the kinds that keep it (certificate signing requests). Runs before
+    /// Records the requesting user, for kinds that store it (certificate signing requests). Runs before
     /// [`Rules::prepare_for_create`].
     pub fn record_requester(&self, object: &mut Value, user: &UserInfo) {
         (self.record_requester)(object, user);
     }
 
-    /// Brings an object on its way to creation into shape: no status, first generation. Its name, uid and creation
-    /// time are set already.
+    /// Prepares an object for creation: clears the status and sets the first generation. Name, uid and creation time
+    /// are already set.
     pub fn prepare_for_create(&self, object: &mut Value) {
         if self.status && !self.status_on_create {
             object.remove("status");
@@ -273,7 +273,7 @@ impl Rules {
         (self.prepare_for_create)(object);
     }
 
-    /// Carries over what an update through the main resource cannot change (status, system metadata), and counts
+    /// Preserves the fields that an update of the main resource cannot change (status, system metadata), and increments
     /// the generation.
     pub fn prepare_for_update(&self, new: &mut Value, old: &Value) {
         keep_system_metadata(new, old);
@@ -326,8 +326,7 @@ impl Rules {
         }
     }
 
-    /// Writes down when what an update says happened, for the kinds whose clients may leave that to the server. Runs
-    /// after the preparation.
+    /// Sets timestamps that clients may leave to the server. Runs after the prepare step.
     pub fn stamp(&self, new: &mut Value, old: &Value, now: &dyn Fn() -> String) {
         if let Some(stamp) = self.stamp {
             stamp(new, old, &now());
@@ -373,18 +372,18 @@ impl Rules {
         }
     }
 
-    /// Advice for the client, sent as Warning headers. `old` is absent on create.
+    /// Warnings for the client, sent as Warning headers. `old` is absent on create.
     pub fn warnings(&self, object: &Value, old: Option<&Value>) -> Vec<String> {
         (self.warnings)(object, old)
     }
 
-    /// The values field selectors can ask for beyond `metadata.name` and `metadata.namespace`.
+    /// The fields available to field selectors, besides `metadata.name` and `metadata.namespace`.
     pub fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
         (self.fields)(object)
     }
 
-    /// The stored name of a field label in a selector, or why it cannot be selected by. `group_version` is the one
-    /// the client speaks.
+    /// Converts a selector's field label to its stored name, or fails if it is unsupported. `group_version` is that of
+    /// the request.
     pub fn field_label(&self, group_version: &str, label: &str) -> Result<&'static str, String> {
         if label == "metadata.name" {
             return Ok("metadata.name");
@@ -431,14 +430,13 @@ impl Rules {
         if status { self.reset_by_status } else { self.reset }
     }
 
-    /// Completes an object on its way out.
+    /// Completes an object before it is returned to a client.
     pub fn decorate(&self, object: &mut Value) {
         (self.decorate)(object);
     }
 }
 
-/// The strategy of a built-in resource; one good for any resource where the group or resource is not built in.
-/// `group` is empty for the core group.
+/// The strategy of a built-in resource, or the generic strategy for any other. `group` is empty for the core group.
 pub fn strategy(group: &str, resource: &str) -> &'static Rules {
     static BY_NAME: OnceLock<HashMap<(&'static str, &'static str), &'static Rules>> = OnceLock::new();
     static ANY: Rules = DEFAULT;

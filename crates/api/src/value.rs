@@ -1,5 +1,5 @@
-//! Short ways through `serde_json::Value`. Reading what is absent, or of another type, gives the empty value: decoding
-//! has checked types against the schema before anything here runs.
+//! Accessors for `serde_json::Value`. An absent or mistyped field reads as the empty value: decoding has already
+//! checked types against the schema.
 
 use apimachinery::quantity::Quantity;
 use serde_json::{Map, Value};
@@ -35,7 +35,7 @@ fn iterate(map: &Map<String, Value>) -> serde_json::map::Iter<'_> {
 /// The first name of a dotted path, and the path behind it.
 #[inline]
 fn first(path: &str) -> (&str, Option<&str>) {
-    // Names are short: looking at each byte is quicker than a search that is made for long texts.
+    // Names are short, so a byte loop beats a search optimized for long strings.
     match path.bytes().position(|b| b == b'.') {
         Some(dot) => (&path[..dot], Some(&path[dot + 1..])),
         None => (path, None),
@@ -93,22 +93,21 @@ impl Read for Value {
     }
 }
 
-/// Changing access. Objects on the way are made where they are missing; a value of another type on the way is left
-/// alone and nothing happens.
+/// Write access. Missing intermediate objects are created; if an intermediate value has another type, nothing happens.
 pub trait Write {
-    /// The object at a dotted path, made where it is missing.
+    /// The object at a dotted path, created if missing.
     fn object_mut(&mut self, path: &str) -> Option<&mut Map<String, Value>>;
     /// The value at a dotted path, if it is there and not null.
     fn find_mut(&mut self, path: &str) -> Option<&mut Value>;
     /// The elements of the list at a dotted path.
     fn list_mut(&mut self, path: &str) -> std::slice::IterMut<'_, Value>;
     fn put(&mut self, path: &str, value: impl Into<Value>);
-    /// Puts the value where there is none (or null) yet.
+    /// Sets the value if it is absent or null.
     fn put_default(&mut self, path: &str, value: impl Into<Value>);
-    /// Puts the text where there is none or an empty one.
+    /// Sets the string if it is absent or empty.
     fn put_default_text(&mut self, path: &str, text: &str);
     fn remove(&mut self, path: &str) -> Option<Value>;
-    /// Makes the member at the path what it is in `from`: copied, or removed.
+    /// Copies the field at the path from `from`, or removes it if it is absent there.
     fn copy_from(&mut self, from: &Value, path: &str);
 }
 

@@ -1,5 +1,5 @@
-//! What OpenAPI documents say beyond the schema tables: descriptions, which the crate `k8s-openapi` has, and the rows
-//! of `tables/openapi.tsv`: `type field enum default`, or `type - - x-kubernetes-unions` where no field is named.
+//! OpenAPI data beyond the schema tables: descriptions from the crate `k8s-openapi`, and the rows of
+//! `tables/openapi.tsv`: `type field enum default`, or `type - - x-kubernetes-unions` for a whole type.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -13,8 +13,8 @@ macro_rules! describe {
     };
 }
 
-/// `{type: {field: {"d": description, "e": enum, "z": default}}}`, gzipped; what is said of the type itself is under
-/// the empty name (`"u"`: unions).
+/// `{type: {field: {"d": description, "e": enum, "z": default}}}`, gzipped; type-level data is under the empty name
+/// (`"u"`: unions).
 pub fn generate(table: &str) -> Vec<u8> {
     let mut generator = SchemaGenerator::default();
     use k8s_openapi::api;

@@ -16,7 +16,7 @@ use std::fmt::Write;
 #[derive(Default)]
 struct Generator<'a> {
     types: HashMap<&'a str, usize>,
-    /// Schemas that are no types of their own, by their expression.
+    /// Anonymous schemas, keyed by their expression.
     anonymous: HashMap<String, usize>,
     anonymous_order: Vec<String>,
     keys: Vec<Vec<String>>,
@@ -174,7 +174,7 @@ impl<'a> Generator<'a> {
             _ => "0",
         };
         if let Some(name) = kind.strip_prefix('@').filter(|_| list == "g") {
-            // Where the field says otherwise than its type.
+            // The field overrides its type.
             let (names, rest) = self.parts.get(name).unwrap_or_else(|| panic!("no type {name}")).clone();
             return self.named(format!("Schema::named({names}, GRANULAR, {rest})"));
         }

@@ -56,7 +56,7 @@ fn pod() -> Value {
     })
 }
 
-/// The best of many short rounds: other work on the machine only adds.
+/// The fastest of many short rounds, since other load on the machine only adds time.
 fn measure(what: &str, mut run: impl FnMut()) {
     let best = (0..200)
         .map(|_| {

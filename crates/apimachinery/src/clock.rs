@@ -13,7 +13,7 @@ impl Clock {
         Clock(Arc::new(Timestamp::now))
     }
 
-    /// A clock that answers what `now` does.
+    /// A clock that returns the result of `now`.
     pub fn from_fn(now: impl Fn() -> Timestamp + Send + Sync + 'static) -> Clock {
         Clock(Arc::new(now))
     }

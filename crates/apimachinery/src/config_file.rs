@@ -1,6 +1,5 @@
-//! Configuration files, YAML or JSON, as people save them: any encoding that names itself, empty documents before the
-//! one that counts, members without a value. Errors name line and field; reading the file, and naming
-//! it, is up to the caller.
+//! Parses YAML or JSON configuration files, tolerating any self-identifying encoding, leading empty documents and
+//! fields without a value. Errors include line and field; the caller reads the file and adds its name.
 
 use std::fmt;
 
@@ -11,12 +10,12 @@ use crate::codec::yaml::{self, Document};
 use crate::schema::{Kind, Schema};
 use crate::text;
 
-/// Something wrong in a file.
+/// An error in a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Problem {
-    /// From 1; 0 where it is the whole file's.
+    /// 1-based; 0 if the error concerns the whole file.
     pub line: usize,
-    /// As `rules[0].users`; empty where it is no field's.
+    /// A path such as `rules[0].users`; empty if the error concerns no field.
     pub field: String,
     pub message: String,
 }
@@ -35,7 +34,7 @@ impl fmt::Display for Problem {
 
 impl std::error::Error for Problem {}
 
-/// The way to a value.
+/// A segment of the path to a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
     Member(String),
@@ -54,24 +53,24 @@ fn path_text(steps: &[Step]) -> String {
     text
 }
 
-/// A file's document. `value` is free of members that are null, which say as much as absent ones.
+/// A file's document. Null fields are removed from `value`, as they are equivalent to absent ones.
 pub struct File {
     pub value: Value,
-    /// Keys that come again, of which the last is in `value`.
+    /// Duplicate keys; `value` has the last occurrence.
     pub repeated: Vec<Problem>,
     /// The line of a further document, which is not read.
     pub next_document: Option<usize>,
     document: Option<Document>,
 }
 
-/// Settings, and the fields of the file that they do not know.
+/// The decoded settings and the file's unknown fields.
 #[derive(Debug)]
 pub struct Decoded<T> {
     pub value: T,
     pub unknown: Vec<Problem>,
 }
 
-/// Reads the first document that says anything; `null` if none does.
+/// Reads the first non-empty document; `null` if there is none.
 pub fn read(bytes: &[u8]) -> Result<File, Problem> {
     let text = text::decode(bytes).map_err(|e| Problem {
         line: e.line,
@@ -86,7 +85,7 @@ pub fn read(bytes: &[u8]) -> Result<File, Problem> {
     let document = Document::parse(&text, true);
     let (json, repeated, document) = match document.and_then(|d| Ok((d.to_json()?, d))) {
         Ok(((json, repeated), document)) => (json, repeated, Some(document)),
-        // Some escapes of JSON are none of YAML.
+        // Some JSON escapes are invalid in YAML.
         Err(_) if yaml::is_json(&text) => (text.into_owned().into_bytes(), Vec::new(), None),
         Err(problem) => return Err(of_yaml(problem)),
     };
@@ -174,7 +173,7 @@ impl File {
     }
 }
 
-/// What was expected and what was found where `steps` then lead.
+/// The expected and actual types of a mismatch; `steps` is left at its path.
 fn mistyped(value: &Value, schema: &Schema, steps: &mut Vec<Step>) -> Option<(&'static str, &'static str)> {
     let mut within = |step: Step, value: &Value, schema: &Schema| {
         steps.push(step);
@@ -245,7 +244,7 @@ fn error_steps(path: &serde_path_to_error::Path) -> Vec<Step> {
     path.iter().filter_map(step).collect()
 }
 
-/// An error of decoding without the value that was found: that may be a secret.
+/// Removes the offending value from a decoding error, since it may be a secret.
 fn redact_value(error: &str) -> String {
     let words = |text: &str| -> String {
         let text = text.trim();

@@ -1,4 +1,4 @@
-//! Where the next page of a list begins, as clients carry it: base64 of JSON, as upstream's.
+//! Continue tokens for paginated lists: base64-encoded JSON, like upstream's.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -10,7 +10,7 @@ use crate::status::Status;
 #[serde(default)]
 pub struct Continue {
     v: String,
-    /// The revision all pages show; -1 means whichever is there.
+    /// The revision of all pages; -1 means the latest.
     pub rv: i64,
     /// The first key of the page, below the prefix that is listed.
     pub start: String,

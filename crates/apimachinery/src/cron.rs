@@ -9,7 +9,7 @@ use jiff::{Timestamp, ToSpan};
 const MONTHS: [&str; 12] =
     ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const DAYS: [&str; 7] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
-/// A schedule that has no time before the end of this many years more has none at all.
+/// A schedule with no occurrence within this many further years is treated as never firing.
 const YEARS_AHEAD: i16 = 5;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -20,7 +20,7 @@ pub enum Schedule {
         days: u64,
         months: u64,
         weekdays: u64,
-        /// Whether both kinds of days restrict; then either of them suffices.
+        /// Whether both day of month and day of week are restricted; matching either then suffices.
         either_day: bool,
     },
     Every(Duration),
@@ -118,7 +118,7 @@ impl Schedule {
                     }
                     for minute in (0..60i8).filter(|m| has(minutes, *m)) {
                         let at: DateTime = date.at(hour, minute, 0, 0);
-                        // Times that a change of the clock leaves out come right after it.
+                        // Times skipped by a clock change fire right after it.
                         let Ok(at) = zone.to_timestamp(at) else { continue };
                         if at > after {
                             return Some(at);

@@ -12,7 +12,7 @@ pub fn parse_nanos(text: &str) -> Option<i64> {
     read(text).ok()
 }
 
-/// As [`parse_nanos`]; the error is what Go says of it.
+/// As [`parse_nanos`], with Go's error message.
 pub fn read(text: &str) -> Result<i64, String> {
     let quoted = || crate::status::quote(text);
     let invalid = || format!("time: invalid duration {}", quoted());

@@ -1,4 +1,4 @@
-//! Where in an object something is, as validation messages print it: `spec.containers[0].ports[name].protocol`.
+//! Field paths as validation messages print them: `spec.containers[0].ports[name].protocol`.
 
 use std::fmt::{self, Display, Write};
 

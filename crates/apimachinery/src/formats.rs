@@ -1,4 +1,4 @@
-//! The values of `format` that a custom resource's schema may ask of a text. What is not known constrains nothing.
+//! Validation of string `format`s in CRD schemas. Unknown formats accept any value.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -198,7 +198,7 @@ fn is_date_time(text: &str) -> bool {
     zone(rest) || end.len() < fraction.len() && zone(end)
 }
 
-/// As Go reads it, or any text with a number and a unit that people write.
+/// A Go duration, or any string with a number and a common unit name.
 fn is_duration(text: &str) -> bool {
     const SHORT: [&str; 11] = ["ns", "us", "µs", "ms", "s", "m", "h", "hr", "d", "w", "wk"];
     const LONG: [&str; 8] = ["nano", "micro", "milli", "sec", "min", "hour", "day", "week"];
@@ -264,7 +264,7 @@ fn is_atom(c: char) -> bool {
     c.is_ascii_alphanumeric() || "!#$%&'*+-/=?^_`{|}~".contains(c) || !c.is_ascii()
 }
 
-/// What follows a text in quotes.
+/// Skips a quoted string and returns the rest.
 fn quoted(text: &str) -> Option<&str> {
     let inner = text.strip_prefix('"')?;
     let mut escaped = false;
@@ -276,14 +276,14 @@ fn quoted(text: &str) -> Option<&str> {
     Some(&inner[end.0 + 1..])
 }
 
-/// What follows names with single dots between them.
+/// Skips dot-separated names and returns the rest.
 fn dotted(text: &str) -> Option<&str> {
     let end = text.find(|c| c != '.' && !is_atom(c)).unwrap_or(text.len());
     let (name, rest) = text.split_at(end);
     name.split('.').all(|part| !part.is_empty()).then_some(rest)
 }
 
-/// What follows `local@domain`.
+/// Skips `local@domain` and returns the rest.
 fn address(text: &str) -> Option<&str> {
     let local = quoted(text).or_else(|| dotted(text))?;
     let domain = local.strip_prefix('@')?;
@@ -310,7 +310,7 @@ fn is_phrase(text: &str) -> bool {
 mod tests {
     use super::*;
 
-    /// `formats.tsv` holds what upstream's v1.36 answers: format, whether the text fits, the text as JSON.
+    /// `formats.tsv` holds upstream v1.36's results: format, whether the string is valid, the string as JSON.
     #[test]
     fn format_validation_matches_upstream() {
         let mut different = Vec::new();

@@ -1,4 +1,4 @@
-//! Names the server makes up.
+//! Server-generated names.
 
 use rand::Rng;
 

@@ -1,5 +1,5 @@
-//! One revision of one object as the whole system passes it around: encoded once, with what must be known
-//! without decoding kept beside the bytes.
+//! The shared representation of one revision of an object: encoded once, with the attributes that are needed without
+//! decoding.
 //!
 //! Sketch: a 3.5 KB pod costs its bytes plus about 300 B of attributes; the typed struct would take 16 KB. Nobody
 //! holds typed structs; they are decoded for the moment.
@@ -26,7 +26,7 @@ pub struct Owner {
     pub controller: bool,
 }
 
-/// What selectors, indexes and caches ask of an object.
+/// The attributes that selectors, indexes and caches need.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Attributes {
     /// Empty for cluster-scoped objects.
@@ -73,8 +73,8 @@ pub struct Encoded {
     pub message: Message,
 }
 
-/// An object's protobuf message, kept once a list has used it, as long as there is room and it does not grow old. A clone
-/// begins without: it may get another revision, which is in the message.
+/// An object's protobuf encoding, cached after a list uses it, subject to a size limit and expiry. Clones start empty:
+/// they may get another revision, which is part of the encoding.
 #[derive(Debug, Default)]
 pub struct Message(Mutex<Option<Box<Kept>>>);
 
@@ -82,11 +82,11 @@ pub struct Message(Mutex<Option<Box<Kept>>>);
 struct Kept {
     resource_version: u64,
     bytes: Bytes,
-    /// Whether it was used since it last grew older.
+    /// Whether it was used since the last aging pass.
     used: bool,
 }
 
-/// Bytes of messages that are kept at most.
+/// The maximum total size of cached messages.
 const MESSAGES_BYTES_MAX: usize = 32 << 20;
 static MESSAGES_BYTES: AtomicUsize = AtomicUsize::new(0);
 
@@ -103,7 +103,7 @@ impl Drop for Message {
 }
 
 impl Message {
-    /// Whether any are kept.
+    /// Whether any message is cached.
     pub fn any_kept() -> bool {
         MESSAGES_BYTES.load(Ordering::Relaxed) > 0
     }
@@ -126,7 +126,7 @@ impl Message {
         }
     }
 
-    /// Gives the memory back of one that was not used since the last call. Whether it is still kept.
+    /// Evicts the message if it was not used since the last call. Returns whether it is still cached.
     pub fn grow_older(&self) -> bool {
         let mut kept = self.0.lock();
         if let Some(kept) = kept.as_mut().filter(|kept| kept.used) {
@@ -137,7 +137,7 @@ impl Message {
         false
     }
 
-    /// Gives the memory back; whoever asks next makes the message anew.
+    /// Evicts the message; the next use encodes it again.
     pub fn forget(&self) {
         Message::release(&mut self.0.lock());
     }
@@ -149,9 +149,8 @@ impl Message {
     }
 }
 
-/// Reads an object, or a part of one, into a struct. Clients in Go write some members that are empty as `null`, which structs that
-/// expect a list or a time refuse: those members then count as left out, and the time of a condition, which may not be, as Go's
-/// zero.
+/// Deserializes an object, or part of one. Go clients write some empty fields as `null`, which structs that expect a
+/// list or a time reject. Those fields are treated as absent, and a condition's required time as Go's zero time.
 pub fn read<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
     read_text(json).or_else(|_| {
         let mut value: Value = serde_json::from_slice(json)?;
@@ -160,12 +159,12 @@ pub fn read<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
     })
 }
 
-/// The struct of a value: through text, as a second way to read every type would cost more than a megabyte of code.
+/// Deserializes a value via text, because a second deserializer for every type would add over a megabyte of code.
 pub fn typed<T: DeserializeOwned>(value: &Value) -> Result<T, serde_json::Error> {
     read_text(&serde_json::to_vec(value)?)
 }
 
-/// From text and not from bytes, which is how the library of clients reads structs, so that there is one way to.
+/// Deserializes from a string rather than bytes, like the client library, so that both share one deserializer.
 fn read_text<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
     let text = std::str::from_utf8(json).map_err(<serde_json::Error as serde::de::Error>::custom)?;
     serde_json::from_str(text)
@@ -287,8 +286,8 @@ impl Encoded {
         self.write_json_from(0, out);
     }
 
-    /// As [`write_json`](Encoded::write_json) for a list of built-in objects: its items do not say what they are.
-    /// `head` is how the JSON of such an object begins, up to and with the comma after kind and version.
+    /// As [`write_json`](Encoded::write_json), for items of built-in lists, which omit kind and version. `head` is the
+    /// object's JSON prefix, up to and including the comma after those fields.
     pub fn write_item(&self, head: &[u8], out: &mut Vec<u8>) {
         if !head.is_empty() && head.len() < self.splice as usize && self.body.starts_with(head) {
             out.push(b'{');
@@ -324,7 +323,7 @@ impl Encoded {
         }
     }
 
-    /// As [`Encoded::to_message`]; keeps it for the next who asks.
+    /// As [`Encoded::to_message`], and caches the result.
     pub fn to_kept_message(&self, schema: &Schema) -> Result<Bytes, DecodeError> {
         let message = self.to_message(schema)?;
         self.message.keep(self.resource_version, &message);
@@ -336,8 +335,8 @@ impl Encoded {
         read(&self.to_json())
     }
 
-    /// The generic object, with its resource version but without its managed fields, and these as JSON: they are half of
-    /// many an object, and few changes look at them.
+    /// The generic object with its resource version, and its managed fields separately as JSON: they are often half of
+    /// an object, and few updates read them.
     pub fn to_value_and_managed_fields(&self) -> Result<(Value, Option<String>), serde_json::Error> {
         let json = self.to_json();
         let splice = self.splice as usize;
@@ -360,15 +359,15 @@ impl Encoded {
     }
 }
 
-/// The members of a built-in object in the order its JSON has them: what it is and is called comes first, as upstream
-/// writes it and some readers expect it.
+/// The fields of a built-in object in serialization order: type and metadata first, as upstream writes them and some
+/// readers expect.
 pub fn in_order(members: &Map<String, Value>) -> impl Iterator<Item = (&String, &Value)> {
     const FIRST: [&str; 3] = ["kind", "apiVersion", "metadata"];
     let first = FIRST.into_iter().filter_map(|name| members.get_key_value(name));
     first.chain(members.iter().filter(|(name, _)| !FIRST.contains(&name.as_str())))
 }
 
-/// A built-in object on its way into JSON, its members [`in_order`].
+/// Serializes a built-in object with its fields [`in_order`].
 pub struct InOrder<'a>(pub &'a Map<String, Value>);
 
 impl Serialize for InOrder<'_> {

@@ -15,7 +15,7 @@ use json::JsonPatch;
 /// More operations in one JSON patch are refused.
 pub const MAX_JSON_PATCH_OPERATIONS: usize = 10_000;
 
-/// What a patch that cannot be applied answers.
+/// The Status for a patch that cannot be applied.
 fn unprocessable() -> Status {
     Status {
         code: 422,
@@ -52,8 +52,8 @@ pub fn merge_patch(target: &Value, patch: &[u8]) -> Result<Value, Status> {
     Ok(value)
 }
 
-/// Upstream's library drops null members of what is new too, also of objects in lists; but not of a list that takes an
-/// object's place.
+/// Upstream's library also drops null fields from added values, including objects in lists, except in a list that
+/// replaces an object.
 fn merge(target: &mut Value, patch: Value) {
     match (target, patch) {
         (Value::Object(target), Value::Object(patch)) => {
@@ -97,8 +97,8 @@ pub fn strategic_merge_patch(target: &Value, patch: &[u8], schema: &Schema) -> R
     Ok(value)
 }
 
-/// Why a patched object is none of its type, in the words of upstream's conversion of maps to structs, which is how
-/// strategic merge patches are read there. `None` when each value is of its field's type.
+/// The type error of a patched object, if any. Messages match upstream's conversion of maps to structs, which it uses
+/// after strategic merge patches.
 pub fn unrestorable(value: &Value, schema: &Schema) -> Option<String> {
     if value.is_null() {
         return None;
@@ -134,7 +134,7 @@ pub fn unrestorable(value: &Value, schema: &Schema) -> Option<String> {
         (Kind::Int32, _) => scalar(&["int64", "float64"], "int32"),
         (Kind::Int64, _) => scalar(&["int64", "float64"], "int64"),
         (Kind::Double, _) => scalar(&["int64", "float64"], "float64"),
-        // These read themselves.
+        // These types have custom decoders.
         _ => None,
     }
 }
@@ -241,7 +241,7 @@ fn merge_object(
                 (Some(Value::Array(current)), Value::Array(value)) => {
                     *current = merge_list(std::mem::take(current), value, field)?;
                 }
-                // What is not there yet, or is of another type, is taken as it is given.
+                // If the target is absent or of another type, the patch value is used as is.
                 (_, value) => match fresh(value) {
                     Some(value) => {
                         target.insert(name, value);
@@ -256,7 +256,7 @@ fn merge_object(
     Ok(())
 }
 
-/// What a value is that has nothing to merge with: itself without nulls and directives. `None` where it is one itself.
+/// A value with nothing to merge into, stripped of nulls and directives. `None` if it is one itself.
 fn fresh(value: Value) -> Option<Value> {
     Some(match value {
         Value::Object(members) if members.contains_key("$patch") => return None,
@@ -269,7 +269,7 @@ fn fresh(value: Value) -> Option<Value> {
     })
 }
 
-/// A `$patch` that is none there is.
+/// The error for an unknown `$patch` directive.
 fn unknown_directive(patch: &Map<String, Value>) -> Status {
     let kind = match patch.get("$patch") {
         Some(Value::String(directive)) => directive.clone(),
@@ -280,13 +280,13 @@ fn unknown_directive(patch: &Map<String, Value>) -> Status {
     Status::unknown(format!("unknown patch type: {kind} in map: {patch}"))
 }
 
-/// The elements of a patch have to be in the order it gives.
+/// A patch's elements must follow its own `$setElementOrder`.
 fn check_order(patch: &[Value], order: &[Value], key: &str) -> Result<(), Status> {
     let same = |element: &Value, ordered: &Value| match key {
         "" => element == ordered,
         key => element.get(key).is_some() && element.get(key) == ordered.get(key),
     };
-    // What goes is in no order.
+    // Deleted elements are not ordered.
     let mut left: Vec<&Value> = patch.iter().filter(|e| e.get("$patch").is_none()).collect();
     for ordered in order {
         if left.first().is_some_and(|element| same(element, ordered)) {
@@ -378,11 +378,11 @@ fn merge_list(
             }
         }
     }
-    // What the patch adds comes before what it does not name, as upstream has it.
+    // As in upstream, added elements precede those that the patch does not mention.
     Ok(reorder(current, &order, &before, key))
 }
 
-/// Sorts what `order` names as it says; the rest stays where the server had it relative to the others.
+/// Sorts the elements listed in `order`; the others keep their relative position from the live list.
 fn reorder(list: Vec<Value>, order: &[Value], before: &[Value], key: &str) -> Vec<Value> {
     let id = |v: &Value| if key.is_empty() { v.clone() } else { v.get(key).cloned().unwrap_or_default() };
     let rank = |v: &Value| order.iter().position(|o| id(o) == id(v));

@@ -1,4 +1,4 @@
-//! What a pod as a whole requests and is limited to.
+//! Computes a pod's effective requests and limits.
 
 use std::collections::BTreeMap;
 

@@ -1,11 +1,11 @@
-//! Dropping what a schema does not know, and nulls where it knows none.
+//! Prunes unknown fields and non-nullable nulls.
 
 use serde_json::Value;
 
 use crate::schema::{Kind, Schema};
 use crate::status::quote;
 
-/// Removes unknown fields; answers `unknown field "path"` for each, up to a hundred.
+/// Removes unknown fields. Returns `unknown field "path"` for each, up to a hundred.
 pub fn prune(value: &mut Value, schema: &Schema) -> Vec<String> {
     let mut warnings = vec![];
     walk(value, schema, &mut String::new(), &mut warnings);

@@ -74,7 +74,7 @@ impl Quantity {
             at = end;
         }
         if whole.is_empty() && fraction.is_empty() {
-            // Upstream reads a bare suffix as a number that is not there.
+            // Upstream treats a bare suffix as a missing number.
             return Err(if at == bytes.len() || at == 0 { ParseError::Format } else { ParseError::Numeric });
         }
         let suffix = &text[at..];
@@ -222,7 +222,7 @@ fn suffix_meaning(suffix: &str) -> Option<(i32, u32, Format)> {
     Some((exponent.clamp(-10_000, 10_000) as i32, 0, Format::DecimalExponent))
 }
 
-/// Canonical text of a quantity, or what is wrong with it.
+/// The canonical form of a quantity, or a parse error.
 pub fn canonical(text: &str) -> Result<String, ParseError> {
     if is_plain(text) {
         return Ok(text.to_owned());

@@ -1,4 +1,4 @@
-//! What one object counts against resource quotas: admission charges by it, the quota controller counts by it. Pure.
+//! The quota usage of one object, shared by admission and the quota controller. Pure.
 
 use std::collections::BTreeMap;
 
@@ -20,15 +20,15 @@ const POD_RESOURCES: [&str; 10] = [
     "limits.ephemeral-storage",
     "pods",
 ];
-/// If a quota tracks one of these, every container must say how much it takes.
+/// If a quota tracks one of these, every container must specify it.
 const MUST_BE_SET: [&str; 6] =
     ["cpu", "memory", "requests.cpu", "requests.memory", "limits.cpu", "limits.memory"];
 /// Resources that are also counted under their plain name.
 const PLAIN_COUNTS: [&str; 4] = ["configmaps", "resourcequotas", "replicationcontrollers", "secrets"];
 const CLASS_SUFFIX: &str = ".storageclass.storage.k8s.io/";
-/// Follows the name of a device class: devices claimed from it.
+/// The suffix after a device class name in a quota on its devices.
 const DEVICES_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
-/// What a claim for all devices counts: as many as one claim can have.
+/// The usage of a request for all devices: the maximum per claim.
 const DEVICES_MAX: i64 = 32;
 
 fn one() -> Quantity {
@@ -209,7 +209,7 @@ fn pod_counts(pod: &Value, now: Timestamp) -> bool {
     }
 }
 
-/// What an object counts, by quota resource name.
+/// An object's usage, by quota resource name.
 pub fn usage(group: &str, resource: &str, object: &Value, now: Timestamp) -> Amounts {
     let mut out = Amounts::from([(count_name(group, resource), one())]);
     let spec = &object["spec"];
@@ -262,7 +262,7 @@ pub fn usage(group: &str, resource: &str, object: &Value, now: Timestamp) -> Amo
     out
 }
 
-/// What a pod must set because a quota tracks it, and which containers do not.
+/// The resources that a quota requires a pod to specify, and the containers that omit them.
 pub fn missing(group: &str, resource: &str, object: &Value, tracked: &[&str]) -> Option<String> {
     let spec = &object["spec"];
     if (group, resource) != ("", "pods") || spec["resources"].as_object().is_some_and(|r| !r.is_empty()) {

@@ -15,7 +15,7 @@ pub fn compile(pattern: &str) -> Result<Regex, String> {
     Regex::new(&translate(pattern)?).map_err(|_| error("expression too large", pattern))
 }
 
-/// What Go finds wrong with a pattern.
+/// Validates a pattern, with Go's error messages.
 pub fn check(pattern: &str) -> Result<(), String> {
     translate(pattern).map(|_| ())
 }
@@ -159,7 +159,7 @@ impl<'a> Reader<'a> {
             if name.is_empty() || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') {
                 return Err(error("invalid named capture", before(start, rest)));
             }
-            // Nobody reads what was captured.
+            // Captures are never used.
             self.open("(");
             self.rest = rest;
             return Ok(());

@@ -1,4 +1,4 @@
-//! What every type looks like: its fields, how lists and maps merge, how it travels in protobuf.
+//! Type schemas: fields, merge semantics of lists and maps, and protobuf encoding.
 //!
 //! Built-in types are statics made by build.rs from `tables/types.tsv` (no heap, no start-up cost); the schemas of
 //! custom resources are built at run time from their OpenAPI and look the same.
@@ -52,7 +52,7 @@ pub enum Kind {
     MicroTime,
     Duration,
     IntOrString,
-    /// Another object, whatever it is.
+    /// An embedded object of any type.
     Raw,
     /// A set of fields in the notation of managed fields.
     FieldsV1,
@@ -196,7 +196,7 @@ impl Field {
         }
     }
 
-    /// What a key that identifies elements of a list is where it is left out.
+    /// The value of an omitted list-map key.
     pub(crate) fn key_zero(&self) -> Option<Value> {
         match self.schema.kind {
             Kind::String if !self.pointer() => Some("".into()),
@@ -272,12 +272,12 @@ impl Schema {
         fields.binary_search_by(|f| f.name.as_ref().cmp(name)).ok().map(|i| &fields[i])
     }
 
-    /// As [`Schema::field`], quicker where names come in order: `expected` is the place of the field looked for last,
-    /// or where to begin.
+    /// As [`Schema::field`], but faster for sorted names: `expected` is the index of the previous lookup, or where to
+    /// start.
     pub(crate) fn field_near(&self, name: &str, expected: &mut usize) -> Option<&Field> {
         let fields = self.fields();
         let near = fields.get(*expected..).unwrap_or_default();
-        // Names that are left out are passed over, a few of them.
+        // Skip a few omitted fields.
         for (i, field) in near.iter().take(4).enumerate() {
             match field.name.as_ref().cmp(name) {
                 std::cmp::Ordering::Less => {}
@@ -301,7 +301,7 @@ impl Schema {
         }
     }
 
-    /// What a list holds.
+    /// The schema of a list's items.
     pub fn items(&self) -> Option<&Schema> {
         match &self.kind {
             Kind::List(items, _) => Some(items),
@@ -309,7 +309,7 @@ impl Schema {
         }
     }
 
-    /// What a map holds.
+    /// The schema of a map's values.
     pub fn additional(&self) -> Option<&Schema> {
         match &self.kind {
             Kind::Map(values) => Some(values),
@@ -325,7 +325,7 @@ impl Schema {
         }
     }
 
-    /// Whether a field says that its members are owned one by one.
+    /// Whether the field declares that its members are owned individually.
     pub fn granular(&self) -> bool {
         self.flags & GRANULAR != 0
     }
@@ -369,7 +369,7 @@ impl Schema {
             return self.go.to_owned();
         }
         match &self.kind {
-            // Amounts by resource have a type of their own.
+            // Resource lists have a named Go type.
             Kind::Map(values) if matches!(values.kind, Kind::Quantity) => "v1.ResourceList".into(),
             Kind::Map(values) => format!("map[string]{}", values.go_type()),
             Kind::List(items, _) => format!("[]{}", items.go_type()),
@@ -383,7 +383,7 @@ impl Schema {
             Kind::Time => "v1.Time".into(),
             Kind::MicroTime => "v1.MicroTime".into(),
             Kind::Duration => "v1.Duration".into(),
-            // What it is if it is no text.
+            // The type used when the value is not a string.
             Kind::IntOrString => "int32".into(),
             Kind::Raw => "runtime.RawExtension".into(),
             Kind::FieldsV1 => "v1.FieldsV1".into(),
@@ -509,7 +509,7 @@ fn from_open_api_within(open_api: &Value, inherited: u8) -> Schema {
                 ),
                 _ => ListType::Atomic,
             };
-            // What a list preserves are members of its items.
+            // On a list, preserving unknown fields applies to its items.
             Kind::List(from_open_api_within(&open_api["items"], flags & PRESERVE).into(), list)
         }
         "string" => Kind::String,

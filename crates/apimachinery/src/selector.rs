@@ -37,7 +37,7 @@ pub struct LabelSelector {
     nothing: bool,
 }
 
-/// What is wrong with a selector's text.
+/// A selector syntax error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ParseError(pub String);
@@ -103,7 +103,7 @@ impl LabelSelector {
         Ok(selector)
     }
 
-    /// What both selectors match.
+    /// The conjunction of both selectors.
     pub fn and(mut self, other: &LabelSelector) -> LabelSelector {
         self.nothing |= other.nothing;
         self.requirements.extend(other.requirements.iter().cloned());
@@ -134,7 +134,7 @@ impl LabelSelector {
         self.matches_with(|key| labels.get(key).and_then(Value::as_str))
     }
 
-    /// Matches whatever `get` answers for a key.
+    /// Matches the labels that `get` looks up.
     pub fn matches_with<'a>(&self, get: impl Fn(&str) -> Option<&'a str>) -> bool {
         !self.nothing && self.requirements.iter().all(|r| r.matches(get(&r.key)))
     }
@@ -501,7 +501,7 @@ impl FieldSelector {
         FieldSelector { terms: self.terms.iter().filter(|t| keep(&t.field)).cloned().collect() }
     }
 
-    /// The value a field must have, where one term says so.
+    /// The value that a term requires of a field, if any.
     pub fn required(&self, field: &str) -> Option<&str> {
         self.terms.iter().find(|t| t.equal && t.field == field).map(|t| t.value.as_str())
     }

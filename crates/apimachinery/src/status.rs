@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::field_path::Path;
 
-/// A failed (or, for deletions, successful) answer.
+/// The response to a failed request, or to a successful deletion.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message}")]
 #[serde(rename_all = "camelCase")]
@@ -60,7 +60,7 @@ fn is_zero<N: Default + PartialEq>(n: &N) -> bool {
     *n == N::default()
 }
 
-/// What an optimistic write answers when its object has changed.
+/// The conflict message of a failed optimistic update.
 pub const MODIFIED: &str =
     "the object has been modified; please apply your changes to the latest version and try again";
 
@@ -90,7 +90,7 @@ impl Status {
         self
     }
 
-    /// The answer to a deletion that left nothing behind.
+    /// The response to a completed deletion.
     pub fn success() -> Status {
         Status { status: "Success".into(), code: 200, ..Status::default() }
     }
@@ -142,7 +142,7 @@ impl Status {
         Status::failure(409, "Conflict", message).about(resource, group, name)
     }
 
-    /// Server-side apply met fields that others own.
+    /// Server-side apply conflicts with other field managers.
     pub fn apply_conflict(causes: Vec<Cause>, message: impl Into<String>) -> Status {
         let mut status = Status::failure(409, "Conflict", message);
         status.details = Some(Box::new(Details { causes, ..Details::default() }));
@@ -235,13 +235,13 @@ impl Status {
         )
     }
 
-    /// What upstream's router says, before any of the server's own code runs.
+    /// An error from upstream's router, returned before any handler runs.
     pub fn not_routable(available: &[&str]) -> Status {
         let message = format!("406: Not Acceptable\n\nAvailable representations: {}", available.join(", "));
         Status { details: Some(Box::default()), ..Status::failure(406, "NotAcceptable", message) }
     }
 
-    /// As [`Status::not_routable`], of what was sent.
+    /// As [`Status::not_routable`], for the request body.
     pub fn unsupported_by_route() -> Status {
         let status = Status::failure(415, "UnsupportedMediaType", "415: Unsupported Media Type");
         Status { details: Some(Box::default()), ..status }
@@ -251,7 +251,7 @@ impl Status {
         Status::failure(410, "Gone", message)
     }
 
-    /// A revision or a continue token that history no longer covers.
+    /// A revision or continue token that has been compacted.
     pub fn expired(message: impl Into<String>) -> Status {
         Status::failure(410, "Expired", message)
     }
@@ -307,7 +307,7 @@ impl Status {
         status
     }
 
-    /// 500 without a reason: what upstream answers where an error has no status of its own.
+    /// 500 without a reason: upstream's response to an error that has no Status.
     pub fn unknown(message: impl Into<String>) -> Status {
         Status::failure(500, "", message)
     }
@@ -335,7 +335,7 @@ impl Status {
         object
     }
 
-    /// Its JSON with the members in upstream's order; there are clients that show it as it comes.
+    /// JSON with the fields in upstream's order, because some clients print it verbatim.
     pub fn to_json(&self, metadata: &Value, pretty: bool) -> Vec<u8> {
         #[derive(Serialize)]
         #[serde(rename_all = "camelCase")]
@@ -357,7 +357,7 @@ impl Status {
     }
 }
 
-/// What is wrong with a field.
+/// The type of a field error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum FieldErrorKind {
     NotFound,
@@ -375,7 +375,7 @@ pub enum FieldErrorKind {
 }
 
 impl FieldErrorKind {
-    /// As causes name it.
+    /// The reason used in a Status cause.
     pub fn reason(self) -> &'static str {
         match self {
             FieldErrorKind::NotFound => "FieldValueNotFound",
@@ -421,12 +421,12 @@ impl FieldErrorKind {
     }
 }
 
-/// One thing wrong with one field; prints as `path: Title: value: detail`.
+/// A field validation error; prints as `path: Title: value: detail`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FieldError {
     pub kind: FieldErrorKind,
     pub path: String,
-    /// Shown for the kinds that blame a value; `None` leaves it out.
+    /// Shown by error types that include the value; `None` omits it.
     pub bad_value: Option<Value>,
     pub detail: String,
 }

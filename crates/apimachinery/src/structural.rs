@@ -1,5 +1,5 @@
-//! Validation of custom resources against their OpenAPI schema, in upstream's words. Rules in CEL
-//! (`x-kubernetes-validations`) are the crate `expression`'s business.
+//! Validates custom resources against their OpenAPI schema, with upstream's messages. CEL rules
+//! (`x-kubernetes-validations`) are handled by the crate `expression`.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -106,14 +106,14 @@ impl Validator {
         }
     }
 
-    /// What is wrong with a whole object. `apiVersion`, `kind` and `metadata` are others' business.
+    /// Validates an object. `apiVersion`, `kind` and `metadata` are validated separately.
     pub fn validate(&self, object: &Value) -> Vec<FieldError> {
         let mut errors = vec![];
         self.check(object, &Path::root(), None, &mut errors);
         errors
     }
 
-    /// What is wrong with an object and was not before: values that have not changed pass (KEP-4008).
+    /// Validates an update with ratcheting: unchanged values pass (KEP-4008).
     pub fn validate_update(&self, object: &Value, old: &Value) -> Vec<FieldError> {
         let mut errors = vec![];
         self.check(object, &Path::root(), Some(old), &mut errors);
@@ -310,7 +310,7 @@ impl Validator {
             errors.push(invalid(&"".into(), "shouldn't contain duplicates".into()));
         }
         if let Some(items) = &self.items {
-            // Only items of lists that are maps have counterparts.
+            // Only items of map lists correlate with old values.
             let same = |a: &Value, b: &Value| self.list_keys.iter().all(|k| a.get(k) == b.get(k));
             let old = old.and_then(Value::as_array).filter(|_| !self.list_keys.is_empty());
             for (i, item) in list.iter().enumerate() {

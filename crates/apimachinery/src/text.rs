@@ -1,8 +1,8 @@
-//! Text as people save it: UTF-8 with or without a byte-order mark, and UTF-16.
+//! Decodes text files: UTF-8 with or without a byte-order mark, and UTF-16.
 
 use std::borrow::Cow;
 
-/// Bytes that are no text, and the line (from 1) they are in.
+/// An encoding error and its 1-based line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {problem}")]
 pub struct NotText {
@@ -10,14 +10,14 @@ pub struct NotText {
     pub problem: &'static str,
 }
 
-/// The text without its byte-order mark. Other encodings are not guessed: the answer names the line that is not UTF-8.
+/// The text without its byte-order mark. Other encodings are not guessed: the error gives the line that is not UTF-8.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, NotText> {
     let utf16 = |from_bytes: fn([u8; 2]) -> u16, rest: &[u8]| decode_utf16(rest, from_bytes).map(Cow::Owned);
     match bytes {
         [0xef, 0xbb, 0xbf, rest @ ..] => utf8(rest),
         [0xff, 0xfe, rest @ ..] => utf16(u16::from_le_bytes, rest),
         [0xfe, 0xff, rest @ ..] => utf16(u16::from_be_bytes, rest),
-        // No text has a zero byte: this is UTF-16 without its mark.
+        // A zero byte indicates UTF-16 without a byte-order mark.
         [first, 0, ..] if *first != 0 && bytes.len().is_multiple_of(2) => utf16(u16::from_le_bytes, bytes),
         [0, second, ..] if *second != 0 && bytes.len().is_multiple_of(2) => utf16(u16::from_be_bytes, bytes),
         _ => utf8(bytes),

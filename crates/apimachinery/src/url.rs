@@ -30,7 +30,7 @@ impl Url {
         } else if text.starts_with(':') {
             return bad("missing protocol scheme");
         }
-        // There is no fragment in what a request names.
+        // A request URI has no fragment.
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         if !rest.starts_with('/') && text != "*" {
             if scheme.is_empty() {

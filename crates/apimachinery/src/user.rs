@@ -1,4 +1,4 @@
-//! Who asks: the identity that authentication establishes and authorization, admission and audit read.
+//! The requesting user: established by authentication, and used by authorization, admission and audit.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Checks of the strings that occur everywhere: names, labels, ports, addresses. Each answers what is wrong, in
-//! upstream's words; nothing wrong is an empty list.
+//! Validation of common strings: names, labels, ports, addresses. Each check returns upstream's error messages, or an
+//! empty list if the value is valid.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -46,7 +46,7 @@ fn lower_alnum(b: u8) -> bool {
     b.is_ascii_lowercase() || b.is_ascii_digit()
 }
 
-/// Whether `text` begins and ends with what `edge` takes and holds only that and `inner` between.
+/// Whether `text` begins and ends with `edge` characters, and has only those and `inner` in between.
 fn framed(text: &str, edge: fn(u8) -> bool, inner: fn(u8) -> bool) -> bool {
     let b = text.as_bytes();
     match (b.first(), b.last()) {
@@ -343,7 +343,7 @@ pub fn ip(path: &Path, text: &str) -> Vec<FieldError> {
     }
 }
 
-/// As [`ip`] for the old fields: any notation will do.
+/// As [`ip`] for legacy fields, which accept any notation.
 pub fn legacy_ip(path: &Path, text: &str) -> Vec<FieldError> {
     match parse_ip(text) {
         Some(_) => vec![],

@@ -9,7 +9,7 @@ use apimachinery::{duration, managed_fields, patch, quantity};
 use proptest::prelude::*;
 use serde_json::{Map, Value, json};
 
-/// A small source of choices, so that one seed makes one value.
+/// A small seeded random number generator, so that values are reproducible.
 struct Choices(u64);
 
 impl Choices {

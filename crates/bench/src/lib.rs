@@ -7,7 +7,7 @@ pub mod process;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// A directory below the system's temporary one that is removed with its owner.
+/// A temporary directory that is removed on drop.
 #[derive(Debug)]
 pub struct Scratch(PathBuf);
 

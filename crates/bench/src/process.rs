@@ -1,5 +1,5 @@
-//! What a process has used, from `/proc` (proc_pid_stat(5), proc_pid_status(5)). A process is its number, or `self`; nothing is reported
-//! as zero of one that is gone.
+//! Resource usage of a process, from `/proc` (proc_pid_stat(5), proc_pid_status(5)). A process is a PID or `self`; one
+//! that has exited reads as zero.
 
 const TICKS_PER_SECOND: f64 = 100.0;
 
@@ -11,10 +11,10 @@ pub fn memory_mb(process: &str, field: &str) -> f64 {
         / 1000.0
 }
 
-/// Time on a processor, for itself and in the kernel.
+/// User and system CPU time.
 pub fn cpu_seconds(process: &str) -> f64 {
     let text = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
-    // The name before may hold blanks.
+    // The preceding command name may contain spaces.
     let fields: Vec<&str> = text.rsplit(')').next().unwrap_or("").split_whitespace().collect();
     let ticks = |i: usize| fields.get(i).and_then(|f| f.parse::<f64>().ok()).unwrap_or(0.0);
     (ticks(11) + ticks(12)) / TICKS_PER_SECOND

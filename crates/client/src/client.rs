@@ -14,12 +14,12 @@ use crate::{
     EventRecorder, Informer, Informers, RawInformer, RemoteSource, Resource, Selection, WatchSource,
 };
 
-/// Between two requests that ask whether a kind is served.
+/// The retry interval for discovering whether a kind is served.
 const SERVES_RETRY: Duration = Duration::from_secs(1);
-/// After so many of them a refusal is believed.
+/// After this many attempts, Forbidden is treated as final.
 const FORBIDDEN_MAX: u32 = 10;
 
-/// Why no client could be made.
+/// An error creating a client.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error("kubeconfig {path}: {source}")]
@@ -59,7 +59,7 @@ impl Client {
         Client { kube, source, informers, user_agent: user_agent.into().into() }
     }
 
-    /// A client over HTTPS as the kubeconfig's current context says. `component` is its user agent.
+    /// An HTTPS client for the kubeconfig's current context. `component` is its user agent.
     pub async fn from_kubeconfig(path: impl AsRef<Path>, component: &str) -> Result<Client, ClientError> {
         let path = path.as_ref();
         let config = renewed::load(path).await?;
@@ -117,23 +117,24 @@ impl Client {
         Api::namespaced(self.kube(), namespace)
     }
 
-    /// Whether the API server has a kind that only an option turns on. Repeats the request until there is an answer.
+    /// Whether the API server serves an optional kind. Retries until it gets a definite response.
     pub async fn serves<K>(&self) -> bool
     where
         K: kube::Resource<DynamicType = ()>,
     {
         let (version, plural) = (K::api_version(&()), K::plural(&()));
         for attempt in 1.. {
-            // Discovery is open to everybody. The kind itself is forbidden where there is no role for it, as without the option.
+            // Use discovery, which is open to all users: the kind itself is forbidden without a role, as when it is
+            // disabled.
             match self.kube().list_api_group_resources(&version).await {
                 Ok(list) => return list.resources.iter().any(|resource| resource.name == plural),
                 Err(kube::Error::Api(status)) if status.code == 404 => return false,
-                // A new cluster has its roles a moment later than its API.
+                // A new cluster creates its roles shortly after it starts serving.
                 Err(kube::Error::Api(status)) if status.code == 403 && attempt >= FORBIDDEN_MAX => {
                     return false;
                 }
                 Err(error) => {
-                    tracing::debug!(%version, %plural, %error, "cannot find out whether it is served; will be retried");
+                    tracing::debug!(%version, %plural, %error, "resource discovery failed; will be retried");
                     tokio::time::sleep(SERVES_RETRY).await;
                 }
             }

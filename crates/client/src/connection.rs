@@ -1,8 +1,8 @@
-//! Connections to the API server that notice when the other end is gone.
+//! Connections to the API server that detect a dead peer.
 //!
-//! After a power cut or with a broken link nobody closes a connection: a watch would wait for ever, and a request for as
-//! long as the kernel repeats its packets, a quarter of an hour. The kernel probes silent connections instead and gives up
-//! those whose peer does not acknowledge.
+//! A power failure or broken link does not close connections: a watch would hang forever, and a request for the
+//! kernel's retransmission timeout of 15 minutes. TCP keepalive probes idle connections and drops those whose peer does
+//! not acknowledge.
 
 use std::time::Duration;
 
@@ -18,17 +18,17 @@ use tower::util::BoxCloneSyncService;
 use tower::{BoxError, ServiceBuilder};
 
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// Silence after which the peer is probed, how often, and how many probes may stay unanswered: 30 s in all.
+/// Keepalive idle time, probe interval and probe count: 30 s in total.
 const PROBE_AFTER: Duration = Duration::from_secs(15);
 const PROBE_EVERY: Duration = Duration::from_secs(5);
 const PROBES: u32 = 3;
 /// How long sent data may stay unacknowledged.
 const ACKNOWLEDGED_WITHIN: Duration = Duration::from_secs(30);
 
-/// Answers requests over such connections.
+/// The service that sends requests over these connections.
 pub(crate) type Connection = BoxCloneSyncService<Request<Body>, Response<Incoming>, BoxError>;
 
-/// A client as the configuration says, over such connections.
+/// Builds a client from the configuration, with dead-peer detection.
 pub fn connect(config: kube::Config) -> Result<kube::Client, kube::Error> {
     if config.proxy_url.is_some() {
         return kube::Client::try_from(config);

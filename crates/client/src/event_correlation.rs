@@ -1,4 +1,4 @@
-//! Keeping Events few: a spam filter per object, aggregation of similar ones, counting of equal ones. Pure.
+//! Event correlation: per-object spam filtering, aggregation of similar events, and counting of identical ones. Pure.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ const AGGREGATE_AFTER: usize = 10;
 const AGGREGATE_WINDOW: Duration = Duration::from_secs(600);
 const REMEMBERED: usize = 4096;
 
-/// What is about to be recorded, without its time.
+/// An event to record, without its timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Occurrence {
     /// Identity of the object the event is about.
@@ -31,7 +31,7 @@ pub enum Verdict {
     Create {
         message: String,
     },
-    /// Count up the event that stands for this occurrence.
+    /// Increment the count of the existing event.
     Count {
         name: String,
         count: i32,
@@ -55,7 +55,7 @@ struct Recorded {
     at: Timestamp,
 }
 
-/// Remembers enough of the recent past to judge the next occurrence.
+/// Keeps the recent history needed to correlate the next occurrence.
 #[derive(Default)]
 pub struct Correlator {
     tokens: HashMap<String, Tokens>,
@@ -101,7 +101,7 @@ impl Correlator {
         self.recorded.remove(&Occurrence { message: message.to_owned(), ..occurrence.clone() });
     }
 
-    /// The occurrence itself, or the one that stands for many similar ones.
+    /// The occurrence itself, or the aggregate of similar ones.
     fn stands_for(&mut self, occurrence: &Occurrence, now: Timestamp) -> Occurrence {
         let group = (occurrence.object.clone(), occurrence.event_type.clone(), occurrence.reason.clone());
         let similar = self.similar.entry(group).or_insert(Similar { messages: vec![], since: now });
@@ -113,7 +113,7 @@ impl Correlator {
                 similar.messages.push(occurrence.message.clone());
             } else {
                 let message = format!("(combined from similar events): {}", occurrence.message);
-                // All combined events count as one, whatever they say.
+                // All aggregated events count as one, regardless of message.
                 let known = self
                     .recorded
                     .keys()

@@ -14,7 +14,7 @@ use crate::event_correlation::{Correlator, Occurrence, Verdict};
 
 /// Events that wait to be written; more are dropped.
 const QUEUE: usize = 1000;
-/// What an Event's message may measure.
+/// The maximum size of an Event's message.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +109,7 @@ impl EventRecorder {
             at: Timestamp::now(),
         };
         if let Err(mpsc::error::TrySendError::Full(_)) = self.queue.try_send(record) {
-            tracing::debug!(reason, "too many events wait to be written; one dropped");
+            tracing::debug!(reason, "event queue is full; dropping an event");
         }
     }
 
@@ -152,7 +152,7 @@ impl Writer {
                         message
                     }
                     Err(error) => {
-                        tracing::debug!(%error, reason = record.reason, "an event could not be counted");
+                        tracing::debug!(%error, reason = record.reason, "failed to update the count of an event");
                         return;
                     }
                 }
@@ -162,7 +162,7 @@ impl Writer {
         let name = event.metadata.name.clone().unwrap_or_default();
         match events.create(&PostParams::default(), &event).await {
             Ok(_) => self.correlator.created(&occurrence, &message, name, record.at),
-            // Namespaces that are going away take no more events.
+            // Terminating namespaces reject new events.
             Err(error) => tracing::debug!(%error, reason = record.reason, "an event could not be written"),
         }
     }

@@ -1,4 +1,4 @@
-//! One resource's objects as last received, with indexes and subscribers.
+//! A cache of one resource's objects, with indexes and subscribers.
 //!
 //! Sketch: an object costs one pointer in an ordered set (namespace, name), and one more per index entry; keys are read from the
 //! object itself, never copied. Readers take a read lock for the time of a lookup and clone the pointer.
@@ -33,7 +33,7 @@ pub enum Delta {
 }
 
 impl Delta {
-    /// The object as it is now, or as it was last.
+    /// The current object, or its last state if it was deleted.
     pub fn object(&self) -> &Arc<Encoded> {
         match self {
             Delta::Added(o) | Delta::Updated { new: o, .. } | Delta::Deleted(o) => o,
@@ -261,7 +261,7 @@ impl RawInformer {
         state.indexes.insert(name, index);
     }
 
-    /// The objects an index holds under `key`, ordered by namespace and name. An index nobody added holds nothing.
+    /// The objects indexed under `key`, ordered by namespace and name. An unknown index is empty.
     pub fn by_index(&self, name: &str, key: &str) -> Vec<Arc<Encoded>> {
         if name == NAMESPACE_INDEX {
             return self.list(Some(key));
@@ -332,7 +332,7 @@ impl RawInformer {
                         {
                             continue;
                         }
-                        // Gone and made anew while we were not looking.
+                        // Deleted and recreated while the watch was down.
                         if old.0.uid() != entry.0.uid() {
                             self.shared.state.write().remove(&old.0);
                             notify(Delta::Deleted(old.0));
@@ -513,7 +513,7 @@ mod tests {
         let typed = informer.get_typed("a", "x").unwrap();
         assert_eq!(typed.metadata.resource_version.as_deref(), Some("4"));
 
-        // A late subscriber hears what is there.
+        // A late subscriber receives the existing objects.
         let count = Arc::new(Mutex::new(0));
         let counted = count.clone();
         informer.subscribe(move |_| *counted.lock() += 1);

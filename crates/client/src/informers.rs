@@ -35,7 +35,7 @@ impl Informers {
         }
     }
 
-    /// The informer of `selection`, started from `source` if nobody has yet.
+    /// The informer for `selection`, started from `source` on first use.
     pub fn informer(
         &self,
         source: &dyn WatchSource,
@@ -68,7 +68,7 @@ impl Informers {
         informer
     }
 
-    /// Ends an informer, for resources that ceased to exist. Whoever holds it keeps its last state.
+    /// Stops the informer of a resource that no longer exists. Existing handles keep its last state.
     pub fn stop(&self, resource: &Resource, selection: &Selection) {
         let key = (resource.clone(), selection.clone());
         if let Some((_, stop)) = self.inner.running.lock().remove(&key) {

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Client;
 
-/// Which lease is contended for, and how patiently.
+/// The lease to compete for, and the election's timing.
 #[derive(Clone, Debug)]
 pub struct LeaderElection {
     pub namespace: String,
@@ -46,7 +46,7 @@ impl LeaderElection {
 pub struct LeaderElector {
     election: LeaderElection,
     leases: Api<Lease>,
-    /// What the lease said when it last changed, and when we saw that, by our own clock.
+    /// The last observed lease record, and the local time at which it changed.
     observed: Option<(LeaseSpec, Instant)>,
 }
 
@@ -163,7 +163,7 @@ impl LeaderElector {
         }
     }
 
-    /// Lets the next candidate in at once.
+    /// Releases the lease, so that another candidate can acquire it immediately.
     async fn release(&mut self) {
         let Ok(Some(mut lease)) = self.leases.get_opt(&self.election.name).await else { return };
         let Some(spec) = &mut lease.spec else { return };
@@ -227,7 +227,7 @@ mod tests {
 
     #[tokio::test]
     async fn work_that_ends_at_once_on_shutdown_is_awaited_once() {
-        // Which of the two is noticed first is drawn.
+        // Which of the two is noticed first is random.
         for _ in 0..50 {
             let shutdown = CancellationToken::new();
             let kube = kube::Client::new(Free, "default");

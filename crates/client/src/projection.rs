@@ -1,5 +1,5 @@
-//! The few things that a component needs of many objects, kept decoded and brought up to date object by object: whoever decoded all
-//! objects at each change would do so at every heartbeat of a node.
+//! Projections: the few fields that a component needs from many objects, kept decoded and updated incrementally.
+//! Otherwise every change, including each node heartbeat, would decode all objects.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use serde::de::DeserializeOwned;
 
 use crate::{Delta, Informer};
 
-/// What was made of each object, by its key.
+/// The value extracted from each object, by key.
 #[derive(Debug)]
 pub struct Projection<T>(Mutex<BTreeMap<String, T>>);
 
@@ -21,8 +21,8 @@ impl<T: Clone> Projection<T> {
 }
 
 impl<K: DeserializeOwned + 'static> Informer<K> {
-    /// Keeps what `extract` makes of each object; `None` is an object that does not matter. Calls `changed` when one came, went or
-    /// differs from before, in the informer's task.
+    /// Caches the result of `extract` for each object; `None` omits the object. Calls `changed` in the informer's task
+    /// when a value is added, removed or modified.
     pub fn project<T: PartialEq + Send + 'static>(
         &self,
         extract: impl Fn(&K) -> Option<T> + Send + Sync + 'static,

@@ -1,4 +1,4 @@
-//! What is measured of work queues, under the names of upstream's client library.
+//! Work queue metrics, with client-go's names.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 const NAME: &[&str] = &["name"];
 const BOUNDS: &[f64] = &[1e-8, 1e-7, 1e-6, 1e-5, 1e-4, 1e-3, 1e-2, 1e-1, 1.0, 10.0, 100.0, 1000.0];
 
-/// How long keys have been worked on that still are, each by itself.
+/// Returns the processing time so far of each in-flight key.
 type Unfinished = Box<dyn Fn() -> Option<Vec<Duration>> + Send + Sync>;
 
 /// The metrics of all queues of a component.
@@ -72,7 +72,7 @@ impl QueueMetrics {
         }
     }
 
-    /// Brings up to date what changes with time alone.
+    /// Updates the metrics that depend on elapsed time.
     pub fn refresh(&self) {
         self.queues.lock().retain(|(name, unfinished)| {
             let Some(times) = unfinished() else { return false };

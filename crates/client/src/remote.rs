@@ -23,7 +23,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(800);
 const BACKOFF_MAX: Duration = Duration::from_secs(4);
 /// How long the server may take to answer a page of a list, or to begin a watch.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
-/// How long after the end it was given a watch is still waited for. A server that hangs ends nothing.
+/// How long to wait beyond a watch's requested timeout, since a hung server never closes the watch.
 const WATCH_GRACE: Duration = Duration::from_secs(15);
 /// Events read ahead of the informer.
 const AHEAD: usize = 64;
@@ -74,7 +74,7 @@ struct Reflector {
 
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    /// The history we wanted is gone: list again.
+    /// The resource version has expired: relist.
     #[error("expired")]
     Expired,
     #[error("{0}")]
@@ -197,7 +197,7 @@ impl Reflector {
         }
     }
 
-    /// Watches until the server ends it, moving `at` on.
+    /// Watches until the server closes the stream, advancing `at`.
     async fn watch(
         &mut self,
         at: &mut Option<u64>,
@@ -258,8 +258,7 @@ impl Reflector {
         Ok(())
     }
 
-    /// Takes the resource version out of the bytes; gives items of a list the kind and version that upstream leaves
-    /// to the list.
+    /// Strips the resource version, and adds the kind and API version that upstream omits from list items.
     fn encode(&self, item: &RawValue, kind: &str) -> Result<Arc<Encoded>, Failure> {
         let mut value: Value = serde_json::from_str(item.get())?;
         let resource_version = value["metadata"]

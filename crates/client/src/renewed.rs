@@ -1,4 +1,4 @@
-//! A connection with a certificate from files, which are written anew while components run.
+//! A connection that reloads its client certificate when the files are rotated.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::ClientError;
 
-/// How often the files are looked at, at most.
+/// The minimum interval between checks of the files.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The configuration that a kubeconfig describes.
@@ -19,7 +19,7 @@ pub(crate) async fn load(path: &Path) -> Result<kube::Config, ClientError> {
     kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.map_err(wrong)
 }
 
-/// Opens the connection anew when the files have changed.
+/// Reconnects when the files have changed.
 pub(crate) struct Renewed<F> {
     kubeconfig: PathBuf,
     /// Certificate and key.
@@ -39,7 +39,7 @@ fn changed(files: &[PathBuf]) -> Vec<Option<SystemTime>> {
 }
 
 impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> Renewed<F> {
-    /// `None` where the certificate, if there is one, stands in the kubeconfig itself.
+    /// `None` if there is no certificate, or it is embedded in the kubeconfig.
     pub(crate) fn new(
         kubeconfig: &Path,
         config: &kube::Config,
@@ -56,7 +56,7 @@ impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> Renewed<F> {
         Ok(Some(Renewed { kubeconfig: kubeconfig.to_owned(), files, open, state: Mutex::new(state) }))
     }
 
-    /// What the next request is sent over.
+    /// The client for the next request.
     pub(crate) async fn client(&self) -> kube::Client {
         let mut state = self.state.lock().await;
         let now = Instant::now();
@@ -71,7 +71,7 @@ impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> Renewed<F> {
                     tracing::info!("requests to the API server are made with the renewed certificate");
                     (state.client, state.changed) = (client, changed);
                 }
-                // Between the writes of a certificate and its key they do not fit.
+                // Certificate and key mismatch between their two writes.
                 Err(error) => tracing::warn!(%error, "requests are still made with the old certificate"),
             }
         }

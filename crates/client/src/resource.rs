@@ -1,4 +1,4 @@
-//! Which objects: a resource and a selection of it.
+//! Identifies a resource, and a selection of its objects.
 
 use std::fmt;
 

@@ -38,7 +38,7 @@ struct Token {
 }
 
 impl ServiceAccounts {
-    /// Those of `namespace` on the API server of a kubeconfig, which `own` is a client of.
+    /// For the service accounts of `namespace` on a kubeconfig's API server. `own` is a client of that server.
     pub async fn new(
         kubeconfig: impl AsRef<Path>,
         own: Client,
@@ -54,7 +54,7 @@ impl ServiceAccounts {
         Ok(ServiceAccounts { config, own, namespace: namespace.to_owned() })
     }
 
-    /// A client that acts as the account, which is created where it is missing. It reads through the informers of all.
+    /// A client that acts as the service account, which is created if missing. It uses the shared informers.
     pub fn client(&self, account: &str) -> Result<Client, ClientError> {
         let url = self.config.cluster_url.to_string();
         let service = crate::connection::service(self.config.clone());

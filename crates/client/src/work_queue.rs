@@ -1,7 +1,7 @@
-//! Keys that wait for work: each at most once, none handed to two workers at a time, failures retried with back-off.
+//! A work queue: keys are deduplicated, never processed by two workers at once, and retried with back-off on failure.
 //!
-//! Bounded by the number of distinct keys, that is, of objects. Needs no task of its own: whoever waits in
-//! [`WorkQueue::next`] also waits for the earliest delayed key.
+//! Bounded by the number of distinct keys, that is, of objects. Needs no task of its own: callers of
+//! [`WorkQueue::next`] also wait for the earliest delayed key.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::hash::Hash;
@@ -43,9 +43,9 @@ struct State<K> {
     ready: VecDeque<K>,
     /// Keys that wait in `ready`, or for their worker to be done.
     dirty: HashSet<K>,
-    /// Since when each key is worked on.
+    /// When processing of each key started.
     processing: HashMap<K, Instant>,
-    /// Since when keys wait in `ready`, where that is measured.
+    /// When each key entered `ready`, if metrics are enabled.
     waiting: HashMap<K, Instant>,
     failures: HashMap<K, u32>,
     delayed: BTreeMap<(Instant, u64), K>,
@@ -90,7 +90,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         }
     }
 
-    /// A queue that is measured as `name`.
+    /// A queue that reports metrics as `name`.
     pub fn measured(name: &'static str, metrics: &QueueMetrics) -> WorkQueue<K>
     where
         K: Send + Sync + 'static,
@@ -106,7 +106,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         queue
     }
 
-    /// Queues `key` unless it waits already. A key that is being worked on comes again once that is done.
+    /// Queues `key` unless it is already queued. A key that is being processed is requeued afterwards.
     pub fn add(&self, key: K) {
         let mut state = self.inner.state.lock();
         if state.closed {
@@ -127,7 +127,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         if state.closed {
             return;
         }
-        // Past what a timer can hold is as good as that far away.
+        // Clamp delays that exceed the timer's range.
         let at = Instant::now() + delay.min(Duration::from_secs(365 * 24 * 3600));
         if let Some(known) = state.due.get(&key).copied() {
             if known.0 <= at {
@@ -163,7 +163,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         self.add_after(key, delay);
     }
 
-    /// Ends the back-off of `key`.
+    /// Resets the back-off of `key`.
     pub fn forget(&self, key: &K) {
         self.inner.state.lock().failures.remove(key);
     }
@@ -208,7 +208,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         }
     }
 
-    /// The worker of `key` is done; if the key was added meanwhile, it comes again.
+    /// Marks `key` as processed, and requeues it if it was added meanwhile.
     pub fn done(&self, key: &K) {
         let mut state = self.inner.state.lock();
         let since = state.processing.remove(key);
@@ -274,7 +274,7 @@ impl<K: Clone + Eq + Hash> State<K> {
         }
     }
 
-    /// Takes one retry from the overall bucket and says how long it must wait.
+    /// Takes a token from the shared retry bucket and returns the required delay.
     fn take_retry(&mut self, now: Instant) -> Duration {
         let full_at = self.bucket_full_at.unwrap_or(now).max(now) + RETRY_INTERVAL;
         self.bucket_full_at = Some(full_at);

@@ -12,8 +12,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::WorkQueue;
 
-/// Works on keys, at most `n` at a time, until `shutdown`. `work` answers when to look at the key again, if at all;
-/// on failure the key is retried with back-off. While nothing is to do, no task and no future exists.
+/// Processes keys, at most `n` at a time, until `shutdown`. `work` returns an optional requeue delay; on failure the
+/// key is retried with back-off. No task or future exists while idle.
 pub async fn run_workers<K, F, Fut, E>(queue: WorkQueue<K>, n: usize, shutdown: CancellationToken, work: F)
 where
     K: Clone + Eq + Hash + Debug + Send + Sync + 'static,
@@ -40,7 +40,7 @@ where
                 }
                 Ok(Err(error)) => {
                     let error: anyhow::Error = error.into();
-                    // Somebody else was faster, or we were: the next look sorts it out.
+                    // A race with another writer or with our own cache: the next sync resolves it.
                     if is_conflict(&error) || queue.failures(&key) < 2 {
                         tracing::debug!(?key, error = describe(&error), "will be retried");
                     } else {

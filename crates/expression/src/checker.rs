@@ -1,4 +1,4 @@
-//! Type checking: what every node yields and which overloads a call may mean, with cel-go's messages.
+//! Type checking: infers each node's type and each call's candidate overloads, with cel-go's error messages.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::declarations::{self, Function, Overload};
 use crate::syntax::{Entry, Expr, Field, Kind, Literal, Problem};
 use crate::types::Type;
 
-/// The overloads a call may mean.
+/// A call's candidate overloads.
 pub type Overloads = SmallVec<[&'static Overload; 2]>;
 
 /// Facts about the nodes of a tree, by id.
@@ -57,7 +57,7 @@ struct Checker<'a> {
     variables: &'a [(String, Type)],
     open: bool,
     scopes: Vec<(String, Type)>,
-    /// What type variables stand for, by number.
+    /// Bindings of type variables, by number.
     solved: Vec<Option<Type>>,
     facts: Facts,
     problems: Vec<Problem>,
@@ -418,7 +418,7 @@ impl Checker<'_> {
                 Type::Open(_) => Type::Dyn,
                 _ => Type::Error,
             };
-            // A message inside an open message is of the type that the place has.
+            // A message nested in an open message takes the type of its position.
             if let (Type::Open(outer), Type::Open(inner)) = (&result, &ty)
                 && &**outer != "JSONPatch"
                 && **inner != format!("{outer}.{name}")
@@ -486,7 +486,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Whether one type may stand for the other; solves variables where it may.
+    /// Whether one type is assignable to the other; binds type variables if so.
     fn assignable(&mut self, a: &Type, b: &Type) -> bool {
         let before = self.solved.clone();
         let fits = self.fits(a, b);
@@ -528,7 +528,7 @@ impl Checker<'_> {
         }
     }
 
-    /// Whether variable `n` may stand for `ty`, and whether it stood for something before.
+    /// Whether variable `n` can be bound to `ty`, and whether it was already bound.
     fn stands_for(&mut self, ty: &Type, n: usize) -> (bool, bool) {
         if matches!(ty, Type::Var(m) if *m == n) {
             return (true, true);
@@ -561,7 +561,7 @@ impl Checker<'_> {
         }
     }
 
-    /// The type with solved variables put in; the unsolved become dyn where `close` says so.
+    /// Substitutes bound type variables. With `close`, unbound ones become dyn.
     fn substitute(&self, ty: &Type, close: bool) -> Type {
         match ty {
             Type::Var(n) => match &self.solved[*n] {

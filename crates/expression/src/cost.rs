@@ -1,4 +1,4 @@
-//! What evaluation costs: estimated before it runs, from how large data may be, and counted while it does.
+//! CEL cost: estimated statically from size bounds, and tracked at run time.
 //!
 //! The unit is a simple operation. Both ways must agree with cel-go's and Kubernetes' figures, since limits on them decide
 //! which expressions are accepted and when evaluation is cut off.
@@ -17,11 +17,11 @@ pub const MAP: u64 = 30;
 pub const MESSAGE: u64 = 40;
 const TRAVERSE: f64 = 0.1;
 const PATTERN: f64 = 0.25;
-/// An authorization check: two of them exhaust an expression.
+/// The cost of an authorization check: two exhaust an expression's budget.
 const CHECK: u64 = 350_000;
 const FORMAT_PATTERN_MAX: f64 = 128.0;
 
-/// A cost, or a size, from least to most.
+/// The minimum and maximum of a cost or size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Range {
     pub min: u64,
@@ -69,7 +69,7 @@ impl EntrySize {
     }
 }
 
-/// Where in declared data a node leads; `At(None)` is a way that the declaration does not know.
+/// The declaration that a node refers to; `At(None)` is an undeclared path.
 #[derive(Clone)]
 enum Place {
     Nowhere,
@@ -83,7 +83,7 @@ struct Local {
     entry: Option<EntrySize>,
 }
 
-/// The least and most an expression may cost when every variable is data that `root` describes.
+/// The cost range of an expression whose variables are all described by `root`.
 pub fn estimate(root: &Expr, facts: &Facts, data: Option<&Arc<Decl>>) -> Range {
     let mut estimator = Estimator {
         facts,
@@ -583,7 +583,7 @@ impl Estimator<'_> {
     }
 }
 
-/// The declaration of a map's keys, which upstream takes for empty texts.
+/// The declaration of a map's keys, which upstream treats as empty strings.
 fn key_decl() -> Option<Arc<Decl>> {
     static KEY: std::sync::LazyLock<Arc<Decl>> = std::sync::LazyLock::new(|| {
         Arc::new(Decl { kind: crate::types::DeclKind::String, nullable: false, max_elements: 0, min_size: 2 })
@@ -649,7 +649,7 @@ fn scaled(n: u64, factor: f64) -> u64 {
     (n as f64 * factor).ceil() as u64
 }
 
-/// What a call cost; `overload` is empty where the types did not decide it.
+/// The runtime cost of a call; `overload` is empty if type checking did not resolve it.
 pub fn of_call(function: &str, overload: &str, args: &[Value<'_>], result: &Value<'_>) -> u64 {
     if let Some(cost) = of_list_call(overload, args, result) {
         return cost;
@@ -745,7 +745,7 @@ fn of_list_call(overload: &str, args: &[Value<'_>], result: &Value<'_>) -> Optio
     }
 }
 
-/// The cost of looking at every part of a value.
+/// The cost of traversing a value.
 fn traversal(value: &Value<'_>) -> u64 {
     match value {
         Value::String(s) => (s.len() as f64 * TRAVERSE) as u64,

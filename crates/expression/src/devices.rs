@@ -1,4 +1,4 @@
-//! Selectors of devices, as classes and claims of dynamic resource allocation have them: expressions over one `device`.
+//! Device selectors of DRA classes and claims: CEL expressions over one `device`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -36,7 +36,7 @@ pub enum Attribute<'a> {
 pub struct Selector(Program);
 
 static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
-    /// Characters of an attribute's value, and attributes of a device.
+    /// The maximum length of an attribute value, and number of attributes per device.
     const MOST: u64 = 64;
     let decl = |kind, max_elements| Arc::new(Decl { kind, nullable: false, max_elements, min_size: 0 });
     let map = |element| decl(DeclKind::Map(decl(DeclKind::Map(element), MOST)), MOST);
@@ -53,7 +53,7 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
 });
 
 impl Selector {
-    /// The error is text as upstream has it.
+    /// Error messages match upstream's.
     pub fn compile(source: &str) -> Result<Selector, String> {
         let program =
             Program::compile(source, &ENVIRONMENT).map_err(|e| format!("compilation failed: {e}"))?;

@@ -1,4 +1,4 @@
-//! Evaluation: a walk over the checked tree that counts what it costs.
+//! Evaluation: walks the checked tree and tracks its cost.
 
 use smallvec::SmallVec;
 
@@ -9,13 +9,13 @@ use crate::syntax::{Comprehension, Expr, Field, Kind, Literal};
 use crate::types::unescape;
 use crate::value::{Error, List, Map, Text, Value, fail, no_overload};
 
-/// Members that are computed when an expression asks for them, such as the variables of a policy.
+/// Members that are computed on demand, such as the variables of a policy.
 pub trait Lazy<'a> {
     /// The member; `None` where there is none of that name.
     fn member(&self, name: &str) -> Option<Result<Value<'a>, Error>>;
 }
 
-/// What the names in an expression stand for.
+/// The variable bindings of an evaluation.
 #[derive(Clone, Default)]
 pub struct Variables<'a> {
     values: Vec<(&'a str, Value<'a>)>,
@@ -39,7 +39,7 @@ pub(crate) struct Evaluation<'a, 'v> {
     variables: &'v Variables<'a>,
     /// A variable whose members are computed, by name.
     lazy: Option<(&'v str, &'v dyn Lazy<'a>)>,
-    /// A local may be an error, which a later step of its loop can outvote.
+    /// A local may hold an error, which a later loop iteration can override.
     locals: Vec<(&'a str, Result<Value<'a>, Error>)>,
     pub cost: u64,
     limit: u64,
@@ -212,7 +212,7 @@ impl<'a, 'v> Evaluation<'a, 'v> {
         result
     }
 
-    /// `&&` (`decides` is false) and `||`: one side that decides makes an error of the other not matter.
+    /// `&&` (`decides` is false) and `||`: an operand that determines the result suppresses an error in the other.
     fn logical(&mut self, a: &'a Expr, b: &'a Expr, decides: bool) -> Result<Value<'a>, Error> {
         let left = self.eval(a);
         match &left {
@@ -363,7 +363,7 @@ impl<'a, 'v> Evaluation<'a, 'v> {
                 _ => {}
             }
         }
-        // An error stands in the accumulator's place until a later step decides: `all` and `exists` go on.
+        // The accumulator holds the error until a later step determines the result: `all` and `exists` continue.
         self.locals[at].1 = match self.eval(expr) {
             Err(Error::Cancelled) => return Err(Error::Cancelled),
             value => value,

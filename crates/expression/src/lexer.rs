@@ -19,7 +19,7 @@ pub enum Token {
 pub struct Spanned {
     pub token: Token,
     pub at: Offset,
-    /// As it stands in the source, for messages.
+    /// The source text, for error messages.
     pub text: String,
 }
 
@@ -28,7 +28,7 @@ const SIGNS: [&str; 27] = [
     "?", ":", "+", "*", "/", "%", "=", ";",
 ];
 
-/// All tokens, ending with [`Token::End`]. What is no token is reported and skipped.
+/// All tokens, ending with [`Token::End`]. Invalid input is reported and skipped.
 pub fn tokens(source: &str, problems: &mut Vec<Problem>) -> Vec<Spanned> {
     let chars: Vec<char> = source.chars().collect();
     let mut lexer = Lexer { chars: &chars, at: 0 };
@@ -63,7 +63,7 @@ struct Lexer<'a> {
     at: usize,
 }
 
-/// `Err(None)` is text that is no token.
+/// `Err(None)` is input that matches no token.
 type Lexed = Result<Token, Option<String>>;
 
 impl Lexer<'_> {

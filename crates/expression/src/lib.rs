@@ -1,8 +1,8 @@
-//! The Common Expression Language as Kubernetes speaks it (cel.dev; KEP-2876): parsing, type checking, estimates of cost,
-//! evaluation within a budget, Kubernetes' functions, and rules in the schemas of custom resources.
+//! The Common Expression Language as used by Kubernetes (cel.dev; KEP-2876): parsing, type checking, cost estimation,
+//! evaluation within a budget, Kubernetes' function libraries, and CRD validation rules.
 //!
-//! Pure: no I/O, no clock. Data is looked into as JSON where it lies. Expressions are bounded in length and depth,
-//! evaluation in cost.
+//! Pure: no I/O, no clock. JSON data is accessed in place. Expressions are bounded in length and depth, evaluation in
+//! cost.
 
 mod checker;
 mod cost;
@@ -34,7 +34,7 @@ pub const TOTAL_COST_MAX: u64 = 10_000_000;
 /// The most that the match conditions of one webhook or policy may cost.
 pub const CONDITIONS_COST_MAX: u64 = 2_500_000;
 
-/// What an expression may refer to.
+/// The declarations available to an expression.
 #[derive(Clone, Debug, Default)]
 pub struct Environment {
     variables: Vec<(String, Type)>,
@@ -49,7 +49,7 @@ impl Environment {
         self
     }
 
-    /// Allows the messages that mutations make: `Object{…}` and `JSONPatch{…}`.
+    /// Allows the message literals used in mutations: `Object{…}` and `JSONPatch{…}`.
     pub fn open_messages(mut self) -> Environment {
         self.open_messages = true;
         self
@@ -69,14 +69,14 @@ pub struct Program {
     facts: checker::Facts,
 }
 
-/// What an evaluation yielded and what it cost.
+/// The result and cost of an evaluation.
 pub struct Evaluated<'a> {
     pub value: Result<Value<'a>, Error>,
     pub cost: u64,
 }
 
 impl Program {
-    /// Parses and checks a source. The error is text as cel-go prints it, with the places that are wrong.
+    /// Parses and type-checks an expression. Errors are formatted like cel-go's, with source positions.
     pub fn compile(source: &str, environment: &Environment) -> Result<Program, String> {
         let parser::Parsed { mut root, ids } = parser::parse(source, environment.bindings)?;
         let checked = checker::check(&mut root, ids, &environment.variables, environment.open_messages);
@@ -84,7 +84,7 @@ impl Program {
         Ok(Program { root, facts })
     }
 
-    /// The type of what it yields.
+    /// The result type.
     pub fn output(&self) -> &Type {
         &self.facts.types[self.root.id]
     }
@@ -94,12 +94,12 @@ impl Program {
         self.facts.variables.iter().any(|v| v == variable)
     }
 
-    /// Whether it asks for a field of a variable, as `variable.field` or `variable.?field`.
+    /// Whether it selects a field of a variable, as `variable.field` or `variable.?field`.
     pub fn selects(&self, variable: &str, field: &str) -> bool {
         self.root.selects(variable, field)
     }
 
-    /// What it may cost where its variables are data as declared.
+    /// Estimates the cost for variables of the declared shape.
     pub fn estimate(&self, data: Option<&Arc<Decl>>) -> Cost {
         cost::estimate(&self.root, &self.facts, data)
     }

@@ -9,12 +9,12 @@ use crate::types::RESERVED;
 const SOURCE_CHARS_MAX: usize = 100_000;
 /// How deep expressions may nest.
 const DEPTH_MAX: usize = 250;
-/// How many nodes may lie on a way down: more would not fit the stack of whoever evaluates.
+/// The maximum tree height; more would overflow the evaluator's stack.
 const NODES_DEEP_MAX: u16 = 300;
 
 const OPERANDS: &str = "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}";
 
-/// Operators with two sides, what they call and how tightly they bind.
+/// Binary operators, with their functions and precedence.
 const BINARY: [(&str, &str, u8); 12] = [
     ("<", "_<_", 0),
     ("<=", "_<=_", 0),
@@ -37,7 +37,7 @@ pub struct Parsed {
     pub ids: usize,
 }
 
-/// Parses a source and expands its macros, `cel.bind` among them where there are `bindings`. The error is text for people.
+/// Parses an expression and expands its macros, including `cel.bind` if `bindings` is set. Errors are human-readable.
 pub fn parse(source: &str, bindings: bool) -> Result<Parsed, String> {
     let length = source.chars().count();
     if length > SOURCE_CHARS_MAX {
@@ -64,7 +64,7 @@ pub(crate) struct Parser {
     pub(crate) bindings: bool,
 }
 
-/// `None` where a problem was reported that cannot be worked around.
+/// `None` after an unrecoverable error has been reported.
 type MaybeExpr = Option<Expr>;
 
 impl Parser {
@@ -78,7 +78,7 @@ impl Parser {
         Expr::new(id, at, kind)
     }
 
-    /// A node with an id taken before, unless the tree is too deep.
+    /// Builds a node with a reserved id, unless the tree is too deep.
     pub(crate) fn made(&mut self, id: usize, at: Offset, kind: Kind) -> Option<Expr> {
         let expr = Expr::new(id, at, kind);
         if expr.depth > NODES_DEEP_MAX {
@@ -115,7 +115,7 @@ impl Parser {
         token
     }
 
-    /// Takes the sign when it is next, and says where it stood.
+    /// Consumes the token if it is next, and returns its position.
     fn take(&mut self, sign: &'static str) -> Option<Offset> {
         if self.is(sign) { Some(self.advance().at) } else { None }
     }
@@ -171,7 +171,7 @@ impl Parser {
         })
     }
 
-    /// An id taken before the parts of its node are parsed.
+    /// Reserves a node's id before its children are parsed.
     fn reserve(&mut self) -> usize {
         self.ids += 1;
         self.ids - 1
@@ -210,7 +210,7 @@ impl Parser {
         self.call(at[middle], function, vec![left, right])
     }
 
-    /// Relations, sums and products, by precedence: parts of operators that bind at least as `from`.
+    /// Parses relations, sums and products whose operators have at least precedence `from`.
     fn binary(&mut self, from: u8) -> MaybeExpr {
         let mut left = self.unary()?;
         loop {
@@ -319,7 +319,7 @@ impl Parser {
         }
     }
 
-    /// Expressions up to the closing sign, which is taken.
+    /// Parses expressions up to and including the closing token.
     fn args(&mut self, close: &'static str) -> Option<Vec<Expr>> {
         let mut out = Vec::new();
         if self.take(close).is_some() {

@@ -25,7 +25,7 @@ const SELF: &str = "self";
 const OLD_SELF: &str = "oldSelf";
 const TYPE_NAME: &str = "selfType";
 
-/// What is wrong with an object, and what is but was before.
+/// Validation errors, and warnings for errors that were ratcheted.
 #[derive(Debug, Default)]
 pub struct Findings {
     pub errors: Vec<FieldError>,
@@ -38,7 +38,7 @@ struct Rule {
     source: String,
     program: Option<Result<Program, String>>,
     uses_old: bool,
-    /// It also runs where there is no old value, which is an optional then.
+    /// `optionalOldSelf`: the rule also runs without an old value, and `oldSelf` is an optional.
     optional_old: bool,
     message: String,
     message_source: String,
@@ -93,7 +93,7 @@ impl Rule {
         }
     }
 
-    /// What stands for the rule in messages.
+    /// The text that identifies the rule in messages.
     fn shown(&self) -> &str {
         if self.message.is_empty() { self.source.trim() } else { self.message.trim() }
     }
@@ -104,14 +104,14 @@ impl Rule {
 struct Node {
     rules: Vec<Rule>,
     decl: Option<Arc<Decl>>,
-    /// The schema's type, which messages show for what is too large to be shown.
+    /// The schema's type, shown in messages instead of a value that is too large.
     kind: String,
     properties: BTreeMap<String, Node>,
     additional: Option<Box<Node>>,
     items: Option<Box<Node>>,
     all_of: Vec<Node>,
     map_keys: Option<Vec<String>>,
-    /// Whether members are the same as those of the same name before.
+    /// Whether members correlate by name with those of the old object.
     correlates: bool,
 }
 
@@ -155,8 +155,7 @@ impl Rules {
         Node::new(schema, schema, embedded(schema)).map(Rules)
     }
 
-    /// Evaluates the rules on an object; `old` is what it was before, for rules about changes and to let pass what has
-    /// not changed.
+    /// Evaluates the rules on an object. `old` is its previous state, for transition rules and ratcheting.
     pub fn validate(&self, object: &Json, old: Option<&Json>) -> Findings {
         let mut run = Run { findings: Findings::default(), budget: TOTAL_COST_MAX };
         let correlation = Correlation { current: old.map(|old| (object, old)), parent: None };
@@ -166,7 +165,7 @@ impl Rules {
 }
 
 impl Node {
-    /// `rules` is the schema the rules are in, `schema` the one that says what the data are: they differ in `allOf`.
+    /// `rules` is the schema that holds the rules, `schema` the one that types the data: they differ in `allOf`.
     fn new(rules: &Json, schema: &Json, root: bool) -> Option<Node> {
         let list = rules["x-kubernetes-validations"].as_array().filter(|l| !l.is_empty());
         let decl = list.and_then(|_| declare(schema, root, TYPE_NAME));
@@ -209,7 +208,7 @@ impl Node {
     }
 }
 
-/// A value with what it was, and the nearest value around it that has a counterpart.
+/// A value with its old value, and its nearest correlated ancestor.
 #[derive(Clone, Copy)]
 struct Correlation<'a> {
     current: Option<(&'a Json, &'a Json)>,
@@ -246,7 +245,7 @@ struct Run {
     budget: u64,
 }
 
-/// Whether anything further is to be evaluated.
+/// Whether evaluation should continue.
 type ShouldContinue = bool;
 
 const EXHAUSTED: &str =
@@ -414,7 +413,7 @@ fn failure(path: &Path, value: Option<Json>, detail: String, reason: Option<&str
     }
 }
 
-/// The message an expression makes, if it makes a good one, and what that cost. The error ends all evaluation.
+/// The result of a message expression, if it is valid, and its cost. An error aborts all evaluation.
 fn message<'a>(
     program: &'a Program,
     source: &str,

@@ -1,4 +1,4 @@
-//! OpenAPI schemas as declarations: what expressions see of custom resources.
+//! Converts OpenAPI schemas of custom resources into CEL type declarations.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,27 +8,27 @@ use serde_json::{Value, json};
 
 use crate::types::{Decl, DeclKind, ListType, Object, ObjectField, escape};
 
-/// The largest request the server takes, which bounds what schemas leave open.
+/// The maximum request size, which bounds values that the schema leaves unbounded.
 const REQUEST_BYTES_MAX: u64 = 3 << 20;
 const DURATION_MAX: u64 = 32;
 const DATE: u64 = 12;
 const TIME_MAX: u64 = 32;
-/// Deeper schemas are not looked into.
+/// Deeper schemas are ignored.
 const DEPTH_MAX: usize = 100;
 
-/// The declaration of a schema; `None` where expressions see nothing of it. `root` is for the root of a resource,
-/// which has a kind and a name whether the schema says so or not. `name` is what an object type is called.
+/// The declaration for a schema; `None` if it is not accessible from CEL. `root` marks a resource's root, which always
+/// has a kind and a name. `name` names the object type.
 pub fn declare(schema: &Value, root: bool, name: &str) -> Option<Arc<Decl>> {
     declare_at(schema, root, name, 0, escape)
 }
 
-/// The declaration of something that Kubernetes describes by itself, such as a request: expressions spell its fields as
-/// they are, where those of resources are escaped.
+/// The declaration for a type defined by Kubernetes, such as a request. Unlike those of resources, its field names are
+/// not escaped.
 pub fn declare_plain(schema: &Value, name: &str) -> Option<Arc<Decl>> {
     declare_at(schema, false, name, 0, |field| Some(field.to_owned()))
 }
 
-/// How expressions spell the name of a field; `None` where they cannot.
+/// Maps a field name to its CEL name; `None` if it is inaccessible.
 type Spelling = fn(&str) -> Option<String>;
 
 fn flag(schema: &Value, name: &str) -> bool {
@@ -165,7 +165,7 @@ fn of_type_within(schema: &Schema, name: &str, around: &mut Vec<&'static str>) -
         |inner: &Schema, name: String, around: &mut Vec<&'static str>| of_type_within(inner, &name, around);
     match &schema.kind {
         Kind::Object(fields) if !schema.preserves_unknown() => {
-            // Types that hold themselves are not followed further.
+            // Recursive types are not expanded further.
             if !schema.name.is_empty() && around.contains(&schema.name) {
                 return made(DeclKind::Dyn);
             }

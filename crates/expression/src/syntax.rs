@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-/// Where a node stands: a count of characters from the start of the source.
+/// A node's position, in characters from the start of the source.
 pub type Offset = u32;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -21,7 +21,7 @@ pub enum Literal {
 pub struct Expr {
     pub id: usize,
     pub at: Offset,
-    /// How many nodes lie on the longest way down from here.
+    /// The height of this subtree.
     pub depth: u16,
     pub kind: Kind,
 }
@@ -32,7 +32,7 @@ impl Expr {
         Expr { id, at, depth: below.saturating_add(1), kind }
     }
 
-    /// Whether here or below a field of a variable is requested.
+    /// Whether this subtree selects a field of a variable.
     pub fn selects(&self, variable: &str, field: &str) -> bool {
         let is_variable = |e: &Expr| matches!(&e.kind, Kind::Ident(name) if name == variable);
         let here = match &self.kind {
@@ -93,7 +93,7 @@ pub struct Field {
     pub optional: bool,
 }
 
-/// What every macro that loops becomes.
+/// The expansion of a looping macro.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Comprehension {
     pub range: Expr,
@@ -106,10 +106,10 @@ pub struct Comprehension {
     pub result: Expr,
 }
 
-/// The name of the variable that loops gather in; no source can spell it.
+/// The name of the accumulator variable, which cannot be written in source.
 pub const ACCUMULATOR: &str = "@result";
 
-/// One thing wrong with a source text.
+/// A syntax or type error.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Problem {
     pub at: Option<Offset>,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug)]
 pub enum Type {
     Dyn,
-    /// Of what could not be checked; fits everything.
+    /// The type of an expression that failed to check; compatible with every type.
     Error,
     Null,
     Bool,
@@ -23,7 +23,7 @@ pub enum Type {
     List(Arc<Type>),
     Map(Arc<Type>, Arc<Type>),
     Optional(Arc<Type>),
-    /// A value only functions look into (`kubernetes.Quantity`).
+    /// A value that only functions can inspect (`kubernetes.Quantity`).
     Opaque(&'static str),
     /// An object with the fields of a declaration.
     Object(Arc<Object>),
@@ -85,7 +85,7 @@ impl Type {
         }
     }
 
-    /// As a value of this type answers `type()`.
+    /// The name that `type()` returns.
     pub(crate) fn name(&self) -> std::borrow::Cow<'_, str> {
         match self {
             Type::Null => "null_type".into(),
@@ -130,7 +130,7 @@ impl Display for Type {
     }
 }
 
-/// An object type: what its fields are. Keys are names as expressions spell them.
+/// An object type and its fields, keyed by their escaped names.
 #[derive(Debug)]
 pub struct Object {
     pub name: Arc<str>,
@@ -147,12 +147,12 @@ impl Object {
 
 #[derive(Debug)]
 pub struct ObjectField {
-    /// As data spells it.
+    /// The unescaped name.
     pub name: String,
     pub decl: Arc<Decl>,
 }
 
-/// How the elements of a list relate, which decides when two lists are equal and what their sum is.
+/// The list's semantics, which determine equality and concatenation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListType {
     Atomic,
@@ -165,7 +165,7 @@ pub enum ListType {
 pub struct Decl {
     pub kind: DeclKind,
     pub nullable: bool,
-    /// Of lists and maps the most elements, of strings the most characters.
+    /// The maximum number of elements of a list or map, or characters of a string.
     pub max_elements: u64,
     /// The least number of bytes it takes as JSON.
     pub min_size: u64,
@@ -246,13 +246,13 @@ pub(crate) const RESERVED: [&str; 21] = [
     "while",
 ];
 
-/// Whether an expression can name a variable so.
+/// Whether this is a valid variable name.
 pub fn is_identifier(name: &str) -> bool {
     let first = name.bytes().next().is_some_and(|b| b == b'_' || b.is_ascii_alphabetic());
     first && name.bytes().all(|b| b == b'_' || b.is_ascii_alphanumeric()) && !RESERVED.contains(&name)
 }
 
-/// A property name as expressions spell it; `None` where no expression can.
+/// Escapes a property name for CEL; `None` if it cannot be escaped.
 pub fn escape(name: &str) -> Option<String> {
     if name.is_empty() || name.starts_with(|c: char| c.is_ascii_digit()) {
         return None;
@@ -280,7 +280,7 @@ pub fn escape(name: &str) -> Option<String> {
     Some(out)
 }
 
-/// A name that an expression spells, as data spells it.
+/// Converts an escaped name back to the property name.
 pub fn unescape(name: &str) -> String {
     if let Some(inner) = name.strip_prefix("__").and_then(|n| n.strip_suffix("__"))
         && RESERVED.contains(&inner)

@@ -1,4 +1,4 @@
-//! Values while an expression is evaluated. Data in JSON is looked into where it lies, never copied as a whole.
+//! Runtime values. JSON data is accessed in place, never copied as a whole.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -12,7 +12,7 @@ use serde_json::{Map as JsonMap, Number, Value as Json};
 use crate::library::{Semver, Url};
 use crate::types::{Decl, DeclKind, ListType, Type, escape};
 
-/// Why an expression has no value.
+/// An evaluation error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     /// The cost limit was reached; nothing recovers from that.
@@ -98,9 +98,9 @@ pub enum List<'a> {
 pub enum Map<'a> {
     Json(&'a JsonMap<String, Json>, Option<&'a Decl>),
     Owned(Arc<Vec<(Value<'a>, Value<'a>)>>),
-    /// Maps by name, of which those that are not there are empty.
+    /// A map of maps, in which a missing key yields an empty map.
     Nested(Arc<Vec<(Value<'a>, Value<'a>)>>),
-    /// A message made by the expression; its name goes with it.
+    /// A message constructed by the expression, with its type name.
     Message(Arc<str>, Arc<Vec<(Value<'a>, Value<'a>)>>),
 }
 
@@ -137,7 +137,7 @@ impl<'a> Value<'a> {
         Value::Map(Map::Owned(Arc::new(entries)))
     }
 
-    /// Data as an expression sees it; `decl` says what it is where a schema does.
+    /// Wraps JSON data; `decl` gives its type if there is a schema.
     pub fn from_json(json: &'a Json, decl: Option<&'a Decl>) -> Value<'a> {
         match json {
             Json::Null => Value::Null,
@@ -229,7 +229,7 @@ impl<'a> Value<'a> {
         }
     }
 
-    /// What `size()` answers, where it answers.
+    /// The result of `size()`, if it is defined.
     pub fn size(&self) -> Option<usize> {
         match self {
             Value::String(s) => Some(s.chars().count()),
@@ -303,7 +303,7 @@ impl<'a> Value<'a> {
         })
     }
 
-    /// Whether it is what its type begins with: 0, "", an empty list.
+    /// Whether it is its type's zero value: 0, "", an empty list.
     pub fn is_zero(&self) -> bool {
         match self {
             Value::Null | Value::Optional(None) => true,
@@ -407,7 +407,7 @@ impl<'a> List<'a> {
         }
     }
 
-    /// The sum of two lists: sets and maps take what they have not, or put it in the place of what they have.
+    /// Concatenates two lists. Set and map lists append new elements and replace existing ones.
     pub fn concat(&self, other: &List<'a>) -> Vec<Value<'a>> {
         let mut out: Vec<Value<'a>> = self.iter().collect();
         match self.list_type() {
@@ -531,7 +531,7 @@ impl<'a> Map<'a> {
             && self.entries().iter().all(|(key, value)| other.lookup(key).is_some_and(|v| v.equals(value)))
     }
 
-    /// By the key as data spells it.
+    /// Looks up an unescaped key.
     fn lookup(&self, key: &Value<'_>) -> Option<Value<'a>> {
         match (self, key) {
             (Map::Json(_, Some(decl)), Value::String(name)) if matches!(decl.kind, DeclKind::Object(_)) => {

@@ -1,6 +1,6 @@
-//! Throws mutated inputs at every decoder and looks for panics, stack overflows, runaway time or memory, and values that
-//! do not survive the way out and in again. `cargo run --profile fuzz -p fuzz -- --seconds 600` runs each target for as long;
-//! findings lie in `target/fuzz`, and `--target NAME --input FILE` runs one again.
+//! Feeds mutated inputs to every decoder to find panics, stack overflows, runaway time or memory, and values that do
+//! not round-trip. `cargo run --profile fuzz -p fuzz -- --seconds 600` runs each target for that long. Findings are
+//! saved in `target/fuzz`, and `--target NAME --input FILE` replays one.
 
 #![allow(clippy::unwrap_used, reason = "a tool of developers may panic")]
 
@@ -23,11 +23,11 @@ use nix::sys::resource::{Resource, setrlimit};
 use mutate::{Choices, mutate};
 use targets::{TARGETS, Target};
 
-/// What one input may take.
+/// Resource limits per input.
 const MEMORY_MAX: u64 = 4 << 30;
 const SLOW: Duration = Duration::from_secs(if cfg!(debug_assertions) { 10 } else { 2 });
 const HANGS: Duration = Duration::from_secs(30);
-/// Inputs kept to make others of.
+/// The maximum number of inputs kept for mutation.
 const CORPUS_MAX: usize = 2000;
 
 /// Fuzz the decoders.
@@ -84,7 +84,7 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-/// Runs inputs until the time is over; ends with a finding, which it prints on standard error.
+/// Runs inputs until the deadline or the first finding, which it prints to standard error.
 fn work(target: &Target, seed: u64, time: Duration, record: &Path) -> Result<()> {
     setrlimit(Resource::RLIMIT_AS, MEMORY_MAX, MEMORY_MAX)?;
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
@@ -111,7 +111,7 @@ fn work(target: &Target, seed: u64, time: Duration, record: &Path) -> Result<()>
         };
         match outcome {
             Ok(outcome) => {
-                // What ends differently is a better start.
+                // An input with a new outcome is a better seed.
                 if seen.insert(shape(&outcome)) {
                     if corpus.len() < CORPUS_MAX {
                         corpus.push(input);
@@ -131,7 +131,7 @@ fn work(target: &Target, seed: u64, time: Duration, record: &Path) -> Result<()>
     Ok(())
 }
 
-/// An outcome without what is particular to the input.
+/// An outcome without input-specific details.
 fn shape(outcome: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     let mut quoted = false;
@@ -145,7 +145,7 @@ fn shape(outcome: &str) -> u64 {
     hasher.finish()
 }
 
-/// Leaves the input where the other process finds it if this one dies.
+/// Records the input, so that the parent process can recover it after a crash.
 fn note(record: &File, input: &[u8]) -> Result<()> {
     let mut bytes = u32::try_from(input.len())?.to_le_bytes().to_vec();
     bytes.extend_from_slice(input);
@@ -158,7 +158,8 @@ fn noted(record: &Path) -> Result<Vec<u8>> {
     Ok(rest.get(..u32::from_le_bytes(*len) as usize).unwrap_or_default().to_vec())
 }
 
-/// Runs a target in a process of its own, again after each finding until the time is over. Answers how many there were.
+/// Runs a target in a child process, restarting it after each finding until the deadline. Returns the number of
+/// findings.
 fn watch(target: &Target, seed: u64, time: Duration, out: &Path) -> Result<u32> {
     let (since, mut found) = (Instant::now(), 0);
     let record = out.join(format!(".{}", target.name));
@@ -194,7 +195,7 @@ fn watch(target: &Target, seed: u64, time: Duration, out: &Path) -> Result<u32> 
     Ok(found)
 }
 
-/// How the process ended; `None` where one input took too long.
+/// The exit status; `None` if an input timed out.
 fn wait(child: &mut std::process::Child, record: &Path) -> Result<Option<ExitStatus>> {
     loop {
         if let Some(status) = child.try_wait()? {
@@ -214,7 +215,7 @@ fn wait(child: &mut std::process::Child, record: &Path) -> Result<Option<ExitSta
 mod tests {
     use super::*;
 
-    /// A little of every target, so that they stay right.
+    /// A smoke test that keeps every target working.
     #[test]
     fn every_target_passes_a_short_run() {
         for target in TARGETS {

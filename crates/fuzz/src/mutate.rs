@@ -1,6 +1,6 @@
-//! New inputs from old ones.
+//! Input mutation.
 
-/// A source of choices; one seed makes one run.
+/// A seeded random number generator, so that runs are reproducible.
 pub struct Choices(pub u64);
 
 impl Choices {
@@ -44,7 +44,7 @@ const NUMBERS: &[&str] = &[
 const BYTES: &[u8] =
     &[0, 1, 0x7f, 0x80, 0xff, b'"', b'\\', b'\n', b'{', b'}', b'[', b']', b'(', b':', b',', b'-'];
 
-/// A few steps away from `input`, with words of `dictionary` and pieces of `other`.
+/// Applies a few mutations to `input`, using words from `dictionary` and slices of `other`.
 pub fn mutate(input: &[u8], other: &[u8], dictionary: &[&str], choices: &mut Choices) -> Vec<u8> {
     let mut out = input.to_vec();
     for _ in 0..=choices.below(5) {
@@ -72,19 +72,19 @@ pub fn mutate(input: &[u8], other: &[u8], dictionary: &[&str], choices: &mut Cho
                 out.splice(at..at, dictionary[choices.below(dictionary.len())].bytes());
             }
             8 => {
-                // A number for another.
+                // Replace a number.
                 let digits = out[at..].iter().position(u8::is_ascii_digit).map_or(at, |i| at + i);
                 let end = digits + out[digits..].iter().take_while(|b| b.is_ascii_digit()).count();
                 out.splice(digits..end, NUMBERS[choices.below(NUMBERS.len())].bytes());
             }
             9 if choices.below(8) == 0 => {
-                // Deep or long.
+                // Make the input deeply nested or long.
                 let piece = out[choices.range(out.len())].to_vec();
                 let times = 1 << choices.below(12);
                 out.splice(at..at, piece.iter().copied().cycle().take(piece.len() * times));
             }
             _ => {
-                // One word for another.
+                // Replace a word.
                 if let (Some(word), false) = (word_at(&out, at), dictionary.is_empty()) {
                     out.splice(word, dictionary[choices.below(dictionary.len())].bytes());
                 }

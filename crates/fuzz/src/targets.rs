@@ -1,4 +1,4 @@
-//! What is fuzzed. A target returns a line with the outcome of its input, or what is wrong with the decoder.
+//! Fuzz targets. Each returns a one-line outcome for its input, or describes a decoder bug.
 
 use apimachinery::codec::{self, MediaType, Strictness, protobuf};
 use apimachinery::continue_token::Continue;
@@ -412,7 +412,7 @@ fn outcome<T, E: std::fmt::Display>(what: &str, result: &Result<T, E>) -> String
     }
 }
 
-/// What decodes as a pod is canonical: it encodes and decodes to itself.
+/// A decoded pod is canonical: it must round-trip.
 fn typed(bytes: &[u8], media_type: MediaType) -> Outcome {
     let schema = pod()?;
     let mut out = String::new();
@@ -682,7 +682,7 @@ fn validations(bytes: &[u8]) -> Outcome {
             validator.validate(&object).len(),
             validator.validate_update(&object, &old).len()
         );
-        // What is not admitted is not evaluated either.
+        // Expressions that would be rejected are not evaluated.
         if errors.is_empty()
             && let Some(rules) = Rules::new(&schema)
         {

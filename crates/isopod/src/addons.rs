@@ -1,4 +1,4 @@
-//! Objects the server itself keeps in the cluster: the service through which pods reach the DNS of this process.
+//! Built-in add-on objects that the server maintains, such as the Service through which pods reach cluster DNS.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 const NAMESPACE: &str = "kube-system";
 const MANAGER: &str = "isopod";
 
-/// Where the DNS server of this process listens; the cluster's port 53 leads there.
+/// The port of the in-process DNS server; the target of the Service's port 53.
 pub const DNS_PORT: u16 = 10053;
 
 async fn apply<K>(api: Api<K>, name: &str, object: Value) -> Result<()>
@@ -27,7 +27,7 @@ where
     Ok(())
 }
 
-/// The account, and what it may do, that cluster DNS and flannel run under.
+/// Applies the service accounts and RBAC roles of cluster DNS and flannel.
 pub async fn apply_accounts(admin: &Client) -> Result<()> {
     let rules = [
         (
@@ -78,7 +78,7 @@ pub async fn apply_accounts(admin: &Client) -> Result<()> {
     Ok(())
 }
 
-/// The class of Ingresses that Isopod serves, the default where it is served at all.
+/// Applies Isopod's IngressClass, which is the default class when Ingress is enabled.
 pub async fn apply_ingress_class(admin: &Client, enabled: bool) -> Result<()> {
     let classes = admin.all::<IngressClass>();
     if enabled {
@@ -122,7 +122,7 @@ pub async fn apply_dns(admin: &Client, addresses: &[IpAddr]) -> Result<()> {
     apply(admin.namespaced::<Service>(NAMESPACE), "kube-dns", service).await
 }
 
-/// Makes room for another DNS server's service, once: what stands there later is somebody else's.
+/// Removes the Service once, so that another DNS server can replace it. A Service created later is left alone.
 pub async fn remove_dns(admin: &Client) -> Result<()> {
     let slices = admin.namespaced::<EndpointSlice>(NAMESPACE);
     let mut ours = false;
@@ -135,7 +135,7 @@ pub async fn remove_dns(admin: &Client) -> Result<()> {
     Ok(())
 }
 
-/// Whether there was something to delete.
+/// Returns whether the object existed.
 async fn delete<K>(api: &Api<K>, name: &str) -> Result<bool>
 where
     K: DeserializeOwned + Clone + std::fmt::Debug,
@@ -158,7 +158,7 @@ fn dns_ports(port: u16) -> Value {
     json!([{"name": "dns", "port": port, "protocol": "UDP"}, {"name": "dns-tcp", "port": port, "protocol": "TCP"}])
 }
 
-/// Where that service leads in one IP family.
+/// Applies the DNS Service's endpoints for one IP family.
 pub async fn apply_dns_endpoints(admin: &Client, v4: bool, endpoints: &Value) -> Result<()> {
     let name = dns_slice(v4);
     let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",

@@ -6,13 +6,13 @@ use std::os::fd::AsRawFd;
 use anyhow::{Result, bail};
 use nix::libc;
 
-/// The address of this machine for others, of whichever family it has; IPv4 first.
+/// This machine's default address, preferring IPv4.
 pub fn default() -> Result<IpAddr> {
     default_of(true).or_else(|error| default_of(false).map_err(|_| error))
 }
 
-/// The address of a family that packets to the outside would carry. Nothing is sent: connecting a datagram socket only
-/// looks into the routing table.
+/// The source address of outbound packets in one IP family. Nothing is sent: connecting a datagram socket only performs
+/// a route lookup.
 pub fn default_of(v4: bool) -> Result<IpAddr> {
     if let Some(address) = by_route(v4) {
         return Ok(address);
@@ -31,7 +31,7 @@ pub fn default_of(v4: bool) -> Result<IpAddr> {
 }
 
 fn by_route(v4: bool) -> Option<IpAddr> {
-    // Of ranges for documentation, to which only a default route leads.
+    // Documentation addresses, which only a default route matches.
     let (any, outside): (IpAddr, IpAddr) = match v4 {
         true => (Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(198, 51, 100, 1).into()),
         false => (Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into()),
@@ -44,7 +44,7 @@ fn by_route(v4: bool) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip()).filter(is_reachable)
 }
 
-/// Privacy extensions give a machine a new address every day, which others would lose.
+/// Avoids temporary addresses: privacy extensions replace them daily, which would make the machine unreachable.
 fn prefer_lasting_address(socket: &UdpSocket) {
     const IPV6_ADDR_PREFERENCES: libc::c_int = 72;
     const IPV6_PREFER_SRC_PUBLIC: libc::c_int = 2;

@@ -1,5 +1,5 @@
-//! The heap: mimalloc, by the function that fits. The allocator's own crate requests an alignment every time, for which mimalloc makes
-//! most blocks larger than they need be.
+//! The global allocator: mimalloc, using its aligned functions only when needed. The mimalloc crate always requests an
+//! alignment, which makes most blocks larger than necessary.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::c_void;
@@ -8,7 +8,7 @@ use libmimalloc_sys as mi;
 
 pub struct Heap;
 
-/// Whatever C's `malloc` returns is aligned so for objects of this size or more.
+/// The alignment that C's `malloc` guarantees for objects of at least this size.
 const WORD: usize = std::mem::align_of::<usize>();
 
 fn is_plain(layout: Layout) -> bool {
@@ -39,14 +39,14 @@ unsafe impl GlobalAlloc for Heap {
     }
 
     unsafe fn dealloc(&self, memory: *mut u8, _: Layout) {
-        // SAFETY: the caller got it from here.
+        // SAFETY: the pointer came from this allocator.
         unsafe { mi::mi_free(memory.cast::<c_void>()) }
     }
 
     unsafe fn realloc(&self, memory: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         let memory = memory.cast::<c_void>();
         let moved = match layout.align() <= WORD && size >= layout.align() {
-            // SAFETY: the caller got it from here.
+            // SAFETY: the pointer came from this allocator.
             true => unsafe { mi::mi_realloc(memory, size) },
             // SAFETY: as above.
             false => unsafe { mi::mi_realloc_aligned(memory, size, layout.align()) },

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cli::FlagValues;
 use crate::{addresses, pki, residency, settings};
 
-/// How often the files of certificates are looked at.
+/// How often the certificate files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Serves until `shutdown`.
@@ -48,7 +48,7 @@ pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationT
     prepared.run(shutdown).await
 }
 
-/// Takes up the certificates that are written anew while the server runs.
+/// Reloads the certificates when their files change.
 async fn follow_certificates(handle: Handle, flags: Flags, shutdown: CancellationToken) {
     let files = [
         (Certificate::Serving, flags.tls_cert_file, flags.tls_private_key_file),
@@ -75,7 +75,7 @@ async fn follow_certificates(handle: Handle, flags: Flags, shutdown: Cancellatio
                     tracing::info!(file = %files[0].display(), "using a renewed certificate");
                     *before = now;
                 }
-                // Between the writes of a certificate and its key they do not fit.
+                // Certificate and key mismatch between their two writes.
                 Err(error) => tracing::warn!("the old certificate stays in use: {error:#}"),
             }
         }
@@ -86,14 +86,14 @@ fn changed(files: &[PathBuf; 2]) -> [Option<SystemTime>; 2] {
     [0, 1].map(|i| std::fs::metadata(&files[i]).and_then(|m| m.modified()).ok())
 }
 
-/// The advertised address, where the flags name one. An address only this host can reach is none.
+/// The advertise address, if the flags specify one. Host-local addresses are ignored.
 fn advertised(advertise: Option<IpAddr>, bind: IpAddr) -> Option<IpAddr> {
     advertise
         .filter(|a| !a.is_unspecified())
         .or(Some(bind).filter(|a| !a.is_unspecified() && !a.is_loopback()))
 }
 
-/// The certificate in the certificate directory, made there when it is missing.
+/// The self-signed certificate in the certificate directory, generated if missing.
 fn self_signed(flags: &Flags, advertised: IpAddr) -> Result<(Vec<u8>, Vec<u8>)> {
     let directory = &flags.cert_dir;
     let (certificate, key) = (directory.join("apiserver.crt"), directory.join("apiserver.key"));
@@ -108,7 +108,7 @@ fn self_signed(flags: &Flags, advertised: IpAddr) -> Result<(Vec<u8>, Vec<u8>)> 
         let pair = pki::self_signed(&advertised.to_string(), &names, &addresses)?;
         pki::write_private(&key, &pair.key)?;
         pki::write_private(&certificate, &pair.certificate)?;
-        tracing::info!(certificate = %certificate.display(), "made a serving certificate");
+        tracing::info!(certificate = %certificate.display(), "generated a self-signed serving certificate");
     }
     Ok((file(&certificate)?, file(&key)?))
 }

@@ -1,5 +1,5 @@
-//! Decides on the certificates that nodes request: a machine with a token becomes a new node and never another one, and a node
-//! gets certificates for itself alone.
+//! Approves or denies node CSRs: a bootstrap token can add a new node but never impersonate another, and a node gets
+//! certificates only for itself.
 //!
 //! Renewals of a node's own client certificate are approved by the controller that upstream has for them.
 
@@ -25,14 +25,14 @@ const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
 const CLIENT_KUBELET: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
 
-/// Names by which clients know the API server.
+/// DNS names of the API server.
 const SERVER_NAMES: [&str; 2] = ["localhost", "kubernetes"];
 
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
     Approve(&'static str),
     Deny(String),
-    /// For others to decide.
+    /// Left to other approvers.
     None,
 }
 
@@ -105,7 +105,7 @@ async fn carry_out(
     let answer: kube::Result<CertificateSigningRequest> =
         requests.replace_subresource("approval", &name, &PostParams::default(), &csr).await;
     match answer {
-        // Gone, or decided by another server.
+        // Deleted, or already handled by another server.
         Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => Ok(()),
         answer => answer.map(drop),
     }
@@ -151,7 +151,7 @@ const CLAIMED: &str = "names and addresses";
 fn claimed(node: &Encoded) -> Vec<String> {
     let status = node.decode::<Node>().ok().and_then(|node| node.status).unwrap_or_default();
     let addresses = status.addresses.into_iter().flatten().map(|a| a.address);
-    // Addresses of version 6 can be written in several ways.
+    // An IPv6 address has several notations.
     let plain = |text: String| text.parse::<IpAddr>().map_or(text, |address| address.to_string());
     addresses.map(plain).chain([node.name().to_owned()]).collect()
 }
@@ -172,7 +172,7 @@ fn joins(name: &str, present: Option<&Node>) -> Decision {
     }
 }
 
-/// Whether a node may serve under the names it requests.
+/// Whether a node may have a serving certificate for the requested names.
 fn serves<'a>(
     name: &str,
     subject: &Requested,
@@ -211,7 +211,7 @@ fn is_server_name(name: &str) -> bool {
     SERVER_NAMES.iter().any(|s| name == *s || name.strip_prefix(s).is_some_and(|rest| rest.starts_with('.')))
 }
 
-/// Whom a request names.
+/// The subject and SANs of a CSR.
 #[derive(Debug, Default)]
 struct Requested {
     common_name: String,
@@ -255,7 +255,7 @@ impl Requested {
         Ok(requested)
     }
 
-    /// The node whose user this is.
+    /// The node name in the subject, if it is a node's user.
     fn node(&self) -> Option<&str> {
         let own = self.organizations.iter().map(String::as_str).eq([NODES]);
         self.common_name.strip_prefix(NODE_USER).filter(|name| own && !name.is_empty())

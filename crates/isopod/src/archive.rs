@@ -1,4 +1,4 @@
-//! Image archives as people keep them: plain, or packed by `gzip` or `zstd`.
+//! Reads image archives: uncompressed, or compressed with `gzip` or `zstd`.
 
 use std::fs::File;
 use std::io::{BufReader, Read, Seek};
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 
-/// The archive's content where it is packed; `None` where it is not.
+/// The decompressed archive; `None` if it is not compressed.
 pub fn unpacked(path: &Path) -> Result<Option<Box<dyn Read + Send>>> {
     let mut file = File::open(path)?;
     let mut start = [0; 6];

@@ -1,4 +1,5 @@
-//! `<data-dir>/images`: its archives are put into the node's runtime before the first pod starts, and when new ones come.
+//! Imports the archives in `<data-dir>/images` into the node's runtime, before the first pod starts and whenever one is
+//! added.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,11 +14,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::images;
 
-/// What was imported; containerd's directory is what it is true of.
+/// The record of imported archives, which describes the state of containerd's directory.
 const RECORD: &str = "containerd/imported.json";
 const RETRY: Duration = Duration::from_secs(60);
 
-/// One at a time: the start of the node and the watch for new archives share the record.
+/// Serializes imports: node startup and the directory watch share the record.
 static IMPORTING: Mutex<()> = Mutex::const_new(());
 
 /// An archive as it was when it was imported, and the images in it.
@@ -28,13 +29,13 @@ struct Imported {
     images: Vec<String>,
 }
 
-/// Imports archives that come later, until `shutdown`.
+/// Imports newly added archives until `shutdown`.
 pub async fn run(data_dir: PathBuf, socket: PathBuf, shutdown: CancellationToken) -> Result<()> {
     let directory = data_dir.join("images");
     std::fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
     let watcher = Watcher::new().context("watch the image archives")?;
     watcher.add(&directory, AddWatchFlags::IN_CLOSE_WRITE | AddWatchFlags::IN_MOVED_TO)?;
-    // Those that are there already are imported as soon as the runtime answers.
+    // Existing archives are imported as soon as the runtime responds.
     let mut complete = true;
     loop {
         let again = async move {
@@ -52,7 +53,8 @@ pub async fn run(data_dir: PathBuf, socket: PathBuf, shutdown: CancellationToken
     }
 }
 
-/// Imports what is new, or changed, or was removed from the runtime. False: some archive could not be imported; the log says why.
+/// Imports archives that are new, changed, or missing from the runtime. Returns false, and logs the error, if an import
+/// failed.
 pub async fn import_new(data_dir: &Path, socket: &Path) -> bool {
     let _one = IMPORTING.lock().await;
     let archives = archives(&data_dir.join("images"));

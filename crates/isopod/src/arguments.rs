@@ -1,4 +1,5 @@
-//! Where flags come from when the command line does not have them: variables, configuration files, what the first start fixed.
+//! Fills in flags missing from the command line: from environment variables, configuration files, and the immutable
+//! settings of the first start.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,7 +12,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command};
 use crate::configuration::{self, Setting};
 use crate::data_dir::Marker;
 
-/// Commands that address a cluster by the same flags, and so by the same configuration.
+/// Commands that select a cluster with the same flags, and therefore share the configuration.
 const CONFIGURED: &[&str] = &[
     "up",
     "down",
@@ -26,12 +27,12 @@ const CONFIGURED: &[&str] = &[
     "crictl",
     "logs",
 ];
-/// Those that act on a cluster of another user at most; a configuration that they may not read is none of theirs.
+/// Commands that may target another user's cluster. They ignore a configuration they have no permission to read.
 const CLIENT_COMMANDS: &[&str] = &["status", "kubeconfig", "kubectl", "ctr", "crictl", "logs"];
 
 const CONFIG: &str = "/etc/isopod/config.yaml";
 
-/// Gives the flags of configured commands their variables, Go's way to write booleans, and paths that are absolute from the start.
+/// Adds environment variables, Go-style booleans and absolute path resolution to the flags of configured commands.
 pub fn extend_command(mut definition: Command) -> Command {
     let names: Vec<String> = definition.get_subcommands().map(|c| c.get_name().to_owned()).collect();
     for name in names.iter().filter(|name| CONFIGURED.contains(&name.as_str())) {
@@ -75,13 +76,13 @@ fn variable(flag: &str) -> String {
     }
 }
 
-/// A path of the user's means the directory that the user is in; `-` is standard output.
+/// Resolves a path against the working directory; `-` is standard output.
 fn absolute(path: PathBuf) -> std::io::Result<PathBuf> {
     if path == Path::new("-") { Ok(path) } else { std::path::absolute(path) }
 }
 
-/// The command line with the settings of the configuration files and of the cluster's first start behind its command, each
-/// unless something above it says otherwise: command line, variable, configuration, first start.
+/// Inserts the settings from configuration files and the cluster's first start after the subcommand. Precedence,
+/// highest first: command line, environment, configuration, first start.
 pub fn complete(definition: &Command, arguments: Vec<OsString>) -> Result<Vec<OsString>> {
     let Some((at, command)) = command_of(definition, &arguments) else { return Ok(arguments) };
     if !CONFIGURED.contains(&command.get_name()) {
@@ -125,14 +126,14 @@ pub fn complete(definition: &Command, arguments: Vec<OsString>) -> Result<Vec<Os
     Ok(arguments)
 }
 
-/// The value that a command line gives a flag, as far as it can be understood.
+/// A flag's value on a command line, parsed on a best-effort basis.
 fn value(definition: &Command, arguments: &[OsString], id: &str) -> Option<String> {
     let matches = definition.clone().ignore_errors(true).try_get_matches_from(arguments).ok()?;
     let mut values = matches.subcommand()?.1.try_get_raw(id).ok()??;
     Some(values.next_back()?.to_string_lossy().into_owned())
 }
 
-/// The command that a command line names, and where.
+/// The subcommand of a command line, and its position.
 fn command_of<'a>(definition: &'a Command, arguments: &[OsString]) -> Option<(usize, &'a Command)> {
     let mut words = arguments.iter().enumerate().skip(1);
     while let Some((at, word)) = words.next() {
@@ -166,7 +167,7 @@ fn is_denied(error: &anyhow::Error) -> bool {
     kind == Some(std::io::ErrorKind::PermissionDenied)
 }
 
-/// A flag's name and what it is also called.
+/// A flag's name and aliases.
 fn names(flag: &Arg) -> impl Iterator<Item = &str> {
     flag.get_long().into_iter().chain(flag.get_all_aliases().into_iter().flatten())
 }
@@ -237,12 +238,12 @@ pub fn all_given(
     all
 }
 
-/// The words behind the command.
+/// The arguments after the subcommand.
 pub fn after_command(definition: &Command, arguments: &[OsString]) -> Vec<OsString> {
     command_of(definition, arguments).map_or_else(Vec::new, |(at, _)| arguments[at + 1..].to_vec())
 }
 
-/// A clap error of a command line that was fine before the configuration was added, with the place to look at.
+/// Explains a clap error that the configuration caused, pointing to its source.
 pub fn explain(error: clap::Error) -> anyhow::Error {
     let text = error.render().to_string();
     let text = text.strip_prefix("error: ").unwrap_or(&text).lines().next().unwrap_or_default().to_owned();

@@ -1,4 +1,4 @@
-//! `isopod certificates`: when those of this machine expire, and their replacement.
+//! `isopod certificates`: shows when this machine's certificates expire, and rotates them.
 
 use std::path::{Path, PathBuf};
 

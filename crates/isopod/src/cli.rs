@@ -138,23 +138,23 @@ pub enum ImagesCommand {
     List,
 }
 
-/// A command line, understood.
+/// A parsed command line.
 pub struct Invocation {
     pub cli: Cli,
     pub flag_values: FlagValues,
     /// The flags that the user set, on the command line or by variables, and their values.
     pub given: BTreeMap<String, Vec<String>>,
-    /// What the user wrote behind the command.
+    /// The user's arguments after the subcommand.
     pub arguments: Vec<OsString>,
 }
 
 /// The values of a command's flags by their names, given or by default; `/flagz` reports them.
 pub type FlagValues = BTreeMap<String, String>;
 
-/// The command line, with help that is worth reading.
+/// The clap command definition, with its help layout.
 pub fn definition() -> clap::Command {
     let mut definition = Cli::command();
-    // Names as long as upstream's leave no room for a text beside them.
+    // Upstream's flag names are too long for help text on the same line.
     for name in ["up", "server", "agent", "kube-apiserver", "etcd"] {
         definition = definition.mut_subcommand(name, |command| command.next_line_help(true));
     }
@@ -166,14 +166,14 @@ pub fn definition() -> clap::Command {
         };
         definition = definition.mut_subcommand(name, |command| command.mut_args(hidden));
     }
-    // They may stand before and behind what is to be done.
+    // These flags are accepted before and after the subcommand.
     for name in ["images", "snapshot"] {
         definition = definition.mut_subcommand(name, |command| command.mut_args(|flag| flag.global(true)));
     }
     component_version::extend_command(arguments::extend_command(definition))
 }
 
-/// The command line of this process. Ends the process where it is wrong, and where it only asked for a version.
+/// Parses this process's command line. Exits if it is invalid or only requests the version.
 pub fn parse() -> anyhow::Result<Invocation> {
     let mut definition = definition();
     definition.build();
@@ -181,7 +181,7 @@ pub fn parse() -> anyhow::Result<Invocation> {
     let completed = match arguments::complete(&definition, written.clone()) {
         Ok(completed) => completed,
         Err(error) => {
-            // Help is there for those whose configuration is broken, too.
+            // Help must work even with a broken configuration.
             definition.clone().try_get_matches_from(&written).unwrap_or_else(|error| error.exit());
             return Err(error);
         }
@@ -220,7 +220,7 @@ fn flag_values(definition: &clap::Command, matches: &ArgMatches) -> FlagValues {
         };
         let values: Vec<_> = matches.get_raw(flag.get_id().as_str()).into_iter().flatten().collect();
         if flag.is_hide_env_values_set() {
-            // A secret, which is nobody's who reads the flags.
+            // A secret must not be exposed with the flag values.
             continue;
         }
         let text = values.iter().map(|v| v.to_string_lossy()).collect::<Vec<_>>().join(",");

@@ -1,5 +1,5 @@
-//! What a machine needs to join this cluster, as objects in it: the authority (`cluster-info`), the settings of nodes, and who may
-//! read them. `kubeadm join` and upstream's kubelet find what kubeadm leaves in its clusters.
+//! Publishes the objects that a machine needs to join: the CA (`cluster-info`), node settings, and the RBAC rules to
+//! read them. They match kubeadm's, so `kubeadm join` and upstream's kubelet work too.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::cli::FlagValues;
 use crate::settings::{ServerFlags, join};
 
-/// Whom the components of a node act as. What they write, they write as their node.
+/// The identities of a node's components. Their writes use the node's identity.
 pub const KUBE_PROXY: &str = "system:kube-proxy";
 pub const FLANNEL: &str = "system:flannel";
 pub const CLUSTER_DNS: &str = "system:cluster-dns";
@@ -41,7 +41,7 @@ const KUBERNETES_VERSION: &str = "v1.36.2";
 const MANAGER: &str = "isopod";
 const RBAC: &str = "rbac.authorization.k8s.io";
 
-/// Writes all of it. `server` is the URL at which other machines reach this server.
+/// Applies all these objects. `server` is the URL at which other machines reach this server.
 pub async fn publish(
     admin: &Client,
     flags: &ServerFlags,
@@ -90,7 +90,7 @@ fn user(name: &str) -> Value {
     json!({"apiGroup": RBAC, "kind": "User", "name": name})
 }
 
-/// Roles with their rules, and who has them; `binding=role` binds a role that the API server makes.
+/// Roles with their rules and subjects; `binding=role` binds one of the API server's bootstrap roles.
 fn cluster_roles() -> Vec<(&'static str, Option<Value>, Value)> {
     let read = |group: &str, resources: &[&str]| json!({"apiGroups": [group], "resources": resources, "verbs": ["get", "list", "watch"]});
     vec![
@@ -134,7 +134,7 @@ fn cluster_roles() -> Vec<(&'static str, Option<Value>, Value)> {
 
 type Published = (&'static str, &'static str, Vec<(String, String)>, &'static str, Value);
 
-/// Config maps: namespace, name, data, the role that lets them be read, and who has it.
+/// Config maps: namespace, name, data, the role that grants read access, and its subjects.
 fn config_maps(
     flags: &ServerFlags,
     flag_values: &FlagValues,
@@ -160,7 +160,7 @@ fn config_maps(
     let yaml = |value: &Value| serde_saphyr::to_string(value).context("write YAML");
     let cluster_dns = join(&flags.cluster_dns()?);
     let shared = SHARED_FLAGS.iter().filter_map(|name| {
-        // Nodes start again when a value changes; its default is none.
+        // Nodes restart when a value changes, and `cluster-dns` has no static default.
         let value = if *name == "cluster-dns" { &cluster_dns } else { flag_values.get(*name)? };
         let value = value.trim_matches(['[', ']']);
         (!value.is_empty()).then(|| ((*name).to_owned(), value.to_owned()))

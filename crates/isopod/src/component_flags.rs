@@ -39,7 +39,7 @@ pub struct ControlPlaneFlags {
     pub kube_scheduler_arg: Vec<String>,
 }
 
-/// What `isopod` decides on for a component, and by which flag of its own; by none where that is empty.
+/// Component flags that `isopod` sets itself, each with the `isopod` flag that controls it (empty if there is none).
 type ReservedFlags = &'static [(&'static str, &'static str)];
 
 const KUBE_APISERVER: ReservedFlags = &[
@@ -82,7 +82,7 @@ fn name_of(word: &str) -> &str {
     word.split_once('=').map_or(word, |(name, _)| name)
 }
 
-/// Reads flags of a component as its own command line would; `defaults` count where the user says nothing else.
+/// Parses a component's flags as its own command line would. The user's flags override `defaults`.
 fn parse<F: Args>(
     component: &'static str,
     reserved: ReservedFlags,
@@ -141,7 +141,7 @@ impl NodeFlags {
 }
 
 impl ControlPlaneFlags {
-    /// Lays the flags over what the server has decided.
+    /// Overrides the server's configuration with the flags.
     pub fn kube_apiserver(&self, config: &mut kube_apiserver::Config) -> Result<()> {
         if self.kube_apiserver_arg.is_empty() {
             return Ok(());
@@ -184,14 +184,14 @@ impl ControlPlaneFlags {
     }
 }
 
-/// Another control plane of this machine may have the port.
+/// Makes serving optional: another control plane on this machine may hold the port.
 fn make_optional(serving: &mut Option<component::flags::Serving>) {
     if let Some(serving) = serving {
         serving.optional = true;
     }
 }
 
-/// Fails where a component would not take its flags.
+/// Fails if a component would reject its flags.
 pub fn check(flags: &ServerFlags) -> Result<()> {
     flags.control_plane.kube_apiserver_matches()?;
     flags.control_plane.kube_controller_manager(vec![], vec![])?;

@@ -1,4 +1,4 @@
-//! `--version` of the components that go by upstream's names: scripts ask for it before they start them.
+//! `--version` for components with upstream's names; scripts check it before starting them.
 
 use anyhow::{Result, anyhow};
 use clap::{Arg, ArgMatches, Command};
@@ -10,7 +10,7 @@ const KUBERNETES: [&str; 5] =
     ["kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubelet", "kube-proxy"];
 const ETCD: &str = "etcd";
 
-/// Gives these components the flag.
+/// Adds `--version` to these components.
 pub fn extend_command(mut definition: Command) -> Command {
     for name in KUBERNETES.into_iter().chain([ETCD]) {
         let mut flag = Arg::new("version")
@@ -32,13 +32,13 @@ pub fn extend_command(mut definition: Command) -> Command {
     definition
 }
 
-/// What is to be printed instead of running a component.
+/// The action that `--version` requests.
 #[derive(Debug, PartialEq)]
 enum VersionRequest {
     Nothing,
     Short,
     Raw,
-    /// The API server is to say that this is its version.
+    /// The API server reports this as its version.
     Report(String),
 }
 
@@ -55,7 +55,7 @@ fn parse_request(component: &str, value: &str) -> Result<VersionRequest> {
     }
 }
 
-/// Does what `--version` says. True where that was all there is to do.
+/// Handles `--version`. Returns true if the process should exit.
 pub fn handle_flag(matches: &ArgMatches) -> Result<bool> {
     let Some((component, inner)) = matches.subcommand() else { return Ok(false) };
     if component != ETCD && !KUBERNETES.contains(&component) {

@@ -1,4 +1,4 @@
-//! Each component alone, under its own name and with upstream's main flags, talking to any API server over HTTPS.
+//! Runs a single component standalone, with upstream's name and main flags, against any API server over HTTPS.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -71,7 +71,7 @@ pub async fn run(component: Component, flag_values: FlagValues) -> Result<()> {
                 let own = client.clone();
                 let credentials = move |account: &str| {
                     accounts.client(account).unwrap_or_else(|error| {
-                        tracing::error!(account, %error, "no client of its own; it acts as the controller manager");
+                        tracing::error!(account, %error, "no service account client; using the controller manager's identity");
                         own.clone()
                     })
                 };

@@ -1,11 +1,11 @@
-//! `/etc/isopod/config.yaml` and the files of `config.yaml.d` beside it: flags by their names.
+//! Reads flags, keyed by name, from `/etc/isopod/config.yaml` and the drop-in directory `config.yaml.d`.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use serde_json::Value;
 
-/// A flag's values, and the file that says so.
+/// A flag's values and the file that sets them.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Setting {
     pub flag: String,
@@ -13,8 +13,8 @@ pub struct Setting {
     pub file: PathBuf,
 }
 
-/// Reads the file and then, in the order of their names, those of the directory beside it. A later file replaces a flag's values,
-/// or adds to them where it writes the flag with a `+` behind it.
+/// Reads the file, then its drop-in files in name order. A later file replaces a flag's values, or appends to them if
+/// the flag has a `+` suffix.
 pub fn read(file: &Path, must_exist: bool) -> Result<Vec<Setting>> {
     let mut settings = Vec::new();
     let directory = PathBuf::from(format!("{}.d", file.display()));
@@ -23,7 +23,7 @@ pub fn read(file: &Path, must_exist: bool) -> Result<Vec<Setting>> {
         more.insert(0, file.to_owned());
     }
     for path in more {
-        // The cause stays an I/O error, by which callers know a file that is not for them.
+        // Keep the I/O error as the cause, so that callers can detect denied permission.
         let bytes = std::fs::read(&path).with_context(|| format!("read {}", path.display()))?;
         merge(&mut settings, &path, &bytes).with_context(|| format!("read {}", path.display()))?;
     }
@@ -70,7 +70,7 @@ fn merge(settings: &mut Vec<Setting>, file: &Path, bytes: &[u8]) -> Result<()> {
             Value::Array(values) => {
                 values.iter().map(|value| scalar(&flag, value)).collect::<Result<Vec<_>>>()?
             }
-            // As an empty list, it takes back what an earlier file said.
+            // Like an empty list, this clears the value from an earlier file.
             Value::Null => Vec::new(),
             value => vec![scalar(&flag, &value)?],
         };
@@ -91,7 +91,7 @@ fn scalar(flag: &str, value: &Value) -> Result<String> {
     }
 }
 
-/// The text of a file as editors of all systems save it.
+/// Decodes a file in the encodings that common editors write.
 pub fn decode(bytes: &[u8]) -> Result<String> {
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();

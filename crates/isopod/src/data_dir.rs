@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
-/// Marks a data directory and keeps what is fixed since the first start.
+/// Marks a data directory and stores the flags that are immutable after the first start.
 pub const MARKER: &str = "isopod.json";
 
 /// What Isopod writes into a data directory.
@@ -24,15 +24,15 @@ const ENTRIES: &[&str] = &[
     "cluster.json",
     MARKER,
 ];
-/// Those that have a number or a date behind their name once they were set aside.
+/// Entries that get a number or date suffix when they are rotated or backed up.
 const SET_ASIDE: &[&str] = &["isopod.log", crate::snapshots::BEFORE_RESTORE];
-/// Directories that Isopod makes for files of the user, which it never deletes.
+/// Directories that Isopod creates for the user's files, which it never deletes.
 const USER_DIRECTORIES: &[&str] = &["manifests", "images", "snapshots"];
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Marker {
-    /// Values of the fixed flags by their names.
+    /// Values of the immutable flags by name.
     pub flags: BTreeMap<String, String>,
 }
 
@@ -57,7 +57,7 @@ impl Marker {
     }
 }
 
-/// Makes the directory a data directory, or checks that what is fixed there agrees with `flags`.
+/// Initializes a data directory, or checks that its immutable flags match `flags`.
 pub fn claim(data_dir: &Path, flags: &BTreeMap<String, String>) -> Result<()> {
     std::fs::create_dir_all(data_dir).with_context(|| format!("create {}", data_dir.display()))?;
     let stored = Marker::read(data_dir)?.unwrap_or_default();
@@ -77,7 +77,7 @@ pub fn claim(data_dir: &Path, flags: &BTreeMap<String, String>) -> Result<()> {
     Ok(())
 }
 
-/// Says of each fixed flag that has another value than the stored one what both are.
+/// Describes each immutable flag that differs from the stored value, with both values.
 pub fn changes(stored: &BTreeMap<String, String>, flags: &BTreeMap<String, String>) -> Vec<String> {
     flags
         .iter()
@@ -86,7 +86,7 @@ pub fn changes(stored: &BTreeMap<String, String>, flags: &BTreeMap<String, Strin
         .collect()
 }
 
-/// Fails unless Isopod made the directory; one that does not exist passes.
+/// Fails if the directory exists and Isopod did not create it.
 pub fn check_own(data_dir: &Path) -> Result<()> {
     if !data_dir.exists() || data_dir.join(MARKER).is_file() || made_before_the_marker(data_dir) {
         return Ok(());
@@ -100,7 +100,7 @@ pub fn check_own(data_dir: &Path) -> Result<()> {
     )
 }
 
-/// Releases before the marker are known by the authority that they made, or by the configuration of their containerd.
+/// Recognizes directories from releases without the marker by their CA or containerd configuration.
 fn made_before_the_marker(data_dir: &Path) -> bool {
     let authority = std::fs::read(data_dir.join("pki/ca.crt")).is_ok_and(|pem| names_isopod(&pem));
     authority || runtime_state(data_dir).is_some()
@@ -115,7 +115,7 @@ fn names_isopod(pem: &[u8]) -> bool {
     })
 }
 
-/// Where the containerd of this data directory has its sockets, as its configuration says.
+/// The socket directory of this data directory's containerd, from its configuration.
 pub fn runtime_state(data_dir: &Path) -> Option<PathBuf> {
     let config = std::fs::read_to_string(data_dir.join("containerd/config.toml")).ok()?;
     let written = config.starts_with("# Written by Isopod");
@@ -123,7 +123,7 @@ pub fn runtime_state(data_dir: &Path) -> Option<PathBuf> {
     written.then(|| Path::new(state).parent().map(Path::to_owned))?
 }
 
-/// Deletes what Isopod made in the directory, and the directory when nothing else is in it. Returns the entries of others.
+/// Deletes Isopod's entries, then the directory if it is empty. Returns the foreign entries.
 pub fn delete(data_dir: &Path) -> Result<Vec<PathBuf>> {
     check_own(data_dir)?;
     let own = |name: &str| {
@@ -146,7 +146,7 @@ pub fn delete_entries(directory: &Path, own: impl Fn(&str) -> bool) -> Result<Ve
         let entry = entry.with_context(|| format!("read {}", directory.display()))?;
         let (name, path) = (entry.file_name(), entry.path());
         let is_user_directory = USER_DIRECTORIES.iter().any(|user| name == **user);
-        // An empty directory holds nobody's files.
+        // An empty directory is safe to delete.
         if is_user_directory && std::fs::remove_dir(&path).is_ok() {
             continue;
         }
@@ -166,7 +166,7 @@ pub fn delete_entries(directory: &Path, own: impl Fn(&str) -> bool) -> Result<Ve
     Ok(left)
 }
 
-/// Deletes a file or directory, but never what is mounted below it: that may be anybody's.
+/// Deletes a file or directory without entering mounts below it, which may hold foreign data.
 fn delete_tree(path: &Path) -> Result<()> {
     let mounts = crate::leftovers::mounts();
     let path = &crate::leftovers::as_mounted(path);
@@ -181,7 +181,7 @@ fn delete_tree(path: &Path) -> Result<()> {
         }
     };
     if mounts.iter().any(|mount| mount == path) {
-        // A disk of the user's for just this: it is emptied and stays where it is.
+        // A dedicated disk that the user mounted here: empty it and leave it mounted.
         for entry in std::fs::read_dir(path).with_context(|| format!("read {}", path.display()))?.flatten() {
             delete(&entry.path()).with_context(|| format!("delete {}", entry.path().display()))?;
         }

@@ -1,5 +1,5 @@
-//! Where the service `kube-system/kube-dns` leads: every node that serves cluster DNS answers its own pods, so that names
-//! go on being found while other machines are away.
+//! Maintains the endpoints of `kube-system/kube-dns`. Each node that serves cluster DNS answers its own pods, so names
+//! still resolve while other machines are down.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -17,11 +17,10 @@ pub const LABEL: &str = "isopod.io/cluster-dns";
 
 /// As many as an EndpointSlice may hold. Pods of further nodes are answered by any of these.
 const ENDPOINTS_MAX: usize = 1000;
-/// Nodes change in groups.
+/// Debounce delay: node changes arrive in bursts.
 const SETTLE: Duration = Duration::from_millis(200);
 
-/// Keeps the endpoints as the nodes are, in the IP families of the `services`' addresses. The own node is one from the
-/// beginning.
+/// Syncs the endpoints with the nodes, for the IP families of `services`. The local node is included from the start.
 pub async fn keep(
     admin: &Client,
     own_name: &str,
@@ -61,7 +60,7 @@ pub async fn keep(
 struct Server {
     name: String,
     addresses: Vec<IpAddr>,
-    /// Nobody hears of it: it may be off. One that only cannot run pods still answers.
+    /// The node sends no heartbeats and may be off. A node that is merely not ready still serves DNS.
     lost: bool,
 }
 

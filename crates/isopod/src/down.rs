@@ -1,4 +1,4 @@
-//! `isopod down`: ends what the server of a run directory made on this machine, as that server recorded it.
+//! `isopod down`: tears down what a server created on this machine, according to the record in its run directory.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -36,7 +36,7 @@ pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, pur
     };
     let data_dir = record.as_ref().map_or(&flags.data_dir, |record| &record.data_dir).clone();
     if purge {
-        // Before anything is ended: a wrong directory is a wrong command.
+        // Check before stopping anything: a wrong directory fails the whole command.
         data_dir::check_own(&data_dir)?;
     }
     unit::stop(&flags.run_dir, run_dir::server(&flags.run_dir)).await?;
@@ -61,7 +61,8 @@ pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, pur
     Ok(())
 }
 
-/// What releases before the record left, and nodes of single components: known by the containerd that belongs to both directories.
+/// Finds nodes without a record (older releases, standalone components) by the containerd that belongs to both
+/// directories.
 fn unrecorded(flags: &ServerFlags) -> Result<Option<Record>> {
     let runtime = data_dir::runtime_state(&flags.data_dir);
     let own_runtime =
@@ -100,7 +101,7 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path) -> Result<
             }
         }
     }
-    // The network and the control groups of pods have one name for all: they are those of the node that runs.
+    // Pod network and cgroup names are global, so they belong to the running node.
     if let Some(_lock) = node_lock::take()? {
         kube_proxy::cleanup().await.context("remove kube-proxy's rules")?;
         network_policy::cleanup().await.context("remove the rules of network policies")?;

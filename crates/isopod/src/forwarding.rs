@@ -1,4 +1,4 @@
-//! The kernel forwards packets while a node runs. What was off before is turned off again with the node.
+//! IP forwarding is enabled while a node runs. Settings that were off before are restored when the node is removed.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! `isopod images`: image archives into and out of the node's runtime.
+//! `isopod images`: manages the images in the node's runtime.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -49,8 +49,7 @@ fn sockets(flags: &ServerFlags) -> Result<Vec<PathBuf>> {
     Ok(vec![endpoint.strip_prefix("unix://").unwrap_or(&endpoint).into()])
 }
 
-/// Imports archives as `docker save` and OCI tools write them, packed or not, into the runtimes of all nodes of a cluster on
-/// this machine.
+/// Imports `docker save` and OCI archives, optionally compressed, into the runtimes of all local nodes of a cluster.
 pub async fn import(flags: &ServerFlags, archives: &[PathBuf]) -> Result<()> {
     let sockets = sockets(flags)?;
     for socket in &sockets {
@@ -72,7 +71,7 @@ pub async fn import(flags: &ServerFlags, archives: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Imports an archive; the names of the images in it.
+/// Imports an archive and returns the names of its images.
 pub async fn import_one(socket: &Path, archive: &Path) -> Result<Vec<String>> {
     let before = names(socket).await?;
     let mut command = ctr(socket)?;
@@ -90,7 +89,7 @@ pub async fn import_one(socket: &Path, archive: &Path) -> Result<Vec<String>> {
             let copy = tokio::task::spawn_blocking(move || std::io::copy(&mut content, &mut ours));
             let output = child.wait_with_output().await?;
             match copy.await? {
-                // It stopped reading, and says why.
+                // The command stopped reading; its own error gives the reason.
                 Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {}
                 copied => {
                     copied.context("unpack")?;
@@ -102,7 +101,7 @@ pub async fn import_one(socket: &Path, archive: &Path) -> Result<Vec<String>> {
     if !output.status.success() {
         bail!("import {}: {}", archive.display(), String::from_utf8_lossy(&output.stderr).trim());
     }
-    // Its releases differ in what they print; what is new is known without that.
+    // The output differs between releases, so also compare the image lists before and after.
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     let mut images: Vec<String> = printed
         .lines()
@@ -124,13 +123,13 @@ pub async fn names(socket: &Path) -> Result<Vec<String>> {
     Ok(text.lines().filter(|name| !name.starts_with("sha256:")).map(str::to_owned).collect())
 }
 
-/// The name of a runtime that is not containerd, whose own calls it lacks.
+/// The runtime's name if it is not containerd, and therefore lacks containerd's native API.
 async fn other_runtime(socket: &Path) -> Option<String> {
     let version = Cri::new(&socket.to_string_lossy()).version().await.ok()?;
     (version.runtime_name != "containerd").then_some(version.runtime_name)
 }
 
-/// Lists what the runtime holds.
+/// Lists the runtime's images.
 pub async fn list(flags: &ServerFlags) -> Result<()> {
     let Some(first) = sockets(flags)?.into_iter().next() else { return Ok(()) };
     let mut names = match other_runtime(&first).await {

@@ -1,4 +1,4 @@
-//! Kubeconfig files of the user: what they lead to, and a cluster's entries among those of others.
+//! The user's kubeconfig files: identifies their clusters and merges this cluster's entries into them.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use crate::settings::Place;
 /// The user of the kubeconfigs that a server writes.
 pub const ADMIN: &str = "isopod-admin";
 
-/// Whether every cluster of a kubeconfig is the one with this authority.
+/// Whether every cluster in a kubeconfig has this CA.
 pub fn has_only_ca(path: &Path, authority: &str) -> bool {
     let encoded = base64::engine::general_purpose::STANDARD.encode(authority);
     let Ok(config) = Kubeconfig::read_from(path) else { return false };
@@ -25,7 +25,7 @@ pub fn has_only_ca(path: &Path, authority: &str) -> bool {
         && config.clusters.iter().all(|cluster| data(cluster).as_ref() == Some(&encoded))
 }
 
-/// Fails where writing an administrator's kubeconfig would destroy something else.
+/// Fails if writing the admin kubeconfig would overwrite unrelated content.
 pub fn check_replaceable(path: &Path) -> Result<()> {
     let text = match std::fs::read_to_string(path) {
         Ok(text) => text,
@@ -50,7 +50,7 @@ pub fn check_replaceable(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Adds the cluster to `~/.kube/config` of the user who called, also through sudo.
+/// Merges the cluster into `~/.kube/config` of the invoking user, also under sudo.
 pub fn merge_into_users(place: &Place) -> Result<()> {
     let source = crate::tools::kubeconfig(place);
     let text =
@@ -115,7 +115,7 @@ fn merged(existing: Value, new: &Value, name: &str) -> Result<Value> {
         let entry = json!({"name": name, kind: value});
         match list.iter_mut().find(|entry| entry["name"] == name) {
             None => list.push(entry),
-            // The same address with other keys is the same cluster, made anew.
+            // The same address with different keys is the same cluster, recreated.
             Some(old) if kind != "cluster" || old[kind]["server"] == entry[kind]["server"] => *old = entry,
             Some(old) => bail!(
                 "{name} is the name of another cluster there, at {}. Rename that one first (kubectl config rename-context)",
@@ -129,7 +129,7 @@ fn merged(existing: Value, new: &Value, name: &str) -> Result<Value> {
     Ok(config)
 }
 
-/// Writes a user's file in one step, with the mode and the owner that it had, or should have.
+/// Replaces a user's file atomically, preserving mode and owner or setting them for a new file.
 fn replace(target: &Path, text: &str, user: &User) -> Result<()> {
     let target = target.canonicalize().unwrap_or_else(|_| target.to_owned());
     let directory = target.parent().unwrap_or(Path::new("/"));

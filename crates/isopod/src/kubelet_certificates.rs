@@ -1,5 +1,5 @@
-//! The certificates of a kubelet that runs alone: requested from the cluster's signers, and kept under the names that upstream's
-//! kubelet and kubeadm give them.
+//! TLS bootstrapping and certificate rotation for a standalone kubelet, with the file names of upstream's kubelet and
+//! kubeadm.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -19,10 +19,10 @@ use crate::pki::{self, Subject};
 /// An administrator may have to approve a request.
 const ISSUED_WITHIN: Duration = Duration::from_secs(15 * 60);
 const RETRY_AFTER: Duration = Duration::from_secs(10);
-/// How often certificates are looked at, at least: clocks are set, and machines sleep.
+/// The longest interval between certificate checks: clocks jump, and machines suspend.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Where upstream's kubelet keeps them.
+/// Upstream's default certificate directory.
 const DIRECTORY: &str = "/var/lib/kubelet/pki";
 
 /// Host names and addresses.
@@ -34,8 +34,8 @@ struct KubeletCertificates {
     node: String,
 }
 
-/// A client for a kubelet as its flags and its configuration say. Gets certificates where they ask for it, and renews them until
-/// `shutdown`.
+/// Builds the kubelet's client from its flags and configuration. If they enable it, requests certificates and rotates
+/// them until `shutdown`.
 pub async fn connect(
     flags: &kubelet::Flags,
     config: &mut kubelet::Config,
@@ -74,7 +74,7 @@ pub async fn connect(
     Ok(client)
 }
 
-/// Whether a user of the kubeconfig is known by the certificate in a file.
+/// Whether a user in the kubeconfig authenticates with this certificate file.
 fn names_certificate(kubeconfig: &Path, file: &Path) -> bool {
     let users = client::kubeconfig::read(kubeconfig).map(|k| k.auth_infos).unwrap_or_default();
     let mut files = users.into_iter().filter_map(|user| user.auth_info?.client_certificate);
@@ -83,9 +83,9 @@ fn names_certificate(kubeconfig: &Path, file: &Path) -> bool {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Purpose {
-    /// The node itself to the API server.
+    /// The kubelet's client certificate.
     Client,
-    /// The kubelet's server.
+    /// The kubelet's serving certificate.
     Server,
 }
 
@@ -106,7 +106,7 @@ impl Purpose {
 }
 
 impl KubeletCertificates {
-    /// The name under which the API server knows the node.
+    /// The node's user name.
     fn user(&self) -> String {
         format!("system:node:{}", self.node)
     }
@@ -126,7 +126,7 @@ impl KubeletCertificates {
         let time = jiff::Timestamp::now().strftime("%Y-%m-%d-%H-%M-%S");
         let name = format!("{}-{time}.pem", purpose.stem());
         pki::write_private(&self.directory.join(&name), &format!("{certificate}{key}"))?;
-        // Whoever follows the link finds the old certificate or the new one.
+        // Atomic: readers of the symlink see either the old certificate or the new one.
         let link = self.directory.join(format!("{}-new.pem", purpose.stem()));
         let _ = std::fs::remove_file(&link);
         std::os::unix::fs::symlink(&name, &link)?;
@@ -134,8 +134,8 @@ impl KubeletCertificates {
         Ok(certificate)
     }
 
-    /// Sees to it that `kubeconfig` lets this node reach the API server: with the credentials of `bootstrap` where there is none, or
-    /// its certificate has expired. Tries until it is done.
+    /// Ensures that `kubeconfig` is usable. If it is missing or its certificate has expired, bootstraps it with the
+    /// credentials in `bootstrap`. Retries until it succeeds.
     async fn bootstrap(&self, bootstrap: &Path, kubeconfig: &Path) {
         if is_valid(kubeconfig) {
             return;
@@ -191,7 +191,8 @@ impl KubeletCertificates {
         Ok(serde_saphyr::to_string(&kubeconfig)?)
     }
 
-    /// Renews the certificates until `shutdown`; that of the server also when the node's addresses change.
+    /// Rotates the certificates until `shutdown`. The serving certificate is also renewed when the node's addresses
+    /// change.
     async fn keep(self, client: kube::Client, purposes: Vec<Purpose>, shutdown: CancellationToken) {
         let nodes: Api<Node> = Api::all(client.clone());
         let work = async {
@@ -213,7 +214,7 @@ impl KubeletCertificates {
         let _: Option<()> = shutdown.run_until_cancelled(work).await;
     }
 
-    /// Renews a certificate if it is due. Returns when to look again.
+    /// Renews a certificate if it is due. Returns the delay until the next check.
     async fn renew_if_due(
         &self,
         client: &kube::Client,

@@ -1,16 +1,15 @@
-//! What a node may leave on a machine, and its removal: mounts and cgroups. Network leftovers belong to flannel and
-//! kube-proxy.
+//! Removes the mounts and cgroups that a node leaves behind. flannel and kube-proxy clean up the network.
 
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, umount2};
 
-/// Where a node mounts things. What the user mounted for the data directory, or for one of these, is not among them.
+/// The directories below which a node mounts. Excludes the user's own mounts of them or of the data directory.
 pub fn of_node(data_dir: &Path, run_dir: &Path) -> [PathBuf; 4] {
     [data_dir.join("containerd"), data_dir.join("kubelet"), data_dir.join("cni"), run_dir.join("containerd")]
 }
 
-/// Unmounts everything below the directories, deepest first. Returns what stayed.
+/// Unmounts everything below the directories, deepest first. Returns the remaining mounts.
 pub fn unmount_below(directories: &[PathBuf]) -> Vec<PathBuf> {
     let directories: Vec<PathBuf> = directories.iter().map(|directory| as_mounted(directory)).collect();
     let below = |path: &Path| directories.iter().any(|d| path != d && path.starts_with(d));
@@ -19,7 +18,7 @@ pub fn unmount_below(directories: &[PathBuf]) -> Vec<PathBuf> {
     mounts.into_iter().rev().filter(|path| umount2(path, MntFlags::MNT_DETACH).is_err()).collect()
 }
 
-/// A path as the mount table writes it, with no link on the way.
+/// A path with symlinks resolved, as in the mount table.
 pub fn as_mounted(path: &Path) -> PathBuf {
     let parent = path.parent().and_then(|parent| parent.canonicalize().ok());
     match (parent, path.file_name()) {
@@ -56,7 +55,7 @@ fn unescape(path: &str) -> String {
 /// Removes `kubepods` below the cgroup `root` with all below it, in every hierarchy, and `root` where nothing else is in it.
 pub fn remove_cgroups(root: &str) {
     let top = Path::new("/sys/fs/cgroup");
-    // Hierarchies of version 1; in version 2 these are cgroups, which do not hold one of that name.
+    // cgroup v1 hierarchies. Under v2 these are cgroups, with no child of that name.
     let hierarchies = std::fs::read_dir(top).into_iter().flatten().flatten().map(|entry| entry.path());
     for hierarchy in std::iter::once(top.to_owned()).chain(hierarchies) {
         let root = root.trim_matches('/');
@@ -99,7 +98,7 @@ fn remove_logs_of(uids: &[String], logs: &Path, links: &Path) {
         }
     }
     for directory in [links, logs] {
-        // Goes when nobody else has logs there.
+        // Removed only if it holds no other logs.
         let _ = std::fs::remove_dir(directory);
     }
 }

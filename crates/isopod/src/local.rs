@@ -40,7 +40,7 @@ impl Local {
 struct InProcess {
     handle: Handle,
     user: UserInfo,
-    /// Names the field manager of what the component writes.
+    /// The user agent, which determines the field manager of the component's writes.
     agent: http::HeaderValue,
 }
 

@@ -1,5 +1,5 @@
-//! `isopod up --nodes N`: a cluster of several machines on one. Each is a set of namespaces with a server or an agent in it, and all
-//! hang on one switch, whose other end is an interface of this host.
+//! `isopod up --nodes N`: a multi-node cluster on one host. Each machine is a set of namespaces running a server or an
+//! agent. All attach to one switch, which connects to an interface of the host.
 
 use std::collections::hash_map::DefaultHasher;
 use std::ffi::OsString;
@@ -26,10 +26,10 @@ use crate::{node, preflight, run_dir, settings, status, token};
 const FILE: &str = "nodes.json";
 const SWITCH: &str = "switch";
 const READY_WITHIN: Duration = Duration::from_secs(180);
-/// An agent that cannot be seen so long after its start has ended.
+/// An agent that is not running this long after its start has exited.
 const RUNS_AFTER: Duration = Duration::from_secs(5);
 
-/// Flags that each machine gets values of its own for.
+/// Flags with per-machine values.
 const OWN_FLAGS: [&str; 7] =
     ["nodes", "data-dir", "run-dir", "node-name", "node-ip", "cgroup-root", "advertise-address"];
 
@@ -41,26 +41,26 @@ enum Family {
     V6,
 }
 
-/// Of clusters from before there were others.
+/// The default for clusters created before other IP families were supported.
 fn ipv4() -> Vec<Family> {
     vec![Family::V4]
 }
 
-/// The machines of a cluster, and where their things are on this host.
+/// The machines of a cluster and their layout on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Plan {
     nodes: u8,
-    /// Begins the names of the nodes.
+    /// The prefix of node names.
     prefix: String,
-    /// Marks what belongs to this cluster, as there may be others on this host.
+    /// Distinguishes this cluster's resources from those of other clusters on the host.
     id: String,
-    /// The first three numbers of the machines' addresses.
+    /// The first three octets of the machines' addresses.
     subnet: [u8; 3],
     /// Whether the machines have IPv4 addresses in the cluster, IPv6 ones or both, in the cluster's order.
     #[serde(default = "ipv4")]
     families: Vec<Family>,
-    /// Addresses of load balancers: ranges of the machines' network. Clusters from before there were any share those of the nodes.
+    /// Load balancer address ranges within the machines' network. Older clusters without a pool use the node addresses.
     #[serde(default)]
     load_balancer_pool: Vec<String>,
     data_dir: PathBuf,
@@ -69,7 +69,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// The plan of the cluster that the flags address, if it is one of several machines.
+    /// The plan of the cluster that the flags select, if it has several machines.
     pub fn find(flags: &ServerFlags) -> Option<Plan> {
         [&flags.run_dir, &flags.data_dir]
             .into_iter()
@@ -77,7 +77,7 @@ impl Plan {
     }
 
     fn new(flags: &ServerFlags, nodes: u8) -> Result<Plan> {
-        // As the table of mounts has them.
+        // In the form used by the mount table.
         let real = |directory: &Path| {
             std::fs::create_dir_all(directory)
                 .and_then(|()| std::fs::canonicalize(directory))
@@ -107,7 +107,7 @@ impl Plan {
             run_dir,
             cgroup_root,
         };
-        // Above those of the machines.
+        // Above the machines' addresses.
         let (first, last) = (plan.addresses(150), plan.addresses(249));
         plan.load_balancer_pool =
             first.iter().zip(&last).map(|(first, last)| format!("{first}-{last}")).collect();
@@ -146,7 +146,7 @@ impl Plan {
         self.families.contains(&Family::V6)
     }
 
-    /// The addresses by which the cluster knows a machine.
+    /// A machine's node IPs.
     fn addresses(&self, number: u8) -> Vec<IpAddr> {
         let address = |family: &Family| match family {
             Family::V4 => IpAddr::V4(self.address(number)),
@@ -192,7 +192,7 @@ impl Plan {
         format!("iso{}", self.id)
     }
 
-    /// Where a machine keeps its things, as every command takes it.
+    /// A machine's directories, in the form that every command accepts.
     fn place(&self, number: u8) -> Vec<OsString> {
         let cgroup_root = format!("{}/{}", self.cgroup_root, self.name(number));
         let mut flags: Vec<OsString> = Vec::new();
@@ -208,7 +208,7 @@ impl Plan {
     }
 }
 
-/// A range of addresses that this host has no route to: of those set aside for tests between networks (RFC 2544).
+/// A subnet of the benchmarking range (RFC 2544) that this host has no route to.
 fn free_subnet(hash: u64) -> Result<[u8; 3]> {
     for i in 0..512u64 {
         let n = (hash >> 24).wrapping_add(i) % 512;
@@ -227,7 +227,7 @@ fn ip(arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs a command to its end; its standard output.
+/// Runs a command and returns its standard output.
 fn run(mut command: Command) -> Result<String> {
     let shown = format!("{command:?}").replace('"', "");
     let output = command.stdin(Stdio::null()).output().with_context(|| format!("run {shown}"))?;
@@ -237,7 +237,7 @@ fn run(mut command: Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// The words behind `up`, without the flags that each machine has values of its own for.
+/// The arguments after `up`, without the per-machine flags.
 fn common_flags(arguments: &[OsString]) -> Vec<OsString> {
     let mut common = Vec::new();
     let mut words = arguments.iter();
@@ -253,7 +253,7 @@ fn common_flags(arguments: &[OsString]) -> Vec<OsString> {
     common
 }
 
-/// Starts the cluster and waits until all nodes are Ready. `arguments` are the words behind `up`.
+/// Starts the cluster and waits until all nodes are Ready. `arguments` are the arguments after `up`.
 pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
     if flags.disable_agent || flags.container_runtime_endpoint.is_some() {
         bail!(
@@ -293,7 +293,7 @@ pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
         server.args(["--load-balancer-pool", &plan.load_balancer_pool.join(",")]);
     }
     let server = tokio::task::spawn_blocking(move || run(server));
-    // A token from before serves agents that start at the same time: they try until the server answers.
+    // With an existing token, agents can start concurrently: they retry until the server responds.
     let token = token::file(&plan.data_of(1));
     while !token.exists() && !server.is_finished() {
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -304,7 +304,7 @@ pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
     server.await?.with_context(|| format!("start {}", plan.name(1)))?;
     let word = if flags.has(Part::Flannel) { "Ready" } else { "there" };
     progress(&format!("node {} is {word}", plan.name(1)));
-    // A node that need not be Ready may be there before the token.
+    // When readiness is not awaited, the node may register before the token exists.
     while plan.nodes > 1 && !token.exists() && started.elapsed() < READY_WITHIN {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -361,7 +361,7 @@ async fn wait_ready(plan: &Plan, flags: &ServerFlags, progress: &impl Fn(&str)) 
             waiting.retain(|number| {
                 let name = plan.name(*number);
                 let node = list.items.iter().find(|n| n.metadata.name.as_ref() == Some(&name));
-                // Without flannel, a plugin that the user installs makes it so.
+                // Without flannel, nodes become Ready only after the user installs a network plugin.
                 let ready = node.is_some_and(|node| status::is_ready(node) || !flags.has(Part::Flannel));
                 if ready {
                     progress(&format!("node {name} is {word}"));
@@ -389,7 +389,7 @@ async fn wait_ready(plan: &Plan, flags: &ServerFlags, progress: &impl Fn(&str)) 
     Ok(())
 }
 
-/// Makes what is missing of the machines and the network between them.
+/// Creates any missing machines and the network between them.
 fn make_machines(plan: &Plan, flags: &ServerFlags) -> Result<()> {
     let namespace_dir = plan.namespace_dir();
     namespace_dir.prepare()?;
@@ -418,7 +418,7 @@ fn on(machine: &Machine, arguments: &[&str]) -> Result<String> {
     run(command)
 }
 
-/// The switch, and this host's end of it: the way to the machines, and out of them.
+/// Connects the switch to the host, for traffic to and from the machines.
 fn connect_host(plan: &Plan, flags: &ServerFlags, switch: &Machine) -> Result<()> {
     let (link, range) = (plan.host_link(), plan.range());
     let switch_path = switch.network.display().to_string();
@@ -482,13 +482,13 @@ fn connect(plan: &Plan, number: u8, switch: &Machine, machine: &Machine) -> Resu
         let (address, gateway) =
             (format!("{}/64", plan.ipv6_address(number)), plan.ipv6_address(0).to_string());
         on(machine, &["address", "add", &address, "dev", "eth0", "nodad"])?;
-        // Services have addresses that nobody else has a route to.
+        // Service IPs are not routable outside the cluster.
         on(machine, &["route", "add", "default", "via", &gateway])?;
     }
     Ok(())
 }
 
-/// Directories of the host in which two nodes would meet.
+/// Host directories that need a per-machine copy, because nodes would conflict in them.
 fn overlays(plan: &Plan, flags: &ServerFlags, number: u8) -> Result<Vec<Overlay>> {
     let mut overlays: Vec<Overlay> = vec![
         ("/run/netns".into(), plan.run_of(number).join("netns")),
@@ -505,7 +505,7 @@ fn overlays(plan: &Plan, flags: &ServerFlags, number: u8) -> Result<Vec<Overlay>
             std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
         }
     }
-    // A resolver on this host's loopback cannot be reached from a machine; where systemd runs it, it names those it asks.
+    // Machines cannot reach a resolver on the host's loopback; systemd-resolved lists its upstream servers.
     let resolvers = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     let mut servers = resolvers.lines().filter_map(|l| l.trim().strip_prefix("nameserver"));
     let real = Path::new("/run/systemd/resolve/resolv.conf");
@@ -519,7 +519,7 @@ fn overlays(plan: &Plan, flags: &ServerFlags, number: u8) -> Result<Vec<Overlay>
 pub async fn down(plan: &Plan, kubeconfig: &Path, purge: bool) -> Result<()> {
     let program = std::env::current_exe().context("find this program")?;
     let mut ending = Vec::new();
-    // The server last: agents log nothing alarming meanwhile.
+    // Stop the server last, so that agents log no connection errors.
     for number in plan.numbers().rev() {
         let Ok(machine) = machine(plan, number) else { continue };
         let mut command = machine.command(&program)?;
@@ -549,7 +549,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, purge: bool) -> Result<()> {
             let _ = std::fs::remove_file(file);
         }
         for directory in [&plan.data_dir, &plan.run_dir] {
-            // What others put there stays, and so does the directory then.
+            // Foreign files are kept, and so is their directory.
             let _ = std::fs::remove_dir(directory);
         }
         print_line!("deleted {}", plan.data_dir.display());

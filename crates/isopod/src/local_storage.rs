@@ -1,4 +1,4 @@
-//! What makes claims without a class work: the class `local-path`, and what its provisioner may do.
+//! The default StorageClass `local-path` and the RBAC rules of its provisioner.
 
 use anyhow::{Context, Result};
 use client::Client;
@@ -10,14 +10,14 @@ use crate::addons::apply_role;
 
 const CLASS: &str = "local-path";
 
-/// Makes the class unless one of its name is there: whoever changed it keeps their changes.
+/// Creates the class unless it exists, so that user changes are preserved.
 pub async fn apply(admin: &Client) -> Result<()> {
     let rules = json!([
         {"apiGroups": [""], "resources": ["persistentvolumeclaims"], "verbs": ["get", "list", "watch", "update"]},
         {"apiGroups": [""], "resources": ["persistentvolumes"], "verbs": ["get", "list", "watch", "create", "update", "delete"]},
         {"apiGroups": ["storage.k8s.io"], "resources": ["storageclasses"], "verbs": ["get", "list", "watch"]},
         {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]},
-        // Kubelets run commands in containers on `create` and `get`; these two verbs reach volumes alone.
+        // Kubelets allow exec with `create` and `get`; these two verbs only give access to volumes.
         {"apiGroups": [""], "resources": ["nodes/proxy"], "verbs": ["update", "delete"]},
         {"apiGroups": [""], "resources": ["events"], "verbs": ["create", "patch"]},
     ]);

@@ -1,4 +1,4 @@
-//! The logs of Isopod and its runtime, kept from filling the disk.
+//! Log rotation for Isopod and its runtime.
 
 use std::fs::{self, OpenOptions};
 use std::io;
@@ -9,10 +9,10 @@ use tokio_util::sync::CancellationToken;
 
 const PERIOD: Duration = Duration::from_secs(60);
 const SIZE_MAX: u64 = 20 << 20;
-/// Older parts that are kept, as `NAME.1` and so on.
+/// The number of rotated files to keep, as `NAME.1` and so on.
 const PARTS: u32 = 4;
 
-/// Rotates the files when they have grown. Their writers append and know nothing of it.
+/// Rotates files that have grown too large. Their writers append and need no notification.
 pub async fn rotate_periodically(files: Vec<PathBuf>, shutdown: CancellationToken) {
     while shutdown.run_until_cancelled(tokio::time::sleep(PERIOD)).await.is_some() {
         for file in &files {
@@ -25,7 +25,7 @@ pub async fn rotate_periodically(files: Vec<PathBuf>, shutdown: CancellationToke
     }
 }
 
-/// Copies the file and empties it: renamed, it would go on growing under its new name.
+/// Copies and truncates the file: after a rename, writers would keep appending to it.
 fn rotate(file: &Path) -> io::Result<()> {
     let part = |number: u32| PathBuf::from(format!("{}.{number}", file.display()));
     for number in (1..PARTS).rev() {

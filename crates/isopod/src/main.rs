@@ -82,7 +82,7 @@ fn main() -> ExitCode {
         Ok(invocation) => invocation,
         Err(error) => return fail(&error),
     };
-    // Whoever asks in vain says so; the client would say it once more, even while `up` waits for a server to answer.
+    // Callers log their failed requests; the client library would log them again, even while `up` waits for the server.
     let levels = Targets::new()
         .with_default(invocation.cli.log_level)
         .with_target("kube_client::client::builder", LevelFilter::OFF);

@@ -1,4 +1,4 @@
-//! `<data-dir>/manifests`: its files are applied at every start and when they change, and what a file no longer holds is deleted.
+//! Applies the files in `<data-dir>/manifests` at startup and on change, and prunes objects removed from them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -16,14 +16,14 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 const MANAGER: &str = "isopod-manifests";
-/// What was applied, beside the manifests and not among them.
+/// The record of applied objects, stored outside the manifests directory.
 const RECORD: &str = "applied.json";
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(60);
-/// Editors save in several steps, and several files come at once.
+/// Debounce delay: editors save in several steps, and files arrive in batches.
 const SETTLE: Duration = Duration::from_millis(500);
 
-/// An object that a file holds.
+/// An object defined in a manifest.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Applied {
@@ -54,7 +54,7 @@ impl Applied {
         Ok(applied)
     }
 
-    /// The same object, in whatever version and file it is written.
+    /// Whether both are the same object, regardless of API version and file.
     fn is(&self, other: &Applied) -> bool {
         let group = |version: &str| version.rsplit_once('/').map_or("", |(group, _)| group).to_owned();
         // A namespace that is left out is the default one.
@@ -67,7 +67,7 @@ impl Applied {
     }
 }
 
-/// What the directory holds.
+/// The desired state, read from the directory.
 #[derive(Default)]
 struct Wanted {
     objects: Vec<(Applied, Value)>,
@@ -75,12 +75,12 @@ struct Wanted {
     unread: BTreeSet<PathBuf>,
 }
 
-/// Keeps the cluster as the files say until `shutdown`.
+/// Syncs the cluster with the files until `shutdown`.
 pub async fn run(data_dir: PathBuf, admin: Client, shutdown: CancellationToken) -> Result<()> {
     let directory = data_dir.join("manifests");
     let record = data_dir.join(RECORD);
     if !record.exists() {
-        // Where it existed and is gone, a disk may be missing: no reason to delete everything.
+        // A directory that disappeared may mean a missing disk, so do not prune everything.
         std::fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
     }
     let mut retry = RETRY_FIRST;
@@ -120,7 +120,7 @@ fn watch(directory: &Path) -> Result<Watcher> {
         | AddWatchFlags::IN_DELETE;
     let mut directories = vec![directory.to_owned()];
     while let Some(directory) = directories.pop() {
-        // A directory that went meanwhile is a change that its parent reports.
+        // If the directory was deleted meanwhile, the watch on its parent reports that.
         if watcher.add(&directory, flags).is_ok() {
             let entries = std::fs::read_dir(&directory).into_iter().flatten().flatten();
             directories.extend(entries.map(|entry| entry.path()).filter(|path| path.is_dir()));
@@ -163,7 +163,7 @@ fn read(directory: &Path) -> Result<Wanted> {
             }
         }
     }
-    // Others need them.
+    // Other objects depend on these.
     let rank = |object: &Applied| match object.kind.as_str() {
         "Namespace" => 0,
         "CustomResourceDefinition" => 1,
@@ -207,7 +207,7 @@ fn objects(file: &Path, bytes: &[u8]) -> Result<Vec<(Applied, Value)>> {
     objects.into_iter().map(|object| Ok((Applied::of(file, &object)?, object))).collect()
 }
 
-/// Objects of an earlier time that no file holds any more.
+/// Previously applied objects that are no longer in any file.
 fn stale(recorded: &[Applied], wanted: &Wanted) -> Vec<Applied> {
     let is_held = |old: &Applied| {
         wanted.objects.iter().any(|(new, _)| new.is(old)) || wanted.unread.contains(&old.file)
@@ -215,7 +215,7 @@ fn stale(recorded: &[Applied], wanted: &Wanted) -> Vec<Applied> {
     recorded.iter().filter(|old| !is_held(old)).cloned().collect()
 }
 
-/// False: something did not work and is worth another try.
+/// Returns false if something failed and should be retried.
 async fn apply_all(admin: &Client, record: &Path, wanted: Wanted) -> Result<bool> {
     let recorded = read_record(record)?;
     if recorded.is_empty() && wanted.objects.is_empty() {
@@ -231,7 +231,7 @@ async fn apply_all(admin: &Client, record: &Path, wanted: Wanted) -> Result<bool
             .filter(|new| !recorded.iter().any(|old| old.is(new)))
             .cloned(),
     );
-    // Written before anything is made, so that nothing is ever made that no record knows.
+    // Record objects before creating them, so that none is ever untracked.
     write_record(record, &now)?;
     let mut complete = true;
     let mut kinds = HashMap::new();
@@ -279,7 +279,7 @@ fn write_record(path: &Path, record: &[Applied]) -> Result<()> {
 
 type Kinds = HashMap<(String, String), (ApiResource, bool)>;
 
-/// The objects of a kind, which the server may have learnt only now.
+/// The API of a kind, which the server may only just have started serving.
 async fn api(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<Api<DynamicObject>> {
     let key = (object.api_version.clone(), object.kind.clone());
     if !kinds.contains_key(&key) {
@@ -303,11 +303,11 @@ async fn apply(admin: &Client, kinds: &mut Kinds, object: &Applied, value: &Valu
 }
 
 async fn delete(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<()> {
-    // Never applied: whatever has its name is somebody else's.
+    // Never applied, so an object of that name is not ours.
     let Some(uid) = &object.uid else { return Ok(()) };
     let api = match api(admin, kinds, object).await {
         Ok(api) => api,
-        // The kind went, and its objects with it.
+        // The kind was removed, and its objects with it.
         Err(error) if error.downcast_ref::<kube::Error>().is_some_and(is_missing_kind) => return Ok(()),
         Err(error) => return Err(error),
     };

@@ -1,4 +1,4 @@
-//! Machines made of namespaces: network, mounts and host name of their own, kept by files so that they outlive the processes in them.
+//! Simulated machines: network, mount and UTS namespaces, pinned by files so that they outlive their processes.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -16,15 +16,15 @@ use nix::unistd::Pid;
 
 const NONE: Option<&str> = None;
 
-/// The directory that keeps the namespaces of a cluster's machines.
+/// The directory whose files pin the namespaces of a cluster's machines.
 pub struct NamespaceDir {
     directory: PathBuf,
 }
 
-/// What is done in new namespaces before a machine is used.
+/// Setup that runs in the new namespaces before a machine is used.
 type Prepare = Arc<dyn Fn() -> Result<()> + Send + Sync>;
 
-/// Where a machine has files of its own in place of the host's: the host's path, and the directory that lies over it.
+/// A host path, and the machine's own directory that is mounted over it.
 pub type Overlay = (PathBuf, PathBuf);
 
 impl NamespaceDir {
@@ -32,7 +32,7 @@ impl NamespaceDir {
         NamespaceDir { directory }
     }
 
-    /// Makes the directory able to keep namespaces: its mounts must not spread to where they came from.
+    /// Prepares the directory for pinning namespaces: its mounts must not propagate back into them.
     pub fn prepare(&self) -> Result<()> {
         std::fs::create_dir_all(&self.directory)?;
         if is_mount_point(&self.directory) {
@@ -44,22 +44,22 @@ impl NamespaceDir {
         mount(NONE, &self.directory, NONE, MsFlags::MS_PRIVATE, NONE).with_context(context)
     }
 
-    /// A network alone, without mounts or a name.
+    /// Creates only a network namespace.
     pub fn make_network(&self, name: &str) -> Result<Machine> {
         self.make(name, CloneFlags::CLONE_NEWNET, Arc::new(|| Ok(())))
     }
 
-    /// A machine called `name`.
+    /// Creates a machine with the host name `name`.
     pub fn make_machine(&self, name: &str, overlays: Vec<Overlay>) -> Result<Machine> {
         let (host_name, directory) = (name.to_owned(), self.directory.clone());
         let all = CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS;
         let prepare = move || {
-            // Mounts of the host still arrive here; those made here stay.
+            // Mounts propagate from the host, but not back to it.
             mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)
                 .context("separate the mounts")?;
-            // Pods may ask for mounts that spread among them.
+            // Pods may request mount propagation.
             mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SHARED, NONE).context("share the mounts")?;
-            // Else this machine would keep those made before it.
+            // Otherwise this machine would pin the namespaces of earlier ones.
             umount2(&directory, MntFlags::MNT_DETACH).context("leave out other machines")?;
             nix::unistd::sethostname(&host_name).context("set the host name")?;
             for (path, own) in &overlays {
@@ -73,8 +73,8 @@ impl NamespaceDir {
 
     fn make(&self, name: &str, kinds: CloneFlags, prepare: Prepare) -> Result<Machine> {
         let mut outcome = self.try_make(name, kinds, prepare.clone(), None);
-        // No file keeps a mount namespace that is older than the one around it. Linux 6.18 takes that from numbers, of
-        // which each processor has its own range: those of the processor that made the namespace around are higher.
+        // A mount namespace older than the enclosing one cannot be pinned. Linux 6.18 infers age from IDs allocated in
+        // per-CPU ranges; the CPU that created the enclosing namespace yields higher IDs.
         for processor in processors() {
             let Err(error) = &outcome else { break };
             if error.downcast_ref::<Errno>() != Some(&Errno::EINVAL) {
@@ -86,7 +86,7 @@ impl NamespaceDir {
         self.find(name).with_context(|| format!("open the machine {name}"))
     }
 
-    /// Makes namespaces on a certain processor, or on any. A failure leaves nothing behind.
+    /// Creates the namespaces, optionally on a given CPU. Cleans up on failure.
     fn try_make(
         &self,
         name: &str,
@@ -94,7 +94,7 @@ impl NamespaceDir {
         prepare: Prepare,
         processor: Option<usize>,
     ) -> Result<()> {
-        // A thread enters new namespaces by itself, and ends once files keep them.
+        // A dedicated thread enters the new namespaces and exits once they are pinned.
         let (made, is_made) = mpsc::channel();
         let (kept, is_kept) = mpsc::channel::<()>();
         let thread = std::thread::spawn(move || {
@@ -127,7 +127,7 @@ impl NamespaceDir {
         self.directory.join(format!("{name}.{}", kind.name))
     }
 
-    /// A machine that was made before, and is still there.
+    /// Finds an existing machine.
     pub fn find(&self, name: &str) -> Option<Machine> {
         let mut namespaces = Vec::new();
         for kind in &KINDS {
@@ -139,7 +139,7 @@ impl NamespaceDir {
         (!namespaces.is_empty()).then(|| Machine { network: self.file(name, &KINDS[0]), namespaces })
     }
 
-    /// Lets all machines go. They end with their last process.
+    /// Unpins all machines. Each is destroyed when its last process exits.
     pub fn remove(&self) -> Result<()> {
         for entry in std::fs::read_dir(&self.directory).into_iter().flatten().flatten() {
             release(&entry.path());
@@ -165,7 +165,7 @@ fn stay_on(processor: usize) -> nix::Result<()> {
     sched_setaffinity(Pid::from_raw(0), &only)
 }
 
-/// Those that this process may run on.
+/// The CPUs that this process may run on.
 fn processors() -> Vec<usize> {
     let allowed = sched_getaffinity(Pid::from_raw(0)).unwrap_or_default();
     (0..CpuSet::count()).filter(|n| allowed.is_set(*n).unwrap_or(false)).collect()
@@ -176,7 +176,7 @@ struct Kind {
     flag: CloneFlags,
 }
 
-/// In the order in which they are entered: once the mounts are others, the files of the rest are out of reach.
+/// In order of entry: after the mount namespace is entered, the other namespace files are unreachable.
 const KINDS: [Kind; 3] = [
     Kind { name: "net", flag: CloneFlags::CLONE_NEWNET },
     Kind { name: "uts", flag: CloneFlags::CLONE_NEWUTS },
@@ -185,7 +185,7 @@ const KINDS: [Kind; 3] = [
 
 pub struct Machine {
     namespaces: Vec<(File, CloneFlags)>,
-    /// The file that keeps its network, as `ip` takes it.
+    /// The network namespace's file, for use with `ip`.
     pub network: PathBuf,
 }
 
@@ -196,7 +196,7 @@ impl Machine {
         for (file, flag) in &self.namespaces {
             namespaces.push((file.try_clone()?, *flag));
         }
-        // Entering other mounts leads to their root; relative paths among the arguments are meant from here.
+        // Entering a mount namespace resets the working directory, which relative paths in the arguments depend on.
         let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
         let mut command = Command::new(program);
         // SAFETY: setns and chdir are single system calls, and the files were opened before.
@@ -224,7 +224,7 @@ mod tests {
     /// Set for a process that has mounts of its own.
     const WITHIN: &str = "ISOPOD_TEST_WITHIN";
 
-    /// Linux 6.18 numbers namespaces by processor, so that one that was made here may look older than the one around it.
+    /// Linux 6.18 allocates namespace IDs per CPU, so a new namespace may appear older than the enclosing one.
     #[test]
     fn machines_are_made_whatever_processor_made_the_mounts_around() {
         if !nix::unistd::geteuid().is_root() {

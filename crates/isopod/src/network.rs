@@ -1,5 +1,4 @@
-//! What pods' and services' traffic needs beside kube-proxy and flannel: network policies, addresses of load balancers,
-//! Ingresses.
+//! Starts the network components other than kube-proxy and flannel: network policies, load balancers and Ingress.
 
 use anyhow::Result;
 use client::Client;
@@ -11,16 +10,16 @@ use crate::supervisor::Supervisor;
 
 const KUBELET_PORT: i32 = 10250;
 
-/// How the parts on a node reach the API.
+/// API clients of the per-node components.
 pub struct Clients {
     pub network_policy: Client,
     /// Reads what kube-proxy reads.
     pub load_balancers: Client,
-    /// Absent where no Ingresses are served.
+    /// `None` if Ingress is disabled.
     pub ingress: Option<Client>,
 }
 
-/// In the place of a disabled part: takes away what a run that had it left in the kernel.
+/// Runs instead of a disabled component, and removes the kernel state that an earlier run left.
 pub fn keep_removed<F, W>(components: &mut Supervisor, name: &'static str, cleanup: F)
 where
     F: Fn() -> W + Send + Sync + 'static,
@@ -36,7 +35,7 @@ where
     });
 }
 
-/// The parts that run on every node.
+/// Starts the components that run on every node.
 pub fn start_on_node(
     components: &mut Supervisor,
     flags: &ServerFlags,
@@ -77,7 +76,7 @@ pub fn start_on_node(
     Ok(())
 }
 
-/// The parts that run once for a cluster. `clients` makes clients that act as service accounts of kube-system.
+/// Starts the components that run once per cluster. `clients` creates clients for service accounts of kube-system.
 pub fn start_for_cluster(
     components: &mut Supervisor,
     flags: &ServerFlags,

@@ -23,9 +23,9 @@ pub const CNI_CONF_DIR: &str = "/etc/cni/net.d";
 #[derive(Clone, Debug)]
 pub struct Node {
     pub name: String,
-    /// One of each IP family at most; the first is the one that the cluster knows it by.
+    /// At most one per IP family; the first is the primary node IP.
     pub addresses: Vec<IpAddr>,
-    /// What else the kubelet is to do, such as labels.
+    /// Additional kubelet settings, such as labels.
     pub kubelet: kubelet::Flags,
     /// Where `ca.crt`, `kubelet.crt` and `kubelet.key` are.
     pub pki: PathBuf,
@@ -38,7 +38,7 @@ pub struct Clients {
     pub flannel: Client,
     pub cluster_dns: Client,
     pub network_policy: Client,
-    /// Absent where no Ingresses are served: whoever serves them reads all secrets, which machines that joined may not.
+    /// `None` if this node serves no Ingresses: that requires reading all secrets, which joined nodes may not do.
     pub ingress: Option<Client>,
 }
 
@@ -88,7 +88,7 @@ pub fn start_beside_server(
     start(components, flags, node, clients)
 }
 
-/// Reports the start as done once the node is Ready, or waits for nothing but a network plugin of the user's.
+/// Reports startup as complete once the node is Ready or only lacks a user-installed network plugin.
 pub fn report_ready(flags: &ServerFlags, mut ready: watch::Receiver<bool>, name: String) {
     let configured = |mut files: std::fs::ReadDir| files.next().is_some();
     if !flags.has(Part::Flannel) && !std::fs::read_dir(CNI_CONF_DIR).is_ok_and(configured) {
@@ -105,7 +105,7 @@ pub fn report_ready(flags: &ServerFlags, mut ready: watch::Receiver<bool>, name:
     });
 }
 
-/// Makes the certificate of the kubelet's server where it is missing or due.
+/// Issues the kubelet's serving certificate if it is missing or due for renewal.
 pub fn kubelet_certificate(pki: &Pki, node_name: &str, node_ips: &[IpAddr]) -> Result<()> {
     let names = [node_name.to_owned()];
     let addresses: Vec<IpAddr> = node_ips.iter().copied().chain([IpAddr::from([127, 0, 0, 1])]).collect();
@@ -120,7 +120,7 @@ pub fn kubelet_certificate(pki: &Pki, node_name: &str, node_ips: &[IpAddr]) -> R
     pki.leaf("kubelet", &subject).map(drop)
 }
 
-/// A runtime of the user's finds flannel's plugins only where it looks for plugins.
+/// Points flannel at the CNI directories that an external runtime searches.
 pub async fn place_for_runtime(config: &mut flannel::Config, endpoint: &str) -> Result<()> {
     let directories = kubelet::cri::Cri::new(endpoint).cni_directories().await;
     let directories = directories.context("find out where the container runtime has its network plugins")?;
@@ -128,7 +128,7 @@ pub async fn place_for_runtime(config: &mut flannel::Config, endpoint: &str) -> 
     Ok(())
 }
 
-/// Starts the components. The returned value becomes true when the API has a status of this run that says that the node is Ready.
+/// Starts the components. The returned value becomes true once this run has reported the node Ready to the API.
 pub fn start(
     components: &mut Supervisor,
     flags: &ServerFlags,
@@ -161,7 +161,7 @@ pub fn start(
     config.tls = Some((node.pki.join("kubelet.crt"), node.pki.join("kubelet.key")));
     node.kubelet.apply(&mut config)?;
     if flags.container_runtime_endpoint.is_none() {
-        // The sandbox's image and those of the user, before the first pod needs them.
+        // Import the sandbox image and the user's images before the first pod needs them.
         let pause = flags.pod_infra_container_image.is_none().then(pause::importer);
         let (data_dir, socket) = (flags.data_dir.clone(), images::socket(flags));
         let (archives, archives_socket) = (data_dir.clone(), socket.clone());

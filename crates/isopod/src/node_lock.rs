@@ -1,4 +1,4 @@
-//! One node for each network namespace: its bridge, tunnel and rules have fixed names, and so has this lock.
+//! A lock that allows one node per network namespace, because its bridge, tunnel and rules have fixed names.
 
 use std::io::ErrorKind;
 use std::os::linux::net::SocketAddrExt;
@@ -10,7 +10,7 @@ const NAME: &str = "isopod/node";
 
 /// Holds the network namespace until it is dropped. None: another process holds it.
 ///
-/// Abstract sockets belong to a network namespace, and go with their process.
+/// Abstract sockets are scoped to a network namespace and are released when their process exits.
 pub fn take() -> Result<Option<UnixListener>> {
     match SocketAddr::from_abstract_name(NAME).and_then(|address| UnixListener::bind_addr(&address)) {
         Ok(lock) => Ok(Some(lock)),

@@ -1,10 +1,10 @@
-//! Standard output that may be closed: `isopod status | head -1` is no reason to fail, nor to leave work half done.
+//! Output that tolerates a closed stdout: `isopod status | head -1` must neither fail nor leave work half done.
 
 use std::io::Write;
 
 pub fn write(text: std::fmt::Arguments<'_>) {
     let mut out = std::io::stdout().lock();
-    // Nobody is left who could read about a failure.
+    // There is no reader left to report a failure to.
     let _ = out.write_fmt(text).and_then(|()| out.flush());
 }
 

@@ -12,7 +12,7 @@ use crate::images;
 /// The name under which the image is imported.
 pub const IMAGE: &str = "isopod.local/pause:1";
 
-/// Gives a kubelet's own runtime the image before the first pod needs it.
+/// Imports the image into a kubelet's managed runtime before the first pod needs it.
 pub fn importer() -> kubelet::RuntimeReady {
     Arc::new(|endpoint: String| {
         Box::pin(async move {

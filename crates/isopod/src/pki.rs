@@ -1,4 +1,4 @@
-//! The cluster's keys and certificates, made once in the data directory: ECDSA P-256 throughout, files 0600.
+//! The cluster's keys and certificates, generated once in the data directory: ECDSA P-256 throughout, files 0600.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -15,9 +15,9 @@ use time::{Duration, OffsetDateTime};
 
 const CA_DAYS: i64 = 3650;
 const LEAF_DAYS: i64 = 365;
-/// Certificates that run out sooner than this are made anew, at start and while the server runs.
+/// Certificates that expire within this many days are renewed, at startup and while the server runs.
 const RENEW_DAYS: i64 = 120;
-/// After the authority was replaced: the new one as the old one vouches for it, for those who trust the old one alone.
+/// After CA rotation: the new CA cross-signed by the old one, for clients that trust only the old one.
 const CROSS_SIGNED_CA: &str = "ca-vouched.crt";
 
 /// A certificate and its key in PEM.
@@ -27,14 +27,14 @@ pub struct Pair {
     pub key: String,
 }
 
-/// Where the files are and what is in them.
+/// The PKI directory and its contents.
 pub struct Pki {
     directory: PathBuf,
     ca: Pair,
     front_proxy_ca: Pair,
 }
 
-/// Whom a leaf certificate names and what it is for.
+/// The subject, SANs and usages of a leaf certificate.
 #[derive(Clone, Debug, Default)]
 pub struct Subject<'a> {
     pub common_name: &'a str,
@@ -42,12 +42,12 @@ pub struct Subject<'a> {
     pub dns_names: &'a [String],
     pub addresses: &'a [IpAddr],
     pub server: bool,
-    /// Of a server that is its peers' client, too.
+    /// For a server that also authenticates as a client to its peers.
     pub peer: bool,
 }
 
 impl Pki {
-    /// Opens `directory`, making the authorities and the service account key when they are missing.
+    /// Opens `directory`, generating the CAs and the service account key if they are missing.
     pub fn open(directory: &Path) -> Result<Pki> {
         make_directory(directory)?;
         let ca = authority(directory, "ca", "isopod-ca")?;
@@ -81,8 +81,8 @@ impl Pki {
         Ok(key.serialize_pem())
     }
 
-    /// The certificate `name`, signed by the cluster's authority; made anew when it is missing, about to run out, or
-    /// lacks a name that is now requested.
+    /// The certificate `name`, signed by the cluster CA. Reissued if it is missing, about to expire, or lacks a
+    /// requested name.
     pub fn leaf(&self, name: &str, subject: &Subject<'_>) -> Result<Pair> {
         self.leaf_of(&self.ca, name, subject)
     }
@@ -92,8 +92,8 @@ impl Pki {
         self.leaf_of(&self.front_proxy_ca, "front-proxy-client", &subject)
     }
 
-    /// Keeps the certificate with which the store of this server and those of others know each other. Their authority is one of its
-    /// own: every node has a certificate of the cluster's, and none may read the store.
+    /// Ensures the store's peer certificate. Peers have a separate CA: every node has a certificate from the cluster
+    /// CA, and no node may read the store.
     pub fn store_peer(&self, name: &str, address: IpAddr) -> Result<()> {
         let ca = authority(&self.directory, "etcd-ca", "isopod-etcd-ca")?;
         let (names, addresses) = ([name.to_owned()], [address]);
@@ -127,7 +127,7 @@ impl Pki {
     }
 }
 
-/// What all servers of a cluster share.
+/// The files that all servers of a cluster share.
 const SHARED: [&str; 9] = [
     "ca.crt",
     "ca.key",
@@ -149,7 +149,7 @@ pub fn shared(directory: &Path) -> BTreeMap<String, String> {
 /// Takes over the shared files of another server.
 pub fn adopt(directory: &Path, files: &BTreeMap<String, String>) -> Result<()> {
     make_directory(directory)?;
-    // The authority last: it says that the others are there.
+    // Write the CA last: its presence marks the set as complete.
     for name in SHARED.into_iter().rev() {
         if let Some(text) = files.get(name) {
             write_private(&directory.join(name), text)?;
@@ -158,8 +158,8 @@ pub fn adopt(directory: &Path, files: &BTreeMap<String, String>) -> Result<()> {
     Ok(())
 }
 
-/// Replaces the authority in `directory`. Certificates of the old one stay valid, and whoever trusts only the old one accepts those
-/// of the new one.
+/// Rotates the CA in `directory`. Certificates from the old CA stay valid, and clients that trust only the old CA
+/// accept certificates from the new one.
 pub fn replace_authority(directory: &Path) -> Result<()> {
     let old = authority(directory, "ca", "isopod-ca")?;
     let issuer = Issuer::from_ca_cert_pem(&old.certificate, KeyPair::from_pem(&old.key)?)?;
@@ -175,7 +175,7 @@ pub fn replace_authority(directory: &Path) -> Result<()> {
     write_private(&directory.join("ca.crt"), &format!("{}{}", own.pem(), old.certificate))
 }
 
-/// A directory for keys, which only its owner can look into.
+/// Creates a key directory that only its owner can access.
 pub fn make_directory(directory: &Path) -> Result<()> {
     let mut builder = std::fs::DirBuilder::new();
     builder.recursive(true).mode(0o700);
@@ -191,7 +191,7 @@ fn sign(ca: &Pair, subject: &Subject<'_>) -> Result<Pair> {
     Ok(Pair { certificate: certificate.pem(), key: key.serialize_pem() })
 }
 
-/// A server certificate that no authority stands behind.
+/// A self-signed serving certificate.
 pub fn self_signed(common_name: &str, dns_names: &[String], addresses: &[IpAddr]) -> Result<Pair> {
     let subject = Subject { common_name, dns_names, addresses, server: true, ..Subject::default() };
     let key = KeyPair::generate()?;
@@ -260,7 +260,7 @@ fn validity(params: &mut CertificateParams, days: i64) {
     params.not_after = now + Duration::days(days);
 }
 
-/// Whether a certificate lasts long enough and names everything requested.
+/// Whether a certificate has enough validity left and covers all requested names.
 fn is_reusable(certificate: &str, subject: &Subject<'_>) -> bool {
     lasts(certificate, subject, Duration::days(RENEW_DAYS))
 }
@@ -294,13 +294,13 @@ pub fn names(certificate: &str, subject: &Subject<'_>) -> bool {
     lasts(certificate, subject, Duration::ZERO)
 }
 
-/// When a certificate is no longer valid.
+/// A certificate's expiry time.
 pub fn expires(certificate: &str) -> Option<jiff::Timestamp> {
     validity_of(certificate).map(|(_, end)| end)
 }
 
-/// How long until a certificate should be renewed; zero when that is now. Nodes that joined together spread out over the
-/// fourth fifth of their certificates' lives.
+/// The time until a certificate should be renewed; zero if it is due. Renewals are spread over 60-80% of the lifetime,
+/// so nodes that joined together do not renew together.
 pub fn renew_in(certificate: &str) -> Option<std::time::Duration> {
     let (begin, end) = validity_of(certificate)?;
     let spread = certificate.bytes().fold(0u32, |sum, b| sum.wrapping_mul(31).wrapping_add(b.into())) % 1000;
@@ -368,7 +368,7 @@ mod tests {
         std::fs::remove_dir_all(&directory).unwrap();
     }
 
-    /// Whether a server's certificate is accepted by whoever trusts `authorities`.
+    /// Whether a serving certificate verifies against `authorities`.
     fn verifies(authorities: &str, chain: &str) -> bool {
         use rustls::pki_types::pem::PemObject;
         use rustls::pki_types::{CertificateDer, ServerName, UnixTime};

@@ -1,4 +1,4 @@
-//! `isopod policy`: what network policies mean for a pod.
+//! `isopod policy`: explains how network policies affect a pod.
 
 use std::path::PathBuf;
 

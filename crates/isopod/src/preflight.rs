@@ -1,4 +1,4 @@
-//! What must be there before a server starts, checked first, with the remedy in the message.
+//! Preflight checks before a server starts. Each error message includes the remedy.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::net::UnixStream;
@@ -12,7 +12,7 @@ use crate::data_dir::{self, Marker};
 use crate::run_dir::Record;
 use crate::settings::{ServerFlags, join};
 
-/// Fails with everything that keeps a server with these flags from starting.
+/// Reports every problem that would prevent a server with these flags from starting.
 pub fn check(flags: &ServerFlags) -> Result<()> {
     let mut problems = Vec::new();
     for check in
@@ -48,7 +48,7 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
     report(problems)
 }
 
-/// What a machine needs to be a node of a cluster whose server is elsewhere.
+/// Checks the requirements of a node that joins a remote server.
 pub fn check_node(flags: &ServerFlags) -> Result<()> {
     let mut problems = Vec::new();
     if let Err(error) = component_flags::check_node(flags) {
@@ -65,7 +65,7 @@ fn report(problems: Vec<String>) -> Result<()> {
     bail!("this machine is not ready for Isopod:\n  - {}", problems.join("\n  - "))
 }
 
-/// Flags that are well formed, but not together.
+/// Checks for flags that are valid individually but conflict.
 fn flags_agree(flags: &ServerFlags) -> Result<()> {
     let name = flags.node_name()?;
     if !is_dns_subdomain(&name) {
@@ -87,7 +87,7 @@ fn flags_agree(flags: &ServerFlags) -> Result<()> {
     Ok(())
 }
 
-/// The rules for ranges and addresses that may be of either IP family or of both.
+/// Validates CIDRs and addresses for single-stack and dual-stack clusters.
 fn ranges_agree(flags: &ServerFlags) -> Result<()> {
     let family = |address: IpAddr| if address.is_ipv4() { "IPv4" } else { "IPv6" };
     let (pods, services) = (&flags.cluster_cidr, &flags.service_cidr);
@@ -123,7 +123,7 @@ fn ranges_agree(flags: &ServerFlags) -> Result<()> {
             );
         }
     }
-    // The service `kubernetes` has one address, and behind it are those that servers advertise.
+    // The `kubernetes` Service has one cluster IP, and its endpoints are the servers' advertise addresses.
     let advertised = flags.advertise_address.map_or_else(|| flags.node_ip(), Ok)?;
     if let Some(service) = first(services).filter(|ip| ip.is_ipv4() != advertised.is_ipv4()) {
         bail!(
@@ -181,7 +181,7 @@ fn previous_cluster_is_gone(flags: &ServerFlags) -> Result<()> {
 }
 
 fn node(flags: &ServerFlags, problems: &mut Vec<String>) {
-    // Some of it works without them, so that a machine that cannot load modules may go on.
+    // Some features work without the modules, so failing to load them is not fatal.
     for missing in [flannel::modules::load_bridge_filter(), flannel::modules::load_overlay()] {
         if let Err(warning) = missing {
             eprintln!("isopod: warning: {warning}");

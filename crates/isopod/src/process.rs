@@ -1,4 +1,4 @@
-//! Processes by their numbers.
+//! Checks and terminates processes by PID.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,7 @@ pub fn alive(pid: i32) -> bool {
     }
 }
 
-/// Asks a process to end, waits, and kills it when it does not. `is_it` says whether the number is still that process's.
+/// Terminates a process gracefully, and kills it after a timeout. `is_it` guards against PID reuse.
 pub async fn end(pid: i32, within: Duration, is_it: impl Fn() -> bool) -> Result<()> {
     let target = Pid::from_raw(pid);
     kill(target, Signal::SIGTERM).with_context(|| format!("end process {pid}"))?;

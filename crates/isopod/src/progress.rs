@@ -1,4 +1,4 @@
-//! How far the start of this server is: for `isopod up` in the run directory, for a service manager over its socket.
+//! Reports startup progress: to `isopod up` through the run directory, and to a service manager over its socket.
 
 use std::fmt::Write;
 use std::os::linux::net::SocketAddrExt;
@@ -15,7 +15,7 @@ use tracing_subscriber::layer::Context;
 
 use crate::run_dir::{Progress, Step};
 
-/// Where the service manager listens, as it said in the environment.
+/// The service manager's notification socket, from the environment.
 static MANAGER: OnceLock<String> = OnceLock::new();
 static START: Mutex<Option<Start>> = Mutex::new(None);
 
@@ -56,12 +56,12 @@ pub fn step(what: String) {
     }
 }
 
-/// The server answers: a service manager may go on.
+/// Notifies the service manager that the server is serving.
 pub fn answers() {
     notify("READY=1");
 }
 
-/// All that was to start has started.
+/// Reports that all components have started.
 pub fn ready() {
     if let Some(mut start) = START.lock().take() {
         start.progress.ready = true;
@@ -88,12 +88,12 @@ fn notify(message: &str) {
     }
 }
 
-/// Keeps the latest event of a start for `isopod up`; to be filtered to warnings.
+/// Records the latest log event during startup for `isopod up`. Use it with a filter for warnings.
 pub struct Warnings;
 
 impl<S: Subscriber> Layer<S> for Warnings {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        // Tried, for a warning must never wait for the writing of another.
+        // Only try the lock: a warning must never block while another is written.
         if let Some(mut start) = START.try_lock()
             && let Some(start) = start.as_mut()
         {

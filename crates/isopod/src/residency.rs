@@ -1,7 +1,7 @@
-//! Gives back memory that only a start or a burst of work has needed: pages of code, and what the allocator keeps of the heap.
+//! Releases memory that only startup or a burst of work needed: code pages and the allocator's cached heap.
 //!
-//! The kernel maps a program's code as it runs and takes it away only when memory is short; what a start runs once would stay resident
-//! for weeks. Code is the file's own bytes, so that giving it back costs no more than a minor fault when it is next run.
+//! The kernel pages code in on demand and reclaims it only under memory pressure, so startup code would stay resident
+//! for weeks. Code pages are file-backed: releasing one costs at most a minor fault when it next runs.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,15 +12,15 @@ use nix::sys::time::TimeValLike;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// How often this looks whether the process has become idle. The first look is at the end of a start.
+/// How often to check whether the process is idle. The first check is at the end of startup.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const FIRST_CHECK_DELAY: Duration = Duration::from_secs(5);
-/// An idle process runs for less than this between two looks: half a percent of a core.
+/// The CPU time between two checks below which the process is idle: half a percent of a core.
 const IDLE_CPU_MAX: Duration = Duration::from_millis(50);
-/// Nor is there anything to give back before it has run for this long since the last time.
+/// The minimum CPU time since the last release for another to be worthwhile.
 const WORK_MIN: Duration = Duration::from_millis(30);
 
-/// Gives memory back whenever the process has become idle, until `shutdown`.
+/// Releases memory whenever the process becomes idle, until `shutdown`.
 pub async fn release_when_idle(shutdown: CancellationToken) {
     let Some(code) = code() else { return };
     let (mut cpu_at_last_check, mut released_at) = (cpu_time(), Duration::ZERO);
@@ -37,7 +37,7 @@ pub async fn release_when_idle(shutdown: CancellationToken) {
     }
 }
 
-/// Gives memory back each time `freed` reports much of it, until `shutdown`.
+/// Releases memory whenever `freed` signals a large deallocation, until `shutdown`.
 pub async fn release_freed(freed: Arc<Notify>, shutdown: CancellationToken) {
     while shutdown.run_until_cancelled(freed.notified()).await.is_some() {
         give_back_heap();
@@ -56,7 +56,7 @@ fn code() -> Option<Range<usize>> {
     code_around(code_around as *const () as usize, &maps)
 }
 
-/// The mapping that holds `address`, if it is code that nobody can have written to (proc_pid_maps(5)).
+/// The mapping that contains `address`, if it is read-only code (proc_pid_maps(5)).
 fn code_around(address: usize, maps: &str) -> Option<Range<usize>> {
     maps.lines().find_map(|line| {
         let mut fields = line.split_whitespace();
@@ -77,7 +77,7 @@ fn release_memory(code: &Range<usize>) {
     // SAFETY: the range is a private mapping of a file, and never was writable: the same bytes come back when they are next touched.
     let outcome = unsafe { libc::madvise(code.start as *mut libc::c_void, code.len(), libc::MADV_DONTNEED) };
     if outcome != 0 {
-        tracing::debug!(error = %std::io::Error::last_os_error(), "code was not given back");
+        tracing::debug!(error = %std::io::Error::last_os_error(), "failed to release code pages");
     }
 }
 

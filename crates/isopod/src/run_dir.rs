@@ -1,5 +1,5 @@
-//! The run directory: which server runs, how far its start is, and what it made on this machine. `up`, `down`, `status` and the
-//! others act on these records and on nothing else.
+//! The run directory records the running server, its startup progress, and what it created on this machine. `up`,
+//! `down`, `status` and the other commands rely only on these records.
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -18,12 +18,12 @@ const PROGRESS: &str = "progress.json";
 /// Everything a server or a node writes into its run directory. `down --purge` deletes these and no other entries.
 pub const ENTRIES: &[&str] = &[LOCK, PID, RECORD, PROGRESS, "containerd", "flannel"];
 
-/// What a server made on this machine, written before it makes it.
+/// The resources that a server creates on this machine, recorded before they are created.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Record {
     pub data_dir: PathBuf,
-    /// The kubeconfig that leads to the cluster.
+    /// The cluster's kubeconfig.
     pub kubeconfig: PathBuf,
     /// The service that the server runs as, and logs to.
     pub unit: Option<String>,
@@ -42,7 +42,7 @@ pub struct NodeRecord {
     pub enabled_forwarding: Vec<String>,
 }
 
-/// How far a start is.
+/// Startup progress.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Progress {
@@ -59,7 +59,7 @@ pub struct Step {
     pub what: String,
 }
 
-/// The right to use a run directory. The kernel gives it back when the process ends, however it ends.
+/// An exclusive lock on a run directory. The kernel releases it when the process exits, even after a crash.
 ///
 /// A process must not open the lock's file a second time: closing any of its handles would free the lock.
 pub struct Lock {
@@ -114,7 +114,7 @@ fn holder(run_dir: &Path) -> Option<i32> {
 /// The Isopod server that runs with this run directory. Never to be called in a server.
 pub fn server(run_dir: &Path) -> Option<i32> {
     holder(run_dir).or_else(|| {
-        // Releases before the lock left only a pid file, and its number may be another process's by now.
+        // Releases without the lock left only a PID file, and the PID may have been reused.
         let pid = std::fs::read_to_string(run_dir.join(PID)).ok()?.trim().parse().ok()?;
         let process = Path::new("/proc").join(i32::to_string(&pid));
         let exe = std::fs::read_link(process.join("exe")).ok()?;
@@ -168,7 +168,7 @@ impl Record {
         write(&run_dir.join(RECORD), &serde_json::to_vec_pretty(self)?)
     }
 
-    /// Once nothing of what it names is left.
+    /// Removes the record. Call it only after everything it lists has been cleaned up.
     pub fn remove(run_dir: &Path) {
         let _ = std::fs::remove_file(run_dir.join(RECORD));
     }

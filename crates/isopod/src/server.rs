@@ -35,7 +35,7 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues) -> Result<()> {
     if flags.nodes.is_some() {
         bail!("--nodes makes machines, which only isopod up does");
     }
-    // First of all: until then everything here may be another server's.
+    // Must come first: until the lock is held, the directories may belong to another server.
     let _lock = Lock::take(&flags.run_dir)?;
     preflight::check(flags)?;
     let _node_lock = match flags.disable_agent {
@@ -49,7 +49,7 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues) -> Result<()> {
         return servers::reset(flags).await;
     }
     let joins = servers::join::is_due(flags)?;
-    // What is fixed in the cluster to join is not known yet.
+    // The immutable settings of the cluster to join are not known yet.
     data_dir::claim(&flags.data_dir, &if joins { BTreeMap::new() } else { flags.fixed()? })?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
@@ -86,9 +86,9 @@ async fn join(flags: &ServerFlags, started: Instant, stop: impl Future<Output = 
     serve(&flags, flag_values, initial, started, stop).await
 }
 
-/// What this server is about to make on the machine.
+/// Builds the record of what this server is about to create on the machine.
 pub fn record(flags: &ServerFlags) -> Result<Record> {
-    // A node that runs on after its server turned them on before.
+    // An earlier server may have enabled them for a node that is still running.
     let earlier = Record::read(&flags.run_dir).ok().flatten().and_then(|record| record.node);
     let node = NodeRecord {
         enabled_forwarding: earlier.map_or_else(forwarding::disabled, |node| node.enabled_forwarding),
@@ -113,7 +113,7 @@ async fn serve(
     stop: impl Future<Output = ()>,
 ) -> Result<()> {
     tokio::pin!(stop);
-    // Whatever directory the user was in may be unmounted.
+    // Leave the user's working directory, so that it can be unmounted.
     std::env::set_current_dir("/")?;
     let node_ips = flags.node_ips()?;
     let node_ip = node_ips[0];
@@ -147,7 +147,7 @@ async fn serve(
     let mut apiserver = tokio::spawn(prepared.run(apiserver_shutdown.clone()));
     write_kubeconfig(flags, &pki)?;
     tokio::select! {
-        // Without enough servers this may take long.
+        // This may block for long without a quorum.
         () = &mut stop => {
             apiserver_shutdown.cancel();
             let _ = apiserver.await;
@@ -233,7 +233,7 @@ async fn serve(
     Ok(())
 }
 
-/// What the API server shows to others.
+/// The certificates that the API server presents.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Certificates {
     pub serving: Pair,
@@ -242,7 +242,7 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Those of the data directory; what is missing or due is made anew.
+    /// Loads them from the data directory, reissuing those that are missing or due.
     pub fn open(flags: &ServerFlags, pki: &Pki, node_ips: &[IpAddr]) -> Result<Certificates> {
         let mut names: Vec<String> =
             ["localhost", "kubernetes", "kubernetes.default", "kubernetes.default.svc"]
@@ -370,23 +370,23 @@ pub fn service_account_clients(local: &Local) -> impl Fn(&str) -> Client + Send 
     }
 }
 
-/// What one server at a time does for the whole cluster, beside controllers and scheduler.
+/// Cluster-wide tasks that run on one server at a time, other than controllers and scheduler.
 #[derive(Clone)]
 struct ForCluster {
     flags: ServerFlags,
     flag_values: FlagValues,
     ca: String,
     local: Local,
-    /// Where others reach this server.
+    /// This server's advertise address.
     advertised: IpAddr,
 }
 
-/// The lease that says which server does it.
+/// The lease that elects the server to run them.
 const LEASE: &str = "isopod";
 
 impl ForCluster {
-    /// Does it here where there are no other servers, else while this one holds the lease. Returns whether the file with the
-    /// token for nodes is written.
+    /// Runs the tasks: always on a single server, otherwise while holding the lease. The result indicates whether the
+    /// node token file has been written.
     fn start(self, components: &mut Supervisor) -> Result<watch::Receiver<bool>> {
         let admin = component(&self.local, "system:isopod", &[SYSTEM_MASTERS], "isopod");
         let (client, data_dir, ca) = (admin.clone(), self.flags.data_dir.clone(), self.ca.clone());
@@ -430,7 +430,7 @@ impl ForCluster {
             &service_account_clients(&self.local),
             admin.clone(),
         );
-        // Lets other machines join: says how, and decides on the certificates of their nodes.
+        // Supports joining: publishes cluster-info and approves node CSRs.
         let (client, this) = (admin.clone(), self.clone());
         components.keep_running("cluster-info", move |shutdown| {
             let (client, this) = (client.clone(), this.clone());
@@ -449,9 +449,9 @@ impl ForCluster {
     }
 }
 
-/// How a part that must run once is given to one server; none where there is no other.
+/// The leader election for a singleton component; `None` with a single server.
 fn election(flags: &ServerFlags, lease: &str) -> Result<Option<LeaderElection>> {
-    // A server that was restarted is the one that held the lease.
+    // A restarted server keeps its identity, and with it the lease.
     let identity = flags.node_name()?;
     Ok(flags.may_have_others().then(|| LeaderElection::new("kube-system", lease, identity)))
 }
@@ -478,7 +478,7 @@ fn start_control_plane(
             }
         });
     }
-    // Health and metrics, for this machine and whoever has a certificate of the cluster.
+    // Health and metrics, for this machine and clients with a cluster certificate.
     let serving =
         ["--bind-address=127.0.0.1".to_owned(), format!("--client-ca-file={}", pki.path("ca.crt").display())];
     let mut defaults = vec![

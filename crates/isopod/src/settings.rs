@@ -1,4 +1,4 @@
-//! The flags of `isopod server` and `isopod up`, and what follows from them.
+//! The flags of `isopod server` and `isopod up`, and the settings derived from them.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -205,12 +205,12 @@ impl ServerFlags {
         Ok(name.to_string_lossy().to_lowercase())
     }
 
-    /// The address by which the cluster knows this node first.
+    /// The primary node IP.
     pub fn node_ip(&self) -> Result<IpAddr> {
         self.node_ips()?.first().copied().context("this node has no address")
     }
 
-    /// All addresses of this node: of the pod network's families those that the machine has, unless they are given.
+    /// All node IPs: those configured, or else the machine's addresses in the pod network's IP families.
     pub fn node_ips(&self) -> Result<Vec<IpAddr>> {
         if !self.node_ip.is_empty() {
             return Ok(self.node_ip.clone());
@@ -242,7 +242,7 @@ impl ServerFlags {
         self.data_dir.join("pki")
     }
 
-    /// What cannot change once the cluster exists, by the flags' names.
+    /// The flags that are immutable once the cluster exists, by name.
     pub fn fixed(&self) -> Result<BTreeMap<String, String>> {
         let flags = [
             ("cluster-cidr", join(&self.cluster_cidr)),
@@ -253,12 +253,12 @@ impl ServerFlags {
         Ok(flags.map(|(name, value)| (name.to_owned(), value)).into())
     }
 
-    /// Whether the state is kept by the cluster's servers together.
+    /// Whether the store is replicated across the cluster's servers.
     pub fn is_replicated(&self) -> bool {
         self.datastore_endpoint.is_empty() && (self.cluster_init || self.server.is_some())
     }
 
-    /// Whether other servers may work for the same cluster.
+    /// Whether the cluster may have other servers.
     pub fn may_have_others(&self) -> bool {
         self.is_replicated() || !self.datastore_endpoint.is_empty()
     }
@@ -267,7 +267,7 @@ impl ServerFlags {
         self.data_dir.join("isopod.log")
     }
 
-    /// What flannel is to do on this node.
+    /// Flannel's configuration for this node.
     pub fn flannel_config(&self) -> Result<flannel::Config> {
         let mut config = flannel::Config::of(self.node_name()?, self.cluster_cidr.clone());
         config.backend = match self.flannel_backend.as_str() {
@@ -280,7 +280,7 @@ impl ServerFlags {
             "none" => bail!("--flannel-backend none: use --disable flannel for another network plugin"),
             other => bail!("--flannel-backend {other}: choose vxlan, host-gw or wireguard"),
         };
-        // A node's address names the network in which the others find it.
+        // The node IP selects the network over which other nodes reach it.
         config.iface = self.node_ip.first().map(|address| address.to_string());
         place_flannel(&mut config, &self.data_dir, &self.run_dir);
         Ok(config)
@@ -296,12 +296,12 @@ impl ServerFlags {
     }
 }
 
-/// The values of a flag that takes several, as it takes them.
+/// Formats the values of a multi-valued flag.
 pub fn join<T: ToString>(values: &[T]) -> String {
     values.iter().map(T::to_string).collect::<Vec<_>>().join(",")
 }
 
-/// Where an API server is reached.
+/// The URL of an API server.
 pub fn url(host: IpAddr, port: u16) -> String {
     format!("https://{}", std::net::SocketAddr::new(host, port))
 }
@@ -313,14 +313,15 @@ fn place_flannel(config: &mut flannel::Config, data_dir: &Path, run_dir: &Path) 
     config.subnet_env = run_dir.join("flannel/subnet.env");
 }
 
-/// Flannel's configuration as far as its removal needs it.
+/// The part of flannel's configuration that cleanup needs.
 pub fn flannel_files(node: &str, data_dir: &Path, run_dir: &Path) -> flannel::Config {
     let mut config = flannel::Config::of(node, vec![]);
     place_flannel(&mut config, data_dir, run_dir);
     config
 }
 
-/// A file's mode in octal digits. YAML makes 420 of an unquoted 0644: a number that would forbid the owner to write is decimal.
+/// Parses an octal file mode. YAML turns an unquoted 0644 into 420, so a number that would deny the owner write access
+/// is read as decimal.
 fn file_mode(text: &str) -> Result<u32, String> {
     let usable = |mode: &u32| mode & !0o666 == 0 && mode & 0o600 == 0o600;
     let octal = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok().filter(usable);

@@ -1,4 +1,4 @@
-//! `isopod status`: what runs, by the records of the run directory and by the API.
+//! `isopod status`: reports what is running, from the run directory and the API.
 
 use anyhow::{Context, Result, anyhow};
 use k8s_openapi::api::core::v1::{Node, Pod};
@@ -68,7 +68,7 @@ pub async fn run(flags: &ServerFlags) -> Result<()> {
     let pods = kube::Api::<Pod>::all(client);
     let pods = match (pods.list(&ListParams::default()).await, record.as_ref().and_then(|r| r.node.as_ref()))
     {
-        // A worker's own user may look at the pods of its node only.
+        // A worker's identity may only read the pods on its own node.
         (Err(kube::Error::Api(status)), Some(node)) if status.code == 403 => {
             pods.list(&ListParams::default().fields(&format!("spec.nodeName={}", node.name))).await?
         }
@@ -84,7 +84,7 @@ pub async fn run(flags: &ServerFlags) -> Result<()> {
     Ok(())
 }
 
-/// Where others reach the API server, if the kubeconfig knows only the way within this machine.
+/// The API server's external address, if the kubeconfig has only a local one.
 async fn address(client: &kube::Client, server: String) -> String {
     if !["//127.", "//localhost", "//[::1]"].iter().any(|local| server.contains(local)) {
         return server;

@@ -1,4 +1,4 @@
-//! The store of a server: an engine in this process, alone or one of several servers' members, or a datastore of others.
+//! A server's store: an embedded engine, standalone or replicated, or an external datastore.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use crate::pki::Pki;
 use crate::settings::ServerFlags;
 use crate::{apiserver, progress, servers};
 
-/// How long the store may take to end.
+/// The timeout for closing the store.
 const CLOSED_WITHIN: Duration = Duration::from_secs(2);
 
 pub struct Opened {
     pub store: Arc<dyn Store>,
-    /// Of a store that several servers replicate.
+    /// Set if the store is replicated.
     pub member: Option<Arc<Member>>,
-    /// The store itself, where it is in this process.
+    /// Set if the store is embedded.
     pub engine: Option<Engine>,
-    /// What the store does by itself.
+    /// The store's background tasks.
     work: TaskTracker,
     shutdown: CancellationToken,
 }
@@ -86,7 +86,7 @@ impl Opened {
         }
     }
 
-    /// Ends the store; another server takes the lead first.
+    /// Closes the store, after transferring leadership to another server.
     pub async fn close(self) {
         let Opened { store, member, engine, work, shutdown } = self;
         drop((store, member, engine));

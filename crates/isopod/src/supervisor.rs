@@ -1,4 +1,4 @@
-//! Owns every component: starts them, starts them again when they fail, ends them in order.
+//! Owns every component: starts them, restarts them on failure, and stops them in order.
 
 use std::future::Future;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 const BACKOFF_FIRST: Duration = Duration::from_millis(500);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
-/// A component that ran this long is taken to have been well.
+/// A component that ran this long is considered to have been healthy.
 const HEALTHY_AFTER: Duration = Duration::from_secs(60);
 const STOP_WITHIN: Duration = Duration::from_secs(20);
 
@@ -21,12 +21,12 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// One whose components also end with `shutdown`.
+    /// A supervisor whose components also stop on `shutdown`.
     pub fn within(shutdown: &CancellationToken) -> Supervisor {
         Supervisor { tasks: JoinSet::new(), shutdown: shutdown.child_token() }
     }
 
-    /// Runs `component` until the supervisor stops; when it fails it is started again after a while.
+    /// Runs `component` until the supervisor stops, restarting it after a delay when it fails.
     pub fn keep_running<F>(
         &mut self,
         name: &'static str,
@@ -47,11 +47,11 @@ impl Supervisor {
                     break;
                 }
                 match outcome {
-                    Ok(Ok(())) => tracing::error!(component = name, "stopped by itself; starting it again"),
+                    Ok(Ok(())) => tracing::error!(component = name, "exited unexpectedly; restarting"),
                     Ok(Err(error)) => {
-                        tracing::error!(component = name, "failed: {error:#}; starting it again");
+                        tracing::error!(component = name, "failed: {error:#}; restarting");
                     }
-                    Err(panic) => tracing::error!(component = name, "crashed: {panic}; starting it again"),
+                    Err(panic) => tracing::error!(component = name, "crashed: {panic}; restarting"),
                 }
                 if started.elapsed() > HEALTHY_AFTER {
                     backoff = BACKOFF_FIRST;

@@ -66,7 +66,7 @@ pub enum Command {
     },
 }
 
-/// A duration as Go and people write it.
+/// Parses a Go-style duration; days are also accepted.
 fn lifetime(text: &str) -> Result<Duration, String> {
     let wrong = || format!("{text:?}: expected a duration such as 30m, 24h, 1h30m or 7d");
     if text == "0" {
@@ -86,7 +86,7 @@ fn lifetime(text: &str) -> Result<Duration, String> {
         seconds = number.checked_mul(unit).and_then(|n| n.checked_add(seconds)).ok_or_else(wrong)?;
         rest = &rest[digits + 1..];
     }
-    // A date that far ahead cannot be written.
+    // An expiry that far ahead cannot be represented.
     if text.is_empty() || seconds > 1000 * 365 * 24 * 3600 {
         Err(wrong())
     } else {
@@ -131,7 +131,7 @@ pub async fn run(flags: &Flags, command: Command) -> Result<()> {
     }
 }
 
-/// Where other machines reach the cluster, and its authority.
+/// The cluster's external URL and its CA.
 async fn reach(client: &kube::Client) -> Result<(String, String)> {
     use base64::Engine as _;
     let info: ConfigMap = Api::namespaced(client.clone(), "kube-public").get("cluster-info").await?;
@@ -247,8 +247,8 @@ pub fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("token")
 }
 
-/// Keeps the server's own token, which does not expire, in its file. One that was deleted from the cluster is replaced: whoever did
-/// that does not want it back.
+/// Maintains the server's own non-expiring token and its file. A token deleted from the cluster counts as revoked and
+/// is replaced with a new one.
 pub async fn keep_own(client: &kube::Client, data_dir: &Path, ca: &str) -> Result<()> {
     let path = file(data_dir);
     let stored = std::fs::read_to_string(&path).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! `isopod kubectl`, `ctr`, `crictl` and `logs`: installed programs, aimed at this cluster.
+//! `isopod kubectl`, `ctr`, `crictl` and `logs`: run installed programs, configured for this cluster.
 
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -18,13 +18,13 @@ fn program(name: &str, package: &str) -> Result<Command> {
     }
 }
 
-/// Takes the place of this process.
+/// Replaces this process with the program.
 fn run(mut command: Command) -> Result<()> {
     let name = command.get_program().to_string_lossy().into_owned();
     Err(command.exec()).with_context(|| format!("run {name}"))
 }
 
-/// The kubeconfig that leads to the cluster: the one its server recorded, or that of the flags.
+/// The cluster's kubeconfig: the one its server recorded, or the one from the flags.
 pub fn kubeconfig(place: &Place) -> PathBuf {
     let recorded = Record::read(&place.run_dir).ok().flatten().map(|record| record.kubeconfig);
     recorded.filter(|path| path.exists()).unwrap_or_else(|| place.write_kubeconfig.clone())
@@ -45,7 +45,7 @@ pub fn kubectl(tool: &Tool) -> Result<()> {
         Ok(_) => {
             command.env("KUBECONFIG", kubeconfig);
         }
-        // Somebody who may not read it may have a kubeconfig of their own.
+        // A user without read access may have their own kubeconfig.
         Err(_) if std::env::var_os("KUBECONFIG").is_some() => {}
         Err(error) => {
             return Err(error).with_context(|| {
@@ -99,7 +99,7 @@ pub fn logs(place: &Place, follow: bool, tail: Option<u64>) -> Result<()> {
     let mut command = program("tail", "coreutils")?;
     command.arg(tail.map_or("--lines=+1".into(), |lines| format!("--lines={lines}")));
     if follow {
-        // By name: the log is set aside when it grows.
+        // Follow by name, because the log is rotated.
         command.arg("-F");
     }
     command.arg("--").arg(file);

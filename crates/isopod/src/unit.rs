@@ -13,7 +13,7 @@ use crate::settings::{DATA_DIR, RUN_DIR, ServerFlags};
 
 pub const SERVER: &str = "isopod.service";
 const AGENT: &str = "isopod-agent.service";
-/// Flags that `isopod up` was given, where the unit finds them at every later start.
+/// Stores the flags passed to `isopod up` for later starts of the unit.
 const FLAGS: &str = "/etc/isopod/config.yaml.d/up.yaml";
 
 /// The service that a process belongs to, by its control group.
@@ -65,12 +65,12 @@ pub async fn serves(flags: &ServerFlags) -> bool {
         .is_some_and(|program| this.is_some_and(|this| program.canonicalize().is_ok_and(|p| p == this)))
 }
 
-/// Of a value such as `{ path=/usr/bin/isopod ; argv[]=/usr/bin/isopod server ; … }`.
+/// Extracts the program from a value such as `{ path=/usr/bin/isopod ; argv[]=/usr/bin/isopod server ; … }`.
 fn program(command: &str) -> Option<PathBuf> {
     Some(command.split_once("path=")?.1.split(" ;").next()?.into())
 }
 
-/// Starts the unit, at every boot too. `given` are the flags of the user; they are kept for the unit. Returns the server's process.
+/// Enables and starts the unit, persisting the user's flags `given`. Returns the server's PID.
 pub async fn start(given: &BTreeMap<String, Vec<String>>) -> Result<i32> {
     keep_flags(Path::new(FLAGS), given)?;
     systemctl(&["daemon-reload"]).await?;
@@ -120,7 +120,8 @@ pub async fn log_tail() -> String {
     output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
 }
 
-/// Stops the units that run or would start a server with this run directory, now and at boot. A process alone would come back.
+/// Stops and disables the units that run a server with this run directory. If only the process were killed, systemd
+/// would restart it.
 pub async fn stop(run_dir: &Path, server: Option<i32>) -> Result<()> {
     if !systemd_runs() {
         return Ok(());
@@ -132,7 +133,7 @@ pub async fn stop(run_dir: &Path, server: Option<i32>) -> Result<()> {
         units.push(unit);
     }
     if run_dir == Path::new(RUN_DIR) {
-        // One that waits to be started again has no process.
+        // A unit that is waiting to restart has no process.
         units.extend([SERVER, AGENT].map(str::to_owned));
     }
     units.sort();

@@ -18,11 +18,11 @@ use crate::settings::{Part, ServerFlags};
 use crate::{local_cluster, process, status, unit};
 
 const READY_WITHIN: Duration = Duration::from_secs(120);
-/// A start that takes longer than this has a reason, which the latest warning may say.
+/// When startup takes longer than this, the latest warning may explain why.
 const QUIET: Duration = Duration::from_secs(3);
 
-/// Starts `isopod server` with `arguments`, the words behind `up`: the installed unit where there is one, else a process in the
-/// background. `given` are the same flags by their names.
+/// Starts `isopod server` with `arguments`, those after `up`: as the installed unit if there is one, otherwise as a
+/// background process. `given` holds the same flags by name.
 pub async fn run(
     flags: &ServerFlags,
     given: &BTreeMap<String, Vec<String>>,
@@ -83,12 +83,12 @@ enum Log {
     File(u64),
 }
 
-/// Prints how far the start of the server `pid` is until it is done.
+/// Prints the startup progress of the server `pid` until startup completes.
 async fn follow(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
     let began = Instant::now();
     let (mut steps, mut shown, mut quiet_since) = (0, None, began);
     loop {
-        // Looked at first: what a server wrote before it ended counts.
+        // Checked first, so that progress written just before the server exited is not missed.
         let alive = process::alive(pid);
         let progress =
             Progress::read(&flags.run_dir).filter(|progress| progress.pid == pid).unwrap_or_default();
@@ -127,7 +127,7 @@ async fn follow(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
     }
 }
 
-/// Waits until the API of a server that was there before says that the node is Ready.
+/// Waits until an already running server reports the node as Ready.
 async fn answers(flags: &ServerFlags, pid: i32) -> Result<()> {
     let deadline = Instant::now() + READY_WITHIN;
     loop {

@@ -1,5 +1,4 @@
-//! What a running server sees to now and then: its certificates, and whether the machine still has the address and the name that the
-//! cluster knows.
+//! Periodic server maintenance: renews certificates and detects changes of the machine's address or host name.
 
 use std::net::IpAddr;
 use std::time::Duration;

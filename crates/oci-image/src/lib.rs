@@ -1,5 +1,5 @@
-//! Makes container images without a registry or a daemon: a root file system in one layer, written as the archive
-//! that `docker save` writes and containerd imports.
+//! Builds container images without a registry or a daemon: a single-layer root file system, in the `docker save`
+//! archive format that containerd imports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -37,7 +37,7 @@ struct Entry {
     content: Content,
 }
 
-/// An image being put together. Paths inside are absolute; parents are made as needed.
+/// An image builder. Paths are absolute; parent directories are created as needed.
 #[derive(Clone, Debug, Default)]
 pub struct Image {
     pub config: RunConfig,

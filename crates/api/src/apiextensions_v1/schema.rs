@@ -1,4 +1,4 @@
-//! Whether the schema of a custom resource is structural (KEP-1693) and says nothing that is not supported.
+//! Validates that a CRD schema is structural (KEP-1693) and uses only supported features.
 
 use apimachinery::field_path::Path as FieldPath;
 use apimachinery::schema::Schema;
@@ -12,7 +12,7 @@ use crate::path::Path;
 use crate::strategy::Errors;
 use crate::value::Read;
 
-/// Schemas within schemas; what is deeper is not looked at.
+/// The maximum nesting depth that is validated.
 const DEPTH_MAX: usize = 100;
 const LIST_TYPE: &str = "x-kubernetes-list-type";
 const LIST_KEYS: &str = "x-kubernetes-list-map-keys";
@@ -22,7 +22,7 @@ const KEEPS_UNKNOWN: &str = "x-kubernetes-preserve-unknown-fields";
 const EMBEDDED: &str = "x-kubernetes-embedded-resource";
 const RULES: &str = "x-kubernetes-validations";
 
-/// `stored` says that the definition has this very schema already: its expressions are not looked at again.
+/// `stored` means that the CRD already has this exact schema, so its expressions are not revalidated.
 pub fn check(errors: &mut Errors, schema: &Value, path: &Path<'_>, with_status: bool, stored: bool) {
     let before = errors.len();
     let kind = schema.text("type");
@@ -61,7 +61,7 @@ pub fn check(errors: &mut Errors, schema: &Value, path: &Path<'_>, with_status: 
     }
 }
 
-/// Whether a schema or one within it is such.
+/// The error for root fields that are not allowed with the status subresource.
 const ROOT_WITH_STATUS: &str = "only [Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum \
     MaxLength MinLength Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example \
     XPreserveUnknownFields XValidations] fields are allowed at the root of the schema if the status subresource is enabled";
@@ -102,14 +102,14 @@ fn only_for_status(schema: &Value) -> bool {
     members.filter(|(_, value)| !empty(value)).any(|(name, _)| !ALLOWED.contains(&name.as_str()))
 }
 
-/// Formats that nothing is known of, in all schemas of a definition.
+/// The unknown formats in all schemas of a CRD.
 pub fn unknown_formats(definition: &Value) -> Vec<String> {
     let mut found = vec![];
     let mut all: Vec<&Value> = vec![];
     for version in definition.list("spec.versions") {
         all.push(version.at("schema.openAPIV3Schema"));
     }
-    // In the order in which a schema is walked: itself, then what it holds.
+    // Pre-order: the schema itself, then its children.
     while let Some(schema) = all.pop() {
         if !schema.is_object() {
             continue;
@@ -137,7 +137,8 @@ fn is_known_format(kind: &str, format: &str) -> bool {
     }
 }
 
-/// Why upstream cannot read a schema, or one within it, as a structural one; other errors usually say the same.
+/// Why upstream cannot convert a schema, or a nested one, to a structural schema. Other errors usually report the same
+/// problem.
 fn unreadable(schema: &Value, depth: usize) -> Option<String> {
     if depth > DEPTH_MAX || !schema.is_object() {
         return None;
@@ -167,7 +168,7 @@ fn unreadable(schema: &Value, depth: usize) -> Option<String> {
         .or_else(|| ["allOf", "anyOf", "oneOf"].iter().flat_map(|name| schema.list(name)).find_map(inner))
 }
 
-/// The fields of a schema that are not supported, and what is said of them.
+/// The unsupported fields of a schema, with their error messages.
 fn unsupported(schema: &Value) -> Vec<(&'static str, &'static str)> {
     let filled = |name: &str| !schema.text(name).is_empty();
     let mut found = vec![];
@@ -209,7 +210,7 @@ fn is_any_type(schema: &Value) -> bool {
     schema.flag(INT_OR_STRING) || schema.flag(KEEPS_UNKNOWN)
 }
 
-/// Every field says what it is: that makes pruning, defaulting and merging well defined.
+/// Every field must have a type, which makes pruning, defaulting and merging well defined.
 fn structural(errors: &mut Errors, schema: &Value, level: Level, path: &Path<'_>, depth: usize) {
     if depth > DEPTH_MAX {
         errors.invalid(path, Value::Null, "schema is nested too deep");
@@ -291,7 +292,7 @@ fn structural(errors: &mut Errors, schema: &Value, level: Level, path: &Path<'_>
     }
 }
 
-/// Whether the schema of the metadata says of nothing but the names what they are.
+/// Whether the metadata schema specifies only the name fields.
 fn is_plain_metadata(metadata: &Value) -> bool {
     let Some(members) = metadata.as_object() else { return true };
     members.iter().all(|(name, value)| match name.as_str() {
@@ -303,8 +304,8 @@ fn is_plain_metadata(metadata: &Value) -> bool {
     })
 }
 
-/// Conditions on values: within them, nothing may be said about the structure. `int_or_string` says which two of the
-/// usual forms of a number or text are there, which may.
+/// Value validations must not specify structure. `int_or_string` tells which of the two standard int-or-string patterns
+/// are present; those are exempt.
 fn value_checks(
     errors: &mut Errors,
     schema: &Value,
@@ -332,8 +333,8 @@ fn value_checks(
     }
 }
 
-/// Conditions on fields are on fields that the schema has: `clause` is the schema itself or one within its conditions, at `clause_path`,
-/// and `schema`, at `path`, describes the same values.
+/// Value validations may only refer to declared fields. `clause`, at `clause_path`, is the schema itself or one nested
+/// in its value validations; `schema`, at `path`, describes the same values.
 fn counterparts(
     errors: &mut Errors,
     clause: &Value,
@@ -414,7 +415,7 @@ fn nested(errors: &mut Errors, schema: &Value, any_of: bool, path: &Path<'_>, de
     }
 }
 
-/// Defaults are values that objects may have. `in_metadata` is true within the kind, version and metadata of a resource.
+/// Defaults must be valid values. `in_metadata` is true within a resource's kind, version and metadata.
 fn defaults(errors: &mut Errors, schema: &Value, path: &Path<'_>, in_metadata: bool, depth: usize) {
     if depth > DEPTH_MAX || !schema.is_object() {
         return;
@@ -449,7 +450,7 @@ fn defaults(errors: &mut Errors, schema: &Value, path: &Path<'_>, in_metadata: b
         if found.is_empty()
             && let Some(rules) = Rules::within(schema)
         {
-            // As a value that stays, then as one that is new.
+            // Validate it as an unchanged value, then as a new one.
             found = rules.validate(default, Some(default)).errors;
             if found.is_empty() {
                 found = rules.validate(default, None).errors;
@@ -471,7 +472,7 @@ fn defaults(errors: &mut Errors, schema: &Value, path: &Path<'_>, in_metadata: b
 struct Place {
     root: bool,
     in_metadata: bool,
-    /// Why nothing may have a default here.
+    /// The reason why defaults are forbidden here.
     defaults_forbidden: Option<String>,
 }
 
@@ -558,7 +559,7 @@ fn supported(errors: &mut Errors, schema: &Value, place: &Place, path: &Path<'_>
     }
 }
 
-/// What is said about how lists are merged.
+/// Validates the extensions that control list merging.
 fn list_type(errors: &mut Errors, schema: &Value, path: &Path<'_>) {
     let list_type = schema.text(LIST_TYPE);
     let items = schema.at("items");

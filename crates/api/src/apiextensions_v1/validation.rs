@@ -1,4 +1,4 @@
-//! Whether the definition of a custom resource makes sense.
+//! Validation of CustomResourceDefinitions.
 
 use serde_json::Value;
 
@@ -18,7 +18,7 @@ pub fn definition(definition: &Value) -> Errors {
     definition_over(definition, &Value::Null)
 }
 
-/// `old` is what the definition was before, or `Null`.
+/// `old` is the previous CRD, or `Null` on create.
 fn definition_over(definition: &Value, old: &Value) -> Errors {
     let mut errors = Errors::new();
     let spec = definition.at("spec");
@@ -114,7 +114,7 @@ fn spec_errors(errors: &mut Errors, spec: &Value, old: &Value) {
         errors.invalid(&list, given, "must have exactly one version marked as storage version");
     }
     if let Some(first) = versions.first() {
-        // Upstream's field of old times, which stands for the first version.
+        // Upstream's legacy field, which mirrors the first version.
         let name = first.text("name");
         let messages = check::dns1035_label(name);
         if !name.is_empty() && !messages.is_empty() {
@@ -146,8 +146,8 @@ fn spec_errors(errors: &mut Errors, spec: &Value, old: &Value) {
     conversion(errors, spec.at("conversion"));
 }
 
-/// What all versions have in common. Upstream knows that as a property of the whole, where one version has everything in
-/// common with itself, and blames it there.
+/// Settings that are identical in all versions, as they always are with a single version. Upstream moves these to the
+/// top level and reports errors there.
 struct Shared {
     schema: bool,
     subresources: bool,
@@ -391,12 +391,12 @@ fn subresources(errors: &mut Errors, subresources: &Value, path: &Path<'_>) {
 
 const APPROVED: &str = "api-approved.kubernetes.io";
 
-/// Whether the community has agreed to a definition in one of its own groups.
+/// The API approval state of a CRD in a protected Kubernetes group.
 #[derive(PartialEq)]
 enum Approval {
     Missing,
     Invalid,
-    /// Approved, or said not to be.
+    /// Approved, or explicitly marked as unapproved.
     Given,
 }
 

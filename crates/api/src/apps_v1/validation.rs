@@ -1,4 +1,4 @@
-//! Whether workloads make sense.
+//! Validation of workloads.
 
 use serde_json::Value;
 
@@ -20,7 +20,7 @@ fn not_negative(errors: &mut Errors, holder: &Value, names: &[&str], path: &Path
     }
 }
 
-/// A selector that must be there, say something and select the template.
+/// The selector must be present, be non-empty and match the template.
 fn selector(errors: &mut Errors, spec: &Value, what: &str) {
     let selector = spec.at("selector");
     let path = SPEC.child("selector");
@@ -44,7 +44,7 @@ fn selector(errors: &mut Errors, spec: &Value, what: &str) {
         return;
     }
     let labels = spec.at("template.metadata.labels");
-    // No selector selects nothing.
+    // An absent selector matches nothing.
     if selector.is_null() || !meta::selects(selector, labels) {
         let template = SPEC.child("template");
         errors.invalid(
@@ -72,7 +72,7 @@ fn template(errors: &mut Errors, template: &Value, what: &str) {
     }
 }
 
-/// A number, or percent of something.
+/// Validates an integer or a percentage.
 pub fn number_or_percent(errors: &mut Errors, value: &Value, path: &Path<'_>) {
     match value {
         Value::String(text) => errors.invalid_each(path, text, check::percent(text)),
@@ -150,7 +150,7 @@ pub fn deployment_update(new: &Value, old: &Value) -> Errors {
     errors
 }
 
-/// Counters of a status that are not negative and at most another; `bounds` are (smaller, larger, how it is said).
+/// Validates that status counters are non-negative and within `bounds`: (smaller, larger, name in the message).
 fn counters(new: &Value, old: &Value, names: &[&str], bounds: &[(&str, &str, &str)]) -> Errors {
     let mut errors = Errors::new();
     let status = new.at("status");

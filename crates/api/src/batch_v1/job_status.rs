@@ -1,4 +1,4 @@
-//! What may be said of a job's progress.
+//! Validation of job status.
 
 use serde_json::Value;
 
@@ -15,7 +15,7 @@ fn is(job: &Value, condition: &str) -> bool {
     job.list("status.conditions").iter().any(|c| c.text("type") == condition && c.text("status") == "True")
 }
 
-/// Which indexes are done, or failed, as `1,3-5`.
+/// Validates the completed and failed indexes, written as `1,3-5`.
 fn reported_indexes(errors: &mut Errors, new: &Value, old: &Value) {
     let (spec, status) = (new.at("spec"), new.at("status"));
     let changed = |name: &str| status.at(name) != old.at("status").at(name);
@@ -53,7 +53,7 @@ fn reported_indexes(errors: &mut Errors, new: &Value, old: &Value) {
     }
 }
 
-/// The first index in both; what cannot be read is passed over.
+/// The first index in both lists; unparsable parts are skipped.
 fn overlap(done: &str, failed: &str, completions: i64) -> Option<i64> {
     let parts = |text: &str| -> Vec<(i64, i64)> {
         let read = |part: &str| {
@@ -78,7 +78,7 @@ fn overlap(done: &str, failed: &str, completions: i64) -> Option<i64> {
     None
 }
 
-/// A pod is counted once, and named.
+/// Uncounted pod UIDs must be unique and non-empty.
 fn uncounted(errors: &mut Errors, pods: &Value) {
     let path = STATUS.child("uncountedTerminatedPods");
     let mut seen: Vec<&str> = Vec::new();
@@ -186,7 +186,7 @@ pub fn validate(new: &Value, old: &Value) -> Errors {
     errors
 }
 
-/// What a status cannot take back.
+/// Rejects status updates that undo irreversible changes.
 fn changes(errors: &mut Errors, new: &Value, old: &Value) {
     let (status, was) = (new.at("status"), old.at("status"));
     let conditions = STATUS.child("conditions");

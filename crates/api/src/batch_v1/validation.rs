@@ -1,4 +1,4 @@
-//! Whether jobs and cron jobs make sense.
+//! Validation of jobs and cron jobs.
 
 use serde_json::Value;
 
@@ -398,7 +398,7 @@ pub fn job_update(new: &Value, old: &Value) -> Errors {
         errors.immutable(&completions, spec.at("completions"), was.at("completions"));
     }
     errors.immutable(&SPEC.child("selector"), spec.at("selector"), was.at("selector"));
-    // A job that does not run may be fitted to where it will.
+    // A job that is not running may change its scheduling directives.
     let halted = |c: &Value| c.text("type") == "Suspended" && c.text("status") == "True";
     let suspended = was.flag("suspend")
         && old.int("status.active") == 0

@@ -10,7 +10,7 @@ use crate::path::Path;
 use crate::strategy::Errors;
 use crate::value::{Read, Write, quantity};
 
-/// Besides its type: what was written as plain text goes into the data.
+/// Defaults the type and merges `stringData` into `data`.
 pub fn secret_defaults(secret: &mut Value) {
     secret.put_default_text("type", "Opaque");
     if let Some(Value::Object(plain)) = secret.remove("stringData")
@@ -22,7 +22,7 @@ pub fn secret_defaults(secret: &mut Value) {
     }
 }
 
-/// References to secrets say their names and no more.
+/// References to secrets keep only their names.
 pub fn bare_references(account: &mut Value) {
     for secret in account.list_mut("secrets") {
         if let Some(members) = secret.as_object_mut() {
@@ -52,10 +52,10 @@ pub fn limit_range_defaults(range: &mut Value) {
     }
 }
 
-/// What the data of a secret or config map may take up.
+/// The maximum data size of a secret or config map.
 const DATA_MAX_BYTES: usize = 1024 * 1024;
 
-/// How many bytes a text in base64 stands for.
+/// The decoded length of a base64 string.
 fn decoded_len(text: &str) -> usize {
     text.len() / 4 * 3 - text.bytes().rev().take_while(|b| *b == b'=').count().min(text.len() / 4 * 3)
 }
@@ -124,7 +124,7 @@ pub fn validate_secret(secret: &Value) -> Errors {
     errors
 }
 
-/// What was sealed stays as it is.
+/// Rejects changes to an object marked `immutable`.
 fn sealed(errors: &mut Errors, new: &Value, old: &Value, members: &[&str]) {
     if !old.flag("immutable") {
         return;
@@ -226,7 +226,7 @@ pub fn validate_limit_range(range: &Value) -> Errors {
         }
         for name in names {
             let of = |member: &str| quantity(limit.at(member).get_or_null(name));
-            // (which is blamed, what may not be greater, than what)
+            // (field to report, smaller field, larger field)
             for (blamed, small, large, small_label, large_label) in [
                 ("min", "min", "max", "min", "max"),
                 ("defaultRequest", "min", "defaultRequest", "min", "default request"),
@@ -282,7 +282,7 @@ const SCOPES: [&str; 7] = [
     "VolumeAttributesClass",
 ];
 
-/// Whether a scope says anything about a resource of pods (or claims).
+/// Whether a quota scope applies to a resource of pods or claims.
 fn scope_applies(scope: &str, resource: &str) -> bool {
     let compute = matches!(
         resource,

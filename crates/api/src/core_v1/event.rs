@@ -7,7 +7,7 @@ use crate::path::Path;
 use crate::strategy::Errors;
 use crate::value::{Read, Write};
 
-/// Labels of the core group.
+/// Field labels in the core group.
 pub const LABELS: &[(&str, &str)] = &[
     ("involvedObject.kind", "involvedObject.kind"),
     ("involvedObject.namespace", "involvedObject.namespace"),
@@ -23,7 +23,7 @@ pub const LABELS: &[(&str, &str)] = &[
     ("metadata.namespace", "metadata.namespace"),
 ];
 
-/// Labels of the events' own group, by the core group's names under which they are stored.
+/// Field labels in `events.k8s.io`, mapped to the stored core names.
 pub const NEW_LABELS: &[(&str, &str)] = &[
     ("reason", "reason"),
     ("type", "type"),
@@ -67,8 +67,8 @@ pub fn defaults(event: &mut Value) {
     event.put_default("reportingInstance", "");
 }
 
-/// An event is in the namespace of what it is about (or in the default one, for what has none), and those of the
-/// newer kind say who reports what.
+/// An event must be in its involved object's namespace (the default one for cluster-scoped objects), and new-style
+/// events need the reporting fields.
 pub fn validate(event: &Value) -> Errors {
     let mut errors = Errors::new();
     let involved = Path::new("involvedObject");
@@ -111,7 +111,7 @@ fn series(errors: &mut Errors, event: &Value) {
     }
 }
 
-/// As [`validate`], for events through their own group, which must be of the newer kind.
+/// As [`validate`], for `events.k8s.io`, which accepts only new-style events.
 pub fn validate_new(event: &Value) -> Errors {
     let mut errors = legacy_of_new(event);
     series(&mut errors, event);
@@ -136,7 +136,7 @@ pub fn validate_new(event: &Value) -> Errors {
     errors
 }
 
-/// Only how often an event was seen may change through its own group.
+/// Through `events.k8s.io`, only an event's series may change.
 pub fn validate_new_update(new: &Value, old: &Value) -> Errors {
     let mut errors = legacy_of_new(new);
     if !crate::equality::same_at(new, old, "series") {
@@ -171,7 +171,7 @@ pub fn validate_new_update(new: &Value, old: &Value) -> Errors {
     errors
 }
 
-/// Checks who reports what.
+/// Validates the reporting fields.
 fn reported(errors: &mut Errors, event: &Value, field: &'static str) {
     let controller = event.text("reportingComponent");
     let path = Path::new(field);

@@ -20,7 +20,7 @@ pub mod replication_controller;
 pub mod resources;
 pub mod service;
 
-/// A label of the form `said` that is stored under the same name.
+/// Field labels that are stored under the name that clients use.
 macro_rules! labels {
     ($($label:literal),* $(,)?) => { &[$(($label, $label)),*] };
 }

@@ -30,7 +30,7 @@ pub fn prepare_for_subresource(_: &str, new: &mut Value, old: &Value) {
     set_name_label(new);
 }
 
-/// A namespace that is to go ends once its contents have and nothing in its spec keeps it.
+/// A terminating namespace is removed once its contents are deleted and its spec has no finalizers.
 pub fn begin_deletion(namespace: &Value, finalizers: &[String], now: &str) -> Option<Value> {
     if !is_held(namespace) && finalizers.is_empty() {
         return None;

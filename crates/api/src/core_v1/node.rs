@@ -9,7 +9,7 @@ use crate::path::Path;
 use crate::strategy::Errors;
 use crate::value::{Read, Write};
 
-/// Configuration through the API is gone; its fields are dropped where they were not in use.
+/// Dynamic kubelet configuration was removed; its fields are dropped unless already in use.
 pub fn prepare_for_create(node: &mut Value) {
     node.remove("spec.configSource");
     node.remove("status.config");
@@ -26,7 +26,7 @@ pub fn defaults(node: &mut Value) {
         let capacity = node.at("status.capacity").clone();
         node.put("status.allocatable", capacity);
     }
-    // The one range and the list of ranges agree.
+    // Keep `podCIDR` and `podCIDRs` consistent.
     let one = node.text("spec.podCIDR").to_owned();
     match node.list("spec.podCIDRs").first().and_then(Value::as_str).map(str::to_owned) {
         None if !one.is_empty() => node.put("spec.podCIDRs", vec![one]),
@@ -86,7 +86,7 @@ fn taints(errors: &mut Errors, node: &Value) {
     }
 }
 
-/// Features a node says it has: sorted, and spelled like `MyFeature/mySubFeature`.
+/// A node's declared features must be sorted and have the form `MyFeature/mySubFeature`.
 fn declared_features(errors: &mut Errors, node: &Value) {
     let status = Path::new("status");
     let list = status.child("declaredFeatures");
@@ -130,7 +130,7 @@ fn amounts(errors: &mut Errors, node: &Value) {
     }
 }
 
-/// Of updates through either path.
+/// Validation shared by updates and status updates.
 fn changes(new: &Value, old: &Value) -> Errors {
     let mut errors = Errors::new();
     amounts(&mut errors, new);

@@ -11,7 +11,7 @@ use crate::path::Path;
 use crate::strategy::Errors;
 use crate::value::{Read, Write, quantity};
 
-/// What the older of the two fields never took is dropped from it without a word.
+/// Silently drops values of `dataSource` that it never supported.
 pub fn drop_other_sources(claim: &mut Value) {
     let source = claim.at("spec.dataSource");
     let known = match source.text("apiGroup") {
@@ -23,7 +23,7 @@ pub fn drop_other_sources(claim: &mut Value) {
     }
 }
 
-/// A data source said in one of the two fields is said in both, where both can say it.
+/// Mirrors `dataSource` and `dataSourceRef` when both can express the source.
 pub fn prepare_claim(claim: &mut Value) {
     // Sources in other namespaces are behind a gate that is off.
     if !claim.text("spec.dataSourceRef.namespace").is_empty() {
@@ -59,7 +59,7 @@ pub fn prepare_for_create(volume: &mut Value) {
     }
 }
 
-/// When the phase changed, where the client does not know.
+/// Sets the phase transition time unless the client did.
 pub fn stamp_phase(new: &mut Value, old: &Value, now: &str) {
     const AT: &str = "status.lastPhaseTransitionTime";
     let same_phase = new.at("status.phase") == old.at("status.phase");
@@ -173,7 +173,7 @@ pub fn validate_claim(claim: &Value) -> Errors {
 
 pub fn validate_claim_update(new: &Value, old: &Value) -> Errors {
     let mut errors = validate_claim(new);
-    // Groups went unchecked once, and claims that have a source may keep theirs.
+    // API groups were not always validated, so claims with an existing source may keep theirs.
     if old.has("spec.dataSource") || old.has("spec.dataSourceRef") {
         errors.retain(|error| {
             !matches!(error.path.as_str(), "spec.dataSource.apiGroup" | "spec.dataSourceRef.apiGroup")
@@ -267,7 +267,7 @@ pub fn validate_claim_status(new: &Value, _: &Value) -> Errors {
     errors
 }
 
-/// How far a claim's growth has come.
+/// The resize states of a claim.
 const RESIZES: [&str; 5] = [
     "ControllerResizeInProgress",
     "ControllerResizeInfeasible",
@@ -276,7 +276,7 @@ const RESIZES: [&str; 5] = [
     "NodeResizePending",
 ];
 
-/// Where the bytes of a persistent volume are.
+/// The sources of a persistent volume.
 const SOURCES: [&str; 22] = [
     "hostPath",
     "gcePersistentDisk",
@@ -308,7 +308,7 @@ pub fn validate_volume(volume: &Value) -> Errors {
     errors
 }
 
-/// The spec of a volume of that name, or (`inline`) of one that only an attachment knows.
+/// Validates the spec of the named volume or, with `inline`, of a VolumeAttachment's inline volume.
 pub fn volume_spec(errors: &mut Errors, spec: &Value, name: &str, inline: bool, path: &Path<'_>) {
     const INLINE: &str = "may not be specified in the context of inline volumes";
     if inline {
@@ -400,7 +400,7 @@ fn volume_source(errors: &mut Errors, spec: &Value, name: &str, path: &Path<'_>)
         if source.is_null() {
             continue;
         }
-        // Of this one upstream does not mind a second source.
+        // Upstream does not reject this one as a second source.
         if found && kind != "flexVolume" {
             errors
                 .forbidden(&path.child(volume::second_name(kind)), "may not specify more than 1 volume type");

@@ -35,12 +35,12 @@ pub fn is_huge_page(name: &str) -> bool {
     name.starts_with("hugepages-")
 }
 
-/// Of Kubernetes itself: unprefixed, or under `kubernetes.io/`.
+/// A native resource: unprefixed, or under `kubernetes.io/`.
 pub fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// Of somebody else: prefixed by a domain, and still a valid name as a quota for requests.
+/// An extended resource: prefixed by a third-party domain, and still a valid name as a quota for requests.
 pub fn is_extended(name: &str) -> bool {
     !is_native(name)
         && !name.starts_with("requests.")
@@ -72,7 +72,7 @@ fn is_overcommittable(name: &str) -> bool {
     is_native(name) && !is_huge_page(name)
 }
 
-/// A name of anything that has an amount.
+/// Validates a resource name.
 pub fn name(errors: &mut Errors, name: &str, path: &Path<'_>) -> bool {
     let messages = check::qualified_name(name);
     if !messages.is_empty() {
@@ -97,7 +97,7 @@ pub fn container_name(errors: &mut Errors, resource: &str, path: &Path<'_>) {
     }
 }
 
-/// An amount that is not negative, and whole where parts make no sense.
+/// A quantity must be non-negative, and an integer for indivisible resources.
 pub fn amount(errors: &mut Errors, resource: &str, value: &Value, path: &Path<'_>) {
     let Some(q) = quantity(value) else { return };
     if q.sign() < 0 {
@@ -108,7 +108,7 @@ pub fn amount(errors: &mut Errors, resource: &str, value: &Value, path: &Path<'_
     }
 }
 
-/// Huge pages come whole.
+/// Huge page quantities must be multiples of the page size.
 fn whole_pages(errors: &mut Errors, resource: &str, value: &Value, path: &Path<'_>) {
     let size = resource.strip_prefix("hugepages-").and_then(|size| Quantity::parse(size).ok());
     if let (Some(size), Some(q)) = (size, quantity(value))

@@ -50,12 +50,12 @@ pub fn defaults(service: &mut Value) {
     service.put_default("status.loadBalancer", json!({}));
 }
 
-/// A service that changes its kind gives up what only the old kind has, where the client did not change it too.
+/// When a service changes type, drops the fields that only the old type uses, unless the client also changed them.
 pub fn prepare_for_update(new: &mut Value, old: &Value) {
     let (was, is) = (old.text("spec.type").to_owned(), new.text("spec.type").to_owned());
     let needs_cluster_ip = |kind: &str| kind != "ExternalName";
     let needs_node_ports = |kind: &str| matches!(kind, "NodePort" | "LoadBalancer");
-    // A client that leaves the addresses out means the ones it has.
+    // Omitted cluster IPs keep their allocated values.
     if needs_cluster_ip(&was) && needs_cluster_ip(&is) {
         if new.text("spec.clusterIP").is_empty() {
             new.copy_from(old, "spec.clusterIP");
@@ -117,7 +117,7 @@ pub fn prepare_for_update(new: &mut Value, old: &Value) {
     }
 }
 
-/// The old node port of a port (by name, or by protocol and number) the client gave none for.
+/// Keeps the allocated node port of ports that omit it, matched by name or by protocol and number.
 fn keep_node_ports(new: &mut Value, old: &Value) {
     let taken: Vec<i64> = new.list("spec.ports").iter().map(|p| p.int("nodePort")).collect();
     for port in new.list_mut("spec.ports") {
@@ -152,7 +152,7 @@ pub fn endpoints_defaults(endpoints: &mut Value) {
     }
 }
 
-/// The one cluster IP and the list of them agree; where only one was changed, the other follows.
+/// Keeps `clusterIP` and `clusterIPs` consistent: if only one changed, the other is updated.
 pub fn agree_on_addresses(new: &mut Value, old: Option<&Value>) {
     let one = new.text("spec.clusterIP").to_owned();
     let first = new.list("spec.clusterIPs").first().and_then(Value::as_str).unwrap_or_default().to_owned();
@@ -451,7 +451,7 @@ fn traffic(errors: &mut Errors, service: &Value) {
 
 pub fn validate_update(new: &Value, old: &Value) -> Errors {
     let mut errors = Errors::new();
-    // Upstream asks this before it allocates, and goes no further.
+    // Upstream checks this before allocation, and stops on failure.
     addresses(&mut errors, new);
     if !errors.is_empty() {
         return errors;

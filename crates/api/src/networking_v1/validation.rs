@@ -1,4 +1,4 @@
-//! Whether ingresses, network policies, service CIDRs and IP addresses make sense.
+//! Validation of ingresses, network policies, service CIDRs and IP addresses.
 
 use apimachinery::validation::{parse_cidr, parse_ip};
 use serde_json::Value;
@@ -399,7 +399,7 @@ pub fn service_cidr_update(new: &Value, old: &Value) -> Errors {
     errors
 }
 
-/// IP addresses are named by themselves, in their one canonical form.
+/// An IPAddress's name must be the address in canonical form.
 pub fn ip_name(name: &str, _: bool) -> Vec<String> {
     match parse_ip(name) {
         None => vec!["must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)".to_owned()],

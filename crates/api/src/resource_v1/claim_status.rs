@@ -1,4 +1,4 @@
-//! What claims say of the devices they were given.
+//! ResourceClaim status: the allocation and the status of its devices.
 
 use serde_json::Value;
 
@@ -16,7 +16,7 @@ const CONFIGS_MAX: usize = 64;
 const CONDITIONS_MAX: usize = 8;
 const ADDRESSES_MAX: usize = 16;
 
-/// Nothing is said of devices that were given back.
+/// Drops the status of deallocated devices.
 pub fn prepare(new: &mut Value, old: &Value) {
     const RESULTS: &str = "status.allocation.devices.results";
     let kept: Vec<_> = new.list(RESULTS).iter().map(|r| identity(r).map(str::to_owned)).collect();
@@ -70,7 +70,7 @@ pub fn validate(new: &Value, old: &Value) -> Errors {
     errors
 }
 
-/// A device that a claim has, or a share of it.
+/// Identifies an allocated device, or a share of it.
 fn identity(device: &Value) -> [&str; 4] {
     ["driver", "pool", "device", "shareID"].map(|name| device.text(name))
 }

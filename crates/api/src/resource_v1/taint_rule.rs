@@ -1,4 +1,4 @@
-//! DeviceTaintRules: taints that administrators give to devices, whatever the driver says.
+//! DeviceTaintRules: taints that administrators apply to devices, independently of the driver.
 
 use serde_json::Value;
 
@@ -17,7 +17,7 @@ pub fn prepare(rule: &mut Value) {
     rule.put_default(TIME_ADDED, now);
 }
 
-/// Tolerations count from when a taint had its present effect.
+/// Records when a taint got its current effect; toleration periods count from then.
 pub fn stamp(new: &mut Value, old: &Value, now: &str) {
     const EFFECT: &str = "spec.taint.effect";
     if new.text(EFFECT) != old.text(EFFECT) && new.at(TIME_ADDED) == old.at(TIME_ADDED) {

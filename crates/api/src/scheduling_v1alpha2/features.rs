@@ -1,4 +1,4 @@
-//! What groups of pods can do beyond being scheduled together, each behind a feature gate that is off by default.
+//! Pod group features beyond gang scheduling, each behind a feature gate that is disabled by default.
 
 use serde_json::Value;
 
@@ -27,7 +27,7 @@ fn members_off(features: Features) -> impl Iterator<Item = &'static str> {
 }
 
 impl Rules {
-    /// Drops what a PodGroup or Workload says for features that are off. What is stored stays.
+    /// Drops the fields of disabled features from a PodGroup or Workload, unless they are already stored.
     pub fn drop_group_features(&self, new: &mut Value, old: Option<&Value>, features: Features) {
         let before = |path: &str| old.map_or(&Value::Null, |old| old.at(path));
         match (self.group, self.resource) {

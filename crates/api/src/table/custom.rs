@@ -7,7 +7,7 @@ use super::json_path::JsonPath;
 use super::{age, between, instant, name};
 use crate::value::Read;
 
-/// How objects of one version of a custom resource look in a table.
+/// The table format of one version of a custom resource.
 #[derive(Clone, Debug)]
 pub struct CustomTable {
     /// TableColumnDefinitions, ready to be sent.
@@ -70,7 +70,7 @@ fn cell(kind: &str, value: &Value, now: Timestamp) -> Value {
     }
 }
 
-/// Rows of objects of which nothing but metadata is known.
+/// The row of a metadata-only object.
 pub fn metadata_row(object: &Value, now: Timestamp) -> Vec<Value> {
     vec![name(object), age(object, now)]
 }

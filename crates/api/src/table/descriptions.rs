@@ -1,5 +1,5 @@
-//! What columns are said to hold. `descriptions.tsv` has a row `group resource column text` for each, or `@type field`
-//! where a column has the description of the field that it shows.
+//! Column descriptions. `descriptions.tsv` has a row `group resource column text` for each, or `@type field` if the
+//! column reuses the description of a field.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -10,7 +10,7 @@ static ROWS: &str = include_str!("descriptions.tsv");
 
 const METADATA: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
-/// By `group resource column`; what all tables have is under the field's name.
+/// Keyed by `group resource column`; columns common to all tables are keyed by field name.
 type Texts = HashMap<String, String>;
 
 /// The description of a column of a built-in resource.

@@ -8,7 +8,7 @@ enum Step {
     Index(i64),
     All,
     Descend,
-    /// `[?(@.path == value)]`; no operator asks whether it is there.
+    /// `[?(@.path == value)]`; without an operator it tests for existence.
     Filter(Vec<Step>, Option<(String, Value)>),
 }
 

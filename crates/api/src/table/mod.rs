@@ -37,7 +37,7 @@ pub fn columns(group: &str, resource: &str) -> &'static [Column] {
     rows::find(group, resource).columns
 }
 
-/// What a column of a built-in resource holds.
+/// The description of a built-in resource's column.
 pub fn description(group: &str, resource: &str, column: &Column) -> &'static str {
     descriptions::of(group, resource, column)
 }
@@ -47,7 +47,7 @@ pub fn row(group: &str, resource: &str, object: &Value, now: Timestamp) -> Vec<V
     (rows::find(group, resource).cells)(object, now)
 }
 
-/// What marks a whole row, as `conditions` of a TableRow: pods that have finished.
+/// The `conditions` of a TableRow, which mark completed pods.
 pub fn row_conditions(group: &str, resource: &str, object: &Value) -> Option<Value> {
     let (reason, message) = match (group, resource, object.text("status.phase")) {
         ("", "pods", "Succeeded") => ("Succeeded", "The pod has completed successfully."),
@@ -57,7 +57,7 @@ pub fn row_conditions(group: &str, resource: &str, object: &Value) -> Option<Val
     Some(serde_json::json!([{"type": "Completed", "status": "True", "reason": reason, "message": message}]))
 }
 
-/// A time by how long it is ago, as tables show it.
+/// Formats a time as an age.
 pub(crate) fn since(time: &Value, now: Timestamp) -> String {
     match instant(time) {
         Some(then) => between(then, now),
@@ -73,7 +73,7 @@ pub(crate) fn between(from: Timestamp, to: Timestamp) -> String {
     let milliseconds = to.as_millisecond() - from.as_millisecond();
     match u64::try_from(milliseconds) {
         Ok(ms) => duration::human(Duration::from_millis(ms)),
-        // A clock that is a moment off is not worth showing.
+        // Ignore small clock skew.
         Err(_) if milliseconds > -2000 => "0s".to_owned(),
         Err(_) => "<invalid>".to_owned(),
     }

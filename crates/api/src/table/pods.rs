@@ -28,7 +28,7 @@ fn is_true(pod: &Value, kind: &str) -> bool {
     condition(pod, kind).is_some_and(|c| c.text("status") == "True")
 }
 
-/// Why a container ended, in a word.
+/// A container's termination reason.
 fn ending(terminated: &Value) -> String {
     match (terminated.text("reason"), terminated.int("signal")) {
         ("", 0) => format!("ExitCode:{}", terminated.int("exitCode")),

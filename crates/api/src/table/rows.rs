@@ -1,4 +1,4 @@
-//! Which table a built-in resource has, and what all tables are made of.
+//! Maps built-in resources to their tables, and provides the shared building blocks.
 
 use serde_json::Value;
 
@@ -57,7 +57,7 @@ pub(super) fn find(group: &str, resource: &str) -> &'static Table {
     }
 }
 
-/// For kinds nobody wrote columns for.
+/// The default table, for kinds without specific columns.
 pub(super) fn any() -> &'static Table {
     table!([NAME, column("Created At", "date", 0)], |o, _| {
         vec![name(o), o.at("metadata.creationTimestamp").clone()]

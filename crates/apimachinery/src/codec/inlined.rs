@@ -1,4 +1,4 @@
-//! Go structs inside Go structs, which JSON does not show but Go's messages do.
+//! Embedded Go structs, which are invisible in JSON but appear in Go's error messages.
 
 use crate::schema::Field;
 

@@ -1,4 +1,4 @@
-//! JSON to values in one pass over the bytes, led by the schema.
+//! A single-pass, schema-driven JSON decoder.
 
 use std::borrow::Cow;
 
@@ -10,9 +10,9 @@ use super::{DecodeError, Decoded, normalize_micro_time, normalize_time, numbers}
 use crate::schema::{Kind, Schema};
 use crate::{prune, quantity, text};
 
-/// Deeper nesting is refused; stored objects are read by readers that go to 128.
+/// Deeper nesting is rejected; the readers of stored objects have a limit of 128.
 const MAX_DEPTH: usize = 120;
-/// More complaints are not collected.
+/// The maximum number of warnings collected.
 const MAX_WARNINGS: usize = 100;
 
 type Result<T> = std::result::Result<T, DecodeError>;
@@ -45,8 +45,8 @@ pub(super) fn decode(bytes: &[u8], schema: &Schema, warn: bool, canonical: bool)
     Ok(Decoded { value, complaints })
 }
 
-/// Of custom resources, repeated fields are reported first, in their order, then unknown ones: of the metadata, and all
-/// others by name.
+/// The order of warnings for custom resources: duplicate fields in input order, unknown metadata fields, then other
+/// unknown fields by name.
 fn rank(warning: &str) -> (u8, &str) {
     match warning.strip_prefix("unknown field ") {
         None => (0, ""),
@@ -55,7 +55,7 @@ fn rank(warning: &str) -> (u8, &str) {
     }
 }
 
-/// The bytes as text. A broken character is an error: replaced, it would be stored as something nobody wrote.
+/// The bytes as text. Invalid UTF-8 is an error, because replacing it would store data that the client never sent.
 fn text_of(bytes: &[u8]) -> Result<Cow<'_, str>> {
     text::utf8(bytes).map_err(|e| DecodeError::new(e.to_string()))
 }
@@ -69,7 +69,7 @@ pub(super) fn decode_any(bytes: &[u8]) -> Result<Value> {
     Ok(value)
 }
 
-/// What Go would say about a document that another parser refused.
+/// Go's error message for a document that another parser rejected.
 pub(super) fn explain(bytes: &[u8], error: &serde_json::Error) -> String {
     match decode_any(bytes) {
         Err(e) => e.message,
@@ -88,7 +88,7 @@ pub(crate) fn kind_of(value: &Value) -> &'static str {
     }
 }
 
-/// What Go makes of a member that comes twice: it reads the second into what the first has left.
+/// Merges a duplicate field as Go does, by decoding the second value into the first.
 fn merge_duplicate(before: Value, again: Value) -> Value {
     match (before, again) {
         (Value::Object(mut all), Value::Object(more)) => {
@@ -107,7 +107,7 @@ fn merge_duplicate(before: Value, again: Value) -> Value {
 
 enum Segment<'a> {
     Field(Cow<'a, str>),
-    /// Of a map.
+    /// A map key.
     Key(Cow<'a, str>),
     Index(usize),
 }
@@ -199,7 +199,7 @@ impl<'a> Reader<'a> {
         Ok(true)
     }
 
-    /// A string; anything else is passed over and is empty.
+    /// Reads a string; any other value is skipped and reads as empty.
     pub(super) fn any_string(&mut self) -> Result<String> {
         if self.peek() == Some(b'"') {
             return Ok(self.string()?.into_owned());
@@ -215,7 +215,7 @@ impl<'a> Reader<'a> {
         Ok(&self.text[start..self.at])
     }
 
-    /// Passes over a value.
+    /// Skips a value.
     pub(super) fn skip(&mut self) -> Result<()> {
         match self.peek() {
             Some(b'{') => {
@@ -251,7 +251,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The value of a schema; `None` where it is null and Go would see nothing.
+    /// Decodes a value by its schema; `None` for a null that Go would treat as unset.
     fn value(&mut self, schema: &Schema) -> Result<Option<Value>> {
         let first = self.peek();
         if first == Some(b'n') {
@@ -361,8 +361,8 @@ impl<'a> Reader<'a> {
         Ok(Some(value))
     }
 
-    /// A schema of a custom resource where something else may stand as well. Go reads it apart from the rest, so that nobody hears of
-    /// its unknown fields.
+    /// Decodes a union of a CRD schema and another type. Go decodes it separately, so its unknown fields are not
+    /// reported.
     fn schema_or_other(&mut self, kind: &Kind) -> Result<Option<Value>> {
         let Some(schema) = crate::schema::builtin(super::JSON_SCHEMA) else { return self.any().map(Some) };
         let warn = std::mem::replace(&mut self.warn, false);
@@ -389,7 +389,7 @@ impl<'a> Reader<'a> {
             self.at += 1;
         } else {
             let mut expected = 0;
-            // The fields that were there, by their place in the schema; what is left out below leaves no other trace.
+            // The fields seen, by schema index; fields omitted below leave no other trace.
             let mut seen = 0u64;
             let mut unknown: Vec<String> = Vec::new();
             loop {
@@ -397,7 +397,7 @@ impl<'a> Reader<'a> {
                 match schema.field_near(&key, &mut expected) {
                     Some(field) => {
                         let bit = u32::try_from(expected).ok().and_then(|n| 1u64.checked_shl(n)).unwrap_or(0);
-                        // Of more fields than there are bits, those that left something.
+                        // Fields beyond the bit set's capacity are detected only if they left a value.
                         let again = seen & bit != 0 || bit == 0 && object.contains_key(&*key);
                         seen |= bit;
                         self.path.push(Segment::Field(key));
@@ -452,7 +452,7 @@ impl<'a> Reader<'a> {
                     }
                     None => {
                         let (key, value) = self.any_member(key)?;
-                        // What is applied to an object that declares nothing is owned before it is dropped.
+                        // Fields applied to an object without declared properties become owned before they are pruned.
                         let applied = || custom && !self.canonical && schema.fields().is_empty();
                         if schema.preserves_unknown() || applied() {
                             self.insert(&mut object, key, value);
@@ -494,7 +494,7 @@ impl<'a> Reader<'a> {
                 self.path.push(Segment::Key(key));
                 let value = match self.value(values)? {
                     Some(value) => value,
-                    // Stored, bytes that are null are empty.
+                    // A null byte string is stored as an empty one.
                     None if matches!(values.kind, Kind::Bytes) => Value::String(String::new()),
                     None => values.zero(),
                 };
@@ -573,7 +573,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The value of a member without a type. Only errors in custom resources name the place in it.
+    /// Decodes an untyped field. Errors include the path within it only for custom resources.
     fn any_member(&mut self, key: Cow<'a, str>) -> Result<(Cow<'a, str>, Value)> {
         if !self.custom {
             return Ok((key, self.any()?));
@@ -586,7 +586,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Puts a member of what has no type into its object; in custom resources, a repeated one is reported.
+    /// Inserts a field into an untyped object; duplicates are reported for custom resources.
     fn insert(&mut self, object: &mut Map<String, Value>, key: Cow<'a, str>, value: Value) {
         if self.custom && self.warn && object.contains_key(&*key) {
             self.warn("duplicate field", key.clone());
@@ -848,7 +848,7 @@ impl<'a> Reader<'a> {
     fn mismatch_of(&self, found: &str, go: &str) -> DecodeError {
         let mut fields = self.fields();
         if self.custom && !fields.is_empty() {
-            // Of custom resources Go reads the metadata by itself.
+            // Go decodes the metadata of custom resources separately.
             fields.remove(0);
         }
         DecodeError::new(if fields.is_empty() {
@@ -862,7 +862,7 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// The fields on the way as Go names them: without the keys of maps, with the structs that others inline.
+    /// The field path as Go prints it: without map keys, with embedded structs.
     fn fields(&self) -> Vec<&str> {
         let mut schema = self.root;
         let mut fields = vec![];

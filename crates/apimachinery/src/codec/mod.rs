@@ -1,8 +1,8 @@
-//! Objects in and out of JSON, YAML and protobuf, driven by the schema.
+//! Schema-driven encoding and decoding of JSON, YAML and protobuf.
 //!
-//! Decoding checks types as Go's decoder does (and says so in its words), drops what the schema does not know into
-//! complaints, and brings values into the form Go would write them in: quantities, times, zero values. Equal objects
-//! are equal values afterwards, whatever notation they came in.
+//! Decoding checks types like Go's decoder, with the same messages. It drops unknown fields with a warning, and
+//! canonicalizes quantities, times and zero values as Go would write them. Equal objects therefore decode to equal
+//! values in every format.
 
 mod inlined;
 pub mod json;
@@ -19,7 +19,7 @@ use crate::status::{Status, quote};
 
 pub use time::{normalize_micro_time, normalize_time};
 
-/// The type of the schemas in definitions of custom resources, which holds itself in ways of its own.
+/// The type of CRD schemas, which is recursive and needs special handling.
 const JSON_SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,12 +49,12 @@ impl MediaType {
     }
 }
 
-/// What becomes of unknown and duplicate fields; the request's `fieldValidation`.
+/// How unknown and duplicate fields are handled: the request's `fieldValidation`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Strictness {
-    /// Dropped without a word.
+    /// Dropped silently.
     Ignore,
-    /// Dropped, and named in the complaints.
+    /// Dropped with a warning.
     #[default]
     Warn,
     /// An error.
@@ -73,14 +73,14 @@ impl Strictness {
     }
 }
 
-/// A decoded object and what was wrong with it but could be dropped.
+/// A decoded object, and warnings about the fields that were dropped.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decoded {
     pub value: Value,
     pub complaints: Vec<String>,
 }
 
-/// Why nothing could be decoded.
+/// A fatal decoding error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub struct DecodeError {
@@ -88,14 +88,14 @@ pub struct DecodeError {
     class: ErrorClass,
 }
 
-/// How an error is answered.
+/// How an error maps to a Status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ErrorClass {
-    /// As a body that is no object of the kind.
+    /// The body is not a valid object of the kind.
     InvalidObject,
-    /// As it is, as a bad request.
+    /// A bad request, with the message unchanged.
     BadRequest,
-    /// As it is, as a failure of the server.
+    /// A server error, with the message unchanged.
     Unknown,
 }
 
@@ -104,7 +104,7 @@ impl DecodeError {
         DecodeError { message: message.into(), class: ErrorClass::InvalidObject }
     }
 
-    /// The 400 that upstream answers to a body that is no `kind` of `version`.
+    /// The 400 that upstream returns for a body that is not a valid `kind` of `version`.
     pub fn to_status(&self, kind: &str, version: &str) -> Status {
         match self.class {
             ErrorClass::InvalidObject => {}
@@ -132,7 +132,7 @@ pub fn decode(
             let (json, mut complaints) = yaml::to_json(bytes)?;
             let mut decoded = json::decode(&json, schema, strictness != Strictness::Ignore, true)?;
             if strictness == Strictness::Warn {
-                // Each by itself.
+                // One warning per line.
                 let lines = |c: &String| -> Vec<String> {
                     let c = c.strip_prefix("yaml: unmarshal errors:\n  ").unwrap_or(c);
                     c.split("\n  ").map(str::to_owned).collect()
@@ -153,7 +153,7 @@ pub fn decode(
     Ok(decoded)
 }
 
-/// Reads an applied configuration of whatever kind; also answers what was wrong with it but could be dropped.
+/// Reads an apply configuration of any kind, with warnings about dropped fields.
 pub fn read_applied(bytes: &[u8], strictness: Strictness) -> Result<Decoded, DecodeError> {
     let refused = |why: String| DecodeError { message: why, class: ErrorClass::BadRequest };
     let (json, mut complaints) =
@@ -179,8 +179,8 @@ pub fn read_applied(bytes: &[u8], strictness: Strictness) -> Result<Decoded, Dec
     }
 }
 
-/// An applied configuration of a type: values stay as they were written, zero values are neither dropped nor added.
-/// What it mentions matters, not what that amounts to. Unknown fields are errors, since nobody could own them.
+/// Type-checks an apply configuration. Values stay as written and zero values are neither dropped nor added, because
+/// field presence matters. Unknown fields are errors, since no manager could own them.
 pub fn type_applied(config: &Value, schema: &Schema) -> Result<Value, DecodeError> {
     crate::managed_fields::typed::check(config, schema).map_err(|why| DecodeError {
         message: format!("failed to create typed patch object ({}): {why}", described(config)),
@@ -202,7 +202,7 @@ fn described(object: &Value) -> String {
     )
 }
 
-/// Brings a value that was put together otherwise (by a patch, by a webhook) into the form [`decode`] answers.
+/// Normalizes a value built by a patch or webhook into the form that [`decode`] returns.
 pub fn normalize(value: &Value, schema: &Schema, strictness: Strictness) -> Result<Decoded, DecodeError> {
     decode(&encode_json(value), MediaType::Json, schema, strictness)
 }

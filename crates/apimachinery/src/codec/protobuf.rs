@@ -1,5 +1,5 @@
-//! Kubernetes' protobuf, both ways, led by the schema's numbers. Objects travel in an envelope: the four bytes
-//! `k8s\0` and a `runtime.Unknown` with type and message.
+//! Encodes and decodes Kubernetes' protobuf using the schema's field numbers. Objects are wrapped in an envelope: the
+//! four bytes `k8s\0` and a `runtime.Unknown` with type and message.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -464,7 +464,8 @@ pub(super) fn put_tag(out: &mut Vec<u8>, number: u8) {
     put_varint(out, u64::from(number) << 3 | BYTES);
 }
 
-/// Writes the length of what follows `start` into the byte before it, moving things along where one byte will not do.
+/// Writes the length of the data after `start` into the preceding byte, shifting the data if the length needs more
+/// bytes.
 pub(super) fn put_length(out: &mut Vec<u8>, start: usize) {
     let mut length = out.len() - start;
     if length < 0x80 {
@@ -506,7 +507,7 @@ fn put_type(out: &mut Vec<u8>, api_version: &str, kind: &str) {
     });
 }
 
-/// The envelope's last fields, which say nothing.
+/// Writes the envelope's trailing, empty fields.
 fn put_end(out: &mut Vec<u8>) {
     put_bytes(out, 3, b"");
     put_bytes(out, 4, b"");
@@ -536,7 +537,7 @@ pub fn transcode_json(json: &[u8], schema: &Schema) -> Result<Vec<u8>> {
 pub fn transcode_message(json: &[u8], schema: &Schema) -> Result<Vec<u8>> {
     let mut message = Vec::with_capacity(json.len());
     super::transcode::message(json, schema, &mut message)?;
-    // Copied, since an allocator gives back little when a block shrinks where it is.
+    // Copy, because shrinking a block in place releases little memory.
     Ok(message.as_slice().to_vec())
 }
 
@@ -591,7 +592,7 @@ pub fn watch_frame(event_type: &str, object: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Reads one frame; `None` while it is incomplete. Answers type, object in its envelope, and the bytes used.
+/// Reads one frame; `None` while it is incomplete. Returns the event type, the enveloped object and the bytes consumed.
 pub fn read_watch_frame(bytes: &[u8]) -> Result<Option<(String, &[u8], usize)>> {
     let Some((length, rest)) = bytes.split_first_chunk::<4>() else { return Ok(None) };
     let length = u32::from_be_bytes(*length) as usize;

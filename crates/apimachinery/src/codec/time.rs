@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use crate::clock::rfc3339_seconds;
 use crate::status::quote;
 
-/// Whole seconds in UTC. `Err` is Go's complaint.
+/// Whole seconds in UTC. `Err` is Go's error message.
 pub fn normalize_time(text: &str) -> Result<String, String> {
     if is_canonical(text.as_bytes()) {
         return Ok(text.to_owned());

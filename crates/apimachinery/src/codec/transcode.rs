@@ -1,6 +1,6 @@
-//! JSON to protobuf in one pass, without values in between: lists and watches in protobuf are made from the stored
-//! bytes this way. What is any JSON (managed fields, raw extensions) is copied as it is. Fields come out in the order
-//! of the JSON; inlined structs come in pieces, which every reader merges.
+//! Single-pass JSON to protobuf transcoding without intermediate values, used to serve protobuf lists and watches from
+//! the stored bytes. Untyped JSON (managed fields, raw extensions) is copied verbatim. Fields keep the JSON's order;
+//! inlined structs are written in fragments, which every reader merges.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -13,7 +13,7 @@ use crate::schema::{Kind, Schema};
 
 type Result<T> = std::result::Result<T, DecodeError>;
 
-/// Appends the message of a JSON object; answers its `apiVersion` and `kind`.
+/// Appends the message of a JSON object and returns its `apiVersion` and `kind`.
 pub fn message(json: &[u8], schema: &Schema, out: &mut Vec<u8>) -> Result<(String, String)> {
     let text = std::str::from_utf8(json).map_err(|e| DecodeError::new(e.to_string()))?;
     let mut reader = Reader::new(text, false, false);

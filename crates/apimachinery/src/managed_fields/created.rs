@@ -1,8 +1,7 @@
-//! The managed fields of a new object, written as JSON at once.
+//! A fast path that writes the managed fields of a new object directly as JSON.
 //!
-//! Every creation needs them, and as values they would be a third of all the values of the request: two allocations for
-//! each field, only to be encoded and thrown away. This says the same as [`super::update`] does of an object that nobody
-//! has owned yet, without a tree in between.
+//! Every create needs them, and as a tree they would be a third of the request's values: two allocations per field,
+//! only to be encoded and discarded. The result equals that of [`super::update`] for an object without managers.
 
 use std::cmp::Ordering;
 
@@ -13,12 +12,12 @@ use super::walk::{self, Shape};
 use super::{UNOWNED, Writer, reset_set};
 use crate::schema::Schema;
 
-/// The object is not the common case; [`super::update`] knows what to do.
+/// The fast path does not apply; fall back to [`super::update`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unusual;
 
-/// The `metadata.managedFields` of an object that `writer` creates, as JSON; `None` where there is nothing to own.
-/// `new` must be in the form [`crate::codec::decode`] answers.
+/// The `metadata.managedFields` of an object that `writer` creates, as JSON; `None` if there is nothing to own. `new`
+/// must be in the form that [`crate::codec::decode`] returns.
 pub fn created(new: &Value, schema: &Schema, writer: &Writer<'_>) -> Result<Option<String>, Unusual> {
     let object = new.as_object().ok_or(Unusual)?;
     let metadata = object.get("metadata").and_then(Value::as_object).ok_or(Unusual)?;
@@ -81,7 +80,7 @@ fn own_metadata(
     Ok(node.end(out))
 }
 
-/// What the strategy will put back anyway, below one element.
+/// The fields below one element that the strategy resets.
 #[derive(Clone, Copy)]
 enum Reset<'a> {
     Whole,
@@ -242,7 +241,7 @@ fn write_elements(
     elements.sort_by(|(a, ..), (b, ..)| a.cmp(b));
     for (i, (element, value, schema)) in elements.iter().enumerate() {
         if elements.get(i + 1).is_some_and(|(next, ..)| next.cmp(element) == Ordering::Equal) {
-            // Twice the same is owned as one; rare enough for the long way.
+            // Duplicates are owned as one element; rare enough for the slow path.
             return Err(Unusual);
         }
         node.element(out, element, |out| whole(out, value, *schema, None))?;
@@ -250,7 +249,7 @@ fn write_elements(
     Ok(())
 }
 
-/// The node of what `new` says other than `old`.
+/// Writes the node for the fields in which `new` differs from `old`.
 fn changed(
     out: &mut String,
     old: Option<&Value>,

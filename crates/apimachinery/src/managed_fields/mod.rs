@@ -1,9 +1,9 @@
-//! Who owns which field: server-side apply, and the bookkeeping of every other write.
+//! Field management: server-side apply, and ownership tracking for all other writes.
 //!
-//! `metadata.managedFields` holds one entry per manager, operation, version and subresource. [`update`] gives changed
-//! fields to whoever changed them; [`apply`] merges a configuration in, refuses to take fields from others unless
-//! forced, and removes what the manager no longer mentions and nobody else owns. A write that changes nothing leaves
-//! the entries, times included, as they were.
+//! `metadata.managedFields` holds one entry per manager, operation, version and subresource. [`update`] transfers
+//! changed fields to the writing manager. [`apply`] merges a configuration, reports conflicts with other managers
+//! unless forced, and removes fields that the manager no longer applies and no other manager owns. A no-op write leaves
+//! the entries unchanged, including their timestamps.
 
 mod created;
 pub mod set;
@@ -27,7 +27,7 @@ use crate::{field_path, schema};
 pub const MAX_UPDATE_MANAGERS: usize = 10;
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// On whose behalf, and how, an object is written.
+/// The field manager and context of a write.
 #[derive(Clone, Copy, Debug)]
 pub struct Writer<'a> {
     pub manager: &'a str,
@@ -37,7 +37,7 @@ pub struct Writer<'a> {
     pub subresource: &'a str,
     /// RFC 3339 in seconds.
     pub now: &'a str,
-    /// Paths the strategy will put back (`["status"]` on the object, `["spec"]` on its status); they are not owned.
+    /// Paths that the strategy resets (`["status"]` on the object, `["spec"]` on its status); they are not owned.
     pub reset_fields: &'a [&'a [&'a str]],
 }
 
@@ -50,7 +50,7 @@ pub fn manager_name(field_manager: &str, user_agent: &str) -> String {
     agent.chars().filter(|c| !c.is_control()).take(128).collect()
 }
 
-/// What is wrong with a `fieldManager`; applying demands one.
+/// Validates a `fieldManager`, which apply requires.
 pub fn validate_manager(field_manager: &str, applying: bool) -> Vec<FieldError> {
     let path = field_path::Path::new("fieldManager");
     let mut errors = vec![];
@@ -82,7 +82,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// Whether two entries are of the same manager: applied ones whatever their version.
+    /// Whether two entries have the same manager. Apply entries match regardless of version.
     fn same_owner(&self, other: &Entry) -> bool {
         self.manager == other.manager
             && self.applied == other.applied
@@ -183,7 +183,7 @@ fn put_value(object: &mut Value, managed: Value) {
     }
 }
 
-/// Members of the metadata that nobody owns.
+/// Metadata fields that are never owned.
 const UNOWNED: [&str; 9] = [
     "f:name",
     "f:namespace",
@@ -196,7 +196,7 @@ const UNOWNED: [&str; 9] = [
     "f:resourceVersion",
 ];
 
-/// Takes out what nobody owns.
+/// Removes the fields that are never owned.
 fn strip(fields: &mut Set) {
     const METADATA: &str = "f:metadata";
     fields.remove("f:apiVersion");
@@ -239,8 +239,8 @@ fn same_but_managed(a: &Value, b: &Value) -> bool {
         })
 }
 
-/// Tracks a write that is no apply: what differs from `live` (`None` on creation) is the writer's from now on. Sets
-/// `metadata.managedFields` of `new`; what it held before counts as upstream counts it (an emptied list resets).
+/// Tracks a non-apply write: the writer takes ownership of the fields that differ from `live` (`None` on create). Sets
+/// `metadata.managedFields` of `new`; a client-supplied value is handled as upstream does (an emptied list resets).
 pub fn update(live: Option<&Value>, new: &mut Value, schema: &Schema, writer: &Writer<'_>) {
     let sent = take_managed_fields(new);
     let live_managed = live.and_then(|l| l.pointer("/metadata/managedFields"));
@@ -288,7 +288,7 @@ fn same_but_times(a: &[Entry], b: &[Entry]) -> bool {
         })
 }
 
-/// Moves what changed from its owners to the writer.
+/// Transfers ownership of the changed fields to the writer.
 fn give_changes(
     managers: &mut Vec<Entry>,
     live: &Value,
@@ -371,8 +371,8 @@ fn cap(managers: &mut Vec<Entry>) {
     });
 }
 
-/// Server-side apply: `config` (decoded with [`crate::codec::type_applied`]) laid over `live` (`None` creates).
-/// Answers the new object with its managed fields; equal to `live` when nothing changes.
+/// Server-side apply: merges `config` (decoded with [`crate::codec::type_applied`]) into `live` (`None` creates).
+/// Returns the new object with its managed fields; equal to `live` if nothing changes.
 pub fn apply(
     live: Option<&Value>,
     config: &Value,
@@ -458,7 +458,7 @@ pub fn apply(
     };
     let object_same = live.is_some() && new == base;
     if object_same {
-        // What changes nothing has happened at no time.
+        // A no-op apply keeps the previous timestamp, if any.
         mine.time = last.as_ref().and_then(|last| last.time.clone());
     }
     if !mine.fields.is_empty() {
@@ -486,7 +486,7 @@ fn prune(merged: &Value, schema: &Schema, others: &[Entry], mine: &Entry, last: 
     let mut bare = merged.clone();
     walk::remove(&mut bare, &last_fields, Some(schema));
 
-    // Of what that took away, give back what somebody owns.
+    // Restore the removed fields that a manager still owns.
     let all = named(&walk::fields_of(merged, Some(schema)));
     let mut owned = named(&mine.fields);
     for entry in others {
@@ -498,7 +498,7 @@ fn prune(merged: &Value, schema: &Schema, others: &[Entry], mine: &Entry, last: 
     let mut pruned = merged.clone();
     walk::remove(&mut pruned, &unowned, Some(schema));
 
-    // And give back what hung below it without having been applied.
+    // Also restore their descendants that were never applied.
     let mut gone = all;
     set::subtract(&mut gone, &named(&walk::fields_of(&pruned, Some(schema))));
     let gone = set::intersection(&gone, &last_fields);

@@ -90,7 +90,7 @@ pub fn absorb(a: &mut Set, b: Set) {
     }
 }
 
-/// `a \ b`, into `a`: exactly the paths of `b` go.
+/// `a \ b`, into `a`: removes exactly the paths of `b`.
 pub fn subtract(a: &mut Set, b: &Set) {
     if b.is_empty() {
         return;
@@ -183,7 +183,7 @@ fn printed(element: &str) -> String {
     }
 }
 
-/// A set from a `fieldsV1`; `None` if it is none.
+/// Parses a `fieldsV1`; `None` if it is malformed.
 pub fn parse(fields: &Value) -> Option<Set> {
     fn sound(set: &Set) -> bool {
         set.iter().all(|(k, v)| {

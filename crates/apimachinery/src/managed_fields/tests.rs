@@ -131,7 +131,7 @@ fn apply_merges_prunes_and_detects_conflicts() {
         "spec": {"containers": [{"name": "a", "image": "1", "ports": [{"containerPort": 80}]}, {"name": "b", "image": "1"}]}}}));
     assert_eq!(apply(Some(&first), &config, deployment(), &writer("a", T2), false).unwrap(), first);
 
-    // What is no longer mentioned goes, be it a field, a list element or a map key.
+    // Fields, list elements and map keys that are no longer applied are removed.
     let config = applied(json!({"template": {"spec": {"containers": [{"name": "a", "image": "2"}]}}}));
     let second = apply(Some(&first), &config, deployment(), &writer("a", T2), false).unwrap();
     assert_eq!(
@@ -159,7 +159,7 @@ fn apply_merges_prunes_and_detects_conflicts() {
         json!({"k:{\"name\":\"a\"}": {".": {}, "f:name": {}}})
     );
 
-    // A field owned by two stays when one lets go.
+    // A shared field stays when one manager stops applying it.
     let config = applied(json!({}));
     let fourth = apply(Some(&third), &config, deployment(), &writer("a", T2), false).unwrap();
     assert_eq!(fourth["spec"]["template"]["spec"]["containers"][0]["image"], "3");

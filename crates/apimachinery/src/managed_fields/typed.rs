@@ -1,4 +1,4 @@
-//! Whether an applied configuration is of its type, with structured-merge-diff's errors.
+//! Type-checks an apply configuration, with structured-merge-diff's errors.
 
 use std::collections::HashSet;
 
@@ -9,7 +9,7 @@ use super::walk::{Shape, elements, shape};
 use crate::go;
 use crate::schema::{Kind, ListType, Schema};
 
-/// What is wrong with `config`, if anything.
+/// Returns the type errors of `config`, if any.
 pub fn check(config: &Value, schema: &Schema) -> Result<(), String> {
     let mut errors = vec![];
     walk(config, schema, "", &mut errors);
@@ -32,7 +32,7 @@ fn walk(value: &Value, schema: &Schema, path: &str, errors: &mut Vec<String>) {
                 let path = format!("{path}.{name}");
                 match schema.field(name) {
                     Some(field) => walk(value, &field.schema, &path, errors),
-                    // What declares nothing takes anything, which is dropped later.
+                    // An object without declared fields accepts any; they are pruned later.
                     None if schema.preserves_unknown()
                         || schema.is_custom() && schema.fields().is_empty() => {}
                     None => errors.push(format!("{path}: field not declared in schema")),

@@ -1,4 +1,4 @@
-//! Walks of values along their schema: which fields are there, what differs, merging and removing.
+//! Schema-driven traversals: collecting field sets, comparing, merging and removing.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -9,13 +9,13 @@ use smallvec::SmallVec;
 use super::set::{self, Set};
 use crate::schema::{Kind, ListType, Schema};
 
-/// How a value is taken apart. Where there is no schema, objects are taken apart and lists are not.
+/// The granularity of a value. Without a schema, objects are granular and lists are atomic.
 #[derive(Clone, Copy)]
 pub(super) enum Shape<'s> {
     Leaf,
     /// Members, with the schema where they are declared.
     Object(Option<&'s Schema>),
-    /// Elements that are their own identity.
+    /// Elements identified by their value.
     Set,
     /// Elements identified by keys.
     Keyed(&'s Schema, &'s [Cow<'static, str>]),
@@ -178,7 +178,7 @@ impl Comparison {
         self.removed.is_empty() && self.modified.is_empty() && self.added.is_empty()
     }
 
-    /// What the new object says about more fields than the old one, or otherwise; takes it out.
+    /// Takes the added and modified fields.
     pub fn take_changed(&mut self) -> Set {
         let mut changed = std::mem::take(&mut self.modified);
         set::absorb(&mut changed, std::mem::take(&mut self.added));
@@ -345,7 +345,7 @@ fn differ(old: Option<&Value>, new: Option<&Value>, schema: Option<&Schema>) -> 
     (Membership::Same, out)
 }
 
-/// `config` laid over `live`.
+/// Merges `config` into `live`.
 pub fn merge(live: &Value, config: &Value, schema: &Schema) -> Value {
     overlay(Some(live), Some(config), Some(schema))
 }

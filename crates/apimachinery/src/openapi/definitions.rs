@@ -77,7 +77,7 @@ fn kinds(schema: &Schema) -> Vec<Value> {
         .collect()
 }
 
-/// Groups and versions that are registered beside those with resources: of reviews, of configuration, of times past.
+/// Registered group versions without resources: reviews, configuration and removed versions.
 const REGISTERED: &[(&str, &[&str])] = &[
     ("admission.k8s.io", &["v1", "v1beta1"]),
     ("apiextensions.k8s.io", &["v1beta1"]),
@@ -104,7 +104,7 @@ pub(super) fn all_registered() -> Vec<(&'static str, &'static str)> {
     crate::resources::all().iter().map(|r| (r.group, r.version)).chain(beside).collect()
 }
 
-/// Says that a definition is a kind of these groups and versions, and of the core group.
+/// Marks a definition as a kind of these group versions and of the core group.
 pub(super) fn registered(definition: &mut Value, kind: &str, of: &[(&str, &str)]) {
     let mut all: Vec<(&str, &str)> = [("", "v1")].iter().chain(of).copied().collect();
     all.sort_unstable();
@@ -158,7 +158,7 @@ const LIST_META: &str = "Standard list metadata: where the list was read and how
 /// A type whose members every object has.
 const ANY_OBJECT: &str = "io.k8s.api.core.v1.ConfigMap";
 
-/// What a field is for; the lists have no words of their own.
+/// A field's description; lists have none of their own.
 fn description<'a>(facts: &'a Facts, owner: &str, field: &Field) -> &'a str {
     match &*field.name {
         "metadata" if field.schema.name.ends_with(".ListMeta") => LIST_META,
@@ -233,7 +233,7 @@ fn inline(flavor: Flavor, schema: &Schema, property: bool) -> Map<String, Value>
         Kind::List(items, list) => {
             out.insert("items".into(), Value::Object(inline(flavor, items, false)));
             match list {
-                // A message of its own in protobuf: a named type in Go, of which nothing is said.
+                // A separate message in protobuf: a named Go type without a description.
                 _ if schema.message() => {}
                 ListType::Atomic => {
                     out.insert("x-kubernetes-list-type".into(), "atomic".into());
@@ -294,7 +294,7 @@ pub(super) fn custom(flavor: Flavor, facts: &Facts, mut resource: CustomResource
     object.insert("type".into(), "object".into());
     let mut schema = resource.schema.take();
     let open = resource.preserve_unknown || schema["x-kubernetes-preserve-unknown-fields"] == true;
-    // Version 2 says nothing of objects that take anything.
+    // OpenAPI v2 omits the schema of objects that accept any field.
     if schema.is_object() && !(flavor == Flavor::V2 && open) {
         if flavor == Flavor::V2 {
             plain(&mut schema);
@@ -370,7 +370,7 @@ fn add_embedded(flavor: Flavor, facts: &Facts, schema: &mut Value) {
     }
 }
 
-/// Takes from a version 3 schema what version 2 and its clients do not know.
+/// Removes the parts of a v3 schema that v2 and its clients do not support.
 fn plain(schema: &mut Value) {
     let Value::Object(object) = schema else { return };
     for name in ["allOf", "oneOf", "anyOf", "not"] {

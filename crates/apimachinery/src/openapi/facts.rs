@@ -1,4 +1,4 @@
-//! What documents say of built-in types beyond the schema tables: descriptions, enumerations, defaults of zero.
+//! OpenAPI data for built-in types beyond the schema tables: descriptions, enums and zero defaults.
 
 use std::collections::HashMap;
 use std::io::Read;
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 static PACKED: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/openapi.json.gz"));
 
-/// Unpacked only while a document is made.
+/// Decompressed only while a document is generated.
 #[derive(Default, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Facts(HashMap<String, HashMap<String, Fact>>);
@@ -29,7 +29,7 @@ pub(super) struct Fact {
 impl Facts {
     pub(super) fn load() -> Facts {
         let mut text = Vec::with_capacity(1 << 20);
-        // What build.rs has packed unpacks.
+        // Cannot fail: build.rs compressed the data.
         let _ = GzDecoder::new(PACKED).read_to_end(&mut text);
         serde_json::from_slice(&text).unwrap_or_default()
     }

@@ -20,10 +20,10 @@ use facts::Facts;
 
 pub use definitions::custom_definition_name;
 
-/// The content type of version 3 documents is plain JSON; this names the version documents claim.
+/// The Kubernetes version that documents report.
 pub const VERSION: &str = "1.36";
 
-/// Which OpenAPI is spoken.
+/// The OpenAPI version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flavor {
     V2,
@@ -164,7 +164,7 @@ impl Served {
     }
 }
 
-/// What fields are for, given as types and names.
+/// The descriptions of fields, identified by type and name.
 pub fn descriptions(fields: &[(&str, &str)]) -> Vec<String> {
     let facts = Facts::load();
     fields.iter().map(|(name, field)| facts.description(name, field).to_owned()).collect()
@@ -496,7 +496,7 @@ mod tests {
         serde_json::from_slice(bytes).unwrap()
     }
 
-    /// JSON in which every member is named once: readers differ in what they make of others.
+    /// JSON without duplicate keys, which parsers handle inconsistently.
     struct Distinct;
 
     impl<'de> serde::Deserialize<'de> for Distinct {
@@ -568,7 +568,7 @@ mod tests {
         }
     }
 
-    /// Every `$ref` must lead somewhere.
+    /// Every `$ref` must resolve.
     fn check_references(value: &Value, root: &Value, seen: &mut usize) {
         match value {
             Value::Object(map) => {
@@ -609,7 +609,7 @@ mod tests {
             let all = of.as_array().unwrap().iter();
             all.map(|p| p["name"].as_str().unwrap().to_owned()).collect()
         };
-        // What all operations of a path take is said once.
+        // Parameters common to a path's operations are listed once.
         assert!(names(&watch["parameters"]).contains(&"shardSelector".to_owned()));
         assert_eq!(watch["get"].get("parameters"), None);
         let core = parse(&v3_for_group("", "v1").unwrap());
@@ -662,7 +662,7 @@ mod tests {
         assert_eq!(spec["required"], json!(["containers"]));
     }
 
-    /// What several hold of a document that is being written.
+    /// A shared handle to a document that is being written.
     #[derive(Clone, Default)]
     struct Shared(Rc<RefCell<Vec<u8>>>);
 

@@ -75,7 +75,7 @@ const LOG: &[(&str, &str)] = &[
     ("timestamps", "boolean"),
 ];
 
-/// What a connecting subresource takes.
+/// The parameters of a connect subresource.
 fn connect_parameters(name: &str) -> &'static [(&'static str, &'static str)] {
     match name {
         "exec" => EXEC,
@@ -143,21 +143,21 @@ struct Operation<'a> {
     kind: Value,
     /// What the request is of, in words.
     description: String,
-    /// Names in the path.
+    /// Path parameters.
     place: &'a [&'a str],
     parameters: &'a [(&'a str, &'a str)],
     body: Body<'a>,
     /// Status codes of success.
     codes: &'a [u16],
-    /// Definition of the answer; `None` is text.
+    /// The definition of the response; `None` is text.
     answer: Option<&'a str>,
     produces: Vec<&'a str>,
     custom: bool,
-    /// Says nothing of what it consumes.
+    /// Omits `consumes`.
     plain: bool,
 }
 
-/// The operations of a path, with what all of them take said once.
+/// The operations of a path, with their common parameters listed once.
 fn item(operations: Vec<(&str, Value)>) -> Value {
     let mut shared: Vec<Value> = match operations.first() {
         Some((_, first)) => first["parameters"].as_array().cloned().unwrap_or_default(),
@@ -318,8 +318,8 @@ fn plain(
     json!({"get": get.write()})
 }
 
-/// The paths of groups and of the server itself, by what `/openapi/v3` calls their documents, with the definition that
-/// they answer.
+/// The paths of groups and of the server itself, keyed by their `/openapi/v3` document, with their response
+/// definitions.
 pub(super) fn others(flavor: Flavor, groups: &[&str]) -> Vec<(String, String, Option<String>, Value)> {
     let discovery = |at: &str, tag: &str, id: String, text: &str, kind: &str| {
         let definition = format!("{META}{kind}");
@@ -377,7 +377,7 @@ pub(super) fn group_path(flavor: Flavor, group: &str, version: &str) -> (String,
     (format!("{}/", base(group, version)), item)
 }
 
-/// Whether the documents promise the object, not a Status, as the answer to a resource's deletion.
+/// Whether the documented response to a deletion is the object rather than a Status.
 pub fn deletes_to_object(group: &str, plural: &str) -> bool {
     match group {
         "" => matches!(

@@ -291,7 +291,7 @@ fn member(out: &mut Vec<u8>, field: &Field, value: &Value) {
             one => within(out, 1, |out| message(out, &SCHEMA, one)),
         }),
         Shape::SchemaOrBool => within(out, number, |out| match value {
-            // Of alternatives even a false is written.
+            // In a oneof, even false is written.
             Value::Bool(flag) => {
                 key(out, 2, VARINT);
                 out.push(u8::from(*flag));
@@ -337,7 +337,7 @@ fn parameter(out: &mut Vec<u8>, value: &Value) {
     });
 }
 
-/// A document in the making: paths and definitions come one by one.
+/// A document builder: paths and definitions are added one at a time.
 #[derive(Default)]
 pub(super) struct Document {
     paths: Vec<u8>,

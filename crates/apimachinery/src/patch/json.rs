@@ -15,7 +15,7 @@ const COPIED_BYTES_MAX: usize = 3 << 20;
 pub struct JsonPatch(Vec<Map<String, Value>>);
 
 impl JsonPatch {
-    /// Reads a patch. What its operations hold is looked at when they are applied.
+    /// Parses a patch. Its operations are validated when they are applied.
     pub fn decode(bytes: &[u8]) -> Result<JsonPatch, String> {
         let unlike = |value: &Value, what: &str| {
             format!("json: cannot unmarshal {} into Go value of type {what}", codec::json::kind_of(value))
@@ -41,7 +41,7 @@ impl JsonPatch {
         self.0.is_empty()
     }
 
-    /// The first member that is of another type than an operation's.
+    /// The first operation field with the wrong type.
     pub fn mistyped(&self) -> Option<String> {
         self.0.iter().find_map(|operation| {
             ["op", "path", "from"].into_iter().find_map(|name| match operation.get(name) {
@@ -54,7 +54,7 @@ impl JsonPatch {
         })
     }
 
-    /// Applies the operations one after the other; the first that cannot be ends it.
+    /// Applies the operations in order, stopping at the first failure.
     pub fn apply(&self, target: &mut Value) -> Result<(), String> {
         let mut copied = 0;
         self.0.iter().try_for_each(|operation| apply(operation, target, &mut copied))
@@ -139,14 +139,14 @@ fn apply(operation: &Map<String, Value>, target: &mut Value, copied: &mut usize)
     }
 }
 
-/// Where an operation does its work: the last segment of its path, in what holds it.
+/// An operation's target: the parent container and the last path segment.
 enum Place<'a> {
     Member(&'a mut Map<String, Value>, String),
     Element(&'a mut Vec<Value>, String),
 }
 
 impl<'a> Place<'a> {
-    /// `None` where what should hold it is not there. What stands before the first slash does not count.
+    /// `None` if the parent does not exist. Text before the first slash is ignored.
     fn find(target: &'a mut Value, path: &str) -> Option<Place<'a>> {
         let (_, path) = path.split_once('/')?;
         let (holders, last) = path.rsplit_once('/').map_or((None, path), |(rest, last)| (Some(rest), last));
@@ -169,7 +169,7 @@ impl<'a> Place<'a> {
         }
     }
 
-    /// What is there; of an object's members also none.
+    /// The value at the target; an object's member may be absent.
     fn get(self) -> Result<Option<&'a Value>, String> {
         match self {
             Place::Member(members, name) => Ok(members.get(&name)),
@@ -223,7 +223,7 @@ impl<'a> Place<'a> {
     }
 }
 
-/// Why a segment names no element.
+/// Why a segment is not a valid index.
 enum Index {
     NoNumber,
     Beyond(i64),
@@ -233,7 +233,7 @@ fn beyond(at: i64) -> String {
     format!("Unable to access invalid index: {at}: invalid index referenced")
 }
 
-/// The place below `len` that a segment names; negative ones count from there.
+/// Parses a segment as an index below `len`; negative indexes count from the end.
 fn index(segment: &str, len: usize) -> Result<usize, Index> {
     let at: i64 = segment.parse().map_err(|_| Index::NoNumber)?;
     let from_start = if at < 0 { at + len as i64 } else { at };
@@ -283,7 +283,7 @@ fn size(value: &Value) -> usize {
     counted.0
 }
 
-/// What field validation says of a patch that can be read: members that operations do not have, or have twice.
+/// Field validation warnings for a well-formed patch: unknown and duplicate fields in its operations.
 pub fn complaints(bytes: &[u8]) -> Vec<String> {
     serde_json::from_slice::<Vec<Members>>(bytes)
         .unwrap_or_default()
@@ -302,7 +302,7 @@ pub fn complaints(bytes: &[u8]) -> Vec<String> {
         .collect()
 }
 
-/// The names of an object's members, as often as they stand there.
+/// An object's keys, including duplicates.
 struct Members(Vec<String>);
 
 impl<'de> Deserialize<'de> for Members {
@@ -449,7 +449,7 @@ mod tests {
         }
     }
 
-    /// Copies that double what they copy end at a limit, long before memory does.
+    /// Exponentially growing copies hit a limit long before memory runs out.
     #[test]
     fn copies_are_bounded() {
         let operations = vec![json!({"op": "copy", "from": "/a", "path": "/a/-"}); 60];

@@ -54,7 +54,7 @@ struct Options {
     port: u16,
 }
 
-/// Messages as bytes: what the load costs must not be decoding.
+/// Passes messages as bytes, to keep decoding out of the load generator's cost.
 #[derive(Clone, Copy, Default)]
 struct Raw;
 
@@ -95,7 +95,7 @@ struct Server {
     _processes: Vec<Process>,
 }
 
-/// Ends with the run.
+/// A child process that is stopped when the run ends.
 struct Process(Child);
 
 impl Drop for Process {
@@ -131,7 +131,7 @@ impl Server {
         }
         let pids = pid.into_iter().chain(processes.iter().map(|process| process.0.id())).collect();
         let server = Server { name, pids, channels, _processes: processes };
-        // A leader must be there.
+        // Wait for a leader.
         let probe =
             Bytes::from(api::RangeRequest { key: "probe".into(), ..Default::default() }.encode_to_vec());
         for channel in &server.channels {
@@ -170,7 +170,8 @@ fn print_figures(server: &Server, what: &str, n: u64, seconds: f64, server_cpu: 
     );
 }
 
-/// Runs one kind of call from all clients for the time given. `message` makes a client's next one out of its last answer.
+/// Runs one kind of call from all clients for the given time. `message` builds a client's next request from its last
+/// response.
 async fn load(
     server: &Server,
     options: &Options,
@@ -195,7 +196,7 @@ async fn load(
             Ok::<_, Status>(())
         });
     }
-    // The first moments make connections and caches warm.
+    // Warm up connections and caches.
     tokio::time::sleep(Duration::from_millis(500)).await;
     let begin =
         (Instant::now(), done.load(Ordering::Relaxed), server.cpu_seconds(), process::cpu_seconds("self"));
@@ -480,7 +481,7 @@ impl Candidate {
     async fn measure(&self, options: &Options) -> Result<()> {
         measure(&self.start(options, "load").await?, options).await?;
         if options.fill > 0 {
-            // A member of its own: whoever took more writes before has more history to remember.
+            // Use a fresh member: the candidate that accepted more writes earlier would have more history.
             fill(&self.start(options, "fill").await?, options.fill).await?;
         }
         Ok(())

@@ -21,9 +21,9 @@ pub fn call<'a>(function: &str, args: &[Value<'a>]) -> Option<Result<Value<'a>, 
     args.is_empty().then_some(Ok(Value::Format(found)))
 }
 
-/// What is wrong with a text of a named format.
+/// Validates a string against a named format.
 fn check(format: &str, text: &str) -> Vec<String> {
-    // A prefix may end with a dash, which what follows makes good.
+    // A prefix may end with a dash, because a suffix will follow.
     let prefix = || text.strip_suffix('-').map_or_else(|| text.to_owned(), |t| format!("{t}a"));
     let one = |fits: bool, why: &str| if fits { Vec::new() } else { vec![why.to_owned()] };
     match format {
@@ -51,7 +51,7 @@ fn check(format: &str, text: &str) -> Vec<String> {
     }
 }
 
-/// The longest text a format makes, and the widest precision.
+/// The maximum output length and precision.
 const OUT_MAX: usize = 1 << 20;
 const PRECISION_MAX: usize = 1000;
 

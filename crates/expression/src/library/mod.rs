@@ -1,4 +1,4 @@
-//! What functions do. A function is found by name; it looks at the types of its arguments itself.
+//! Function implementations. Dispatch is by name; each function checks its own argument types.
 
 mod format;
 mod lists;

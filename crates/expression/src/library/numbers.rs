@@ -123,7 +123,7 @@ pub fn double_text(d: f64) -> String {
     }
 }
 
-/// What `string()` makes of a value.
+/// Converts a value as `string()` does.
 pub fn text(value: &Value<'_>) -> Result<String, Error> {
     Ok(match value {
         Value::String(s) => (**s).to_owned(),

@@ -1,4 +1,4 @@
-//! Functions of text.
+//! String functions.
 
 use regex::Regex;
 
@@ -115,7 +115,7 @@ fn char_at<'a>(text: &str, at: i64) -> Result<Value<'a>, Error> {
     Ok(text.chars().nth(at as usize).map(String::from).unwrap_or_default().into())
 }
 
-/// Places are counted in characters.
+/// Indexes count characters.
 fn index_of(text: &str, needle: &str, from: usize) -> i64 {
     let start = text.char_indices().nth(from).map_or(text.len(), |(i, _)| i);
     match text[start..].find(needle) {

@@ -1,4 +1,4 @@
-//! Whether the rules in a schema compile, and what they may cost.
+//! Checks that a schema's rules compile and stay within the cost limits.
 
 use apimachinery::field_path::Path;
 use apimachinery::status::FieldError;
@@ -16,7 +16,7 @@ const DEPTH_MAX: usize = 100;
 const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];
 
-/// What can be found wrong with the rules of one schema, not of those within it, without compiling them.
+/// The checks of one schema's rules that need no compilation. Not recursive.
 pub fn check_texts(schema: &Json, path: &Path) -> Vec<FieldError> {
     let mut errors = Vec::new();
     for (i, rule) in rules(schema).iter().enumerate() {
@@ -63,8 +63,8 @@ pub fn check_texts(schema: &Json, path: &Path) -> Vec<FieldError> {
     errors
 }
 
-/// What is wrong with the rules of an `openAPIV3Schema`. Schemas that `known` errors are about, or that hold such a schema, are
-/// passed over: their types are uncertain.
+/// Validates the rules of an `openAPIV3Schema`. Skips schemas with `known` errors, and their ancestors, because their
+/// types are uncertain.
 pub fn check(schema: &Json, path: &Path, known: &[FieldError]) -> Vec<FieldError> {
     let mut checker = Checker { known, errors: Vec::new(), total: 0, expensive: Vec::new() };
     let scope = Scope { path, root: true, cardinality: Some(1), uncorrelated: None, depth: 0 };
@@ -107,9 +107,9 @@ struct Checker<'a> {
 struct Scope<'a> {
     path: &'a Path,
     root: bool,
-    /// How many values of this place an object may have; `None` where nothing bounds it.
+    /// The maximum number of values at this path in one object; `None` if unbounded.
     cardinality: Option<u64>,
-    /// The first place above whose values have no counterparts in an older object.
+    /// The first ancestor whose values cannot be correlated with the old object.
     uncorrelated: Option<&'a Path>,
     depth: usize,
 }

@@ -98,7 +98,7 @@ fn evaluates_rules() {
             None,
             vec![],
         ),
-        // Rules about changes.
+        // Transition rules.
         (json!({"rule": "self.a >= oldSelf.a"}), json!({"a": 1}), None, vec![]),
         (
             json!({"rule": "self.a >= oldSelf.a"}),
@@ -118,7 +118,7 @@ fn evaluates_rules() {
             Some(json!({"a": 3})),
             vec![],
         ),
-        // What was so before passes with a warning.
+        // Ratcheting: an unchanged value passes with a warning.
         (
             json!({"rule": "self.a > 5"}),
             json!({"a": 1}),

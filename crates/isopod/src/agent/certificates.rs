@@ -12,20 +12,21 @@ use tokio::time::Instant;
 
 use crate::pki::{self, Pair, Subject};
 
-/// The signers of a node's certificates: of the node to the API server, and of the kubelet's server.
+/// The signers of the kubelet's client certificate and of its serving certificate.
 pub const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 const ISSUED_WITHIN: Duration = Duration::from_secs(60);
-/// How often the files are looked at, at least: clocks are set, machines sleep, and administrators delete files to have new ones.
+/// The longest interval between checks of the files: clocks jump, machines suspend, and administrators delete files to
+/// force a renewal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 
 /// A certificate of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Identity {
-    /// The node itself to the API server.
+    /// The kubelet's client certificate.
     Node,
-    /// The kubelet's server.
+    /// The kubelet's serving certificate.
     Serving,
     KubeProxy,
     Flannel,
@@ -43,7 +44,7 @@ impl Identity {
         Identity::NetworkPolicy,
     ];
 
-    /// The certificate's and the key's file, without their endings.
+    /// The base name of the certificate and key files.
     pub fn file(self) -> &'static str {
         match self {
             Identity::Node => "node",
@@ -80,7 +81,7 @@ impl Certificates {
         self.with_subject(identity, |subject| pki::names(&pair.certificate, subject)).then_some(pair)
     }
 
-    /// The cluster's authorities, in PEM; nothing before the machine has joined.
+    /// The cluster's CA bundle in PEM; empty before the machine has joined.
     pub fn authorities(&self) -> String {
         std::fs::read_to_string(self.directory.join("ca.crt")).unwrap_or_default()
     }
@@ -89,14 +90,14 @@ impl Certificates {
         self.directory.join(format!("{}.{ending}", identity.file()))
     }
 
-    /// Gets a certificate and keeps it. `client` acts as the node, or as the holder of a bootstrap token.
+    /// Requests a certificate and stores it. `client` authenticates as the node or with a bootstrap token.
     pub async fn renew(&self, client: &kube::Client, identity: Identity) -> Result<Pair> {
         let (request, key) = self.with_subject(identity, pki::request)?;
         let certificate = request_certificate(client, identity.signer(), request, ISSUED_WITHIN)
             .await
             .with_context(|| format!("request the certificate {} of node {}", identity.file(), self.node))?;
         let pair = Pair { certificate, key };
-        // The key first: who reads between the two finds that they do not fit, and reads again.
+        // Write the key first: a reader between the two writes sees a mismatch and retries.
         pki::write_private(&self.path(identity, "key"), &pair.key)?;
         pki::write_private(&self.path(identity, "crt"), &pair.certificate)?;
         Ok(pair)
@@ -126,7 +127,7 @@ impl Certificates {
         }
     }
 
-    /// Renews what is due. Returns what was renewed, and after which time to look again.
+    /// Renews the certificates that are due. Returns those renewed and the delay until the next check.
     pub async fn renew_due(&self, client: &kube::Client) -> (Vec<Identity>, Duration) {
         let (mut renewed, mut next) = (Vec::new(), CHECK_INTERVAL);
         for identity in Identity::ALL {
@@ -152,7 +153,7 @@ impl Certificates {
         (renewed, next.max(Duration::from_secs(1)))
     }
 
-    /// Makes the directory. Certificates there are of another cluster unless `keep` says otherwise.
+    /// Creates the directory. Unless `keep` is set, deletes existing certificates, which are another cluster's.
     pub fn prepare(&self, keep: bool) -> Result<()> {
         if !keep {
             for identity in Identity::ALL {
@@ -163,7 +164,7 @@ impl Certificates {
     }
 }
 
-/// Hands in a request for a signer of the cluster, and waits for the certificate.
+/// Submits a CSR to one of the cluster's signers and waits for the certificate.
 pub async fn request_certificate(
     client: &kube::Client,
     signer: &str,
@@ -210,12 +211,12 @@ pub async fn request_certificate(
     }
 }
 
-/// The cluster said no, with its reason.
+/// The CSR was denied, with this reason.
 #[derive(Debug, thiserror::Error)]
 #[error("denied: {0}")]
 pub struct Denied(String);
 
-/// Keeps the authorities in `directory`; whether they are new.
+/// Writes the CA bundle to `directory`. Returns whether it changed.
 pub fn write_authorities(directory: &Path, bundle: &str) -> Result<bool> {
     let path = directory.join("ca.crt");
     if std::fs::read_to_string(&path).is_ok_and(|stored| stored == bundle) {

@@ -1,5 +1,5 @@
-//! A client that outlives its certificate and its server: requests go out with the newest certificate, and to another server when
-//! one does not answer.
+//! A client with certificate rotation and failover: requests use the newest certificate, and switch to another server
+//! when one does not respond.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -47,7 +47,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Takes up renewed certificates, authorities and servers. What is under way ends as it began.
+    /// Reloads certificates, CAs and the server list. In-flight requests are unaffected.
     pub async fn reload(&self, servers: &[String]) -> Result<()> {
         let shared = &self.shared;
         let pair = shared.certificates.stored(shared.identity).with_context(|| {
@@ -58,7 +58,7 @@ impl Connection {
         for server in servers {
             let text = pki::kubeconfig(server, &ca, shared.identity.file(), &pair);
             if clients.is_empty() {
-                // For those who look at the cluster from this machine.
+                // For users who inspect the cluster from this machine.
                 pki::write_private(&shared.certificates.path(shared.identity, "kubeconfig"), &text)?;
             }
             let kubeconfig = Kubeconfig::from_yaml(&text)?;
@@ -102,7 +102,7 @@ impl tower_service::Service<http::Request<kube::client::Body>> for Service {
         Box::pin(async move {
             let outcome = client.send(request).await;
             if outcome.is_err() {
-                // Of many requests that fail at once, the first moves on.
+                // When concurrent requests fail, only the first switches servers.
                 let next = server.wrapping_add(1);
                 let _ = shared.server.compare_exchange(server, next, Ordering::Relaxed, Ordering::Relaxed);
             }

@@ -1,4 +1,4 @@
-//! Finding out whether a server is of the cluster that a token is for, before anything is handed to it.
+//! Token-based discovery: verifies that a server belongs to the token's cluster before sending it credentials.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,19 +10,19 @@ use tokio::time::Instant;
 
 use super::token::{Token, TrustError};
 
-/// A new token is signed soon after it was made.
+/// How long to wait for a new token's signature.
 const SIGNED_WITHIN: Duration = Duration::from_secs(5);
-/// A new cluster has its cluster-info soon after its API server answers.
+/// How long to wait for a new cluster to publish cluster-info once its API server responds.
 const PUBLISHED_WITHIN: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Why a cluster was not joined.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// Worth another try.
+    /// Transient: retry.
     #[error("{0:#}")]
     Unavailable(anyhow::Error),
-    /// To be decided by whoever started this agent.
+    /// Permanent: the user must intervene.
     #[error("{0}")]
     Refused(String),
 }
@@ -46,7 +46,7 @@ pub async fn authorities(server: &str, token: &Token) -> Result<String, Failure>
     }
 }
 
-/// The certificate authorities, in PEM, that whoever answers at `server` claims to have.
+/// The CA bundle, in PEM, that `server` presents. Not verified.
 pub async fn presented(server: &str) -> Result<String> {
     let published_by = Instant::now() + PUBLISHED_WITHIN;
     let info = loop {
@@ -66,7 +66,7 @@ pub fn bootstrap_client(server: &str, authorities: &str, token: &Token) -> Resul
     client(server, authorities, &token.bearer(), "isopod-agent")
 }
 
-/// A connection that verifies the server before it shows the token.
+/// A connection that verifies the server before sending the token.
 pub fn client(server: &str, authorities: &str, bearer: &str, name: &str) -> Result<kube::Client> {
     let mut config = kube::Config::new(server.parse().context("the server's address")?);
     config.root_cert = Some(der(authorities)?);
@@ -74,7 +74,7 @@ pub fn client(server: &str, authorities: &str, bearer: &str, name: &str) -> Resu
     Ok(::client::Client::from_config(config, name)?.kube())
 }
 
-/// What everybody may read of a cluster. The server is not verified: what it says is, by the token.
+/// Fetches the public cluster-info. The server is not verified; the token verifies the content instead.
 async fn cluster_info(server: &str) -> Result<BTreeMap<String, String>> {
     let mut config = kube::Config::new(server.parse().context("the server's address")?);
     config.accept_invalid_certs = true;

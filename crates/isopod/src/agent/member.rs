@@ -1,4 +1,4 @@
-//! A node that belongs to a cluster: it follows the cluster's servers and authorities, and keeps its certificates fresh.
+//! A node that has joined a cluster: it tracks the cluster's servers and CAs, and renews its own certificates.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -56,8 +56,8 @@ impl Member {
         }
     }
 
-    /// Follows the cluster's servers and authorities until `shutdown`, and cancels `end` when its settings are others than those
-    /// that this node runs with. `first` is the server that the user named.
+    /// Tracks the cluster's servers and CAs until `shutdown`, and cancels `end` when the cluster's settings differ from
+    /// those this node runs with. `first` is the server that the user configured.
     pub async fn follow(
         &self,
         node: &Client,
@@ -86,9 +86,9 @@ impl Member {
         while shutdown.run_until_cancelled(changed.notified()).await.is_some() {
             let now = settings.get_typed("kube-system", SETTINGS).map(|map| map.data.unwrap_or_default());
             if let Some(now) = now.filter(|now| *now != self.cluster.lock().settings) {
-                // A node that cannot start with them is better off with the earlier ones.
+                // Keep the previous settings if the node could not start with the new ones.
                 if let Err(error) = parse_settings(&now) {
-                    tracing::warn!("this node goes on with the cluster's earlier settings: {error:#}");
+                    tracing::warn!("keeping the previous cluster settings: {error:#}");
                 } else {
                     tracing::info!("the cluster's settings have changed; restarting this node's components");
                     end.cancel();
@@ -121,7 +121,7 @@ impl Member {
         Ok(())
     }
 
-    /// Renews certificates until `shutdown`. With a token even a node whose certificate has expired comes back.
+    /// Renews certificates until `shutdown`. With a token, the node recovers even from an expired certificate.
     pub async fn keep_certificates(&self, token: Option<&Token>, shutdown: CancellationToken) -> Result<()> {
         let client = self.node.kube();
         loop {
@@ -149,7 +149,7 @@ impl Member {
             Identity::Flannel => &self.flannel,
             Identity::ClusterDns => &self.cluster_dns,
             Identity::NetworkPolicy => &self.network_policy,
-            // The kubelet's server follows the file.
+            // The kubelet's server reloads the file itself.
             Identity::Serving => return,
         };
         let servers = self.cluster.lock().servers.clone();
@@ -159,8 +159,8 @@ impl Member {
     }
 }
 
-/// URLs of the API servers behind the `kubernetes` service, the one the user named before all others: an address that
-/// balances among servers, or a name, is better than any of theirs.
+/// URLs of the API servers behind the `kubernetes` Service. The configured server comes first: a load balancer or DNS
+/// name is preferable to any one server's address.
 fn servers(slice: &EndpointSlice, first: &str) -> Vec<String> {
     let port = slice.ports.iter().flatten().find_map(|p| p.port).unwrap_or(6443);
     let mut servers = vec![first.to_owned()];

@@ -1,8 +1,8 @@
 //! `isopod agent`: turns a machine into a node of a cluster.
 //!
-//! With a token the agent finds out whether the server is of the right cluster ([`discovery`]), gets the node's certificates
-//! ([`certificates`]) and the cluster's settings, and runs the node's components. Later starts need no token. What the node knows is
-//! kept, so that it also starts while no server answers.
+//! The agent uses its token to verify the server ([`discovery`]), obtains the node's certificates ([`certificates`])
+//! and the cluster's settings, and runs the node's components. Later starts need no token. This state is persisted, so
+//! the node also starts while no server is reachable.
 
 pub mod certificates;
 mod connection;
@@ -37,7 +37,7 @@ use token::Token;
 
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(15);
-/// How long an agent that knows its cluster waits for a server before it starts with what it knows.
+/// How long a joined agent waits for a server before starting from its saved state.
 const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
 /// A node of a cluster whose servers run elsewhere.
@@ -83,7 +83,7 @@ pub struct AgentFlags {
     pub node: NodeFlags,
 }
 
-/// What a node remembers of its cluster.
+/// The cluster state that a node persists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Cluster {
@@ -146,7 +146,7 @@ impl AgentFlags {
     }
 }
 
-/// The URL that `--server` names, which may lack what goes without saying.
+/// Expands `--server`, which may omit default parts, into a full URL.
 pub fn server_url(server: &str) -> Result<String> {
     let url = server.trim().trim_end_matches('/');
     let url = if url.contains("://") { url.to_owned() } else { format!("https://{url}") };
@@ -161,7 +161,7 @@ pub fn server_url(server: &str) -> Result<String> {
 pub async fn run(flags: &AgentFlags) -> Result<()> {
     let shutdown = crate::components::shutdown_on_signal()?;
     let plain = flags.as_server(&BTreeMap::new())?;
-    // First of all: until then everything here may be another server's or agent's.
+    // Must come first: until the lock is held, the directories may belong to another server or agent.
     let _lock = Lock::take(&flags.run_dir)?;
     preflight::check_node(&plain)?;
     let _node_lock =
@@ -173,7 +173,7 @@ pub async fn run(flags: &AgentFlags) -> Result<()> {
     Record { kubeconfig, ..server::record(&plain)? }.write(&flags.run_dir)?;
     progress::begin(&flags.run_dir);
     let outcome = loop {
-        // Ends without a shutdown when the cluster has other settings, with which everything has to start again.
+        // Returns without a shutdown when the cluster's settings change, which requires restarting all components.
         let ended = serve(flags, &plain, token.as_ref(), &shutdown).await;
         if ended.is_err() || shutdown.is_cancelled() {
             break ended;
@@ -189,7 +189,7 @@ async fn serve(
     token: Option<&Token>,
     shutdown: &CancellationToken,
 ) -> Result<()> {
-    // Which addresses count follows from the cluster's settings.
+    // The cluster's settings determine which addresses are used.
     let certificates = Certificates {
         directory: plain.pki_dir(),
         node: plain.node_name()?,
@@ -239,7 +239,7 @@ async fn serve(
     Ok(())
 }
 
-/// Becomes a node of the cluster, or finds that it is one. Tries until it is decided.
+/// Joins the cluster unless already a member. Retries until success or a permanent failure.
 async fn join(flags: &AgentFlags, token: Option<&Token>, certificates: &Certificates) -> Result<Arc<Member>> {
     let server = server_url(&flags.server)?;
     let mut pause = RETRY_FIRST;
@@ -261,7 +261,7 @@ async fn try_join(
     token: Option<&Token>,
     certificates: &Certificates,
 ) -> Result<Member, Failure> {
-    // Of a cluster that this machine leaves, nothing is known any more.
+    // Discard the state of the cluster that this machine leaves.
     let moves = token.is_some_and(|token| !token.is_for(&certificates.authorities()));
     identify(server, token, certificates).await?;
     let known = Cluster::load(&flags.data_dir).filter(|_| !moves);
@@ -277,7 +277,10 @@ async fn try_join(
                 |_| "no answer".into(),
                 |o| o.err().map(|e| format!("{e:#}")).unwrap_or_default(),
             );
-            tracing::warn!(server, "the server does not answer ({why}); starting with what this node knows");
+            tracing::warn!(
+                server,
+                "the server does not answer ({why}); starting from the saved cluster state"
+            );
             known.settings
         }
         (Ok(Err(error)), None) => return Err(Failure::Unavailable(error)),
@@ -297,9 +300,9 @@ async fn try_join(
     Member::open(certificates, cluster).await.map_err(Failure::Unavailable)
 }
 
-/// Sees to it that the node has a valid certificate of its own, with the token where it has none.
+/// Ensures that the node has a valid client certificate, bootstrapping with the token if necessary.
 async fn identify(server: &str, token: Option<&Token>, certificates: &Certificates) -> Result<(), Failure> {
-    // A token for another cluster says that this machine is to leave the one it was in.
+    // A token for another cluster moves this machine out of its current one.
     let same_cluster = token.is_none_or(|token| token.is_for(&certificates.authorities()));
     if same_cluster && certificates.stored(Identity::Node).is_some() {
         return Ok(());
@@ -321,7 +324,7 @@ async fn identify(server: &str, token: Option<&Token>, certificates: &Certificat
     Ok(())
 }
 
-/// Whether the server refused for good, rather than failed for now.
+/// Whether the failure is a permanent denial rather than a transient error.
 fn denied(error: anyhow::Error) -> Failure {
     let refused = error.chain().any(|cause| {
         cause.is::<certificates::Denied>()

@@ -1,8 +1,8 @@
-//! What a machine joins a cluster with: a bootstrap token, and the authority that the cluster must have.
+//! Join tokens: a bootstrap token and a pin of the cluster's CA.
 //!
-//! Two forms are read: `K10<hash>::<id>.<secret>`, where the hash is that of the authority's certificate file, and kubeadm's
-//! `<id>.<secret>` with hashes of public keys beside it. Without a hash a machine would hand its secrets, and root for
-//! those who may run pods, to whoever answers at the server's address.
+//! Two forms are accepted: `K10<hash>::<id>.<secret>`, with the hash of the CA certificate file, and kubeadm's
+//! `<id>.<secret>` with separate public key hashes. Without a hash, anyone answering at the server's address would get
+//! the machine's secrets, and root access by running pods.
 
 use anyhow::{Context, Result, bail};
 use base64::Engine as _;
@@ -20,12 +20,12 @@ pub struct Token {
     pins: Vec<Pin>,
 }
 
-/// The SHA-256, in hexadecimal, by which an authority is known.
+/// The hexadecimal SHA-256 that identifies a CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Pin {
-    /// Of its certificate in PEM.
+    /// Hash of the PEM certificate.
     Certificate(String),
-    /// Of its public key (RFC 7469).
+    /// Hash of the public key (RFC 7469).
     PublicKey(String),
 }
 
@@ -37,7 +37,7 @@ impl Pin {
         is_hash(&hash).then_some((Pin::Certificate(hash), credential))
     }
 
-    /// Whether it is that of one of these authorities, in PEM, or of all of them together.
+    /// Whether the pin matches one CA of this PEM bundle, or the whole bundle.
     pub fn is_among(&self, authorities: &str) -> bool {
         let is = |pem: &str| matches!(self, Pin::Certificate(hash) if *hash == certificate_hash(pem));
         is(authorities)
@@ -48,7 +48,7 @@ impl Pin {
     }
 }
 
-/// Why `cluster-info` is not believed.
+/// Why `cluster-info` failed verification.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {
     #[error(
@@ -101,13 +101,13 @@ impl Token {
         Ok(Token { id: id.to_owned(), secret: secret.to_owned(), pins })
     }
 
-    /// As the API server takes it for a bearer token.
+    /// The bearer token to send to the API server.
     pub fn bearer(&self) -> String {
         format!("{}.{}", self.id, self.secret)
     }
 
-    /// Whether `authorities`, in PEM, hold one that this token is for, and the token's own signature of `kubeconfig`,
-    /// which names them, is right.
+    /// Verifies that the PEM bundle `authorities` contains the pinned CA, and that `kubeconfig`, which embeds the
+    /// bundle, was signed with this token.
     pub fn trusts(
         &self,
         authorities: &str,
@@ -124,7 +124,7 @@ impl Token {
         Ok(())
     }
 
-    /// Whether one of these authorities, in PEM, is the one that the token names.
+    /// Whether this PEM bundle contains the pinned CA.
     pub fn is_for(&self, authorities: &str) -> bool {
         self.pins.iter().any(|pin| pin.is_among(authorities))
     }
@@ -173,7 +173,7 @@ fn public_key_hash(pem: &Pem) -> Option<String> {
     Some(sha256(pem.parse_x509().ok()?.public_key().raw))
 }
 
-/// Every certificate of a bundle, as text and taken apart.
+/// Every certificate of a bundle, as text and parsed.
 fn certificates(bundle: &str) -> impl Iterator<Item = (String, Pem)> + '_ {
     const END: &str = "-----END CERTIFICATE-----";
     bundle.split_inclusive(END).filter_map(|block| {
@@ -229,7 +229,7 @@ mod tests {
         let token = Token::parse(&pinned(&own, "abcdef", "0123456789abcdef"), &[]).unwrap();
         let signed = signature("kubeconfig", "0123456789abcdef");
         let found = certificate_hash(&other);
-        // A bundle is that of a cluster whose authority is being replaced.
+        // A cluster has a bundle during CA rotation.
         for (authorities, signature, want) in [
             (own.clone(), Some(signed.clone()), Ok(())),
             (own.replace('\n', "\r\n"), Some(signed.clone()), Ok(())),

@@ -37,7 +37,7 @@ pub async fn run(flags: &ServerFlags, command: &ServerCommand) -> Result<()> {
     Ok(())
 }
 
-/// The servers of a cluster that can have several; none of any other.
+/// Lists the servers of a multi-server cluster; empty for other clusters.
 pub async fn list(client: &kube::Client) -> Vec<Server> {
     let request = http::Request::get(PATH).body(Vec::new());
     match request {

@@ -1,5 +1,5 @@
-//! A new server: it checks by its token that it speaks to the right cluster, and gets the cluster's keys, its settings and a place in the
-//! store.
+//! Joins a new server: verifies the cluster against the token, then obtains its keys, its settings and store
+//! membership.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,7 +18,7 @@ use crate::{pki, progress};
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-/// Whether this server is still to join the one of `--server`.
+/// Whether this server has yet to join the cluster at `--server`.
 pub fn is_due(flags: &ServerFlags) -> Result<bool> {
     if flags.server.is_none() || super::is_member(&flags.data_dir) {
         return Ok(false);
@@ -40,10 +40,10 @@ pub fn is_due(flags: &ServerFlags) -> Result<bool> {
     )
 }
 
-/// The flag that later starts find in the data directory, so that a join that was cut short goes on.
+/// Stored in the data directory, so that a later start can resume an interrupted join.
 const JOINED: &str = "server";
 
-/// Joins, trying until it is decided. Returns the members of the store, this one among them.
+/// Joins, retrying until success or a permanent failure. Returns the store's members, including this one.
 pub async fn run(flags: &ServerFlags) -> Result<Vec<(String, String)>> {
     let server = server_url(flags.server.as_deref().unwrap_or_default())?;
     let token = token::given(flags)?;
@@ -66,7 +66,7 @@ pub async fn run(flags: &ServerFlags) -> Result<Vec<(String, String)>> {
     Ok(joined.initial)
 }
 
-/// Whether another try would end the same way.
+/// Whether the error is permanent.
 fn is_final(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| {
         cause.is::<Refused>()
@@ -105,7 +105,7 @@ async fn request(flags: &ServerFlags, server: &str, token: &ServerToken) -> Resu
     }
 }
 
-/// Writes down what the cluster shares. The next start goes on from there.
+/// Persists the cluster's shared state, from which the next start resumes.
 fn keep(flags: &ServerFlags, server: &str, token: &ServerToken, joined: &Joined) -> Result<()> {
     let directory = flags.pki_dir();
     let authority = |text: Option<&String>| text.cloned().unwrap_or_default();
@@ -129,7 +129,7 @@ fn keep(flags: &ServerFlags, server: &str, token: &ServerToken, joined: &Joined)
     token.write(&flags.data_dir, &authority(joined.files.get("ca.crt")))
 }
 
-/// Notes that this server has a member of the store, so that every later start goes on with it.
+/// Records that this server has a store member, which later starts reuse.
 pub fn is_done(data_dir: &Path) -> Result<()> {
     data_dir::claim(data_dir, &BTreeMap::from([("cluster-init".to_owned(), "true".to_owned())]))
 }

@@ -1,4 +1,4 @@
-//! What servers and administrators request at a path of the API server: the list of servers, a place for a new one, the removal of one.
+//! The membership endpoint on the API server: servers and administrators use it to list, add and remove servers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub const PATH: &str = "/isopod/servers";
 const CHANGED_WITHIN: Duration = Duration::from_secs(10);
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(250);
 
-/// A server as the others know it.
+/// An entry in the list of servers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Server {
     /// Empty until it has started.
@@ -36,17 +36,17 @@ pub struct Server {
     pub answers: bool,
 }
 
-/// Who wants to join.
+/// A join request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Joining {
     pub name: String,
-    /// Where its store will be reached.
+    /// The peer URL of its store member.
     pub url: String,
-    /// What it leaves out, by the names of `--disable`.
+    /// Its disabled components, as named in `--disable`.
     pub disable: Vec<String>,
 }
 
-/// What a new server begins with.
+/// The response to a join request.
 #[derive(Serialize, Deserialize)]
 pub struct Joined {
     /// Keys and certificates, by their files.
@@ -54,11 +54,11 @@ pub struct Joined {
     /// Flags that all servers share, by their names.
     pub settings: BTreeMap<String, String>,
     pub encryption: Option<String>,
-    /// Names and URLs of all members of the store; none where that is not the servers' own.
+    /// Names and URLs of all store members; none with an external datastore.
     pub initial: Vec<(String, String)>,
 }
 
-/// Whom to remove.
+/// A request to remove a server.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Removal {
     pub name: String,
@@ -66,7 +66,7 @@ pub struct Removal {
 
 pub struct Servers {
     flags: ServerFlags,
-    /// None: the state is in a datastore of others.
+    /// `None` with an external datastore.
     member: Option<Arc<Member>>,
     /// One change at a time.
     changing: Mutex<()>,
@@ -123,7 +123,7 @@ impl Servers {
         let encryption = self.flags.encryption.encryption_provider_config.as_deref();
         let encryption =
             encryption.map(std::fs::read_to_string).transpose().map_err(|error| failed(error.into()))?;
-        tracing::info!(server = joining.name, url = joining.url, "a server joins");
+        tracing::info!(server = joining.name, url = joining.url, "a server is joining");
         Ok(Joined { files: pki::shared(&self.flags.pki_dir()), settings, encryption, initial })
     }
 
@@ -145,7 +145,7 @@ impl Servers {
     }
 }
 
-/// Makes room for a new member, in the place of a lost one of its name or address. Returns all members.
+/// Adds a member, replacing a lost one with the same name or address. Returns all members.
 async fn place(member: &Arc<Member>, joining: &Joining) -> Result<Vec<(String, String)>, Status> {
     member.engine.linearize().await.map_err(|error| Status::service_unavailable(error.to_string()))?;
     let answering = member.engine.answering().await;
@@ -162,10 +162,10 @@ async fn place(member: &Arc<Member>, joining: &Joining) -> Result<Vec<(String, S
                 format!("server {} runs already, at {}", record.name, record.peer_urls.join(",")),
             ));
         }
-        // Whoever comes without its data is another member, whatever it is called.
+        // A server that lost its data is a new member, even under the same name.
         let removed = with_retries(|| member.member_remove(record.id)).await;
         removed.map_err(|why| Status::service_unavailable(why.message()))?;
-        tracing::info!(server = record.name, "removed a lost server, whose place is taken");
+        tracing::info!(server = record.name, "removed a lost server to replace it");
     }
     let added = with_retries(|| member.add_member(vec![joining.url.clone()], true)).await;
     let mut members = added.map_err(|why| Status::service_unavailable(why.message()))?;
@@ -177,7 +177,7 @@ async fn place(member: &Arc<Member>, joining: &Joining) -> Result<Vec<(String, S
     Ok(members)
 }
 
-/// Tries for a while: members cannot be changed in the moments after another one began to lead.
+/// Retries for a while: membership changes are rejected just after a leader change.
 async fn with_retries<T, E, F>(mut attempt: impl FnMut() -> F) -> Result<T, E>
 where
     F: Future<Output = Result<T, E>>,
@@ -191,7 +191,7 @@ where
     }
 }
 
-/// What a server leaves out, in order.
+/// A server's disabled components, sorted.
 pub fn disabled(flags: &ServerFlags) -> Vec<String> {
     let mut names: Vec<String> = flags
         .disable

@@ -1,7 +1,7 @@
 //! Several servers: each runs a control plane of its own and a member of one replicated store.
 //!
-//! The first one starts with `--cluster-init`. Another one ([`join`]) proves with a token that it may, gets the cluster's keys and its
-//! place in the store from a server that runs ([`members`]), and is a server like all others from then on.
+//! The first server starts with `--cluster-init`. Each further one ([`join`]) authenticates with a token, obtains the
+//! cluster's keys and store membership from a running server ([`members`]), and is an equal peer from then on.
 
 pub mod command;
 pub mod join;
@@ -22,20 +22,20 @@ use crate::output::print_line;
 use crate::pki::Pki;
 use crate::settings::ServerFlags;
 
-/// Where the servers' stores reach each other.
+/// The store's peer port.
 pub const PEER_PORT: u16 = 2380;
 
-/// A leader that is gone is replaced after one to two times the latter, and writes go on within a second.
+/// A failed leader is replaced after one to two election timeouts, so writes resume within a second.
 const HEARTBEAT: Duration = Duration::from_millis(50);
 const ELECTION: Duration = Duration::from_millis(400);
 /// How often the servers' data is compared.
 const COMPARE_EVERY: Duration = Duration::from_secs(3600);
 const PROMOTE_AGAIN_AFTER: Duration = Duration::from_millis(200);
 
-/// Begins the version of a store that has been a member beside others.
+/// The version prefix of a store that has been replicated.
 const REPLICATED: &str = "3 ";
 
-/// Where other servers reach the store of the one at `address`.
+/// The peer URL of the server at `address`.
 pub fn peer_url(address: IpAddr) -> String {
     format!("https://{}", SocketAddr::new(address, PEER_PORT))
 }
@@ -45,12 +45,12 @@ fn store_version(data_dir: &Path) -> Option<String> {
     std::fs::read_to_string(data_dir.join("etcd/VERSION")).ok().filter(|version| !version.is_empty())
 }
 
-/// Whether the store has been a member beside others, and so must go on as one.
+/// Whether the store has been replicated, and must therefore be opened as a member.
 pub fn is_member(data_dir: &Path) -> bool {
     store_version(data_dir).is_some_and(|version| version.starts_with(REPLICATED))
 }
 
-/// Opens this server's member of the replicated store. `initial` are all members, where this one is new among them.
+/// Opens this server's member of the replicated store. If it is joining, `initial` lists all members.
 pub async fn open(flags: &ServerFlags, pki: &Pki, initial: Vec<(String, String)>) -> Result<Prepared> {
     let address = flags.node_ip()?;
     let name = flags.node_name()?;
@@ -83,7 +83,7 @@ pub async fn open(flags: &ServerFlags, pki: &Pki, initial: Vec<(String, String)>
     etcd::server::prepare_member(config, peering).await.context("open the store")
 }
 
-/// Goes on with this server's state alone. The others must never run again with theirs.
+/// Resets the cluster to this single member. The other servers must never start again with their old data.
 pub async fn reset(flags: &ServerFlags) -> Result<()> {
     ensure!(
         is_member(&flags.data_dir),
@@ -105,7 +105,7 @@ pub async fn reset(flags: &ServerFlags) -> Result<()> {
     Ok(())
 }
 
-/// Waits until this member votes, which a new one may once it has all data.
+/// Waits until this member is a voter. A learner is promoted once it has caught up.
 pub async fn promoted(member: &Arc<Member>) {
     let id = member.header.member_id;
     let learns = || member.engine.members().iter().any(|record| record.id == id && record.learner);

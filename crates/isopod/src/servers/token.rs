@@ -1,5 +1,6 @@
-//! The token with which servers join: `K10<hash>::server:<password>`, where the hash is that of the cluster's authority. It leads to the
-//! cluster's keys, so it is no bootstrap token, which lies in the cluster where others read it, but in the servers' directories alone.
+//! The server join token: `K10<hash>::server:<password>`, with the hash of the cluster CA. It grants access to the
+//! cluster's keys, so it is stored only in the servers' directories, unlike bootstrap tokens, which are readable
+//! through the API.
 
 use std::path::{Path, PathBuf};
 
@@ -12,7 +13,7 @@ use crate::settings::ServerFlags;
 const USER: &str = "server:";
 const PASSWORD_LENGTH: usize = 32;
 
-/// Whom the API server takes a joining server for.
+/// The identity that a joining server authenticates as.
 pub const JOINING: &str = "system:isopod:server";
 
 pub struct ServerToken {
@@ -36,7 +37,7 @@ impl ServerToken {
         )
     }
 
-    /// Whether it is for the cluster with these authorities, in PEM.
+    /// Whether the token pins this PEM CA bundle.
     pub fn is_for(&self, authorities: &str) -> bool {
         self.pin.is_among(authorities)
     }
@@ -67,7 +68,7 @@ pub fn given(flags: &ServerFlags) -> Result<ServerToken> {
     ServerToken::parse(&text)
 }
 
-/// The password of this cluster's token, made where there is none.
+/// The password of this cluster's token, generated if missing.
 pub fn password(data_dir: &Path, authorities: &str) -> Result<String> {
     if let Ok(text) = std::fs::read_to_string(file(data_dir)) {
         let path = file(data_dir);

@@ -1,5 +1,5 @@
-//! The file of a snapshot: a gzip-compressed tar archive with the store as etcd's tools know it, the keys of the cluster and the flags
-//! that are fixed for it. Whoever can read it owns the cluster.
+//! The snapshot file: a gzip-compressed tar archive with the store in etcd's snapshot format, the cluster's keys and
+//! its immutable flags. Read access to it gives full control of the cluster.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
@@ -15,7 +15,7 @@ use tar::{Archive, Builder, EntryType, Header};
 
 /// The store in the archive.
 const STORE: &str = "etcd.db";
-/// What else of the data directory makes the cluster.
+/// The other entries of the data directory that a snapshot includes.
 const KEPT: &[&str] = &["pki", crate::data_dir::MARKER];
 
 fn header(size: u64) -> Header {
@@ -26,7 +26,7 @@ fn header(size: u64) -> Header {
     header
 }
 
-/// Writes an archive of the store's snapshot and of what is kept of `data_dir`, whole or not at all.
+/// Atomically writes an archive of the store's snapshot and the included entries of `data_dir`.
 pub fn write(path: &Path, store: BackupFile, data_dir: &Path) -> Result<()> {
     let temporary = path.with_extension("tmp");
     let written = write_to(&temporary, store, data_dir);
@@ -64,7 +64,7 @@ fn write_to(path: &Path, store: BackupFile, data_dir: &Path) -> Result<()> {
     file.sync_all().with_context(|| format!("write {}", path.display()))
 }
 
-/// Unpacks an archive into a directory that has none of its files. Returns where the store is, as etcd's tools know it.
+/// Unpacks an archive into a directory that has none of its files. Returns the path of the etcd-format snapshot.
 pub fn unpack(path: &Path, data_dir: &Path) -> Result<std::path::PathBuf> {
     let file = File::open(path).with_context(|| format!("read {}", path.display()))?;
     let no_archive = || format!("{} is no snapshot of isopod snapshot save", path.display());

@@ -21,13 +21,13 @@ use tokio_util::sync::CancellationToken;
 
 use crate::settings::ServerFlags;
 
-/// Where the API server lets administrators save snapshots.
+/// The API server endpoint at which administrators save snapshots.
 pub const PATH: &str = "/isopod/v1/snapshots";
 const DIRECTORY: &str = "snapshots";
-/// Begins the names of the directories that hold a state which a restore set aside.
+/// The name prefix of directories that hold the state from before a restore.
 pub const BEFORE_RESTORE: &str = "before-restore";
 const SUFFIX: &str = ".tar.gz";
-/// Begins the names of those that the schedule made, of which only the newest are kept.
+/// The name prefix of scheduled snapshots, of which only the newest are kept.
 const SCHEDULED: &str = "scheduled";
 
 /// Flags about snapshots, with k3s' names.
@@ -66,7 +66,7 @@ pub struct Snapshot {
     pub saved: Timestamp,
 }
 
-/// Those of a directory, oldest first.
+/// Lists the snapshots in a directory, oldest first.
 pub fn list(directory: &Path) -> Result<Vec<Snapshot>> {
     let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
@@ -182,8 +182,7 @@ fn prune(directory: &Path, kept: usize) -> Result<()> {
     Ok(())
 }
 
-/// Makes the state of a server from a snapshot, in a data directory without one. A state that is there is set aside if `force` says
-/// so.
+/// Restores a snapshot into a data directory without state. With `force`, existing state is moved aside.
 pub fn restore(path: &Path, data_dir: &Path, force: bool) -> Result<()> {
     const STATE: &[&str] = &["etcd", "pki", crate::data_dir::MARKER];
     let there: Vec<PathBuf> =
@@ -209,7 +208,7 @@ pub fn restore(path: &Path, data_dir: &Path, force: bool) -> Result<()> {
     let directory = data_dir.join("etcd");
     let disk = etcd::Directory::open(&directory).with_context(|| format!("open {}", directory.display()))?;
     let options = etcd::backup::RestoreOptions {
-        // Clients that know later revisions begin anew.
+        // Forces clients that have seen later revisions to relist.
         bump_revision: 1_000_000_000,
         mark_compacted: true,
         ..etcd::backup::RestoreOptions::default()
@@ -224,7 +223,7 @@ mod tests {
 
     use super::*;
 
-    /// Also what is cancelled once another may open the directory.
+    /// Also returns a token that is cancelled once the directory can be reopened.
     fn engine(directory: &Path) -> (Engine, CancellationToken) {
         let disk = Arc::new(etcd::Directory::open(directory).unwrap());
         let released = disk.released();

@@ -1,4 +1,4 @@
-//! A control plane in this process: API server, scheduler and controllers, with nodes that exist by name only.
+//! An in-process control plane: API server, scheduler and controllers, with fake nodes.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
-/// With their accounts. The manager's own is who reads templates of claims.
+/// The controllers and their service accounts. Claim templates are read with the manager's own identity.
 const CONTROLLERS: [(&str, &str); 4] = [
     ("device-taint-eviction-controller", "device-taint-eviction-controller"),
     ("job-controller", "job-controller"),
@@ -39,7 +39,7 @@ pub struct ControlPlane {
 }
 
 impl ControlPlane {
-    /// With one node that has four processors.
+    /// Starts with one node that has four CPUs.
     pub async fn start(runtime_config: &[(&str, bool)], features: Features) -> ControlPlane {
         let data = tempfile::tempdir().unwrap();
         let disk = Arc::new(Directory::open(data.path()).unwrap());
@@ -96,7 +96,7 @@ impl ControlPlane {
         let node = json!({"metadata": {"name": name, "labels": labels},
             "status": {"capacity": resources, "allocatable": resources}});
         nodes.create(&PostParams::default(), &serde_json::from_value(node).unwrap()).await.unwrap();
-        // It is tainted until a controller has seen that it is ready; there is none.
+        // New nodes are tainted until a controller sees them ready, and that controller does not run here.
         let untainted = Patch::Merge(json!({"spec": {"taints": null}}));
         nodes.patch(name, &PatchParams::default(), &untainted).await.unwrap();
     }
@@ -140,7 +140,7 @@ impl ControlPlane {
         self.create::<PodGroup>(group).await;
     }
 
-    /// A pod of that many processors, which ends at once when it is deleted.
+    /// Creates a pod that requests this many CPUs and is deleted without a grace period.
     pub async fn create_pod(&self, name: &str, cpu: &str, more: Value) -> Pod {
         let mut pod = json!({"metadata": {"name": name}, "spec": {"terminationGracePeriodSeconds": 0,
             "containers": [{"name": "c", "image": "i", "resources": {"requests": {"cpu": cpu}}}]}});

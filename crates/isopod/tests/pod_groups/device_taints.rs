@@ -1,4 +1,4 @@
-//! DeviceTaintRules: administrators keep pods away from devices, and make them leave.
+//! DeviceTaintRules: keep pods off devices, and evict pods that use them.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What groups can do where a feature gate is on: go to one topology domain, evict others as a whole, share devices.
+//! Feature-gated pod group behaviour: topology-aware scheduling, group preemption and shared devices.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ async fn a_group_is_scheduled_to_the_topology_domain_that_fits_it() {
         assert!(tokio::time::Instant::now() < deadline, "{pods:#?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // Those that come later stay with the others, though there is room elsewhere.
+    // Later pods join the group's domain, although another has room.
     plane.create_members(&["e"]).await;
     let deadline = tokio::time::Instant::now() + TIMEOUT;
     while !plane.pods().await[4].contains("2 node(s) were outside the topology domain") {
@@ -85,7 +85,7 @@ async fn groups_evict_and_are_evicted_as_a_whole() {
     }
     plane.create_pod("alone", "1", json!({})).await;
     plane.pods_become(&["alone: node", "v1: node", "v2: node"]).await;
-    // One processor is free and three are needed: two pods have to go, and of the group both or none.
+    // One CPU is free and three are needed: two pods must be preempted, and the group's pods only together.
     let group = json!({"metadata": {"name": "group"},
         "spec": {"schedulingPolicy": {"gang": {"minCount": 3}}, "priorityClassName": "high"}});
     plane.create::<PodGroup>(group).await;
@@ -132,7 +132,7 @@ async fn a_pod_gets_its_own_claims_though_its_group_comes_later() {
     let claims = json!([{"name": "gpu", "resourceClaimTemplateName": "one-gpu"}]);
     let more = json!({"schedulingGroup": {"podGroupName": "group"}, "resourceClaims": claims});
     plane.create_pod("a", "1", more).await;
-    // The controller has looked at the pod by now, or does so with its group; both ways it has to make the claim.
+    // The controller must create the claim whether it syncs the pod before or after its group exists.
     plane.pods_become(&["a: "]).await;
     plane.create_group(json!({"basic": {}})).await;
     let deadline = tokio::time::Instant::now() + TIMEOUT;
@@ -171,7 +171,7 @@ async fn the_pods_of_a_group_share_a_device() {
     };
     let all: Vec<Vec<String>> = reserved().await;
     assert_eq!(all, [["podgroups"]]);
-    // The claim is the group's until that is gone.
+    // The claim belongs to the group until the group is deleted.
     for name in ["a", "b"] {
         plane.api::<Pod>().delete(name, &DeleteParams::default()).await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! Groups of pods that are scheduled together, and devices that pods have to leave.
+//! Tests of gang scheduling and of eviction by device taints.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -26,18 +26,18 @@ async fn a_gang_gets_its_nodes_together_or_not_at_all() {
     plane.create_pod("blocker", "2", json!({"priorityClassName": "high"})).await;
     plane.create_group(json!({"gang": {"minCount": 3}})).await;
     plane.create_members(&["a", "b"]).await;
-    // It came after them and has a node; they wait for a third.
+    // The later pod is scheduled while the gang waits for a third member.
     plane.create_pod("lesser", "1", json!({})).await;
     plane.pods_become(&["a: ", "b: ", "blocker: node", "lesser: node"]).await;
     plane.create_members(&["c"]).await;
-    // One would fit, and one if the lesser pod went. That is too few, so that it stays.
+    // One pod fits, and preempting the lower-priority pod would fit another. That is too few, so it is not preempted.
     let (a, b, c) = (format!("a: {TOO_FEW}"), format!("b: {TOO_FEW}"), format!("c: {FULL}"));
     plane.pods_become(&[&a, &b, "blocker: node", &c, "lesser: node"]).await;
     plane.group_becomes(["False", "Unschedulable", "pod group is unschedulable"]).await;
     plane.api::<Pod>().delete("blocker", &DeleteParams::default()).await.unwrap();
     plane.pods_become(&["a: node", "b: node", "c: node", "lesser: node"]).await;
     plane.group_becomes(["True", "Scheduled", ""]).await;
-    // More than the gang needs get what is left, and the group stays scheduled.
+    // Pods beyond the gang's minimum use the remaining capacity, and the group stays scheduled.
     plane.api::<Pod>().delete("lesser", &DeleteParams::default()).await.unwrap();
     plane.create_members(&["d", "e"]).await;
     plane.pods_become(&["a: node", "b: node", "c: node", "d: node", &format!("e: {FULL}")]).await;

@@ -8,7 +8,7 @@ use crate::several::{Several, with_nodes};
 
 const LIFETIME: Duration = Duration::from_secs(120);
 
-/// The certificates by which a node that joined is known, by name.
+/// The certificates of a joined node, by name.
 fn certificates(several: &Several, node: &str) -> BTreeMap<String, String> {
     let directory = several.data_of(node).join("pki");
     let files = std::fs::read_dir(directory).expect("the node's certificates").flatten();
@@ -50,7 +50,7 @@ pub fn nodes_renew_certificates_before_they_expire(cluster: &Cluster) {
         assert_eq!(first.len(), 6, "{:?}", first.keys());
         let mut rounds = 0;
         while begun.elapsed() < LIFETIME {
-            // The node's own credentials, and those that its kubelet shows to the API server.
+            // The kubelet's client and serving certificates.
             assert_eq!(several.kubectl("logs before").trim(), "before");
             several.kubectl("exec before -- wget -q -O- http://before");
             let ready = "get node node-2 -o jsonpath={.status.conditions[?(@.type==\"Ready\")].status}";
@@ -61,7 +61,7 @@ pub fn nodes_renew_certificates_before_they_expire(cluster: &Cluster) {
         for (name, certificate) in certificates(several, "node-2") {
             assert_ne!(first.get(&name), Some(&certificate), "{name} was not renewed");
         }
-        // What changes now reaches the kubelet, kube-proxy and the name server with the new ones.
+        // Changes must reach the kubelet, kube-proxy and DNS with the renewed certificates.
         several.apply(&web("after"));
         several.kubectl("wait --timeout=60s --for=condition=Ready pod/after");
         until("the new service by its name", || {

@@ -1,4 +1,4 @@
-//! Pods get devices through claims: a driver made here publishes a lamp and prepares it for those who claim it.
+//! Dynamic resource allocation: a test driver publishes a device (a lamp) and prepares it for pods that claim it.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::cluster::{BUSYBOX, Cluster, until};
 
 const DRIVER: &str = "lamps.example.com";
 
-/// How many claims were prepared, and how many taken back.
+/// The number of claims prepared and unprepared.
 #[derive(Default)]
 struct Counts {
     prepared: AtomicUsize,
@@ -143,7 +143,7 @@ pub fn drivers_prepare_claimed_devices(cluster: &Cluster) {
         r#"[{"name":"claim:light","resources":[{"health":"Unknown","resourceID":"example.com/lamp=any"}]}]"#
     );
 
-    // There is one lamp; who waits for it gets it as soon as it is given back.
+    // There is one lamp; a pending pod gets it as soon as it is released.
     space.apply(&pod("second"));
     until("the second pod waits", || {
         let why = space.field("pod/second", "{.status.conditions[?(@.type==\"PodScheduled\")].message}");

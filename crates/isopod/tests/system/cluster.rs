@@ -1,4 +1,4 @@
-//! The cluster under test and the ways to speak to it.
+//! The cluster under test, and helpers to access it.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use crate::machine::{Machine, Network, PREFIX, output, try_output};
 
-/// How long anything may take here; machines that run tests are busy.
+/// The timeout of every wait; generous because test machines are busy.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub const BUSYBOX: &str = "isopod.local/examples/busybox:1";
 
 pub struct Cluster {
     pub machine: Machine,
-    // Machines go before the wire between them.
+    // Machines must be dropped before their network.
     pub network: Network,
     pub directory: PathBuf,
     cgroup_root: String,
@@ -172,7 +172,7 @@ impl Cluster {
         Namespace { cluster: self, name }
     }
 
-    /// What helps to understand a failure.
+    /// Prints diagnostics after a failure.
     pub fn print_diagnostics(&self) {
         for line in ["get pods -A -o wide", "get events -A --sort-by=.lastTimestamp"] {
             let arguments: Vec<&str> = line.split_whitespace().collect();
@@ -261,7 +261,7 @@ impl Drop for Namespace<'_> {
     }
 }
 
-/// Looks until there is something to see; panics when it takes too long.
+/// Polls until there is a value; panics on timeout.
 pub fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TIMEOUT;
     loop {

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::cluster::{Cluster, until};
 use crate::machine::{Machine, output, try_output};
 
-/// Runs a command that must fail; what it said.
+/// Runs a command that must fail, and returns its message.
 fn refused(command: &mut Command) -> String {
     match try_output(command) {
         Ok(text) => panic!("{command:?} succeeded:\n{text}"),
@@ -133,7 +133,7 @@ pub fn take_their_flags_from_everywhere(cluster: &Cluster) {
     let snapshot = saved.split(' ').next().unwrap_or_default().to_owned();
     alone.kubectl("delete configmap saved");
 
-    // Another server holds the port: this one must not take its answers for its own.
+    // Another server holds the port: its responses must not be mistaken for this server's.
     let why = refused(alone.isopod("up --data-dir second").env("ISOPOD_RUN_DIR", "second-run"));
     assert!(why.contains("cannot listen"), "{why}");
 

@@ -1,4 +1,4 @@
-//! What components show of themselves, and flags that are theirs alone.
+//! The components' own endpoints, and per-component flags.
 
 use crate::cluster::Cluster;
 use crate::machine::output;

@@ -1,4 +1,4 @@
-//! Pods get devices of plugins; the plugin is made here and speaks to the node's kubelet as any other.
+//! Device plugins: a test plugin registers with the node's kubelet, and pods get its devices.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -203,7 +203,7 @@ pub fn plugins_give_devices_to_containers(cluster: &Cluster) {
          example.com/lamp. Requested: 1, Available: 0, which is unexpected"
     );
 
-    // A kubelet that starts again knows who has what, and has no lamps until the plugin registers.
+    // A restarted kubelet remembers its allocations, but advertises no lamps until the plugin registers.
     lamps.devices.send_replace(self::lamps(&[("one", "Healthy"), ("two", "Healthy")]));
     counts("2 2");
     let pid = cluster.server_pid();

@@ -1,4 +1,4 @@
-//! Faults between machines, and on one: how long until all is as it should be again. The times are printed; those in
+//! Injects network and machine faults and measures the recovery time. The times are printed; those in
 //! docs/operations.md come from here.
 
 use std::path::Path;
@@ -15,7 +15,7 @@ use crate::machine::{output, try_output};
 
 const NAME: &str = "node-2";
 
-/// What the node does of its own accord must be over by then, on a machine that is busy with other tests.
+/// The deadline for a node's automatic recovery, on a machine that is busy with other tests.
 const RECOVERY_MAX: Duration = Duration::from_secs(30);
 
 /// Adds the long faults, which take 20 minutes: a link down for 6 minutes, the API server out of reach for 10.
@@ -97,7 +97,7 @@ impl Faults<'_> {
         self.condition("Ready").as_deref() == Some("True")
     }
 
-    /// A command in the pod `near`, past the API server.
+    /// Runs a command in the pod `near`, bypassing the API server.
     fn in_pod(&self, command: &str) -> Result<String, String> {
         let id = self.container("near").ok_or("no container")?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock").as_nanos();
@@ -132,8 +132,8 @@ impl Faults<'_> {
         std::fs::read_dir(format!("/proc/{agent}/fd")).expect("the agent's files").count()
     }
 
-    /// Lasts for `seconds`, in which the cluster changes and the node must do with what it knows: `works` is run in its
-    /// pod again and again. Once it has ended, nothing of the old state may be left on the node.
+    /// For `seconds`, the cluster changes while the node runs on cached state, and `works` is run repeatedly in its
+    /// pod. Afterwards no stale state may remain on the node.
     fn while_cut_off(&mut self, fault: &str, seconds: u64, works: &[&str], end: impl FnOnce(&Self)) {
         let end_of_fault = Instant::now() + Duration::from_secs(seconds);
         self.namespace.kubectl("delete pod far leaves --grace-period=1 --wait=false");
@@ -165,7 +165,7 @@ impl Faults<'_> {
         self.namespace.field(&format!("service/{service}"), "{.spec.clusterIP}")
     }
 
-    /// Its pods go, the node stays, and takes pods again once there is room.
+    /// The node evicts its pods, stays up, and admits pods again once space is available.
     fn fills_its_disk(&mut self, disk: &Disk) {
         let fault = "disk full";
         let filler = disk.fill();
@@ -239,7 +239,7 @@ pub fn nodes_recover_from_faults(cluster: &Cluster) {
     }
     let open_files = f.open_files();
 
-    // Another program's firewall, loaded anew.
+    // Another program reloads its firewall.
     f.nft("flush ruleset");
     f.recovers("rules flushed", "the service answers", || f.in_pod(&far).is_ok());
 
@@ -272,7 +272,7 @@ pub fn nodes_recover_from_faults(cluster: &Cluster) {
         f.nft("delete table ip fault")
     });
 
-    // Nobody closes a connection when the power fails.
+    // A power failure does not close connections.
     cluster.network.cut(1, true);
     kill(Pid::from_raw(cluster.server_pid()), Signal::SIGKILL).expect("kill the server");
     std::thread::sleep(Duration::from_secs(9));

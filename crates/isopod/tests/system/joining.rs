@@ -214,7 +214,7 @@ pub fn one_machine_holds_a_cluster_of_three_nodes(cluster: &Cluster) {
         }
         balancers_share_a_port(several);
 
-        // Nodes that start before their server know only how it was started the time before.
+        // Nodes that start before their server have only its previous settings.
         several.restart("3", &["--disable", "network-policy"]);
         for node in ["node-2", "node-3"] {
             until("the server's new settings", || {

@@ -57,7 +57,7 @@ impl Drop for Running {
     }
 }
 
-/// Asks it to end, since what it started must end with it.
+/// Terminates it gracefully, so that its children exit too.
 fn end(child: &mut Child) {
     let _ = nix::sys::signal::kill(
         nix::unistd::Pid::from_raw(child.id() as i32),
@@ -195,7 +195,7 @@ pub fn changes(cluster: &Cluster) {
     until("the pods' end", || n.kubectl("get pods -o name").is_empty().then_some(()));
 }
 
-/// A secret for an account's token is filled, the token is taken, and the secret goes with the account.
+/// A service account token secret is populated, its token authenticates, and it is deleted with the account.
 pub fn account_tokens_in_secrets(cluster: &Cluster) {
     let n = cluster.namespace("accounts");
     n.kubectl("create serviceaccount robot");
@@ -208,7 +208,7 @@ pub fn account_tokens_in_secrets(cluster: &Cluster) {
     let token = base64::engine::general_purpose::STANDARD.decode(token).expect("base64");
     let token = String::from_utf8(token).expect("a token");
     assert!(!n.field("secret/key", "{.data.ca\\.crt}").is_empty());
-    // Client certificates go before tokens, so this caller shows none.
+    // Client certificates take precedence over tokens, so this caller presents none.
     let config = cluster.directory.join("token.yaml");
     let server = n.kubectl("config view -o jsonpath={.clusters[0].cluster.server}");
     let text = format!(

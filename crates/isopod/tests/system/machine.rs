@@ -8,7 +8,7 @@ use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Output, Stdio};
 
-/// Begins the names of all that a test run makes; its process number follows.
+/// The name prefix of everything a test run creates; the PID follows.
 pub const PREFIX: &str = "isopod-test-";
 
 pub struct Machine {
@@ -18,10 +18,10 @@ pub struct Machine {
     pub address: Ipv4Addr,
 }
 
-/// The wire between the machines of a test run; this host's end of it is the outside world.
+/// The network between the machines of a test run; the host's end acts as the outside world.
 pub struct Network {
     run: u32,
-    /// The first three numbers of the machines' addresses.
+    /// The first three octets of the machines' addresses.
     range: [u8; 3],
 }
 
@@ -46,7 +46,7 @@ impl Network {
         network
     }
 
-    /// That of a test run which did not remove it.
+    /// The network left behind by an earlier test run.
     pub fn left_by(run: u32) -> Network {
         Network { run, range: free_range() }
     }
@@ -69,7 +69,7 @@ impl Network {
     pub fn add(&self, number: u8) -> Machine {
         let (name, link) = (self.machine_name(number), format!("iso{}-{number}", self.run));
         let address = self.address(number + 1);
-        // That of an earlier machine goes a moment after its namespace.
+        // An earlier machine's interface disappears shortly after its namespace.
         let _ = Command::new("ip").args(["link", "delete", &link]).stderr(Stdio::null()).status();
         ip(&["netns", "add", &name]);
         ip(&["link", "add", &link, "type", "veth", "peer", "name", "eth0", "netns", &name]);
@@ -128,7 +128,7 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // The pair of interfaces goes with the namespace.
+        // The veth pair is deleted with the namespace.
         let _ = Command::new("ip").args(["netns", "delete", &self.name]).status();
     }
 }
@@ -137,7 +137,7 @@ fn ip(arguments: &[&str]) {
     output(Command::new("ip").args(arguments));
 }
 
-/// Runs a command to its end; panics with what it said when it fails.
+/// Runs a command; panics with its output if it fails.
 pub fn output(command: &mut Command) -> String {
     match try_output(command) {
         Ok(text) => text,

@@ -82,7 +82,7 @@ impl<'a> Member<'a> {
         answer.is_some_and(|answer| answer["count"] == "1")
     }
 
-    /// What the store holds, as a number that equal members share.
+    /// A hash of the store's contents, equal on consistent members.
     fn hash(&self) -> Option<Value> {
         Some(self.call("maintenance/hashkv", &json!({}))?["hash"].clone())
     }

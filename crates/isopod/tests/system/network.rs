@@ -1,4 +1,4 @@
-//! Services to the outside world, and who may speak to whom.
+//! Externally exposed services, and network policies.
 
 use std::process::Command;
 

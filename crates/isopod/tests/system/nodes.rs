@@ -101,7 +101,7 @@ impl<'a> SecondNode<'a> {
         self.components.push(command.spawn().expect("start it"));
     }
 
-    /// Makes a certificate that the cluster's authority signed, and a kubeconfig with it; the latter's path.
+    /// Issues a certificate from the cluster CA, writes a kubeconfig for it, and returns the kubeconfig's path.
     fn kubeconfig(&self, name: &str, user: &str, group: &str) -> String {
         let pki = self.cluster.data_dir().join("pki");
         let read = |file: &str| std::fs::read_to_string(pki.join(file)).expect("read the authority");
@@ -122,7 +122,7 @@ impl<'a> SecondNode<'a> {
         self.write_kubeconfig(name, &format!("client-certificate: '{crt}', client-key: '{pem}'"))
     }
 
-    /// One with a token for machines that join.
+    /// A kubeconfig with a bootstrap token.
     fn bootstrap_kubeconfig(&self) -> String {
         let token = joining::token(self.cluster, &["create", "--ttl", "10m"]);
         let token = token.trim().rsplit("::").next().expect("the token without the authority's hash");

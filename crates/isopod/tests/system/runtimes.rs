@@ -1,4 +1,4 @@
-//! A node whose container runtime was there before it.
+//! A node with an external container runtime.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use crate::cluster::{Cluster, until};
 use crate::machine::{Machine, PREFIX, output, try_output};
 
-/// A containerd of the machine's owner.
+/// A containerd that Isopod does not manage.
 struct Runtime<'a> {
     host: &'a Machine,
     socket: PathBuf,

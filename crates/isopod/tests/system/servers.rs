@@ -135,7 +135,7 @@ fn write_while(servers: &[&Server<'_>], begin: &str, during: impl FnOnce()) -> W
         ]);
         let url = format!("{}/api/v1/namespaces/default/configmaps", servers[server].url());
         let answer = curl.arg(url).output().expect("run curl");
-        // Who hears nothing tries again, and may find that it was written.
+        // A retry after a lost response may find that the write succeeded.
         matches!(&answer.stdout[..], b"201" | b"409")
     };
     writing::write_while(servers.len(), begin, write, during)
@@ -193,7 +193,7 @@ pub fn three_servers_outlive_each_of_them(cluster: &Cluster) {
     first.run_pod_on(AGENT, "on-agent");
     let before = containers(&first);
 
-    // The first server led everything.
+    // The first server held every leader role.
     let written = write_while(&[&first, &others[0], &others[1]], "killed", || first.kill());
     println!("a server was killed: the longest time without a write was {} ms", written.longest.as_millis());
     assert_all_there(&others[0], &written);
@@ -226,7 +226,7 @@ pub fn three_servers_outlive_each_of_them(cluster: &Cluster) {
     assert!(!first.kubectl("get nodes -o name").contains(&lost.name));
     lost.join(&others[0]);
     until("three members", || all_follow(&first, 3));
-    // One that comes back without its data takes its own place.
+    // A server that rejoins without its data replaces its old member.
     output(others[0].isopod("down").arg("--purge"));
     others[0].join(&first);
     until("three members", || all_follow(&first, 3));
@@ -300,7 +300,7 @@ pub fn servers_join_with_their_own_token_only(cluster: &Cluster) {
         assert!(log.contains(reason), "{reason}: {log}");
     }
     assert!(!other.directory.join("data/pki/ca.key").exists());
-    // Nobody but administrators and joining servers may look.
+    // Only administrators and joining servers have access.
     let pki = first.directory.join("data/pki");
     let mut node = first.machine.command("curl");
     node.args(["--silent", "--cacert"]).arg(pki.join("ca.crt"));

@@ -1,4 +1,4 @@
-//! What a typical chart brings along: claims without a class, and an autoscaler.
+//! Features that a typical chart needs: claims without a storage class, and an autoscaler.
 
 use crate::cluster::{BUSYBOX, Cluster, until};
 

@@ -1,13 +1,13 @@
-//! Writes that go on while something is done to the cluster.
+//! A background writer that runs while the cluster is disrupted.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::cluster::TIMEOUT;
 
-/// How long writes go on after what is tried meanwhile, and then until they are prompt again.
+/// The minimum time that writes continue after the disruption; they stop once latency is normal again.
 const AFTERWARDS: Duration = Duration::from_secs(2);
-/// The time of a write that nothing holds up.
+/// The latency of an undisturbed write.
 const PROMPT: Duration = Duration::from_millis(300);
 
 /// What a client that knows all servers wrote.
@@ -38,7 +38,7 @@ pub fn write_while(
         let writer = scope.spawn(|| {
             let (mut written, mut last, mut server) = (Written::default(), Instant::now(), 0);
             let mut ended: Option<Instant> = None;
-            // What a killed server interrupts shows afterwards.
+            // The effect of killing a server appears with a delay.
             while ended.is_none_or(|at| at.elapsed() < AFTERWARDS) || last.elapsed() > PROMPT {
                 if ended.is_none() && done.load(Ordering::Relaxed) {
                     ended = Some(Instant::now());
@@ -55,7 +55,7 @@ pub fn write_while(
             }
             written
         });
-        // The writer must end however this does.
+        // The writer must stop even if this panics.
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(during));
         done.store(true, Ordering::Relaxed);
         let written = writer.join().expect("the writer");

@@ -16,7 +16,7 @@ pub struct Context<'a> {
     pub claims: Vec<&'a str>,
     pub restart_policy: &'a str,
     pub grace_period: Option<i64>,
-    /// The pod shares the host's users.
+    /// The pod uses the host's user namespace.
     pub host_users: bool,
 }
 
@@ -190,7 +190,7 @@ fn common(errors: &mut Errors, container: &Value, context: &Context<'_>, path: &
     security(errors, container.at("securityContext"), context.host_users, &path.child("securityContext"));
 }
 
-/// A member that must be one of a few.
+/// Validates an enum field.
 pub fn choice(errors: &mut Errors, holder: &Value, name: &str, supported: &[&str], path: &Path<'_>) {
     match holder.text(name) {
         "" => errors.required(&path.child(name), ""),
@@ -505,7 +505,7 @@ fn restart_policy(errors: &mut Errors, container: &Value, path: &Path<'_>) {
     }
 }
 
-/// Hooks and probes of what keeps running.
+/// Validates the hooks and probes of a long-running container.
 fn running(errors: &mut Errors, container: &Value, context: &Context<'_>, path: &Path<'_>) {
     let lifecycle = container.at("lifecycle");
     for name in ["postStart", "preStop"] {
@@ -634,8 +634,7 @@ pub fn user_id(errors: &mut Errors, id: &Value, path: &Path<'_>) {
     }
 }
 
-/// Seccomp and AppArmor, of pods and containers.
-/// What Windows knows of a container or pod.
+/// Validates the `windowsOptions` of a container or pod.
 pub fn windows_options(errors: &mut Errors, options: &Value, path: &Path<'_>) {
     const SPEC_MAX_BYTES: usize = 64 * 1024;
     const DOMAIN_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! What pods and pod templates say when they do not say it.
+//! Defaults of pods and pod templates.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,8 @@ const VOLUME_FILE_MODE: i64 = 0o644;
 
 const CONTAINER_LISTS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
 
-/// A pod: beyond its spec, what templates are not given so that they do not change when these defaults do.
+/// Defaults a pod's spec, and adds pod-only defaults. Templates omit those, so that they do not change when the
+/// defaults do.
 pub fn pod(pod: &mut Value) {
     let Some(spec) = pod.find_mut("spec") else { return };
     pod_spec(spec);
@@ -23,7 +24,7 @@ pub fn pod(pod: &mut Value) {
     }
     pod_requests(spec);
     spec.put_default("enableServiceLinks", true);
-    // For pods alone: a template keeps what it says, and is warned of it.
+    // Pods only: a template keeps its value and gets a warning.
     if spec.int("terminationGracePeriodSeconds") < 0 {
         spec.put("terminationGracePeriodSeconds", 1);
     }
@@ -41,7 +42,7 @@ pub fn pod(pod: &mut Value) {
     addresses(pod);
 }
 
-/// The pod's one address and its list of addresses agree; where they do not, the one address wins.
+/// Keeps `podIP` and `podIPs` consistent; `podIP` wins on conflict.
 fn addresses(pod: &mut Value) {
     for (one, many) in [("status.podIP", "status.podIPs"), ("status.hostIP", "status.hostIPs")] {
         let first = pod.list(many).first().map(|ip| ip.text("ip").to_owned());
@@ -55,7 +56,7 @@ fn addresses(pod: &mut Value) {
     }
 }
 
-/// Amounts are kept in thousandths.
+/// Rounds quantities up to milli-units.
 fn round_up(container: &mut Value) {
     for path in ["resources.limits", "resources.requests"] {
         if !container.entries(path).any(|(_, v)| v.as_str().is_some_and(|v| v.ends_with(['u', 'n']))) {
@@ -83,7 +84,7 @@ fn pod_level(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with("hugepages-")
 }
 
-/// Requests of the whole pod, where it has limits: what its containers ask for, or else its limits.
+/// Defaults pod-level requests when pod-level limits are set: to the containers' requests, or else to the limits.
 fn pod_requests(spec: &mut Value) {
     let Some(limits) = spec.at("resources.limits").as_object().filter(|l| !l.is_empty()).cloned() else {
         return;
@@ -103,7 +104,8 @@ fn pod_requests(spec: &mut Value) {
     }
 }
 
-/// What the containers of a pod need together: the sum of those that run at once, or the most that starting needs.
+/// The aggregate requests of a pod's containers: the sum of those that run together, or the peak during initialization
+/// if higher.
 fn container_requests(spec: &Value) -> BTreeMap<String, Quantity> {
     let requests = |container: &Value| -> BTreeMap<String, Quantity> {
         container
@@ -161,7 +163,7 @@ pub fn pod_spec(spec: &mut Value) {
     spec.put_default("securityContext", json!({}));
     spec.put_default("terminationGracePeriodSeconds", 30);
     spec.put_default_text("schedulerName", "default-scheduler");
-    // The account has an old name beside the new one; both are shown.
+    // `serviceAccount` is the deprecated alias of `serviceAccountName`; both are set.
     let (new, old) = (spec.text("serviceAccountName").to_owned(), spec.text("serviceAccount").to_owned());
     if new.is_empty() && !old.is_empty() {
         spec.put("serviceAccountName", old);
@@ -203,8 +205,7 @@ fn image_tag(image: &str) -> &str {
     }
 }
 
-/// Whether an image's name can be read: a path of words in small letters, behind a registry's address perhaps, then tag
-/// and digest.
+/// Whether an image reference parses: an optional registry, a lowercase path, then tag and digest.
 fn is_reference(image: &str) -> bool {
     let (rest, digest) = match image.split_once('@') {
         Some((rest, digest)) => (rest, Some(digest)),
@@ -228,7 +229,7 @@ fn is_reference(image: &str) -> bool {
                 && hex.bytes().all(|b| b.is_ascii_hexdigit())
         })
     };
-    // Small letters and digits, with single separators between them.
+    // Lowercase letters and digits, with single separators between them.
     let is_part = |part: &str| {
         let small = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
         let (bytes, mut separator) = (part.as_bytes(), 0);
@@ -390,7 +391,7 @@ pub fn volume_source(source: &mut Value) {
     ] {
         if let Some(source) = source.find_mut(name) {
             for (member, text) in members {
-                // What is requested by an empty text is refused, not replaced.
+                // An explicit empty string is rejected, not defaulted.
                 match name {
                     "azureDisk" => source.put_default(member, *text),
                     _ => source.put_default_text(member, text),

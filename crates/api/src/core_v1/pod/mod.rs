@@ -31,7 +31,7 @@ pub fn prepare_for_create(pod: &mut Value) {
     resolve_label_keys(pod);
 }
 
-/// Features that are off by default: nobody sees what was requested.
+/// Drops the fields of features that are disabled by default.
 pub fn drop_disabled(spec: &mut Value) {
     for volume in spec.list_mut("volumes") {
         for source in volume.list_mut("projected.sources") {
@@ -118,7 +118,7 @@ fn keep_condition_generations(new: &mut Value, old: &Value) {
     }
 }
 
-/// `ephemeralcontainers` changes nothing but those, `resize` nothing but resources.
+/// `ephemeralcontainers` updates only ephemeral containers, and `resize` only resources.
 pub fn prepare_for_subresource(subresource: &str, new: &mut Value, old: &Value) {
     let requested = new.at("spec").clone();
     match subresource {
@@ -197,7 +197,8 @@ pub fn fields(pod: &Value) -> Vec<(&'static str, String)> {
     fields
 }
 
-/// `Guaranteed`, `Burstable` or `BestEffort`, from the cpu and memory of all containers (or of the pod, when it says).
+/// `Guaranteed`, `Burstable` or `BestEffort`, from the cpu and memory of all containers, or from pod-level resources if
+/// set.
 pub fn qos_class(pod: &Value) -> &'static str {
     if pod.has("spec.resources") {
         return class(std::iter::once(pod.at("spec.resources")));
@@ -237,7 +238,7 @@ fn class<'a>(resources: impl Iterator<Item = &'a Value>) -> &'static str {
     }
 }
 
-/// Whether nothing but what `paths` name differs between two specs.
+/// Whether two specs are equal except at `paths`.
 pub fn same_but(new: &Value, old: &Value, paths: &[&str]) -> bool {
     let mut new = new.clone();
     for path in paths {

@@ -1,4 +1,4 @@
-//! What pods say about where they may run: affinity, tolerations, spreading.
+//! Validation of scheduling constraints: affinity, tolerations and topology spread.
 
 use serde_json::Value;
 
@@ -219,7 +219,7 @@ pub fn tolerations(errors: &mut Errors, tolerations: &[Value], path: &Path<'_>) 
                     );
                 }
             }
-            // Upstream names these only to those who ask for them; they are behind a gate that is closed.
+            // Upstream mentions these only when they are used; their feature gate is disabled.
             "Lt" | "Gt" => {
                 let all = ["Equal", "Exists", "Lt", "Gt"];
                 errors.not_supported(&path.child("operator"), operator, &all);
@@ -232,7 +232,7 @@ pub fn tolerations(errors: &mut Errors, tolerations: &[Value], path: &Path<'_>) 
     }
 }
 
-/// Tolerations are only added, but for how long one tolerates.
+/// Tolerations can only be added; existing ones may change only `tolerationSeconds`.
 pub fn tolerations_update(errors: &mut Errors, new: &[Value], old: &[Value], path: &Path<'_>) {
     let without_seconds = |toleration: &Value| {
         let mut toleration = toleration.clone();

@@ -1,4 +1,4 @@
-//! What may change while a pod lives.
+//! Validation of pod updates.
 
 use serde_json::Value;
 
@@ -111,7 +111,7 @@ fn annotations_update(errors: &mut Errors, new: &Value, old: &Value) {
     }
 }
 
-/// A gated pod may still become pickier about its node.
+/// A pod with scheduling gates may still narrow its node constraints.
 fn gated_update(errors: &mut Errors, munged: &mut Value, was: &Value, path: &Path<'_>) {
     let (now, before) = (munged.at("nodeSelector"), was.at("nodeSelector"));
     let kept = before.as_object().into_iter().flatten().all(|(key, value)| now.get_or_null(key) == value);
@@ -245,7 +245,8 @@ pub fn status_update(new: &Value, old: &Value) -> Errors {
     errors
 }
 
-/// Claims that were made for a pod, by its own name for them or for resources that devices stand for.
+/// Validates the status of claims generated for a pod: for its named claims, or for extended resources backed by
+/// devices.
 fn claims_given(errors: &mut Errors, pod: &Value, path: &Path<'_>) {
     let list = path.child("resourceClaimStatuses");
     let statuses = pod.list("status.resourceClaimStatuses");
@@ -312,7 +313,7 @@ fn claims_given(errors: &mut Errors, pod: &Value, path: &Path<'_>) {
     }
 }
 
-/// What containers say of the devices they hold.
+/// Validates the device health in container statuses.
 fn health_of_resources(errors: &mut Errors, pod: &Value, path: &Path<'_>) {
     const MESSAGE_MAX_BYTES: usize = 256;
     for (statuses, containers) in
@@ -380,7 +381,7 @@ fn health_of_resources(errors: &mut Errors, pod: &Value, path: &Path<'_>) {
     }
 }
 
-/// A container that ended for good stays ended.
+/// A container that terminated permanently cannot leave that state.
 fn resurrection(errors: &mut Errors, new: &Value, old: &Value, path: &Path<'_>) {
     let spec = old.at("spec");
     let restarts = |name: &str, exit_code: i64| {
@@ -453,7 +454,7 @@ fn resize(new: &Value, old: &Value) -> Errors {
         ""
     };
     if !never.is_empty() {
-        // No field is to blame, which upstream shows so.
+        // Upstream's format for an error without a field.
         errors.clear();
         errors.forbidden(&Path::new("[]"), never);
         return errors;

@@ -1,4 +1,4 @@
-//! Whether a pod makes sense, and what may change while it lives.
+//! Validation of pods and pod templates.
 
 use serde_json::{Value, json};
 
@@ -251,7 +251,7 @@ const OF_LINUX_CONTAINERS: [&str; 10] = [
     "runAsGroup",
 ];
 
-/// Refuses what the security contexts ask of another operating system than the pod's.
+/// Rejects security context fields that do not apply to the pod's operating system.
 fn not_of_system(
     errors: &mut Errors,
     spec: &Value,
@@ -318,7 +318,7 @@ fn names(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
     }
 }
 
-/// Containers that run as processes of a Windows host: all of a pod's, or none.
+/// Either all or none of a pod's containers must be Windows host processes.
 fn host_process(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
     let of = |holder: &Value| holder.at("securityContext.windowsOptions.hostProcess").as_bool();
     let whole = of(spec);
@@ -357,7 +357,7 @@ fn host_process(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
     }
 }
 
-/// Files that variables are read from are in volumes the pod makes for itself.
+/// Environment files must be in `emptyDir` volumes.
 fn file_volumes(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         let list_path = path.child(list);

@@ -11,7 +11,7 @@ use crate::value::{Read, quantity};
 
 const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
-/// In the order in which a second source is blamed.
+/// The order determines which of several sources is reported.
 const SOURCES: [&str; 30] = [
     "emptyDir",
     "hostPath",
@@ -45,7 +45,7 @@ const SOURCES: [&str; 30] = [
     "image",
 ];
 
-/// Checks all; what is wrong with a volume makes mounts of it fail too, so the good ones are returned.
+/// Validates all volumes and returns the valid ones, because mounts of an invalid volume fail too.
 pub fn validate<'a>(
     errors: &mut Errors,
     volumes: &'a [Value],
@@ -119,12 +119,12 @@ fn source(errors: &mut Errors, volume: &Value, is_pod: bool, path: &Path<'_>) {
     }
 }
 
-/// Upstream names the field of a disk by what the volume was called first.
+/// Upstream's errors use the original field name of a disk source.
 pub fn first_name(kind: &'static str) -> &'static str {
     if kind == "gcePersistentDisk" { "persistentDisk" } else { kind }
 }
 
-/// What the field of a source that is one too many is called.
+/// The field name used to report an extra source.
 pub fn second_name(kind: &'static str) -> &'static str {
     match kind {
         "cephfs" => "cephFS",
@@ -230,7 +230,7 @@ fn one_source(errors: &mut Errors, kind: &str, source: &Value, is_pod: bool, pat
     }
 }
 
-/// A name that iSCSI knows targets and initiators by.
+/// Validates an iSCSI target or initiator name.
 fn iscsi_name(name: &str) -> bool {
     let digits = |s: &str, n: usize| s.len() == n && s.bytes().all(|b| b.is_ascii_digit());
     let word = |s: &str, n: usize| s.len() == n && s.bytes().all(|b| b.is_ascii_alphanumeric());
@@ -255,8 +255,8 @@ fn iscsi_name(name: &str) -> bool {
     }
 }
 
-/// Volumes of the plugins that once were part of the kubelet. `volume` is the name of the persistent volume, whose
-/// references to secrets name their namespaces.
+/// Validates sources of the former in-tree plugins. `volume` is the name of the persistent volume, whose secret
+/// references include a namespace.
 pub fn legacy(errors: &mut Errors, kind: &str, source: &Value, volume: Option<&str>, path: &Path<'_>) {
     let secret = |errors: &mut Errors, parts: &[&str]| {
         if source.has("secretRef") {
@@ -637,7 +637,7 @@ fn downward_file(errors: &mut Errors, file: &Value, path: &Path<'_>) {
     mode(errors, file, "mode", path);
 }
 
-/// All that the downward API knows by name.
+/// All field paths of the downward API.
 const FIELDS: [&str; 16] = [
     "metadata.annotations",
     "metadata.labels",
@@ -739,7 +739,7 @@ pub fn resource_reference(errors: &mut Errors, reference: &Value, in_volume: boo
     }
 }
 
-/// A path that stays below where it starts.
+/// Validates a path that must not escape its base directory.
 pub fn descending_path(errors: &mut Errors, text: &str, path: &Path<'_>) {
     if text.starts_with('/') {
         errors.invalid(path, text, "must be a relative path");
@@ -753,7 +753,7 @@ pub fn no_backsteps(errors: &mut Errors, text: &str, path: &Path<'_>) {
     }
 }
 
-/// As [`descending_path`]; names that begin with two dots are the volume's own.
+/// As [`descending_path`]; names that begin with two dots are reserved.
 pub fn local_path(errors: &mut Errors, text: &str, path: &Path<'_>) {
     descending_path(errors, text, path);
     if text.starts_with("..") && !text.starts_with("../") {

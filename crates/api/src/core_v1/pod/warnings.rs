@@ -1,4 +1,4 @@
-//! Advice about pods and their templates: what is allowed, and likely not what was meant.
+//! Warnings for pods and pod templates: values that are valid but probably unintended.
 
 use std::collections::HashMap;
 
@@ -8,7 +8,7 @@ use crate::check;
 use crate::path::Path;
 use crate::value::{Read, quantity};
 
-/// Labels of nodes that have other names by now.
+/// Deprecated node labels.
 const NODE_LABELS: [(&str, &str); 8] = [
     ("beta.kubernetes.io/arch", "deprecated since v1.14; use \"kubernetes.io/arch\" instead"),
     ("beta.kubernetes.io/os", "deprecated since v1.14; use \"kubernetes.io/os\" instead"),
@@ -61,7 +61,7 @@ const SECCOMP_CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/
 const APPARMOR_CONTAINER: &str = "container.apparmor.security.beta.kubernetes.io/";
 const NO_POD: &str = "a null labelSelector results in matching no pod";
 
-/// Advice at a pod's creation; those who change pods are programs.
+/// Warnings on pod creation only, since updates come from programs.
 pub fn of_pod(pod: &Value, old: Option<&Value>) -> Vec<String> {
     if old.is_some() {
         return vec![];
@@ -72,8 +72,8 @@ pub fn of_pod(pod: &Value, old: Option<&Value>) -> Vec<String> {
     out
 }
 
-/// Advice about a workload whose pods are made of the template there, at its creation and when its spec changes.
-/// `names_pods` says that pods get its name.
+/// Warnings for a workload with a pod template at the given path, on creation and on spec changes. `names_pods` means
+/// that pod names derive from its name.
 pub fn of_workload(object: &Value, old: Option<&Value>, template: &str, names_pods: bool) -> Vec<String> {
     let mut out = vec![];
     match old {
@@ -100,7 +100,7 @@ pub(crate) fn node_label(key: &str) -> Option<&'static str> {
     NODE_LABELS.iter().find(|(label, _)| *label == key).map(|(_, why)| *why)
 }
 
-/// Containers in the order they are looked at.
+/// Containers in the order they are checked.
 fn containers<'a>(spec: &'a Value, path: &'a Path<'a>, mut each: impl FnMut(&'a Value, &Path<'_>)) {
     for list in ["initContainers", "containers", "ephemeralContainers"] {
         let at = path.child(list);
@@ -110,7 +110,7 @@ fn containers<'a>(spec: &'a Value, path: &'a Path<'a>, mut each: impl FnMut(&'a 
     }
 }
 
-/// What there is to say about metadata and spec of a pod or template at `path`.
+/// Warnings for the metadata and spec of a pod or template at `path`.
 fn of_template(template: &Value, root: &Path<'_>) -> Vec<String> {
     let mut out = vec![];
     let (spec, path) = (template.at("spec"), root.child("spec"));
@@ -222,7 +222,7 @@ pub(crate) fn node_labels_of_term(out: &mut Vec<String>, term: &Value, path: &Pa
     }
 }
 
-/// Where nodes are chosen by labels.
+/// Checks the fields that select nodes by label.
 fn labels(out: &mut Vec<String>, spec: &Value, path: &Path<'_>) {
     let selector = path.child("nodeSelector");
     for (key, _) in spec.entries("nodeSelector") {
@@ -259,7 +259,7 @@ fn labels(out: &mut Vec<String>, spec: &Value, path: &Path<'_>) {
     }
 }
 
-/// Parts of bytes.
+/// Warns about fractional byte quantities.
 fn fractions(out: &mut Vec<String>, amounts: &Value, path: &Path<'_>) {
     for resource in ["memory", "ephemeral-storage"] {
         let value = amounts.get_or_null(resource);
@@ -290,7 +290,7 @@ fn variables(out: &mut Vec<String>, list: &[Value], path: &Path<'_>) {
     }
 }
 
-/// Ports that are said twice, in one container or several.
+/// Warns about duplicate ports, within or across containers.
 fn ports(out: &mut Vec<String>, spec: &Value, path: &Path<'_>) {
     let mut seen: HashMap<(i64, String), Vec<(String, String, i64)>> = HashMap::new();
     containers(spec, path, |container, path| {

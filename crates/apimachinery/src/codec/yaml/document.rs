@@ -1,20 +1,20 @@
-//! The first document of a YAML stream as a tree that remembers its lines.
+//! Parses the first document of a YAML stream into a tree with line numbers.
 
 use std::collections::HashMap;
 use std::io::{BufRead, Read};
 
 use libyaml_safer::{Encoding, Error, ErrorKind, Event, EventData, Parser};
 
-/// Deeper nesting is refused, here before the parser spends more time on it than the document is worth.
+/// Deeper nesting is rejected early, to bound parsing time.
 const MAX_DEPTH: usize = 128;
 
-/// Why a text is not YAML, or not the YAML that can be JSON.
+/// Invalid YAML, or YAML that cannot be converted to JSON.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// Where, from 1.
+    /// The 1-based line.
     pub line: usize,
     pub message: String,
-    /// The line that upstream's library prints, which is another one or none.
+    /// The line that upstream's library reports, which may differ or be absent.
     pub(super) printed_line: usize,
     /// Upstream has two libraries at work; only messages of the first begin with `yaml:`.
     pub(super) of_parser: bool,
@@ -25,7 +25,7 @@ impl Problem {
         Problem { line, message: message.into(), printed_line: 0, of_parser: true }
     }
 
-    /// What upstream says.
+    /// Upstream's error message.
     pub(super) fn printed(&self) -> String {
         let prefix = if self.of_parser { "yaml: " } else { "" };
         match self.printed_line {
@@ -49,7 +49,7 @@ pub(super) enum Kind {
     Scalar {
         text: String,
         tag: Option<String>,
-        /// Without quotes, so that its text says what it is.
+        /// Unquoted, so its type is inferred from its text.
         plain: bool,
     },
     List(Vec<Id>),
@@ -64,11 +64,11 @@ pub(super) enum Kind {
 pub struct Document {
     pub(super) nodes: Vec<Node>,
     pub(super) root: Option<Id>,
-    /// The line of the next document that says anything, from 1.
+    /// The 1-based line of the next non-empty document.
     pub next: Option<usize>,
 }
 
-/// Hands the text over in pieces: the parser keeps four bytes for every character it was given.
+/// Feeds the text in chunks, because the parser buffers four bytes per character.
 struct Pieces<'a>(&'a str);
 
 impl BufRead for Pieces<'_> {
@@ -128,7 +128,7 @@ fn explain(text: &str, error: &Error) -> Problem {
 }
 
 impl Document {
-    /// Reads the first document; of those that say nothing, none counts where `skip_empty`.
+    /// Parses the first document or, with `skip_empty`, the first non-empty one.
     pub fn parse(text: &str, skip_empty: bool) -> Result<Document, Problem> {
         let mut stream = Stream::new(text);
         loop {
@@ -149,7 +149,7 @@ fn is_empty(node: &Node) -> bool {
     matches!(&node.kind, Kind::Scalar { text, tag: None, plain: true } if text.is_empty())
 }
 
-/// Where another document begins that is more than its `---`.
+/// The line on which the next non-empty document begins.
 fn next_line(stream: &mut Stream<'_>) -> Option<usize> {
     loop {
         let event = stream.next().ok()?;
@@ -232,7 +232,7 @@ fn compose(stream: &mut Stream<'_>) -> Result<Document, Problem> {
             }
         }
     }
-    // What follows a document on its last line is looked at with its end.
+    // Trailing content on a document's last line is checked at the document's end.
     stream.next()?;
     Ok(Document { nodes, root: Some(0), next: None })
 }

@@ -12,11 +12,11 @@ pub use write::write;
 use super::DecodeError;
 use crate::text;
 
-/// The document as JSON text, and complaints about repeated keys.
+/// The document as JSON text, and warnings about duplicate keys.
 pub fn to_json(bytes: &[u8]) -> Result<(Vec<u8>, Vec<String>), DecodeError> {
     let refused = |why: String| DecodeError::new(format!("error converting YAML to JSON: {why}"));
     let text = text::decode(bytes).map_err(|e| refused(format!("yaml: {e}")))?;
-    // Clients like to send JSON under YAML's name.
+    // Clients often send JSON with a YAML content type.
     if is_json(&text) {
         return Ok((text.into_owned().into_bytes(), vec![]));
     }
@@ -41,13 +41,13 @@ mod tests {
 
     use super::*;
 
-    /// A document and what sigs.k8s.io/yaml v1.6.0 makes of it.
+    /// A document and its result in sigs.k8s.io/yaml v1.6.0.
     #[derive(Deserialize)]
     struct Case {
         yaml: String,
         json: Option<String>,
         error: Option<String>,
-        /// What is wrong with it besides, to a strict reader.
+        /// The additional error in strict mode.
         strict: Option<String>,
         /// The JSON as YAML again.
         back: Option<String>,

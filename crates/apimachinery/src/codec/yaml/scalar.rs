@@ -1,4 +1,4 @@
-//! What plain scalars mean: YAML 1.1 as Go's library reads it, which all of Kubernetes does.
+//! Resolves plain scalars by YAML 1.1, like the Go library that all of Kubernetes uses.
 
 use std::borrow::Cow;
 
@@ -28,7 +28,7 @@ impl Scalar<'_> {
     }
 }
 
-/// What a scalar without quotes and tag stands for.
+/// Resolves an unquoted, untagged scalar.
 pub(super) fn plain(text: &str) -> Scalar<'_> {
     let bytes = text.as_bytes();
     let known = match bytes.first() {
@@ -45,7 +45,7 @@ pub(super) fn plain(text: &str) -> Scalar<'_> {
     known.unwrap_or(Scalar::Text(Cow::Borrowed(text)))
 }
 
-/// A scalar with a tag, or the reason why it cannot be of it.
+/// Resolves a tagged scalar, or fails if it does not match the tag.
 pub(super) fn tagged<'a>(text: &'a str, tag: &str) -> Result<Scalar<'a>, String> {
     let as_text = Scalar::Text(Cow::Borrowed(text));
     let Some(wanted) = tag.strip_prefix(TAGS) else { return Ok(as_text) };
@@ -116,7 +116,7 @@ fn integer(text: &str) -> Option<Scalar<'static>> {
     }
 }
 
-/// Digits with a point or an exponent. What a double cannot hold stays text: `123e4567` is somebody's commit.
+/// Digits with a point or an exponent. A value that overflows a double stays a string: `123e4567` may be a commit hash.
 fn float(text: &str) -> Option<Scalar<'static>> {
     let rest = text.strip_prefix(['+', '-']).unwrap_or(text);
     let (mantissa, exponent) = match rest.find(['e', 'E']) {
@@ -166,8 +166,8 @@ pub(super) fn is_base_60(text: &str) -> bool {
         && digits(fraction)
 }
 
-/// A number as Go's `%g` prints it: the fewest digits that mean it, exponents of at least two digits. `shortest` is
-/// what `{:e}` makes of it.
+/// Formats a number like Go's `%g`: shortest representation, exponents of at least two digits. `shortest` is its `{:e}`
+/// form.
 pub(super) fn as_g(shortest: &str) -> String {
     /// From here on, numbers are written with an exponent.
     const EXPONENT_MAX: i32 = 6;

@@ -9,12 +9,12 @@ use crate::codec::numbers;
 use crate::status::quote;
 
 const MERGE: &str = "tag:yaml.org,2002:merge";
-/// More repeated keys are not named.
+/// The maximum number of duplicate keys reported.
 const MAX_REPEATED: usize = 100;
-/// Aliases can nest a document deeper than it is written. Readers of JSON refuse much less.
+/// Aliases can nest a document deeper than it is written. JSON readers have a much lower limit.
 const MAX_DEPTH: usize = 256;
 
-/// A key that comes again: the line of its value (from 1), and the key as Go prints it.
+/// A duplicate key: the 1-based line of its value, and the key as Go prints it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Repeated {
     pub line: usize,
@@ -86,7 +86,7 @@ impl<'d> Writer<'d> {
         Ok(())
     }
 
-    /// Does `act` to what an alias stands for.
+    /// Calls `act` on the target of an alias.
     fn follow<T>(
         &mut self,
         alias: Id,
@@ -203,7 +203,7 @@ impl<'d> Writer<'d> {
             rest = after;
             let mut before = vec![&first.typed];
             for (i, again) in these.iter().enumerate().skip(1) {
-                // What is not kept may hold repeated keys as well.
+                // Discarded values may contain duplicate keys too.
                 let length = self.out.len();
                 self.value(these[i - 1].value)?;
                 self.out.truncate(length);
@@ -303,7 +303,7 @@ impl<'d> Writer<'d> {
             _ => self.show(id, out),
         };
         match &self.node(id).kind {
-            // Of what an alias stands for, the name is enough.
+            // An alias is shown by name only.
             Kind::Alias { name, .. } => out.push_str(&format!("*{name}")),
             Kind::Scalar { .. } => {
                 out.push_str(&self.scalar(id).map_or_else(|problem| problem.message, |s| printed_key(&s)));
@@ -335,7 +335,7 @@ fn key_text<'d>(key: &Scalar<'d>) -> Cow<'d, str> {
         Scalar::Text(text) => text.clone(),
         Scalar::Float(n) if n.is_nan() => Cow::Borrowed(".nan"),
         Scalar::Float(n) if n.is_infinite() => Cow::Borrowed(if *n > 0.0 { ".inf" } else { "-.inf" }),
-        // Upstream prints keys with the precision of a single.
+        // Upstream prints keys with single precision.
         Scalar::Float(n) => Cow::Owned(scalar::as_g(&format!("{:e}", *n as f32))),
         other => Cow::Owned(printed_key(other)),
     }

@@ -1,4 +1,4 @@
-//! YAML as upstream writes it: what another reader could take for something else than text is in quotes.
+//! Writes YAML like upstream: strings that a reader could mistake for another type are quoted.
 
 use std::cmp::Ordering;
 
@@ -12,7 +12,7 @@ pub fn write(value: &Value) -> String {
     let mut emitter = Emitter::new();
     emitter.set_output_string(&mut out);
     emitter.set_unicode(true);
-    // Memory takes everything, and the events are in order.
+    // Cannot fail: the output is in memory, and the events are in order.
     let _ = document(&mut emitter, value);
     drop(emitter);
     let mut text = String::from_utf8(out).unwrap_or_default();
@@ -61,7 +61,7 @@ fn node(emitter: &mut Emitter<'_>, value: &Value) -> libyaml_safer::Result<()> {
 }
 
 fn text(emitter: &mut Emitter<'_>, text: &str) -> libyaml_safer::Result<()> {
-    // `<<` is where another map is merged; the signs would count as the end of a line.
+    // `<<` is the merge key; the special characters would count as line breaks.
     let means_itself = matches!(scalar::plain(text), Scalar::Text(_))
         && !scalar::is_time(text)
         && !scalar::is_base_60(text)
@@ -75,7 +75,7 @@ fn text(emitter: &mut Emitter<'_>, text: &str) -> libyaml_safer::Result<()> {
     emitter.emit(Event::scalar(None, None, text, true, true, style))
 }
 
-/// As people sort names: signs, then numbers by their value, then letters.
+/// Natural sort order: symbols, then numbers by value, then letters.
 fn order(a: &str, b: &str) -> Ordering {
     let (mut a, mut b) = (a.chars().peekable(), b.chars().peekable());
     let next = |chars: &mut std::iter::Peekable<std::str::Chars<'_>>| {
