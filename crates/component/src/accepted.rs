@@ -1,4 +1,4 @@
-//! Flags of upstream's that change nothing here, and that manifests and scripts for upstream carry.
+//! Upstream flags that are accepted without effect, so that existing manifests and scripts keep working.
 
 /// Declares flags that are taken with any value and have no effect.
 #[macro_export]
@@ -85,7 +85,7 @@ accepted_flags! {
     "show-hidden-metrics-for-version", "tls-curve-preferences", "v", "vmodule",
 }
 
-/// What `--feature-gates` says, for components with features that it switches. [`AcceptedByAll`] declares the flag.
+/// The value of `--feature-gates`, for components that have gated features. [`AcceptedByAll`] declares the flag.
 #[derive(Clone, Debug, Default)]
 pub struct FeatureGates(pub Vec<String>);
 
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_word_on_a_feature_counts() {
+    fn the_last_value_of_a_feature_gate_wins() {
         for (flags, on) in [
             (&[][..], false),
             (&["--feature-gates=A=true"], true),

@@ -1,5 +1,5 @@
-//! Callers as the API server sees them: certificates of the cluster's authority and bearer tokens say who somebody is, the API
-//! server decides what they may do. Its answers are remembered for a while.
+//! Delegated authentication and authorization: callers are identified by a client certificate of the cluster CA or a
+//! bearer token, and authorized by the API server. Its decisions are cached.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -54,7 +54,7 @@ impl Default for Settings {
     }
 }
 
-/// Why nobody could be made out.
+/// Why authentication failed.
 pub enum Unknown {
     Unauthorized,
     Failed(kube::Error),
@@ -75,7 +75,7 @@ impl Delegated {
         Delegated { client, settings, tokens: Mutex::default(), decisions: Mutex::default() }
     }
 
-    /// Who sent a request: whom the certificate names, or else the token.
+    /// Authenticates a request by its client certificate, or else by its bearer token.
     pub async fn user(&self, headers: &HeaderMap, certificate: Option<User>) -> Result<User, Unknown> {
         if let Some(user) = certificate {
             return Ok(user);
@@ -112,7 +112,7 @@ impl Delegated {
         user.ok_or(Unknown::Unauthorized)
     }
 
-    /// Whether the API server lets a user do what `request` says, which `name` stands for.
+    /// Whether the API server authorizes the user for `request`, which `name` identifies.
     pub async fn allows(
         &self,
         user: &User,

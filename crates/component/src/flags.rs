@@ -1,4 +1,4 @@
-//! Flags about a component's own server, with upstream's names.
+//! A component's serving flags, with upstream's names.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -100,7 +100,7 @@ pub struct Serving {
     pub tls: tls::Settings,
     pub open_paths: Vec<String>,
     pub callers: delegated::Settings,
-    /// Whether the component goes on where the address is taken, as another server of this machine may have it.
+    /// Whether the component keeps running if the address is in use, for example by another server on this machine.
     pub optional: bool,
 }
 

@@ -1,5 +1,5 @@
-//! What components of the control plane and of nodes have in common as servers: TLS that follows its files, callers whom the API
-//! server authenticates and authorizes, health and metrics, and the flags for all that.
+//! Code shared by control plane and node components: TLS with certificate reloading, delegated authentication and
+//! authorization, health and metrics endpoints, their flags, and file watching.
 
 pub mod accepted;
 pub mod delegated;

@@ -17,8 +17,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 const CONNECTIONS_MAX: usize = 32;
-/// For request and answer together: who is slow must not keep others out.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(5);
+/// Covers request and response, so that a slow client cannot block others.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Answer {
     pub status: u16,
@@ -91,7 +91,7 @@ async fn answer(stream: TcpStream, handler: Handler) {
     // Scripts read until the connection ends.
     http.keep_alive(false).header_read_timeout(None);
     let served =
-        tokio::time::timeout(ANSWERED_WITHIN, http.serve_connection(TokioIo::new(stream), service)).await;
+        tokio::time::timeout(REQUEST_TIMEOUT, http.serve_connection(TokioIo::new(stream), service)).await;
     if let Ok(Err(error)) = served {
         tracing::debug!(%error, "a connection for health or metrics ended");
     }

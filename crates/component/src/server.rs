@@ -29,7 +29,7 @@ const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 /// Connections served at the same time; more wait.
 const CONNECTIONS_MAX: usize = 64;
 
-/// What a component shows of itself.
+/// The content of a component's diagnostic endpoints.
 #[derive(Clone)]
 pub struct Diagnostics {
     pub families: Families,
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn open_paths_are_whole_or_begin_so() {
+    fn always_allowed_paths_match_exactly_or_by_prefix() {
         let open = ["/healthz".to_owned(), "/debug/*".to_owned()];
         for (path, want) in
             [("/healthz", true), ("/healthz/", true), ("/healthzy", false), ("/debug/a", true)]

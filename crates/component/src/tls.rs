@@ -1,4 +1,4 @@
-//! A server's TLS, which follows the files that it is made of: certificates are renewed while the component runs.
+//! Server TLS that reloads its files, so that certificates can be rotated without a restart.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub struct Settings {
     pub pair: Option<(PathBuf, PathBuf)>,
     /// The pair is not there before somebody has issued it. Until then the server makes a certificate of its own.
     pub pair_is_requested: bool,
-    /// Names and addresses for the certificate that is made.
+    /// Subject alternative names of the generated certificate.
     pub names: Vec<String>,
     /// Authorities of clients' certificates.
     pub client_ca: Option<PathBuf>,
@@ -40,7 +40,7 @@ impl Tls {
         Ok(Tls { settings, current, changed })
     }
 
-    /// What the next connection is accepted with.
+    /// The acceptor for the next connection.
     pub fn acceptor(&mut self) -> TlsAcceptor {
         let now = self.settings.changed();
         if now != self.changed {
@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pair_that_is_requested_may_be_missing_at_first() {
+    fn a_requested_certificate_may_be_missing_at_startup() {
         let missing = || Some(("/does/not/exist".into(), "/does/not/exist".into()));
         let requested = Settings { pair: missing(), pair_is_requested: true, ..Settings::default() };
         assert!(Tls::new(requested).is_ok());

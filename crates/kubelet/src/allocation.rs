@@ -1,5 +1,5 @@
-//! What a pod gets for itself alone when it is admitted: devices, processors and memory, from the NUMA nodes that the
-//! topology manager chooses.
+//! Allocation of exclusive devices, CPUs and memory at pod admission, from the NUMA nodes that the topology manager
+//! chooses.
 
 use std::collections::BTreeSet;
 
@@ -13,17 +13,17 @@ use crate::pod::admission::Refusal;
 use crate::pod::observed::Observed;
 use crate::pod::spec;
 
-/// Gives a pod's containers what they need, in the order in which they start. What a container gets that runs already was
-/// settled by an earlier kubelet.
-pub async fn allocate(kubelet: &Kubelet, pod: &Pod, seen: &Observed) -> Result<(), Refusal> {
+/// Allocates resources to a pod's containers in start order. Running containers keep their allocation from before the
+/// kubelet restarted.
+pub async fn allocate(kubelet: &Kubelet, pod: &Pod, observed: &Observed) -> Result<(), Refusal> {
     if !kubelet.alignment.is_active() && !kubelet.devices.are_wanted(pod) {
         return Ok(());
     }
     // One pod after the other: two must not choose the same device.
-    let _turn = kubelet.allocation.lock().await;
+    let _guard = kubelet.allocation.lock().await;
     let (uid, alignment, devices) = (spec::uid(pod), &kubelet.alignment, &kubelet.devices);
     let nodes = alignment.nodes();
-    // What init containers had that have ended by the time the others start.
+    // Resources of init containers that will have completed when later containers start.
     let (mut reusable, mut reusable_cpus) = (Named::new(), CpuSet::new());
     let whole = match alignment.is_for_pods() {
         true => Some(alignment.affinity(pod, None, &reusable_cpus, devices.hints_for_pod(pod, &nodes))?),
@@ -31,7 +31,7 @@ pub async fn allocate(kubelet: &Kubelet, pod: &Pod, seen: &Observed) -> Result<(
     };
     let init = spec::init_containers(pod).iter().map(|c| (c, !spec::is_sidecar(c)));
     for (container, ends) in init.chain(spec::spec(pod).containers.iter().map(|c| (c, false))) {
-        let runs = seen.newest(&container.name).is_some_and(|i| i.running());
+        let runs = observed.newest(&container.name).is_some_and(|i| i.running());
         let affinity = match whole {
             _ if runs => None,
             Some(affinity) => affinity,
@@ -54,7 +54,7 @@ pub async fn allocate(kubelet: &Kubelet, pod: &Pod, seen: &Observed) -> Result<(
     Ok(())
 }
 
-/// What a pod had is free for others.
+/// Releases a pod's devices, CPUs and memory.
 pub fn release(kubelet: &Kubelet, uid: &str) {
     kubelet.devices.release(uid);
     kubelet.alignment.release(uid);

@@ -1,5 +1,5 @@
-//! Control groups of pods: names, limits, and their coming and going. Version 1 (one hierarchy per controller) and
-//! version 2 (one for all); with the systemd driver the slices are systemd's to make.
+//! Pod cgroups: names, limits, creation and removal, for cgroup v1 (a hierarchy per controller) and v2 (unified). With
+//! the systemd driver, systemd creates the slices.
 
 use std::fs;
 use std::io;
@@ -30,12 +30,12 @@ pub struct Cgroups {
     pub pids_max: Option<i64>,
     /// Whether limits of CPU time hold.
     pub cpu_quota: bool,
-    /// Where the kernel counts it: who may use swap space, and how much there is.
+    /// The swap behaviour and capacity, if the kernel has swap accounting.
     swap: Option<(swap::Behavior, i64)>,
 }
 
 impl Cgroups {
-    /// `root` is the path below which the pods' groups are made; empty or `/` for the top.
+    /// `root` is the parent of the pod cgroups; empty or `/` for the root cgroup.
     pub fn detect(systemd: bool, root: &str, memory_capacity: i64) -> Cgroups {
         let v2 = Path::new(ROOT).join("cgroup.controllers").exists();
         let hierarchies = if v2 {
@@ -72,7 +72,7 @@ impl Cgroups {
             Qos::BestEffort => "besteffort",
         };
         if self.systemd {
-            // A slice's name contains its path: a-b.slice lies in a.slice.
+            // A slice's name contains its path: a-b.slice is a child of a.slice.
             let (uid, pods) = (uid.replace('-', "_"), self.pods.replace('/', "-"));
             match class {
                 "" => format!("{pods}-pod{uid}.slice"),
@@ -302,7 +302,7 @@ fn slice_properties(totals: &Totals, pids_max: Option<i64>) -> [(&'static str, u
     ]
 }
 
-/// Where a slice lies: `a-b.slice` in `a.slice`.
+/// The cgroup path of a slice: `a-b.slice` is in `a.slice`.
 fn slice_path(name: &str) -> PathBuf {
     let stem = name.strip_suffix(".slice").unwrap_or(name);
     let ends = stem.match_indices('-').map(|(at, _)| at).chain([stem.len()]);
@@ -344,7 +344,7 @@ fn shares_to_weight(shares: i64) -> i64 {
     1 + (shares.clamp(CPU_SHARES_MIN, CPU_SHARES_MAX) - 2) * 9999 / 262_142
 }
 
-/// What limits a container with resources of its `own`: where it has no limit, that of its pod as a whole.
+/// A container's effective resources: its `own`, with pod-level limits where it has none.
 pub fn effective(own: &ResourceRequirements, whole: &ResourceRequirements) -> ResourceRequirements {
     let mut resources = own.clone();
     let limits = whole.limits.iter().flatten().filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"));
@@ -383,7 +383,7 @@ fn linux_resources(resources: &ResourceRequirements) -> LinuxContainerResources 
     out
 }
 
-/// What a pod as a whole asks for and may use.
+/// A pod's total requests and limits.
 #[derive(Debug, PartialEq)]
 pub struct Totals {
     pub cpu_request: i64,
@@ -456,7 +456,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parents_lie_below_the_root() {
+    fn pod_cgroups_are_below_the_cgroup_root() {
         let uid = "0a-1";
         let pod: Pod = serde_json::from_value(serde_json::json!({
             "metadata": {"uid": uid}, "spec": {"containers": [{"name": "c"}]}
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_have_as_many_processes_as_configured() {
+    fn the_pod_pid_limit_is_applied() {
         let root = tempfile::tempdir().unwrap();
         let hierarchies = ["cpu", "memory", "pids"].map(|name| root.path().join(name)).to_vec();
         let pod: Pod = serde_json::from_value(serde_json::json!({
@@ -536,13 +536,13 @@ mod tests {
     }
 
     #[test]
-    fn slices_lie_in_those_that_begin_their_names() {
+    fn slice_names_expand_to_nested_paths() {
         let path = "a.slice/a-b.slice/a-b-c.slice";
         assert_eq!(slice_path("a-b-c.slice"), Path::new(path));
     }
 
     #[test]
-    fn shares() {
+    fn millicores_convert_to_shares_and_weights() {
         for (milli, shares) in [(0, 2), (1, 2), (100, 102), (1000, 1024), (4000, 4096)] {
             assert_eq!(milli_to_shares(milli), shares);
         }

@@ -31,13 +31,13 @@ pub use transport::tls::Version as TlsVersion;
 pub enum Authorization {
     /// The API server; its answers are remembered for a while.
     Webhook { allowed_ttl: Duration, denied_ttl: Duration },
-    /// Nobody: whoever is known may do everything.
+    /// Every authenticated request is allowed.
     AlwaysAllow,
 }
 
 /// The priority from which pods are critical.
 const CRITICAL: i32 = 2_000_000_000;
-/// Where upstream's kubelet says that it runs.
+/// Upstream's default healthz address.
 const HEALTHZ: (IpAddr, u16) = (IpAddr::V4(Ipv4Addr::LOCALHOST), 10248);
 const AUTHORIZATION_TTLS: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(30));
 
@@ -50,7 +50,7 @@ pub struct Config {
     pub root_dir: PathBuf,
     /// Directories of persistent volumes of class `local-path`.
     pub local_volumes_dir: PathBuf,
-    /// Where containers' logs lie.
+    /// The directory of container logs.
     pub pod_logs_dir: PathBuf,
     /// None: an own containerd, described by `containerd`.
     pub container_runtime_endpoint: Option<String>,
@@ -60,7 +60,7 @@ pub struct Config {
     pub resolv_conf: PathBuf,
     pub max_pods: u32,
     pub systemd_cgroup: bool,
-    /// Path of the control group below which those of pods are made; empty for the top.
+    /// The parent of the pod cgroups; empty for the root cgroup.
     pub cgroup_root: String,
     pub port: u16,
     pub address: IpAddr,
@@ -72,7 +72,7 @@ pub struct Config {
     pub provider_id: Option<String>,
     /// Who may call the kubelet's server with a certificate; none: nobody.
     pub client_ca_file: Option<PathBuf>,
-    /// Certificate and key of the server; made up where absent.
+    /// The serving certificate and key; generated if absent.
     pub tls: Option<(PathBuf, PathBuf)>,
     pub serve: bool,
     pub tls_min_version: TlsVersion,
@@ -140,7 +140,7 @@ pub struct Config {
     /// The longest that a container which keeps ending has to wait.
     pub crash_loop_max: SignedDuration,
     pub on_runtime_ready: Option<RuntimeReady>,
-    /// Whether the status that this run last sent to the API says that the node is Ready.
+    /// Whether the node was Ready in the last status that this process reported.
     pub ready: tokio::sync::watch::Sender<bool>,
 }
 
@@ -513,7 +513,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn file_then_flags() {
+    fn the_config_file_is_applied_before_flags() {
         let mut config = Config::new("n", "/d", "/r");
         let file = tempfile::NamedTempFile::new().unwrap();
         let text =

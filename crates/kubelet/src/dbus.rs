@@ -1,4 +1,4 @@
-//! Calls to services of the machine over its D-Bus. They block, for a moment.
+//! Calls to system services over D-Bus. They block briefly.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use rustbus::RpcConn;
 use rustbus::connection::Timeout;
 use rustbus::message_builder::{MarshalledMessage, MessageBuilder, MessageType};
 
-pub const ANSWER_WITHIN: Timeout = Timeout::Duration(Duration::from_secs(5));
+pub const REQUEST_TIMEOUT: Timeout = Timeout::Duration(Duration::from_secs(5));
 
 /// A service, its object and the interface of that.
 pub type Target = (&'static str, &'static str, &'static str);
@@ -22,13 +22,13 @@ pub enum Error {
     Marshal(#[from] rustbus::wire::errors::MarshalError),
     #[error("D-Bus: {0}")]
     Unmarshal(#[from] rustbus::wire::errors::UnmarshalError),
-    /// What the service answered.
+    /// An error reply from the service.
     #[error("{name}: {text}")]
     Refused { name: String, text: String },
 }
 
 pub fn connect() -> Result<RpcConn, Error> {
-    Ok(RpcConn::system_conn(ANSWER_WITHIN)?)
+    Ok(RpcConn::system_conn(REQUEST_TIMEOUT)?)
 }
 
 pub fn call(to: Target, method: &str) -> MarshalledMessage {
@@ -42,7 +42,7 @@ pub fn request(bus: &mut RpcConn, mut message: MarshalledMessage) -> Result<Mars
         context.force_finish();
         error
     })?;
-    let answer = bus.wait_response(serial, ANSWER_WITHIN)?;
+    let answer = bus.wait_response(serial, REQUEST_TIMEOUT)?;
     if answer.typ == MessageType::Error {
         let text = answer.body.parser().get::<String>().unwrap_or_default();
         return Err(Error::Refused { name: answer.dynheader.error_name.unwrap_or_default(), text });

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations() {
+    fn durations_are_formatted_as_in_go() {
         for (ms, want) in
             [(10_000, "10s"), (80_000, "1m20s"), (300_000, "5m0s"), (1500, "1.5s"), (350, "350ms"), (0, "0s")]
         {

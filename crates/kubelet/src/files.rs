@@ -1,4 +1,4 @@
-//! State files that are whole at any moment.
+//! Atomic writes of state files.
 
 use std::fs;
 use std::io::{self, Write as _};

@@ -1,5 +1,5 @@
-//! gRPC over unix sockets, as the kubelet and its plugins speak it: calls to a plugin ([`Plugin`]), and a server for those
-//! that plugins and exporters make ([`listen`] and [`serve`]).
+//! gRPC over unix sockets: a client for plugins ([`Plugin`]), and a server for calls from plugins and exporters
+//! ([`listen`] and [`serve`]).
 
 use std::io;
 use std::path::Path;
@@ -84,9 +84,9 @@ impl Plugin {
     }
 }
 
-/// Whether somebody answers at a socket within `patience`: plugins are sometimes a moment late.
-pub async fn reachable(socket: &Path, patience: Duration) -> io::Result<()> {
-    let deadline = tokio::time::Instant::now() + patience;
+/// Whether somebody answers at a socket within `first_output_timeout`: plugins are sometimes a moment late.
+pub async fn reachable(socket: &Path, first_output_timeout: Duration) -> io::Result<()> {
+    let deadline = tokio::time::Instant::now() + first_output_timeout;
     loop {
         match UnixStream::connect(socket).await {
             Ok(_) => return Ok(()),
@@ -133,7 +133,7 @@ pub fn unimplemented(path: &str) -> Response<tonic::body::Body> {
     Status::unimplemented(format!("unknown method {path}")).into_http()
 }
 
-/// A socket in a directory that is made with it; one that an earlier kubelet left is replaced.
+/// Listens on a socket, creating its directory and replacing a stale socket.
 pub fn listen(socket: &Path) -> io::Result<UnixListener> {
     if let Some(directory) = socket.parent() {
         std::fs::create_dir_all(directory)?;

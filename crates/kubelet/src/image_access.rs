@@ -1,5 +1,6 @@
-//! Who may use an image that is on the node already. One that was pulled with a secret is for pods with the same secret, and for
-//! those that could pull it themselves. What was pulled, and with what, is recorded below `image_manager` as upstream does.
+//! Credential verification for images already on the node. An image pulled with a secret is available to pods with the
+//! same secret and to pods that can pull it themselves. Pulls and their credentials are recorded below `image_manager`,
+//! as upstream does.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs;
@@ -15,7 +16,7 @@ use sha2::{Digest, Sha256};
 use crate::cri::api::{AuthConfig, Image};
 
 const API_VERSION: &str = "kubelet.config.k8s.io/v1beta1";
-/// Secrets recorded for an image because they matched one that is; many namespaces may come and go.
+/// Bounds the secrets added to an image's record by matching a recorded one, since namespaces may churn.
 const MATCHED_SECRETS_MAX: usize = 100;
 
 /// Which images that are on the node a pod must prove its access to.
@@ -178,7 +179,7 @@ fn read_all<T: DeserializeOwned>(directory: &Path) -> Result<Vec<T>> {
         let read = fs::read(&path).map_err(anyhow::Error::from);
         match read.and_then(|text| Ok(serde_json::from_slice(&text)?)) {
             Ok(record) => all.push(record),
-            // What it was for is unknown; without it, the image counts as preloaded.
+            // The record's image is unknown; without a record, it counts as preloaded.
             Err(error) => tracing::warn!(path = %path.display(), %error, "an image's record cannot be read"),
         }
     }

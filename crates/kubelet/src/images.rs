@@ -83,7 +83,7 @@ impl Images {
             }
         };
         if policy != "Always" {
-            // Whether an image is there is nobody's business who may not use it.
+            // A pod that may not use an image must not learn whether it is present.
             if let Some(image) = present.filter(|i| self.access.may_use(&name, &i.id, &credentials)) {
                 let message = format!(
                     "Container image \"{wanted}\" already present on machine and can be accessed by the pod"
@@ -108,7 +108,7 @@ impl Images {
         self.events.normal(reference, "Pulling", format!("Pulling image \"{wanted}\""));
         let requested = Instant::now();
         let (pull, result) = {
-            let _turn = self.serial.acquire().await;
+            let _guard = self.serial.acquire().await;
             let begun = Instant::now();
             let pull = Pull::begin(&self.access, &name);
             let mut result = Err(crate::cri::CriError::Failed("no credentials to try".into()));
@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names() {
+    fn image_names_are_normalized() {
         for (image, want) in [
             ("nginx", Some("docker.io/library/nginx:latest")),
             ("a/b:1", Some("docker.io/a/b:1")),

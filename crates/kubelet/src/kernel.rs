@@ -1,4 +1,4 @@
-//! Whether the machine's kernel is set up as a node's, for those who want to be sure of it.
+//! The optional check of the kernel parameters that a node needs.
 
 use std::path::Path;
 
@@ -6,8 +6,8 @@ use anyhow::{Result, ensure};
 
 use crate::config::Config;
 
-/// What a node's kernel should do: promise more memory than there is, go on without memory as the kubelet decides,
-/// restart after a crash, and have room for the keys of many containers.
+/// A node's kernel should overcommit memory, not panic when out of memory, reboot after a panic, and allow enough keys
+/// for many containers.
 const PARAMETERS: [(&str, i64); 6] = [
     ("vm/overcommit_memory", 1),
     ("vm/panic_on_oom", 0),
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_what_is_not_as_wanted() {
+    fn mismatched_kernel_parameters_are_reported() {
         let root = tempfile::tempdir().unwrap();
         for (name, value) in PARAMETERS {
             let file = root.path().join(name);

@@ -1,4 +1,4 @@
-//! What all parts of a kubelet share.
+//! State shared by all parts of the kubelet.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -76,7 +76,7 @@ pub struct Kubelet {
     pub node_changed: tokio::sync::Notify,
 }
 
-/// What the API server said, without the wrapping.
+/// The API server's error message, without the client's wrapping.
 pub fn api_message(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => status.message.clone(),
@@ -84,7 +84,7 @@ pub fn api_message(error: &kube::Error) -> String {
     }
 }
 
-/// An error with what caused it: a client's own text rarely says more than that a request failed.
+/// An error with its chain of causes: the client's own message is rarely specific.
 fn sources(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -99,7 +99,7 @@ fn sources(error: &dyn std::error::Error) -> String {
 }
 
 impl Kubelet {
-    /// What pods may use of the machine.
+    /// The node's allocatable resources.
     pub fn allocatable(&self) -> BTreeMap<String, Quantity> {
         self.machine.allocatable(&self.config)
     }
@@ -132,8 +132,8 @@ impl Kubelet {
         });
     }
 
-    /// What a failed request means, for the caller to log; `None` where the API server cannot be reached, which is logged
-    /// for all of them here.
+    /// The message of a failed request, for the caller to log. `None` if the API server is unreachable, which is logged
+    /// centrally here.
     pub fn refusal(&self, error: &kube::Error) -> Option<String> {
         match error {
             kube::Error::Api(status) => {

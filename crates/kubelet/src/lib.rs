@@ -54,7 +54,7 @@ pub use config::{Config, Flags, RuntimeReady};
 
 use crate::kubelet::Kubelet;
 
-/// Runs a kubelet until `shutdown`. Pods go on running; the next kubelet takes them over.
+/// Runs a kubelet until `shutdown`. Pods keep running, and the next kubelet adopts them.
 pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken) -> Result<()> {
     kernel::check(&config)?;
     let endpoint = match &config.container_runtime_endpoint {
@@ -188,8 +188,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     Ok(())
 }
 
-/// Says on an address of its own, over plain HTTP and to whoever asks, that this kubelet runs. Programs that set up a node wait for
-/// that.
+/// Serves healthz on a separate address, over plain HTTP without authentication. Node provisioning tools wait for it.
 async fn own_health(kubelet: &Arc<Kubelet>, address: std::net::SocketAddr) {
     use component::plain::{self, Answer};
     let listener = match plain::bind(address).await {

@@ -1,4 +1,4 @@
-//! systemd's login manager, which lets a shutdown wait over D-Bus until the pods have ended.
+//! The systemd-logind inhibitor lock, taken over D-Bus, that delays a shutdown until pods have terminated.
 
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub struct Logind {
 }
 
 impl Logind {
-    /// Connects and asks for `delay` at each shutdown. Blocks for a moment.
+    /// Connects and requests a shutdown `delay`. Blocks briefly.
     pub fn connect(delay: Duration) -> Result<Logind, Error> {
         let mut bus = dbus::connect()?;
         // SAFETY: the connection, and with it the descriptor, lives beyond this statement.
@@ -48,7 +48,7 @@ impl Logind {
         Ok(Logind { shutdown, lock, socket })
     }
 
-    /// Lets the shutdown go on.
+    /// Releases the inhibitor lock.
     pub fn release(&self) {
         self.lock.lock().take();
     }

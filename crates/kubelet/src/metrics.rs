@@ -1,4 +1,4 @@
-//! What the kubelet counts and measures, under upstream's names.
+//! The kubelet's metrics, under upstream's names.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -257,7 +257,7 @@ impl Metrics {
     }
 }
 
-/// The part of a request's path that says what it is for, and whether such requests last as long as the client wants.
+/// The endpoint label of a request path, and whether such requests are long-running.
 fn endpoint(path: &str) -> (&'static str, bool) {
     const KNOWN: &[(&str, bool)] = &[
         ("metrics/cadvisor", false),
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn each_end_counts_once() {
+    fn each_termination_is_counted_once() {
         let running = json!({"containerStatuses": [{"name": "a", "state": {"running": {}}}]});
         let ended = json!({
             "containerStatuses": [{"name": "a", "state": {"terminated": {"exitCode": 139, "reason": "Error"}}}],
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_starts_once() {
+    fn a_pod_start_is_counted_once() {
         let (metrics, now) = (Metrics::default(), Instant::now());
         let phase = |phase: &str| json!({ "phase": phase });
         for (old, new) in [("Pending", "Pending"), ("Pending", "Running"), ("Running", "Running")] {
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_counted_by_what_they_are_for() {
+    fn requests_are_counted_by_endpoint() {
         for (path, expected) in [
             ("/metrics", ("metrics", false)),
             ("/metrics/cadvisor", ("metrics/cadvisor", false)),

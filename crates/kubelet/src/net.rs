@@ -9,7 +9,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-/// What a probe reads of an answer.
+/// How much of a response body a probe reads.
 const BODY_BYTES_MAX: usize = 10 << 10;
 const REDIRECTS_MAX: usize = 10;
 
@@ -133,7 +133,7 @@ where
         let status = response.status().as_u16();
         let location =
             response.headers().get(http::header::LOCATION).and_then(|l| l.to_str().ok()).map(str::to_owned);
-        // What does not fit is not read; the status has been seen.
+        // The rest of an oversized body is not read; the status is already known.
         let body = match Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await {
             Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
             Err(_) => String::new(),
@@ -173,7 +173,7 @@ fn plain(error: &std::io::Error) -> String {
     }
 }
 
-/// TLS that believes any certificate: probes ask whether something answers, not who.
+/// TLS without certificate verification: probes check availability, not identity.
 fn unchecked_tls() -> Arc<rustls::ClientConfig> {
     static CONFIG: OnceLock<Arc<rustls::ClientConfig>> = OnceLock::new();
     CONFIG

@@ -1,5 +1,4 @@
-//! Failures to reach the API server, in the log once and then now and then: every pod of a node fails many times a minute
-//! while it is away.
+//! Rate-limited logging of API server outages, during which every pod's requests fail many times a minute.
 
 use std::time::{Duration, Instant};
 

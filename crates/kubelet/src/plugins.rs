@@ -1,5 +1,4 @@
-//! Plugins that put a socket into `plugins_registry` are identified, and handed to the part of the kubelet that
-//! works with their kind.
+//! The plugin watcher: identifies sockets in `plugins_registry` and passes each to the handler of its plugin type.
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};

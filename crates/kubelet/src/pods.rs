@@ -42,19 +42,19 @@ struct State {
     /// The API's counterpart of a static pod.
     mirror: Option<Arc<Encoded>>,
     ended: Vec<String>,
-    /// What the pod takes up, from its admission until it has ended.
+    /// The resources that the pod holds from admission to termination.
     claims: Option<Claims>,
     /// By their names in the pod.
     volumes: Arc<HashMap<String, Mounted>>,
 }
 
-/// What a worker works on.
+/// The input of a worker's sync.
 pub struct Update {
     pub pod: Arc<Encoded>,
     pub gone: bool,
     pub verdict: Option<(Verdict, Option<i64>)>,
     pub mirror: Option<Arc<Encoded>>,
-    /// Containers and sandboxes the runtime says have ended.
+    /// Containers and sandboxes that the runtime reported as exited.
     pub ended: Vec<String>,
 }
 
@@ -132,7 +132,7 @@ impl PodHandle {
         self.state.lock().claims.is_some()
     }
 
-    /// What the pod took up is free for others.
+    /// Releases the resources that the pod held.
     pub fn release_claims(&self) {
         self.state.lock().claims = None;
     }
@@ -210,7 +210,7 @@ impl PodHandle {
 pub struct Pods {
     by_uid: RwLock<HashMap<String, Arc<PodHandle>>>,
     owners: RwLock<HashMap<String, Arc<PodHandle>>>,
-    /// What ended before anybody knew whose it was: containers may be quicker than their makers.
+    /// Exited IDs without a known pod: a container can exit before its creation is recorded.
     strays: Mutex<VecDeque<String>>,
     /// One pod after the other.
     admission: Mutex<()>,
@@ -254,7 +254,7 @@ impl Pods {
         allocatable: &crate::quantity::Resources,
         node: Option<pod_rules::placement::NodeView<'_>>,
     ) -> Result<(), Refusal> {
-        let _turn = self.admission.lock();
+        let _guard = self.admission.lock();
         let wanted = admission::claims(pod);
         if !runs {
             let others: Vec<Claims> = self
@@ -292,14 +292,14 @@ impl Pods {
         });
     }
 
-    /// The runtime says that a container or sandbox ended.
+    /// Handles the exit event of a container or sandbox.
     pub fn ended(&self, id: String) {
         if let Some(handle) = self.owner(&id) {
             handle.runtime_event(&id);
             return;
         }
         let mut strays = self.strays.lock();
-        // It may have become known between the two looks.
+        // The owner may have been recorded between the two lookups.
         if let Some(handle) = self.owner(&id) {
             handle.runtime_event(&id);
             return;

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values() {
+    fn quantities_convert_to_rounded_integers() {
         for (text, whole, milli) in [
             ("100m", 1, 100),
             ("1", 1, 1000),

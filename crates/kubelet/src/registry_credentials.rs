@@ -1,4 +1,4 @@
-//! With what images are pulled: the pod's secrets, then what the node's credential provider plugins answer.
+//! Image pull credentials: the pod's secrets first, then the node's credential provider plugins.
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ use crate::kubelet::Kubelet;
 use crate::pod::spec;
 use crate::volumes::objects::Data;
 
-const PLUGIN_ENDS_WITHIN: Duration = Duration::from_secs(60);
+const PLUGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Everything that may open the registry of `image` for this pod, the most specific first.
 pub async fn of(kubelet: &Kubelet, pod: &Pod, image: &str) -> Vec<Credential> {
@@ -52,7 +52,8 @@ pub async fn of(kubelet: &Kubelet, pod: &Pod, image: &str) -> Vec<Credential> {
     out
 }
 
-/// What a docker configuration (`.dockerconfigjson`, or `.dockercfg` with its bare map) has for an image by its full name.
+/// The credentials for a fully qualified image in a Docker configuration (`.dockerconfigjson`, or the bare map of
+/// `.dockercfg`).
 fn in_secret(data: &Data, image: &str) -> Vec<AuthConfig> {
     let parse = |key: &str| data.get(key).and_then(|d| serde_json::from_slice::<Value>(d).ok());
     let map = parse(".dockerconfigjson").map(|v| v["auths"].clone()).or_else(|| parse(".dockercfg"));
@@ -242,8 +243,7 @@ impl Plugins {
                 }
             }
         }
-        let response =
-            tokio::time::timeout(PLUGIN_ENDS_WITHIN, run(&self.directory, plugin, image)).await??;
+        let response = tokio::time::timeout(PLUGIN_TIMEOUT, run(&self.directory, plugin, image)).await??;
         let key = match response.cache_key_type.as_str() {
             "Image" => image,
             "Registry" => registry,
@@ -278,7 +278,7 @@ async fn run(directory: &Path, plugin: &Plugin, image: &str) -> Result<Response>
     }
     let output = child.wait_with_output().await?;
     ensure!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
-    // What it says may hold credentials, and so may an error that quotes it.
+    // The output may contain credentials, and so may an error that quotes it.
     let Ok(response) = serde_json::from_slice::<Response>(&output.stdout) else {
         bail!("its answer is not a CredentialProviderResponse")
     };
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn plugins_are_asked_once_for_as_long_as_they_say() {
+    async fn plugin_credentials_are_cached_for_their_duration() {
         let dir = tempfile::tempdir().unwrap();
         let (program, config) = (dir.path().join("login"), dir.path().join("config.yaml"));
         let script = "#!/bin/sh\nread request\ncase $request in *example.org/a*) ;; *) exit 1;; esac\n\

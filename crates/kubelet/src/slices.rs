@@ -1,5 +1,4 @@
-//! The slices of pods, which systemd makes and keeps: what is written to their control groups behind its back is lost at
-//! the next reload.
+//! Pod slices, managed through systemd: direct writes to their cgroups are lost at its next reload.
 
 use rustbus::signature::{Container, Type};
 use rustbus::wire::errors::MarshalError;
@@ -36,7 +35,7 @@ impl Marshal for Number {
     }
 }
 
-/// Makes a slice with these properties, or gives them to the one that is there.
+/// Creates a slice with these properties, or updates the existing one.
 pub fn make(name: &str, properties: &[(&str, u64)]) -> Result<(), Error> {
     let mut bus = dbus::connect()?;
     let properties: Vec<(&str, Number)> = properties.iter().map(|(n, v)| (*n, Number(*v))).collect();

@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value, json};
 
-/// The patch that turns `old` into `new`, or `None` where they say the same.
+/// The patch that turns `old` into `new`; `None` if they are equivalent.
 pub fn difference(old: &Value, new: &Value) -> Option<Value> {
     let (old, new) = (plain(old), plain(new));
     let empty = Map::new();
@@ -43,8 +43,8 @@ pub fn difference(old: &Value, new: &Value) -> Option<Value> {
     (!patch.is_empty()).then_some(Value::Object(patch))
 }
 
-/// Without what says nothing: absent, null and empty are one and the same in the API. Clients read `resources` of each
-/// container, though, whether it has any or not.
+/// Drops null and empty values, which the API treats as absent. A container's `resources` is kept even if empty,
+/// because clients read it.
 fn plain(value: &Value) -> Value {
     match value {
         Value::Object(map) => {
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_changed() {
+    fn the_patch_contains_only_changed_fields() {
         let old = json!({"phase": "Pending", "reason": "x", "conditions": [
             {"type": "Ready", "status": "False", "reason": "r"}, {"type": "Other", "status": "True"}]});
         let new = json!({"phase": "Pending", "podIPs": [{"ip": "1"}], "conditions": [
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_without_resources_say_so_once() {
+    fn empty_container_resources_are_patched_once() {
         let old = json!({"containerStatuses": [{"name": "a"}]});
         let new = json!({"containerStatuses": [{"name": "a", "lastState": {}, "resources": {}}]});
         assert_eq!(

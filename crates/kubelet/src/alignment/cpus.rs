@@ -1,4 +1,5 @@
-//! The static CPU policy: guaranteed containers with whole processors get them for themselves, all others share the rest.
+//! The static CPU policy: Guaranteed containers with integer CPU requests get exclusive CPUs; all others run in the
+//! shared pool.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,7 +13,7 @@ use super::machine::{CpuSet, Machine, Place, format, parse};
 
 const FILE: &str = "cpu_manager_state";
 
-/// What a container with whole processors is refused for.
+/// Why exclusive CPUs could not be allocated.
 #[derive(Debug, PartialEq)]
 pub enum Refused {
     /// Of whole cores alone, there are not enough.
@@ -37,7 +38,7 @@ pub struct Cpus {
     machine: Machine,
     options: CpuOptions,
     pub reserved: CpuSet,
-    /// What containers without processors of their own run on.
+    /// The shared pool, for containers without exclusive CPUs.
     pub shared: CpuSet,
     /// By pod's uid and container.
     own: BTreeMap<String, BTreeMap<String, CpuSet>>,
@@ -249,47 +250,49 @@ fn select(
             "not enough cpus available to satisfy request: requested={wanted}, available={available}"
         ));
     }
-    let mut taker = Taker { machine, left: available.clone(), taken: CpuSet::new(), wanted };
+    let mut accumulator = Accumulator { machine, left: available.clone(), taken: CpuSet::new(), wanted };
     let kinds = |of: fn(&Place) -> usize| machine.cpus.values().map(of).collect::<BTreeSet<_>>().len();
     let nodes_first = kinds(NODE) <= kinds(SOCKET);
     let (outer, inner) = if nodes_first { (NODE, SOCKET) } else { (SOCKET, NODE) };
-    let nodes = |t: &Taker<'_>| if nodes_first { t.groups(NODE, None) } else { t.nested(SOCKET, NODE) };
+    let nodes = |t: &Accumulator<'_>| if nodes_first { t.groups(NODE, None) } else { t.nested(SOCKET, NODE) };
     if options.distribute_across_numa {
         let unit = if options.whole_cores { machine.threads_per_core() } else { 1 };
-        let mut ids = nodes(&taker);
+        let mut ids = nodes(&accumulator);
         // A NUMA node that spans sockets is listed once for each.
         let mut seen = BTreeSet::new();
         ids.retain(|id| seen.insert(*id));
-        let free: Vec<CpuSet> = ids.iter().map(|id| taker.members(NODE, *id, available)).collect();
+        let free: Vec<CpuSet> = ids.iter().map(|id| accumulator.members(NODE, *id, available)).collect();
         let counts: Vec<usize> = free.iter().map(CpuSet::len).collect();
         let node_size = machine.cpus.len().div_ceil(kinds(NODE).max(1));
         if let Some(shares) = distribution::shares(&counts, node_size, wanted, unit) {
             for (cpus, share) in free.iter().zip(shares) {
-                taker.take(&take(machine, cpus, share)?);
+                accumulator.take(&take(machine, cpus, share)?);
             }
-            return Ok(taker.taken);
+            return Ok(accumulator.taken);
         }
     }
-    taker.take_whole(outer, |t| t.groups(outer, None));
-    taker.take_whole(inner, |t| t.nested(outer, inner));
+    accumulator.take_whole(outer, |t| t.groups(outer, None));
+    accumulator.take_whole(inner, |t| t.nested(outer, inner));
     if options.align_by_uncore_cache {
-        let caches: Vec<usize> =
-            nodes(&taker).into_iter().flat_map(|id| taker.groups(UNCORE_CACHE, Some((NODE, id)))).collect();
-        if wanted - taker.taken.len() >= machine.cpus.len() / kinds(UNCORE_CACHE).max(1) {
-            taker.take_whole(UNCORE_CACHE, |_| caches.clone());
+        let caches: Vec<usize> = nodes(&accumulator)
+            .into_iter()
+            .flat_map(|id| accumulator.groups(UNCORE_CACHE, Some((NODE, id))))
+            .collect();
+        if wanted - accumulator.taken.len() >= machine.cpus.len() / kinds(UNCORE_CACHE).max(1) {
+            accumulator.take_whole(UNCORE_CACHE, |_| caches.clone());
         }
-        let rest = caches.iter().find_map(|cache| taker.rest_within_cache(*cache));
-        taker.take(&rest.unwrap_or_default());
+        let rest = caches.iter().find_map(|cache| accumulator.rest_within_cache(*cache));
+        accumulator.take(&rest.unwrap_or_default());
     }
-    taker.take_whole(CORE, |t| t.cores(outer, inner));
-    for core in taker.cores(outer, inner) {
-        for cpu in taker.members(CORE, core, &taker.left) {
-            if taker.taken.len() < wanted {
-                taker.take(&[cpu].into());
+    accumulator.take_whole(CORE, |t| t.cores(outer, inner));
+    for core in accumulator.cores(outer, inner) {
+        for cpu in accumulator.members(CORE, core, &accumulator.left) {
+            if accumulator.taken.len() < wanted {
+                accumulator.take(&[cpu].into());
             }
         }
     }
-    Ok(taker.taken)
+    Ok(accumulator.taken)
 }
 
 type Level = fn(&Place) -> usize;
@@ -298,14 +301,14 @@ const SOCKET: Level = |p| p.socket;
 const UNCORE_CACHE: Level = |p| p.uncore_cache;
 const CORE: Level = |p| p.core;
 
-struct Taker<'a> {
+struct Accumulator<'a> {
     machine: &'a Machine,
     left: CpuSet,
     taken: CpuSet,
     wanted: usize,
 }
 
-impl Taker<'_> {
+impl Accumulator<'_> {
     fn place(&self, cpu: usize) -> Place {
         self.machine.cpus.get(&cpu).copied().unwrap_or_default()
     }
@@ -379,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn processors_are_taken_together() {
+    fn cpus_are_packed_by_topology() {
         for (available, wanted, want) in [
             ("0-7", 4, "0-1,4-5"),
             ("0-7", 2, "0,4"),
@@ -397,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_have_processors_until_their_pod_has_ended() {
+    fn exclusive_cpus_are_checkpointed_until_released() {
         let root = tempfile::tempdir().unwrap();
         let options = CpuOptions { whole_cores: true, ..CpuOptions::default() };
         let start = || Cpus::start(root.path(), machine(), options, Ok(1));

@@ -8,7 +8,7 @@ pub type Mask = u64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hint {
-    /// None: any node will do.
+    /// `None` means no NUMA preference.
     pub nodes: Option<Mask>,
     pub preferred: bool,
 }
@@ -32,8 +32,8 @@ pub fn choices(nodes: &[usize]) -> Vec<Mask> {
     all
 }
 
-/// From which nodes `wanted` things can be had. Each is given by the nodes where it lies: all there are, those that are
-/// free, and those that the pod's init containers leave, which must be used first.
+/// Topology hints for `wanted` units of a resource. Each unit is given as the mask of its NUMA nodes. `reusable` units
+/// are left by the pod's init containers and must be used first.
 pub fn of_things(
     nodes: &[usize],
     all: &[Mask],
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn things_are_hinted_at_where_there_are_enough() {
+    fn hints_list_numa_nodes_with_enough_free_resources() {
         let hint = |nodes, preferred| Hint { nodes: Some(nodes), preferred };
         // Two at each of two nodes.
         let all = [1, 1, 2, 2];

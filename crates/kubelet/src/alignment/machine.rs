@@ -1,4 +1,4 @@
-//! Processors and memory of the machine by NUMA node.
+//! The machine's CPU and memory topology.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn processors_are_found_where_they_are() {
+    fn topology_is_read_from_sysfs() {
         let root = tempfile::tempdir().unwrap();
         let write = |path: &str, text: &str| {
             let path = root.path().join(path);

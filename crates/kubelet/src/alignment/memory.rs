@@ -1,4 +1,4 @@
-//! The static memory policy: guaranteed containers get their memory from NUMA nodes that nobody else counts on.
+//! The static memory policy: the memory of Guaranteed containers is reserved on specific NUMA nodes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -62,7 +62,7 @@ struct File {
 pub struct Memory {
     nodes: BTreeMap<usize, Node>,
     own: Entries,
-    /// What init containers leave to those after them, by pod, nodes and resource.
+    /// Memory of init containers that later containers can reuse, by pod, NUMA nodes and resource.
     reusable: HashMap<(String, Mask, String), u64>,
 }
 
@@ -159,7 +159,7 @@ impl Memory {
         }
     }
 
-    /// From which nodes a container can have what it asks for.
+    /// Topology hints for a container's memory request.
     pub fn hints(&self, pod: &str, container: &str, wanted: &Amounts) -> Vec<Hint> {
         let held = self.of(pod, container);
         if let Some(first) = held.first() {
@@ -235,7 +235,7 @@ impl Memory {
         if self.own.remove(pod).is_none() {
             return false;
         }
-        // What remains is counted anew: blocks of one pod may share memory.
+        // Recomputed from the remaining blocks, because blocks of one pod may share memory.
         for (id, node) in &mut self.nodes {
             (node.number_of_assignments, node.cells) = (0, vec![*id]);
             for table in node.memory_map.values_mut() {
@@ -278,7 +278,7 @@ mod tests {
         memory.allocate("a", "c", &ask(6), None, false).unwrap();
         memory.allocate("b", "c", &ask(6), None, false).unwrap();
         assert_eq!((nodes(&memory, "a"), nodes(&memory, "b")), (vec![0], vec![1]));
-        // A group of both nodes would take from those who have one for themselves.
+        // A group of both nodes would overlap with the single-node allocations.
         assert!(memory.allocate("c", "c", &ask(5), None, false).is_err());
         memory.write(root.path()).unwrap();
         let mut again = start(root.path()).unwrap();
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn init_containers_leave_their_memory() {
+    fn memory_of_init_containers_is_reused() {
         let mut memory = start(Path::new("/nowhere")).unwrap();
         let ask = Amounts::from([("memory".to_owned(), 9 * GIB)]);
         memory.allocate("a", "init", &ask, Some(1), true).unwrap();

@@ -1,5 +1,5 @@
-//! Processors, memory and devices that containers have for themselves, from the same NUMA nodes where the policy wants it:
-//! the CPU manager ([`cpus`]), the memory manager ([`memory`]) and the topology manager ([`hints`]).
+//! Exclusive CPUs, memory and devices, NUMA-aligned as the policy requires: the CPU manager ([`cpus`]), the memory
+//! manager ([`memory`]) and the topology manager ([`hints`]).
 
 pub mod cpus;
 mod distribution;
@@ -47,7 +47,7 @@ pub struct TopologyOptions {
     pub nodes_max: Option<usize>,
 }
 
-/// What a configuration asks for.
+/// The configuration of the three managers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Settings {
     pub static_cpus: bool,
@@ -95,7 +95,7 @@ fn own_memory(pod: &Pod, container: &Container) -> Amounts {
         .collect()
 }
 
-/// What all containers of a pod need at the same time at most.
+/// The peak concurrent demand of a pod's containers.
 pub fn peak(pod: &Pod, of: impl Fn(&Container) -> u64) -> u64 {
     let (mut sidecars, mut most) = (0, 0);
     for container in spec::init_containers(pod) {
@@ -117,7 +117,7 @@ pub fn unexpected(error: impl std::fmt::Display) -> Refusal {
 }
 
 impl Alignment {
-    /// An error says what is wrong with the configuration, or with what an earlier kubelet left.
+    /// Fails if the configuration or a checkpoint of an earlier run is invalid.
     pub fn start(config: &Config) -> anyhow::Result<Alignment> {
         let settings = config.alignment.clone();
         let machine = Machine::detect();
@@ -267,7 +267,7 @@ impl Alignment {
         Ok(())
     }
 
-    /// What a pod had is free for others.
+    /// Releases a pod's CPUs and memory.
     pub fn release(&self, uid: &str) {
         let cpus = self.cpus.lock().as_mut().is_some_and(|cpus| cpus.release(uid));
         let memory = self.memory.lock().as_mut().is_some_and(|memory| memory.release(uid));
@@ -291,7 +291,7 @@ impl Alignment {
         Some(machine::format(cpus.of(uid, container).unwrap_or(&cpus.shared)))
     }
 
-    /// Confines a container that is about to be made.
+    /// Sets the cpuset of a container that is about to be created.
     pub fn confine(&self, uid: &str, container: &str, resources: &mut LinuxContainerResources) {
         if let Some(allowed) = self.allowed(uid, container) {
             resources.cpuset_cpus = allowed;
@@ -304,7 +304,7 @@ impl Alignment {
         }
     }
 
-    /// A container has started: it may have been made for processors that others have got since.
+    /// Called after a container has started: CPUs of its cpuset may have become exclusive since its creation.
     pub fn started(&self) {
         self.moved.notify_one();
     }
@@ -325,7 +325,7 @@ impl Alignment {
     }
 }
 
-/// What is reserved by node has to be what is reserved altogether.
+/// The reservations per NUMA node must add up to the total reserved memory.
 fn check_reserved_memory(config: &Config, machine: &Machine) -> anyhow::Result<()> {
     let by_node: u64 = config.alignment.reserved_memory.values().filter_map(|r| r.get("memory")).sum();
     let total: u64 = machine.memory.values().filter_map(|m| m.get("memory")).sum();
@@ -356,7 +356,7 @@ fn distance(all: &[usize], mask: Mask) -> f64 {
     sum / (nodes.len() * nodes.len()).max(1) as f64
 }
 
-/// Moves running containers that share processors whenever others get some for themselves, or give them back.
+/// Updates the cpusets of containers in the shared pool whenever exclusive CPUs are allocated or released.
 pub async fn run(kubelet: Arc<Kubelet>) {
     if !kubelet.config.alignment.static_cpus {
         return;
@@ -375,7 +375,7 @@ pub async fn run(kubelet: Arc<Kubelet>) {
                         ..LinuxContainerResources::default()
                     };
                     if let Err(error) = kubelet.cri.update_resources(&instance.id, resources).await {
-                        tracing::debug!(container = instance.id, %error, "it keeps its processors");
+                        tracing::debug!(container = instance.id, %error, "failed to update the container's cpuset");
                         failed = true;
                         continue;
                     }

@@ -34,7 +34,7 @@ fn switch(option: &str, value: &str) -> Result<bool> {
 }
 
 impl FileAlignment {
-    pub fn lay_over(self, config: &mut Config) -> Result<()> {
+    pub fn apply_to(self, config: &mut Config) -> Result<()> {
         let settings = &mut config.alignment;
         match self.cpu_policy.as_deref() {
             None => {}
@@ -109,7 +109,7 @@ impl FileAlignment {
             let cpus = machine::parse(&text).filter(|cpus| !cpus.is_empty());
             let cpus =
                 cpus.ok_or_else(|| anyhow!("reservedSystemCPUs: {text:?} is no list such as 0-1,8"))?;
-            // These are what is reserved, whatever the amounts say.
+            // An explicit CPU list overrides the reserved quantities.
             config.kube_reserved.remove("cpu");
             config.system_reserved.insert("cpu".into(), cpus.len().to_string());
             settings.reserved_cpus = cpus;
@@ -124,7 +124,7 @@ mod tests {
 
     fn config(file: FileAlignment) -> Result<Config, String> {
         let mut config = Config::new("n", "/d", "/r");
-        file.lay_over(&mut config).map(|()| config).map_err(|e| e.to_string())
+        file.apply_to(&mut config).map(|()| config).map_err(|e| e.to_string())
     }
 
     #[test]

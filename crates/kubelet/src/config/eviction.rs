@@ -1,4 +1,4 @@
-//! When pods are evicted.
+//! Eviction settings.
 
 use std::time::Duration;
 

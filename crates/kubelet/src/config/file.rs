@@ -1,6 +1,6 @@
-//! A KubeletConfiguration file. Settings that have an effect are fields of [`FileConfig`]; [`NOT_THERE`] names upstream's
-//! others, each with the value that says what this kubelet does anyway, so that only a file that asks for something else
-//! is warned about. To make a setting work, move it from there to the struct and to `Config`.
+//! A KubeletConfiguration file. Supported settings are fields of [`FileConfig`]. [`UNSUPPORTED`] lists upstream's others,
+//! each with the value that matches this kubelet's behaviour; only a different value causes a warning. To support a
+//! setting, move it from that list to the struct and to `Config`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -191,7 +191,7 @@ struct FileAuthorizationWebhook {
     cache_unauthorized_ttl: Period,
 }
 
-/// What a setting holds.
+/// The type of a setting.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Kind {
     Switch,
@@ -217,8 +217,8 @@ impl Kind {
 
 use Kind::{List, Number, Object, Switch, Text, Time};
 
-/// Upstream's settings without an effect here, and the value that asks for nothing else than what happens.
-const NOT_THERE: &[(&str, Kind, &str)] = &[
+/// Unsupported upstream settings, each with the value that matches this kubelet's behaviour.
+const UNSUPPORTED: &[(&str, Kind, &str)] = &[
     ("syncFrequency", Time, "1m"),
     ("fileCheckFrequency", Time, "20s"),
     ("readOnlyPort", Number, ""),
@@ -280,7 +280,7 @@ fn drop_empty(value: &mut Value) {
     }
 }
 
-/// Whether a value says nothing: zero, empty, or made of such.
+/// Whether a value is zero, empty, or consists only of such values.
 fn is_zero(value: &Value) -> bool {
     match value {
         Value::Null | Value::Bool(false) => true,
@@ -303,7 +303,7 @@ fn fits(kind: Kind, value: &Value) -> bool {
     }
 }
 
-/// Whether a value asks for what happens anyway.
+/// Whether a value matches this kubelet's fixed behaviour.
 fn is_met(kind: Kind, value: &Value, anyway: &str) -> bool {
     let nanos = apimachinery::duration::parse_nanos;
     is_zero(value) && anyway != "true"
@@ -344,7 +344,7 @@ pub(super) fn apply(bytes: &[u8], flags: &Map<String, Value>, config: &mut Confi
     drop_empty(&mut file.value);
     let decoded = file.decode::<FileConfig>()?;
     for mut problem in decoded.unknown {
-        let known = NOT_THERE.iter().find(|(name, ..)| problem.field == *name);
+        let known = UNSUPPORTED.iter().find(|(name, ..)| problem.field == *name);
         if let Some((name, kind, anyway)) = known {
             let value = &file.value[name];
             if !fits(*kind, value) {
@@ -358,10 +358,10 @@ pub(super) fn apply(bytes: &[u8], flags: &Map<String, Value>, config: &mut Confi
         }
         warnings.push(problem);
     }
-    lay_over(decoded.value, config).map(|()| warnings)
+    apply_to(decoded.value, config).map(|()| warnings)
 }
 
-fn lay_over(file: FileConfig, config: &mut Config) -> Result<()> {
+fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
     macro_rules! set {
         ($($from:ident => $to:ident),* $(,)?) => { $(if let Some(v) = file.$from { config.$to = v.into(); })* };
     }
@@ -528,7 +528,7 @@ fn lay_over(file: FileConfig, config: &mut Config) -> Result<()> {
         topology_scope: file.topology_manager_scope,
         topology_options: file.topology_manager_policy_options,
     };
-    alignment.lay_over(config)
+    alignment.apply_to(config)
 }
 
 /// Whether pods together are limited to what is allocatable. For the system's and Kubernetes' own groups nothing is enforced.
@@ -651,7 +651,7 @@ mod tests {
         assert_eq!(read("").unwrap().0.healthz, Some("127.0.0.1:10248".parse().unwrap()));
     }
 
-    /// What kubeadm v1.36 writes, and what it leaves to the kubelet as zeros.
+    /// The configuration that kubeadm v1.36 writes, with zeros for the kubelet to default.
     #[test]
     fn zeros_and_defaults_need_no_warning() {
         let text = "cgroupDriver: systemd\ncpuManagerReconcilePeriod: 0s\nevictionPressureTransitionPeriod: 0s\n\
@@ -664,7 +664,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_effect_is_named() {
+    fn unsupported_settings_cause_warnings() {
         let (config, warnings) =
             read("port: 10260\nmaxpods: 7\nregistryBurst: 5\nhairpinMode: none\nmaxPods: 8\n---\na: 1\n")
                 .unwrap();

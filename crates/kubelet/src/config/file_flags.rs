@@ -1,4 +1,4 @@
-//! Flags that stand for settings of a KubeletConfiguration file, as upstream has had them from before there was one.
+//! Upstream's legacy flags that correspond to KubeletConfiguration settings.
 
 use std::collections::BTreeMap;
 
@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_go_over_the_file() {
+    fn flags_override_the_file() {
         let mut file = json!({"maxPods": 5, "authentication": {"x509": {"clientCAFile": "/a"}}, "evictionSoft": {"a": "1"}});
         let flags = parse("--anonymous-auth=false --eviction-soft=b<2").unwrap();
         merge(&mut file, flags.as_object().unwrap());

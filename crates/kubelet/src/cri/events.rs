@@ -1,5 +1,5 @@
-//! The runtime's events: which containers ended. containerd has its own event stream on the socket that
-//! serves CRI; other runtimes may have `GetContainerEvents`; for the rest the caller lists again now and then.
+//! Container exit events. containerd serves its own event stream on the CRI socket; other runtimes may have
+//! `GetContainerEvents`; otherwise the caller relists periodically.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub enum Event {
     Changed(String),
     /// The runtime no longer sends events: it may have ended.
     Interrupted,
-    /// Events may have been missed, or there are none: everything must be looked at.
+    /// Events may have been missed or are unavailable: all pods must be synced.
     Relist,
 }
 

@@ -1,4 +1,4 @@
-//! The container runtime as seen through CRI v1 over a unix socket.
+//! The CRI v1 client, over a unix socket.
 
 pub mod api;
 pub mod events;
@@ -203,7 +203,7 @@ impl Cri {
         systemd_in(self.status(true).await.ok()?.info.get("config")?)
     }
 
-    /// Where the runtime looks for network plugins.
+    /// The runtime's CNI directories.
     pub async fn cni_directories(&self) -> Result<CniDirectories> {
         let info = self.status(true).await?.info;
         Ok(info.get("config").and_then(|config| cni_in(config)).unwrap_or_default())
@@ -387,7 +387,7 @@ impl Cri {
         Ok(response.image.filter(|i| !i.id.is_empty()))
     }
 
-    /// What the snapshotter knows an image's files by.
+    /// The image's chain ID, which is its key in the snapshotter.
     pub async fn image_chain(&self, image: &str) -> Result<String> {
         let response: ImageStatusResponse = self
             .image("ImageStatus", ImageStatusRequest { image: Some(image_spec(image)), verbose: true })
@@ -398,7 +398,7 @@ impl Cri {
         })
     }
 
-    /// Makes a read-only view of a snapshot of containerd's, or finds the one made before.
+    /// Creates a read-only view of a containerd snapshot, or returns the existing one.
     pub async fn view_snapshot(&self, key: &str, parent: &str) -> Result<Vec<SnapshotMount>> {
         let request = ViewSnapshotRequest {
             snapshotter: "overlayfs".into(),

@@ -1,4 +1,4 @@
-//! Volumes that have grown while pods use them: the driver grows the file system, and the claim gets its new size.
+//! Online volume expansion: the driver resizes the file system, and the claim's capacity is updated.
 
 use std::path::Path;
 
@@ -55,8 +55,8 @@ fn size_to_reach(claim: &PersistentVolumeClaim, size: Quantity) -> Option<Quanti
     }
 }
 
-/// Writes down that the volume cannot grow to `size` here. Where no attempt will succeed, or the user has asked for another size after the last one
-/// failed, the resizer starts again.
+/// Records that node expansion to `size` failed. If it is infeasible, or the user has requested another size since the
+/// last failure, the resizer starts over.
 fn note_failure(claim: &mut PersistentVolumeClaim, size: &Quantity, status: &Status) {
     let requests = claim.spec.as_ref().and_then(|s| s.resources.as_ref()?.requests.as_ref());
     let requested = requests.and_then(|r| r.get("storage")).and_then(|q| quantity::value(&q.0));
@@ -107,7 +107,7 @@ pub async fn expand(
         let secrets = secrets(kubelet, &secret).await?;
         let staging = staging_directory(&kubelet.config.root_dir, &source.driver, &source.volume_handle);
         let block = spec.volume_mode.as_deref() == Some("Block");
-        let _turn = kubelet.csi.turn(&source.volume_handle).await;
+        let _guard = kubelet.csi.turn(&source.volume_handle).await;
         let request = NodeExpandVolumeRequest {
             volume_id: source.volume_handle,
             volume_path: kubelet.csi.as_seen(path),
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_grows_when_it_is_the_kubelets_turn() {
+    fn a_volume_is_expanded_when_node_expansion_is_due() {
         let size = |claim: &PersistentVolumeClaim| size_to_reach(claim, Quantity("4Gi".into())).map(|q| q.0);
         assert_eq!(size(&PersistentVolumeClaim::default()).as_deref(), Some("4Gi"));
         for (progress, want) in [
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_size_that_cannot_be_reached_is_given_back_to_the_resizer() {
+    fn infeasible_expansion_is_reported_to_the_resizer() {
         let size = Quantity("3Gi".into());
         let mut hopeless = claim(IN_PROGRESS, "3Gi");
         note_failure(&mut hopeless, &size, &Status::invalid_argument("no"));

@@ -1,5 +1,5 @@
-//! How many volumes a node can have, where drivers change that while they run: the CSINode is updated from time to time, and a pod whose
-//! volume did not fit fails, so that its controller makes another one.
+//! Mutable volume limits of a node: the CSINode is updated periodically, and a pod whose volume exceeded the limit
+//! fails, so that its controller replaces it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::pod::spec;
 use crate::pod::status::Verdict;
 
 /// Half of the shortest period that a CSIDriver may name.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const EXCEEDED: &str = "VolumeAttachmentLimitExceeded";
 
 /// How often a driver wants its limit updated; `None` where it never changes.
@@ -30,7 +30,7 @@ fn period(driver: &CSIDriverSpec) -> Option<Duration> {
 /// Updates limits until the kubelet stops.
 pub async fn run(kubelet: Arc<Kubelet>) {
     let mut updated: HashMap<String, Instant> = HashMap::new();
-    while kubelet.shutdown.run_until_cancelled(tokio::time::sleep(LOOK_EVERY)).await.is_some() {
+    while kubelet.shutdown.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
         let names: Vec<String> = kubelet.csi.drivers.lock().keys().cloned().collect();
         updated.retain(|name, _| names.contains(name));
         for name in names {

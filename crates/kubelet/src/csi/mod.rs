@@ -1,4 +1,4 @@
-//! CSI drivers of this node: who has registered ([`registration`]), and their volumes in pods ([`volumes`]).
+//! This node's CSI drivers: their [`registration`], and their [`volumes`] in pods.
 //!
 //! Drivers run in pods whose manifests name `/var/lib/kubelet`, wherever this kubelet keeps its files: a host path below
 //! that means the kubelet's own directory ([`Csi::host_path`]), and drivers get paths as they see them.
@@ -22,7 +22,7 @@ pub use crate::grpc::Plugin;
 /// Where drivers' manifests expect a kubelet's files.
 const USUAL_ROOT: &str = "/var/lib/kubelet";
 
-/// What a driver's node service can do; the numbers are CSI's.
+/// A driver's node service capabilities, with CSI's numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capabilities {
     pub stages: bool,
@@ -85,7 +85,7 @@ impl Csi {
         })
     }
 
-    /// What a path means on this host that a manifest or a driver names.
+    /// Translates a path from a manifest or a driver to the path on this host.
     pub fn host_path(&self, path: &Path) -> PathBuf {
         match path.strip_prefix(&self.usual_root) {
             Ok(rest) if rest.as_os_str().is_empty() => self.root.clone(),

@@ -38,13 +38,13 @@ pub async fn connect(kubelet: &Arc<Kubelet>, info: &PluginInfo) -> Result<(), St
 /// Forgets a driver whose socket has gone.
 pub async fn disconnect(kubelet: &Arc<Kubelet>, name: &str) {
     kubelet.csi.drivers.lock().remove(name);
-    tracing::info!(driver = name, "a CSI driver has gone");
+    tracing::info!(driver = name, "a CSI driver has deregistered");
     if let Err(error) = enter(kubelet, name, None).await {
-        tracing::warn!(driver = name, error, "it is still entered in the CSINode");
+        tracing::warn!(driver = name, error, "failed to remove the driver from the CSINode");
     }
 }
 
-/// The list of a node's drivers with one entered anew, or without it.
+/// The CSINode's driver list with one entry replaced or removed.
 fn drivers(old: &Value, name: &str, node: Option<&NodeGetInfoResponse>) -> Vec<Value> {
     let others = old.as_array().into_iter().flatten().filter(|d| d["name"] != name);
     let mut all: Vec<Value> = others.cloned().collect();
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_driver_is_entered_once() {
+    fn a_driver_is_listed_once_in_the_csinode() {
         let topology = Topology { segments: [("topology.x/node".to_owned(), "n".to_owned())].into() };
         let info = NodeGetInfoResponse {
             node_id: "n".into(),

@@ -19,7 +19,7 @@ const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(122);
 const STAGED: &str = "plugins/kubernetes.io/csi";
 
-/// What this process knows of staged volumes, by their directories.
+/// In-memory state of staged volumes, by staging directory.
 #[derive(Default)]
 pub struct Staging {
     /// Staged for certain. All others are staged again before a pod gets them.
@@ -53,7 +53,7 @@ impl Volume {
     }
 }
 
-/// Whether nothing goes on in the driver after an error: the volume is as it was before the call.
+/// Whether an error is final: no operation is still in progress in the driver, and the volume is unchanged.
 pub fn is_final(status: &Status) -> bool {
     !matches!(
         status.code(),
@@ -140,7 +140,7 @@ pub fn release(kubelet: &Arc<Kubelet>, volume: Volume) {
 
 async fn unstage(kubelet: &Kubelet, volume: &Volume, directory: &Path, attempt: u64) -> Result<(), String> {
     let (csi, root) = (&kubelet.csi, &kubelet.config.root_dir);
-    let _turn = csi.turn(&volume.handle).await;
+    let _guard = csi.turn(&volume.handle).await;
     if !csi.staging.is_latest(directory, attempt) || !directory.exists() || volume.is_used(root) {
         return Ok(());
     }
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn drivers_may_go_on_after_some_errors() {
+    fn only_some_driver_errors_are_final() {
         for (status, want) in [
             (Status::invalid_argument(""), true),
             (Status::internal(""), true),

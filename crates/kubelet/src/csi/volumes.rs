@@ -1,5 +1,5 @@
-//! Volumes of CSI drivers in pods: staged once on the node, published for each pod, and taken back in reverse. What is
-//! needed to take them back is recorded beside each volume, where upstream's kubelet has it too.
+//! CSI volumes of pods: staged once per node, published per pod, then unpublished and unstaged. The data needed for
+//! teardown is recorded beside each volume, in the same place as upstream.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ use crate::volumes::ownership::Ownership;
 use crate::volumes::usage::Usage;
 
 pub(super) const DATA: &str = "vol_data.json";
-/// What drivers mount a file system to, and what they make a device of.
+/// The names of the publish targets of file system and block volumes.
 const TARGET: &str = "mount";
 const BLOCK_TARGET: &str = "device";
 /// Marks volumes that are published again from time to time.
@@ -37,7 +37,7 @@ fn hash(parts: &[&str]) -> String {
     sha.finalize().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The name of the object that says that a volume is attached to a node.
+/// The name of the VolumeAttachment of a volume and a node.
 pub fn attachment_name(handle: &str, driver: &str, node: &str) -> String {
     format!("csi-{}", hash(&[handle, driver, node]))
 }
@@ -68,7 +68,7 @@ fn gives_to_group(policy: &str, fs_type: &str, modes: Option<&[String]>, read_on
     }
 }
 
-/// What a volume is, whether a claim or the pod itself names it.
+/// The description of a persistent or inline volume.
 struct Wanted {
     /// Of the volume's directory: the persistent volume's name, or the pod's name for it.
     name: String,
@@ -134,7 +134,7 @@ pub async fn usage(kubelet: &Kubelet, driver: &str, handle: &str, path: &Path) -
     match answer {
         Ok(NodeGetVolumeStatsResponse { usage }) => Some(sum(&usage)),
         Err(error) => {
-            tracing::debug!(driver, handle, error, "the driver does not know how full a volume is");
+            tracing::debug!(driver, handle, error, "failed to get volume statistics from the driver");
             None
         }
     }
@@ -242,7 +242,7 @@ async fn set_up(
         }
         publish_context = status.attachment_metadata.unwrap_or_default();
     }
-    let _turn = csi.turn(&wanted.handle).await;
+    let _guard = csi.turn(&wanted.handle).await;
     let by_driver = group.filter(|_| driver.capabilities.mount_group);
     let capability = VolumeCapability {
         block: wanted.block.then_some(Empty {}),
@@ -360,7 +360,7 @@ pub async fn tear_down(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> 
     for (directory, record) in own {
         let volume = Volume::of(&record);
         let driver = csi.driver(&volume.driver)?;
-        let _turn = csi.turn(&volume.handle).await;
+        let _guard = csi.turn(&volume.handle).await;
         let block = directory.join(BLOCK_TARGET);
         let target = if block.exists() { block } else { directory.join(TARGET) };
         let staging = volume.directory(&csi.root);
@@ -395,7 +395,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn how_a_volume_is_used() {
+    fn the_volume_capability_follows_the_volume_spec() {
         let mode = |mode: &str, fine: bool| {
             let capabilities = Capabilities { single_node_multi_writer: fine, ..Capabilities::default() };
             access_mode(&[mode.to_owned()], capabilities)
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn who_gives_files_to_the_group() {
+    fn fs_group_is_applied_according_to_the_driver() {
         const DEFAULT: &str = "ReadWriteOnceWithFSType";
         let once = ["ReadWriteOnce".to_owned()];
         let many = ["ReadWriteMany".to_owned()];

@@ -1,4 +1,4 @@
-//! Which container has which devices, kept on disk as upstream's kubelet keeps it, so that either takes over from the other.
+//! The device manager's checkpoint, in upstream's format, so that either kubelet can take over from the other.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -40,7 +40,7 @@ struct Entry {
     container_name: String,
     #[serde(rename = "ResourceName")]
     resource_name: String,
-    /// By NUMA node; -1 for devices that lie at none.
+    /// By NUMA node; -1 for devices without NUMA affinity.
     #[serde(rename = "DeviceIDs", deserialize_with = "or_default")]
     device_ids: BTreeMap<i64, Vec<String>>,
     #[serde(rename = "AllocResp", deserialize_with = "or_default")]
@@ -109,7 +109,7 @@ pub fn write(
     crate::files::replace(&directory.join(FILE), &serde_json::to_vec(&file)?)
 }
 
-/// What is allocated, and which resources had plugins; an error is for a file that cannot be trusted.
+/// Reads the allocations and the registered resources. Fails if the checkpoint is corrupt.
 pub fn read(directory: &Path) -> io::Result<Option<(Allocations, Vec<String>)>> {
     let bytes = match std::fs::read(directory.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

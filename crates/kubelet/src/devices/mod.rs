@@ -1,5 +1,5 @@
-//! Devices that plugins offer under the name of a resource: plugins register at a socket ([`registration`]), containers
-//! get devices when their pod is admitted, and keep them until the pod has ended.
+//! The device manager: plugins register at a socket ([`registration`]) and advertise devices as a resource. Devices are
+//! allocated at pod admission and held until the pod terminates.
 
 pub mod api;
 mod checkpoint;
@@ -101,7 +101,7 @@ impl Devices {
                 state.resources = registered.into_iter().map(|name| (name, gone())).collect();
             }
             Ok(None) => {}
-            Err(error) => tracing::error!(%error, "which pods have which devices is not known"),
+            Err(error) => tracing::error!(%error, "failed to read the device checkpoint"),
         }
         Devices { directory, state: Mutex::new(state) }
     }
@@ -112,7 +112,7 @@ impl Devices {
         let registered = active.map(|(name, r)| (name.clone(), r.healthy().into_iter().collect())).collect();
         // Under the lock: an older state must not replace a newer one.
         if let Err(error) = checkpoint::write(&self.directory, &state.allocations, registered) {
-            tracing::error!(%error, "recording which pods have which devices");
+            tracing::error!(%error, "failed to write the device checkpoint");
         }
     }
 
@@ -136,7 +136,7 @@ impl Devices {
             .collect()
     }
 
-    /// Whether devices stand behind something that a pod asks for.
+    /// Whether a pod requests a device plugin's resource.
     pub fn are_wanted(&self, pod: &Pod) -> bool {
         let mut containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
         containers.any(|container| !self.wanted(container).is_empty())
@@ -238,7 +238,7 @@ impl Devices {
         })
     }
 
-    /// What can be taken for a container; `None` when it has its devices already.
+    /// The candidate devices for a container; `None` if it already has its devices.
     #[expect(clippy::too_many_arguments, reason = "each is a fact of its own")]
     fn choose(
         &self,
@@ -318,7 +318,7 @@ impl Devices {
         Ok(first.map(|r| r.device_ids.into_iter().collect()).unwrap_or_default())
     }
 
-    /// What the plugins want a container to have, which is about to be started.
+    /// The plugins' runtime settings for a container that is about to start.
     pub async fn prepare(
         &self,
         uid: &str,
@@ -346,7 +346,7 @@ impl Devices {
         Ok(held.map(|allocation| allocation.response.clone()).collect())
     }
 
-    /// The devices of a container by resource, each with the NUMA nodes where it lies.
+    /// A container's devices by resource, each with its NUMA nodes.
     pub fn held(&self, uid: &str, container: &str) -> BTreeMap<String, BTreeMap<String, Vec<i64>>> {
         let state = self.state.lock();
         let held = state.of(uid, container).into_iter().flatten();
@@ -386,7 +386,7 @@ impl Devices {
         .collect()
     }
 
-    /// What a pod had is free for others.
+    /// Releases a pod's devices.
     pub fn release(&self, uid: &str) {
         let had = self.state.lock().allocations.remove(uid);
         if had.is_some() {

@@ -16,7 +16,7 @@ use crate::kubelet::Kubelet;
 
 const SOCKET: &str = "kubelet.sock";
 /// How long a plugin that registers may take to listen.
-const LISTENS_WITHIN: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves registrations until the kubelet ends.
 pub async fn run(kubelet: Arc<Kubelet>) {
@@ -69,7 +69,7 @@ pub async fn connect(kubelet: &Arc<Kubelet>, name: &str, socket: &Path) -> Resul
     if !api::core_v1::resources::is_extended(name) {
         return Err(format!("the ResourceName {name:?} is invalid"));
     }
-    let reachable = grpc::reachable(socket, LISTENS_WITHIN).await;
+    let reachable = grpc::reachable(socket, CONNECT_TIMEOUT).await;
     reachable.map_err(|e| format!("failed to dial device plugin: {e}"))?;
     let plugin = Plugin::new(socket);
     let options: Options = plugin
@@ -98,7 +98,7 @@ pub fn disconnect(kubelet: &Kubelet, name: &str) {
     kubelet.node_changed.notify_one();
 }
 
-/// Follows a plugin's list of devices until the plugin goes, or registers again.
+/// Watches a plugin's device list until the plugin disconnects or registers again.
 async fn follow(kubelet: Arc<Kubelet>, name: String, plugin: Plugin, watch: CancellationToken) {
     let lists = async {
         let path = "/v1beta1.DevicePlugin/ListAndWatch";
@@ -113,7 +113,7 @@ async fn follow(kubelet: Arc<Kubelet>, name: String, plugin: Plugin, watch: Canc
         ended = lists => ended,
     };
     if let Err(status) = ended {
-        tracing::warn!(resource = name, error = grpc::describe(&status), "a device plugin has gone");
+        tracing::warn!(resource = name, error = grpc::describe(&status), "a device plugin has disconnected");
     }
     {
         let mut state = kubelet.devices.state.lock();
@@ -135,7 +135,7 @@ async fn follow(kubelet: Arc<Kubelet>, name: String, plugin: Plugin, watch: Canc
     }
 }
 
-/// Replaces a resource's devices, and has the pods look at theirs whose devices' health changed.
+/// Replaces a resource's devices, and syncs the pods whose devices changed health.
 fn update(kubelet: &Kubelet, name: &str, list: ListAndWatchResponse) {
     let mut affected = BTreeSet::new();
     {

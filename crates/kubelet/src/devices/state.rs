@@ -1,4 +1,4 @@
-//! What is known of devices, and which of them a container gets: pure.
+//! Device state and the choice of devices for a container. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,7 +6,7 @@ use super::api::{ContainerAllocateResponse, Device, HEALTHY};
 
 pub use crate::alignment::hints::Mask as NumaMask;
 
-/// Where a device lies that is at no NUMA node.
+/// The NUMA node of a device without NUMA affinity.
 const NOWHERE: i64 = -1;
 
 /// By pod's uid, container and resource.
@@ -40,7 +40,7 @@ impl Allocation {
         self.by_numa.values().flatten().cloned().collect()
     }
 
-    /// Each device with the NUMA nodes where it lies.
+    /// Each device with its NUMA nodes.
     pub fn places(&self) -> BTreeMap<String, Vec<i64>> {
         let mut out: BTreeMap<String, Vec<i64>> = BTreeMap::new();
         for (node, ids) in &self.by_numa {
@@ -53,7 +53,7 @@ impl Allocation {
     }
 }
 
-/// The NUMA nodes where a device lies.
+/// A device's NUMA nodes.
 pub fn nodes(device: &Device) -> Vec<i64> {
     device.topology.iter().flat_map(|t| &t.nodes).map(|n| n.id).collect()
 }
@@ -71,7 +71,7 @@ pub fn is_healthy(device: &Device) -> bool {
 pub struct Choice {
     wanted: usize,
     pub taken: BTreeSet<String>,
-    /// What the plugin may choose from, those taken included; empty when nothing is left to choose.
+    /// The candidates offered to the plugin, including those already taken; empty if no choice remains.
     pub offered: BTreeSet<String>,
     /// Devices by precedence, for what the plugin does not choose.
     groups: Vec<BTreeSet<String>>,
@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn which_devices_a_container_gets() {
+    fn device_choice_follows_reuse_affinity_and_preference() {
         let set = |text: &str| text.split_whitespace().map(str::to_owned).collect::<BTreeSet<_>>();
         let known: BTreeMap<String, Device> = ["a0", "b0", "c1", "d1", "e", "f01"]
             .into_iter()
@@ -161,7 +161,7 @@ mod tests {
         for (wanted, reusable, free, affinity, offered, preferred, want) in [
             (2, "", all, None, all, "", "a0 b0"),
             (2, "", all, None, all, "e d1", "d1 e"),
-            // What the plugin makes up is ignored.
+            // Preferred devices that were not offered are ignored.
             (1, "", all, None, all, "x", "a0"),
             (1, "a0", "b0 c1", None, "", "", "a0"),
             (2, "a0", "b0 c1", None, "a0 b0 c1", "c1", "a0 c1"),

@@ -1,4 +1,4 @@
-//! Which claims have been prepared for which pods, kept on disk as upstream's kubelet keeps it.
+//! The checkpoint of prepared claims and their pods, in upstream's format.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +23,7 @@ pub struct Claim {
     /// By driver.
     #[serde(rename = "DriverState")]
     pub drivers: BTreeMap<String, Driver>,
-    /// Known anew after every start: preparing twice does no harm.
+    /// Reset at every start, since preparing is idempotent.
     #[serde(skip)]
     pub prepared: bool,
 }
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn claims_are_found_again() {
+    fn claims_are_restored_from_the_checkpoint() {
         let root = tempfile::tempdir().unwrap();
         assert_eq!(read(root.path()).unwrap(), []);
         let device = Device { pool_name: "p".into(), device_name: "d".into(), ..Device::default() };

@@ -1,5 +1,5 @@
-//! Dynamic resource allocation on the node: drivers prepare the devices of a pod's ResourceClaims before its sandbox is
-//! made, and take them back once its containers have ended.
+//! Dynamic resource allocation on the node: drivers prepare a pod's ResourceClaims before its sandbox is created, and
+//! unprepare them after its containers have terminated.
 
 pub mod api;
 mod checkpoint;
@@ -22,7 +22,7 @@ use crate::pod::spec;
 /// Driver, pool and name of a device.
 type DeviceId = (String, String, String);
 
-/// What a driver reported of a device.
+/// A device's health as its driver reported it.
 #[derive(Clone, Debug, PartialEq)]
 struct Health {
     state: &'static str,
@@ -74,7 +74,7 @@ fn uses<'a>(pod: &'a Pod, container: &'a Container) -> Vec<(&'a str, &'a str, &'
 impl Dra {
     pub fn new(root: &Path) -> Dra {
         let known = checkpoint::read(root).unwrap_or_else(|error| {
-            tracing::error!(%error, "which claims are prepared is not known");
+            tracing::error!(%error, "failed to read the DRA checkpoint");
             Vec::new()
         });
         let known = known.into_iter().map(|c| ((c.namespace.clone(), c.name.clone()), c)).collect();
@@ -103,7 +103,7 @@ impl Dra {
         if claims::entries(pod).is_empty() && !extended {
             return Ok(());
         }
-        let _turn = self.turn.lock().await;
+        let _guard = self.turn.lock().await;
         let fetched = self.fetch(kubelet, pod).await?;
         let mut batches: BTreeMap<String, Vec<api::Claim>> = BTreeMap::new();
         for claim in &fetched {
@@ -235,7 +235,7 @@ impl Dra {
         if !self.holds(uid) {
             return Ok(());
         }
-        let _turn = self.turn.lock().await;
+        let _guard = self.turn.lock().await;
         let mut done: Vec<(String, String)> = Vec::new();
         let mut batches: BTreeMap<String, Vec<api::Claim>> = BTreeMap::new();
         for (key, claim) in self.claims.lock().iter_mut().filter(|(_, c)| c.pods.contains_key(uid)) {

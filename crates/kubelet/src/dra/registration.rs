@@ -1,4 +1,4 @@
-//! DRA drivers of this node, as they register and go, and the ResourceSlices that they leave behind.
+//! Registration and deregistration of DRA drivers, and cleanup of their ResourceSlices.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -19,8 +19,8 @@ use crate::plugins::PluginInfo;
 /// How long a driver that was updated has to come back before its slices are deleted.
 const SLICES_KEPT_FOR: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(5);
-/// How long a device's health is known, unless the driver says otherwise.
-const HEALTH_KNOWN_FOR: Duration = Duration::from_secs(30);
+/// How long a health report is valid, unless the driver sets a timeout.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 const MESSAGE_MAX: usize = 1024;
 
 struct Instance {
@@ -75,7 +75,7 @@ pub fn disconnect(kubelet: &Arc<Kubelet>, info: &PluginInfo) {
         }
         plugins.0.remove(&info.name);
     }
-    tracing::info!(driver = info.name, "a DRA driver has gone");
+    tracing::info!(driver = info.name, "a DRA driver has deregistered");
     let (own, name) = (kubelet.clone(), info.name.clone());
     kubelet.tasks.spawn(async move {
         if own.pause(SLICES_KEPT_FOR).await && own.dra.plugins.lock().find(&name).is_err() {
@@ -84,8 +84,7 @@ pub fn disconnect(kubelet: &Arc<Kubelet>, info: &PluginInfo) {
     });
 }
 
-/// Deletes what drivers have published for this node: of one, or of all at the kubelet's start, after which they publish
-/// anew.
+/// Deletes this node's ResourceSlices: of one driver, or of all at kubelet startup, after which drivers republish them.
 pub async fn delete_slices(kubelet: &Kubelet, driver: Option<&str>) {
     let mut selector = format!("spec.nodeName={}", kubelet.config.node_name);
     if let Some(driver) = driver {
@@ -147,7 +146,7 @@ fn update_health(kubelet: &Kubelet, driver: &str, report: HealthResponse) {
                 _ => "Unknown",
             };
             let known_for = u64::try_from(device.health_check_timeout_seconds).ok().filter(|s| *s > 0);
-            let known_for = known_for.map_or(HEALTH_KNOWN_FOR, Duration::from_secs);
+            let known_for = known_for.map_or(HEALTH_TIMEOUT, Duration::from_secs);
             let message = device.message.chars().take(MESSAGE_MAX).collect();
             let now = Health { state, message, until: Instant::now() + known_for };
             health.insert((driver.to_owned(), id.pool_name, id.device_name), now);

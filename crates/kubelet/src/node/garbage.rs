@@ -1,4 +1,4 @@
-//! What nobody needs any more: images when the disk fills up, and logs that have grown.
+//! Image garbage collection and container log rotation.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -104,7 +104,7 @@ async fn rotate(kubelet: &Kubelet, path: &Path, id: &str) -> Result<(), String> 
     let rotated = format!("{}.{stamp}", path.display());
     std::fs::rename(path, &rotated).map_err(|e| e.to_string())?;
     if let Err(error) = kubelet.cri.reopen_log(id).await {
-        // Back under its name, or its writer would go on into a file nobody reads.
+        // Restore the name, or the runtime would keep writing to a file that is never read.
         let _ = std::fs::rename(&rotated, path);
         return Err(error.to_string());
     }

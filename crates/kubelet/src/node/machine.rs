@@ -1,4 +1,4 @@
-//! The machine: what it has and who it is.
+//! The machine's capacity and identity.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -92,7 +92,7 @@ impl Machine {
         out
     }
 
-    /// What all pods together may use: thousandths of processors, and bytes of memory.
+    /// The limits of all pods together, in millicores and bytes of memory.
     pub fn for_pods(&self, config: &Config) -> (i64, i64) {
         (
             self.cpus as i64 * 1000 - reserved(config, "cpu"),
@@ -125,7 +125,7 @@ impl Machine {
     }
 }
 
-/// What is set aside of a resource for the system and for Kubernetes itself.
+/// The sum of a resource's system-reserved and kube-reserved amounts.
 fn reserved(config: &Config, name: &str) -> i64 {
     [&config.system_reserved, &config.kube_reserved]
         .iter()
@@ -142,8 +142,8 @@ pub fn memory_info(field: &str) -> Option<u64> {
     Some(kb * 1024)
 }
 
-/// Of the file system that holds `path`: bytes free and bytes in all, inodes free and inodes in all. What is set aside
-/// for root counts as neither free nor there, or a disk with much set aside would never be free enough.
+/// Free bytes, total bytes, free inodes and total inodes of the file system of `path`. Blocks reserved for root count
+/// toward neither, or a disk with a large reserve would never have enough free space.
 pub fn free_disk(path: &Path) -> Option<(u64, u64, u64, u64)> {
     let s = statvfs(path).ok()?;
     let size = s.fragment_size();

@@ -1,4 +1,4 @@
-//! This machine as a Node: registered, its status and lease kept.
+//! Node registration, status updates and lease renewal.
 
 pub mod eviction;
 pub mod garbage;
@@ -20,11 +20,11 @@ use crate::kubelet::Kubelet;
 
 /// A lease is renewed this often while it lasts.
 const RENEWALS: u32 = 4;
-/// How soon to look again while the node is not ready.
+/// The status check interval while the node is not ready.
 const RECHECK: Duration = Duration::from_millis(250);
 const RECHECK_LATER: Duration = Duration::from_secs(2);
 /// How long a request about the node may take: a connection can be dead without anybody having noticed.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn reference(kubelet: &Kubelet) -> ObjectReference {
     ObjectReference {
@@ -71,12 +71,13 @@ async fn register(kubelet: &Arc<Kubelet>) -> bool {
     }
 }
 
-/// Awaits a request for a bounded time. An error is what the API server said; none when it said nothing, which is logged.
+/// Awaits a request with a timeout. The error has the API server's message, or `None` if there was no response, which
+/// is logged.
 async fn answered<T>(
     kubelet: &Kubelet,
     request: impl Future<Output = kube::Result<T>>,
 ) -> Result<T, Option<String>> {
-    match tokio::time::timeout(ANSWER_WITHIN, request).await {
+    match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(Ok(answer)) => {
             kubelet.outage.answered();
             Ok(answer)
@@ -100,9 +101,9 @@ async fn keep_status(kubelet: &Arc<Kubelet>) {
     });
     let mut sent: Option<Value> = None;
     let mut sent_at: Option<tokio::time::Instant> = None;
-    let mut cidr_told = String::new();
+    let mut cidr_reported = String::new();
     let mut announced = false;
-    let mut unready_looks = 0u32;
+    let mut unready_checks = 0u32;
     loop {
         let old = match kubelet.node.get_typed("", &kubelet.config.node_name) {
             Some(node) => node,
@@ -112,10 +113,11 @@ async fn keep_status(kubelet: &Arc<Kubelet>) {
                 .flatten()
                 .unwrap_or_default(),
         };
-        if let Some(cidr) = old.spec.as_ref().and_then(|s| s.pod_cidr.clone()).filter(|c| *c != cidr_told) {
+        if let Some(cidr) = old.spec.as_ref().and_then(|s| s.pod_cidr.clone()).filter(|c| *c != cidr_reported)
+        {
             // Runtimes that write their own network configuration want to know; others ignore it.
             let _ = kubelet.cri.update_pod_cidr(cidr.clone()).await;
-            cidr_told = cidr;
+            cidr_reported = cidr;
         }
         let old_status = old.status.clone().unwrap_or_default();
         let (new, ready) = status::compute(kubelet, &old_status).await;
@@ -147,11 +149,11 @@ async fn keep_status(kubelet: &Arc<Kubelet>) {
             }
         }
         let settled = sent.is_some() && ready;
-        unready_looks = if settled { 0 } else { unready_looks + 1 };
+        unready_checks = if settled { 0 } else { unready_checks + 1 };
         let pause = if settled {
             let period = kubelet.config.node_status_report_frequency;
             period.saturating_sub(sent_at.map_or(Duration::ZERO, |at| at.elapsed()))
-        } else if unready_looks < if sent.is_some() { 240 } else { 20 } {
+        } else if unready_checks < if sent.is_some() { 240 } else { 20 } {
             RECHECK
         } else {
             RECHECK_LATER

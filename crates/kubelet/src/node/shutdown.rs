@@ -1,5 +1,5 @@
-//! When the machine is shut down, pods end as they ask to: with their hooks, within their grace periods, and those that
-//! the node needs last. They stay in the API, and start again with the machine.
+//! Graceful node shutdown: pods are stopped with their hooks and grace periods, critical pods last. They stay in the
+//! API and restart after the next boot.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -50,7 +50,7 @@ async fn follow(kubelet: &Arc<Kubelet>, mut logind: Logind) {
         if begins {
             tracing::info!("the machine is being shut down; stopping pods");
             stop_all(kubelet).await;
-            tracing::info!("pods have ended; the shutdown goes on");
+            tracing::info!("pods have terminated; the shutdown continues");
             logind.release();
         } else {
             tracing::info!("the shutdown was called off; starting pods again");
@@ -70,7 +70,7 @@ async fn stop_all(kubelet: &Arc<Kubelet>) {
     }
     for (pods, (_, limit)) in groups.into_iter().zip(periods).filter(|(pods, _)| !pods.is_empty()) {
         let stopping = pods.into_iter().map(|(pod, handle)| stop(kubelet.clone(), handle, pod, limit));
-        // What does not end in time is ended with the machine.
+        // Pods that do not stop in time are killed by the shutdown.
         let _ = tokio::time::timeout(limit, futures::future::join_all(stopping)).await;
     }
 }
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_end_with_those_of_the_priority_that_they_reach() {
+    fn pods_are_grouped_by_shutdown_priority() {
         let periods = [(10, Duration::ZERO), (100, Duration::ZERO), (2_000_000_000, Duration::ZERO)];
         for (priority, want) in [(0, 0), (10, 0), (99, 0), (100, 1), (2_000_000_000, 2), (i32::MAX, 2)] {
             assert_eq!(group_of(priority, &periods), want, "{priority}");

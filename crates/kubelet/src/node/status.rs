@@ -1,4 +1,4 @@
-//! A node's status, computed.
+//! Computes the node's status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -290,7 +290,7 @@ pub fn comparable(status: &NodeStatus) -> Value {
     value
 }
 
-/// Whether the API has another verdict on a condition than this node: who could not reach it calls it unknown.
+/// Whether a condition in the API differs from the node's own, as after the node was unreachable and marked Unknown.
 pub fn contradicts(api: &NodeStatus, own: &NodeStatus) -> bool {
     let of = |status: &'_ NodeStatus, kind: &str| {
         status.conditions.iter().flatten().find(|c| c.type_ == kind).map(|c| c.status.clone())
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_others_call_unknown_is_contradicted() {
+    fn conditions_changed_in_the_api_are_detected() {
         let status = |ready: &str| NodeStatus {
             conditions: Some(vec![NodeCondition {
                 type_: "Ready".into(),

@@ -1,4 +1,4 @@
-//! What a container gets with its devices, beside what its spec names.
+//! Container settings that come from its devices instead of its spec.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

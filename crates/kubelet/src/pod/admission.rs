@@ -1,5 +1,5 @@
-//! Whether a pod that was bound to this node fits it. The scheduler saw to that; pods bound by others, or by a
-//! scheduler that knew less, are refused here and fail.
+//! Pod admission: whether a bound pod fits this node. Pods that bypassed the scheduler, or were scheduled on incomplete
+//! information, are rejected here and fail.
 
 use k8s_openapi::api::core::v1::{Pod, Taint};
 
@@ -14,7 +14,7 @@ use crate::quantity::{self, Resources};
 /// The system that this kubelet runs containers of.
 const OS: &str = "linux";
 
-/// What an admitted pod takes up.
+/// The resources that an admitted pod holds.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Claims {
     ports: Vec<HostPort>,
@@ -69,7 +69,7 @@ pub fn admit(
     let refuse = |reason: &str, message: String| {
         Err(Refusal { reason: reason.into(), message: format!("Pod was rejected: {message}") })
     };
-    // What no other pod's end would change comes first.
+    // Checks that do not depend on other pods come first.
     let system = pod.metadata.labels.as_ref().and_then(|l| l.get("kubernetes.io/os"));
     if system.is_some_and(|name| name != OS) {
         let text = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes_that_are_short_of_something_refuse_pods() {
+    fn nodes_under_pressure_reject_pods() {
         let (memory, disk) = (
             Pressure { memory: true, ..Pressure::default() },
             Pressure { memory: true, disk: true, pids: false },
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn who_fits() {
+    fn only_pods_that_fit_the_node_are_admitted() {
         let allocatable: Resources = [("cpu", "2"), ("memory", "1Gi"), ("pods", "3")]
             .map(|(k, v)| (k.to_owned(), k8s_openapi::apimachinery::pkg::api::resource::Quantity(v.into())))
             .into();

@@ -1,5 +1,5 @@
-//! Devices of the Container Device Interface for runtimes that do not know it, such as containerd before 1.7: what their
-//! files say is put into the container's own configuration.
+//! The Container Device Interface for runtimes without it, such as containerd before 1.7: the edits of CDI specs are
+//! applied to the container's configuration.
 
 use std::path::Path;
 
@@ -70,7 +70,7 @@ fn specs(directories: &[&Path]) -> Vec<Spec> {
         let read = read.and_then(|text| apimachinery::config_file::read(&text).map_err(|e| e.to_string()));
         match read.and_then(|file| serde_json::from_value(file.value).map_err(|e| e.to_string())) {
             Ok(spec) => out.push(spec),
-            Err(error) => tracing::warn!(path = %path.display(), error, "a file of devices cannot be read"),
+            Err(error) => tracing::warn!(path = %path.display(), error, "failed to read a CDI spec"),
         }
     }
     out
@@ -94,7 +94,7 @@ impl Additions {
             let found =
                 of_kind.rev().find_map(|(n, s)| Some((n, s.devices.iter().find(|d| d.name == device)?)));
             let (spec, device) = found.ok_or_else(|| format!("unresolvable CDI devices {name}"))?;
-            // What all devices of a file share is wanted once.
+            // Spec-wide edits are applied once.
             if !used.contains(&spec) {
                 used.push(spec);
                 self.edit(&specs[spec].container_edits, &name)?;
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_become_what_their_files_say() {
+    fn cdi_names_resolve_to_container_edits() {
         let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         std::fs::write(
             old.path().join("a.yaml"),
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn who_knows_names() {
+    fn cdi_support_depends_on_runtime_and_version() {
         for (runtime, version, knows) in [
             ("containerd", "1.6.20~ds1", false),
             ("containerd", "v1.7.2", true),

@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn recursively_read_only_or_not_at_all() {
+    fn recursive_read_only_mounts_need_runtime_support() {
         let mount = |value: Value| -> VolumeMount {
             let mut mount = json!({"name": "v", "mountPath": "/v", "readOnly": true});
             mount.as_object_mut().unwrap().extend(value.as_object().unwrap().clone());

@@ -10,7 +10,7 @@ use crate::config::Config;
 use crate::cri::api::*;
 use crate::cri::{self};
 
-/// What has been found out for a container before it can be described to the runtime.
+/// The resolved inputs of a container's CRI configuration.
 pub struct Parts<'a> {
     pub pod: &'a Pod,
     pub container: &'a Container,
@@ -24,7 +24,7 @@ pub struct Parts<'a> {
     pub users: Users,
     /// An ephemeral container's target, whose processes it sees.
     pub target_id: Option<String>,
-    /// What comes with the container's devices.
+    /// Settings from the container's devices.
     pub additions: Additions,
 }
 
@@ -32,7 +32,7 @@ pub fn log_name(container: &str, restarts: u32) -> String {
     format!("{container}/{restarts}.log")
 }
 
-/// Whether `runAsNonRoot` holds; an error says why not.
+/// Verifies `runAsNonRoot`.
 pub fn check_non_root(
     pod: &Pod,
     container: &Container,
@@ -191,7 +191,7 @@ pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Container
             .chain(parts.env)
             .map(|(key, value)| KeyValue { key, value: value.into_bytes() })
             .collect(),
-        // What lies on the machine as root's is root's in the pod.
+        // Files owned by root on the host are owned by root in the pod.
         mounts: parts
             .additions
             .mounts

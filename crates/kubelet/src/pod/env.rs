@@ -36,7 +36,7 @@ pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
     out
 }
 
-/// What a pod may say about itself; `None` where there is no such field.
+/// The value of a downward API field; `None` if there is no such field.
 pub fn field(pod: &Pod, path: &str, facts: &Facts<'_>) -> Option<String> {
     if let Some((map, key)) = subscript(path) {
         let entries = match map {
@@ -92,7 +92,7 @@ fn quote(value: &str) -> String {
     out
 }
 
-/// What is known of node and sandbox.
+/// Node and sandbox data for the downward API.
 pub struct Facts<'a> {
     pub host_ips: &'a [String],
     pub pod_ips: &'a [String],
@@ -160,7 +160,7 @@ pub fn service_variables(services: &[Service]) -> BTreeMap<String, String> {
     out
 }
 
-/// What a container's environment refers to.
+/// The sources that a container's environment refers to.
 #[derive(Default)]
 pub struct Sources {
     pub config_maps: BTreeMap<String, BTreeMap<String, Vec<u8>>>,
@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expansion() {
+    fn variable_references_are_expanded() {
         let lookup = |n: &str| (n == "A").then(|| "x".to_owned());
         for (text, want) in [
             ("$(A)", "x"),

@@ -11,8 +11,8 @@ use nix::sys::stat::Mode;
 /// Far beyond what the environment of a process holds.
 const BYTES_MAX: u64 = 1 << 20;
 
-/// Reads `part` of a volume. The pod's containers can write there, so links do not lead out of it, and nothing but a file of
-/// moderate size will do.
+/// Reads `part` of a volume. Containers can write there, so symlinks must not escape it, and only a regular file of
+/// bounded size is accepted.
 pub fn read(volume: &Path, part: &str) -> Result<String, String> {
     let root = nix::fcntl::open(volume, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty());
     let root = root.map_err(|e| format!("{}: {e}", volume.display()))?;
@@ -30,7 +30,7 @@ pub fn read(volume: &Path, part: &str) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
 }
 
-/// The value of `key`, `None` where it is missing or empty. Lines after it are not looked at.
+/// The value of `key`; `None` if it is missing or empty. Later lines are not parsed.
 pub fn value(text: &str, key: &str) -> Result<Option<String>, String> {
     let blank = [' ', '\t'];
     let mut lines = text.lines().zip(1..);

@@ -1,4 +1,4 @@
-//! Hooks: what runs after a container started and before it is stopped.
+//! The `postStart` and `preStop` lifecycle hooks.
 
 use std::time::Duration;
 
@@ -77,7 +77,7 @@ pub async fn run(
         let mut target = http_target(action, container, pod_ip, "kube-lifecycle/1.36")?;
         let mut result = net::get(&target, HOOK_TIMEOUT).await;
         if target.https && result.is_err() {
-            // Older clusters declared HTTPS and served HTTP; that goes on to work.
+            // Fall back to HTTP: hooks from older clusters declare HTTPS but serve HTTP.
             target.https = false;
             result = net::get(&target, HOOK_TIMEOUT).await;
         }

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_come_with_logs_and_go_with_them() {
+    fn links_are_created_and_removed_with_their_logs() {
         let dir = tempfile::tempdir().unwrap();
         let logs = dir.path().join("pods");
         let log = logs.join("ns_p_u/c/0.log");

@@ -180,7 +180,7 @@ fn compose_dns(
             });
         }
     }
-    // What resolvers understand: more is cut off, as everywhere.
+    // Truncate to the resolvers' limits.
     dns.servers.truncate(3);
     dns.searches.truncate(32);
     dns
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn dns() {
+    fn dns_configuration_follows_the_pod_spec() {
         let host = || parse_resolv_conf("nameserver 1.1.1.1\nsearch example.org.\noptions timeout:1\n");
         let cluster = ["10.0.0.10".to_owned()];
         let dns = compose_dns(&pod(PodSpec::default()), host, &cluster, "c.local");
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn hostnames() {
+    fn hostname_and_domain_follow_the_pod_spec() {
         let with = |hostname: &str, subdomain: &str| {
             hostname_of(PodSpec {
                 hostname: Some(hostname.into()),

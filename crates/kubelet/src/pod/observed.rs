@@ -1,4 +1,4 @@
-//! What the runtime holds of one pod.
+//! A pod's sandboxes and containers as observed in the runtime.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -52,8 +52,8 @@ impl Instance {
         self.restarts + u32::from(self.was_started())
     }
 
-    /// The runtime gives up a start when whoever requested it goes away, as a killed kubelet does, and says that it failed. The
-    /// container has not run, and starting it is no restart.
+    /// The runtime aborts a start when its caller disconnects, as a killed kubelet does, and reports a failure. The
+    /// container never ran, so starting it again is not a restart.
     fn forget_interrupted_start(&mut self) {
         let interrupted = ["context canceled", "start failed: : signal: killed"];
         if self.exited() && self.started_at <= 0 && interrupted.iter().any(|text| self.message.contains(text))
@@ -230,8 +230,8 @@ const MESSAGE_BYTES_MAX: usize = 4096;
 const MESSAGE_LOG_LINES_MAX: usize = 80;
 const MESSAGE_LOG_BYTES_MAX: usize = 2048;
 
-/// Fills the termination message of an ended container: from its file, or where its policy says so and it failed,
-/// from the end of its log.
+/// Reads a terminated container's message from its file or, if it failed and its policy allows, from the tail of its
+/// log.
 async fn read_message(instance: &mut Instance) {
     let Some(host_path) = message_file(instance) else { return };
     let mut text = Vec::new();
@@ -260,8 +260,7 @@ fn message_file(instance: &Instance) -> Option<String> {
     Some(message_host_path(&instance.log_path))
 }
 
-/// Where the file mounted at a container's termination message path lies: beside its log, so that it is found
-/// again without knowing the pod.
+/// The host path of a container's termination message: beside its log, so that it can be found without the pod's spec.
 pub fn message_host_path(log_path: &str) -> String {
     format!("{}.message", log_path.strip_suffix(".log").unwrap_or(log_path))
 }
@@ -271,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interrupted_start_is_none() {
+    fn an_interrupted_start_is_not_counted_as_a_run() {
         for (message, started_at, state) in [
             (
                 "failed to create containerd task: failed to create shim task: context canceled: unknown",

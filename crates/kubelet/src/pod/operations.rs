@@ -1,5 +1,4 @@
-//! The steps of a plan carried out: everything here talks to the runtime and takes its time, so each runs as a task
-//! of its pod's worker.
+//! Executes the steps of a plan. They call the runtime and can be slow, so each runs as a task of the pod worker.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -46,14 +45,14 @@ impl From<String> for SandboxError {
     }
 }
 
-/// What a failed step waits before it is tried again.
+/// The delay before a failed step is retried.
 const RETRY: SignedDuration = SignedDuration::from_secs(10);
 /// However long the hook before it took, a container has this long to end by itself.
 const GRACE_AFTER_HOOK_SECONDS: i64 = 2;
 
 pub type Volumes = Arc<tokio::sync::Mutex<PodVolumes>>;
 
-/// What every operation on a pod needs.
+/// The context shared by all operations on a pod.
 #[derive(Clone)]
 pub struct PodContext {
     pub kubelet: Arc<Kubelet>,
@@ -68,12 +67,12 @@ impl PodContext {
         self.kubelet.events.warning(&pod_reference(&self.pod), reason, message);
     }
 
-    fn pod_ips(&self, seen: &Observed) -> Vec<String> {
-        if spec::host_network(&self.pod) { self.kubelet.host_ips.clone() } else { seen.ips().to_vec() }
+    fn pod_ips(&self, observed: &Observed) -> Vec<String> {
+        if spec::host_network(&self.pod) { self.kubelet.host_ips.clone() } else { observed.ips().to_vec() }
     }
 
-    pub async fn sync_volumes(&self, seen: &Observed) -> Result<(), String> {
-        let ips = self.pod_ips(seen);
+    pub async fn sync_volumes(&self, observed: &Observed) -> Result<(), String> {
+        let ips = self.pod_ips(observed);
         let result = self.volumes.lock().await.sync(&self.kubelet, &self.handle, &self.pod, &ips).await;
         result.map_err(|failures| {
             let mut texts = Vec::new();
@@ -102,10 +101,10 @@ impl PodContext {
     }
 
     /// Volumes, directories, control group, and then the sandbox itself.
-    pub async fn create_sandbox(&self, attempt: u32, seen: &Observed) -> Result<(), SandboxError> {
+    pub async fn create_sandbox(&self, attempt: u32, observed: &Observed) -> Result<(), SandboxError> {
         if attempt > 0 {
-            for old in &seen.sandboxes {
-                // Its network has to be given back before the new one asks for one.
+            for old in &observed.sandboxes {
+                // Its network must be torn down before that of the new sandbox is set up.
                 if let Err(error) = self.kubelet.cri.stop_sandbox(&old.id).await {
                     tracing::debug!(sandbox = %old.id, %error, "stopping an old sandbox");
                 }
@@ -126,7 +125,7 @@ impl PodContext {
             self.warn("FailedPrepareDynamicResources", text.clone());
             text
         })?;
-        self.sync_volumes(seen).await.map_err(SandboxError::Volumes)?;
+        self.sync_volumes(observed).await.map_err(SandboxError::Volumes)?;
         let fail = |text: String| {
             let text = format!("Failed to create pod sandbox: {text}");
             self.warn("FailedCreatePodSandBox", text.clone());
@@ -145,13 +144,13 @@ impl PodContext {
     }
 
     /// Ends what runs in sandboxes that are not usable.
-    pub async fn reset(&self, seen: &Observed) {
-        for instance in seen.running() {
+    pub async fn reset(&self, observed: &Observed) {
+        for instance in observed.running() {
             if let Err(error) = self.kubelet.cri.stop_container(&instance.id, 0).await {
                 tracing::debug!(container = %instance.id, %error, "stopping");
             }
         }
-        for sandbox in &seen.sandboxes {
+        for sandbox in &observed.sandboxes {
             if let Err(error) = self.kubelet.cri.stop_sandbox(&sandbox.id).await {
                 tracing::debug!(sandbox = %sandbox.id, %error, "stopping");
             }
@@ -346,7 +345,7 @@ impl PodContext {
         kind: Kind,
         name: &str,
         restarts: u32,
-        seen: &Observed,
+        observed: &Observed,
     ) -> Result<(), StartError> {
         let kubelet = &self.kubelet;
         let now = Timestamp::now();
@@ -355,7 +354,7 @@ impl PodContext {
             return Err(error("CreateContainerConfigError", format!("container {name} is not in the pod")));
         };
         let container = &spec_container;
-        let Some(current) = seen.current() else {
+        let Some(current) = observed.current() else {
             return Err(error("CreateContainerConfigError", "the pod has no sandbox".into()));
         };
         let reference = container_reference(&self.pod, kind, name);
@@ -372,7 +371,7 @@ impl PodContext {
             .ensure(&self.pod, container, &reference, credentials, sandbox_config.clone())
             .await
             .map_err(|e| StartError { reason: e.reason, message: e.message, retry_at: e.retry_at })?;
-        let pod_ips = self.pod_ips(seen);
+        let pod_ips = self.pod_ips(observed);
         let config_error = |text: String| {
             kubelet.events.warning(&reference, "Failed", format!("Error: {text}"));
             error("CreateContainerConfigError", text)
@@ -398,7 +397,7 @@ impl PodContext {
             .iter()
             .find(|e| e.name == name)
             .and_then(|e| e.target_container_name.as_deref())
-            .and_then(|target| seen.newest(target))
+            .and_then(|target| observed.newest(target))
             .map(|i| i.id.clone());
         let mut config = container::config(
             container::Parts {
@@ -420,7 +419,8 @@ impl PodContext {
             kubelet.alignment.confine(spec::uid(&self.pod), name, resources);
         }
         // One whose start was interrupted has the name that this one gets.
-        for left in seen.instances.iter().filter(|i| i.name == name && i.restarts == restarts && !i.running())
+        for left in
+            observed.instances.iter().filter(|i| i.name == name && i.restarts == restarts && !i.running())
         {
             let _ = kubelet.cri.remove_container(&left.id).await;
         }
@@ -429,8 +429,8 @@ impl PodContext {
             error("CreateContainerError", e.to_string())
         })?;
         kubelet.events.normal(&reference, "Created", "Container created");
-        // The container may be new because the pod was resized, and cannot have more than the pod's own group. Where the pod
-        // shrinks, that group goes after it.
+        // The container may be restarting for a resize, and its limits cannot exceed the pod cgroup's. If the pod
+        // shrinks, its cgroup is updated afterwards.
         let resized = if restarts > 0 { kubelet.cgroups.make_pod(&self.pod) } else { Ok(()) };
         let (own, started) = (kubelet.clone(), id.clone());
         let start = async move { own.cri.start_container(&started).await.map_err(|e| e.to_string()) };
@@ -509,8 +509,8 @@ impl PodContext {
             && left > 0
         {
             let begun = Instant::now();
-            let seen = self.handle.observed();
-            let ips = self.pod_ips(&seen);
+            let observed = self.handle.observed();
+            let ips = self.pod_ips(&observed);
             let ip = ips.first().map(String::as_str);
             let limit = Duration::from_secs(left as u64);
             let hook = lifecycle::run(&kubelet.cri, &instance.id, container, ip, hook);
@@ -546,9 +546,10 @@ impl PodContext {
 
     /// Ends the whole pod: the main containers together, then the sidecars from the last to the first, then the
     /// sandboxes.
-    pub async fn terminate(&self, seen: &Observed, grace: i64) -> Result<(), String> {
+    pub async fn terminate(&self, observed: &Observed, grace: i64) -> Result<(), String> {
         let deadline = Instant::now() + Duration::from_secs(grace.max(0) as u64);
-        let running: Vec<Arc<Instance>> = seen.instances.iter().filter(|i| !i.exited()).cloned().collect();
+        let running: Vec<Arc<Instance>> =
+            observed.instances.iter().filter(|i| !i.exited()).cloned().collect();
         let sidecars: Vec<&str> = spec::init_containers(&self.pod)
             .iter()
             .filter(|c| spec::is_sidecar(c))
@@ -561,7 +562,7 @@ impl PodContext {
                 self.kill(instance, "", Some(grace), Some(deadline)).await;
             }
         }
-        for sandbox in &seen.sandboxes {
+        for sandbox in &observed.sandboxes {
             match self.kubelet.cri.stop_sandbox(&sandbox.id).await {
                 Err(error) if !error.is_not_found() => {
                     let text = format!("error killing pod: {error}");
@@ -572,19 +573,19 @@ impl PodContext {
             }
         }
         self.kubelet.dra.unprepare(&self.handle.uid).await.map_err(|e| {
-            tracing::warn!(pod = self.handle.name, error = e, "devices cannot be given back");
+            tracing::warn!(pod = self.handle.name, error = e, "failed to unprepare devices");
             e
         })
     }
 
     /// Removes everything of a pod that the runtime and the disk still hold.
     pub async fn remove(&self) -> Result<(), String> {
-        let seen =
+        let observed =
             Observer::default().observe(&self.kubelet, &self.handle.uid).await.map_err(|e| e.to_string())?;
-        for instance in &seen.instances {
+        for instance in &observed.instances {
             self.kubelet.cri.remove_container(&instance.id).await.or_else(ignore_missing)?;
         }
-        for sandbox in &seen.sandboxes {
+        for sandbox in &observed.sandboxes {
             self.kubelet.cri.stop_sandbox(&sandbox.id).await.or_else(ignore_missing)?;
             self.kubelet.cri.remove_sandbox(&sandbox.id).await.or_else(ignore_missing)?;
         }
@@ -644,7 +645,7 @@ const SAFE_SYSCTLS: [&str; 9] = [
     "net.ipv4.tcp_keepalive_intvl",
 ];
 
-/// The first kernel parameter a pod asks for that is neither safe nor allowed by name or `prefix*`.
+/// The pod's first sysctl that is neither safe nor allowed by name or `prefix*`.
 pub fn forbidden_sysctl(pod: &Pod, allowed: &[String]) -> Option<String> {
     let context = spec::spec(pod).security_context.as_ref();
     let more = ["net.ipv4.tcp_keepalive_probes", "net.ipv4.tcp_rmem", "net.ipv4.tcp_wmem"];

@@ -1,5 +1,4 @@
-//! What to do next for a pod: a pure function of its spec, of what the runtime holds, and of what the worker
-//! remembers.
+//! Computes a pod's next actions: a pure function of its spec, the runtime's state and the worker's state.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -12,7 +11,7 @@ use crate::cri::api::container_state;
 
 pub const CRASH_LOOP_FIRST: SignedDuration = SignedDuration::from_secs(10);
 pub const CRASH_LOOP_MAX: SignedDuration = SignedDuration::from_mins(5);
-/// A container that ran this long begins anew.
+/// The back-off is reset after a container has run this long.
 const CRASH_LOOP_RESET: SignedDuration = SignedDuration::from_mins(10);
 
 /// How long a container that keeps ending has to wait.
@@ -23,19 +22,19 @@ pub struct Backoff {
     pub at: Timestamp,
 }
 
-/// A running container that must not go on.
+/// A running container that must be killed.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Unhealthy {
     pub message: String,
     pub grace: Option<i64>,
 }
 
-/// What the worker knows beyond spec and runtime.
+/// The worker's state, as input to the plan.
 pub struct Knowledge<'a> {
     pub now: Timestamp,
     /// Containers with an operation under way.
     pub busy: &'a HashSet<String>,
-    /// A sandbox is being made or unmade, or volumes are being set up.
+    /// A sandbox is being created or torn down, or volumes are being set up.
     pub sandbox_busy: bool,
     /// When a container, or under the empty name the sandbox, may be tried again after a failure.
     pub not_before: &'a HashMap<String, Timestamp>,
@@ -53,7 +52,7 @@ pub enum Action {
     CreateSandbox {
         attempt: u32,
     },
-    /// Ends what runs in sandboxes that cannot be used, and these themselves, so that a new one can be made.
+    /// Stops unusable sandboxes and their containers, so that a new one can be created.
     ResetSandbox,
     Start {
         kind: Kind,
@@ -93,37 +92,37 @@ impl Plan {
     }
 }
 
-/// When all containers last had to begin anew because of how one of them ended, in nanoseconds; 0 if never. Runs made before
-/// belong to the past.
-pub fn last_reset(pod: &Pod, seen: &Observed) -> i64 {
+/// When a container's exit last triggered `RestartAllContainers`, in nanoseconds; 0 if never. Instances created earlier
+/// are obsolete.
+pub fn last_reset(pod: &Pod, observed: &Observed) -> i64 {
     let containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
     let with_rules = containers.filter(|c| c.restart_policy_rules.is_some());
     let ends = with_rules.flat_map(|container| {
-        let runs = seen.instances.iter().filter(|i| i.name == container.name && i.exited());
+        let runs = observed.instances.iter().filter(|i| i.name == container.name && i.exited());
         runs.filter(|run| spec::restarts_all(container, run.exit_code)).map(|run| run.finished_at)
     });
     ends.max().unwrap_or(0)
 }
 
 /// The next steps of a pod that ought to run.
-pub fn plan(pod: &Pod, seen: &Observed, know: &Knowledge<'_>) -> Plan {
+pub fn plan(pod: &Pod, observed: &Observed, know: &Knowledge<'_>) -> Plan {
     let mut plan = Plan::default();
     if know.sandbox_busy {
         return plan;
     }
-    let Some(sandbox) = seen.current() else {
-        plan_sandbox(pod, seen, know, &mut plan);
+    let Some(sandbox) = observed.current() else {
+        plan_sandbox(pod, observed, know, &mut plan);
         return plan;
     };
-    let reset = last_reset(pod, seen);
-    tidy(pod, seen, know, reset, &mut plan);
-    let context = Context { pod, seen, know, sandbox: &sandbox.id, reset };
+    let reset = last_reset(pod, observed);
+    collect_garbage(pod, observed, know, reset, &mut plan);
+    let context = Context { pod, observed, know, sandbox: &sandbox.id, reset };
     if context.stop_for_reset(&mut plan) {
         return plan;
     }
     for e in spec::ephemeral_containers(pod) {
         // Ephemeral containers run once.
-        if seen.newest(&e.name).is_none() {
+        if observed.newest(&e.name).is_none() {
             context.start(Kind::Ephemeral, &e.name, 0, &mut plan);
         }
     }
@@ -147,20 +146,20 @@ pub fn plan(pod: &Pod, seen: &Observed, know: &Knowledge<'_>) -> Plan {
     plan
 }
 
-fn plan_sandbox(pod: &Pod, seen: &Observed, know: &Knowledge<'_>, plan: &mut Plan) {
-    let runs_again = |c: &Container| match seen.newest(&c.name) {
+fn plan_sandbox(pod: &Pod, observed: &Observed, know: &Knowledge<'_>, plan: &mut Plan) {
+    let runs_again = |c: &Container| match observed.newest(&c.name) {
         Some(i) if i.exited() => spec::restarts(pod, c, i.exit_code),
         _ => true,
     };
-    let attempt = seen.sandboxes.first().map_or(0, |s| s.attempt + 1);
+    let attempt = observed.sandboxes.first().map_or(0, |s| s.attempt + 1);
     let containers = &spec::spec(pod).containers;
     let over = attempt > 0
         && ((spec::never_restarts(pod)
-            && containers.iter().any(|c| seen.newest(&c.name).is_some_and(|i| i.was_started())))
+            && containers.iter().any(|c| observed.newest(&c.name).is_some_and(|i| i.was_started())))
             || !containers.iter().any(runs_again)
             || spec::init_containers(pod).iter().any(|c| {
                 !spec::is_sidecar(c)
-                    && seen.newest(&c.name).is_some_and(|i| {
+                    && observed.newest(&c.name).is_some_and(|i| {
                         i.exited() && i.exit_code != 0 && !spec::restarts(pod, c, i.exit_code)
                     })
             }));
@@ -172,7 +171,7 @@ fn plan_sandbox(pod: &Pod, seen: &Observed, know: &Knowledge<'_>, plan: &mut Pla
         plan.wake(*at);
         return;
     }
-    if seen.running().next().is_some() {
+    if observed.running().next().is_some() {
         plan.actions.push(Action::ResetSandbox);
     } else {
         plan.actions.push(Action::CreateSandbox { attempt });
@@ -188,7 +187,7 @@ enum Init {
 
 struct Context<'a> {
     pod: &'a Pod,
-    seen: &'a Observed,
+    observed: &'a Observed,
     know: &'a Knowledge<'a>,
     sandbox: &'a str,
     /// See [`last_reset`].
@@ -196,7 +195,7 @@ struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Whether a run is from before all containers had to begin anew.
+    /// Whether an instance predates the last restart of all containers.
     fn is_past(&self, run: &Instance) -> bool {
         run.created_at < self.reset
     }
@@ -209,7 +208,7 @@ impl Context<'_> {
             self.is_past(run) && matches!(spec::find(self.pod, &run.name), Some((Kind::Init | Kind::Main, _)))
         };
         let mut any = false;
-        for run in self.seen.running().filter(known) {
+        for run in self.observed.running().filter(known) {
             any = true;
             if !self.know.busy.contains(&run.name) {
                 plan.actions.push(Action::Kill {
@@ -221,7 +220,7 @@ impl Context<'_> {
             }
         }
         for container in spec::init_containers(self.pod).iter().chain(&spec::spec(self.pod).containers) {
-            if self.seen.newest(&container.name).is_some_and(|run| run.exited() && self.is_past(run)) {
+            if self.observed.newest(&container.name).is_some_and(|run| run.exited() && self.is_past(run)) {
                 plan.waiting.insert(container.name.clone(), (RESTARTING.0.into(), RESTARTING.1.into()));
             }
         }
@@ -270,7 +269,7 @@ impl Context<'_> {
         self.start(kind, name, last.next_restarts(), plan);
     }
 
-    /// Ends a running container that is unwell or not the one of the spec; true if it has to go.
+    /// Kills a running container that is unhealthy or differs from its spec; returns true in that case.
     fn replace(&self, container: &Container, running: &Instance, plan: &mut Plan) -> bool {
         let (message, grace) = if let Some(unhealthy) = self.know.unhealthy.get(&running.id) {
             (unhealthy.message.clone(), unhealthy.grace)
@@ -293,14 +292,14 @@ impl Context<'_> {
     /// Runs init containers one after the other, and sidecars in their place among them.
     fn init_containers(&self, plan: &mut Plan) -> Init {
         let main_seen = spec::spec(self.pod).containers.iter().any(|c| {
-            self.seen.newest(&c.name).is_some_and(|i| i.sandbox == self.sandbox && !self.is_past(i))
+            self.observed.newest(&c.name).is_some_and(|i| i.sandbox == self.sandbox && !self.is_past(i))
         });
         for container in spec::init_containers(self.pod) {
             let sidecar = spec::is_sidecar(container);
             if main_seen && !sidecar {
                 continue;
             }
-            let newest = self.seen.newest(&container.name);
+            let newest = self.observed.newest(&container.name);
             let restarts = newest.map_or(0, |i| i.next_restarts());
             let Some(instance) = newest.filter(|i| i.sandbox == self.sandbox && !self.is_past(i)) else {
                 self.start(Kind::Init, &container.name, restarts, plan);
@@ -336,7 +335,7 @@ impl Context<'_> {
 
     /// Whether the container runs or will.
     fn main_container(&self, container: &Container, plan: &mut Plan) -> bool {
-        let Some(instance) = self.seen.newest(&container.name) else {
+        let Some(instance) = self.observed.newest(&container.name) else {
             self.start(Kind::Main, &container.name, 0, plan);
             return true;
         };
@@ -380,21 +379,21 @@ fn crash_loop(pod: &Pod, container: &str, delay: SignedDuration) -> (String, Str
     ("CrashLoopBackOff".into(), message)
 }
 
-/// Removes runs that nobody asks for any more: all but the newest two of each container, and old sandboxes.
-fn tidy(pod: &Pod, seen: &Observed, know: &Knowledge<'_>, reset: i64, plan: &mut Plan) {
+/// Removes old sandboxes, and all but the newest two instances of each container.
+fn collect_garbage(pod: &Pod, observed: &Observed, know: &Knowledge<'_>, reset: i64, plan: &mut Plan) {
     let mut count: HashMap<&str, usize> = HashMap::new();
-    for instance in &seen.instances {
+    for instance in &observed.instances {
         let n = count.entry(&instance.name).or_default();
         *n += 1;
         let known = spec::find(pod, &instance.name).is_some();
-        // The run whose end made all begin anew shows when that was.
+        // The instance that triggered a restart of all containers records when that happened.
         let needed = instance.running() || reset > 0 && instance.finished_at == reset;
         if *n > 2 && known && !needed && !know.busy.contains(&instance.name) {
             plan.actions.push(Action::RemoveInstance { id: instance.id.clone() });
         }
     }
-    for sandbox in seen.sandboxes.iter().skip(1) {
-        if !seen.instances.iter().any(|i| i.sandbox == sandbox.id) {
+    for sandbox in observed.sandboxes.iter().skip(1) {
+        if !observed.instances.iter().any(|i| i.sandbox == sandbox.id) {
             plan.actions.push(Action::RemoveSandbox { id: sandbox.id.clone() });
         }
     }

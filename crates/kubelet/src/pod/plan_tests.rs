@@ -34,7 +34,7 @@ fn instance(name: &str, state: i32, exit_code: i32) -> Arc<Instance> {
     })
 }
 
-fn seen(instances: &[Arc<Instance>]) -> Observed {
+fn observed(instances: &[Arc<Instance>]) -> Observed {
     Observed {
         sandboxes: vec![Sandbox { id: "s".into(), ready: true, ..Sandbox::default() }],
         instances: instances.to_vec(),
@@ -43,7 +43,7 @@ fn seen(instances: &[Arc<Instance>]) -> Observed {
 
 struct Case {
     pod: Pod,
-    seen: Observed,
+    observed: Observed,
     crash_loops: HashMap<String, Backoff>,
     unhealthy: HashMap<String, Unhealthy>,
 }
@@ -51,7 +51,7 @@ struct Case {
 fn run(case: &Case) -> Plan {
     plan(
         &case.pod,
-        &case.seen,
+        &case.observed,
         &Knowledge {
             now: Timestamp::from_second(NOW).unwrap(),
             busy: &HashSet::new(),
@@ -65,8 +65,8 @@ fn run(case: &Case) -> Plan {
     )
 }
 
-fn actions(pod: Pod, seen: Observed) -> Vec<Action> {
-    run(&Case { pod, seen, crash_loops: HashMap::new(), unhealthy: HashMap::new() }).actions
+fn actions(pod: Pod, observed: Observed) -> Vec<Action> {
+    run(&Case { pod, observed, crash_loops: HashMap::new(), unhealthy: HashMap::new() }).actions
 }
 
 fn start(kind: Kind, name: &str, restarts: u32) -> Action {
@@ -74,7 +74,7 @@ fn start(kind: Kind, name: &str, restarts: u32) -> Action {
 }
 
 #[test]
-fn what_comes_next() {
+fn actions_follow_from_spec_and_runtime_state() {
     let one = || json!([{"name": "a"}]);
     let two = || json!([{"name": "a"}, {"name": "b"}]);
     let init = || json!([{"name": "i"}, {"name": "s", "restartPolicy": "Always"}]);
@@ -89,81 +89,86 @@ fn what_comes_next() {
         (
             "a sandbox",
             pod("Always", none(), two()),
-            seen(&[]),
+            observed(&[]),
             vec![start(Kind::Main, "a", 0), start(Kind::Main, "b", 0)],
         ),
         (
             "starts were interrupted",
             pod("Never", none(), two()),
-            seen(&[instance("a", CREATED, 0), instance("b", RUNNING, 0)]),
+            observed(&[instance("a", CREATED, 0), instance("b", RUNNING, 0)]),
             vec![start(Kind::Main, "a", 0)],
         ),
         (
             "the start of an init container was interrupted",
             pod("Always", init(), one()),
-            seen(&[instance("i", CREATED, 0)]),
+            observed(&[instance("i", CREATED, 0)]),
             vec![start(Kind::Init, "i", 0)],
         ),
-        ("first init container", pod("Always", init(), one()), seen(&[]), vec![start(Kind::Init, "i", 0)]),
-        ("init container runs", pod("Always", init(), one()), seen(&[instance("i", RUNNING, 0)]), vec![]),
+        (
+            "first init container",
+            pod("Always", init(), one()),
+            observed(&[]),
+            vec![start(Kind::Init, "i", 0)],
+        ),
+        ("init container runs", pod("Always", init(), one()), observed(&[instance("i", RUNNING, 0)]), vec![]),
         (
             "init container is done",
             pod("Always", init(), one()),
-            seen(&[instance("i", EXITED, 0)]),
+            observed(&[instance("i", EXITED, 0)]),
             vec![start(Kind::Init, "s", 0)],
         ),
         (
             "sidecar runs",
             pod("Always", init(), one()),
-            seen(&[instance("s", RUNNING, 0), instance("i", EXITED, 0)]),
+            observed(&[instance("s", RUNNING, 0), instance("i", EXITED, 0)]),
             vec![start(Kind::Main, "a", 0)],
         ),
         (
             "init container failed for good",
             pod("Never", init(), one()),
-            seen(&[instance("i", EXITED, 1)]),
+            observed(&[instance("i", EXITED, 1)]),
             vec![Action::Finish],
         ),
         (
             "init container failed",
             pod("Always", init(), one()),
-            seen(&[instance("i", EXITED, 1)]),
+            observed(&[instance("i", EXITED, 1)]),
             vec![start(Kind::Init, "i", 1)],
         ),
-        ("all runs", pod("Always", none(), one()), seen(&[instance("a", RUNNING, 0)]), vec![]),
+        ("all runs", pod("Always", none(), one()), observed(&[instance("a", RUNNING, 0)]), vec![]),
         (
             "restart always",
             pod("Always", none(), one()),
-            seen(&[instance("a", EXITED, 0)]),
+            observed(&[instance("a", EXITED, 0)]),
             vec![start(Kind::Main, "a", 1)],
         ),
         (
             "succeeded on failure",
             pod("OnFailure", none(), one()),
-            seen(&[instance("a", EXITED, 0)]),
+            observed(&[instance("a", EXITED, 0)]),
             vec![Action::Finish],
         ),
         (
             "one of two succeeded",
             pod("OnFailure", none(), two()),
-            seen(&[instance("a", EXITED, 0), instance("b", RUNNING, 0)]),
+            observed(&[instance("a", EXITED, 0), instance("b", RUNNING, 0)]),
             vec![],
         ),
         (
             "failed never",
             pod("Never", none(), one()),
-            seen(&[instance("a", EXITED, 1)]),
+            observed(&[instance("a", EXITED, 1)]),
             vec![Action::Finish],
         ),
     ];
-    for (what, pod, seen, want) in cases {
-        assert_eq!(actions(pod, seen), want, "{what}");
+    for (what, pod, observed, want) in cases {
+        assert_eq!(actions(pod, observed), want, "{what}");
     }
 }
 
 #[test]
-fn a_lost_sandbox() {
-    let mut lost = seen(&[instance("a", EXITED, 0)]);
+fn a_lost_sandbox_is_handled_by_restart_policy() {
+    let mut lost = observed(&[instance("a", EXITED, 0)]);
     lost.sandboxes[0].ready = false;
     let main = || json!([{"name": "a"}]);
     assert_eq!(
@@ -174,13 +179,13 @@ fn a_lost_sandbox() {
 }
 
 #[test]
-fn crash_loops_wait() {
+fn crash_loops_back_off() {
     let ended = Timestamp::from_second(NOW - 1).unwrap();
     let before = ended - SignedDuration::from_secs(30);
     let with = |backoff: Option<Backoff>| {
         run(&Case {
             pod: pod("Always", json!([]), json!([{"name": "a"}])),
-            seen: seen(&[instance("a", EXITED, 1)]),
+            observed: observed(&[instance("a", EXITED, 1)]),
             crash_loops: backoff.map(|b| ("a".to_owned(), b)).into_iter().collect(),
             unhealthy: HashMap::new(),
         })
@@ -194,7 +199,7 @@ fn crash_loops_wait() {
     assert!(second.actions.is_empty());
     assert_eq!(second.waiting["a"].0, "CrashLoopBackOff");
     assert_eq!(second.wake_at, Some(ended + CRASH_LOOP_FIRST));
-    // After a long run the count begins anew.
+    // A long run resets the back-off.
     let long_ago = ended - SignedDuration::from_mins(11);
     assert_eq!(
         with(Some(Backoff { delay: CRASH_LOOP_FIRST, at: long_ago })).actions,
@@ -203,10 +208,10 @@ fn crash_loops_wait() {
 }
 
 #[test]
-fn the_unhealthy_go() {
+fn unhealthy_containers_are_killed() {
     let plan = run(&Case {
         pod: pod("Always", json!([]), json!([{"name": "a"}])),
-        seen: seen(&[instance("a", RUNNING, 0)]),
+        observed: observed(&[instance("a", RUNNING, 0)]),
         crash_loops: HashMap::new(),
         unhealthy: HashMap::from([("a-id".into(), Unhealthy { message: "m".into(), grace: Some(3) })]),
     });
@@ -217,7 +222,7 @@ fn the_unhealthy_go() {
 }
 
 #[test]
-fn all_containers_begin_anew_when_a_rule_says_so() {
+fn a_restart_rule_restarts_all_containers() {
     let rule = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}}]);
     let source = json!({"name": "a", "restartPolicy": "Never", "restartPolicyRules": rule});
     let pod = pod("Never", json!([{"name": "i"}]), json!([source, {"name": "b"}]));
@@ -273,6 +278,6 @@ fn all_containers_begin_anew_when_a_rule_says_so() {
             vec![Action::Finish],
         ),
     ] {
-        assert_eq!(actions(pod.clone(), seen(&instances)), want, "{what}");
+        assert_eq!(actions(pod.clone(), observed(&instances)), want, "{what}");
     }
 }

@@ -1,4 +1,4 @@
-//! Changed resources of running containers.
+//! In-place resize of running containers.
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 
@@ -10,7 +10,7 @@ fn same(a: Option<&Resources>, b: Option<&Resources>, name: &str) -> bool {
     quantity::milli_of(a, name) == quantity::milli_of(b, name)
 }
 
-/// Whether two lists of processor time and memory say different things.
+/// Whether CPU or memory requests or limits differ.
 pub fn differs(a: &ResourceRequirements, b: &ResourceRequirements) -> bool {
     RESIZABLE.iter().any(|name| changes(a, b, name))
 }
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn what_changes() {
+    fn resize_compares_values_and_follows_the_resize_policy() {
         assert!(!differs(&limits("1", "1Gi"), &limits("1000m", "1024Mi")));
         assert!(differs(&limits("1", "1Gi"), &limits("2", "1Gi")));
         let policy = ContainerResizePolicy {

@@ -10,7 +10,7 @@ use crate::cgroup::Cgroups;
 use crate::config::Config;
 use crate::cri::api::*;
 
-/// Where the logs of a pod's containers lie.
+/// The directory of a pod's container logs.
 pub fn log_dir(config: &Config, pod: &Pod) -> PathBuf {
     config.pod_logs_dir.join(format!("{}_{}_{}", spec::namespace(pod), spec::name(pod), spec::uid(pod)))
 }

@@ -42,7 +42,7 @@ pub fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
-/// Whether the node needs the pod, by its priority: such pods go last and are never evicted.
+/// Whether the pod has a critical priority: such pods are stopped last and never evicted.
 pub fn is_critical(pod: &Pod) -> bool {
     spec(pod).priority.unwrap_or(0) >= 2_000_000_000
 }
@@ -101,7 +101,7 @@ fn restart_action(container: &Container, exit_code: i32) -> Option<&str> {
     rule.map(|rule| rule.action.as_str())
 }
 
-/// Whether all containers of the pod begin anew when this one ends with `exit_code`.
+/// Whether all of the pod's containers restart when this one exits with `exit_code`.
 pub fn restarts_all(container: &Container, exit_code: i32) -> bool {
     restart_action(container, exit_code) == Some("RestartAllContainers")
 }
@@ -146,7 +146,7 @@ pub fn grace_seconds(pod: &Pod) -> i64 {
 
 pub const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
-/// What changes a container's identity: another image means another container.
+/// A hash of the fields, such as the image, whose change replaces the container.
 pub fn container_hash(container: &Container) -> String {
     // FNV-1a: short, and only ever compared with itself.
     let text = format!("{}\0{}", container.name, container.image.as_deref().unwrap_or_default());

@@ -1,5 +1,5 @@
-//! Calls that start containers. A pod that is to end gives up the steps under way, but a runtime whose start is given up
-//! reports a container that failed to start; so each start runs to its end, and the pod's end waits for it.
+//! Container starts that cannot be cancelled. A terminating pod aborts its operations, but the runtime reports a
+//! cancelled start as a failure; so each start runs to completion, and termination waits for it.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tokio::sync::RwLock;
 pub struct Starts(Arc<RwLock<()>>);
 
 impl Starts {
-    /// Makes the call, whoever stops waiting for it. `None` if it panicked.
+    /// Runs the call to completion even if the caller is cancelled. `None` if it panicked.
     pub async fn run<T: Send + 'static>(&self, call: impl Future<Output = T> + Send + 'static) -> Option<T> {
         let under_way = self.0.clone().read_owned().await;
         let call = async move {
@@ -33,7 +33,7 @@ mod tests {
     use tokio::sync::oneshot;
 
     #[tokio::test]
-    async fn a_start_given_up_is_waited_for() {
+    async fn a_cancelled_start_runs_to_completion() {
         let starts = Starts::default();
         let (begun, has_begun) = oneshot::channel();
         let (answer, answered) = oneshot::channel::<()>();

@@ -30,7 +30,7 @@ pub enum Stage {
     Removed,
 }
 
-/// What an operation works on: one at a time on each.
+/// The target of an operation. Each has at most one operation running.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Target {
     Sandbox,
@@ -167,7 +167,7 @@ pub struct View<'a> {
     pub pod: &'a Pod,
     /// The status in the API.
     pub status: &'a PodStatus,
-    pub seen: &'a Observed,
+    pub observed: &'a Observed,
     /// The API object or the manifest is gone.
     pub gone: bool,
     /// An order from outside to end the pod, and within how many seconds.
@@ -210,7 +210,7 @@ pub enum Action {
     WakeAt(Timestamp),
 }
 
-/// What the API knows of a pod's end.
+/// How far a pod's termination has been reported to the API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Record {
     Current,
@@ -230,7 +230,7 @@ pub struct State {
     /// The resources of running containers, by container id.
     pub applied: HashMap<String, ResourceRequirements>,
     /// Those of the pod as a whole when they were applied to a container, by container id.
-    applied_whole: HashMap<String, ResourceRequirements>,
+    applied_pod_level: HashMap<String, ResourceRequirements>,
     /// A resize under way or pending: type, reason and message of its condition.
     pub resize: Option<(&'static str, &'static str, String)>,
     operations: BTreeMap<Target, Operation>,
@@ -254,7 +254,7 @@ pub struct State {
     written: Option<(u64, Value)>,
 }
 
-/// What follows from `event`.
+/// Applies `event` and returns the resulting actions.
 pub fn step(state: &mut State, event: Event<'_>, now: Timestamp) -> Vec<Action> {
     let mut actions = Vec::new();
     match event {
@@ -284,14 +284,14 @@ fn has_ended(status: &PodStatus) -> bool {
 
 impl State {
     /// The state of a pod that this kubelet meets for the first time; it may have run, or ended, under an earlier one.
-    pub fn new(status: &PodStatus, seen: &Observed) -> State {
-        let over = has_ended(status) && seen.running().next().is_none() && seen.current().is_none();
+    pub fn new(status: &PodStatus, observed: &Observed) -> State {
+        let over = has_ended(status) && observed.running().next().is_none() && observed.current().is_none();
         State {
             stage: if over { Stage::Stopped } else { Stage::Running },
             verdict: None,
             waiting: BTreeMap::new(),
             applied: HashMap::new(),
-            applied_whole: HashMap::new(),
+            applied_pod_level: HashMap::new(),
             resize: None,
             operations: BTreeMap::new(),
             not_before: HashMap::new(),
@@ -343,7 +343,7 @@ impl State {
             self.check_end(view, now);
         }
         match self.stage {
-            // What ends while the machine is being shut down starts again with it.
+            // Containers that exit during a node shutdown restart after the next boot.
             Stage::Running if view.shutting_down => {}
             Stage::Running => self.keep_running(view, now, actions),
             Stage::Terminating { grace } => {
@@ -402,7 +402,7 @@ impl State {
             return;
         }
         self.stage = Stage::Terminating { grace: wanted };
-        for instance in view.seen.running() {
+        for instance in view.observed.running() {
             // A call with a longer grace period may be under way; the runtime takes the shorter one.
             self.operations.remove(&Target::Instance(instance.id.clone()));
             self.begin(Operation::StopWithin { id: instance.id.clone(), grace: wanted }, actions);
@@ -417,7 +417,7 @@ impl State {
             .collect();
         let plan = plan::plan(
             view.pod,
-            view.seen,
+            view.observed,
             &Knowledge {
                 now,
                 busy: &busy,
@@ -467,7 +467,7 @@ impl State {
     fn resize(&mut self, view: &View<'_>, now: Timestamp, actions: &mut Vec<Action>) {
         let mut differing = Vec::new();
         let whole = spec::spec(view.pod).resources.clone().unwrap_or_default();
-        for instance in view.seen.running() {
+        for instance in view.observed.running() {
             let Some((kind, container)) = spec::find(view.pod, &instance.name) else { continue };
             let wanted = container.resources.clone().unwrap_or_default();
             let status = view.pod.status.as_ref();
@@ -480,15 +480,15 @@ impl State {
                 .applied
                 .entry(instance.id.clone())
                 .or_insert_with(|| reported.unwrap_or_else(|| wanted.clone()));
-            let of_pod = self.applied_whole.entry(instance.id.clone()).or_insert_with(|| whole.clone());
+            let of_pod = self.applied_pod_level.entry(instance.id.clone()).or_insert_with(|| whole.clone());
             let differs = resize::differs(applied, &wanted) || resize::differs(of_pod, &whole);
             if kind != spec::Kind::Ephemeral && differs {
                 let old = cgroup::effective(applied, of_pod);
                 differing.push((instance, container, old, wanted));
             }
         }
-        self.applied.retain(|id, _| view.seen.by_id(id).is_some());
-        self.applied_whole.retain(|id, _| view.seen.by_id(id).is_some());
+        self.applied.retain(|id, _| view.observed.by_id(id).is_some());
+        self.applied_pod_level.retain(|id, _| view.observed.by_id(id).is_some());
         if differing.is_empty() {
             self.resize = None;
             return;
@@ -516,12 +516,14 @@ impl State {
     }
 
     fn refresh_volumes(&mut self, view: &View<'_>, now: Timestamp, actions: &mut Vec<Action>) {
-        if view.seen.current().is_none() || !self.is_free(&Target::Sandbox) || !self.is_free(&Target::Volumes)
+        if view.observed.current().is_none()
+            || !self.is_free(&Target::Sandbox)
+            || !self.is_free(&Target::Volumes)
         {
             return;
         }
         let volumes = spec::spec(view.pod).volumes.as_deref().unwrap_or_default();
-        // What the pod says of itself may have changed with the pod.
+        // Downward API volumes may be stale after a pod update.
         let metadata = (view.pod.metadata.labels.clone(), view.pod.metadata.annotations.clone());
         if self.shown.as_ref() != Some(&metadata) {
             self.shown = Some(metadata);
@@ -605,7 +607,7 @@ impl State {
                     self.not_before.remove("");
                     return;
                 };
-                // What volumes need is often only a moment late: an object just written, a permission just given.
+                // Volume failures are often transient: an object was just created, or a permission just granted.
                 let late = matches!(failure, Failure::Sandbox(SandboxError::Volumes(_)));
                 let first = if late { 50i64 } else { 500 };
                 let delay = (first << self.sandbox_failures.min(10)).min(30_000);
@@ -636,7 +638,7 @@ impl State {
             }
             (Operation::Resize { id, resources, whole, .. }, Ok(())) => {
                 self.applied.insert(id.clone(), resources);
-                self.applied_whole.insert(id, whole);
+                self.applied_pod_level.insert(id, whole);
                 self.resize = None;
             }
             (Operation::Resize { name, .. }, Err(failure)) => {

@@ -18,7 +18,7 @@ use crate::cri::api::container_state::{EXITED, RUNNING};
 /// A pod, what the runtime has of it, and a clock that the test sets.
 struct World {
     pod: Pod,
-    seen: Observed,
+    observed: Observed,
     gone: bool,
     shutting_down: bool,
     objects_changed: bool,
@@ -50,15 +50,15 @@ impl World {
 
     /// One container that runs.
     fn running(spec: Value) -> World {
-        let seen = Observed { sandboxes: sandbox(), instances: vec![instance("a", RUNNING)] };
-        World::taking_over(pod(spec), seen)
+        let observed = Observed { sandboxes: sandbox(), instances: vec![instance("a", RUNNING)] };
+        World::taking_over(pod(spec), observed)
     }
 
-    fn taking_over(pod: Pod, seen: Observed) -> World {
-        let state = State::new(&pod.status.clone().unwrap_or_default(), &seen);
+    fn taking_over(pod: Pod, observed: Observed) -> World {
+        let state = State::new(&pod.status.clone().unwrap_or_default(), &observed);
         World {
             pod,
-            seen,
+            observed,
             gone: false,
             shutting_down: false,
             objects_changed: false,
@@ -73,7 +73,7 @@ impl World {
         let view = View {
             pod: &self.pod,
             status: &status,
-            seen: &self.seen,
+            observed: &self.observed,
             gone: self.gone,
             verdict: self.verdict.as_ref(),
             shutting_down: self.shutting_down,
@@ -127,18 +127,18 @@ fn a_pod_gets_a_sandbox_and_then_its_containers() {
     assert_eq!(world.observe(), [Action::Begin(create(0))]);
     assert_eq!(world.observe(), [], "one operation at a time works on the sandbox");
     assert_eq!(world.ended(create(0), Ok(())), [Action::Observe]);
-    world.seen.sandboxes = sandbox();
+    world.observed.sandboxes = sandbox();
     assert_eq!(world.observe(), [Action::Begin(start("a"))]);
     assert!(world.state.is_starting("a"));
     assert_eq!(world.observe(), []);
     assert_eq!(world.ended(start("a"), Ok(())), [Action::Observe]);
-    world.seen.instances = vec![instance("a", RUNNING)];
+    world.observed.instances = vec![instance("a", RUNNING)];
     assert_eq!(world.observe(), []);
     assert!(!world.state.is_starting("a"));
 }
 
 #[test]
-fn a_sandbox_is_tried_again_after_growing_pauses() {
+fn sandbox_creation_is_retried_with_backoff() {
     // What failed, and the pauses after it in milliseconds.
     let cases = [
         (SandboxError::Volumes("v".into()), [50, 100, 200]),
@@ -182,7 +182,7 @@ fn a_deleted_pod_is_stopped_cleaned_deleted_and_removed() {
     let terminate = Operation::Terminate { grace: 3 };
     assert_eq!(world.observe(), [Action::Begin(terminate.clone())]);
     assert_eq!(world.observe(), []);
-    world.seen = Observed::default();
+    world.observed = Observed::default();
     assert_eq!(world.ended(terminate, Ok(())), [Action::Observe, Action::ReleaseResources]);
     assert_eq!(world.state.stage, Stage::Stopped);
     assert_eq!(world.observe(), [Action::Begin(Operation::Clean)]);
@@ -204,7 +204,7 @@ fn a_deleted_pod_is_stopped_cleaned_deleted_and_removed() {
 #[test]
 fn operations_under_way_are_aborted_when_the_pod_ends() {
     let mut world = World::new(json!({}));
-    world.seen.sandboxes = sandbox();
+    world.observed.sandboxes = sandbox();
     world.observe();
     let patch = json!({"phase": "Pending"});
     let write = Action::Begin(Operation::WriteStatus { object: object(), patch: patch.clone() });
@@ -216,7 +216,7 @@ fn operations_under_way_are_aborted_when_the_pod_ends() {
 }
 
 #[test]
-fn an_end_that_fails_is_tried_again_after_a_second() {
+fn failed_termination_is_retried_after_a_second() {
     let mut world = World::running(json!({}));
     world.gone = true;
     let terminate = Operation::Terminate { grace: 7 };
@@ -240,7 +240,7 @@ fn a_shorter_grace_period_reaches_running_containers() {
 }
 
 #[test]
-fn reasons_to_end_a_pod() {
+fn each_termination_cause_stops_the_pod() {
     let evicted = Verdict { reason: "Evicted".into(), message: "disk".into(), disruption: true };
     type Change = Box<dyn Fn(&mut World)>;
     let cases: Vec<(&str, Change, Option<i64>, Option<&str>)> = vec![
@@ -285,7 +285,7 @@ fn nothing_starts_while_the_machine_shuts_down() {
 #[test]
 fn a_pod_whose_containers_have_run_finishes() {
     let mut world = World::running(json!({"restartPolicy": "Never"}));
-    world.seen.instances = vec![instance("a", EXITED)];
+    world.observed.instances = vec![instance("a", EXITED)];
     assert_eq!(world.observe(), [Action::Begin(Operation::Terminate { grace: 7 })]);
 }
 
@@ -295,8 +295,8 @@ fn a_pod_that_ended_under_an_earlier_kubelet_is_only_cleaned_up() {
     ended.status = Some(PodStatus { phase: Some("Failed".into()), ..PodStatus::default() });
     let mut world = World::taking_over(ended.clone(), Observed::default());
     assert_eq!(world.observe(), [Action::Begin(Operation::Clean)]);
-    let seen = Observed { sandboxes: sandbox(), instances: vec![instance("a", RUNNING)] };
-    let mut world = World::taking_over(ended, seen);
+    let observed = Observed { sandboxes: sandbox(), instances: vec![instance("a", RUNNING)] };
+    let mut world = World::taking_over(ended, observed);
     assert_eq!(world.observe(), [Action::Begin(Operation::Terminate { grace: 7 })], "something still runs");
 }
 

@@ -22,27 +22,27 @@ use crate::cri::api::container_state;
 pub struct Verdict {
     pub reason: String,
     pub message: String,
-    /// Also said as a condition `DisruptionTarget`.
+    /// Also reported as the condition `DisruptionTarget`.
     pub disruption: bool,
 }
 
 pub struct Inputs<'a> {
     pub pod: &'a Pod,
     pub old: &'a PodStatus,
-    pub seen: &'a Observed,
+    pub observed: &'a Observed,
     pub now: Timestamp,
     /// Why containers that ought to run do not.
     pub waiting: &'a BTreeMap<String, (String, String)>,
     pub ready: &'a dyn Fn(&Container, &Instance) -> bool,
     pub started: &'a dyn Fn(&Container, &Instance) -> bool,
     pub host_ips: &'a [String],
-    /// What a container may use at present, which a resize changes.
+    /// A container's current resources, which a resize changes.
     pub resources: &'a dyn Fn(&Container, &Instance) -> Option<ResourceRequirements>,
     /// How the devices of a container are.
     pub devices: &'a dyn Fn(&Container) -> Vec<ResourceStatus>,
-    /// Drivers still have devices ready for the pod, which nobody else may get before they are given back.
+    /// The pod's devices are still prepared, and must not be reallocated until they are unprepared.
     pub holds_devices: bool,
-    /// A resize that goes on or waits: type, reason and message of the condition.
+    /// A resize in progress or pending: type, reason and message of the condition.
     pub resize: Option<&'a (&'static str, &'static str, String)>,
     /// `containerd`, as container ids are prefixed.
     pub runtime: &'a str,
@@ -59,7 +59,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     let ephemeral: Vec<Container> = spec::ephemeral_containers(pod).iter().map(spec::as_container).collect();
     let ephemeral = container_statuses(i, Kind::Ephemeral, &ephemeral, false);
 
-    if i.verdict.is_some() && i.seen.instances.is_empty() && i.old.container_statuses.is_none() {
+    if i.verdict.is_some() && i.observed.instances.is_empty() && i.old.container_statuses.is_none() {
         // A rejected pod has no containers to report.
         init.clear();
         main.clear();
@@ -69,12 +69,12 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     let old_phase = i.old.phase.as_deref().unwrap_or("Pending");
     let mut phase = phase(pod, &init, &main, i.terminating);
     let could_reset = spec::could_restart_all(pod);
-    let reset = if could_reset { last_reset(pod, i.seen) } else { 0 };
+    let reset = if could_reset { last_reset(pod, i.observed) } else { 0 };
     let containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
-    let mut newest = containers.filter_map(|c| i.seen.newest(&c.name));
+    let mut newest = containers.filter_map(|c| i.observed.newest(&c.name));
     let resetting = reset > 0 && newest.any(|run| run.created_at < reset);
     if resetting && !i.terminating && matches!(phase, "Failed" | "Succeeded") {
-        // What was stopped for it has not failed.
+        // Containers stopped for this reason have not failed.
         phase = if old_phase == "Pending" { "Pending" } else { "Running" };
     }
     let (mut reason, mut message) = (None, None);
@@ -84,7 +84,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
         message = Some(verdict.message.clone());
     }
     if matches!(old_phase, "Failed" | "Succeeded") {
-        // What has ended has ended, and for the same reason.
+        // A terminal phase and its reason never change.
         phase = if old_phase == "Failed" { "Failed" } else { "Succeeded" };
         if reason.is_none() {
             (reason, message) = (i.old.reason.clone(), i.old.message.clone());
@@ -96,7 +96,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     }
 
     let mut conditions = Conditions { inputs: i, list: vec![] };
-    conditions.put("PodReadyToStartContainers", i.seen.current().is_some(), "", String::new());
+    conditions.put("PodReadyToStartContainers", i.observed.current().is_some(), "", String::new());
     let (status, why, text) = initialized(pod, &init, &main, phase);
     conditions.put("Initialized", status, why, text);
     let ready = containers_ready(pod, &init, &main, phase);
@@ -136,10 +136,10 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     let ended = matches!(phase, "Failed" | "Succeeded");
     let ips: Vec<String> = if spec::host_network(pod) {
         i.host_ips.to_vec()
-    } else if i.seen.ips().is_empty() && (ended || i.terminating) {
+    } else if i.observed.ips().is_empty() && (ended || i.terminating) {
         i.old.pod_ips.iter().flatten().map(|p| p.ip.clone()).collect()
     } else {
-        i.seen.ips().to_vec()
+        i.observed.ips().to_vec()
     };
     let some = |v: Vec<ContainerStatus>| Some(v).filter(|v| !v.is_empty());
     let some_amounts = |amounts: BTreeMap<String, Quantity>| Some(amounts).filter(|a| !a.is_empty());
@@ -368,11 +368,11 @@ fn container_statuses(
         Kind::Ephemeral => &i.old.ephemeral_container_statuses,
     };
     let old = old.as_deref().unwrap_or_default();
-    let mains_begun = spec::spec(i.pod).containers.iter().any(|c| i.seen.newest(&c.name).is_some());
+    let mains_begun = spec::spec(i.pod).containers.iter().any(|c| i.observed.newest(&c.name).is_some());
     let mut out: Vec<ContainerStatus> = containers
         .iter()
         .map(|c| {
-            let mut status = match i.seen.newest(&c.name) {
+            let mut status = match i.observed.newest(&c.name) {
                 Some(instance) => of_instance(i, kind, c, instance, status_of(old, &c.name)),
                 None => of_absent(i, kind, c, status_of(old, &c.name), has_init, mains_begun),
             };
@@ -401,7 +401,7 @@ fn volume_mounts(container: &Container) -> Option<Vec<VolumeMountStatus>> {
                 name: m.name.clone(),
                 mount_path: m.mount_path.clone(),
                 read_only: read_only.then_some(true),
-                // One that asks for it does not run without it.
+                // A container that requires it does not run without it.
                 recursive_read_only: read_only.then(|| {
                     let recursive = m.recursive_read_only.as_deref() == Some("Enabled");
                     if recursive { "Enabled" } else { "Disabled" }.to_owned()
@@ -529,7 +529,7 @@ fn of_instance(
             Kind::Ephemeral => false,
             _ => running && started && (i.ready)(container, instance),
         },
-        last_state: i.seen.previous(&container.name).filter(|p| p.exited()).map(|p| terminated(i, p)),
+        last_state: i.observed.previous(&container.name).filter(|p| p.exited()).map(|p| terminated(i, p)),
         user: instance.user.clone().map(|(uid, gid, groups)| ContainerUser {
             linux: Some(LinuxContainerUser {
                 uid,

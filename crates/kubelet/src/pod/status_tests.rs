@@ -57,14 +57,14 @@ impl Case {
         let old: PodStatus = serde_json::from_value(self.old.clone()).unwrap();
         let sandbox =
             Sandbox { id: "s".into(), ready: true, ips: vec!["10.0.0.5".into()], ..Sandbox::default() };
-        let seen = Observed {
+        let observed = Observed {
             sandboxes: if self.sandbox { vec![sandbox] } else { vec![] },
             instances: self.instances.clone(),
         };
         generate(&Inputs {
             pod: &pod,
             old: &old,
-            seen: &seen,
+            observed: &observed,
             now: Timestamp::from_second(NOW).unwrap(),
             waiting: &self.waiting,
             ready: &|_, _| self.ready,

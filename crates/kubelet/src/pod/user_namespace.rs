@@ -1,5 +1,5 @@
-//! `hostUsers: false`: root in the pod is nobody on the machine. Pod Security lets such pods do more, so one that cannot
-//! have its own user namespace must not run at all.
+//! `hostUsers: false`: root in the pod is unprivileged on the host. Pod Security relaxes its rules for such pods, so
+//! one that cannot get a user namespace must not run.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -62,8 +62,8 @@ fn wanted(pod: &Pod) -> bool {
     spec::spec(pod).host_users == Some(false)
 }
 
-/// Whether the runtime can give the pod what it asks for. `handlers` is what the runtime says of itself; older ones say
-/// nothing and cannot.
+/// Whether the runtime supports the user namespace that a pod requests. `handlers` are the features that it reports;
+/// older runtimes report none and lack support.
 pub fn check(pod: &Pod, handler: &str, handlers: &[RuntimeHandler]) -> Result<(), String> {
     if !wanted(pod) {
         return Ok(());
@@ -91,12 +91,12 @@ pub fn of(pod: &Pod, root: &Path) -> Result<Users, String> {
 
 /// The users of a pod that is about to get a sandbox: those it had, or a range that no other pod has.
 pub fn allocate(pod: &Pod, root: &Path) -> Result<Users, String> {
-    static TURN: Mutex<()> = Mutex::new(());
+    static LOCK: Mutex<()> = Mutex::new(());
     if !wanted(pod) {
         return Ok(Users::Host);
     }
     let uid = spec::uid(pod);
-    let _turn = TURN.lock();
+    let _guard = LOCK.lock();
     if let Some(first) = read(root, uid)? {
         return Ok(Users::Own { first });
     }
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_get_users_that_nobody_else_has() {
+    fn pods_get_disjoint_id_ranges() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
         assert_eq!(allocate(&pod("a", None), root), Ok(Users::Host));
@@ -163,7 +163,7 @@ mod tests {
         );
         crate::volumes::tear_down(root, "b").unwrap();
         assert_eq!(allocate(&pod("d", Some(false)), root), Ok(b));
-        // What upstream's kubelet wrote.
+        // A record written by upstream's kubelet.
         let record = r#"{"uidMappings":[{"hostId":196608,"containerId":0,"length":65536}],
             "gidMappings":[{"hostId":196608,"containerId":0,"length":65536}]}"#;
         crate::files::replace(&pod_dir(root, "e").join(FILE), record.as_bytes()).unwrap();

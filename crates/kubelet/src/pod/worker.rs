@@ -25,8 +25,8 @@ type Ended = Result<(), Failure>;
 struct Worker {
     context: PodContext,
     observer: Observer,
-    /// What the runtime holds; `None` until it has answered, since anything done before could be wrong.
-    seen: Option<Arc<Observed>>,
+    /// The runtime's state; `None` until its first response, since acting earlier could be wrong.
+    observed: Option<Arc<Observed>>,
     /// There once the runtime has answered.
     state: Option<State>,
     probes: Probes,
@@ -53,7 +53,7 @@ pub async fn run(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, stop: Cancellati
     let mut worker = Worker {
         context,
         observer: Observer::default(),
-        seen: None,
+        observed: None,
         state: None,
         probes: Probes::default(),
         tasks: JoinSet::new(),
@@ -87,13 +87,13 @@ pub async fn run(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, stop: Cancellati
     }
 }
 
-/// Lets a worker look at its pod often, but not without end.
+/// Rate-limits a worker's syncs.
 struct Pace {
     since: tokio::time::Instant,
     looks: u32,
 }
 
-const LOOKS_PER_SECOND_MAX: u32 = 100;
+const SYNCS_PER_SECOND_MAX: u32 = 100;
 
 impl Pace {
     fn new() -> Pace {
@@ -105,7 +105,7 @@ impl Pace {
             *self = Pace::new();
         }
         self.looks += 1;
-        if self.looks > LOOKS_PER_SECOND_MAX {
+        if self.looks > SYNCS_PER_SECOND_MAX {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -129,12 +129,12 @@ impl Worker {
         }
         self.expected.extend(update.ended.iter().cloned());
         let observe_at = self.observe().await;
-        let Some(seen) = self.seen.clone() else { return observe_at };
+        let Some(observed) = self.observed.clone() else { return observe_at };
         let pod = self.context.pod.clone();
         let old = self.old_status(&update);
         let mut state = match self.state.take() {
             Some(state) => state,
-            None => self.take_over(&pod, &old, &seen, &update).await,
+            None => self.take_over(&pod, &old, &observed, &update).await,
         };
 
         let kubelet = self.context.kubelet.clone();
@@ -144,12 +144,12 @@ impl Worker {
         let view = View {
             pod: &pod,
             status: &old,
-            seen: &seen,
+            observed: &observed,
             gone: update.gone,
             verdict: update.verdict.as_ref(),
             shutting_down,
             started: &|container, instance| self.probes.started(container, instance),
-            unhealthy: &self.probes.unhealthy(&pod, &seen),
+            unhealthy: &self.probes.unhealthy(&pod, &observed),
             volumes,
             objects_changed: self.handle().volume_objects_changed.swap(false, Ordering::AcqRel),
             allocatable: &|| kubelet.allocatable(),
@@ -159,9 +159,9 @@ impl Worker {
 
         let terminating = state.stage != Stage::Running || shutting_down;
         let handle = self.handle().clone();
-        self.probes.sync(&kubelet, &handle, &pod, &seen, &kubelet.host_ips, terminating);
+        self.probes.sync(&kubelet, &handle, &pod, &observed, &kubelet.host_ips, terminating);
 
-        let (object, patch) = self.status(&state, &seen, &update, &old);
+        let (object, patch) = self.status(&state, &observed, &update, &old);
         let computed = Event::Computed { pod: &pod, gone: update.gone, object, patch };
         let actions = step(&mut state, computed, Timestamp::now());
         wake_at = sooner(wake_at, self.carry_out(actions));
@@ -177,23 +177,23 @@ impl Worker {
             return None;
         }
         let kubelet = self.context.kubelet.clone();
-        let seen = match self.observer.observe(&kubelet, &self.context.handle.uid).await {
-            Ok(seen) => Arc::new(seen),
+        let observed = match self.observer.observe(&kubelet, &self.context.handle.uid).await {
+            Ok(observed) => Arc::new(observed),
             Err(error) => {
                 tracing::warn!(pod = self.handle().name, %error, "reading a pod's containers from the runtime");
                 self.handle().runtime_changed.store(true, Ordering::Release);
                 return Some(Timestamp::now() + SignedDuration::from_secs(1));
             }
         };
-        self.handle().set_observed(seen.clone());
-        kubelet.pods.own(self.handle(), &seen);
+        self.handle().set_observed(observed.clone());
+        kubelet.pods.own(self.handle(), &observed);
         // The runtime sends an end's event a moment before its own records show it, even of one whose start they do not
         // show yet; under load the moment may be long.
         self.expected.retain(|id| {
-            seen.by_id(id).is_some_and(|i| !i.exited())
-                || seen.sandboxes.iter().any(|s| s.id == *id && s.ready)
+            observed.by_id(id).is_some_and(|i| !i.exited())
+                || observed.sandboxes.iter().any(|s| s.id == *id && s.ready)
         });
-        self.seen = Some(seen);
+        self.observed = Some(observed);
         if self.expected.is_empty() {
             self.looks = 0;
             return None;
@@ -215,33 +215,33 @@ impl Worker {
     }
 
     /// Begins with a pod, which may have run under an earlier kubelet: it is admitted unless it has ended or is to end.
-    async fn take_over(&mut self, pod: &Pod, old: &PodStatus, seen: &Observed, update: &Update) -> State {
+    async fn take_over(&mut self, pod: &Pod, old: &PodStatus, observed: &Observed, update: &Update) -> State {
         for status in old.container_statuses.iter().chain(&old.init_container_statuses).flatten() {
             let id = status.container_id.as_deref().and_then(|id| id.split_once("://")).map(|(_, id)| id);
             if let Some(id) = id
-                && seen.by_id(id).is_some_and(|i| i.running())
+                && observed.by_id(id).is_some_and(|i| i.running())
             {
                 self.probes.assume_ready(id, status.ready, status.started == Some(true));
             }
         }
-        let mut state = State::new(old, seen);
+        let mut state = State::new(old, observed);
         state.crash_loop_max = self.context.kubelet.config.crash_loop_max;
         if state.stage == Stage::Running && update.verdict.is_none() {
-            state.verdict = self.admit(pod, old, seen).await;
+            state.verdict = self.admit(pod, old, observed).await;
         }
         state
     }
 
     /// Reserves what the pod needs of the node; the verdict is a refusal.
-    async fn admit(&mut self, pod: &Pod, old: &PodStatus, seen: &Observed) -> Option<Verdict> {
+    async fn admit(&mut self, pod: &Pod, old: &PodStatus, observed: &Observed) -> Option<Verdict> {
         let kubelet = &self.context.kubelet;
         let reference = crate::events::pod_reference(pod);
         let is_deleted = pod.metadata.deletion_timestamp.is_some();
-        let runs = self.handle().is_static || !seen.sandboxes.is_empty() || is_deleted;
+        let runs = self.handle().is_static || !observed.sandboxes.is_empty() || is_deleted;
         let has_ended = is_deleted || matches!(old.phase.as_deref(), Some("Failed" | "Succeeded"));
         let pressure = *kubelet.pressure.lock();
         let allocated = match if runs { Ok(()) } else { admission::admit_under(pressure, pod) } {
-            Ok(()) if !has_ended => crate::allocation::allocate(kubelet, pod, seen).await,
+            Ok(()) if !has_ended => crate::allocation::allocate(kubelet, pod, observed).await,
             outcome => outcome,
         };
         let name = &kubelet.config.node_name;
@@ -261,7 +261,7 @@ impl Worker {
             kubelet.events.warning(&reference, &refusal.reason, refusal.message.clone());
             return Some(Verdict { reason: refusal.reason, message: refusal.message, disruption: false });
         }
-        if !seen.sandboxes.is_empty() {
+        if !observed.sandboxes.is_empty() {
             return None;
         }
         let name = forbidden_sysctl(pod, &kubelet.config.allowed_unsafe_sysctls)?;
@@ -299,8 +299,8 @@ impl Worker {
     }
 
     fn begin(&mut self, operation: Operation) {
-        let (context, seen) = (self.context.clone(), self.seen.clone().unwrap_or_default());
-        let task = self.tasks.spawn(Box::pin(execute(context, seen, operation.clone())));
+        let (context, observed) = (self.context.clone(), self.observed.clone().unwrap_or_default());
+        let task = self.tasks.spawn(Box::pin(execute(context, observed, operation.clone())));
         self.operations.insert(task.id(), operation);
     }
 
@@ -316,7 +316,7 @@ impl Worker {
             let (namespace, pod, operation) = (&handle.namespace, &handle.name, operation.name());
             match failure {
                 Failure::NoObject => {}
-                // Its waiting reason and an event say so as well.
+                // Also reported in its waiting reason and in an event.
                 Failure::Start(error) => tracing::debug!(pod, namespace, operation, ?error, "failed"),
                 Failure::Sandbox(error) => tracing::warn!(pod, namespace, operation, %error, "failed"),
                 Failure::Other(error) if error.is_empty() => {}
@@ -325,7 +325,7 @@ impl Worker {
         }
         let actions = step(&mut state, Event::Ended { operation, result }, Timestamp::now());
         self.state = Some(state);
-        // The next look follows at once, and finds when to wake.
+        // The next sync follows at once and computes the wake-up time.
         self.carry_out(actions);
     }
 
@@ -333,7 +333,7 @@ impl Worker {
     fn status(
         &self,
         state: &State,
-        seen: &Observed,
+        observed: &Observed,
         update: &Update,
         old: &PodStatus,
     ) -> (Option<ObjectId>, Option<serde_json::Value>) {
@@ -360,7 +360,7 @@ impl Worker {
             resize: state.resize.as_ref(),
             pod,
             old,
-            seen,
+            observed,
             now: Timestamp::now(),
             waiting: &state.waiting,
             ready: &ready,
@@ -387,13 +387,13 @@ impl Worker {
     }
 }
 
-async fn execute(context: PodContext, seen: Arc<Observed>, operation: Operation) -> Ended {
+async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operation) -> Ended {
     let kubelet = &context.kubelet;
     match operation {
-        Operation::Planned(action) => return execute_planned(&context, &seen, action).await,
+        Operation::Planned(action) => return execute_planned(&context, &observed, action).await,
         Operation::SyncVolumes => {
-            // Events say why it failed.
-            context.sync_volumes(&seen).await.map_err(|_| Failure::Other(String::new()))
+            // Failures are reported as events.
+            context.sync_volumes(&observed).await.map_err(|_| Failure::Other(String::new()))
         }
         Operation::Resize { id, name, .. } => match spec::find(&context.pod, &name) {
             Some((_, container)) => context.resize(&id, &container).await.map_err(Failure::Other),
@@ -403,11 +403,11 @@ async fn execute(context: PodContext, seen: Arc<Observed>, operation: Operation)
             kubelet.cri.stop_container(&id, grace).await.map_err(|e| Failure::Other(e.to_string()))
         }
         Operation::Terminate { grace } => {
-            // What an aborted operation left behind is part of the pod as well.
+            // Leftovers of aborted operations belong to the pod too.
             context.starts.ended().await;
-            let seen = Observer::default().observe(kubelet, &context.handle.uid).await;
-            let seen = seen.map_err(|e| Failure::Other(e.to_string()))?;
-            context.terminate(&seen, grace).await.map_err(Failure::Other)
+            let observed = Observer::default().observe(kubelet, &context.handle.uid).await;
+            let observed = observed.map_err(|e| Failure::Other(e.to_string()))?;
+            context.terminate(&observed, grace).await.map_err(Failure::Other)
         }
         Operation::Clean => context.clean().await.map_err(Failure::Other),
         Operation::Remove => context.remove().await.map_err(Failure::Other),
@@ -427,28 +427,28 @@ async fn execute(context: PodContext, seen: Arc<Observed>, operation: Operation)
     }
 }
 
-async fn execute_planned(context: &PodContext, seen: &Observed, action: plan::Action) -> Ended {
+async fn execute_planned(context: &PodContext, observed: &Observed, action: plan::Action) -> Ended {
     let cri = &context.kubelet.cri;
     match action {
         plan::Action::CreateSandbox { attempt } => {
-            let created = context.create_sandbox(attempt, seen).await;
+            let created = context.create_sandbox(attempt, observed).await;
             context.kubelet.metrics.pod_started(created.is_ok());
             created.map_err(Failure::Sandbox)?;
         }
-        plan::Action::ResetSandbox => context.reset(seen).await,
+        plan::Action::ResetSandbox => context.reset(observed).await,
         plan::Action::Start { kind, name, restarts } => {
-            let started = context.start(kind, &name, restarts, seen).await;
+            let started = context.start(kind, &name, restarts, observed).await;
             let reason = started.as_ref().err().map(|error| error.reason);
             context.kubelet.metrics.container_started(kind, reason);
             started.map_err(Failure::Start)?;
         }
         plan::Action::Kill { id, message, grace, .. } => {
-            if let Some(instance) = seen.by_id(&id) {
+            if let Some(instance) = observed.by_id(&id) {
                 context.kill(instance, &message, grace, None).await;
             }
         }
         plan::Action::RemoveInstance { id } => {
-            if let Some(instance) = seen.by_id(&id) {
+            if let Some(instance) = observed.by_id(&id) {
                 let _ = tokio::fs::remove_file(message_host_path(&instance.log_path)).await;
                 let _ = tokio::fs::remove_file(&instance.log_path).await;
             }

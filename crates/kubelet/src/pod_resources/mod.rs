@@ -131,7 +131,7 @@ fn claims(kubelet: &Kubelet, pod: &Pod, container: &Container) -> Vec<DynamicRes
         .collect()
 }
 
-/// An entry for each device and each NUMA node where it lies.
+/// One entry per device and NUMA node.
 fn devices(by_resource: BTreeMap<String, BTreeMap<String, Vec<i64>>>) -> Vec<ContainerDevices> {
     let mut out = Vec::new();
     for (resource, devices) in by_resource {

@@ -79,11 +79,11 @@ impl Probes {
         }
     }
 
-    /// Running containers whose liveness or startup probe has failed for good.
-    pub fn unhealthy(&self, pod: &Pod, seen: &Observed) -> HashMap<String, Unhealthy> {
+    /// Running containers whose liveness or startup probe has reached its failure threshold.
+    pub fn unhealthy(&self, pod: &Pod, observed: &Observed) -> HashMap<String, Unhealthy> {
         let results = self.results.lock();
         let mut out = HashMap::new();
-        for instance in seen.running() {
+        for instance in observed.running() {
             let Some((_, container)) = spec::find(pod, &instance.name) else { continue };
             for (kind, word) in [(Kind::Liveness, "liveness"), (Kind::Startup, "startup")] {
                 let Some(probe) = kind.of(&container) else { continue };
@@ -110,12 +110,12 @@ impl Probes {
         kubelet: &Arc<Kubelet>,
         handle: &Arc<PodHandle>,
         pod: &Pod,
-        seen: &Observed,
+        observed: &Observed,
         host_ips: &[String],
         terminating: bool,
     ) {
         let mut wanted: HashSet<(String, Kind)> = HashSet::new();
-        for instance in seen.running() {
+        for instance in observed.running() {
             let Some((_, container)) = spec::find(pod, &instance.name) else { continue };
             let started = self.started(&container, instance);
             for kind in [Kind::Startup, Kind::Readiness, Kind::Liveness] {
@@ -130,7 +130,7 @@ impl Probes {
                 if self.running.contains_key(&key) {
                     continue;
                 }
-                let ips = if spec::host_network(pod) { host_ips } else { seen.ips() };
+                let ips = if spec::host_network(pod) { host_ips } else { observed.ips() };
                 let task = Task {
                     kubelet: kubelet.clone(),
                     handle: handle.clone(),
@@ -154,7 +154,7 @@ impl Probes {
             keep
         });
         while self.tasks.try_join_next().is_some() {}
-        self.results.lock().retain(|(id, _), _| seen.by_id(id).is_some());
+        self.results.lock().retain(|(id, _), _| observed.by_id(id).is_some());
     }
 }
 
@@ -175,7 +175,7 @@ enum Outcome {
     Success,
     Warning(String),
     Failure(String),
-    /// The probe itself could not be made.
+    /// The probe could not be executed.
     Unknown(String),
 }
 
@@ -248,7 +248,7 @@ impl Task {
                 self.handle.notify();
             }
             match (self.kind, verdict) {
-                // A started container has started for good, and an unhealthy one will be killed.
+                // A startup result is final, and an unhealthy container will be killed.
                 (Kind::Startup, _) | (Kind::Liveness, false) => return,
                 _ => {}
             }

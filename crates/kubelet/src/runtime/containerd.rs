@@ -72,7 +72,7 @@ impl Containerd {
         fs::set_permissions(&self.root, fs::Permissions::from_mode(0o711))?;
         let snapshotter = snapshotter::choose(&self.root);
         fs::write(self.config_file(), self.config(snapshotter))?;
-        // For those who import images past CRI.
+        // For image imports that bypass CRI.
         fs::write(self.state.join("snapshotter"), snapshotter)?;
         let log = fs::OpenOptions::new().create(true).append(true).open(self.root.join("containerd.log"))?;
         let mut command = std::process::Command::new(program);
@@ -133,7 +133,7 @@ impl Containerd {
         (name.trim() == "containerd" && !zombie).then(|| Pid::from_raw(pid))
     }
 
-    /// Ends every pod and then containerd itself. What was never started is no error.
+    /// Stops every pod and then containerd. Succeeds if it was never started.
     pub async fn stop(&self) -> Result<()> {
         if answers(&self.endpoint()).await
             && let Err(error) = super::end_pods(&self.endpoint(), |_| true).await
@@ -213,7 +213,7 @@ oom_score = 0
     }
 }
 
-/// What a node of ours never uses; each costs memory or start-up time.
+/// Plugins that Isopod never uses; each costs memory or start-up time.
 const UNUSED_PLUGINS: [&str; 10] = [
     "io.containerd.snapshotter.v1.aufs",
     "io.containerd.snapshotter.v1.btrfs",
@@ -268,9 +268,9 @@ fn find_program(name: &str) -> Option<PathBuf> {
     search_path().split(':').map(|d| Path::new(d).join(name)).find(|p| p.is_file())
 }
 
-async fn stop_process(pid: Pid, patience: Duration) {
+async fn stop_process(pid: Pid, first_output_timeout: Duration) {
     let _ = kill(pid, Signal::SIGTERM);
-    let deadline = tokio::time::Instant::now() + patience;
+    let deadline = tokio::time::Instant::now() + first_output_timeout;
     while tokio::time::Instant::now() < deadline {
         let gone = kill(pid, None).is_err()
             || fs::read_to_string(format!("/proc/{pid}/stat"))
@@ -283,8 +283,8 @@ async fn stop_process(pid: Pid, patience: Duration) {
     let _ = kill(pid, Signal::SIGKILL);
 }
 
-/// Ends the shims of the containerd at `socket`, which is gone. Those whose sandbox was never made, or was given up, are
-/// known to nobody else.
+/// Kills the shims of the stopped containerd at `socket`. Nothing else tracks those whose sandbox creation failed or
+/// was cancelled.
 fn end_shims(socket: &str) {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     for pid in processes.filter_map(|p| p.file_name().to_str()?.parse::<i32>().ok()) {
@@ -308,7 +308,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn knows_its_shims() {
+    fn shims_are_matched_by_socket_address() {
         let command = |words: &[&str]| (words.join("\0") + "\0").into_bytes();
         for (words, want) in [
             (&["/usr/bin/containerd-shim-runc-v2", "-id", "a", "-address", "/run/x.sock"][..], true),

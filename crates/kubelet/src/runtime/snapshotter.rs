@@ -11,7 +11,7 @@ pub const OVERLAYFS: &str = "overlayfs";
 /// Copies every layer: it works everywhere, and takes its time and space.
 pub const NATIVE: &str = "native";
 
-/// What works below `directory`.
+/// The snapshotter that works below `directory`.
 pub fn choose(directory: &Path) -> &'static str {
     let place = directory.join("overlay-check");
     let outcome = try_overlay(&place);
@@ -34,7 +34,7 @@ fn try_overlay(place: &Path) -> io::Result<()> {
         fs::create_dir_all(at(name))?;
     }
     fs::write(at("lower/file"), "")?;
-    // What separates options and directories is escaped.
+    // Separators of options and directories are escaped.
     let text = |name: &str| {
         let path = at(name).display().to_string();
         path.replace('\\', "\\\\").replace(':', "\\:").replace(',', "\\,")

@@ -1,4 +1,4 @@
-//! Who may ask the kubelet, and for what.
+//! Authentication and authorization of the kubelet API.
 
 use component::delegated::{Delegated, Settings, Unknown, User};
 use component::tls;
@@ -9,7 +9,7 @@ use super::{Body, text};
 use crate::config::{Authorization, Config};
 use crate::kubelet::{Kubelet, api_message};
 
-/// What the server's TLS is made of.
+/// The server's TLS settings.
 pub fn tls(kubelet: &Kubelet) -> tls::Settings {
     let config = &kubelet.config;
     let mut names = vec![config.node_name.clone(), "localhost".to_owned()];
@@ -27,7 +27,7 @@ pub fn tls(kubelet: &Kubelet) -> tls::Settings {
 pub struct Auth {
     callers: Delegated,
     node: String,
-    /// Whether everybody who is known may do everything.
+    /// Whether every authenticated request is allowed.
     allows_all: bool,
 }
 

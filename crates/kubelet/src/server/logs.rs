@@ -1,4 +1,4 @@
-//! Containers' logs as CRI writes them, a line each: time, stream, a tag that says whether the line is whole, text.
+//! Container logs in CRI format. Each line has a timestamp, the stream, a partial/full tag and the text.
 
 use std::io::SeekFrom;
 use std::path::{Path, PathBuf};
@@ -23,7 +23,7 @@ pub struct Options {
     pub timestamps: bool,
     pub limit: Option<u64>,
     /// How long to wait for the first words of a container that has just started.
-    pub patience: Duration,
+    pub first_output_timeout: Duration,
     /// Only this stream.
     pub stream: Option<&'static str>,
 }
@@ -55,7 +55,7 @@ pub fn parse(line: &[u8]) -> Option<Line<'_>> {
     Some(Line { time, stream, partial, text })
 }
 
-/// What of the log's text is shown, line by line.
+/// Filters and formats log lines.
 struct Printer {
     options: Options,
     left: u64,
@@ -172,9 +172,9 @@ async fn read(
     // Watch first: what is written between reading and watching must not be missed.
     let watcher = if options.follow { watch(path)? } else { None };
     let mut file = File::open(path).await?;
-    if !options.patience.is_zero() && file.metadata().await?.len() == 0 {
-        // The runtime writes down what a container says a moment after it was said.
-        first_words(path, &file, options.patience).await?;
+    if !options.first_output_timeout.is_zero() && file.metadata().await?.len() == 0 {
+        // The runtime writes a container's output to the log with a short delay.
+        wait_for_output(path, &file, options.first_output_timeout).await?;
     }
     if let Some(lines) = options.tail {
         let start = tail_start(&mut file, lines).await?;
@@ -216,11 +216,11 @@ async fn read(
     }
 }
 
-async fn first_words(path: &Path, file: &File, patience: Duration) -> std::io::Result<()> {
+async fn wait_for_output(path: &Path, file: &File, first_output_timeout: Duration) -> std::io::Result<()> {
     let watcher = Watcher::new()?;
     watcher.add(path, AddWatchFlags::IN_MODIFY)?;
     if file.metadata().await?.len() == 0 {
-        let _ = tokio::time::timeout(patience, watcher.changed()).await;
+        let _ = tokio::time::timeout(first_output_timeout, watcher.changed()).await;
     }
     Ok(())
 }
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn shows() {
+    async fn log_options_select_and_format_lines() {
         for (options, want) in [
             (Options::default(), "abc\nerr\nlast\n"),
             (Options { tail: Some(1), ..Options::default() }, "last\n"),

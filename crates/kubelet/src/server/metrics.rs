@@ -14,7 +14,7 @@ use crate::volumes;
 const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
 
-/// What the kubelet does, and how full volumes of claims are.
+/// The kubelet's own metrics and the usage of persistent volume claims.
 pub async fn own(kubelet: &Kubelet) -> String {
     let mut samples = Samples::default();
     let pods = kubelet.pods.list();

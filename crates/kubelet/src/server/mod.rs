@@ -1,4 +1,4 @@
-//! The kubelet's own server: pods, logs, streams and statistics, for the API server and whoever it lets.
+//! The kubelet API: pods, logs, streams and statistics, for the API server and other authorized clients.
 
 mod auth;
 mod cadvisor;
@@ -232,7 +232,7 @@ fn running(
     }
 }
 
-/// Makes or deletes the directory of a volume of class `local-path`; the answer says where it is.
+/// Creates or deletes the directory of a `local-path` volume; the response has its path.
 async fn local_volume(kubelet: &Kubelet, make: bool, name: &str, size: Option<u64>) -> Answer {
     let (root, name) = (kubelet.config.local_volumes_dir.clone(), name.to_owned());
     let work = tokio::task::spawn_blocking(move || match make {
@@ -367,7 +367,7 @@ fn container_logs(
         since,
         timestamps: flag(query, &["timestamps"]) && get(query, "timestamps").is_some(),
         limit: number(query, "limitBytes")?,
-        patience: patience(instance),
+        first_output_timeout: first_output_timeout(instance),
         stream: match get(query, "stream") {
             Some("Stdout") => Some("stdout"),
             Some("Stderr") => Some("stderr"),
@@ -391,15 +391,15 @@ fn container_logs(
     Ok(response)
 }
 
-/// Those who ask at once want to know what a container says first.
-fn patience(instance: &crate::pod::observed::Instance) -> Duration {
+/// How long a log request waits for the first output of a container that has just started.
+fn first_output_timeout(instance: &crate::pod::observed::Instance) -> Duration {
     const FIRST_WORDS: SignedDuration = SignedDuration::from_millis(500);
     let left =
         FIRST_WORDS - Timestamp::now().duration_since(crate::pod::plan::timestamp(instance.started_at));
     Duration::try_from(left.min(FIRST_WORDS)).unwrap_or_default()
 }
 
-/// Why a container does not run, as its status says.
+/// The waiting reason in a container's status.
 fn waiting_reason(handle: &PodHandle, container: &str) -> Option<String> {
     let status = handle.status()?;
     ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"]
@@ -463,7 +463,7 @@ async fn attach(
         Ok(id) => id,
         Err(refusal) => return *refusal,
     };
-    // Whether there is a terminal was decided when the container was made.
+    // The TTY setting was fixed when the container was created.
     let pod = find_pod(kubelet, namespace, pod).ok().and_then(|h| h.decode());
     if let Some((_, c)) = pod.as_ref().and_then(|p| crate::pod::spec::find(p, container)) {
         streams.tty = c.tty.unwrap_or(false);

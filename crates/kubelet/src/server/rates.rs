@@ -1,11 +1,11 @@
-//! Processor use at the moment, from totals read now and then.
+//! CPU usage rates, from samples of cumulative counters.
 
 use std::collections::HashMap;
 
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-/// Two readings closer together say more about the clock than about the container.
+/// Samples closer together than this are dominated by timing noise.
 const SPAN_MIN_NANOS: i128 = 1_000_000_000;
 /// Readings of what has ended are forgotten after this.
 const KEPT_NANOS: i128 = 600 * 1_000_000_000;

@@ -46,7 +46,7 @@ fn dictionary() -> Vec<u8> {
     out
 }
 
-/// What comes from the other end.
+/// An event from the peer.
 #[derive(Debug, PartialEq)]
 pub enum Event {
     Data {
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames() {
+    async fn frames_have_the_spdy_wire_format() {
         let (near, far) = tokio::io::duplex(4096);
         let (_, mut writer) = client(near).unwrap();
         let (mut reader, _) = client(far).unwrap();

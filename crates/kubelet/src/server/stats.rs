@@ -1,4 +1,4 @@
-//! What machine, pods and containers use, and the summary of it.
+//! Resource usage of the node, pods and containers, and the stats summary.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -94,7 +94,7 @@ fn fs_stats(path: &std::path::Path, at: &str) -> Value {
     })
 }
 
-/// What an interface received or sent.
+/// An interface's receive or transmit counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Traffic {
     pub bytes: u64,

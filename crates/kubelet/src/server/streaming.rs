@@ -289,13 +289,13 @@ where
     }
     let stream_of = |number: u8| channels.iter().find(|(n, _)| *n == number).map(|(_, s)| *s);
     let channel_of = |stream: u32| channels.iter().find(|(_, s)| *s == stream).map(|(n, _)| *n);
-    // What the other side still has to end.
+    // The streams that the peer has not closed yet.
     let mut open: Vec<u8> = channels
         .iter()
         .map(|(n, _)| *n)
         .filter(|n| matches!(*n, channel::STDOUT | channel::STDERR | channel::ERROR))
         .collect();
-    // An empty message says that the connection stands.
+    // An empty message signals that the connection is established.
     let first = [channel::STDOUT, channel::STDERR].into_iter().find(|n| open.contains(n));
     let greeting = Message::binary(vec![first.unwrap_or(channel::ERROR)]);
     let mut client_gone = socket.send(greeting).await.is_err();
@@ -351,7 +351,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn text_is_as_good_as_bytes() {
+    async fn text_messages_are_treated_as_binary() {
         let (near, far) = tokio::io::duplex(4096);
         let (runtime, container) = tokio::io::duplex(4096);
         let server = WebSocketStream::from_raw_socket(far, Role::Server, None).await;

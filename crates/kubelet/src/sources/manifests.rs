@@ -22,7 +22,7 @@ use crate::pods::PodHandle;
 
 const MANIFEST_BYTES_MAX: u64 = 10 << 20;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
-/// How soon a mirror that could not be made is tried again.
+/// The retry interval for creating a mirror pod.
 const MIRROR_RETRY: Duration = Duration::from_secs(2);
 
 pub async fn run(kubelet: Arc<Kubelet>, pods: Informer<Pod>) {
@@ -158,7 +158,7 @@ fn collect(node: &str, texts: Vec<Text>) -> (BTreeMap<String, Pod>, BTreeSet<Str
     (found, complaints)
 }
 
-/// Over HTTPS the server has to show a certificate that the machine trusts: what it says runs here, as root.
+/// Over HTTPS the server's certificate must be trusted by the host, because its manifests run here as root.
 async fn fetch(url: &str, headers: &[(String, String)]) -> Result<Vec<u8>, String> {
     fn text(error: impl std::fmt::Display) -> String {
         error.to_string()
@@ -221,7 +221,7 @@ async fn mirror(kubelet: &Kubelet, handle: &Arc<PodHandle>, pod: &Pod, pods: &In
         Ok(_) => true,
         Err(error) => {
             let text = crate::kubelet::api_message(&error);
-            tracing::debug!(pod = handle.name, error = text, "no mirror of a static pod");
+            tracing::debug!(pod = handle.name, error = text, "failed to create a mirror pod");
             false
         }
     }

@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use crate::kubelet::Kubelet;
 use crate::pods::PodHandle;
 
-/// Pods that wait to be looked at; the informer's callback must not block, so this is as long as a node is large.
+/// The capacity of the pod update queue. The informer's callback must not block, so it is sized for the largest node.
 const QUEUE: usize = 4096;
 
 enum News {
@@ -121,7 +121,7 @@ async fn orphans(kubelet: Arc<Kubelet>, pods: client::Informer<k8s_openapi::api:
         if uid.is_empty() || kubelet.pods.get(&uid).is_some() {
             continue;
         }
-        tracing::info!(sandbox = sandbox.id, uid, "removing what is left of a pod that is no more");
+        tracing::info!(sandbox = sandbox.id, uid, "cleaning up an orphaned pod");
         for container in containers.iter().filter(|c| c.pod_sandbox_id == sandbox.id) {
             let _ = kubelet.cri.stop_container(&container.id, 2).await;
             let _ = kubelet.cri.remove_container(&container.id).await;

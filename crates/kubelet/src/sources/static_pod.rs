@@ -1,5 +1,5 @@
-//! A manifest on its way to a static pod: read, defaulted and checked as the API server would, since a kubelet may have
-//! none to ask. Pure.
+//! Decodes, defaults and validates static pod manifests as the API server would, since a kubelet may run without one.
+//! Pure.
 
 use apimachinery::codec::{self, Strictness};
 use apimachinery::config_file::{self, File};
@@ -26,7 +26,7 @@ pub struct Manifest {
     pub complaints: Vec<String>,
 }
 
-/// Reads a manifest: a Pod or a list of pods, in the first document that says anything.
+/// Reads a manifest: a Pod or a list of pods, from the first non-empty document.
 pub fn read(bytes: &[u8], origin: Origin<'_>) -> Manifest {
     let mut manifest = Manifest::default();
     let file = match config_file::read(bytes) {
@@ -63,7 +63,7 @@ pub fn read(bytes: &[u8], origin: Origin<'_>) -> Manifest {
     manifest
 }
 
-/// `file` is there where the value is the file's whole document, and says where in it something is wrong.
+/// `file` is set if the value is the file's whole document, and is used to locate errors.
 fn pod(
     value: &Value,
     file: Option<&File>,
@@ -79,7 +79,7 @@ fn pod(
     warnings.extend(decoded.complaints);
     let mut object = decoded.value;
     let typed = |value: &Value| typed::<Pod>(value).map_err(|e| e.to_string());
-    // The identity comes from what the manifest says, whatever defaults there are.
+    // The identity is derived from the manifest before defaulting.
     let written = typed(value).or_else(|_| typed(&object))?;
     let name = written.metadata.name.clone().filter(|n| !n.is_empty());
     let name = name.ok_or("invalid pod: name is needed for the pod")?;
@@ -124,7 +124,7 @@ fn settle(pod: &mut Pod, written: &Pod, name: &str, origin: Origin<'_>) -> Resul
     Ok(())
 }
 
-/// What a pod names that only the API server has.
+/// An API object that the pod refers to, if any.
 fn api_reference(pod: &Value) -> Option<&'static str> {
     let spec = &pod["spec"];
     let items = |value: &'static str, of: &Value| of[value].as_array().cloned().unwrap_or_default();
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn says_why_a_pod_cannot_run() {
+    fn invalid_manifests_are_rejected_with_a_reason() {
         let latin1 = [POD.as_bytes(), b"  hostname: Z\xfcrich\n"].concat();
         for (bytes, why) in [
             (latin1, "line 9: invalid UTF-8; save the file as UTF-8"),

@@ -1,5 +1,5 @@
-//! Directories of files that change all at once: the files live in a directory of their own, `..data` points to it,
-//! and what users see are links through `..data`. Swapping that one link swaps everything.
+//! Atomic updates of a directory: the files are in a subdirectory that `..data` points to, and the visible names are
+//! symlinks through `..data`. Replacing that link updates all files at once.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn swaps() {
+    fn the_payload_is_replaced_only_when_it_changes() {
         let tmp = tempfile::tempdir().unwrap();
         let file = |d: &str| File { data: d.into(), mode: 0o644, owner: None };
         let one = Payload::from([("a".into(), file("1")), ("d/b".into(), file("2"))]);

@@ -1,12 +1,12 @@
-//! File systems on disks: made where there is nothing yet, mounted once on the node, and from there into pods.
+//! File systems on disks: blank disks are formatted, mounted once on the node, and bind-mounted into pods.
 
 use std::path::Path;
 use std::time::Duration;
 
 use nix::mount::{MsFlags, mount};
 
-/// What a command may take; a large disk takes a while.
-const COMMAND_WITHIN: Duration = Duration::from_secs(60);
+/// Generous, because large disks are slow.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The exit code of `blkid` for a disk with nothing on it that it knows.
 const EMPTY: i32 = 2;
 const DEFAULT_TYPE: &str = "ext4";
@@ -15,7 +15,7 @@ const DEFAULT_TYPE: &str = "ext4";
 pub async fn run(program: &Path, arguments: &[&str]) -> Result<(i32, String), String> {
     let name = program.display();
     let command = tokio::process::Command::new(program).args(arguments).kill_on_drop(true).output();
-    let output = tokio::time::timeout(COMMAND_WITHIN, command).await;
+    let output = tokio::time::timeout(COMMAND_TIMEOUT, command).await;
     let output = output.map_err(|_| format!("{name} did not answer in time"))?;
     let output = output.map_err(|error| format!("{name}: {error}"))?;
     let said = [output.stdout, output.stderr].concat();
@@ -47,7 +47,7 @@ async fn format(device: &Path, fs_type: &str) -> Result<(), String> {
     if !is_empty(&device).await? {
         return Ok(());
     }
-    tracing::info!(device, fs_type, "making a file system on a new disk");
+    tracing::info!(device, fs_type, "formatting a blank disk");
     let force = if fs_type.starts_with("ext") { "-F" } else { "-f" };
     succeed(Path::new(&format!("mkfs.{fs_type}")), &[force, &device], &[]).await.map(drop)
 }

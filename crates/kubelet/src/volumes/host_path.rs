@@ -1,10 +1,10 @@
-//! Host paths and the types they are declared to be of.
+//! Type checks of `hostPath` volumes.
 
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, OpenOptionsExt};
 use std::path::Path;
 
-/// Makes sure that `path` is what `kind` says, creating it where the kind asks for that.
+/// Checks that `path` has the type `kind`, creating it for the `OrCreate` types.
 pub fn check(path: &Path, kind: &str) -> Result<(), String> {
     let shown = path.display();
     let wrong = |what: &str| Err(format!("hostPath type check failed: {shown} is not a {what}"));

@@ -76,6 +76,6 @@ pub async fn release(kubelet: &Kubelet, uid: &str, volume: &str) {
     if let Err(error) = kubelet.cri.remove_snapshot(&key(uid, volume)).await
         && !error.is_not_found()
     {
-        tracing::warn!(volume, %error, "giving back an image volume");
+        tracing::warn!(volume, %error, "failed to release an image volume");
     }
 }

@@ -16,7 +16,7 @@ use crate::kubelet::Kubelet;
 pub const PLUGIN: &str = "local-volume";
 
 /// One at a time: two pods may use a volume first.
-static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 fn mounts(root: &Path) -> PathBuf {
     root.join("plugins/kubernetes.io").join(PLUGIN).join("mounts")
@@ -45,7 +45,7 @@ pub async fn set_up(
     if is_mount_point(path) {
         return Ok(());
     }
-    let _turn = TURN.lock().await;
+    let _guard = LOCK.lock().await;
     let root = &kubelet.config.root_dir;
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let mut from = PathBuf::from(&source.path);
@@ -102,7 +102,7 @@ pub async fn release(root: &Path) -> Result<(), String> {
     if !mounts.exists() {
         return Ok(());
     }
-    let _turn = TURN.lock().await;
+    let _guard = LOCK.lock().await;
     for entry in std::fs::read_dir(mounts).map_err(|e| e.to_string())?.flatten() {
         let place = entry.path();
         if is_used(root, &entry.file_name().to_string_lossy())? {

@@ -1,6 +1,5 @@
-//! Directories that stand for persistent volumes of class `local-path`. The provisioner, which may run on another
-//! machine, has them made (`PUT /localVolumes/NAME`) and deleted (`DELETE`) through the kubelet's server; where they
-//! lie is this node's business.
+//! The directories behind `local-path` persistent volumes. The provisioner, which may run on another machine, creates
+//! (`PUT /localVolumes/NAME`) and deletes (`DELETE`) them through the kubelet API; the node chooses their location.
 
 use std::fs;
 use std::io;
@@ -66,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_come_and_go_with_their_volume() {
+    fn volume_directories_are_created_and_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("volumes");
         let path = create(&root, "pvc-1_default_data", Some(1 << 20)).unwrap();

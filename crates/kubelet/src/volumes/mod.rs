@@ -1,4 +1,4 @@
-//! A pod's volumes: directories made, filled, kept up to date, and removed.
+//! Setup, refresh and teardown of a pod's volumes.
 
 pub mod atomic;
 mod disk;
@@ -91,11 +91,11 @@ pub struct PodVolumes {
     /// By volume and path.
     tokens: HashMap<(String, String), Token>,
     /// When to see whether a driver has something to do for a volume in use: it may have grown, or want newer tokens.
-    look_again_at: Option<Timestamp>,
+    resync_at: Option<Timestamp>,
 }
 
 /// Nodes may not watch claims.
-const LOOK_AGAIN_AFTER: SignedDuration = SignedDuration::from_secs(30);
+const RESYNC_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
 const TMPFS: &str = "tmpfs";
 
 pub fn pod_dir(root: &Path, uid: &str) -> PathBuf {
@@ -111,9 +111,9 @@ impl PodVolumes {
         &self.mounted
     }
 
-    /// When a token has to be renewed, or a volume looked at.
+    /// When the next token renewal or volume resync is due.
     pub fn refresh_at(&self) -> Option<Timestamp> {
-        self.tokens.values().map(|t| t.refresh_at).chain(self.look_again_at).min()
+        self.tokens.values().map(|t| t.refresh_at).chain(self.resync_at).min()
     }
 
     /// Sets up what is missing and brings the rest up to date.
@@ -125,10 +125,10 @@ impl PodVolumes {
         pod_ips: &[String],
     ) -> Result<(), Vec<Failure>> {
         let mut failures = Vec::new();
-        self.look_again_at = None;
+        self.resync_at = None;
         for volume in spec::spec(pod).volumes.iter().flatten() {
-            let look_again = &mut self.look_again_at;
-            let mut setup = Setup { kubelet, handle, pod, pod_ips, tokens: &mut self.tokens, look_again };
+            let next_resync = &mut self.resync_at;
+            let mut setup = Setup { kubelet, handle, pod, pod_ips, tokens: &mut self.tokens, next_resync };
             let begun = Instant::now();
             let outcome = setup.volume(volume).await;
             if !self.mounted.contains_key(&volume.name) {
@@ -227,7 +227,7 @@ struct Setup<'a> {
     pod: &'a Pod,
     pod_ips: &'a [String],
     tokens: &'a mut HashMap<(String, String), Token>,
-    look_again: &'a mut Option<Timestamp>,
+    next_resync: &'a mut Option<Timestamp>,
 }
 
 type Outcome = Result<Mounted, String>;
@@ -258,7 +258,7 @@ impl Setup<'_> {
         }
         if let Some(source) = &volume.csi {
             let path = csi::inline(self.kubelet, self.pod, name, source, self.fs_group()).await?;
-            *self.look_again = Some(Timestamp::now() + LOOK_AGAIN_AFTER);
+            *self.next_resync = Some(Timestamp::now() + RESYNC_INTERVAL);
             let (driver, handle) = (source.driver.clone(), csi::inline_handle(self.pod, name));
             return Ok(Mounted::new(path, false).measured(Measure::Driver { driver, handle }));
         }
@@ -337,7 +337,7 @@ impl Setup<'_> {
             if let Err(error) =
                 mount(Some(TMPFS), &path, Some(TMPFS), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, size)
             {
-                tracing::warn!(path = %path.display(), %error, "no tmpfs for a secret");
+                tracing::warn!(path = %path.display(), %error, "failed to mount a tmpfs for a secret");
             }
         }
         if fresh {
@@ -511,8 +511,8 @@ impl Setup<'_> {
         check_mode(self.pod, used_as, block)?;
         if let Some(source) = &spec.csi {
             let path = csi::persistent(self.kubelet, self.pod, &volume, self.fs_group()).await?;
-            *self.look_again = Some(Timestamp::now() + LOOK_AGAIN_AFTER);
-            // A pod runs on a volume that is too small; the next look tries again.
+            *self.next_resync = Some(Timestamp::now() + RESYNC_INTERVAL);
+            // The pod can run on the unexpanded volume; the next sync retries.
             if let Err(error) = expansion::expand(self.kubelet, self.pod, claim, &volume, &path).await {
                 self.report_failed_expansion(&volume, &error);
             }
@@ -559,7 +559,7 @@ impl Setup<'_> {
             let path = self.dir(local::PLUGIN, volume.metadata.name.as_deref().unwrap_or_default());
             local::set_up(self.kubelet, self.pod, &volume, source, &path).await?;
             if local::is_disk(source) {
-                *self.look_again = Some(Timestamp::now() + LOOK_AGAIN_AFTER);
+                *self.next_resync = Some(Timestamp::now() + RESYNC_INTERVAL);
             }
             if let Err(error) = local::expand(self.kubelet, self.pod, claim, &volume, source).await {
                 self.report_failed_expansion(&volume, &error);
@@ -589,7 +589,7 @@ fn check_mode(pod: &Pod, volume: &str, block: bool) -> Result<(), String> {
     }
 }
 
-/// Whether a pod uses a claim, by its own name or as the one made for its volume.
+/// Whether a pod uses a claim, by name or through a generic ephemeral volume.
 fn uses_claim(pod: &Pod, claim: &str) -> bool {
     spec::spec(pod).volumes.iter().flatten().any(|volume| {
         volume.persistent_volume_claim.as_ref().is_some_and(|source| source.claim_name == claim)

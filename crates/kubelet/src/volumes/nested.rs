@@ -1,4 +1,4 @@
-//! Directories in read-only volumes for other volumes that are mounted beneath: the runtime cannot make them there.
+//! Mount points for volumes nested in read-only volumes, where the runtime cannot create them.
 
 use std::collections::BTreeSet;
 use std::io;

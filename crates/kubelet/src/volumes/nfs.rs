@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::is_mount_point;
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Mounts what a server exports, unless it is mounted.
 pub async fn set_up(
@@ -33,7 +33,8 @@ pub async fn set_up(
     let failed = |why: String| {
         format!("mount failed: {why}\nMounting command: mount\nMounting arguments: {}", arguments.join(" "))
     };
-    let output = tokio::time::timeout(PATIENCE, run).await.map_err(|_| failed("no answer in time".into()))?;
+    let output =
+        tokio::time::timeout(MOUNT_TIMEOUT, run).await.map_err(|_| failed("no answer in time".into()))?;
     let output = output.map_err(|e| failed(e.to_string()))?;
     match output.status.success() {
         true => Ok(()),

@@ -50,7 +50,7 @@ pub struct Objects {
 }
 
 /// The longest to wait for an object's first listing.
-const SYNC_PATIENCE: Duration = Duration::from_secs(20);
+const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Objects {
     pub fn new(client: Client) -> Objects {
@@ -61,7 +61,7 @@ impl Objects {
         Selection::namespace(namespace).with_fields(format!("metadata.name={name}"))
     }
 
-    /// What the object holds now; `None` where there is no such object. From now on `pod` is woken when it changes.
+    /// The object's current data; `None` if it does not exist. From now on `pod` is woken when it changes.
     pub async fn watch(
         &self,
         pod: &Arc<PodHandle>,
@@ -86,7 +86,7 @@ impl Objects {
             entry.users.lock().insert(pod.uid.clone(), Arc::downgrade(pod));
             entry.informer.clone()
         };
-        if tokio::time::timeout(SYNC_PATIENCE, informer.synced()).await.is_err() {
+        if tokio::time::timeout(SYNC_TIMEOUT, informer.synced()).await.is_err() {
             return Err(format!(
                 "failed to sync {} cache: timed out waiting for {namespace}/{name}",
                 kind.name()
@@ -98,7 +98,7 @@ impl Objects {
         }
     }
 
-    /// What the object holds now, read once.
+    /// The object's current data, without a watch.
     pub async fn get(&self, kind: Kind, namespace: &str, name: &str) -> Result<Option<Data>, String> {
         let known = self
             .watched

@@ -8,14 +8,14 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::pod::spec;
 
-/// What the group gets, beside the owner: directories pass the group on to what is made in them.
+/// The permissions added for owner and group. New files inherit the group of their directory.
 const FILE: u32 = 0o660;
 const DIRECTORY: u32 = 0o2770;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ownership {
     pub group: u32,
-    /// `fsGroupChangePolicy: OnRootMismatch`. A large volume takes long to go through.
+    /// `fsGroupChangePolicy: OnRootMismatch`. Walking a large volume is slow.
     pub only_if_root_differs: bool,
 }
 
@@ -42,10 +42,11 @@ impl Ownership {
         root.is_dir() && root.gid() == self.group && root.mode() & DIRECTORY == DIRECTORY
     }
 
-    /// The root comes last: what it shows then holds for all below it. What cannot be changed is left as it is.
+    /// Changes the root last, so that a matching root implies a complete walk. Files that cannot be changed are
+    /// skipped.
     fn give(self, path: &Path) {
         let report = |error: std::io::Error| {
-            tracing::warn!(path = %path.display(), group = self.group, %error, "the file keeps its group or mode");
+            tracing::warn!(path = %path.display(), group = self.group, %error, "failed to apply fsGroup to a file");
         };
         let Ok(meta) = fs::symlink_metadata(path) else { return };
         if meta.is_dir() {
@@ -71,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_is_gone_through_unless_its_root_is_right() {
+    fn the_ownership_walk_is_skipped_if_the_root_matches() {
         let directory = tempfile::tempdir().unwrap();
         let (root, link) = (directory.path().join("volume"), directory.path().join("link"));
         let file = root.join("file");

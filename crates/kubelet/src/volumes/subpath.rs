@@ -1,5 +1,5 @@
-//! Parts of volumes. A container that can write to a volume could put a symbolic link where the part is expected; so
-//! the part is opened beneath the volume, refusing to leave it, and what was opened is bound to a place of our own.
+//! `subPath` mounts. A container could replace the subpath with a symlink, so it is opened without leaving the volume,
+//! and the opened file is bind-mounted to a path that the kubelet owns.
 
 use std::fs;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -9,7 +9,7 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, mkdirat};
 
-/// Binds `part` of `volume` to `place` and returns it. The part is made as a directory if it does not exist.
+/// Bind-mounts `part` of `volume` at `place` and returns that. A missing subpath is created as a directory.
 pub fn bind(volume: &Path, part: &str, place: &Path) -> Result<PathBuf, String> {
     if Path::new(part).components().any(|c| matches!(c, Component::ParentDir | Component::RootDir)) {
         return Err(format!("subPath {part:?} must be relative and must not contain '..'"));

@@ -1,4 +1,4 @@
-//! How full volumes are.
+//! Volume usage statistics.
 
 use std::collections::{HashMap, HashSet};
 use std::os::unix::fs::MetadataExt;
@@ -13,10 +13,10 @@ use crate::csi::volumes as csi;
 use crate::kubelet::Kubelet;
 use crate::node::machine::free_disk;
 
-/// For so long a figure is good enough: files are counted one by one, and drivers may have to ask somebody else.
-const GOOD_FOR: Duration = Duration::from_secs(60);
+/// How long a measurement is cached: files are counted one by one, and drivers may have to query a backend.
+const CACHE_TTL: Duration = Duration::from_secs(60);
 
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
+const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How the usage of a volume is found out.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -77,7 +77,7 @@ struct Known {
     measuring: bool,
 }
 
-/// What was found out lately, by path.
+/// Cached measurements, by path.
 #[derive(Clone, Default)]
 pub struct Usages(Arc<Mutex<HashMap<PathBuf, Known>>>);
 
@@ -87,7 +87,7 @@ impl Usages {
         let path = mounted.path.clone();
         {
             let mut known = self.0.lock();
-            known.retain(|_, known| known.measuring || known.at.elapsed() < GOOD_FOR);
+            known.retain(|_, known| known.measuring || known.at.elapsed() < CACHE_TTL);
             if let Some(known) = known.get(&path) {
                 return known.usage;
             }
@@ -108,7 +108,7 @@ impl Usages {
         self.0.lock().insert(path, Known { at: Instant::now(), usage, measuring });
     }
 
-    /// What takes longer than a request may is there for a later one.
+    /// A measurement that outlasts its request is cached for a later one.
     async fn read(&self, path: PathBuf, measure: fn(&Path) -> Option<Usage>) -> Option<Usage> {
         self.keep(path.clone(), None, true);
         let usages = self.clone();
@@ -117,7 +117,7 @@ impl Usages {
             usages.keep(path, usage, false);
             usage
         });
-        tokio::time::timeout(ANSWERS_WITHIN, task).await.ok()?.ok()?
+        tokio::time::timeout(MEASURE_TIMEOUT, task).await.ok()?.ok()?
     }
 }
 

@@ -1,4 +1,4 @@
-//! Limits of pods and containers on the disk space that they use.
+//! Ephemeral storage limits of pods and containers.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::volumes::usage::files;
 /// Bytes used, by name.
 type Used = BTreeMap<String, u64>;
 
-/// Pods that use more local storage than they said they would.
+/// Evicts pods that exceed their local storage limits.
 pub async fn enforce(kubelet: &Kubelet) {
     let mut usage: Option<Vec<Usage>> = None;
     for handle in kubelet.pods.list() {
@@ -100,7 +100,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn which_limit_is_exceeded() {
+    fn exceeded_storage_limits_are_identified() {
         let pod: Pod = serde_json::from_value(json!({"spec": {
             "containers": [
                 {"name": "a", "resources": {"limits": {"ephemeral-storage": "5Mi"}}},

@@ -1,4 +1,4 @@
-//! How much pods use of a resource that is short.
+//! Pods' usage of a resource under pressure.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ const GRACE_SECONDS: i64 = 30;
 
 pub struct Victim {
     pub handle: Arc<PodHandle>,
-    /// What the pod itself wants, in seconds.
+    /// The pod's own grace period, in seconds.
     pub grace: u32,
 }
 

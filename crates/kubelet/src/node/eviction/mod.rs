@@ -1,4 +1,4 @@
-//! Resources of the node that run out, and pods that are ended because of it.
+//! Node-pressure eviction.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -20,14 +20,14 @@ mod reserve;
 pub mod thresholds;
 
 const PERIOD: Duration = Duration::from_secs(10);
-/// How long to wait for a pod's end before another one goes.
-const ENDS_WITHIN: Duration = Duration::from_secs(30);
+/// How long to wait for an evicted pod to terminate before evicting the next.
+const TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// After so long, a pod that has not ended on a full disk may need the reserve for it.
 const NEEDS_ROOM_AFTER: Duration = Duration::from_secs(3);
-/// What the runtime needs at least to write down how a container has ended.
+/// The disk space that the runtime needs to record a container's exit.
 const ROOM: u64 = 1 << 20;
 
-/// A condition of the node that goes with a short resource.
+/// A node pressure condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
     Memory,
@@ -71,7 +71,7 @@ fn observe(kubelet: &Kubelet) -> Observations {
     ] {
         let Some((free, total, inodes_free, inodes_total)) = free_disk(dir) else { continue };
         seen.push((bytes, Observation { available: free, capacity: total }));
-        // Some file systems have as many as there is room for, and say that they have none.
+        // File systems that allocate inodes dynamically report a total of zero.
         if inodes_total > 0 {
             seen.push((inodes, Observation { available: inodes_free, capacity: inodes_total }));
         }
@@ -98,14 +98,14 @@ pub async fn run(kubelet: Arc<Kubelet>) {
             && watch.is_resolved(&seen.clone().with_written(reserve::SIZE))
             && let Err(error) = reserve::keep(&kubelet.config.root_dir)
         {
-            tracing::debug!(%error, "no room is set aside for a full disk");
+            tracing::debug!(%error, "failed to reserve disk space for evictions");
         }
         limits::enforce(&kubelet).await;
         let evicted = match due.first() {
             Some(threshold) => reclaim(&kubelet, &watch, threshold, &due, &seen).await,
             None => false,
         };
-        // After one pod's end it shows at once whether another must go.
+        // After an eviction, check at once whether another is needed.
         if !evicted && !kubelet.pause(PERIOD).await || kubelet.shutdown.is_cancelled() {
             return;
         }
@@ -158,7 +158,7 @@ fn same_disk(a: &Path, b: &Path) -> bool {
 
 async fn wait_for_end(kubelet: &Kubelet, victim: &PodHandle) {
     let (begun, root) = (Instant::now(), &kubelet.config.root_dir);
-    while begun.elapsed() < ENDS_WITHIN && victim.observed().running().next().is_some() {
+    while begun.elapsed() < TERMINATION_TIMEOUT && victim.observed().running().next().is_some() {
         if !kubelet.pause(Duration::from_secs(1)).await {
             return;
         }

@@ -1,4 +1,4 @@
-//! Which pod goes first when a resource is short, and what is said about it. Pure.
+//! The ranking of pods for eviction, and the eviction message. Pure.
 
 use std::cmp::Reverse;
 
@@ -6,7 +6,7 @@ use apimachinery::quantity::{Format, Quantity};
 
 use super::thresholds::{Observations, Threshold};
 
-/// What a container uses of the resource and what it requests.
+/// A container's usage and request of the resource.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Container {
     pub name: String,
@@ -14,7 +14,7 @@ pub struct Container {
     pub requested: Quantity,
 }
 
-/// A pod that may go.
+/// A pod that may be evicted.
 #[derive(Clone, Debug)]
 pub struct Candidate<T> {
     pub pod: T,
@@ -41,7 +41,7 @@ pub fn sort<T>(candidates: &mut [Candidate<T>]) {
     candidates.sort_by_key(Candidate::rank);
 }
 
-/// Why a pod goes, as upstream words it. `due` are the thresholds that are passed.
+/// The eviction message, in upstream's wording. `due` are the thresholds that are met.
 pub fn message(resource: &str, due: &[Threshold], seen: &Observations, containers: &[Container]) -> String {
     let mut text = format!("The node was low on resource: {resource}. ");
     let format = if matches!(resource, "inodes" | "pids") { Format::DecimalSi } else { Format::BinarySi };
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_uses_more_than_requested_goes_first() {
+    fn pods_above_their_requests_are_evicted_first() {
         let candidate =
             |pod, priority, used, requested| Candidate { pod, priority, used, requested, containers: vec![] };
         let mut pods = vec![

@@ -1,5 +1,5 @@
-//! A file that is deleted when the disk is so full that no pod can end: the runtime writes down how containers have ended, and
-//! tries again until it can.
+//! A reserve file, deleted when the disk is too full for pods to terminate: the runtime must record container exits,
+//! and retries until it can.
 
 use std::fs::File;
 use std::io;

@@ -1,4 +1,4 @@
-//! When a resource counts as short: thresholds, how long they must have been passed, and the node's conditions. Pure.
+//! Eviction thresholds, their grace periods, and the resulting node conditions. Pure.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use apimachinery::quantity::Quantity;
 
 use super::{Condition, Pressure};
 
-/// What thresholds are about.
+/// An eviction signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
     Memory,
@@ -165,7 +165,7 @@ pub struct Observation {
     pub capacity: u64,
 }
 
-/// What there is of each resource, as far as that can be found out.
+/// The observed value of each signal that can be measured.
 #[derive(Clone, Debug, Default)]
 pub struct Observations(pub Vec<(Signal, Observation)>);
 
@@ -185,7 +185,7 @@ impl Observations {
 /// Follows the thresholds over time.
 pub struct Watch {
     thresholds: Vec<Threshold>,
-    /// How long a condition outlasts its cause, so that it does not come and go.
+    /// The pressure transition period, which keeps a condition from flapping.
     transition: Duration,
     /// Since when each threshold has been passed.
     since: Vec<Option<Instant>>,
@@ -206,7 +206,7 @@ impl Watch {
         }
     }
 
-    /// Takes in what there is now, and returns the thresholds because of which something must go, the most urgent first.
+    /// Records observations and returns the thresholds that require an eviction, the most urgent first.
     pub fn observe(&mut self, seen: &Observations, now: Instant) -> Vec<Threshold> {
         let mut due = Vec::new();
         for (i, threshold) in self.thresholds.iter().enumerate() {
@@ -282,7 +282,7 @@ mod tests {
             let observed = |available| Observation { available, capacity: 1000 };
             Observations(vec![(Signal::Memory, observed(memory)), (Signal::NodeFs, observed(disk))])
         };
-        // Seconds, memory and disk free: what must go, and the conditions.
+        // Seconds, free memory, free disk; then the expected thresholds and conditions.
         for (second, memory, disk, due, pressure) in [
             (0, 500, 500, vec![], ""),
             (10, 199, 500, vec![], "memory"),

@@ -24,7 +24,7 @@ pub const POD_DEVICES: &str = "volumeDevices/kubernetes.io~iscsi";
 const GLOBAL_DEVICES: &str = "volumeDevices";
 
 /// One login at a time: two volumes may share a target.
-static TURN: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+static LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Identifies a disk. Also the format of the records, so new fields need a default.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -208,7 +208,7 @@ async fn publish(host: &Host, root: &Path, wanted: &Disk, usage: &Usage, path: &
     if let Some(name) = wanted.portals.iter().chain([&wanted.interface]).find(|name| name.contains('/')) {
         return Err(format!("iscsi: {name:?} is not a valid portal or interface"));
     }
-    let _turn = TURN.lock().await;
+    let _guard = LOCK.lock().await;
     // Inline volumes of different pods may have the same name, and so the same interface name.
     if recorded(root)
         .iter()
@@ -244,7 +244,7 @@ async fn detach_unused(host: &Host, root: &Path) -> Result<(), String> {
     if !directory(root).exists() {
         return Ok(());
     }
-    let _turn = TURN.lock().await;
+    let _guard = LOCK.lock().await;
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").map_err(|e| e.to_string())?;
     let linked = linked_by_pods(root).map_err(|e| format!("listing the block devices of pods: {e}"))?;
     let mut attached = recorded(root);

@@ -116,7 +116,7 @@ fn a_disk_is_in_use_while_a_pod_has_it() {
 }
 
 #[test]
-fn attached_disks_are_found_again() {
+fn attached_disks_are_restored_from_their_records() {
     let root = tempfile::tempdir().unwrap();
     let place = global_path(root.path(), &disk());
     std::fs::create_dir_all(&place).unwrap();
