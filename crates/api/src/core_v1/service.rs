@@ -117,7 +117,7 @@ pub fn prepare_for_update(new: &mut Value, old: &Value) {
     }
 }
 
-/// Keeps the allocated node port of ports that omit it, matched by name or by protocol and number.
+/// Keeps the allocated node port of ports that omit it, matched by protocol and number.
 fn keep_node_ports(new: &mut Value, old: &Value) {
     let taken: Vec<i64> = new.list("spec.ports").iter().map(|p| p.int("nodePort")).collect();
     for port in new.list_mut("spec.ports") {
