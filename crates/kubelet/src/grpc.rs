@@ -84,9 +84,9 @@ impl Plugin {
     }
 }
 
-/// Whether somebody answers at a socket within `first_output_timeout`: plugins are sometimes a moment late.
-pub async fn reachable(socket: &Path, first_output_timeout: Duration) -> io::Result<()> {
-    let deadline = tokio::time::Instant::now() + first_output_timeout;
+/// Whether somebody answers at a socket within `max_wait`: plugins are sometimes a moment late.
+pub async fn reachable(socket: &Path, max_wait: Duration) -> io::Result<()> {
+    let deadline = tokio::time::Instant::now() + max_wait;
     loop {
         match UnixStream::connect(socket).await {
             Ok(_) => return Ok(()),

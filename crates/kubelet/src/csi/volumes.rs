@@ -395,7 +395,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_volume_capability_follows_the_volume_spec() {
+    fn access_modes_map_to_csi_modes() {
         let mode = |mode: &str, fine: bool| {
             let capabilities = Capabilities { single_node_multi_writer: fine, ..Capabilities::default() };
             access_mode(&[mode.to_owned()], capabilities)

@@ -268,9 +268,9 @@ fn find_program(name: &str) -> Option<PathBuf> {
     search_path().split(':').map(|d| Path::new(d).join(name)).find(|p| p.is_file())
 }
 
-async fn stop_process(pid: Pid, first_output_timeout: Duration) {
+async fn stop_process(pid: Pid, max_wait: Duration) {
     let _ = kill(pid, Signal::SIGTERM);
-    let deadline = tokio::time::Instant::now() + first_output_timeout;
+    let deadline = tokio::time::Instant::now() + max_wait;
     while tokio::time::Instant::now() < deadline {
         let gone = kill(pid, None).is_err()
             || fs::read_to_string(format!("/proc/{pid}/stat"))

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_have_the_spdy_wire_format() {
+    async fn data_frames_round_trip() {
         let (near, far) = tokio::io::duplex(4096);
         let (_, mut writer) = client(near).unwrap();
         let (mut reader, _) = client(far).unwrap();
