@@ -117,17 +117,14 @@ pub fn prepare_for_update(new: &mut Value, old: &Value) {
     }
 }
 
-/// Keeps the allocated node port of ports that omit it, matched by protocol and number.
+/// Keeps the allocated node port of ports that omit it, matched by name.
 fn keep_node_ports(new: &mut Value, old: &Value) {
     let taken: Vec<i64> = new.list("spec.ports").iter().map(|p| p.int("nodePort")).collect();
     for port in new.list_mut("spec.ports") {
         if port.int("nodePort") != 0 {
             continue;
         }
-        let before = old
-            .list("spec.ports")
-            .iter()
-            .find(|o| o.int("port") == port.int("port") && o.text("protocol") == port.text("protocol"));
+        let before = old.list("spec.ports").iter().find(|o| o.text("name") == port.text("name"));
         if let Some(node_port) = before.map(|o| o.int("nodePort")).filter(|n| *n != 0 && !taken.contains(n)) {
             port.put("nodePort", node_port);
         }
@@ -625,6 +622,20 @@ pub fn validate_endpoints(endpoints: &Value) -> Errors {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn node_ports_are_kept_by_port_name() {
+        let old = json!({"spec": {"ports": [{"name": "a", "port": 80, "nodePort": 30001}]}});
+        for (ports, want) in [
+            (json!([{"name": "a", "port": 81}]), 30001),
+            (json!([{"name": "b", "port": 80}]), 0),
+            (json!([{"name": "a", "port": 80}, {"name": "b", "port": 81, "nodePort": 30001}]), 0),
+        ] {
+            let mut new = json!({"spec": {"ports": ports}});
+            keep_node_ports(&mut new, &old);
+            assert_eq!(new.list("spec.ports")[0].int("nodePort"), want, "{new}");
+        }
+    }
 
     #[test]
     fn applies_service_defaults() {
