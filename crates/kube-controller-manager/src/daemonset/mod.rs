@@ -333,7 +333,7 @@ impl Controller {
             return Ok(());
         }
         let wanted = DaemonSet { status: Some(status.clone()), ..set.clone() };
-        let reapply = |live: DaemonSet| Some(DaemonSet { status: Some(status), ..live });
+        let reapply = |live: DaemonSet| DaemonSet { status: Some(status), ..live };
         update_status_with_retry(&self.ctx, &wanted, reapply).await?;
         Ok(())
     }

@@ -23,11 +23,11 @@ use crate::support::status::update_status_with_retry;
 use kind::Replicated;
 
 pub(crate) async fn run_replica_sets(ctx: Context) -> anyhow::Result<()> {
-    run::<ReplicaSet>(ctx).await
+    run::<ReplicaSet>(ctx, "concurrent-replicaset-syncs").await
 }
 
 pub(crate) async fn run_replication_controllers(ctx: Context) -> anyhow::Result<()> {
-    run::<ReplicationController>(ctx).await
+    run::<ReplicationController>(ctx, "concurrent-rc-syncs").await
 }
 
 struct Controller<K> {
@@ -39,7 +39,7 @@ struct Controller<K> {
     recorder: EventRecorder,
 }
 
-async fn run<K: Replicated>(ctx: Context) -> anyhow::Result<()> {
+async fn run<K: Replicated>(ctx: Context, workers_flag: &'static str) -> anyhow::Result<()> {
     let pods = ctx.client.informer::<Pod>();
     ownership::index_by_controller(&pods);
     let sets = ctx.client.informer::<K>();
@@ -64,7 +64,7 @@ async fn run<K: Replicated>(ctx: Context) -> anyhow::Result<()> {
     controller.pods.subscribe(move |delta| c.pod_changed(delta));
     controller.pods.synced().await;
     let queue = controller.queue.clone();
-    run_workers(queue, 5, ctx.shutdown.clone(), move |key| {
+    run_workers(queue, ctx.workers(workers_flag), ctx.shutdown.clone(), move |key| {
         let controller = controller.clone();
         async move { controller.sync(&key).await }
     })
@@ -238,7 +238,7 @@ impl<K: Replicated> Controller<K> {
         set.set_status(status.clone());
         let reapply = |mut live: K| {
             live.set_status(status);
-            (live.meta().uid == set.meta().uid).then_some(live)
+            live
         };
         update_status_with_retry(&self.ctx, &set, reapply).await?;
         Ok(())

@@ -258,7 +258,7 @@ impl Controller {
             return Ok(());
         }
         let wanted = StatefulSet { status: Some(status.clone()), ..set.clone() };
-        let reapply = |live: StatefulSet| Some(StatefulSet { status: Some(status), ..live });
+        let reapply = |live: StatefulSet| StatefulSet { status: Some(status), ..live };
         update_status_with_retry(&self.ctx, &wanted, reapply).await?;
         Ok(())
     }

@@ -24,12 +24,12 @@ where
     api.replace_status(name, &PostParams::default(), object).await.ignore_not_found()
 }
 
-/// Like [`update_status`], with one retry after a conflict: `reapply` sets the status on the live object, or returns
-/// `None` to skip the retry.
+/// Like [`update_status`], with one retry after a conflict: `reapply` sets the status on the live object. An
+/// object that was recreated under the same name is left alone.
 pub(crate) async fn update_status_with_retry<K>(
     ctx: &Context,
     object: &K,
-    reapply: impl FnOnce(K) -> Option<K>,
+    reapply: impl FnOnce(K) -> K,
 ) -> kube::Result<()>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
@@ -43,7 +43,9 @@ where
         result => return result.map(drop),
     }
     let (api, name) = api_and_name(ctx, object);
-    if let Some(live) = api.get_opt(name).await?.and_then(reapply) {
+    if let Some(live) =
+        api.get_opt(name).await?.filter(|live| live.meta().uid == object.meta().uid).map(reapply)
+    {
         update_status(ctx, &live).await?;
     }
     Ok(())
