@@ -241,6 +241,10 @@ impl Controller {
         let now = self.ctx.clock.now();
         let actions = {
             let mut unwanted = self.unwanted.lock();
+            if self.ctx.config.volumes.disable_force_detach_on_timeout {
+                // Restarts the timeouts at each sync, so none expires.
+                unwanted.clear();
+            }
             plan(&wanted, &present, &volumes, &nodes, &mut unwanted, now)
         };
         let api = self.ctx.client.all::<VolumeAttachment>();

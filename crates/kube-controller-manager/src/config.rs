@@ -10,7 +10,7 @@ use component::flags::{ElectionFlags, Serving, ServingFlags};
 use component::{accepted_flags, ignored_flags};
 use ipnet::IpNet;
 
-use crate::{Concurrency, EndpointSettings, SignerFiles, UnhealthyZones};
+use crate::{Concurrency, EndpointSettings, SignerFiles, UnhealthyZones, VolumeSettings};
 
 /// Upstream's port for health and metrics.
 const PORT: u16 = 10257;
@@ -28,11 +28,7 @@ ignored_flags! {
     WithoutEffect:
     "attach-detach-reconcile-sync-period", "concurrent-service-syncs",
     "concurrent-validating-admission-policy-status-syncs", "controller-shutdown-timeout",
-    "disable-attach-detach-reconcile-sync", "disable-force-detach-on-timeout", "enable-dynamic-provisioning",
-    "enable-hostpath-provisioner", "flex-volume-plugin-dir", "pv-recycler-increment-timeout-nfs",
-    "pv-recycler-minimum-timeout-hostpath", "pv-recycler-minimum-timeout-nfs",
-    "pv-recycler-pod-template-filepath-hostpath", "pv-recycler-pod-template-filepath-nfs",
-    "pv-recycler-timeout-increment-hostpath",
+    "disable-attach-detach-reconcile-sync", "enable-hostpath-provisioner", "flex-volume-plugin-dir",
 }
 
 /// Settings of the controller manager.
@@ -63,6 +59,7 @@ pub struct Config {
     pub concurrent_gc_syncs: usize,
     pub concurrency: Concurrency,
     pub endpoints: EndpointSettings,
+    pub volumes: VolumeSettings,
     /// The lease that is contended for; its holder is `identity`.
     pub election: LeaderElection,
     /// Where health and metrics are served.
@@ -115,6 +112,7 @@ impl Default for Config {
             concurrent_gc_syncs: 20,
             concurrency: Concurrency::default(),
             endpoints: EndpointSettings::default(),
+            volumes: VolumeSettings::default(),
             election: LeaderElection::new("kube-system", "kube-controller-manager", ""),
             serving: None,
             without_effect: Vec::new(),
@@ -257,6 +255,8 @@ pub struct Flags {
     #[command(flatten)]
     pub endpoints: EndpointSettings,
     #[command(flatten)]
+    pub volumes: VolumeSettings,
+    #[command(flatten)]
     pub signer_files: SignerFiles,
     #[command(flatten)]
     pub feature_gates: FeatureGates,
@@ -331,6 +331,7 @@ impl From<Flags> for Config {
             node_eviction_rate: f.node_eviction_rate,
             unhealthy_zones: f.unhealthy_zones,
             endpoints: f.endpoints,
+            volumes: f.volumes,
             signer_files: f.signer_files,
             legacy_token_clean_up_period: f.legacy_service_account_token_clean_up_period,
             autoscaling: crate::AutoscalingSettings {

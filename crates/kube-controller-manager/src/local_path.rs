@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::volumebinder::claim_class;
 
 pub const PROVISIONER: &str = "rancher.io/local-path";
 const CLAIM_PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
@@ -175,6 +176,7 @@ fn volume(
                 {"key": HOSTNAME, "operator": "In", "values": [host]}]}]}},
             "persistentVolumeReclaimPolicy": class.reclaim_policy.as_deref().unwrap_or("Delete"),
             "storageClassName": class.metadata.name,
+            "volumeAttributesClassName": spec.volume_attributes_class_name.as_deref().filter(|name| !name.is_empty()),
             "volumeMode": "Filesystem",
         },
     });
@@ -213,7 +215,7 @@ fn end(volume: &PersistentVolume) -> End {
 impl Provisioner {
     async fn sync_claim(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(claim) = self.claims.get_key_typed(key) else { return Ok(None) };
-        let class = claim.spec.as_ref().and_then(|s| s.storage_class_name.as_deref()).unwrap_or_default();
+        let class = claim_class(&claim);
         let class = self.classes.get_typed("", class);
         let node = match needed_provisioning(&claim, class.as_ref()) {
             Provisioning::Nothing => return Ok(None),
@@ -257,7 +259,7 @@ impl Provisioner {
     }
 
     fn failed(&self, claim: &PersistentVolumeClaim, why: &str) {
-        let class = claim.spec.as_ref().and_then(|s| s.storage_class_name.as_deref()).unwrap_or_default();
+        let class = claim_class(claim);
         let text = format!("failed to provision volume with StorageClass {class:?}: {why}");
         self.recorder.warning(&reference(claim), "ProvisioningFailed", text);
     }

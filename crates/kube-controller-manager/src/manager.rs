@@ -119,7 +119,7 @@ const CONTROLLERS: &[(&str, Start)] = controllers! {
     "endpointslice-mirroring-controller" => crate::endpointslicemirroring::run,
     "service-cidr-controller" => crate::servicecidrs::run,
     "persistentvolume-binder-controller" => crate::volumebinder::run,
-    "ephemeral-volume-controller" => crate::volumebinder::run_ephemeral,
+    "ephemeral-volume-controller" => crate::ephemeralvolume::run,
     "horizontal-pod-autoscaler-controller" => crate::podautoscaler::run,
     "persistentvolume-attach-detach-controller" => crate::attachdetach::run,
     "persistentvolume-expander-controller" => crate::attachdetach::run_expander,
@@ -148,6 +148,8 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
         let pem = tokio::fs::read_to_string(path).await;
         config.root_ca = Some(pem.with_context(|| format!("--root-ca-file {}", path.display()))?);
     }
+    // An invalid template fails the start instead of leaving the cluster without a binder.
+    crate::volumebinder::Templates::load(&config.volumes)?;
     for flag in &config.without_effect {
         tracing::warn!("--{flag} is not supported and has no effect");
     }

@@ -1,10 +1,11 @@
-//! Tests of gang scheduling and of eviction by device taints.
+//! Tests of gang scheduling, eviction by device taints and volume binding.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod control_plane;
 mod device_taints;
 mod features;
+mod volume_binder;
 
 use std::time::Duration;
 

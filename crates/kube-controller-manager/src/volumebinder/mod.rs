@@ -1,0 +1,169 @@
+//! persistentvolume-binder-controller: binds claims to volumes and reclaims released volumes.
+//!
+//! Every write carries the resource version that its decision was based on, so a stale cache causes a conflict and a
+//! retry.
+
+mod claims;
+mod collector;
+mod fields;
+mod plan;
+mod recycler;
+mod recycler_pod;
+#[cfg(test)]
+mod tests;
+mod volumes;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use client::{Delta, EventRecorder, Informer, WorkQueue, run_workers};
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
+use k8s_openapi::api::storage::v1::StorageClass;
+use parking_lot::Mutex;
+
+use crate::Context;
+use crate::support::pods;
+pub(crate) use fields::claim_class;
+use fields::{claim_key, volume_name};
+pub(crate) use recycler_pod::Templates;
+
+/// Indexes volumes by their claim's key, and claims by their volume's name, which is empty for unbound ones.
+const BINDING_INDEX: &str = "volume-binding";
+const MAX_RECYCLER_PODS: usize = 64;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+enum Key {
+    Claim(String),
+    Volume(String),
+}
+
+struct Controller {
+    ctx: Context,
+    claims: Informer<PersistentVolumeClaim>,
+    volumes: Informer<PersistentVolume>,
+    classes: Informer<StorageClass>,
+    pods: Informer<Pod>,
+    queue: WorkQueue<Key>,
+    /// Names of volumes to recycle.
+    recycle_queue: WorkQueue<String>,
+    /// Volumes without a claim, by name. Kept decoded, as every unbound claim is compared with them.
+    free: Mutex<BTreeMap<String, Arc<PersistentVolume>>>,
+    templates: Templates,
+    recorder: EventRecorder,
+}
+
+pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
+    let controller = Arc::new(Controller {
+        claims: ctx.client.informer(),
+        volumes: ctx.client.informer(),
+        classes: ctx.client.informer(),
+        pods: ctx.client.informer(),
+        queue: ctx.queue("claims"),
+        recorder: ctx.client.recorder("persistentvolume-controller", ""),
+        recycle_queue: WorkQueue::new(),
+        free: Mutex::default(),
+        templates: Templates::load(&ctx.config.volumes)?,
+        ctx: ctx.clone(),
+    });
+
+    controller.volumes.add_index(BINDING_INDEX, |volume| {
+        volume.decode::<PersistentVolume>().iter().filter_map(claim_key).collect()
+    });
+    controller.claims.add_index(BINDING_INDEX, |claim| {
+        claim.decode::<PersistentVolumeClaim>().iter().map(|claim| volume_name(claim).to_owned()).collect()
+    });
+    let c = controller.clone();
+    controller.volumes.subscribe(move |delta| c.volume_changed(delta));
+    controller.volumes.synced().await;
+    let c = controller.clone();
+    // An unbound claim may wait for its class, or for a default one.
+    controller.classes.subscribe(move |_| c.enqueue_claims_of(""));
+    controller.classes.synced().await;
+    let c = controller.clone();
+    controller.claims.subscribe(move |delta| c.claim_changed(delta));
+    controller.claims.synced().await;
+    controller.pods.synced().await;
+    let c = controller.clone();
+    let recycling = run_workers(
+        controller.recycle_queue.clone(),
+        MAX_RECYCLER_PODS,
+        ctx.shutdown.clone(),
+        move |name: String| {
+            let controller = c.clone();
+            async move { controller.recycle(&name).await }
+        },
+    );
+    // One worker: concurrent claims would compete for the same volume.
+    let binding = run_workers(controller.queue.clone(), 1, ctx.shutdown.clone(), move |key| {
+        let controller = controller.clone();
+        async move {
+            let result = match key {
+                Key::Claim(key) => controller.sync_claim(&key).await,
+                Key::Volume(name) => controller.sync_volume(&name).await,
+            };
+            result.map(|()| None)
+        }
+    });
+    tokio::join!(binding, recycling);
+    Ok(())
+}
+
+impl Controller {
+    fn enqueue_claims_of(&self, volume: &str) {
+        for claim in self.claims.by_index(BINDING_INDEX, volume) {
+            self.queue.add(Key::Claim(claim.key()));
+        }
+    }
+
+    fn volume_changed(&self, delta: &Delta) {
+        let (name, deleted) = (delta.object().name(), matches!(delta, Delta::Deleted(_)));
+        let Some(volume) = self.volumes.decode(delta.object()) else { return };
+        collector::count_volume(self.ctx.families(), &volume, if deleted { -1.0 } else { 1.0 });
+        if let Some(old) = delta.old().and_then(|old| self.volumes.decode(old)) {
+            collector::count_volume(self.ctx.families(), &old, -1.0);
+        }
+        let claim = claim_key(&volume);
+        if deleted || claim.is_some() {
+            self.free.lock().remove(name);
+        } else {
+            self.free.lock().insert(name.to_owned(), Arc::new(volume));
+            self.enqueue_claims_of("");
+        }
+        if let Some(claim) = claim {
+            self.queue.add(Key::Claim(claim));
+        }
+        self.enqueue_claims_of(name);
+        self.queue.add(Key::Volume(name.to_owned()));
+    }
+
+    fn claim_changed(&self, delta: &Delta) {
+        let change = if matches!(delta, Delta::Deleted(_)) { -1.0 } else { 1.0 };
+        for (claim, change) in [(Some(delta.object()), change), (delta.old(), -1.0)] {
+            if let Some(claim) = claim.and_then(|claim| self.claims.decode(claim)) {
+                collector::count_claim(self.ctx.families(), &claim, change);
+            }
+        }
+        self.queue.add(Key::Claim(delta.key()));
+        for volume in self.volumes.by_index(BINDING_INDEX, &delta.key()) {
+            self.queue.add(Key::Volume(volume.name().to_owned()));
+        }
+    }
+
+    /// The unfinished pods that use a claim.
+    fn pods_using(&self, namespace: &str, claim: &str) -> Vec<Pod> {
+        let uses = |pod: &Pod| {
+            let mut sources = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+            sources.any(|v| match &v.persistent_volume_claim {
+                Some(source) => source.claim_name == claim,
+                None => v.ephemeral.is_some() && format!("{}-{}", pods::name(pod), v.name) == claim,
+            })
+        };
+        let mut candidates = self.pods.list(Some(namespace));
+        // Few pods can use the claim, and only those are worth decoding.
+        candidates.retain(|pod| {
+            claim.starts_with(pod.name()) || memchr::memmem::find(&pod.body, claim.as_bytes()).is_some()
+        });
+        let decoded = candidates.iter().filter_map(|pod| self.pods.decode(pod));
+        decoded.filter(|pod| uses(pod) && !pods::is_terminal(pod)).collect()
+    }
+}
