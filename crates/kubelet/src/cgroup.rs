@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 
-use crate::cri::api::LinuxContainerResources;
+use crate::cri::api::{HugepageLimit, LinuxContainerResources};
 use crate::node::machine::memory_info;
 use crate::pod::spec::{self, Qos};
 use crate::{quantity, slices, swap};
@@ -30,6 +30,8 @@ pub struct Cgroups {
     pub pids_max: Option<i64>,
     /// Whether limits of CPU time hold.
     pub cpu_quota: bool,
+    /// The sizes, in bytes, of which the node has huge pages.
+    pub hugepage_sizes: Vec<i64>,
     /// The swap behaviour and capacity, if the kernel has swap accounting.
     swap: Option<(swap::Behavior, i64)>,
 }
@@ -59,6 +61,7 @@ impl Cgroups {
             memory_capacity,
             pids_max: None,
             cpu_quota: true,
+            hugepage_sizes: Vec::new(),
             swap: None,
         }
     }
@@ -254,6 +257,7 @@ impl Cgroups {
         let own = container.resources.clone().unwrap_or_default();
         let whole = spec::spec(pod).resources.clone().unwrap_or_default();
         let mut out = linux_resources(&effective(&own, &whole));
+        out.hugepage_limits = hugepage_limits(&self.hugepage_sizes, &own, &whole);
         out.oom_score_adj = self.oom_score_adj(pod, container);
         if self.v2 {
             out.unified.insert("memory.oom.group".into(), "1".into());
@@ -369,18 +373,30 @@ fn linux_resources(resources: &ResourceRequirements) -> LinuxContainerResources 
     if cpu_limit > 0 {
         out.cpu_quota = (cpu_limit * CPU_PERIOD / 1000).max(1000);
     }
-    for (name, value) in limits.into_iter().flatten() {
-        if let Some(size) = name.strip_prefix("hugepages-")
-            && let (Some(page), Some(limit)) = (quantity::value(size), quantity::value(&value.0))
-        {
-            let page_size = match page {
-                p if p >= 1 << 30 => format!("{}GB", p >> 30),
-                p => format!("{}MB", p >> 20),
-            };
-            out.hugepage_limits.push(crate::cri::api::HugepageLimit { page_size, limit: limit as u64 });
+    out
+}
+
+/// A container's hugetlb limits: its `own`, else those of the `whole` pod, else zero for each of the node's `sizes`.
+fn hugepage_limits(
+    sizes: &[i64],
+    own: &ResourceRequirements,
+    whole: &ResourceRequirements,
+) -> Vec<HugepageLimit> {
+    let given = own.limits.iter().chain(&whole.limits).flatten().filter_map(|(name, limit)| {
+        Some((quantity::value(name.strip_prefix("hugepages-")?)?, quantity::value(&limit.0)?))
+    });
+    let mut limits: Vec<HugepageLimit> = Vec::new();
+    for (size, limit) in given.chain(sizes.iter().map(|size| (*size, 0))) {
+        let page_size = match size {
+            _ if size >= 1 << 30 => format!("{}GB", size >> 30),
+            _ if size >= 1 << 20 => format!("{}MB", size >> 20),
+            _ => format!("{}KB", size >> 10),
+        };
+        if limits.iter().all(|known| known.page_size != page_size) {
+            limits.push(HugepageLimit { page_size, limit: limit as u64 });
         }
     }
-    out
+    limits
 }
 
 /// A pod's total requests and limits.

@@ -100,6 +100,8 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     cgroups.cpu_quota = config.cpu_cfs_quota;
     let (cpu, memory) = machine.for_pods(&config);
     cgroups.prepare(cpu, Some(memory).filter(|memory| *memory > 0 && config.enforce_pods_allocatable));
+    cgroups.hugepage_sizes =
+        machine.hugepages.iter().filter(|(_, bytes)| *bytes > 0).map(|(kb, _)| *kb as i64 * 1024).collect();
     cgroups.detect_swap(config.swap_behavior);
     let image_dir =
         cri.image_fs_info().await.ok().and_then(|i| i.image_filesystems.into_iter().next()?.fs_id);

@@ -265,7 +265,14 @@ impl PodContext {
                     .join(&mount.name)
                     .join(&container.name)
                     .join(n.to_string());
-                host_path = subpath::bind(&volume.path, &part, &place)?;
+                // An unreachable NFS server blocks this call. The thread keeps the lock even if this task is
+                // cancelled: teardown must not delete files through a mount that appears late.
+                let (guard, root) = (self.volumes.clone().lock_owned().await, volume.path.clone());
+                let bind = tokio::task::spawn_blocking(move || {
+                    let _guard = guard;
+                    subpath::bind(&root, &part, &place)
+                });
+                host_path = bind.await.map_err(|e| e.to_string())??;
             }
             mounts.push(Mount {
                 container_path: if mount.mount_path.starts_with('/') {
@@ -417,6 +424,9 @@ impl PodContext {
         );
         if let Some(resources) = config.linux.as_mut().and_then(|l| l.resources.as_mut()) {
             kubelet.alignment.confine(spec::uid(&self.pod), name, resources);
+        }
+        if let Some(security) = config.linux.as_mut().and_then(|l| l.security_context.as_mut()) {
+            self.volumes.lock().await.add_groups(&mut security.supplemental_groups);
         }
         // One whose start was interrupted has the name that this one gets.
         for left in

@@ -54,8 +54,7 @@ pub async fn set_up(
         let place = mounts(root).join(name);
         if !is_mount_point(&place) {
             std::fs::create_dir_all(&place).map_err(|e| e.to_string())?;
-            let options =
-                volume.spec.as_ref().and_then(|spec| spec.mount_options.clone()).unwrap_or_default();
+            let options = super::mount_options(volume);
             disk::mount_at(&from, &place, source.fs_type.as_deref(), &options, false).await?;
         }
         from = place;

@@ -2,6 +2,7 @@
 
 pub mod atomic;
 mod disk;
+mod empty_dir;
 pub mod host_path;
 pub mod image;
 pub mod iscsi;
@@ -15,7 +16,7 @@ mod project_quota;
 pub mod subpath;
 pub mod usage;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -34,7 +35,6 @@ use crate::events::pod_reference;
 use crate::kubelet::Kubelet;
 use crate::pod::{env, spec};
 use crate::pods::PodHandle;
-use crate::quantity;
 use atomic::{File, Payload};
 use objects::{Data, Kind};
 use ownership::Ownership;
@@ -88,6 +88,8 @@ struct Token {
 #[derive(Default)]
 pub struct PodVolumes {
     mounted: HashMap<String, Mounted>,
+    /// From the [`GID_ANNOTATION`] of persistent volumes.
+    groups: BTreeSet<u32>,
     /// By volume and path.
     tokens: HashMap<(String, String), Token>,
     /// When to see whether a driver has something to do for a volume in use: it may have grown, or want newer tokens.
@@ -96,6 +98,7 @@ pub struct PodVolumes {
 
 /// Nodes may not watch claims.
 const RESYNC_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
+const GID_ANNOTATION: &str = "pv.beta.kubernetes.io/gid";
 const TMPFS: &str = "tmpfs";
 
 pub fn pod_dir(root: &Path, uid: &str) -> PathBuf {
@@ -109,6 +112,15 @@ fn volume_dir(root: &Path, uid: &str, plugin: &str, name: &str) -> PathBuf {
 impl PodVolumes {
     pub fn mounted(&self) -> &HashMap<String, Mounted> {
         &self.mounted
+    }
+
+    /// Adds the groups that the volumes require to a container's supplemental groups.
+    pub fn add_groups(&self, groups: &mut Vec<i64>) {
+        for group in self.groups.iter().copied().map(i64::from) {
+            if !groups.contains(&group) {
+                groups.push(group);
+            }
+        }
     }
 
     /// When the next token renewal or volume resync is due.
@@ -128,7 +140,15 @@ impl PodVolumes {
         self.resync_at = None;
         for volume in spec::spec(pod).volumes.iter().flatten() {
             let next_resync = &mut self.resync_at;
-            let mut setup = Setup { kubelet, handle, pod, pod_ips, tokens: &mut self.tokens, next_resync };
+            let mut setup = Setup {
+                kubelet,
+                handle,
+                pod,
+                pod_ips,
+                tokens: &mut self.tokens,
+                groups: &mut self.groups,
+                next_resync,
+            };
             let begun = Instant::now();
             let outcome = setup.volume(volume).await;
             if !self.mounted.contains_key(&volume.name) {
@@ -227,6 +247,7 @@ struct Setup<'a> {
     pod: &'a Pod,
     pod_ips: &'a [String],
     tokens: &'a mut HashMap<(String, String), Token>,
+    groups: &'a mut BTreeSet<u32>,
     next_resync: &'a mut Option<Timestamp>,
 }
 
@@ -246,9 +267,7 @@ impl Setup<'_> {
         let writable = |path: PathBuf| Ok(Mounted::new(path, false));
         if let Some(source) = &volume.empty_dir {
             let path = self.dir("empty-dir", name);
-            let size = source.size_limit.as_ref().and_then(|q| quantity::value(&q.0)).filter(|s| *s > 0);
-            empty_dir(&path, source.medium.as_deref() == Some("Memory"), size, self.fs_group())
-                .map_err(|e| e.to_string())?;
+            empty_dir::set_up(self.kubelet, self.pod, source, &path, self.fs_group())?;
             return writable(path);
         }
         if let Some(source) = &volume.host_path {
@@ -288,12 +307,12 @@ impl Setup<'_> {
             return self.write("projected", name, payload);
         }
         if let Some(source) = &volume.persistent_volume_claim {
-            let mut mounted = self.claim(name, &source.claim_name).await?;
+            let mut mounted = self.claim(name, &source.claim_name, false).await?;
             mounted.read_only |= source.read_only.unwrap_or(false);
             return Ok(mounted);
         }
         if volume.ephemeral.is_some() {
-            return self.claim(name, &format!("{}-{name}", spec::name(self.pod))).await;
+            return self.claim(name, &format!("{}-{name}", spec::name(self.pod)), true).await;
         }
         if let Some(source) = &volume.image {
             let path = self.dir("image", name);
@@ -489,17 +508,24 @@ impl Setup<'_> {
     }
 
     /// The claim `name`, which the pod uses by the name `used_as`.
-    async fn claim(&mut self, used_as: &str, name: &str) -> Outcome {
+    async fn claim(&mut self, used_as: &str, name: &str, ephemeral: bool) -> Outcome {
         let namespace = spec::namespace(self.pod);
         let api_error = |e: kube::Error| crate::kubelet::api_message(&e);
         let claim: PersistentVolumeClaim =
             self.kubelet.client.namespaced(namespace).get(name).await.map_err(api_error)?;
+        if ephemeral && !is_controlled_by(&claim, spec::uid(self.pod)) {
+            let pod = spec::name(self.pod);
+            return Err(format!(
+                "PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"
+            ));
+        }
         let bound = claim.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Bound");
         let volume = claim.spec.as_ref().and_then(|s| s.volume_name.clone()).filter(|v| !v.is_empty());
         let Some(volume) = volume.filter(|_| bound) else {
             return Err(format!("PVC {namespace}/{name} is not bound"));
         };
         let volume: PersistentVolume = self.kubelet.client.all().get(&volume).await.map_err(api_error)?;
+        self.groups.extend(annotation(&volume, GID_ANNOTATION).and_then(|gid| gid.parse::<u32>().ok()));
         let spec = volume.spec.clone().unwrap_or_default();
         if spec.access_modes.as_deref() == Some(&["ReadWriteOncePod".to_owned()]) && self.is_in_use(name) {
             // The scheduler sees to this, but not for pods that name their node themselves.
@@ -541,13 +567,13 @@ impl Setup<'_> {
         if let Some(source) = &spec.nfs {
             let name = volume.metadata.name.as_deref().unwrap_or_default();
             let (path, read_only) = (self.dir("nfs", name), source.read_only.unwrap_or(false));
-            let options = spec.mount_options.unwrap_or_default();
+            let options = mount_options(&volume);
             nfs::set_up(&source.server, &source.path, read_only, &options, &path).await?;
             return Ok(Mounted::new(path, read_only).measured(Measure::FileSystem).keeping_labels());
         }
         if let Some(source) = &spec.iscsi {
             let name = volume.metadata.name.as_deref().unwrap_or_default();
-            return self.iscsi(name, source, spec.mount_options.clone().unwrap_or_default()).await;
+            return self.iscsi(name, source, mount_options(&volume)).await;
         }
         if let Some(source) = &spec.host_path {
             let path = PathBuf::from(&source.path);
@@ -608,28 +634,50 @@ fn common_user(pod: &Pod) -> Option<u32> {
     users.all(|u| u == Some(first)).then(|| u32::try_from(first).ok()).flatten()
 }
 
-fn empty_dir(path: &Path, memory: bool, size: Option<i64>, group: Option<u32>) -> std::io::Result<()> {
-    let fresh = !path.exists();
-    fs::create_dir_all(path)?;
-    if memory && !is_mount_point(path) {
-        let options = size.map(|s| format!("size={s}"));
-        mount(Some(TMPFS), path, Some(TMPFS), MsFlags::empty(), options.as_deref())
-            .map_err(std::io::Error::from)?;
+/// The mount options of an NFS, iSCSI or local volume. The beta annotation takes precedence over the field.
+fn mount_options(volume: &PersistentVolume) -> Vec<String> {
+    match annotation(volume, "volume.beta.kubernetes.io/mount-options") {
+        Some(list) => list.split(',').filter(|option| !option.is_empty()).map(str::to_owned).collect(),
+        None => volume.spec.as_ref().and_then(|spec| spec.mount_options.clone()).unwrap_or_default(),
     }
-    if fresh {
-        fs::set_permissions(path, fs::Permissions::from_mode(0o777))?;
-        if let Some(group) = group {
-            std::os::unix::fs::chown(path, None, Some(group))?;
-            fs::set_permissions(path, fs::Permissions::from_mode(0o2777))?;
-        }
-    }
-    Ok(())
+}
+
+fn annotation<'a>(volume: &'a PersistentVolume, key: &str) -> Option<&'a str> {
+    volume.metadata.annotations.as_ref()?.get(key).map(String::as_str)
+}
+
+fn is_controlled_by(claim: &PersistentVolumeClaim, uid: &str) -> bool {
+    claim
+        .metadata
+        .owner_references
+        .iter()
+        .flatten()
+        .any(|owner| owner.controller == Some(true) && owner.uid == uid)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn the_mount_options_annotation_overrides_the_field() {
+        for (key, want) in [("volume.beta.kubernetes.io/mount-options", "ro soft"), ("other", "hard")] {
+            let volume =
+                json!({"metadata": {"annotations": {key: "ro,,soft"}}, "spec": {"mountOptions": ["hard"]}});
+            assert_eq!(mount_options(&serde_json::from_value(volume).unwrap()).join(" "), want);
+        }
+    }
+
+    #[test]
+    fn an_ephemeral_claim_must_be_controlled_by_its_pod() {
+        for (uid, controller, want) in [("pod", true, true), ("pod", false, false), ("other", true, false)] {
+            let owner =
+                json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid, "controller": controller});
+            let claim = serde_json::from_value(json!({"metadata": {"ownerReferences": [owner]}})).unwrap();
+            assert_eq!(is_controlled_by(&claim, "pod"), want);
+        }
+    }
 
     #[test]
     fn devices_and_directories_are_not_confused() {

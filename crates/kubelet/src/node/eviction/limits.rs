@@ -43,7 +43,7 @@ pub async fn enforce(kubelet: &Kubelet) {
         }
         let base = empty_dirs(kubelet, &handle.uid);
         let on_disk = |v: &&Volume| {
-            v.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref() != Some("Memory"))
+            v.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref().is_none_or(str::is_empty))
         };
         let volumes = spec::spec(&pod).volumes.iter().flatten().filter(on_disk);
         let volumes = volumes.map(|v| (v.name.clone(), files(&base.join(&v.name)).0)).collect();

@@ -1,0 +1,104 @@
+//! emptyDir volumes on disk, in memory or in huge pages.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
+use nix::mount::{MsFlags, mount};
+
+use super::{TMPFS, is_mount_point};
+use crate::kubelet::Kubelet;
+use crate::pod::spec;
+use crate::{cgroup, quantity};
+
+/// A file system type and its mount options.
+type FileSystem = (&'static str, String);
+
+pub fn set_up(
+    kubelet: &Kubelet,
+    pod: &Pod,
+    source: &EmptyDirVolumeSource,
+    path: &Path,
+    group: Option<u32>,
+) -> Result<(), String> {
+    let on_disk = source.medium.as_deref().is_none_or(str::is_empty);
+    let backing = match on_disk {
+        true if path.exists() => return Ok(()),
+        true => None,
+        false if is_mount_point(path) => return Ok(()),
+        false => Some(file_system(pod, source, quantity::of(Some(&kubelet.allocatable()), "memory"))?),
+    };
+    create(path, backing, group).map_err(|e| e.to_string())
+}
+
+fn create(path: &Path, backing: Option<FileSystem>, group: Option<u32>) -> std::io::Result<()> {
+    fs::create_dir_all(path)?;
+    if let Some((kind, options)) = backing {
+        mount(Some(kind), path, Some(kind), MsFlags::empty(), Some(options.as_str()))?;
+    }
+    if group.is_some() {
+        std::os::unix::fs::chown(path, None, group)?;
+    }
+    fs::set_permissions(path, fs::Permissions::from_mode(if group.is_some() { 0o2777 } else { 0o777 }))
+}
+
+fn file_system(
+    pod: &Pod,
+    source: &EmptyDirVolumeSource,
+    allocatable_memory: Option<i64>,
+) -> Result<FileSystem, String> {
+    let medium = source.medium.as_deref().unwrap_or_default();
+    if medium == "Memory" {
+        let size_limit = source.size_limit.as_ref().and_then(|limit| quantity::value(&limit.0));
+        let limits = [size_limit, cgroup::pod_totals(pod).memory_limit, allocatable_memory];
+        let size = limits.into_iter().flatten().filter(|bytes| *bytes > 0).min();
+        return Ok((TMPFS, size.map(|bytes| format!("size={bytes}")).unwrap_or_default()));
+    }
+    let wanted = medium.strip_prefix("HugePages-").and_then(quantity::value);
+    if wanted.is_none() && medium != "HugePages" {
+        return Err(format!("unknown storage medium {medium:?}"));
+    }
+    let containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
+    let mut sizes = containers
+        .filter_map(|container| container.resources.as_ref())
+        .chain(spec::spec(pod).resources.as_ref())
+        .flat_map(|resources| resources.requests.iter().chain(&resources.limits).flatten())
+        .filter_map(|(name, _)| quantity::value(name.strip_prefix("hugepages-")?))
+        .filter(|size| wanted.is_none_or(|wanted| wanted == *size));
+    let Some(size) = sizes.next() else {
+        return Err(format!(
+            "medium {medium}: hugePages storage requested, but there is no resource request for huge pages"
+        ));
+    };
+    if sizes.any(|other| other != size) {
+        return Err(format!("medium: {medium} can't be used if container requests multiple huge page sizes"));
+    }
+    Ok(("hugetlbfs", format!("pagesize={size}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn mount_options_follow_the_medium_and_the_pod_limits() {
+        let both = json!({"hugepages-2Mi": "2Mi", "hugepages-1Gi": "1Gi"});
+        for (medium, size, limits, want) in [
+            ("Memory", "0", json!({}), Some("size=900")),
+            ("Memory", "700", json!({"memory": "500"}), Some("size=500")),
+            ("Memory", "100", json!({"memory": "500"}), Some("size=100")),
+            ("HugePages", "0", json!({"hugepages-2Mi": "4Mi"}), Some("pagesize=2097152")),
+            ("HugePages-1Gi", "0", both.clone(), Some("pagesize=1073741824")),
+            ("HugePages", "0", both, None),
+            ("HugePages", "0", json!({}), None),
+            ("Tape", "0", json!({}), None),
+        ] {
+            let pod = json!({"spec": {"containers": [{"name": "c", "resources": {"limits": limits}}]}});
+            let source = serde_json::from_value(json!({"medium": medium, "sizeLimit": size})).unwrap();
+            let found = file_system(&serde_json::from_value(pod).unwrap(), &source, Some(900));
+            assert_eq!(found.ok().map(|(_, options)| options).as_deref(), want, "{medium} {size} {limits}");
+        }
+    }
+}
