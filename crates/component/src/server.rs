@@ -50,8 +50,13 @@ impl Diagnostics {
         let mut out = String::with_capacity(16 << 10);
         self.families.render(&mut out);
         Process::default().render(&mut out);
-        out.push_str("# HELP kubernetes_build_info [ALPHA] The version of this program.\n# TYPE kubernetes_build_info gauge\n");
-        out.push_str("kubernetes_build_info{git_version=\"v1.36.2+isopod\",major=\"1\",minor=\"36\"} 1\n");
+        metrics::FamilyWriter::new(
+            &mut out,
+            "kubernetes_build_info",
+            "gauge",
+            "[ALPHA] The version of this program.",
+        )
+        .sample(&[("git_version", "v1.36.2+isopod"), ("major", "1"), ("minor", "36")], 1);
         out
     }
 }

@@ -51,7 +51,7 @@ struct Informers {
     ports: [u16; 2],
 }
 
-/// Serves Ingresses on this node until `shutdown`. Where somebody else has a port, this node does without.
+/// Serves Ingresses on this node until `shutdown`, unless another process has one of the ports.
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
     let (http, https) = match (server::bind(config.http_port).await, server::bind(config.https_port).await) {
         (Ok(http), Ok(https)) => (http, https),
@@ -107,7 +107,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
                 let mut endpoints: HashSet<SocketAddr> = routes.endpoints().collect();
                 endpoints.extend(tables.rules.load().backends().flat_map(|b| b.endpoints.iter().copied()));
                 for pool in workers.pools() {
-                    pool.tidy(|address| endpoints.contains(address));
+                    pool.prune(|address| endpoints.contains(address));
                 }
             }
         }

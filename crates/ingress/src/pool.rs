@@ -47,7 +47,7 @@ pub enum Failure {
 
 impl Pool {
     /// Forgets connections to endpoints that are gone, and old ones.
-    pub fn tidy(&self, wanted: impl Fn(&SocketAddr) -> bool) {
+    pub fn prune(&self, wanted: impl Fn(&SocketAddr) -> bool) {
         self.idle.lock().retain(|address, idle| {
             idle.retain(|(sender, since)| !sender.is_closed() && since.elapsed() < IDLE_FOR);
             wanted(address) && !idle.is_empty()

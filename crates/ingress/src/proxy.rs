@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::gateway::cors::is_preflight;
 use crate::gateway::filters::Mirror;
-use crate::gateway::rules::{Action, Rule, RuleTable, Seen, Target};
+use crate::gateway::rules::{Action, RequestView, Rule, RuleTable, Target};
 use crate::pool::{Failure, Outgoing, Pool, Returning};
 use crate::routes::{Backend, Routes};
 
@@ -119,7 +119,7 @@ fn host_of(request: &Request<Incoming>) -> Option<Host> {
 
 /// Whether a path has `.` or `..` as an element. Where it leads is then the server's to say, and may be past the rule
 /// it was matched by.
-fn climbs(path: &str) -> bool {
+fn has_dot_segment(path: &str) -> bool {
     if !path.contains('.') && !path.contains('%') {
         return false;
     }
@@ -132,7 +132,7 @@ impl Proxy {
         let host = host_of(&request);
         let name = host.as_ref().map_or("", |host| host.name.as_str());
         let path = request.uri().path();
-        if climbs(path) {
+        if has_dot_segment(path) {
             return answer(StatusCode::BAD_REQUEST, "the path has elements . or ..");
         }
         let routes = self.tables.routes.load();
@@ -141,7 +141,7 @@ impl Proxy {
         let own =
             entry.original_destination.and_then(|to| Some((table.at(to.ip().to_canonical())?, to.port())));
         let (rules, port) = own.unwrap_or((&table.shared, entry.port));
-        let seen = Seen {
+        let view = RequestView {
             secure: entry.secure,
             port,
             host: name,
@@ -151,19 +151,19 @@ impl Proxy {
             headers: request.headers(),
         };
         // An Ingress for this very host goes before routes for any.
-        if let Some(rule) = rules.find(&seen, own.is_none() && routes.names(seen.host)) {
+        if let Some(rule) = rules.find(&view, own.is_none() && routes.names(view.host)) {
             if let Some(cors) =
-                rule.action.filters.cors.as_ref().filter(|_| is_preflight(seen.method, seen.headers))
+                rule.action.filters.cors.as_ref().filter(|_| is_preflight(view.method, view.headers))
             {
                 let mut response = Response::new(Either::Left(Full::default()));
                 *response.status_mut() = StatusCode::NO_CONTENT;
-                *response.headers_mut() = cors.answer_preflight(seen.headers);
+                *response.headers_mut() = cors.answer_preflight(view.headers);
                 return response;
             }
             let target = rule.action.target();
             let of_target = target.and_then(|target| target.filters.redirect.as_ref());
             if let Some(redirect) = rule.action.filters.redirect.as_ref().or(of_target) {
-                return redirect_to(redirect.status, &redirect.location(&seen, &rule.conditions));
+                return redirect_to(redirect.status, &redirect.location(&view, &rule.conditions));
             }
             drop(routes);
             // What is rare is boxed: every request's future would be as large as the largest.
@@ -276,7 +276,7 @@ impl Proxy {
             match (again, outcome) {
                 (Some(copy), _) if failed => request = copy,
                 (_, Ok(response)) => return response,
-                // Whoever was to try several times says that the service is not there.
+                // Routes with retries answer 503 instead of 502.
                 (_, Err(Problem::NoResponse)) => {
                     return answer(StatusCode::SERVICE_UNAVAILABLE, "the service does not respond");
                 }
@@ -287,7 +287,7 @@ impl Proxy {
         }
     }
 
-    /// Sends a copy of a request to where nobody waits for the response.
+    /// Sends a copy of a request to a mirror and discards the response.
     fn mirror(&self, mirror: &Mirror, request: Option<Request<Outgoing>>) {
         let (Some(mut request), Ok(permit)) = (request, MIRRORED.try_acquire()) else { return };
         let Some(endpoint) = mirror.backend.in_turn().next() else { return };
@@ -556,7 +556,7 @@ pub fn client_ip(peer: SocketAddr) -> IpAddr {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn paths_that_climb_are_recognized() {
+    fn dot_segments_are_recognized() {
         for (path, want) in [
             ("/", false),
             ("/a.b/..c/...", false),
@@ -568,7 +568,7 @@ mod tests {
             ("/a%2f..%2fb", true),
             ("/a\\..\\b", true),
         ] {
-            assert_eq!(super::climbs(path), want, "{path}");
+            assert_eq!(super::has_dot_segment(path), want, "{path}");
         }
     }
 }

@@ -175,7 +175,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         failures: Mutex::default(),
         ctx: ctx.clone(),
     });
-    let queue = ctx.queue("volume_expand");
+    let queue = ctx.queue("pvcs");
     let wake = |queue: &WorkQueue<()>| {
         let queue = queue.clone();
         move |_: &Delta| queue.add_after((), PAUSE)

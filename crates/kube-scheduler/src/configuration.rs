@@ -484,8 +484,8 @@ fn configure(config: PluginConfig, profile: &mut Profile) -> Result<()> {
         }
         "DynamicResources" => {
             if let Some(text) = &args.binding_timeout {
-                let patience = apimachinery::duration::parse(text).filter(|t| t.as_secs() >= 1);
-                profile.device_patience = patience.ok_or_else(|| {
+                let wait_limit = apimachinery::duration::parse(text).filter(|t| t.as_secs() >= 1);
+                profile.device_patience = wait_limit.ok_or_else(|| {
                     anyhow!("bindingTimeout: Invalid value: {text:?}: must be at least 1 second")
                 })?;
             }
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn without_anything_said_all_is_as_by_default() {
+    fn an_empty_configuration_gives_the_default_profile() {
         let configuration = parse("").unwrap();
         let (profile, default) = (&configuration.profiles[0], Profile::default());
         assert_eq!((&profile.name, profile.filters), (&default.name, default.filters));
@@ -605,7 +605,7 @@ profiles:
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_invalid_setting() {
         for (text, why) in [
             ("profile: []", "unknown field \"profile\""),
             ("percentageOfNodesToScore: 101", "not in valid range [0-100]"),

@@ -32,7 +32,7 @@ pub async fn bind(
     pod: &Pod,
     node: &str,
     allocations: &Allocations,
-    patience: Duration,
+    wait_limit: Duration,
 ) -> Result<(), String> {
     let mut waits = false;
     let failed = |why| format!("running PreBind plugin \"DynamicResources\": {why}");
@@ -84,7 +84,7 @@ pub async fn bind(
             }
         }
     };
-    let outcome = tokio::time::timeout(patience, ready).await;
+    let outcome = tokio::time::timeout(wait_limit, ready).await;
     outcome
         .unwrap_or_else(|_| Err("device binding timeout".into()))
         .map_err(|why| format!("running PreBind plugin \"DynamicResources\": {why}"))

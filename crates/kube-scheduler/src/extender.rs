@@ -131,7 +131,7 @@ impl Extenders {
 type Victims = BTreeMap<String, Candidate>;
 
 impl Extenders {
-    /// Whether one of them has a say in who has to go for a pod.
+    /// Whether any extender takes part in preemption for the pod.
     pub fn preempt(&self, pod: &Pod) -> bool {
         self.0.iter().any(|e| !e.config.preempt_verb.is_empty() && e.interested(pod))
     }

@@ -48,7 +48,7 @@ pub struct Membership {
     pub has_nodes: bool,
     /// The label, and its value, of all nodes that the group may use.
     pub domain: Option<(String, String)>,
-    /// Why nobody is evicted for this pod alone.
+    /// Why this pod does not preempt by itself.
     pub spares_others: Option<&'static str>,
 }
 
@@ -89,7 +89,7 @@ pub enum Found {
 pub enum Verdict {
     /// Those that found a node get it.
     Bind,
-    /// All would do, but some have to wait until others have gone: then all wait.
+    /// All pods fit, but some wait for victims to terminate, so all wait.
     AwaitEvictions,
     TooFew,
 }

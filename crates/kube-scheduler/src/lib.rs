@@ -1,6 +1,6 @@
 //! The scheduler: finds a node for every pod that has none.
 //!
-//! [`schedule::schedule`] is the decision and [`preemption::preempt`] the one that follows where no node will do, both
+//! [`schedule::schedule`] is the decision and [`preemption::preempt`] the one that follows where no node is feasible, both
 //! pure; [`queue`] says which pod is next; [`scheduler`] is the shell.
 
 pub mod affinity;
@@ -121,7 +121,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
 }
 
 /// Schedules pods as configured until `shutdown`; with leader election, while holding the lease. Losing the lease is an
-/// error: whoever runs the process decides whether to start over.
+/// error: the caller decides whether to start over.
 pub async fn run_configured(
     mut configuration: Configuration,
     client: Client,

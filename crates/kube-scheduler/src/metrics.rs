@@ -232,7 +232,7 @@ impl Metrics {
         self.victims.observe(&[], victims as f64);
     }
 
-    /// Counts what is counted only when somebody looks.
+    /// Updates the gauges that are computed at scrape time.
     pub fn refresh(&self) {
         let Some(shared) = self.shared.lock().upgrade() else { return };
         let state = shared.state.lock();

@@ -83,7 +83,7 @@ pub struct Pod {
     pub required_features: Features,
     pub node_selector: BTreeMap<String, String>,
     pub affinity: Option<Box<Affinity>>,
-    /// What `affinity` says of other pods; `None` where it says nothing of them.
+    /// The parsed pod affinity and anti-affinity terms of `affinity`, if any.
     pub terms: Option<Arc<PodTerms>>,
     pub tolerations: Vec<Toleration>,
     pub host_ports: Vec<HostPort>,
@@ -110,7 +110,7 @@ pub struct Pod {
     /// Succeeded or Failed: holds nothing on its node.
     pub finished: bool,
     pub deleting: bool,
-    /// Evicted by the scheduler, and perhaps still going.
+    /// Preempted by the scheduler, and perhaps still terminating.
     pub preempted: bool,
     /// UID of the controller.
     pub controller: Option<Arc<str>>,

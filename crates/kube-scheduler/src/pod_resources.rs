@@ -1,9 +1,7 @@
 //! `/metrics/resources`: what every pod requests, and its limits.
 
-use std::fmt::Write;
-
 use k8s_openapi::api::core::v1::Pod;
-use metrics::Quoted;
+use metrics::FamilyWriter;
 use pod_rules::resources::{Asks, Resources};
 
 const REQUEST: &str = "kube_pod_resource_request";
@@ -20,10 +18,14 @@ pub fn render(pods: &[Pod]) -> String {
         (REQUEST, requests as fn(&Pod) -> Resources, "Resources that pods request"),
         (LIMIT, limits, "Limits of pods' resources"),
     ] {
-        let _ =
-            writeln!(out, "# HELP {name} [STABLE] {help}, in the unit of the resource.\n# TYPE {name} gauge");
+        let mut family = FamilyWriter::new(
+            &mut out,
+            name,
+            "gauge",
+            &format!("[STABLE] {help}, in the unit of the resource."),
+        );
         for pod in pods.iter().filter(holding) {
-            write_pod(&mut out, name, pod, &amounts(pod));
+            write_pod(&mut family, pod, &amounts(pod));
         }
     }
     out
@@ -45,7 +47,7 @@ fn limits(pod: &Pod) -> Resources {
     limits
 }
 
-fn write_pod(out: &mut String, name: &str, pod: &Pod, amounts: &Resources) {
+fn write_pod(family: &mut FamilyWriter<'_>, pod: &Pod, amounts: &Resources) {
     let text = |text: Option<&String>| text.cloned().unwrap_or_default();
     let spec = pod.spec.as_ref();
     let labels = [
@@ -55,8 +57,7 @@ fn write_pod(out: &mut String, name: &str, pod: &Pod, amounts: &Resources) {
         ("scheduler", text(spec.and_then(|s| s.scheduler_name.as_ref()))),
         ("priority", spec.and_then(|s| s.priority).map(|p| p.to_string()).unwrap_or_default()),
     ];
-    let labels: Vec<String> =
-        labels.iter().map(|(label, value)| format!("{label}={}", Quoted(value))).collect();
+    let labels = labels.each_ref().map(|(label, value)| (*label, value.as_str()));
     let own = [
         ("cpu", "cores", amounts.milli_cpu as f64 / 1000.0),
         ("memory", "bytes", amounts.memory as f64),
@@ -64,12 +65,7 @@ fn write_pod(out: &mut String, name: &str, pod: &Pod, amounts: &Resources) {
     ];
     let extended = amounts.extended.iter().map(|(name, amount)| (&**name, unit(name), *amount as f64));
     for (resource, unit, amount) in own.into_iter().chain(extended).filter(|(.., amount)| *amount != 0.0) {
-        let _ = writeln!(
-            out,
-            "{name}{{{},resource={},unit=\"{unit}\"}} {amount}",
-            labels.join(","),
-            Quoted(resource)
-        );
+        family.sample(&[&labels[..], &[("resource", resource), ("unit", unit)]].concat(), amount);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Which pods have to go so that a more important one finds a node: upstream's DefaultPreemption. Pure.
+//! Selects the victims that make room for a pod of higher priority: upstream's DefaultPreemption. Pure.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -109,9 +109,9 @@ pub struct Candidate {
 pub enum Preemption {
     /// Evict these and mean the pod for their node.
     Evict(Candidate),
-    /// The pod may not preempt, or those it preempted are still going; a node that is meant for it stays so.
+    /// The pod may not preempt, or its victims are still terminating; it keeps its nominated node.
     NotEligible(&'static str),
-    /// Evictions do not help; says why. No node is meant for the pod any more.
+    /// Why preemption does not help. The pod loses its nominated node.
     NoHelp(String),
 }
 
@@ -216,7 +216,7 @@ fn ineligible(pod: &Pod, snapshot: &Snapshot, refusal: &Unschedulable) -> Option
         .then_some("not eligible due to a terminating pod on the nominated node.")
 }
 
-/// The fewest and least important pods of `node` whose going makes room for `pod`; those that a budget protects go last.
+/// The fewest and least important victims on `node` that make room for `pod`; those that a budget protects are chosen last.
 fn victims_on(
     profile: &Profile,
     pod: &Arc<Pod>,
@@ -421,14 +421,14 @@ mod tests {
     }
 
     #[test]
-    fn never_preempts_if_told_so() {
+    fn preemption_policy_never_evicts_nothing() {
         let snapshot = cluster(&[("a", 500, &[pod("low", 1, 400, "")])]);
         let preemptor = Pod { preempts: false, ..pod("polite", 1000, 400, "") };
         assert_eq!(evicted(run(&snapshot, &preemptor, &[])), "not eligible due to preemptionPolicy=Never.");
     }
 
     #[test]
-    fn waits_for_those_it_preempted() {
+    fn a_preemptor_waits_for_its_terminating_victims() {
         let going = Pod { deleting: true, preempted: true, ..pod("low", 1, 400, "") };
         let mut snapshot = cluster(&[("a", 500, &[going])]);
         let preemptor = pod("preemptor", 1000, 400, "");
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn room_made_for_one_is_not_taken_by_a_lesser() {
+    fn lower_priority_pods_leave_room_for_nominated_ones() {
         let mut snapshot = cluster(&[("a", 500, &[])]);
         let first = pod("first", 100, 400, "");
         snapshot.nominate(Arc::new(first.clone()), "a");
@@ -451,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn goes_to_the_node_meant_for_it() {
+    fn a_pod_prefers_its_nominated_node() {
         let mut snapshot = cluster(&[("a", 500, &[]), ("b", 5000, &[])]);
         let preemptor = pod("preemptor", 1000, 400, "");
         snapshot.nominate(Arc::new(preemptor.clone()), "a");

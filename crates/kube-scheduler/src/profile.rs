@@ -1,4 +1,4 @@
-//! A scheduler profile: which plugins judge nodes, with what weights and arguments.
+//! A scheduler profile: which plugins filter and score nodes, with what weights and arguments.
 
 use std::time::Duration;
 
@@ -118,7 +118,7 @@ pub enum Strategy {
     RequestedToCapacityRatio(Vec<(i64, i64)>),
 }
 
-/// What pods that say nothing are spread by.
+/// The topology spread constraints of pods that have none of their own.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SpreadDefaults {
     /// Apart by host, and further apart by zone, where that is easily had.

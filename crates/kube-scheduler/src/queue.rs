@@ -20,7 +20,7 @@ const GATES: [&str; 2] = ["SchedulingGates", "GangScheduling"];
 /// Why pods come to a queue whose attempt has just ended.
 const ATTEMPT_FAILED: &str = "ScheduleAttemptFailure";
 
-/// What happened in the cluster, as far as it may make a place for somebody.
+/// A cluster event that may make pods schedulable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// A node appeared or offers something else.
@@ -315,7 +315,7 @@ impl Queue {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// No node would do, `refused_by` these plugins. The pod waits for an event that may help, or its back-off where
+    /// All nodes were `refused_by` these plugins. The pod waits for an event that may help, or its back-off where
     /// one came meanwhile.
     pub fn unschedulable(&mut self, uid: &str, refused_by: BTreeSet<&'static str>, now: Instant) {
         let Some(entry) = self.entries.get_mut(uid) else { return };
@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_help_wakes_a_pod() {
+    fn only_events_for_the_rejecting_plugins_requeue_a_pod() {
         let cases: &[(&[&'static str], Event, bool)] = &[
             (&["NodeResourcesFit"], Event::Freed, true),
             (&["NodeResourcesFit"], Event::Placed, false),
@@ -478,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn what_happened_in_flight_counts() {
+    fn events_during_an_attempt_requeue_the_pod() {
         let (mut queue, now) = waiting(&["NodeResourcesFit"]);
         queue.retry("a");
         assert!(queue.pop(now).is_some());

@@ -1,4 +1,4 @@
-//! Nodes by their scores, so that the best are found without a look at all others.
+//! Nodes by their scores, so that the best are found without visiting all others.
 
 /// The greatest score among some slots, and how many have it.
 #[derive(Clone, Copy, Debug, PartialEq)]

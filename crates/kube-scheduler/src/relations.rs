@@ -359,7 +359,7 @@ impl Relations {
         }
     }
 
-    /// Whether the node of a slot will do.
+    /// Filters the node of a slot.
     pub fn filter(&self, limits: &Limits, slot: usize) -> Result<(), &'static Arc<Rejection>> {
         for (spread, most) in self.hard.iter().zip(&limits.spread) {
             match spread.tally.get(slot) {

@@ -319,15 +319,15 @@ fn insufficient(profile: &Profile, pod: &Pod, node: &Node) -> Option<Rejection> 
     check("ephemeral-storage", want.ephemeral_storage, used.ephemeral_storage, have.ephemeral_storage);
     // What a class offers is claimed from it where the node has none of its own.
     let claimed = |name: &str| have.get(name) == 0 && pod.offered_by_classes.contains_key(name);
-    let looked_after = |name: &str| ignored(profile, name) || claimed(name);
-    for (name, amount) in want.extended.iter().filter(|(name, _)| !looked_after(name)) {
+    let is_exempt = |name: &str| ignored(profile, name) || claimed(name);
+    for (name, amount) in want.extended.iter().filter(|(name, _)| !is_exempt(name)) {
         check(name, *amount, used.get(name), have.get(name));
     }
     let plugin = Plugin::NodeResourcesFit.name();
     (!reasons.is_empty()).then_some(Rejection { plugin, reasons, resolvable, aborts: false })
 }
 
-/// Resources that somebody else looks after.
+/// Extended resources that NodeResourcesFit is configured to ignore.
 fn ignored(profile: &Profile, name: &str) -> bool {
     let group = name.split('/').next().unwrap_or_default();
     is_extended(name)
@@ -471,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_between_points() {
+    fn ratio_scores_are_interpolated_between_points() {
         let points = [(10, 20), (20, 40), (50, 10)];
         for (x, y) in [(0, 20), (10, 20), (15, 30), (20, 40), (35, 25), (50, 10), (90, 10)] {
             assert_eq!(on_line(&points, x), y, "{x}");

@@ -1,4 +1,4 @@
-//! One decision: which node a pod goes to, or why none will do. Pure, but for what is kept to decide the next pod of the
+//! One decision: a pod's node, or why it is unschedulable. Pure, but for what is cached to decide the next pod of the
 //! same shape sooner.
 //!
 //! Sketch, for 5,000 nodes: what a node means for a pod by itself ([`rows`](crate::rows)) and what other pods mean for it
@@ -25,7 +25,7 @@ pub struct Rejection {
     pub reasons: Vec<Cow<'static, str>>,
     /// Whether evicting pods could change it.
     pub resolvable: bool,
-    /// Something is wrong with the pod, although other nodes might do: it is not to run before that is mended.
+    /// An error that aborts the attempt, even if other nodes are feasible.
     pub aborts: bool,
 }
 
@@ -41,7 +41,7 @@ pub enum Decision {
     Unschedulable(Unschedulable),
 }
 
-/// Why no node will do.
+/// Why no node is feasible: upstream's FitError.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Unschedulable {
     pub nodes: usize,
@@ -53,7 +53,7 @@ pub struct Unschedulable {
     pub others: Option<Arc<Rejection>>,
     /// What preemption had to say.
     pub preemption: String,
-    /// What kept anybody from deciding; nothing else is said then.
+    /// An error that aborted the attempt; it replaces the whole message.
     pub error: Option<String>,
 }
 
@@ -132,7 +132,7 @@ pub struct Memory {
     relations: RelationsCache,
 }
 
-/// What one pod is judged by, apart from the node. A copy in which pods are moved ([`Context::move_pod`]) answers what
+/// One pod's PreFilter state. A copy in which pods are moved ([`Context::move_pod`]) answers what
 /// would be if they were.
 #[derive(Clone, Debug)]
 pub struct Context {
@@ -332,7 +332,7 @@ pub fn choose(scores: &[(usize, i64)], tie: u64) -> Option<usize> {
     ties.map(|(slot, _)| *slot).nth(at as usize)
 }
 
-/// The node that others were evicted from for this pod, if it will do now.
+/// The pod's nominated node, if it is feasible now.
 fn nominated(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: &mut Memory) -> Option<String> {
     let node = snapshot.nomination(&pod.uid).and_then(|name| snapshot.node(name)).filter(|n| n.known)?;
     let context = Context::new(profile, pod, snapshot, memory).ok()?;
@@ -362,15 +362,15 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
     let Memory { rows, relations } = memory;
     let relations = relations.get(profile, pod, snapshot);
     let limits = relations.map(|r| r.for_pod(pod, snapshot)).unwrap_or_default();
-    let look_beyond = relations.is_some()
+    let needs_other_filters = relations.is_some()
         || volumes.is_some()
         || !pod.disks.is_empty()
         || !pod.required_features.is_empty();
-    let meant_for_others = snapshot.nominated_nodes();
-    let mut judge = |slot: usize, row: &Row| {
+    let nominated_nodes = snapshot.nominated_nodes();
+    let mut filter = |slot: usize, row: &Row| {
         let node = &snapshot.nodes[slot];
         // Nominated pods are rare, and on few nodes.
-        if !meant_for_others.is_empty() && meant_for_others.contains(node.name.as_str()) {
+        if !nominated_nodes.is_empty() && nominated_nodes.contains(node.name.as_str()) {
             let context = Context {
                 relations: relations.map(Relations::simulation),
                 limits: limits.clone(),
@@ -382,7 +382,7 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
         }
         match &row.refused {
             Some(refusal) => return Err(refusal.clone()),
-            None if look_beyond => {
+            None if needs_other_filters => {
                 filter_others(profile, pod, node, snapshot, relations, &limits, volumes.as_ref())?;
             }
             None => {}
@@ -394,12 +394,12 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
         Ok(())
     };
     let mut candidates = Vec::new();
-    // A pod that names its nodes, as daemon pods do, needs no look at the others.
+    // A pod that names its nodes, as daemon pods do, is not filtered against the others.
     if let Some(names) = names {
         let nodes = names.iter().filter_map(|name| snapshot.node(name)).filter(|n| n.known);
         let named: Vec<(usize, Row)> = nodes.map(|node| (node.slot, rows::row(profile, pod, node))).collect();
         for (slot, row) in &named {
-            match judge(*slot, row) {
+            match filter(*slot, row) {
                 Ok(()) => candidates.push((*slot, row)),
                 Err(refusal) if refusal.aborts => return refused.abort(&refusal),
                 Err(refusal) => refused.rejections.push((*slot, refusal)),
@@ -416,7 +416,7 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
     }
     let rows = rows.get(profile, pod, snapshot);
     for (slot, row) in rows.rows.iter().enumerate().filter(|(_, row)| row.known) {
-        match judge(slot, row) {
+        match filter(slot, row) {
             Ok(()) => candidates.push((slot, row)),
             Err(refusal) if refusal.aborts => return refused.abort(&refusal),
             Err(refusal) => refused.rejections.push((slot, refusal)),

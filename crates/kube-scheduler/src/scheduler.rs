@@ -54,7 +54,7 @@ pub(crate) struct Shared {
 }
 
 /// A profile and what is remembered of its decisions.
-struct Judge {
+struct ProfileState {
     profile: Arc<Profile>,
     memory: Memory,
 }
@@ -70,7 +70,7 @@ pub(crate) struct State {
     /// By key.
     pub(crate) budgets: HashMap<String, Budget>,
     /// By scheduler name.
-    judges: HashMap<String, Judge>,
+    profiles: HashMap<String, ProfileState>,
     /// How long the last decision looked for pods to evict, if it did.
     preemption_took: Option<Duration>,
 }
@@ -90,7 +90,7 @@ impl State {
                 Some(old) if old.node_name != pod.node_name || old.requests != pod.requests => {
                     Some(Event::Freed)
                 }
-                // Who is going no longer counts where pods are to be spread.
+                // Terminating pods no longer count for topology spread.
                 Some(old) => {
                     (old.labels != pod.labels || old.deleting != pod.deleting).then_some(Event::Placed)
                 }
@@ -101,7 +101,7 @@ impl State {
             }
         } else if pod.deleting {
             self.pod_gone(&pod.uid);
-        } else if self.judges.contains_key(&pod.scheduler_name) && !self.assumed.contains_key(&pod.uid) {
+        } else if self.profiles.contains_key(&pod.scheduler_name) && !self.assumed.contains_key(&pod.uid) {
             let old = self.queue.get(&pod.uid).cloned();
             // What was decided here may not have reached the API yet; only a change there overrules it.
             if old.as_ref().is_none_or(|old| old.nominated_node != pod.nominated_node) {
@@ -212,12 +212,12 @@ impl State {
     }
 
     fn decide(&mut self, pod: &Arc<Pod>) -> Outcome {
-        let Some(judge) = self.judges.get_mut(&pod.scheduler_name) else { return Outcome::Nothing };
-        let profile = judge.profile.clone();
-        if let Some(why) = reject_early(&profile, pod, &self.snapshot, &mut judge.memory) {
+        let Some(cached) = self.profiles.get_mut(&pod.scheduler_name) else { return Outcome::Nothing };
+        let profile = cached.profile.clone();
+        if let Some(why) = reject_early(&profile, pod, &self.snapshot, &mut cached.memory) {
             return self.refused(&profile, pod, why, false);
         }
-        match decide(&profile, pod, &self.snapshot, &mut judge.memory, rand::random()) {
+        match decide(&profile, pod, &self.snapshot, &mut cached.memory, rand::random()) {
             Decision::Node(node) => self.assume(&profile, pod, node),
             Decision::Unschedulable(why) => self.refused(&profile, pod, why, false),
         }
@@ -225,13 +225,13 @@ impl State {
 
     /// The nodes that a pod's extenders filter.
     fn feasible(&mut self, pod: &Arc<Pod>) -> Option<Feasible> {
-        let judge = self.judges.get_mut(&pod.scheduler_name)?;
-        Some(feasible(&judge.profile, pod, &self.snapshot, &mut judge.memory))
+        let cached = self.profiles.get_mut(&pod.scheduler_name)?;
+        Some(feasible(&cached.profile, pod, &self.snapshot, &mut cached.memory))
     }
 
     /// What follows from the extenders' scores and refusals; they are `consulted` on victims too.
     fn judged(&mut self, pod: &Arc<Pod>, found: Feasible, judged: Judged, consulted: bool) -> Outcome {
-        let Some(profile) = self.judges.get(&pod.scheduler_name).map(|j| j.profile.clone()) else {
+        let Some(profile) = self.profiles.get(&pod.scheduler_name).map(|j| j.profile.clone()) else {
             return Outcome::Nothing;
         };
         if !self.queue.contains(&pod.uid) {
@@ -250,7 +250,7 @@ impl State {
         self.refused(&profile, pod, why, consulted)
     }
 
-    /// Others go from a node so that the pod may come.
+    /// Nominates the pod to the candidate's node, whose victims are to be evicted.
     fn evict(&mut self, pod: &Arc<Pod>, why: Unschedulable, candidate: Candidate) -> Outcome {
         // Those of less priority may find another place sooner than this one.
         let lesser = self.snapshot.nominated_to(&candidate.node);
@@ -263,7 +263,7 @@ impl State {
         Outcome::Evict { why, candidate, displaced }
     }
 
-    /// Nobody's going helps.
+    /// Preemption does not help.
     fn no_help(&mut self, pod: &Arc<Pod>, mut why: Unschedulable, reason: &str) -> Outcome {
         self.queue.unschedulable(&pod.uid, why.plugins(), Instant::now());
         self.snapshot.forget_nomination(&pod.uid);
@@ -271,7 +271,7 @@ impl State {
         Outcome::Wait { why, nominated: Some(String::new()), misplaced: None }
     }
 
-    /// No node will do: whether others should go, on which extenders have a say if they are to be `consulted`.
+    /// No node is feasible: tries preemption, in which extenders take part if they are to be `consulted`.
     fn refused(
         &mut self,
         profile: &Profile,
@@ -301,8 +301,8 @@ impl State {
             return Outcome::Wait { why, nominated: None, misplaced };
         }
         let budgets: Vec<Budget> = self.budgets.values().cloned().collect();
-        let Some(judge) = self.judges.get_mut(&pod.scheduler_name) else { return Outcome::Nothing };
-        let memory = &mut judge.memory;
+        let Some(cached) = self.profiles.get_mut(&pod.scheduler_name) else { return Outcome::Nothing };
+        let memory = &mut cached.memory;
         let began = Instant::now();
         let found = candidates(profile, pod, &self.snapshot, memory, &why, &budgets, rand::random());
         self.preemption_took = Some(began.elapsed());
@@ -328,9 +328,9 @@ impl State {
 
 /// What became of one attempt.
 enum Outcome {
-    /// Nobody's pod any more.
+    /// The pod has left the queue.
     Nothing,
-    /// Something kept anybody from deciding.
+    /// An error aborted the attempt.
     Failed(String),
     Bind {
         node: String,
@@ -349,17 +349,17 @@ enum Outcome {
         why: Unschedulable,
         candidates: Vec<Candidate>,
     },
-    /// A node would do. Whether the pod gets it depends on its group.
+    /// A node is feasible. Whether the pod gets it depends on its group.
     Found {
         node: String,
     },
-    /// A node would do, and the pod does not get it because of its group.
+    /// A node is feasible, but the pod's group cannot be scheduled.
     Held {
         message: &'static str,
         /// The nominated node to report, empty to clear it.
         nominated: String,
     },
-    /// Others go so that the pod may come; `displaced` lose the room that was made for them.
+    /// Victims are evicted for the pod; the `displaced` pods lose their nomination.
     Evict {
         why: Unschedulable,
         candidate: Candidate,
@@ -382,8 +382,8 @@ pub async fn run(
         state.queue = Queue::new(configuration.backoff);
         for profile in configuration.profiles {
             recorders.insert(profile.name.clone(), client.recorder(&*profile.name, ""));
-            let judge = Judge { profile: Arc::new(profile), memory: Memory::default() };
-            state.judges.insert(judge.profile.name.clone(), judge);
+            let cached = ProfileState { profile: Arc::new(profile), memory: Memory::default() };
+            state.profiles.insert(cached.profile.name.clone(), cached);
         }
     }
     let extenders = Extenders::connect(configuration.extenders).await?;
@@ -530,7 +530,7 @@ impl Scheduler {
                     let mut permit = Some(permit);
                     let since = Instant::now();
                     if !volumes.is_empty() {
-                        // Others go on while volumes are made.
+                        // Other pods are bound while volumes are provisioned.
                         permit = None;
                         let bound = volume_binding::bind(
                             &this.client,
@@ -556,7 +556,7 @@ impl Scheduler {
                     if !devices.is_empty() {
                         permit = None;
                         let regarding = reference(&pod);
-                        let patience = this.profile.device_patience;
+                        let wait_limit = this.profile.device_patience;
                         let recorder = (&this.recorder, &regarding);
                         let bound = device_binding::bind(
                             &this.client,
@@ -565,7 +565,7 @@ impl Scheduler {
                             &pod,
                             &node,
                             &devices,
-                            patience,
+                            wait_limit,
                         );
                         let bound = bound.await;
                         let gone = shared.state.lock().devices_done(&pod.uid, &devices, bound.is_ok());
@@ -664,7 +664,7 @@ impl Scheduler {
         self.consult(pod, object.as_deref(), outcome).await
     }
 
-    /// Lets extenders choose who has to go, where that is theirs to say.
+    /// Lets the extenders that take part in preemption choose among the candidates.
     async fn consult(
         &self,
         pod: &Arc<Pod>,
@@ -686,7 +686,7 @@ impl Scheduler {
         Some(Reporter {
             client: self.client.clone(),
             recorder: self.recorders.get(&pod.scheduler_name)?.clone(),
-            profile: state.judges.get(&pod.scheduler_name)?.profile.clone(),
+            profile: state.profiles.get(&pod.scheduler_name)?.profile.clone(),
             binder: self.extenders.binder(pod),
         })
     }
@@ -707,7 +707,7 @@ struct Reporter {
     client: Client,
     recorder: EventRecorder,
     profile: Arc<Profile>,
-    /// Who binds in the scheduler's place.
+    /// The extender that binds in the scheduler's place.
     binder: Option<Arc<Extender>>,
 }
 
@@ -748,7 +748,7 @@ impl Reporter {
         self.condition(pod, reason, message, nominated).await;
     }
 
-    /// Writes why the pod has no node and, if that changed, which one is meant for it.
+    /// Writes the PodScheduled condition and the nominated node, where they changed.
     async fn condition(&self, pod: &Pod, reason: &str, message: &str, nominated: Option<&str>) {
         let mut status = json!({});
         if pod.unschedulable_reason != reason || pod.unschedulable_message != message {

@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::pod::Pod;
 use crate::storage::Storage;
 
-/// Changes remembered; whoever is further behind starts anew.
+/// The length of the change log; a cache that is further behind is rebuilt.
 const CHANGES_MAX: usize = 8192;
 /// The domain of nodes that lack a topology's label.
 pub const NOWHERE: u32 = u32::MAX;
@@ -56,7 +56,7 @@ pub struct Snapshot {
     by_name: HashMap<String, usize>,
     /// Pod uid to slot.
     placed: HashMap<String, usize>,
-    /// Pods on nodes that say something of other pods: every decision must look at these. By uid, with their slot.
+    /// Pods on nodes with affinity or anti-affinity terms, which every decision must check. By uid, with their slot.
     pub with_terms: HashMap<String, (usize, Arc<Pod>)>,
     pub namespace_labels: NamespaceLabels,
     pub storage: Storage,
@@ -65,7 +65,7 @@ pub struct Snapshot {
     claim_users: HashMap<String, usize>,
     /// How many pods on nodes have each priority.
     priorities: BTreeMap<i32, usize>,
-    /// Pods that others are evicted for, until they are placed, and the node that is meant for each.
+    /// Nominated pods, until they are placed, each with its node.
     nominated: Vec<(String, Arc<Pod>)>,
     /// Which nodes have an image, and how large it is there.
     pub images: HashMap<String, HashMap<usize, i64>>,
@@ -98,7 +98,7 @@ impl Snapshot {
         self.nominated.iter().filter(move |(name, _)| name == node).map(|(_, pod)| pod)
     }
 
-    /// Names of the nodes that pods are meant for.
+    /// Names of the nodes that have nominated pods.
     pub fn nominated_nodes(&self) -> HashSet<&str> {
         self.nominated.iter().map(|(node, _)| node.as_str()).collect()
     }
@@ -107,7 +107,7 @@ impl Snapshot {
         self.nominated.iter().find(|(_, pod)| pod.uid == uid).map(|(node, _)| node.as_str())
     }
 
-    /// Means `pod` for `node`, or for none if that is empty.
+    /// Nominates `pod` to `node`, or to none if that is empty.
     pub fn nominate(&mut self, pod: Arc<Pod>, node: &str) {
         self.nominated.retain(|(_, other)| other.uid != pod.uid);
         if !node.is_empty() {
@@ -204,12 +204,12 @@ impl Snapshot {
         });
         self.nodes[slot] = Node { slot, name: name.to_owned(), ..Node::default() };
         self.by_name.insert(name.to_owned(), slot);
-        // Whoever keeps something by slot has to make room for it.
+        // Caches that are indexed by slot have to grow.
         self.layout += 1;
         slot
     }
 
-    /// Whether that may make room for somebody.
+    /// Returns whether the change may make pods schedulable.
     pub fn set_node(&mut self, object: &Encoded) -> Result<bool, serde_json::Error> {
         let slot = self.slot(object.name());
         let was_known = self.nodes[slot].known;

@@ -29,7 +29,7 @@ pub async fn bind(
     pod: &Pod,
     node: &str,
     bindings: &Bindings,
-    patience: Duration,
+    wait_limit: Duration,
 ) -> Result<(), String> {
     let written = write(client, node, bindings).await.map_err(|e| e.to_string())?;
     let mut changes = shared.storage_changed.subscribe();
@@ -49,7 +49,7 @@ pub async fn bind(
             }
         }
     };
-    let outcome = tokio::time::timeout(patience, done).await;
+    let outcome = tokio::time::timeout(wait_limit, done).await;
     outcome
         .unwrap_or_else(|_| Err("context deadline exceeded".into()))
         .map_err(|why| format!("running PreBind plugin \"VolumeBinding\": binding volumes: {why}"))
@@ -59,7 +59,7 @@ async fn write(client: &Client, node: &str, bindings: &Bindings) -> kube::Result
     let mut written = Vec::new();
     let params = PatchParams::default();
     for (claim, volume) in &bindings.found {
-        // Whoever took the volume meanwhile changed its version.
+        // A concurrent binding of the volume has changed its resourceVersion.
         let mut patch = json!({
             "metadata": {"resourceVersion": volume.version.to_string()},
             "spec": {"claimRef": {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": claim.name,

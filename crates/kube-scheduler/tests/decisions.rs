@@ -69,7 +69,7 @@ fn zones() -> Snapshot {
 }
 
 #[test]
-fn which_nodes_will_do() {
+fn affinity_and_spread_filter_nodes() {
     const HOST: &str = "kubernetes.io/hostname";
     let on = |nodes: &[&str], app: &str, spec: Value| -> Vec<Arc<Pod>> {
         nodes.iter().enumerate().map(|(i, n)| pod(&format!("{app}{i}"), app, n, spec.clone())).collect()
@@ -106,7 +106,7 @@ fn which_nodes_will_do() {
 }
 
 #[test]
-fn where_pods_would_rather_be() {
+fn the_node_with_the_highest_score_is_chosen() {
     let busy = |app: &str, node: &str| pod(&format!("{app}-{node}"), app, node, json!({}));
     let cases = [
         ("the emptiest node", vec![busy("x", "a"), busy("x", "b")], json!({}), "c"),
@@ -135,7 +135,7 @@ fn where_pods_would_rather_be() {
 }
 
 #[test]
-fn why_no_node_will_do() {
+fn unschedulable_pods_get_upstreams_messages() {
     let message = |snapshot: &Snapshot, spec: Value| match schedule(&pod("new", "a", "", spec), snapshot, 0) {
         Decision::Node(node) => node,
         Decision::Unschedulable(why) => why.message(),
@@ -241,7 +241,7 @@ impl Dice {
 }
 
 #[test]
-fn what_is_kept_changes_no_decision() {
+fn cached_decisions_equal_fresh_ones() {
     const HOST: &str = "kubernetes.io/hostname";
     let shapes = [
         json!({}),

@@ -21,7 +21,7 @@ fn container(requests: Value, more: Value) -> Value {
 }
 
 #[test]
-fn requests_are_those_of_the_greediest_moment() {
+fn requests_are_the_peak_over_init_and_regular_containers() {
     let c = |cpu: &str| container(json!({"cpu": cpu}), json!({}));
     let sidecar = |cpu: &str| container(json!({"cpu": cpu}), json!({"restartPolicy": "Always"}));
     let cases = [
@@ -73,7 +73,7 @@ fn all_kinds_of_resources_count() {
 }
 
 #[test]
-fn containers_that_name_nothing_are_scored_by_a_little() {
+fn containers_without_requests_are_scored_with_defaults() {
     let asks = Asks::requests(&pod(
         json!({"containers": [{"name": "a"}, container(json!({"cpu": "0"}), json!({}))]}),
     ));

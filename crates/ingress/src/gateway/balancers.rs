@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_no_difference() {
+    fn defaulted_fields_cause_no_update() {
         let now = json!({"ports": [{"port": 80, "nodePort": 30000}], "type": "LoadBalancer", "n": 1});
         assert!(has(&now, &json!({"ports": [{"port": 80}], "annotations": {}})));
         assert!(!has(&now, &json!({"ports": [{"port": 81}]})));

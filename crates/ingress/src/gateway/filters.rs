@@ -7,7 +7,7 @@ use http::StatusCode;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
 use super::cors::Cors;
-use super::rules::{Conditions, Seen};
+use super::rules::{Conditions, RequestView};
 use crate::routes::{Backend, Path};
 
 /// Of a rule, or of one of its backends.
@@ -80,7 +80,7 @@ pub struct Redirect {
 
 impl Redirect {
     /// Where the client is sent. Without a port that is the scheme's own if the scheme is given, else the listener's.
-    pub fn location(&self, request: &Seen<'_>, conditions: &Conditions) -> String {
+    pub fn location(&self, request: &RequestView<'_>, conditions: &Conditions) -> String {
         let given = if request.secure { "https" } else { "http" };
         let scheme = self.scheme.as_deref().unwrap_or(given);
         let usual = if scheme == "https" { 443 } else { 80 };
@@ -172,7 +172,7 @@ mod tests {
                 "http://a.test/b/x?q=1",
             ),
         ] {
-            let seen = Seen {
+            let seen = RequestView {
                 secure: false,
                 port,
                 host: "a.test",

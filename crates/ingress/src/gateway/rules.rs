@@ -24,7 +24,7 @@ pub struct Conditions {
 }
 
 impl Conditions {
-    fn are_met(&self, request: &Seen<'_>) -> bool {
+    fn are_met(&self, request: &RequestView<'_>) -> bool {
         let header = |(name, want): &(HeaderName, String)| {
             let mut values = request.headers.get_all(name).iter();
             let first = values.next().map(HeaderValue::as_bytes);
@@ -54,7 +54,7 @@ fn decoded(text: &str) -> String {
 }
 
 /// What is looked at of a request.
-pub struct Seen<'a> {
+pub struct RequestView<'a> {
     pub secure: bool,
     /// The one that the client connected to.
     pub port: u16,
@@ -144,7 +144,7 @@ pub struct Rule {
 }
 
 impl Rule {
-    fn takes(&self, request: &Seen<'_>) -> bool {
+    fn takes(&self, request: &RequestView<'_>) -> bool {
         let is_others = |other: &String| other == request.host || is_within(request.host, other);
         self.conditions.are_met(request) && !self.more_specific.iter().any(is_others)
     }
@@ -189,7 +189,7 @@ impl Rules {
     }
 
     /// The rule of a request: that of the most specific host first. With `by_name`, rules for any host do not count.
-    pub fn find(&self, request: &Seen<'_>, by_name: bool) -> Option<&Rule> {
+    pub fn find(&self, request: &RequestView<'_>, by_name: bool) -> Option<&Rule> {
         let hosts = self.0.get(&request.port)?;
         let parents = std::iter::successors(Some(request.host), parent_domain).skip(1);
         let exact = hosts.exact.get(request.host).into_iter();
@@ -259,7 +259,8 @@ mod tests {
 
     fn find(rules: &Rules, port: u16, host: &str, uri: &str, method: &Method, headers: &HeaderMap) -> String {
         let (path, query) = uri.split_once('?').unwrap_or((uri, ""));
-        let found = rules.find(&Seen { secure: false, port, host, path, query, method, headers }, false);
+        let found =
+            rules.find(&RequestView { secure: false, port, host, path, query, method, headers }, false);
         found.map(|rule| name(&rule.action)).unwrap_or_default()
     }
 

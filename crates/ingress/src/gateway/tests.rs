@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::attach::{Attached, Input, attach};
 use super::grpc;
-use super::rules::Seen;
+use super::rules::RequestView;
 use crate::CONTROLLER;
 use crate::table::Objects;
 
@@ -86,7 +86,7 @@ fn status<'a>(attached: &'a Attached, resource: &str) -> &'a Value {
 fn takes(attached: &Attached, secure: bool, host: &str, path: &str) -> bool {
     let (method, headers) = (http::Method::GET, http::HeaderMap::new());
     let port = if secure { 443 } else { 80 };
-    let seen = Seen { secure, port, host, path, query: "", method: &method, headers: &headers };
+    let seen = RequestView { secure, port, host, path, query: "", method: &method, headers: &headers };
     attached.rules.shared.find(&seen, false).is_some()
 }
 
@@ -276,7 +276,7 @@ fn gateways_with_addresses_of_their_own_do_not_share_routes_or_ports() {
     let attached = attach(&input, &Api);
     let (method, headers) = (http::Method::GET, http::HeaderMap::new());
     let find = |port: u16| {
-        let seen = Seen {
+        let seen = RequestView {
             secure: false,
             port,
             host: "a.test",

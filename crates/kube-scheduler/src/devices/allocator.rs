@@ -104,7 +104,7 @@ struct Search<'a, 's> {
     steps: usize,
 }
 
-/// Finds devices for all claims on a node; `None` where there are none. An error is what keeps anybody from deciding.
+/// Finds devices for all claims on a node; `None` where there are none. An error aborts the scheduling attempt.
 pub fn search<'a>(
     inventory: &'a Inventory,
     node: NodeView<'_>,

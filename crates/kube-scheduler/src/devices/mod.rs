@@ -240,7 +240,7 @@ pub fn allocate(inventory: &Inventory, devices: &PodDevices, node: &Node) -> Res
 const NOT_HERE: &str = "resourceclaim not available on the node";
 const STALE: &str = "cannot schedule extended resource claim";
 
-/// A claim that keeps its pod, and nobody else, from other nodes: it may be allocated anew.
+/// An allocated claim that only this pod uses and that ties it to a node: it may be deallocated.
 pub fn misplaced<'d>(
     devices: &'d PodDevices,
     pod: &Pod,

@@ -23,7 +23,7 @@ const TOO_FEW: &str = "pod group is unschedulable, waiting for minCount pods fro
 pub(super) const AWAITS_EVICTIONS: &str =
     "pod group is unschedulable, pod group is waiting for preemption to complete";
 
-/// Who is decided next.
+/// The pod or group to schedule next.
 pub(super) enum Due {
     Pod(Arc<Pod>),
     /// The key of a group, and its pods without a node.
@@ -33,7 +33,7 @@ pub(super) enum Due {
 /// What the pods of a group found, one after the other.
 pub(super) struct Attempt {
     pub decided: Vec<(Arc<Pod>, Outcome)>,
-    /// What kept anybody from deciding.
+    /// An error that aborted the attempt.
     pub error: Option<String>,
 }
 
@@ -53,7 +53,7 @@ impl State {
     }
 
     pub(super) fn profile_says(&self, pod: &Pod, what: fn(&crate::profile::Profile) -> bool) -> bool {
-        self.judges.get(&pod.scheduler_name).is_some_and(|judge| what(&judge.profile))
+        self.profiles.get(&pod.scheduler_name).is_some_and(|cached| what(&cached.profile))
     }
 
     fn is_gated(&self, pod: &Pod) -> bool {
@@ -129,7 +129,7 @@ impl State {
         }
     }
 
-    /// Nobody is evicted for the pod after all.
+    /// Cancels the pod's preemption.
     fn spare(&mut self, pod: &Pod, node: &str, displaced: Vec<Arc<Pod>>) {
         self.snapshot.forget_nomination(&pod.uid);
         for other in displaced.into_iter().filter(|other| self.queue.contains(&other.uid)) {
@@ -191,7 +191,7 @@ impl State {
                     Outcome::Held { message, nominated: String::new() }
                 }
                 Outcome::Wait { why, nominated, misplaced } => {
-                    // Of a pod for which nobody is evicted by itself, nothing was noted yet.
+                    // Nothing was recorded yet for a pod that does not preempt by itself.
                     self.queue.unschedulable(&pod.uid, why.plugins(), now);
                     Outcome::Wait { why, nominated, misplaced }
                 }

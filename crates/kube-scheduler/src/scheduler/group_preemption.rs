@@ -40,7 +40,7 @@ impl Victim {
     }
 }
 
-/// Others have to go so that a group may come.
+/// A preemption for a whole group.
 pub(super) struct Eviction {
     group_uid: String,
     members: Vec<Arc<Pod>>,
@@ -50,7 +50,7 @@ pub(super) struct Eviction {
 }
 
 impl State {
-    /// Who has to go for a group that found too few nodes. Nobody goes unless that makes room for all that it needs;
+    /// The victims for a group that found too few nodes. There are none unless they make room for all pods that it needs;
     /// `refusal` then says why.
     pub(super) fn make_room(
         &mut self,
@@ -117,7 +117,7 @@ impl State {
         lesser.sort_by_key(Victim::importance);
         let budgets: Vec<Budget> = self.budgets.values().cloned().collect();
         let mut allowances = Allowances::new(&budgets);
-        // Those who are going make room in any case.
+        // Terminating pods make room in any case.
         let (mut victims, lesser): (Vec<_>, Vec<_>) = lesser.into_iter().partition(Victim::is_going);
         let (protected, free): (Vec<_>, Vec<_>) = lesser
             .into_iter()
@@ -187,9 +187,9 @@ impl State {
     fn find_nodes(&mut self, key: &str, members: &[Arc<Pod>]) -> Option<Vec<String>> {
         let mut decided = Vec::with_capacity(members.len());
         for pod in members {
-            let judge = self.judges.get_mut(&pod.scheduler_name)?;
-            let profile = judge.profile.clone();
-            let decision = decide(&profile, pod, &self.snapshot, &mut judge.memory, rand::random());
+            let cached = self.profiles.get_mut(&pod.scheduler_name)?;
+            let profile = cached.profile.clone();
+            let decision = decide(&profile, pod, &self.snapshot, &mut cached.memory, rand::random());
             let outcome = match decision {
                 Decision::Node(node) => self.assume(&profile, pod, node),
                 Decision::Unschedulable(_) => Outcome::Nothing,

@@ -84,14 +84,14 @@ fn best(profile: &Profile, mut candidates: Vec<Candidate>, tie: u64) -> Option<C
 
 impl State {
     fn profile_of(&self, pods: &[Arc<Pod>]) -> Option<Arc<Profile>> {
-        Some(self.judges.get(&pods.first()?.scheduler_name)?.profile.clone())
+        Some(self.profiles.get(&pods.first()?.scheduler_name)?.profile.clone())
     }
 
-    /// The pod gets the node that it found before, unless somebody else took the room meanwhile.
+    /// The pod gets the node that it found before, unless another pod took the room meanwhile.
     fn place_again(&mut self, pod: &Arc<Pod>, name: String) -> Outcome {
-        let Some(judge) = self.judges.get_mut(&pod.scheduler_name) else { return Outcome::Nothing };
-        let profile = judge.profile.clone();
-        let context = Context::new(&profile, pod, &self.snapshot, &mut judge.memory);
+        let Some(cached) = self.profiles.get_mut(&pod.scheduler_name) else { return Outcome::Nothing };
+        let profile = cached.profile.clone();
+        let context = Context::new(&profile, pod, &self.snapshot, &mut cached.memory);
         let node = self.snapshot.node(&name).filter(|node| node.known);
         let has_room = match (&context, node) {
             (Ok(context), Some(node)) => fits(&profile, context, pod, node, &self.snapshot).is_ok(),
