@@ -165,6 +165,7 @@ pub fn typed<T: DeserializeOwned>(value: &Value) -> Result<T, serde_json::Error>
 }
 
 /// Deserializes from a string rather than bytes, like the client library, so that both share one deserializer.
+#[inline(never)]
 fn read_text<T: DeserializeOwned>(json: &[u8]) -> Result<T, serde_json::Error> {
     let text = std::str::from_utf8(json).map_err(<serde_json::Error as serde::de::Error>::custom)?;
     serde_json::from_str(text)

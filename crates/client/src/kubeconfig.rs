@@ -14,17 +14,21 @@ pub enum KubeconfigError {
     Parse { path: String, source: config_file::Problem },
 }
 
+/// Parses the text of a kubeconfig.
+pub fn parse(text: &[u8]) -> Result<Kubeconfig, config_file::Problem> {
+    let file = config_file::read(text)?;
+    if file.value.is_null() {
+        return Ok(Kubeconfig::default());
+    }
+    Ok(file.decode_whole::<Kubeconfig>()?.value)
+}
+
 /// Reads a kubeconfig. The files it names are relative to it.
 pub fn read(path: impl AsRef<Path>) -> Result<Kubeconfig, KubeconfigError> {
     let path = path.as_ref();
     let shown = || path.display().to_string();
     let text = std::fs::read(path).map_err(|source| KubeconfigError::Read { path: shown(), source })?;
-    let parse = |source| KubeconfigError::Parse { path: shown(), source };
-    let file = config_file::read(&text).map_err(parse)?;
-    if file.value.is_null() {
-        return Ok(Kubeconfig::default());
-    }
-    let mut kubeconfig = file.decode_whole::<Kubeconfig>().map_err(parse)?.value;
+    let mut kubeconfig = parse(&text).map_err(|source| KubeconfigError::Parse { path: shown(), source })?;
     let directory = path.parent().unwrap_or(Path::new(""));
     let absolute = |name: &mut Option<String>| {
         if let Some(name) = name {

@@ -18,6 +18,8 @@ mod remote;
 mod renewed;
 mod resource;
 mod service_accounts;
+#[doc(hidden)]
+pub mod shared_codecs;
 mod source;
 mod work_queue;
 mod workers;

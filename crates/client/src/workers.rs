@@ -7,6 +7,7 @@ use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -29,35 +30,41 @@ where
             key = queue.next(), if running.len() < n => key,
         };
         let Some(key) = key else { break };
-        let (queue, future) = (queue.clone(), AssertUnwindSafe(work(key.clone())).catch_unwind());
-        running.spawn(async move {
-            match future.await {
-                Ok(Ok(again)) => {
-                    queue.forget(&key);
-                    if let Some(delay) = again {
-                        queue.add_after(key.clone(), delay);
-                    }
-                }
-                Ok(Err(error)) => {
-                    let error: anyhow::Error = error.into();
-                    // A race with another writer or with our own cache: the next sync resolves it.
-                    if is_conflict(&error) || queue.failures(&key) < 2 {
-                        tracing::debug!(?key, error = describe(&error), "will be retried");
-                    } else {
-                        tracing::warn!(?key, error = describe(&error), "will be retried");
-                    }
-                    queue.add_rate_limited(key.clone());
-                }
-                Err(_) => {
-                    tracing::error!(?key, "worker panicked; will be retried");
-                    queue.add_rate_limited(key.clone());
-                }
-            }
-            queue.done(&key);
-        });
+        let sync = work(key.clone());
+        let sync = Box::pin(async move { sync.await.map_err(Into::into) });
+        running.spawn(process(queue.clone(), key, sync));
     }
     queue.close();
     running.shutdown().await;
+}
+
+/// Runs one sync and requeues its key as the result demands. The sync is boxed, so that controllers share the code of this task.
+async fn process<K>(queue: WorkQueue<K>, key: K, sync: BoxFuture<'static, anyhow::Result<Option<Duration>>>)
+where
+    K: Clone + Eq + Hash + Debug + Send + Sync + 'static,
+{
+    match AssertUnwindSafe(sync).catch_unwind().await {
+        Ok(Ok(again)) => {
+            queue.forget(&key);
+            if let Some(delay) = again {
+                queue.add_after(key.clone(), delay);
+            }
+        }
+        Ok(Err(error)) => {
+            // A race with another writer or with our own cache: the next sync resolves it.
+            if is_conflict(&error) || queue.failures(&key) < 2 {
+                tracing::debug!(?key, error = describe(&error), "will be retried");
+            } else {
+                tracing::warn!(?key, error = describe(&error), "will be retried");
+            }
+            queue.add_rate_limited(key.clone());
+        }
+        Err(_) => {
+            tracing::error!(?key, "worker panicked; will be retried");
+            queue.add_rate_limited(key.clone());
+        }
+    }
+    queue.done(&key);
 }
 
 fn is_conflict(error: &anyhow::Error) -> bool {

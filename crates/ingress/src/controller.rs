@@ -9,7 +9,7 @@ use client::{Client, EventRecorder, Informer, SERVICE_INDEX, Selection, referenc
 use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
-use kube::api::{Patch, PatchParams};
+use kube::api::{PartialObjectMeta, Patch, PatchParams};
 use parking_lot::Mutex;
 use rustls::ServerConfig;
 use serde_json::json;
@@ -233,9 +233,9 @@ async fn publish(config: &Config, client: &Client) -> bool {
 }
 
 async fn try_publish(config: &Config, client: &Client) -> kube::Result<()> {
-    let node = client.all::<Node>().get(&config.node_name).await?;
+    let node = client.all::<PartialObjectMeta<Node>>().get(&config.node_name).await?;
     let port = |name: &str, port: u16| json!({"name": name, "port": port, "protocol": "TCP"});
-    let api = client.namespaced::<EndpointSlice>(NAMESPACE);
+    let api = client.namespaced::<PartialObjectMeta<EndpointSlice>>(NAMESPACE);
     for (index, address) in config.node_ips.iter().enumerate() {
         let suffix = if index == 0 { "" } else { "-second" };
         let name = format!("ingress-{}{suffix}", config.node_name);

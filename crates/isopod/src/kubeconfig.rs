@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use base64::Engine;
-use kube::config::Kubeconfig;
 use nix::unistd::{Gid, Uid, User, chown};
 use serde_json::{Value, json};
 
@@ -18,7 +17,7 @@ pub const ADMIN: &str = "isopod-admin";
 /// Whether every cluster in a kubeconfig has this CA.
 pub fn has_only_ca(path: &Path, authority: &str) -> bool {
     let encoded = base64::engine::general_purpose::STANDARD.encode(authority);
-    let Ok(config) = Kubeconfig::read_from(path) else { return false };
+    let Ok(config) = client::kubeconfig::read(path) else { return false };
     let data =
         |cluster: &kube::config::NamedCluster| cluster.cluster.as_ref()?.certificate_authority_data.clone();
     !config.clusters.is_empty()
@@ -35,7 +34,7 @@ pub fn check_replaceable(path: &Path) -> Result<()> {
     if text.trim().is_empty() {
         return Ok(());
     }
-    let own = Kubeconfig::from_yaml(&text).is_ok_and(|config| {
+    let own = client::kubeconfig::parse(text.as_bytes()).is_ok_and(|config| {
         config.clusters.len() <= 1
             && config.auth_infos.len() == 1
             && config.auth_infos.iter().all(|user| user.name == ADMIN)
@@ -172,7 +171,7 @@ mod tests {
         assert_eq!(merged(both.clone(), &new, "isopod").unwrap(), both, "it may be repeated");
         let error = merged(other, &new, "work").unwrap_err().to_string();
         assert!(error.contains("https://work"), "{error}");
-        assert!(Kubeconfig::from_yaml(&serde_saphyr::to_string(&both).unwrap()).is_ok());
+        assert!(kube::config::Kubeconfig::from_yaml(&serde_saphyr::to_string(&both).unwrap()).is_ok());
     }
 
     fn config(user: &str) -> String {

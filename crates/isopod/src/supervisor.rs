@@ -4,6 +4,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use anyhow::Result;
+use futures::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -34,6 +35,15 @@ impl Supervisor {
     ) where
         F: Future<Output = Result<()>> + Send + 'static,
     {
+        self.supervise(name, Box::new(move |shutdown| Box::pin(start(shutdown))));
+    }
+
+    /// Not generic, so that all components share its code.
+    fn supervise(
+        &mut self,
+        name: &'static str,
+        start: Box<dyn Fn(CancellationToken) -> BoxFuture<'static, Result<()>> + Send>,
+    ) {
         let shutdown = self.shutdown.clone();
         self.tasks.spawn(async move {
             let mut backoff = BACKOFF_FIRST;

@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, DeleteParams, ListParams, ObjectMeta, PostParams};
-use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::config::KubeConfigOptions;
 
 use crate::agent::token::{pinned, split};
 use crate::cluster_info::JOINERS;
@@ -96,7 +96,7 @@ fn lifetime(text: &str) -> Result<Duration, String> {
 
 pub async fn run(flags: &Flags, command: Command) -> Result<()> {
     let path = &flags.kubeconfig;
-    let kubeconfig = Kubeconfig::read_from(path).with_context(|| {
+    let kubeconfig = client::kubeconfig::read(path).with_context(|| {
         format!("read {}; run this on a server, or name its kubeconfig with --kubeconfig", path.display())
     })?;
     let config = kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
@@ -137,7 +137,7 @@ async fn reach(client: &kube::Client) -> Result<(String, String)> {
     let info: ConfigMap = Api::namespaced(client.clone(), "kube-public").get("cluster-info").await?;
     let text =
         info.data.and_then(|mut data| data.remove("kubeconfig")).context("cluster-info has no kubeconfig")?;
-    let cluster = Kubeconfig::from_yaml(&text)?.clusters.into_iter().find_map(|c| c.cluster);
+    let cluster = client::kubeconfig::parse(text.as_bytes())?.clusters.into_iter().find_map(|c| c.cluster);
     let cluster = cluster.context("cluster-info names no cluster")?;
     let ca = cluster.certificate_authority_data.context("cluster-info has no certificate authority")?;
     let ca = String::from_utf8(base64::engine::general_purpose::STANDARD.decode(ca)?)?;

@@ -181,7 +181,7 @@ fn volume(
         },
     });
     value["spec"][source] = place;
-    serde_json::from_value(value)
+    apimachinery::object::typed(&value)
 }
 
 /// The reclaim action for a volume whose claim may have been deleted.

@@ -94,7 +94,7 @@ impl Controller {
         if !same {
             let mut wanted: ResourceQuota = object.decode()?;
             let status = json!({"hard": quota["spec"]["hard"], "used": used});
-            wanted.status = serde_json::from_value(status)?;
+            wanted.status = apimachinery::object::typed(&status)?;
             update_status(&self.ctx, &wanted).await?;
         }
         Ok(Some(RECOUNT))

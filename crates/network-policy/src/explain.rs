@@ -71,7 +71,10 @@ async fn cluster_policies(kube: kube::Client) -> anyhow::Result<Vec<ClusterPolic
             Err(error) => return Err(error).with_context(|| format!("list {}", kind.plural())),
         };
         for object in objects.items {
-            policies.extend(ClusterPolicy::of(kind, serde_json::from_value(serde_json::to_value(object)?)?));
+            policies.extend(ClusterPolicy::of(
+                kind,
+                apimachinery::object::typed(&serde_json::to_value(object)?)?,
+            ));
         }
     }
     policies.sort_by(|a, b| (a.priority, a.kind.name(), &a.name).cmp(&(b.priority, b.kind.name(), &b.name)));

@@ -143,7 +143,7 @@ impl Pod {
 
     pub fn of_typed(pod: &k8s_openapi::api::core::v1::Pod) -> Option<Pod> {
         let value = serde_json::to_value(pod).ok()?;
-        Pod::of(serde_json::from_value(value).ok()?)
+        Pod::of(apimachinery::object::typed(&value).ok()?)
     }
 
     fn of(view: PodView) -> Option<Pod> {

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use client::{Client, Informer, RawInformer};
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use kube::api::{DeleteParams, Patch, PatchParams};
+use kube::api::{DeleteParams, PartialObjectMeta, Patch, PatchParams};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
@@ -213,12 +213,12 @@ async fn apply(client: &Client, (resource, key): &Id, object: &Value) -> kube::R
     let parameters = PatchParams::apply("isopod").force();
     match *resource {
         "services" => client
-            .namespaced::<Service>(namespace)
+            .namespaced::<PartialObjectMeta<Service>>(namespace)
             .patch(name, &parameters, &Patch::Apply(object))
             .await
             .map(drop),
         _ => {
-            let slices = client.namespaced::<EndpointSlice>(namespace);
+            let slices = client.namespaced::<PartialObjectMeta<EndpointSlice>>(namespace);
             slices.patch(name, &parameters, &Patch::Apply(object)).await.map(drop)
         }
     }
@@ -228,8 +228,16 @@ async fn delete(client: &Client, (resource, key): &Id) -> kube::Result<()> {
     let (namespace, name) = key.split_once('/').unwrap_or_default();
     let parameters = DeleteParams::default();
     let outcome = match *resource {
-        "services" => client.namespaced::<Service>(namespace).delete(name, &parameters).await.map(drop),
-        _ => client.namespaced::<EndpointSlice>(namespace).delete(name, &parameters).await.map(drop),
+        "services" => client
+            .namespaced::<PartialObjectMeta<Service>>(namespace)
+            .delete(name, &parameters)
+            .await
+            .map(drop),
+        _ => client
+            .namespaced::<PartialObjectMeta<EndpointSlice>>(namespace)
+            .delete(name, &parameters)
+            .await
+            .map(drop),
     };
     match outcome {
         Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),

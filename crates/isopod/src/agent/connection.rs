@@ -9,7 +9,7 @@ use std::task::{Context, Poll};
 
 use anyhow::{Context as _, Result};
 use client::{Client, Informers, RemoteSource};
-use kube::config::{KubeConfigOptions, Kubeconfig};
+use kube::config::KubeConfigOptions;
 use parking_lot::RwLock;
 
 use super::certificates::{Certificates, Identity};
@@ -61,7 +61,7 @@ impl Connection {
                 // For users who inspect the cluster from this machine.
                 pki::write_private(&shared.certificates.path(shared.identity, "kubeconfig"), &text)?;
             }
-            let kubeconfig = Kubeconfig::from_yaml(&text)?;
+            let kubeconfig = client::kubeconfig::parse(text.as_bytes())?;
             let config =
                 kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
             clients.push(Client::from_config(config, shared.identity.file())?.kube());

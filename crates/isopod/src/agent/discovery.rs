@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use k8s_openapi::api::core::v1::ConfigMap;
-use kube::config::{AuthInfo, Kubeconfig};
+use kube::config::AuthInfo;
 use tokio::time::Instant;
 
 use super::token::{Token, TrustError};
@@ -94,7 +94,7 @@ fn is_unpublished(error: &anyhow::Error) -> bool {
 /// The authorities that a kubeconfig names, in PEM.
 pub fn authorities_of(kubeconfig: &str) -> Result<String> {
     use base64::Engine as _;
-    let kubeconfig = Kubeconfig::from_yaml(kubeconfig)?;
+    let kubeconfig = client::kubeconfig::parse(kubeconfig.as_bytes())?;
     let cluster = kubeconfig.clusters.into_iter().find_map(|c| c.cluster).context("it names no cluster")?;
     let encoded = cluster.certificate_authority_data.context("it has no certificate authority")?;
     let bytes = base64::engine::general_purpose::STANDARD.decode(encoded)?;

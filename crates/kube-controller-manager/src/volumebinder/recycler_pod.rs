@@ -20,7 +20,7 @@ pub(crate) struct Templates {
 
 fn read_template(path: &str) -> anyhow::Result<Box<Pod>> {
     let manifest = if path.is_empty() { DEFAULT_MANIFEST.as_bytes().to_vec() } else { std::fs::read(path)? };
-    let pod: Pod = serde_json::from_value(apimachinery::config_file::read(&manifest)?.value)?;
+    let pod: Pod = apimachinery::object::typed(&apimachinery::config_file::read(&manifest)?.value)?;
     let volume = pod.spec.as_ref().and_then(|spec| spec.volumes.as_ref()?.first());
     anyhow::ensure!(volume.is_some(), "the pod has no volume");
     Ok(Box::new(pod))

@@ -92,7 +92,7 @@ pub(super) async fn enter(
         ),
     };
     value["spec"]["drivers"] = json!(drivers(&value["spec"]["drivers"], name, info));
-    let wanted: CSINode = serde_json::from_value(value).map_err(|e| e.to_string())?;
+    let wanted: CSINode = apimachinery::object::typed(&value).map_err(|e| e.to_string())?;
     let written = match known {
         true => all.replace(own, &PostParams::default(), &wanted).await,
         false => all.create(&PostParams::default(), &wanted).await,
