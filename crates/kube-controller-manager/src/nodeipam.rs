@@ -1,6 +1,6 @@
 //! node-ipam-controller: allocates each node a pod CIDR from the cluster CIDR.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +24,9 @@ struct Range {
     mask: u8,
     /// The node of each used subnet; subnets that overlap the service CIDR have no node.
     used: BTreeMap<u128, String>,
+    by_node: HashMap<String, u128>,
+    /// All subnets below this index are used.
+    search_from: u128,
 }
 
 fn bits(address: IpAddr) -> u128 {
@@ -39,7 +42,13 @@ impl Range {
             mask >= range.prefix_len() && mask <= range.max_prefix_len(),
             "node CIDR mask size /{mask} does not fit into cluster CIDR {range}"
         );
-        Ok(Range { range: range.trunc(), mask, used: BTreeMap::new() })
+        Ok(Range {
+            range: range.trunc(),
+            mask,
+            used: BTreeMap::new(),
+            by_node: HashMap::new(),
+            search_from: 0,
+        })
     }
 
     fn width(&self) -> u32 {
@@ -76,27 +85,38 @@ impl Range {
 
     fn occupy(&mut self, cidr: &IpNet, node: &str) {
         if let Some(index) = self.index(cidr.network()) {
-            self.used.insert(index, node.to_owned());
+            self.assign(index, node);
         }
     }
 
-    fn allocate(&mut self, node: &str) -> Option<IpNet> {
-        let mut next = 0;
-        for used in self.used.keys() {
-            if *used != next {
-                break;
-            }
-            next += 1;
+    /// A node has one subnet of a range.
+    fn assign(&mut self, index: u128, node: &str) {
+        if self.by_node.get(node) != Some(&index) {
+            self.release(node);
+            self.by_node.insert(node.to_owned(), index);
         }
+        self.used.insert(index, node.to_owned());
+    }
+
+    fn allocate(&mut self, node: &str) -> Option<IpNet> {
+        while self.used.contains_key(&self.search_from) {
+            self.search_from += 1;
+        }
+        let next = self.search_from;
         if next >= self.capacity() {
             return None;
         }
-        self.used.insert(next, node.to_owned());
+        self.assign(next, node);
         self.part(next)
     }
 
     fn release(&mut self, node: &str) {
-        self.used.retain(|_, user| user != node);
+        if let Some(index) = self.by_node.remove(node)
+            && self.used.get(&index).is_some_and(|user| user == node)
+        {
+            self.used.remove(&index);
+            self.search_from = self.search_from.min(index);
+        }
     }
 }
 
@@ -206,6 +226,9 @@ mod tests {
         assert_eq!(next("d"), None);
         range.release("a");
         assert_eq!(range.allocate("d").unwrap().to_string(), "10.244.0.0/24");
+        range.occupy(&"10.244.0.0/24".parse().unwrap(), "e");
+        range.release("d");
+        assert_eq!(range.allocate("f"), None, "a subnet that another node took over stays used");
         let mut six = Range::new("fd00::/48".parse().unwrap(), 64).unwrap();
         six.allocate("a");
         assert_eq!(six.allocate("b").unwrap().to_string(), "fd00:0:0:1::/64");

@@ -777,7 +777,16 @@ impl Reporter {
         }
         let pods = self.client.namespaced::<ApiPod>(&pod.namespace);
         let patch = Patch::Strategic(json!({"metadata": {"uid": pod.uid}, "status": status}));
-        if let Err(error) = pods.patch_status(&pod.name, &PatchParams::default(), &patch).await {
+        let request = kube::core::Request::new(pods.resource_url()).patch_subresource(
+            "status",
+            &pod.name,
+            &PatchParams::default(),
+            &patch,
+        );
+        // The pod in the response is not needed, and not decoded.
+        let written =
+            async { self.client.kube().request_text(request.map_err(kube::Error::BuildRequest)?).await };
+        if let Err(error) = written.await {
             tracing::debug!(pod = pod.key(), %error, "could not write the status");
         }
     }
