@@ -14,7 +14,7 @@ use crate::load::connection::Connection;
 use crate::load::process::{Usage, resident};
 use crate::load::{Request, Target};
 
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 const IN_FLIGHT: usize = 64;
 const CONNECTIONS: usize = 2;
 const SAMPLES: usize = 100;
@@ -63,7 +63,7 @@ pub async fn run(flags: Flags) -> Result<()> {
     }
     let before = Used::now(&flags)?;
     create(&connections, "/api/v1/nodes", (0..flags.nodes).map(node)).await?;
-    // A new node is tainted until the node controller has seen that it is Ready. They come to that in their order: a few tell of all.
+    // A new node is tainted until the node controller has seen that it is Ready. They come to that in their order: a sample is enough.
     for i in (0..flags.nodes).step_by(flags.nodes.div_ceil(SAMPLES).max(1)).chain(flags.nodes.checked_sub(1))
     {
         let tainted = || async {
@@ -136,16 +136,16 @@ fn report(flags: &Flags, before: &Used, what: &str, count: usize) -> Result<()> 
     Ok(())
 }
 
-/// Asks until nothing is left.
+/// Polls until nothing is left.
 async fn none_left<F: Future<Output = Result<usize>>>(what: &str, mut left: impl FnMut() -> F) -> Result<()> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let left = left().await?;
         if left == 0 {
             return Ok(());
         }
         if Instant::now() > deadline {
-            bail!("{left} {what} after {PATIENCE:?}");
+            bail!("{left} {what} after {TIMEOUT:?}");
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
