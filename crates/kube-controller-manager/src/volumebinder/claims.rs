@@ -23,6 +23,13 @@ impl Controller {
             return Ok(());
         }
         let mut volume = self.volumes.get_typed("", volume_name(&claim));
+        if completed
+            && !volume_name(&claim).is_empty()
+            && plan::binding_error(&claim, volume.as_ref()).is_some()
+        {
+            // The cache of volumes may lag behind that of claims, which must not mark a claim as lost.
+            volume = self.ctx.client.all::<PersistentVolume>().get_opt(volume_name(&claim)).await?;
+        }
         if !completed && volume_name(&claim).is_empty() {
             let class = self.classes.get_typed("", claim_class(&claim));
             let delayed = class

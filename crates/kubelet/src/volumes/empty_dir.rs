@@ -40,7 +40,10 @@ fn create(path: &Path, backing: Option<FileSystem>, group: Option<u32>) -> std::
     if group.is_some() {
         std::os::unix::fs::chown(path, None, group)?;
     }
-    fs::set_permissions(path, fs::Permissions::from_mode(if group.is_some() { 0o2777 } else { 0o777 }))
+    // As upstream, a tmpfs keeps its sticky bit.
+    let sticky = fs::metadata(path)?.permissions().mode() & 0o1000;
+    let mode = sticky | if group.is_some() { 0o2777 } else { 0o777 };
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))
 }
 
 fn file_system(
@@ -81,6 +84,16 @@ fn file_system(
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn the_directory_is_opened_to_all_and_keeps_its_sticky_bit() {
+        for (before, want) in [(0o700, 0o777), (0o1777, 0o1777)] {
+            let directory = tempfile::tempdir().unwrap();
+            fs::set_permissions(&directory, fs::Permissions::from_mode(before)).unwrap();
+            create(directory.path(), None, None).unwrap();
+            assert_eq!(fs::metadata(&directory).unwrap().permissions().mode() & 0o7777, want);
+        }
+    }
 
     #[test]
     fn mount_options_follow_the_medium_and_the_pod_limits() {
