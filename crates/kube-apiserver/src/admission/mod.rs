@@ -17,6 +17,7 @@ mod node_restriction;
 mod owner_references;
 pub use apimachinery::pod_resources;
 mod pod_groups;
+mod pod_resize;
 mod pod_security;
 pub mod policies;
 mod priority;
@@ -104,7 +105,9 @@ const VALIDATING: &[(&str, &[Operation], Plugin)] = &[
     ("ClusterTrustBundleAttest", WRITES, certificates::attest),
     ("CertificateSubjectRestriction", CREATES, certificates::subject_restriction),
     ("PodGroupWorkloadExists", CREATES, pod_groups::workload_exists),
+    ("NodeDeclaredFeatureValidator", UPDATES, pod_resize::declared_features),
     ("JobValidation", UPDATES, pod_groups::job_size),
+    ("PodResizeValidator", UPDATES, pod_resize::node_capacity),
 ];
 
 /// Plugins that run unless they are disabled.
@@ -129,7 +132,9 @@ pub const DEFAULT_PLUGINS: &[&str] = &[
     "DefaultIngressClass",
     "PodTopologyLabels",
     "PodGroupWorkloadExists",
+    "NodeDeclaredFeatureValidator",
     "JobValidation",
+    "PodResizeValidator",
     "MutatingAdmissionPolicy",
     "MutatingAdmissionWebhook",
     "ValidatingAdmissionPolicy",

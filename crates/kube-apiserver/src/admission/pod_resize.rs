@@ -38,13 +38,18 @@ pub(super) fn declared_features(context: &Context, request: &mut AdmissionReques
     }
     if !required.is_empty() {
         let node = node(context, request)?;
-        required.retain(|feature| !items(&node["status"], "declaredFeatures").any(|declared| declared == feature));
+        required.retain(|feature| {
+            !items(&node["status"], "declaredFeatures").any(|declared| declared == feature)
+        });
     }
     if required.is_empty() {
         return Ok(());
     }
     let (missing, name) = (required.join(", "), node_name(request));
-    Err(refuse(request, format!("pod update requires features {missing} which are not available on node {name:?}")))
+    Err(refuse(
+        request,
+        format!("pod update requires features {missing} which are not available on node {name:?}"),
+    ))
 }
 
 pub(super) fn node_capacity(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
@@ -55,18 +60,27 @@ pub(super) fn node_capacity(context: &Context, request: &mut AdmissionRequest<'_
     // Autoscalers read the cause.
     let reject = |cause: &str, message: String| {
         let mut status = refuse(request, message);
-        status.details.get_or_insert_default().causes.push(Cause { reason: cause.into(), ..Cause::default() });
+        status
+            .details
+            .get_or_insert_default()
+            .causes
+            .push(Cause { reason: cause.into(), ..Cause::default() });
         Err(status)
     };
     if let Some(os) = node["metadata"]["labels"]["kubernetes.io/os"].as_str().filter(|os| *os != "linux") {
         let name = node_name(request);
-        return reject("UnsupportedPlatform", format!("pod resize is only supported on linux nodes, node {name:?} is {os:?}"));
+        return reject(
+            "UnsupportedPlatform",
+            format!("pod resize is only supported on linux nodes, node {name:?} is {os:?}"),
+        );
     }
     let requests = pod_resources::with_overhead(&request.object["spec"], "requests");
     let allocatable = pod_resources::amounts(&node["status"]["allocatable"]);
     let mut exceeded = Vec::new();
     for name in ["cpu", "memory"] {
-        let amount = |all: &Amounts| all.get(name).map_or(0, |q| if name == "cpu" { q.milli_value() } else { q.value() });
+        let amount = |all: &Amounts| {
+            all.get(name).map_or(0, |q| if name == "cpu" { q.milli_value() } else { q.value() })
+        };
         let (requested, allocatable) = (amount(&requests), amount(&allocatable));
         if requested > allocatable {
             exceeded.push(format!("{name}, requested: {requested}, allocatable: {allocatable}"));
@@ -74,7 +88,10 @@ pub(super) fn node_capacity(context: &Context, request: &mut AdmissionRequest<'_
     }
     match exceeded.is_empty() {
         true => Ok(()),
-        false => reject("NodeCapacity", format!("node didn't have enough allocatable resources: {}", exceeded.join("; "))),
+        false => reject(
+            "NodeCapacity",
+            format!("node didn't have enough allocatable resources: {}", exceeded.join("; ")),
+        ),
     }
 }
 
@@ -102,15 +119,29 @@ mod tests {
             ("", "/containers/0", "3", None),
             ("gone", "/containers/0", "1", None),
             ("gone", "/containers/0", "2", Some(("node \"gone\" not found", None))),
-            ("linux", "/containers/0", "3", Some(("cpu, requested: 3000, allocatable: 2000", Some("NodeCapacity")))),
+            (
+                "linux",
+                "/containers/0",
+                "3",
+                Some(("cpu, requested: 3000, allocatable: 2000", Some("NodeCapacity"))),
+            ),
             ("windows", "/containers/0", "2", Some(("only supported on linux", Some("UnsupportedPlatform")))),
-            ("linux", "/initContainers/0", "2", Some(("features InPlacePodVerticalScalingInitContainers which", None))),
+            (
+                "linux",
+                "/initContainers/0",
+                "2",
+                Some(("features InPlacePodVerticalScalingInitContainers which", None)),
+            ),
         ] {
             let containers = json!([{"resources": {"requests": {"cpu": "1"}}}]);
             let old = json!({"metadata": {"name": "p"}, "spec": {"nodeName": node, "containers": containers, "initContainers": containers}});
-            let mut request = Request { subresource: "resize", old: Some(old.clone()), ..Request::create("", "pods", old) };
-            request.object["spec"].pointer_mut(part).unwrap()["resources"] = json!({"requests": {"cpu": cpu}});
-            let got = request.with(|r| declared_features(&context, r).and_then(|()| node_capacity(&context, r))).err();
+            let mut request =
+                Request { subresource: "resize", old: Some(old.clone()), ..Request::create("", "pods", old) };
+            request.object["spec"].pointer_mut(part).unwrap()["resources"] =
+                json!({"requests": {"cpu": cpu}});
+            let got = request
+                .with(|r| declared_features(&context, r).and_then(|()| node_capacity(&context, r)))
+                .err();
             assert_eq!(got.is_some(), want.is_some(), "{node} {part} {cpu}: {got:?}");
             if let Some((status, (message, cause))) = got.zip(want) {
                 assert!(status.message.contains(message), "{status:?}");
