@@ -30,13 +30,13 @@ pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationT
     let advertised = match advertised(flags.advertise_address, flags.bind_address) {
         Some(address) => address,
         None => {
-            addresses::default().context("find an address to advertise; name it with --advertise-address")?
+            addresses::default().context("find an address to advertise; set it with --advertise-address")?
         }
     };
     let (certificate, key) = match (&flags.tls_cert_file, &flags.tls_private_key_file) {
         (Some(certificate), Some(key)) => (file(certificate)?, file(key)?),
         (None, None) => self_signed(flags, advertised)?,
-        _ => bail!("--tls-cert-file and --tls-private-key-file are only of use together"),
+        _ => bail!("--tls-cert-file and --tls-private-key-file must be set together"),
     };
     let mut config = kube_apiserver::Config::new(Arc::new(store), certificate, key);
     config.security.advertise_address = advertised;

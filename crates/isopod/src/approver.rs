@@ -136,7 +136,7 @@ fn decide(csr: &CertificateSigningRequest, nodes: &Informer<Node>, reserved: &Re
             let component =
                 [KUBE_PROXY, FLANNEL, CLUSTER_DNS, NETWORK_POLICY].contains(&subject.common_name.as_str());
             if component && subject.organizations.is_empty() {
-                Decision::Approve("A component of a node may have this certificate.")
+                Decision::Approve("Approved automatically: client certificate of a node component.")
             } else {
                 Decision::None
             }
@@ -166,9 +166,9 @@ fn joins(name: &str, present: Option<&Node>) -> Decision {
     match present {
         Some(node) if crate::status::is_ready(node) => Decision::Deny(format!(
             "the cluster has a node {name} already, and it is Ready. Choose another name (--node-name), or remove that node \
-             first: end its agent, then kubectl delete node {name}"
+             first: stop its agent, then kubectl delete node {name}"
         )),
-        _ => Decision::Approve("A machine with a valid token may become a node."),
+        _ => Decision::Approve("Approved automatically: a node is joining with a valid token."),
     }
 }
 
@@ -204,7 +204,7 @@ fn serves<'a>(
             return Decision::Deny(format!("{claimed} belongs to node {other_name}, not to node {name}"));
         }
     }
-    Decision::Approve("A node may serve under its own names.")
+    Decision::Approve("Approved automatically: serving certificate for the node's own names.")
 }
 
 fn is_server_name(name: &str) -> bool {
@@ -248,7 +248,7 @@ impl Requested {
                         let v6 = <[u8; 16]>::try_from(*bytes).map(IpAddr::from);
                         requested.addresses.push(v4.or(v6)?);
                     }
-                    _ => anyhow::bail!("names of this kind are not for nodes"),
+                    _ => anyhow::bail!("this type of subject alternative name is not allowed for nodes"),
                 }
             }
         }

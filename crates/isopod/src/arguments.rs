@@ -247,7 +247,8 @@ pub fn after_command(definition: &Command, arguments: &[OsString]) -> Vec<OsStri
 pub fn explain(error: clap::Error) -> anyhow::Error {
     let text = error.render().to_string();
     let text = text.strip_prefix("error: ").unwrap_or(&text).lines().next().unwrap_or_default().to_owned();
-    anyhow::anyhow!(text).context("a configuration file or the cluster's first start sets a flag wrongly")
+    anyhow::anyhow!(text)
+        .context("invalid flag in a configuration file or among the flags saved at the cluster's first start")
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ pub struct Flags {
     /// The data directory of the server or agent
     #[arg(long, global = true, default_value = "/var/lib/isopod", env = "ISOPOD_DATA_DIR")]
     data_dir: PathBuf,
-    /// Accepted so that every command can be addressed alike
+    /// Ignored; accepted so that all commands take the same directory flags
     #[allow(dead_code, reason = "accepted, not needed")]
     #[arg(long, global = true, hide = true)]
     run_dir: Option<PathBuf>,
@@ -24,11 +24,11 @@ pub struct Flags {
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// List certificates and when they expire; fails when one has expired
+    /// List certificates and their expiry dates; fails if one has expired
     Check,
-    /// Replace the certificates of this machine; a running server or agent does so within a minute
+    /// Rotate this machine's certificates; a running server or agent reissues them within a minute
     Rotate {
-        /// Replace the cluster's certificate authority as well. Certificates of the old one stay valid
+        /// Also rotate the cluster CA. Certificates signed by the old CA stay valid
         #[arg(long)]
         ca: bool,
     },
@@ -46,7 +46,7 @@ pub fn run(flags: &Flags, command: &Command) -> Result<()> {
 /// The certificates of a directory, in order.
 fn files(directory: &Path) -> Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(directory)
-        .with_context(|| format!("read {}; name the data directory with --data-dir", directory.display()))?;
+        .with_context(|| format!("read {}; set the data directory with --data-dir", directory.display()))?;
     let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
     files.retain(|path| path.extension().is_some_and(|extension| extension == "crt"));
     files.sort();
@@ -66,7 +66,7 @@ fn check(files: &[PathBuf]) -> Result<()> {
     print_line!("{:<28} {:<22} LEFT", "CERTIFICATE", "EXPIRES");
     for path in files {
         let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
-        let end = pki::expires(&text).with_context(|| format!("{} is no certificate", path.display()))?;
+        let end = pki::expires(&text).with_context(|| format!("{} is not a certificate", path.display()))?;
         let days = (end.as_second() - now.as_second()).div_euclid(24 * 3600);
         let left = if end <= now { "expired".to_owned() } else { format!("{days} days") };
         print_line!("{:<28} {:<22} {left}", name(path), end.to_string());
@@ -86,17 +86,17 @@ fn rotate(directory: &Path, files: &[PathBuf], ca: bool) -> Result<()> {
     };
     if ca {
         if !directory.join("ca.key").exists() {
-            bail!("this machine is an agent; replace the authority on a server");
+            bail!("this machine is an agent; rotate the CA on a server");
         }
         pki::replace_authority(directory)?;
         print_line!(
-            "made a new certificate authority. Restart the server, so that nodes and pods are given it"
+            "created a new certificate authority. Restart the server to distribute it to nodes and pods"
         );
     }
     for path in files.iter().filter(|path| !is_authority(path)) {
         std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
         print_line!("{} will be replaced", name(path));
     }
-    print_line!("a running server or agent makes the new ones within a minute, others when they start");
+    print_line!("a running server or agent reissues them within a minute, a stopped one at its next start");
     Ok(())
 }

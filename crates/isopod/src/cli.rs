@@ -16,7 +16,7 @@ use crate::{arguments, component_version};
 #[derive(Debug, Parser)]
 #[command(name = "isopod", version, max_term_width = 110)]
 pub struct Cli {
-    /// How much is logged: error, warn, info, debug or trace
+    /// Log level: error, warn, info, debug or trace
     #[arg(long, global = true, default_value = "info", env = "ISOPOD_LOG")]
     pub log_level: tracing::level_filters::LevelFilter,
     #[command(subcommand)]
@@ -27,7 +27,7 @@ pub struct Cli {
 pub enum Command {
     /// Start a cluster in the background and wait until its node is Ready
     Up(Box<ServerFlags>),
-    /// End the cluster on this machine: server, pods, runtime, network
+    /// Stop the cluster on this machine: server, pods, container runtime and network
     Down {
         #[command(flatten)]
         flags: Box<ServerFlags>,
@@ -35,39 +35,39 @@ pub enum Command {
         #[arg(long)]
         purge: bool,
     },
-    /// Show what runs
+    /// Show the status of the cluster
     Status(Box<ServerFlags>),
-    /// Run control plane and node in the foreground
+    /// Run the control plane and a node in the foreground
     Server {
         #[command(flatten)]
         flags: Box<ServerFlags>,
         #[command(subcommand)]
         command: Option<crate::servers::command::ServerCommand>,
     },
-    /// Run a node of a cluster whose server is another machine
+    /// Run a worker node that joins a server on another machine
     Agent(Box<crate::agent::AgentFlags>),
-    /// Manage the tokens with which machines join the cluster
+    /// Manage join tokens
     Token {
         #[command(flatten)]
         flags: crate::token::Flags,
         #[command(subcommand)]
         command: crate::token::Command,
     },
-    /// Show when this machine's certificates expire, or replace them
+    /// Check or rotate this machine's certificates
     Certificates {
         #[command(flatten)]
         flags: crate::certificates::Flags,
         #[command(subcommand)]
         command: crate::certificates::Command,
     },
-    /// Put container images into the node's runtime, or list them
+    /// Import container images into the node's runtime, or list them
     Images {
         #[command(flatten)]
         flags: Box<ServerFlags>,
         #[command(subcommand)]
         command: ImagesCommand,
     },
-    /// Save the state of the running server, or restore it
+    /// Save, list or restore snapshots of the cluster state
     #[command(alias = "etcd-snapshot")]
     Snapshot {
         #[command(flatten)]
@@ -75,14 +75,14 @@ pub enum Command {
         #[command(subcommand)]
         command: crate::snapshots::command::Command,
     },
-    /// Print the log of the server
+    /// Print the server log
     Logs {
         #[command(flatten)]
         place: Place,
-        /// Go on with what is logged from now on
+        /// Keep printing new log lines
         #[arg(short, long)]
         follow: bool,
-        /// How many lines to begin with [default: all]
+        /// Number of recent lines to print [default: all]
         #[arg(short = 'n', long)]
         tail: Option<u64>,
     },
@@ -90,7 +90,7 @@ pub enum Command {
     Kubeconfig {
         #[command(flatten)]
         place: Place,
-        /// Add the cluster to the kubeconfig of the calling user, ~/.kube/config, and leave all others in it
+        /// Merge the cluster into the calling user's ~/.kube/config, keeping its other entries
         #[arg(long)]
         merge: bool,
     },
@@ -100,7 +100,7 @@ pub enum Command {
     Ctr(Tool),
     /// Run the installed crictl on this node's runtime
     Crictl(Tool),
-    /// Look into network policies
+    /// Inspect network policies
     Policy {
         #[command(subcommand)]
         command: crate::policy::PolicyCommand,
@@ -122,7 +122,7 @@ pub enum Command {
 pub struct Tool {
     #[command(flatten)]
     pub place: Place,
-    /// Arguments of the program
+    /// Arguments passed to the program
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "ARGUMENT")]
     pub arguments: Vec<OsString>,
 }

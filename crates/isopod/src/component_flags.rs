@@ -8,16 +8,16 @@ use crate::settings::{ServerFlags, join};
 /// Flags of the components on a node.
 #[derive(Clone, Debug, Default, Args)]
 pub struct NodeFlags {
-    /// Labels of a new node: key=value, separated by commas
+    /// Labels set when the node registers: comma-separated key=value
     #[arg(long, alias = "node-label", value_delimiter = ',', value_name = "LABELS")]
     pub node_labels: Vec<String>,
-    /// Taints of a new node: key=value:Effect, separated by commas
+    /// Taints set when the node registers: comma-separated key=value:Effect
     #[arg(long, alias = "node-taint", value_delimiter = ',', value_name = "TAINTS")]
     pub register_with_taints: Vec<String>,
-    /// Flag of the kubelet, such as max-pods=200; may be repeated
+    /// Extra flag for the kubelet, such as max-pods=200; may be repeated
     #[arg(long, value_name = "FLAG=VALUE")]
     pub kubelet_arg: Vec<String>,
-    /// Flag of kube-proxy; may be repeated
+    /// Extra flag for kube-proxy; may be repeated
     #[arg(long, value_name = "FLAG=VALUE")]
     pub kube_proxy_arg: Vec<String>,
     /// Give pods SELinux labels. The host needs a policy for containers, such as the package container-selinux
@@ -28,13 +28,13 @@ pub struct NodeFlags {
 /// Flags of the components of the control plane.
 #[derive(Clone, Debug, Default, Args)]
 pub struct ControlPlaneFlags {
-    /// Flag of the API server, such as event-ttl=2h; may be repeated
+    /// Extra flag for the API server, such as event-ttl=2h; may be repeated
     #[arg(long, value_name = "FLAG=VALUE")]
     pub kube_apiserver_arg: Vec<String>,
-    /// Flag of the controller manager; may be repeated
+    /// Extra flag for the controller manager; may be repeated
     #[arg(long, value_name = "FLAG=VALUE")]
     pub kube_controller_manager_arg: Vec<String>,
-    /// Flag of the scheduler, such as config=FILE; may be repeated
+    /// Extra flag for the scheduler, such as config=FILE; may be repeated
     #[arg(long, value_name = "FLAG=VALUE")]
     pub kube_scheduler_arg: Vec<String>,
 }
@@ -92,7 +92,7 @@ fn parse<F: Args>(
     for word in given {
         let name = name_of(word);
         match reserved.iter().find(|(flag, _)| *flag == name) {
-            Some((_, "")) => bail!("--{component}-arg {name}: isopod decides on this itself"),
+            Some((_, "")) => bail!("--{component}-arg {name}: this flag is managed by isopod"),
             Some((_, own)) => bail!("--{component}-arg {name}: use {own} instead"),
             None => {}
         }
@@ -242,7 +242,7 @@ mod tests {
             kubelet("hostname-override=x"),
             "--kubelet-arg hostname-override: use --node-name instead"
         );
-        assert_eq!(kubelet("kubeconfig=x"), "--kubelet-arg kubeconfig: isopod decides on this itself");
+        assert_eq!(kubelet("kubeconfig=x"), "--kubelet-arg kubeconfig: this flag is managed by isopod");
         assert_eq!(kubelet("no-such=1"), "--kubelet-arg: unexpected argument '--no-such' found");
         assert!(kubelet("max-pods=many").starts_with("--kubelet-arg: invalid value 'many' for '--max-pods"));
     }

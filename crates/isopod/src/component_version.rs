@@ -21,10 +21,10 @@ pub fn extend_command(mut definition: Command) -> Command {
             .hide_default_value(true)
             .default_missing_value("true")
             .value_name("VERSION")
-            .help("Print the version, with =raw in detail");
+            .help("Print the version; =raw prints details");
         if name == "kube-apiserver" {
             flag = flag.help(
-                "Print the version, with =raw in detail; or the version to report, such as v1.36.2-mine",
+                "Print the version (=raw prints details), or set the reported version, such as v1.36.2-mine",
             );
         }
         definition = definition.mut_subcommand(name, |command| command.arg(flag));

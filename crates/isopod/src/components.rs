@@ -18,9 +18,9 @@ const ADMIN_KUBECONFIG: &str = "/etc/isopod/kubeconfig.yaml";
 
 #[derive(Debug, Subcommand)]
 pub enum Component {
-    /// Run the API server alone, on any etcd v3
+    /// Run a standalone API server against any etcd v3
     KubeApiserver(Box<kube_apiserver::Flags>),
-    /// Run the key-value store alone, or work on its snapshots
+    /// Run a standalone etcd-compatible store, or manage its snapshots
     #[command(args_conflicts_with_subcommands = true)]
     Etcd {
         #[command(flatten)]
@@ -28,26 +28,26 @@ pub enum Component {
         #[command(subcommand)]
         tool: Option<etcd::tools::Tool>,
     },
-    /// Run the controllers alone
+    /// Run a standalone controller manager
     KubeControllerManager(Box<kube_controller_manager::Flags>),
-    /// Run the scheduler alone
+    /// Run a standalone scheduler
     KubeScheduler(Box<kube_scheduler::Flags>),
-    /// Run a node's kubelet alone
+    /// Run a standalone kubelet
     Kubelet {
         #[command(flatten)]
         flags: Box<kubelet::Flags>,
-        /// Where the kubelet's own containerd and its images are kept, and volumes unless --root-dir says otherwise
+        /// Directory for the managed containerd and its images, and for volumes unless --root-dir is set
         #[arg(long, default_value = "/var/lib/isopod", env = "ISOPOD_DATA_DIR")]
         data_dir: PathBuf,
-        /// Where the containerd's sockets are kept
+        /// Directory for the managed containerd's sockets
         #[arg(long, default_value = "/run/isopod", env = "ISOPOD_RUN_DIR")]
         run_dir: PathBuf,
     },
-    /// Run a node's service proxy alone
+    /// Run a standalone kube-proxy
     KubeProxy(Box<kube_proxy::Flags>),
-    /// Run a node's pod network alone
+    /// Run a standalone flannel (pod network)
     Flannel(Box<flannel::Flags>),
-    /// Run the cluster's DNS alone
+    /// Run a standalone cluster DNS server
     ClusterDns(Box<cluster_dns::Flags>),
 }
 
@@ -122,7 +122,7 @@ fn kubeconfig_path(given: Option<&Path>) -> PathBuf {
 pub async fn connect(kubeconfig: Option<&Path>, component: &str) -> Result<Client> {
     let path = kubeconfig_path(kubeconfig);
     if !path.exists() {
-        bail!("{} does not exist; say with --kubeconfig how to reach the API server", path.display());
+        bail!("{} does not exist; pass --kubeconfig to connect to the API server", path.display());
     }
     Ok(Client::from_kubeconfig(path, component).await?)
 }

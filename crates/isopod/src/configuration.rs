@@ -58,7 +58,7 @@ fn merge(settings: &mut Vec<Setting>, file: &Path, bytes: &[u8]) -> Result<()> {
     let entries = match serde_json::from_slice(&json)? {
         Value::Object(entries) => entries,
         Value::Null => return Ok(()),
-        _ => bail!("expected flags by their names, such as \"node-name: worker-1\""),
+        _ => bail!("expected a map of flag names to values, such as \"node-name: worker-1\""),
     };
     for (name, value) in entries {
         let (flag, adds) = match name.strip_suffix('+') {
@@ -87,7 +87,7 @@ fn scalar(flag: &str, value: &Value) -> Result<String> {
     match value {
         Value::String(text) => Ok(text.clone()),
         Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
-        _ => bail!("{flag}: expected a text, a number, true, false, or a list of them"),
+        _ => bail!("{flag}: expected a string, a number, true, false, or a list of them"),
     }
 }
 
@@ -147,7 +147,7 @@ mod tests {
     #[test]
     fn invalid_files_are_reported() {
         for (file, word) in [
-            (b"- node-name\n".as_slice(), "flags by their names"),
+            (b"- node-name\n".as_slice(), "a map of flag names"),
             (b"node-name: {a: b}\n", "node-name: expected"),
             (b"node-name: a\nnode-name: b\n", "node-name"),
             (b"node-name: caf\xe9\n", "UTF-8"),

@@ -64,7 +64,7 @@ pub fn claim(data_dir: &Path, flags: &BTreeMap<String, String>) -> Result<()> {
     let changed = changes(&stored.flags, flags);
     if !changed.is_empty() {
         bail!(
-            "{}. These are fixed at the first start; leave the flag out to keep the value, or start a new cluster with another \
+            "{}. These are fixed at the first start; omit the flag to keep the value, or start a new cluster with another \
              --data-dir",
             changed.join("; ")
         );
@@ -168,8 +168,8 @@ pub fn delete_entries(directory: &Path, own: impl Fn(&str) -> bool) -> Result<Ve
 
 /// Deletes a file or directory without entering mounts below it, which may hold foreign data.
 fn delete_tree(path: &Path) -> Result<()> {
-    let mounts = crate::leftovers::mounts();
-    let path = &crate::leftovers::as_mounted(path);
+    let mounts = crate::node_cleanup::mounts();
+    let path = &crate::node_cleanup::as_mounted(path);
     if let Some(mount) = mounts.iter().find(|mount| *mount != path && mount.starts_with(path)) {
         bail!("{} is still mounted; unmount it and try again", mount.display());
     }

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use crate::output::print_line;
 use crate::run_dir::{self, NodeRecord, Record};
 use crate::settings::ServerFlags;
-use crate::{data_dir, forwarding, kubeconfig, leftovers, local_cluster, node_lock, process, unit};
+use crate::{data_dir, forwarding, kubeconfig, local_cluster, node_cleanup, node_lock, process, unit};
 
 const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
 
@@ -23,8 +23,8 @@ pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, pur
             let other = given.contains_key("data-dir") && record.data_dir != flags.data_dir;
             if other {
                 bail!(
-                    "the cluster of the run directory {} keeps its data in {}, not in {}. Leave --data-dir out, or name the run \
-                     directory of the cluster you mean with --run-dir",
+                    "the cluster of the run directory {} keeps its data in {}, not in {}. Omit --data-dir, or pass the run directory \
+                     of the cluster you mean with --run-dir",
                     flags.run_dir.display(),
                     record.data_dir.display(),
                     flags.data_dir.display()
@@ -41,7 +41,7 @@ pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, pur
     }
     unit::stop(&flags.run_dir, run_dir::server(&flags.run_dir)).await?;
     if let Some(pid) = run_dir::server(&flags.run_dir) {
-        print_line!("ending the server (process {pid})");
+        print_line!("stopping the server (process {pid})");
         process::end(pid, SERVER_ENDS_WITHIN, || run_dir::server(&flags.run_dir) == Some(pid)).await?;
     }
     match &record {
@@ -88,16 +88,16 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path) -> Result<
     let config = kubelet::Config::new(&node.name, data_dir, run_dir);
     match &node.container_runtime_endpoint {
         None => {
-            print_line!("ending pods and the runtime");
-            config.containerd.stop().await.context("end the runtime")?;
+            print_line!("stopping pods and the runtime");
+            config.containerd.stop().await.context("stop the runtime")?;
         }
         Some(endpoint) => {
-            print_line!("ending pods");
+            print_line!("stopping pods");
             // The runtime may have others, too.
             let own = config.root_dir.join("pods");
             let is_own = |uid: &str| !uid.is_empty() && own.join(uid).exists();
             if let Err(error) = kubelet::runtime::end_pods(endpoint, is_own).await {
-                eprintln!("isopod: the pods in {endpoint} were not ended: {error}");
+                eprintln!("isopod: failed to stop the pods in {endpoint}: {error}");
             }
         }
     }
@@ -109,17 +109,17 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path) -> Result<
         if let Some(endpoint) = &node.container_runtime_endpoint
             && let Err(error) = crate::node::place_for_runtime(&mut network, endpoint).await
         {
-            eprintln!("isopod: flannel's plugins stay: {error:#}");
+            eprintln!("isopod: failed to remove flannel's CNI plugins: {error:#}");
         }
         flannel::cleanup(&network).context("remove flannel's network")?;
         forwarding::disable(&node.enabled_forwarding);
     } else {
-        print_line!("another node of Isopod runs on this machine: the pod network is its own and stays");
+        print_line!("another Isopod node is running on this machine: keeping its pod network");
     }
-    for path in leftovers::unmount_below(&leftovers::of_node(data_dir, run_dir)) {
+    for path in node_cleanup::unmount_below(&node_cleanup::of_node(data_dir, run_dir)) {
         eprintln!("isopod: {} could not be unmounted", path.display());
     }
-    leftovers::remove_cgroups(&node.cgroup_root);
+    node_cleanup::remove_cgroups(&node.cgroup_root);
     Ok(())
 }
 
@@ -130,12 +130,12 @@ fn delete(data_dir: &Path, run_dir: &Path, kubeconfig: &Path) -> Result<()> {
     {
         std::fs::remove_file(kubeconfig).with_context(|| format!("delete {}", kubeconfig.display()))?;
     }
-    leftovers::remove_pod_logs(data_dir);
+    node_cleanup::remove_pod_logs(data_dir);
     let existed = data_dir.exists();
     let mut left = data_dir::delete(data_dir)?;
     left.extend(data_dir::delete_entries(run_dir, |name| run_dir::ENTRIES.contains(&name))?);
     for path in &left {
-        print_line!("left {}, which is not Isopod's", path.display());
+        print_line!("kept {}, which Isopod did not create", path.display());
     }
     if existed {
         print_line!("deleted {}", data_dir.display());

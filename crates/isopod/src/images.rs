@@ -55,7 +55,7 @@ pub async fn import(flags: &ServerFlags, archives: &[PathBuf]) -> Result<()> {
     for socket in &sockets {
         if let Some(runtime) = other_runtime(socket).await {
             bail!(
-                "{runtime} takes no archives from clients; copy them into its storage with its own tools, such as \
+                "{runtime} cannot import image archives through its API; copy them into its storage with its own tools, such as \
                  skopeo copy docker-archive:FILE containers-storage:NAME"
             );
         }
@@ -161,7 +161,7 @@ pub async fn ensure(socket: &Path, name: &str, archive: impl FnOnce() -> Result<
         .spawn()
         .context("run ctr")?;
     if let Some(mut stdin) = child.stdin.take() {
-        stdin.write_all(&archive()?).await.context("hand the image to ctr")?;
+        stdin.write_all(&archive()?).await.context("pipe the image to ctr")?;
     }
     let output = child.wait_with_output().await?;
     if !output.status.success() {

@@ -66,7 +66,7 @@ pub fn merge_into_users(place: &Place) -> Result<()> {
         .with_context(|| format!("merge into {}", target.display()))?;
     replace(&target, &serde_saphyr::to_string(&merged)?, &user)?;
     print_line!(
-        "added the context {name} to {}; kubectl config use-context {name} chooses it",
+        "added the context {name} to {}; kubectl config use-context {name} selects it",
         target.display()
     );
     Ok(())
@@ -97,7 +97,7 @@ fn merged(existing: Value, new: &Value, name: &str) -> Result<Value> {
     let mut config = match existing {
         Value::Null => json!({"apiVersion": "v1", "kind": "Config", "preferences": {}}),
         Value::Object(_) => existing,
-        _ => bail!("this is no kubeconfig"),
+        _ => bail!("not a valid kubeconfig"),
     };
     let user = format!("{name}-admin");
     let context = json!({"cluster": name, "user": user});
@@ -110,7 +110,7 @@ fn merged(existing: Value, new: &Value, name: &str) -> Result<Value> {
         if config[list].is_null() {
             config[list] = json!([]);
         }
-        let Some(list) = config[list].as_array_mut() else { bail!("its {list} are no list") };
+        let Some(list) = config[list].as_array_mut() else { bail!("its {list} field is not a list") };
         let entry = json!({"name": name, kind: value});
         match list.iter_mut().find(|entry| entry["name"] == name) {
             None => list.push(entry),

@@ -202,7 +202,7 @@ impl KubeletCertificates {
                     next = next.min(match self.renew_if_due(&client, &nodes, *purpose).await {
                         Ok(left) => left,
                         Err(error) => {
-                            tracing::warn!("a certificate was not renewed: {error:#}");
+                            tracing::warn!("failed to renew a certificate: {error:#}");
                             RETRY_AFTER
                         }
                     });

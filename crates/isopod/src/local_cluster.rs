@@ -218,7 +218,7 @@ fn free_subnet(hash: u64) -> Result<[u8; 3]> {
             return Ok(subnet);
         }
     }
-    bail!("this host has routes to all of 198.18.0.0/15, from which the nodes would have their addresses")
+    bail!("this host has routes to all of 198.18.0.0/15, so no subnet is free for the nodes")
 }
 
 fn ip(arguments: &[&str]) -> Command {
@@ -257,7 +257,7 @@ fn common_flags(arguments: &[OsString]) -> Vec<OsString> {
 pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
     if flags.disable_agent || flags.container_runtime_endpoint.is_some() {
         bail!(
-            "--nodes makes nodes with runtimes of their own: leave out --disable-agent and --container-runtime-endpoint"
+            "--nodes gives each node its own runtime: omit --disable-agent and --container-runtime-endpoint"
         );
     }
     for program in ["ip", "nft"] {
@@ -284,7 +284,7 @@ pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
     make_machines(&plan, flags)?;
     print_line!("starting {} nodes (logs {}/nodes/*/isopod.log)", plan.nodes, plan.data_dir.display());
 
-    let program = std::env::current_exe().context("find this program")?;
+    let program = std::env::current_exe().context("find the isopod executable")?;
     let mut server = machine(&plan, 1)?.command(&program)?;
     server.arg("up").args(common_flags(arguments)).args(plan.place(1));
     let address = plan.server_address().to_string();
@@ -374,7 +374,7 @@ async fn wait_ready(plan: &Plan, flags: &ServerFlags, progress: &impl Fn(&str)) 
             let log = std::fs::read_to_string(plan.data_of(*number).join("isopod.log")).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             let last = lines[lines.len().saturating_sub(15)..].join("\n");
-            bail!("the agent of {} ended while it started:\n{last}", plan.name(*number));
+            bail!("the agent of {} exited during startup:\n{last}", plan.name(*number));
         }
         if started.elapsed() > READY_WITHIN {
             let names: Vec<String> = waiting.iter().map(|n| plan.name(*n)).collect();
@@ -397,7 +397,7 @@ fn make_machines(plan: &Plan, flags: &ServerFlags) -> Result<()> {
         Some(switch) => switch,
         None => {
             let switch = namespace_dir.make_network(SWITCH)?;
-            connect_host(plan, flags, &switch).context("make the network of the nodes")?;
+            connect_host(plan, flags, &switch).context("create the node network")?;
             switch
         }
     };
@@ -439,7 +439,7 @@ fn connect_host(plan: &Plan, flags: &ServerFlags, switch: &Machine) -> Result<()
         let Some(first) = first else { continue };
         if run(ip(&["route", "add", &services.to_string(), "via", &first.to_string()])).is_err() {
             print_line!(
-                "this host has a route to {services} already: it reaches services by the nodes' ports only"
+                "this host already has a route to {services}: it can reach services only through node ports"
             );
         }
     }
@@ -517,7 +517,7 @@ fn overlays(plan: &Plan, flags: &ServerFlags, number: u8) -> Result<Vec<Overlay>
 
 /// Ends the cluster and removes its machines and their network; with `purge` its state too.
 pub async fn down(plan: &Plan, kubeconfig: &Path, purge: bool) -> Result<()> {
-    let program = std::env::current_exe().context("find this program")?;
+    let program = std::env::current_exe().context("find the isopod executable")?;
     let mut ending = Vec::new();
     // Stop the server last, so that agents log no connection errors.
     for number in plan.numbers().rev() {
@@ -529,7 +529,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, purge: bool) -> Result<()> {
     let mut failure = None;
     for (number, end) in ending {
         match end.await? {
-            Ok(_) => print_line!("ended {}", plan.name(number)),
+            Ok(_) => print_line!("stopped {}", plan.name(number)),
             Err(error) => failure = Some(error.context(format!("end {}", plan.name(number)))),
         }
     }
@@ -540,7 +540,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, purge: bool) -> Result<()> {
     let table = format!("isopod-{}", plan.id);
     nft(&format!("add table ip {table}\ndelete table ip {table}\n"))?;
     plan.namespace_dir().remove()?;
-    crate::leftovers::remove_cgroups(&plan.cgroup_root);
+    crate::node_cleanup::remove_cgroups(&plan.cgroup_root);
     remove(&plan.run_dir.join("nodes"))?;
     let _ = std::fs::remove_file(plan.run_dir.join(FILE));
     if purge {

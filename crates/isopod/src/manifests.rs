@@ -89,7 +89,7 @@ pub async fn run(data_dir: PathBuf, admin: Client, shutdown: CancellationToken) 
         let complete = match read(&directory) {
             Ok(wanted) => apply_all(&admin, &record, wanted).await?,
             Err(error) => {
-                tracing::warn!("{error:#}; the objects of its manifests stay as they are");
+                tracing::warn!("{error:#}; the objects of its manifests are left unchanged");
                 true
             }
         };
@@ -158,7 +158,7 @@ fn read(directory: &Path) -> Result<Wanted> {
             }
             Ok(objects) => wanted.objects.extend(objects),
             Err(error) => {
-                tracing::warn!("{}: {error:#}; its objects stay as they are", file.display());
+                tracing::warn!("{}: {error:#}; its objects are left unchanged", file.display());
                 wanted.unread.insert(file);
             }
         }
@@ -254,7 +254,7 @@ async fn apply_all(admin: &Client, record: &Path, wanted: Wanted) -> Result<bool
             Err(error) => {
                 complete = false;
                 tracing::warn!(
-                    "delete {} {}, which no manifest holds any more: {error:#}",
+                    "delete {} {}, which is no longer in any manifest: {error:#}",
                     object.kind,
                     object.name
                 );

@@ -60,11 +60,11 @@ impl NamespaceDir {
             // Pods may request mount propagation.
             mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SHARED, NONE).context("share the mounts")?;
             // Otherwise this machine would pin the namespaces of earlier ones.
-            umount2(&directory, MntFlags::MNT_DETACH).context("leave out other machines")?;
+            umount2(&directory, MntFlags::MNT_DETACH).context("unmount the other nodes' namespaces")?;
             nix::unistd::sethostname(&host_name).context("set the host name")?;
             for (path, own) in &overlays {
                 mount(Some(own), path, NONE, MsFlags::MS_BIND, NONE)
-                    .with_context(|| format!("put {} over {}", own.display(), path.display()))?;
+                    .with_context(|| format!("mount {} over {}", own.display(), path.display()))?;
             }
             Ok(())
         };
@@ -82,8 +82,8 @@ impl NamespaceDir {
             }
             outcome = self.try_make(name, kinds, prepare.clone(), Some(processor));
         }
-        outcome.with_context(|| format!("make the machine {name}"))?;
-        self.find(name).with_context(|| format!("open the machine {name}"))
+        outcome.with_context(|| format!("create the namespaces of node {name}"))?;
+        self.find(name).with_context(|| format!("open the namespaces of node {name}"))
     }
 
     /// Creates the namespaces, optionally on a given CPU. Cleans up on failure.
@@ -104,7 +104,7 @@ impl NamespaceDir {
             let _ = made.send(outcome.map(|()| nix::unistd::gettid()));
             let _ = is_kept.recv();
         });
-        let thread_id = is_made.recv().context("the thread that makes namespaces ended").and_then(|id| id);
+        let thread_id = is_made.recv().context("the thread that creates namespaces exited").and_then(|id| id);
         let outcome = thread_id.and_then(|id| {
             for kind in KINDS.iter().filter(|k| kinds.contains(k.flag)) {
                 let file = self.file(name, kind);
@@ -214,7 +214,7 @@ impl Machine {
 }
 
 fn is_mount_point(path: &Path) -> bool {
-    crate::leftovers::mounts().iter().any(|mounted| mounted == path)
+    crate::node_cleanup::mounts().iter().any(|mounted| mounted == path)
 }
 
 #[cfg(test)]

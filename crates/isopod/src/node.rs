@@ -123,7 +123,7 @@ pub fn kubelet_certificate(pki: &Pki, node_name: &str, node_ips: &[IpAddr]) -> R
 /// Points flannel at the CNI directories that an external runtime searches.
 pub async fn place_for_runtime(config: &mut flannel::Config, endpoint: &str) -> Result<()> {
     let directories = kubelet::cri::Cri::new(endpoint).cni_directories().await;
-    let directories = directories.context("find out where the container runtime has its network plugins")?;
+    let directories = directories.context("find the container runtime's CNI plugin directory")?;
     (config.cni_bin_dir, config.cni_conf_dir) = (directories.programs, directories.configuration);
     Ok(())
 }

@@ -69,7 +69,7 @@ fn executable(architecture: &str) -> Result<Vec<u8>> {
         "x86_64" => (62, X86_64.to_vec()),
         "aarch64" => (183, AARCH64.iter().flat_map(|word| word.to_le_bytes()).collect()),
         other => bail!(
-            "no built-in pause program for {other}; name a sandbox image with --pod-infra-container-image"
+            "no built-in pause program for {other}; set a sandbox image with --pod-infra-container-image"
         ),
     };
     const HEADERS: u64 = 64 + 56;

@@ -117,7 +117,7 @@ impl Pki {
         {
             return Ok(Pair { certificate, key });
         }
-        let mut pair = sign(ca, subject).with_context(|| format!("make the certificate {name}"))?;
+        let mut pair = sign(ca, subject).with_context(|| format!("issue the certificate {name}"))?;
         if ca.key == self.ca.key {
             pair.certificate += &std::fs::read_to_string(self.path(CROSS_SIGNED_CA)).unwrap_or_default();
         }
@@ -235,7 +235,7 @@ fn authority(directory: &Path, file: &str, common_name: &str) -> Result<Pair> {
     let key = KeyPair::generate()?;
     let certificate = authority_params(common_name)
         .self_signed(&key)
-        .with_context(|| format!("make the authority {common_name}"))?;
+        .with_context(|| format!("create the CA {common_name}"))?;
     let pair = Pair { certificate: certificate.pem(), key: key.serialize_pem() };
     write_private(&key_path, &pair.key)?;
     write_private(&certificate_path, &pair.certificate)?;

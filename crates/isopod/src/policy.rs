@@ -9,9 +9,9 @@ use crate::components::connect;
 
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
-    /// List the policies that apply to a pod, what each allows, and what was denied lately
+    /// List the policies that apply to a pod, what each allows, and recently denied traffic
     ///
-    /// Denied traffic is listed on the pod's own node, to root.
+    /// Denied traffic is shown only when run as root on the pod's node.
     Explain {
         pod: String,
         /// The pod's namespace

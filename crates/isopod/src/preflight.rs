@@ -29,7 +29,7 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
     let address = SocketAddr::new(flags.bind_address, flags.https_listen_port);
     if let Err(error) = transport::socket::listen(address) {
         problems.push(format!(
-            "cannot listen on {address}: {error}. Stop what uses the port, or choose another with --https-listen-port"
+            "cannot listen on {address}: {error}. Stop the process using the port, or choose another with --https-listen-port"
         ));
     }
     if flags.is_replicated()
@@ -38,7 +38,7 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
         let address = SocketAddr::new(node, crate::servers::PEER_PORT);
         if let Err(error) = transport::socket::listen(address) {
             problems.push(format!(
-                "cannot listen on {address}, where the servers' stores reach each other: {error}. Stop what uses the port"
+                "cannot listen on {address} (etcd peer port): {error}. Stop the process using the port"
             ));
         }
     }
@@ -172,7 +172,7 @@ fn previous_cluster_is_gone(flags: &ServerFlags) -> Result<()> {
     if record.node.is_some() && UnixStream::connect(flags.run_dir.join("containerd/containerd.sock")).is_ok()
     {
         bail!(
-            "pods of the cluster in {} still run with the run directory {}. End them with isopod down, or choose another --run-dir",
+            "pods of the cluster in {} still run with the run directory {}. Stop them with isopod down, or choose another --run-dir",
             record.data_dir.display(),
             flags.run_dir.display()
         );
@@ -202,7 +202,7 @@ fn node(flags: &ServerFlags, problems: &mut Vec<String>) {
         for (program, package) in [("containerd", "containerd"), ("runc", "runc")] {
             if find_program(program).is_none() {
                 problems.push(format!(
-                    "{program} is missing. Install it (apt-get install {package}), or name a running runtime with \
+                    "{program} is missing. Install it (apt-get install {package}), or use a running runtime with \
                      --container-runtime-endpoint"
                 ));
             }

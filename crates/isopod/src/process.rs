@@ -18,7 +18,7 @@ pub fn alive(pid: i32) -> bool {
 /// Terminates a process gracefully, and kills it after a timeout. `is_it` guards against PID reuse.
 pub async fn end(pid: i32, within: Duration, is_it: impl Fn() -> bool) -> Result<()> {
     let target = Pid::from_raw(pid);
-    kill(target, Signal::SIGTERM).with_context(|| format!("end process {pid}"))?;
+    kill(target, Signal::SIGTERM).with_context(|| format!("stop process {pid}"))?;
     if gone(pid, within).await {
         return Ok(());
     }
@@ -28,7 +28,7 @@ pub async fn end(pid: i32, within: Duration, is_it: impl Fn() -> bool) -> Result
     if gone(pid, Duration::from_secs(5)).await {
         return Ok(());
     }
-    bail!("process {pid} does not end")
+    bail!("process {pid} did not exit")
 }
 
 async fn gone(pid: i32, within: Duration) -> bool {

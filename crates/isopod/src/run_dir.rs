@@ -86,8 +86,8 @@ impl Lock {
         // SAFETY: as above.
         unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLK, &mut lock) };
         bail!(
-            "another isopod (process {}) uses the run directory {}. End it with isopod down, or choose other directories with \
-             --data-dir and --run-dir",
+            "another isopod (process {}) uses the run directory {}. Stop it with isopod down, or choose other directories \
+             with --data-dir and --run-dir",
             lock.l_pid,
             run_dir.display()
         )

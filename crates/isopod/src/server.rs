@@ -25,15 +25,16 @@ use crate::settings::{Part, ServerFlags};
 use crate::snapshots::{self, Saver};
 use crate::supervisor::Supervisor;
 use crate::{
-    approver, cluster_info, data_dir, forwarding, kubeconfig, local_storage, log_files, manifests, network,
-    node, node_lock, preflight, progress, residency, servers, settings, store, token, unit, upkeep,
+    approver, cluster_info, data_dir, forwarding, kubeconfig, local_storage, log_files, maintenance,
+    manifests, network, node, node_lock, preflight, progress, residency, servers, settings, store, token,
+    unit,
 };
 
 /// Runs until SIGTERM or SIGINT.
 pub async fn run(flags: &ServerFlags, flag_values: FlagValues) -> Result<()> {
     let started = Instant::now();
     if flags.nodes.is_some() {
-        bail!("--nodes makes machines, which only isopod up does");
+        bail!("--nodes is only supported by isopod up");
     }
     // Must come first: until the lock is held, the directories may belong to another server.
     let _lock = Lock::take(&flags.run_dir)?;
@@ -41,7 +42,7 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues) -> Result<()> {
     let _node_lock = match flags.disable_agent {
         true => None,
         false => Some(node_lock::take()?.context(
-            "another node of Isopod runs on this machine. End it with isopod down, or start the control plane alone with \
+            "another Isopod node is running on this machine. Stop it with isopod down, or start the control plane alone with \
              --disable-agent",
         )?),
     };
@@ -80,7 +81,7 @@ async fn join(flags: &ServerFlags, started: Instant, stop: impl Future<Output = 
         joined = servers::join::run(flags) => joined?,
     };
     let Invocation { cli, flag_values, .. } = cli::parse()?;
-    let Command::Server { flags, .. } = cli.command else { bail!("this is no server") };
+    let Command::Server { flags, .. } = cli.command else { bail!("expected the server subcommand") };
     preflight::check(&flags)?;
     data_dir::claim(&flags.data_dir, &flags.fixed()?)?;
     serve(&flags, flag_values, initial, started, stop).await
@@ -192,9 +193,9 @@ async fn serve(
         let settings = flags.snapshots.clone();
         components.keep_running("snapshots", move |shutdown| saver.clone().run(settings.clone(), shutdown));
     }
-    let (upkeep, api) = (flags.clone(), handle.clone());
-    components.keep_running("upkeep", move |shutdown| {
-        upkeep::run(upkeep.clone(), api.clone(), node_ips.clone(), shutdown)
+    let (server_flags, api) = (flags.clone(), handle.clone());
+    components.keep_running("maintenance", move |shutdown| {
+        maintenance::run(server_flags.clone(), api.clone(), node_ips.clone(), shutdown)
     });
 
     tokio::spawn(residency::release_when_idle(apiserver_shutdown.clone()));
@@ -331,9 +332,7 @@ pub fn audit(flags: &ServerFlags) -> Result<Option<audit::Config>> {
     let webhook = flags.audit_webhook.config()?;
     let policy = flags.audit_policy_file.as_deref().map(audit::read_policy).transpose()?;
     if policy.is_some() != (log.is_some() || webhook.is_some()) {
-        bail!(
-            "--audit-policy-file is only of use together with --audit-log-path or --audit-webhook-config-file"
-        );
+        bail!("--audit-policy-file requires --audit-log-path or --audit-webhook-config-file");
     }
     Ok(policy.map(|policy| audit::Config { policy, log, webhook }))
 }

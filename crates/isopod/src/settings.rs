@@ -12,7 +12,7 @@ use crate::component_flags::{ControlPlaneFlags, NodeFlags};
 use crate::snapshots::SnapshotFlags;
 
 const AUDIT: &str = "Audit";
-const SERVERS: &str = "Several servers";
+const SERVERS: &str = "High availability";
 
 pub const DATA_DIR: &str = "/var/lib/isopod";
 pub const RUN_DIR: &str = "/run/isopod";
@@ -24,16 +24,16 @@ pub struct Place {
     /// Name of the cluster
     #[arg(long)]
     pub name: Option<String>,
-    /// Where its state is kept
+    /// Directory for persistent state
     #[arg(long, default_value = DATA_DIR)]
     pub data_dir: PathBuf,
-    /// Where its sockets and pid files are kept
+    /// Directory for sockets and PID files
     #[arg(long, default_value = RUN_DIR)]
     pub run_dir: PathBuf,
     /// The administrator's kubeconfig
     #[arg(long, default_value = KUBECONFIG)]
     pub write_kubeconfig: PathBuf,
-    /// File of flags
+    /// Configuration file
     #[arg(long)]
     #[allow(dead_code, reason = "read before the flags are, by crate::arguments")]
     pub config: Option<PathBuf>,
@@ -42,11 +42,11 @@ pub struct Place {
 /// What `--disable` leaves out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Part {
-    /// Enforcing NetworkPolicies
+    /// NetworkPolicy enforcement
     NetworkPolicy,
     /// Addresses for services of type LoadBalancer
     Servicelb,
-    /// Serving Ingresses on ports 80 and 443
+    /// The Ingress controller on ports 80 and 443
     Ingress,
     /// The storage class local-path and its provisioner
     LocalStorage,
@@ -54,7 +54,7 @@ pub enum Part {
     Flannel,
     /// Cluster IPs, node ports and load balancer addresses of services
     KubeProxy,
-    /// Names for services
+    /// The cluster DNS server
     #[value(alias = "coredns")]
     ClusterDns,
 }
@@ -62,88 +62,88 @@ pub enum Part {
 /// A control plane and, unless disabled, a node.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ServerFlags {
-    /// File of flags by their names; those of the directory FILE.d come after it [default: /etc/isopod/config.yaml]
+    /// YAML configuration file with flag names as keys; files in FILE.d are applied after it [default: /etc/isopod/config.yaml]
     #[arg(short, long, value_name = "FILE")]
     #[allow(dead_code, reason = "read before the flags are, by crate::arguments")]
     pub config: Option<PathBuf>,
-    /// Name of the cluster, where this machine has several: changes the defaults of the directories and of the kubeconfig
+    /// Cluster name, for running several clusters on one machine; changes the default directories and kubeconfig path
     #[arg(long)]
     #[allow(dead_code, reason = "turned into other flags by crate::arguments")]
     pub name: Option<String>,
-    /// Where all state is kept
+    /// Directory for persistent state
     #[arg(long, default_value = DATA_DIR, env = "ISOPOD_DATA_DIR")]
     pub data_dir: PathBuf,
-    /// Where sockets and pid files are kept
+    /// Directory for sockets and PID files
     #[arg(long, default_value = RUN_DIR, env = "ISOPOD_RUN_DIR")]
     pub run_dir: PathBuf,
     /// Address the API server listens on
     #[arg(long, default_value = "0.0.0.0")]
     pub bind_address: IpAddr,
-    /// Address at which others reach the API server, also named in the administrator's kubeconfig [default: that of the node]
+    /// API server address advertised to clients and written to the administrator's kubeconfig [default: the node's address]
     #[arg(long)]
     pub advertise_address: Option<IpAddr>,
     /// Port the API server listens on
     #[arg(long, default_value_t = 6443)]
     pub https_listen_port: u16,
-    /// Where the administrator's kubeconfig is written
+    /// Path to write the administrator's kubeconfig to
     #[arg(long, default_value = KUBECONFIG)]
     pub write_kubeconfig: PathBuf,
-    /// Mode of that file; whoever can read it owns the cluster
+    /// File mode of that kubeconfig; anyone who can read it is a cluster administrator
     #[arg(long, default_value = "600", value_parser = file_mode)]
     pub write_kubeconfig_mode: u32,
     /// Name of this node [default: the host name]
     #[arg(long)]
     pub node_name: Option<String>,
-    /// Address of this node, or one of each IP family [default: those of the default routes' interfaces]
+    /// IP address of this node, or one per IP family [default: the addresses of the default route interfaces]
     #[arg(long, value_delimiter = ',')]
     pub node_ip: Vec<IpAddr>,
-    /// For isopod up: a cluster of so many nodes, each in namespaces of its own on this machine
+    /// Number of nodes to run on this machine, each in its own Linux namespaces (isopod up only)
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=100))]
     pub nodes: Option<u8>,
-    /// Further names and addresses for the API server's certificate
+    /// Additional host names and addresses for the API server's certificate
     #[arg(long, value_delimiter = ',')]
     pub tls_san: Vec<String>,
-    /// Range of pod addresses, or one of each IP family: 10.244.0.0/16,fd00:10:244::/56
+    /// Pod CIDR, or one per IP family: 10.244.0.0/16,fd00:10:244::/56
     #[arg(long, value_delimiter = ',', default_value = "10.244.0.0/16")]
     pub cluster_cidr: Vec<IpNet>,
-    /// Range of service addresses, or one of each IP family; the first is that of services which do not choose
+    /// Service CIDR, or one per IP family; the first sets the default family of services
     #[arg(long, value_delimiter = ',', default_value = "10.96.0.0/16")]
     pub service_cidr: Vec<IpNet>,
-    /// Service addresses of the cluster's DNS [default: the tenth address of each --service-cidr]
+    /// Cluster IPs of the DNS service [default: the tenth address of each --service-cidr]
     #[arg(long, value_delimiter = ',')]
     pub cluster_dns: Vec<IpAddr>,
-    /// Domain of the cluster's names
+    /// DNS domain of the cluster
     #[arg(long, default_value = "cluster.local")]
     pub cluster_domain: String,
     /// CRI socket to use, such as unix:///run/containerd/containerd.sock [default: Isopod starts its own containerd]
     #[arg(long)]
     pub container_runtime_endpoint: Option<String>,
-    /// Image that holds a pod's namespaces [default: one that Isopod carries]
+    /// Sandbox (pause) image [default: the built-in image]
     #[arg(long)]
     pub pod_infra_container_image: Option<String>,
     /// Directory of static pod manifests
     #[arg(long)]
     pub pod_manifest_path: Option<PathBuf>,
-    /// Control group below which those of pods are made [default: the top]
+    /// Parent cgroup of all pod cgroups [default: the root cgroup]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "PATH")]
     pub cgroup_root: String,
     /// Network backend between nodes: vxlan, host-gw or wireguard
     #[arg(long, default_value = "vxlan")]
     pub flannel_backend: String,
-    /// Addresses of load balancers, each service its own, such as 192.0.2.200-192.0.2.220 [default: services share those of the
-    /// nodes]
+    /// Address pool that gives each LoadBalancer service its own address, such as 192.0.2.200-192.0.2.220 [default: services
+    /// share the nodes' addresses]
     #[arg(long, value_delimiter = ',', value_name = "RANGE")]
     pub load_balancer_pool: Vec<service_lb::Pool>,
-    /// Parts to leave out, to do without or for something else to take their place
+    /// Built-in components to disable, for example to replace them with your own
     #[arg(long, value_delimiter = ',', value_name = "PART")]
     pub disable: Vec<Part>,
-    /// Run the control plane alone, without a node
+    /// Run only the control plane, without a node
     #[arg(long)]
     pub disable_agent: bool,
     /// Endpoints of an etcd v3 cluster that holds the state [default: Isopod's own store in the data directory]
     #[arg(long, value_delimiter = ',')]
     pub datastore_endpoint: Vec<String>,
-    /// Whom the certificates of the datastore must be signed by
+    /// CA file for verifying the datastore's certificates
     #[arg(long, requires = "datastore_endpoint")]
     pub datastore_cafile: Option<PathBuf>,
     /// Client certificate for the datastore
@@ -152,24 +152,24 @@ pub struct ServerFlags {
     /// Key of the client certificate for the datastore
     #[arg(long, requires = "datastore_certfile")]
     pub datastore_keyfile: Option<PathBuf>,
-    /// Start a cluster that can have several servers, each with the whole state; an existing server of its own becomes the first of them
+    /// Start a multi-server cluster with a replicated store; an existing single server becomes its first member
     #[arg(long, help_heading = SERVERS)]
     pub cluster_init: bool,
-    /// Join a cluster as one more server: URL of one that runs, such as https://192.0.2.1:6443
+    /// URL of a running server, such as https://192.0.2.1:6443, whose cluster to join as an additional server
     #[arg(long, value_name = "URL", help_heading = SERVERS)]
     pub server: Option<String>,
-    /// Token to join with: that of the file `server-token` in a server's data directory
+    /// Join token, from the file `server-token` in a server's data directory
     #[arg(long, hide_env_values = true, conflicts_with = "token_file", help_heading = SERVERS)]
     pub token: Option<String>,
-    /// File that holds the token
+    /// File containing the join token
     #[arg(long, help_heading = SERVERS)]
     pub token_file: Option<PathBuf>,
-    /// Make this server the only one of its cluster, with the state that it has, and end: for when more than half of the servers are lost
+    /// Recover from quorum loss: make this server the only member, keeping its state, and exit
     #[arg(long, help_heading = SERVERS)]
     pub cluster_reset: bool,
     #[command(flatten, next_help_heading = "Snapshots")]
     pub snapshots: SnapshotFlags,
-    /// Wait for the disk before a write is acknowledged; off, a power loss may undo the last writes
+    /// Sync each write to disk before acknowledging it; if false, a power loss may lose the latest writes
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
     pub durable_writes: bool,
     #[command(flatten, next_help_heading = "Components")]
@@ -182,10 +182,10 @@ pub struct ServerFlags {
     pub authentication: kube_apiserver::AuthenticationFlags,
     #[command(flatten, next_help_heading = "Authorization")]
     pub authorization: kube_apiserver::AuthorizationFlags,
-    /// Which requests the audit log records, and in what detail: a Policy of audit.k8s.io/v1
+    /// Audit policy file (audit.k8s.io/v1 Policy): which requests are logged, and at what level
     #[arg(long, help_heading = AUDIT)]
     pub audit_policy_file: Option<PathBuf>,
-    /// The audit log; - is standard output
+    /// Path of the audit log; - means standard output
     #[arg(long, requires = "audit_policy_file", help_heading = AUDIT)]
     pub audit_log_path: Option<PathBuf>,
     #[command(flatten, next_help_heading = AUDIT)]
@@ -219,7 +219,7 @@ impl ServerFlags {
         let (found, failed): (Vec<_>, Vec<_>) = found.partition(Result::is_ok);
         match failed.into_iter().next() {
             Some(error) if found.is_empty() => {
-                error.context("find this node's address; name it with --node-ip").map(|ip| vec![ip])
+                error.context("find this node's address; set it with --node-ip").map(|ip| vec![ip])
             }
             _ => found.into_iter().collect(),
         }

@@ -57,7 +57,7 @@ pub async fn open(flags: &ServerFlags, pki: &Pki, initial: Vec<(String, String)>
         });
         if member.engine.is_replicated() {
             servers::promoted(&member).await;
-            progress::step("the store follows the other servers'".into());
+            progress::step("the store has caught up with the other servers".into());
         }
         let engine = member.engine.clone();
         return opened(Arc::new(engine.clone()), Some(member), Some(engine), work, shutdown);

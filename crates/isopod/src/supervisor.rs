@@ -84,7 +84,7 @@ impl Supervisor {
         loop {
             tokio::select! {
                 () = &mut deadline => {
-                    tracing::warn!(left = self.tasks.len(), "components did not stop in time; leaving them");
+                    tracing::warn!(left = self.tasks.len(), "components did not stop in time; no longer waiting for them");
                     self.tasks.abort_all();
                     return;
                 }

@@ -31,7 +31,7 @@ pub struct Flags {
         env = "KUBECONFIG"
     )]
     kubeconfig: PathBuf,
-    /// Accepted so that every command can be addressed alike
+    /// Ignored; accepted so that all commands take the same directory flags
     #[allow(dead_code, reason = "accepted, not needed")]
     #[arg(long, global = true, hide = true)]
     data_dir: Option<PathBuf>,
@@ -42,25 +42,25 @@ pub struct Flags {
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Make a token with which machines can join
+    /// Create a join token
     Create {
         /// The token, as <id>.<secret> [default: a random one]
         token: Option<String>,
-        /// How long it is valid, such as 30m, 24h or 7d; 0 is for ever
+        /// Lifetime of the token, such as 30m, 24h or 7d; 0 means no expiry
         #[arg(long, default_value = "24h", value_parser = lifetime)]
         ttl: Duration,
-        /// What it is for
+        /// Description of the token's purpose
         #[arg(long, default_value = "")]
         description: String,
-        /// Print the whole command that joins a machine
+        /// Print the full join command
         #[arg(long)]
         print_join_command: bool,
     },
     /// List tokens, without their secrets
     List,
-    /// Delete tokens: nothing can join with them any more
+    /// Delete tokens, so that they can no longer be used to join
     Delete {
-        /// Ids, or whole tokens
+        /// Token IDs or full tokens
         #[arg(required = true)]
         tokens: Vec<String>,
     },
@@ -97,7 +97,7 @@ fn lifetime(text: &str) -> Result<Duration, String> {
 pub async fn run(flags: &Flags, command: Command) -> Result<()> {
     let path = &flags.kubeconfig;
     let kubeconfig = client::kubeconfig::read(path).with_context(|| {
-        format!("read {}; run this on a server, or name its kubeconfig with --kubeconfig", path.display())
+        format!("read {}; run this on a server, or pass its kubeconfig with --kubeconfig", path.display())
     })?;
     let config = kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
     let client = kube::Client::try_from(config)?;
@@ -185,7 +185,7 @@ async fn create(
         Err(kube::Error::Api(status)) if status.code == 409 => {
             bail!("a token with the id {id} exists already; delete it first: isopod token delete {id}")
         }
-        outcome => outcome.map(drop).context("make the token"),
+        outcome => outcome.map(drop).context("create the token"),
     }
 }
 

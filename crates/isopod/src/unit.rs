@@ -87,7 +87,7 @@ pub async fn start(given: &BTreeMap<String, Vec<String>>) -> Result<i32> {
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    bail!("systemd does not start {SERVER}; see systemctl status {SERVER}")
+    bail!("systemd failed to start {SERVER}; see systemctl status {SERVER}")
 }
 
 fn keep_flags(file: &Path, given: &BTreeMap<String, Vec<String>>) -> Result<()> {
@@ -109,7 +109,7 @@ fn keep_flags(file: &Path, given: &BTreeMap<String, Vec<String>>) -> Result<()> 
         std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
     }
     crate::pki::write_private(file, &text)?;
-    print_line!("kept the flags in {}", file.display());
+    print_line!("saved the flags in {}", file.display());
     Ok(())
 }
 

@@ -63,7 +63,7 @@ pub async fn run(
         .with_context(|| format!("open {}", log_path.display()))?;
     let log_begins = log.metadata()?.len();
     // It starts in this directory, which is what relative paths among its flags refer to.
-    let mut command = Command::new(std::env::current_exe().context("find this program")?);
+    let mut command = Command::new(std::env::current_exe().context("find the isopod executable")?);
     command.arg("server").args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
     unsafe {
@@ -105,7 +105,7 @@ async fn follow(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
                 Log::Journal => unit::log_tail().await,
                 Log::File(begins) => log_tail(&flags.log_file(), begins),
             };
-            bail!("the server ended while it started:\n{last}");
+            bail!("the server exited during startup:\n{last}");
         }
         if progress.warning.is_some() && progress.warning != shown && quiet_since.elapsed() > QUIET {
             print_line!(
@@ -118,7 +118,7 @@ async fn follow(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
         }
         if began.elapsed() > READY_WITHIN {
             bail!(
-                "not ready after {} s; the server goes on. Its latest warning: {}. See isopod logs",
+                "not ready after {} s; the server is still running. Its latest warning: {}. See isopod logs",
                 READY_WITHIN.as_secs(),
                 shown.as_deref().unwrap_or("none")
             );
@@ -137,7 +137,7 @@ async fn answers(flags: &ServerFlags, pid: i32) -> Result<()> {
             Err(error) => format!("{error:#}"),
         };
         if !process::alive(pid) {
-            bail!("the server ended meanwhile. See isopod logs");
+            bail!("the server has exited. See isopod logs");
         }
         if Instant::now() > deadline {
             bail!("gave up after {} s: {problem}. See isopod logs", READY_WITHIN.as_secs());

@@ -144,7 +144,7 @@ impl Certificates {
                     next = next.min(pki::renew_in(&pair.certificate).unwrap_or_default());
                 }
                 Err(error) => {
-                    tracing::warn!(certificate = identity.file(), "a certificate was not renewed: {error:#}");
+                    tracing::warn!(certificate = identity.file(), "failed to renew a certificate: {error:#}");
                     next = next.min(RETRY_AFTER);
                 }
             }
@@ -200,8 +200,8 @@ pub async fn request_certificate(
         }
         if Instant::now() > deadline {
             bail!(
-                "the request {name} was not decided within {} s; a server must run, or an administrator approve it (kubectl \
-                 certificate approve {name})",
+                "the CSR {name} was neither approved nor denied within {} s; a server must be running, or an administrator must \
+                 approve it (kubectl certificate approve {name})",
                 within.as_secs()
             );
         }

@@ -34,7 +34,7 @@ pub async fn authorities(server: &str, token: &Token) -> Result<String, Failure>
         let info = cluster_info(server).await.map_err(Failure::Unavailable)?;
         let kubeconfig = info.get("kubeconfig").map(String::as_str).unwrap_or_default();
         let authorities = authorities_of(kubeconfig)
-            .map_err(|e| Failure::Refused(format!("{server}: the cluster-info is damaged: {e:#}")))?;
+            .map_err(|e| Failure::Refused(format!("{server}: the cluster-info is malformed: {e:#}")))?;
         let signature = info.get(&format!("jws-kubeconfig-{}", token.id)).map(String::as_str);
         match token.trusts(&authorities, kubeconfig, signature) {
             Ok(()) => return Ok(authorities),
@@ -58,7 +58,7 @@ pub async fn presented(server: &str) -> Result<String> {
         }
     };
     authorities_of(info.get("kubeconfig").map(String::as_str).unwrap_or_default())
-        .with_context(|| format!("{server}: the cluster-info is damaged"))
+        .with_context(|| format!("{server}: the cluster-info is malformed"))
 }
 
 /// A connection that verifies the server, and acts as the holder of the token.

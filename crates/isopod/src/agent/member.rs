@@ -108,7 +108,7 @@ impl Member {
             if !new_authorities && self.cluster.lock().servers == servers {
                 continue;
             }
-            tracing::info!(?servers, new_authorities, "the cluster's servers or authorities have changed");
+            tracing::info!(?servers, new_authorities, "the cluster's servers or CAs have changed");
             for connection in
                 [&self.node, &self.kube_proxy, &self.flannel, &self.cluster_dns, &self.network_policy]
             {
@@ -154,7 +154,7 @@ impl Member {
         };
         let servers = self.cluster.lock().servers.clone();
         if let Err(error) = connection.reload(&servers).await {
-            tracing::warn!(certificate = identity.file(), "a renewed certificate is not in use: {error:#}");
+            tracing::warn!(certificate = identity.file(), "failed to load a renewed certificate: {error:#}");
         }
     }
 }

@@ -40,43 +40,43 @@ const RETRY_MAX: Duration = Duration::from_secs(15);
 /// How long a joined agent waits for a server before starting from its saved state.
 const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
-/// A node of a cluster whose servers run elsewhere.
+/// A node of a cluster whose servers run on other machines.
 #[derive(Clone, Debug, clap::Args)]
 pub struct AgentFlags {
-    /// URL of a server of the cluster, such as https://192.0.2.1:6443
+    /// URL of a server to join, such as https://192.0.2.1:6443
     #[arg(long, env = "ISOPOD_SERVER")]
     pub server: String,
-    /// Token to join with: that of the file `token` in a server's data directory, or one of `isopod token create`
+    /// Join token, from the file `token` in a server's data directory or from `isopod token create`
     #[arg(long, env = "ISOPOD_TOKEN", hide_env_values = true, conflicts_with = "token_file")]
     pub token: Option<String>,
-    /// File that holds the token
+    /// File containing the join token
     #[arg(long, env = "ISOPOD_TOKEN_FILE")]
     pub token_file: Option<PathBuf>,
-    /// For tokens of the form <id>.<secret>: the hash of the public key of the cluster's authority, as sha256:<hex>
+    /// Hash of the cluster CA's public key, as sha256:<hex>; needed with tokens of the form <id>.<secret>
     #[arg(long, value_delimiter = ',')]
     pub discovery_token_ca_cert_hash: Vec<String>,
-    /// Where all state is kept
+    /// Directory for persistent state
     #[arg(long, default_value = "/var/lib/isopod", env = "ISOPOD_DATA_DIR")]
     pub data_dir: PathBuf,
-    /// Where sockets and pid files are kept
+    /// Directory for sockets and PID files
     #[arg(long, default_value = "/run/isopod", env = "ISOPOD_RUN_DIR")]
     pub run_dir: PathBuf,
     /// Name of this node [default: the host name]
     #[arg(long)]
     pub node_name: Option<String>,
-    /// Address of this node, or one of each IP family [default: those of the default routes' interfaces]
+    /// IP address of this node, or one per IP family [default: the addresses of the default route interfaces]
     #[arg(long, value_delimiter = ',')]
     pub node_ip: Vec<IpAddr>,
     /// CRI socket to use, such as unix:///run/containerd/containerd.sock [default: Isopod starts its own containerd]
     #[arg(long)]
     pub container_runtime_endpoint: Option<String>,
-    /// Image that holds a pod's namespaces [default: one that Isopod carries]
+    /// Sandbox (pause) image [default: the built-in image]
     #[arg(long)]
     pub pod_infra_container_image: Option<String>,
     /// Directory of static pod manifests
     #[arg(long)]
     pub pod_manifest_path: Option<PathBuf>,
-    /// Control group below which those of pods are made [default: the top]
+    /// Parent cgroup of all pod cgroups [default: the root cgroup]
     #[arg(long, default_value = "", hide_default_value = true, value_name = "PATH")]
     pub cgroup_root: String,
     #[command(flatten)]
@@ -151,7 +151,7 @@ pub fn server_url(server: &str) -> Result<String> {
     let url = server.trim().trim_end_matches('/');
     let url = if url.contains("://") { url.to_owned() } else { format!("https://{url}") };
     if !url.starts_with("https://") {
-        bail!("--server {server}: the URL of a server begins with https://");
+        bail!("--server {server}: the URL must start with https://");
     }
     let uri: http::Uri = url.parse().with_context(|| format!("--server {server}"))?;
     Ok(if uri.port().is_some() { url } else { format!("{url}:6443") })
@@ -164,8 +164,8 @@ pub async fn run(flags: &AgentFlags) -> Result<()> {
     // Must come first: until the lock is held, the directories may belong to another server or agent.
     let _lock = Lock::take(&flags.run_dir)?;
     preflight::check_node(&plain)?;
-    let _node_lock =
-        node_lock::take()?.context("another node of Isopod runs on this machine. End it with isopod down")?;
+    let _node_lock = node_lock::take()?
+        .context("another Isopod node is running on this machine. Stop it with isopod down")?;
     let token = flags.token()?;
     data_dir::claim(&flags.data_dir, &BTreeMap::new())?;
     run_dir::write_pid(&flags.run_dir)?;
@@ -279,12 +279,12 @@ async fn try_join(
             );
             tracing::warn!(
                 server,
-                "the server does not answer ({why}); starting from the saved cluster state"
+                "the server is not responding ({why}); starting from the saved cluster state"
             );
             known.settings
         }
         (Ok(Err(error)), None) => return Err(Failure::Unavailable(error)),
-        (Err(_), None) => return Err(Failure::Unavailable(anyhow::anyhow!("the server does not answer"))),
+        (Err(_), None) => return Err(Failure::Unavailable(anyhow::anyhow!("the server is not responding"))),
     };
     let addresses =
         flags.as_server(&settings).and_then(|flags| flags.node_ips()).map_err(Failure::Unavailable)?;
@@ -309,7 +309,7 @@ async fn identify(server: &str, token: Option<&Token>, certificates: &Certificat
     }
     let Some(token) = token else {
         return Err(Failure::Refused(format!(
-            "node {} has no valid certificate and no token to get one with. Make a token on a server (isopod token create) \
+            "node {} has no valid certificate and no token to get one with. Create a token on a server (isopod token create) \
              and pass it with --token",
             certificates.node
         )));

@@ -52,12 +52,12 @@ impl Pin {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TrustError {
     #[error(
-        "it is not the cluster that the token is for: its certificate authority has the hash {found}. Either --server leads \
-         to another cluster, or somebody impersonates the server"
+        "the token is for a different cluster: this server's CA has the hash {found}. Either --server points to another \
+         cluster, or somebody impersonates the server"
     )]
     OtherAuthority { found: String },
     #[error(
-        "the cluster does not know the token {id}, or it has expired or been deleted. Make a new one on a server: isopod token create"
+        "the cluster does not know the token {id}, or it has expired or been deleted. Create a new one on a server: isopod token create"
     )]
     Unknown { id: String },
     #[error("the secret part of the token {id} is wrong")]
@@ -82,7 +82,7 @@ impl Token {
                 credential
             }
             None if text.starts_with(PREFIX) && text.contains("::") => {
-                bail!("the token is damaged: after {PREFIX} come 64 hexadecimal digits and ::")
+                bail!("malformed token: {PREFIX} must be followed by 64 hexadecimal digits and ::")
             }
             None => text,
         };
@@ -94,8 +94,8 @@ impl Token {
         };
         if pins.is_empty() {
             bail!(
-                "the token {id} does not say which cluster it is for, so that anybody could impersonate the server. Use the \
-                 whole token (it begins with {PREFIX}), or add --discovery-token-ca-cert-hash sha256:…"
+                "the token {id} has no CA hash, so anybody could impersonate the server. Use the full token (it begins with \
+                 {PREFIX}), or add --discovery-token-ca-cert-hash sha256:…"
             );
         }
         Ok(Token { id: id.to_owned(), secret: secret.to_owned(), pins })
@@ -209,9 +209,9 @@ mod tests {
             (format!("K10{hash}::{BEARER}\n"), &[][..], Ok(())),
             (format!("\u{feff}K10{hash}::{BEARER}\r\n"), &[], Ok(())),
             (BEARER.into(), &pin[..], Ok(())),
-            (BEARER.into(), &[], Err("does not say which cluster")),
+            (BEARER.into(), &[], Err("has no CA hash")),
             (format!("K10{hash}::server:password"), &[], Err("not a token")),
-            (format!("K10abc::{BEARER}"), &[], Err("damaged")),
+            (format!("K10abc::{BEARER}"), &[], Err("malformed")),
             ("".into(), &[], Err("not a token")),
         ] {
             match (Token::parse(&text, hashes), want) {

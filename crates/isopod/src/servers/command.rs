@@ -11,9 +11,9 @@ use crate::status;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum ServerCommand {
-    /// Remove a server, such as a lost one, from a cluster of several
+    /// Remove a server, such as a failed one, from a multi-server cluster
     Remove {
-        /// Its name, as isopod status lists it
+        /// Name of the server, as listed by isopod status
         server: String,
     },
 }

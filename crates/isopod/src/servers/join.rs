@@ -35,7 +35,7 @@ pub fn is_due(flags: &ServerFlags) -> Result<bool> {
         return Ok(false);
     }
     bail!(
-        "--server: {} holds a cluster of its own. Delete it with isopod down --purge, or choose another --data-dir",
+        "--server: {} already contains a cluster. Delete it with isopod down --purge, or choose another --data-dir",
         flags.data_dir.display()
     )
 }
@@ -82,8 +82,8 @@ async fn request(flags: &ServerFlags, server: &str, token: &ServerToken) -> Resu
     let authorities = discovery::presented(server).await?;
     if !token.is_for(&authorities) {
         bail!(Refused(format!(
-            "{server} is not of the cluster that the token is for: either --server leads to another cluster, or somebody \
-             impersonates the server"
+            "{server} does not match the token's CA hash: either --server points to another cluster, or somebody impersonates \
+             the server"
         )));
     }
     let client = discovery::client(server, &authorities, &token.password, "isopod-server")?;
@@ -95,13 +95,13 @@ async fn request(flags: &ServerFlags, server: &str, token: &ServerToken) -> Resu
     match client.request(request).await {
         Err(kube::Error::Api(status)) if status.code == 401 => {
             bail!(Refused(format!(
-                "{server} does not know the token. That of the cluster is in the file server-token of its data directory"
+                "{server} does not know the token. The server token is in the file server-token of its data directory"
             )))
         }
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => bail!(Refused(format!(
-            "{server} is a server that stays alone. Restart it with --cluster-init to let others join"
+            "{server} is a single-server cluster. Restart it with --cluster-init to let others join"
         ))),
-        joined => joined.with_context(|| format!("request a place at {server}")),
+        joined => joined.with_context(|| format!("request membership from {server}")),
     }
 }
 

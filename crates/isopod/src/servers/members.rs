@@ -106,7 +106,7 @@ impl Servers {
         let (own, theirs) = (disabled(&self.flags), &joining.disable);
         if own != *theirs {
             return Err(Status::bad_request(format!(
-                "all servers must leave out the same parts: this one has --disable {:?}, server {} has {:?}",
+                "all servers must disable the same components: this one has --disable {:?}, server {} has {:?}",
                 own.join(","),
                 joining.name,
                 theirs.join(",")
@@ -129,7 +129,9 @@ impl Servers {
 
     async fn remove(&self, removal: Removal) -> Result<Vec<Server>, Status> {
         let Some(member) = &self.member else {
-            return Err(Status::bad_request("the state is in an external datastore, which knows no servers"));
+            return Err(Status::bad_request(
+                "the cluster uses an external datastore, which does not track server membership",
+            ));
         };
         let _one = self.changing.lock().await;
         let mut records = member.engine.members().into_iter();
@@ -159,7 +161,7 @@ async fn place(member: &Arc<Member>, joining: &Joining) -> Result<Vec<(String, S
                 "servers",
                 "isopod.io",
                 &joining.name,
-                format!("server {} runs already, at {}", record.name, record.peer_urls.join(",")),
+                format!("server {} is already running at {}", record.name, record.peer_urls.join(",")),
             ));
         }
         // A server that lost its data is a new member, even under the same name.
@@ -204,8 +206,7 @@ pub fn disabled(flags: &ServerFlags) -> Vec<String> {
 }
 
 fn read<T: DeserializeOwned>(body: &Bytes) -> Result<T, Status> {
-    serde_json::from_slice(body)
-        .map_err(|error| Status::bad_request(format!("the request is not understood: {error}")))
+    serde_json::from_slice(body).map_err(|error| Status::bad_request(format!("invalid request: {error}")))
 }
 
 fn value(answer: &impl Serialize) -> Result<Value, Status> {

@@ -87,13 +87,13 @@ pub async fn open(flags: &ServerFlags, pki: &Pki, initial: Vec<(String, String)>
 pub async fn reset(flags: &ServerFlags) -> Result<()> {
     ensure!(
         is_member(&flags.data_dir),
-        "--cluster-reset: {} is not of several servers",
+        "--cluster-reset: {} does not belong to a multi-server cluster",
         flags.data_dir.display()
     );
     let prepared = open(flags, &Pki::open(&flags.pki_dir())?, Vec::new()).await?;
     let (member, shutdown) = (prepared.member(), CancellationToken::new());
     let work = tokio::spawn(prepared.run(shutdown.clone()));
-    member.engine.linearize().await.context("lead the store")?;
+    member.engine.linearize().await.context("become the store's leader")?;
     let (revision, left) = (member.engine.current_revision(), member.engine.members().len());
     drop(member);
     shutdown.cancel();
@@ -112,7 +112,7 @@ pub async fn promoted(member: &Arc<Member>) {
     // A new member does not know its own record before it has heard from the others.
     while member.engine.is_replicated() && (member.engine.members().is_empty() || learns()) {
         if let Err(status) = member.member_promote(id).await {
-            tracing::debug!(why = status.message(), "this server does not vote yet");
+            tracing::debug!(why = status.message(), "this server is not a voting member yet");
             tokio::time::sleep(PROMOTE_AGAIN_AFTER).await;
         }
     }

@@ -58,7 +58,7 @@ pub fn given(flags: &ServerFlags) -> Result<ServerToken> {
     let text = match &flags.token {
         Some(token) => token.clone(),
         None if flags.token_file.is_none() && !path.exists() => bail!(
-            "--server needs the cluster's server token: that of the file server-token in the data directory of a server, with \
+            "--server needs the cluster's server token: pass the file server-token in the data directory of a server with \
              --token or --token-file"
         ),
         None => {

@@ -67,7 +67,7 @@ fn write_to(path: &Path, store: BackupFile, data_dir: &Path) -> Result<()> {
 /// Unpacks an archive into a directory that has none of its files. Returns the path of the etcd-format snapshot.
 pub fn unpack(path: &Path, data_dir: &Path) -> Result<std::path::PathBuf> {
     let file = File::open(path).with_context(|| format!("read {}", path.display()))?;
-    let no_archive = || format!("{} is no snapshot of isopod snapshot save", path.display());
+    let no_archive = || format!("{} is not a snapshot created by isopod snapshot save", path.display());
     let mut store = None;
     for entry in Archive::new(GzDecoder::new(file)).entries()? {
         let mut entry = entry.with_context(no_archive)?;

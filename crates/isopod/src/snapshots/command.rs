@@ -12,18 +12,18 @@ use crate::{run_dir, status};
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Save one of the running server
+    /// Save a snapshot of the running server
     Save {
-        /// Begins the name of the file
+        /// Prefix of the file name
         #[arg(default_value = "on-demand")]
         prefix: String,
     },
-    /// List those that were saved on this machine
+    /// List the snapshots saved on this machine
     List,
-    /// Make the state of a server from one; the server must not run
+    /// Restore a server's state from a snapshot; the server must be stopped
     Restore {
         file: PathBuf,
-        /// Set the state aside that the data directory holds
+        /// Move existing state in the data directory aside
         #[arg(long)]
         force: bool,
     },
@@ -39,7 +39,7 @@ pub async fn run(flags: &ServerFlags, command: &Command) -> Result<()> {
                 .body(body)?;
             let saved: Snapshot = match client.request(request).await {
                 Err(kube::Error::Api(status)) if status.code == 404 => {
-                    bail!("this server keeps its state in a datastore of others; save a snapshot there")
+                    bail!("this server uses an external datastore; save a snapshot with its tools")
                 }
                 Err(kube::Error::Api(status)) => bail!("{}", status.message),
                 saved => saved.context("save a snapshot")?,
@@ -63,7 +63,7 @@ pub async fn run(flags: &ServerFlags, command: &Command) -> Result<()> {
         }
         Command::Restore { file, force } => {
             if let Some(pid) = run_dir::server(&flags.run_dir) {
-                bail!("the server runs (process {pid}). End it first: isopod down");
+                bail!("the server is running (process {pid}). Stop it first: isopod down");
             }
             restore(file, &flags.data_dir, *force)?;
             print_line!(

@@ -33,16 +33,16 @@ const SCHEDULED: &str = "scheduled";
 /// Flags about snapshots, with k3s' names.
 #[derive(Clone, Debug, clap::Args)]
 pub struct SnapshotFlags {
-    /// When snapshots are saved, as cron has it
+    /// Snapshot schedule, in cron syntax
     #[arg(long, default_value = "0 */12 * * *", value_name = "SCHEDULE")]
     pub etcd_snapshot_schedule_cron: String,
-    /// How many of the scheduled ones are kept
+    /// Number of scheduled snapshots to keep
     #[arg(long, default_value_t = 5, value_name = "N")]
     pub etcd_snapshot_retention: usize,
-    /// Where they are kept [default: snapshots in the data directory]
+    /// Directory for snapshots [default: snapshots in the data directory]
     #[arg(long, value_name = "DIR")]
     pub etcd_snapshot_dir: Option<PathBuf>,
-    /// Save none on schedule
+    /// Disable scheduled snapshots
     #[arg(long)]
     pub etcd_disable_snapshots: bool,
 }
@@ -106,7 +106,7 @@ impl Saver {
         let usable = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         ensure!(
             !name.is_empty() && !name.starts_with('.') && name.len() <= 100 && name.chars().all(usable),
-            "{name:?} is no name for a snapshot: use up to 100 letters, digits, '-', '_' and '.'"
+            "{name:?} is not a valid snapshot name: use up to 100 letters, digits, '-', '_' and '.'"
         );
         use std::os::unix::fs::DirBuilderExt;
         let mut builder = std::fs::DirBuilder::new();
@@ -158,10 +158,10 @@ impl Saver {
                 Ok(saved) => {
                     tracing::info!(path = %saved.path.display(), bytes = saved.bytes, "saved a snapshot")
                 }
-                Err(error) => tracing::error!("no snapshot was saved: {error:#}"),
+                Err(error) => tracing::error!("failed to save a snapshot: {error:#}"),
             }
             if let Err(error) = prune(&self.directory, flags.etcd_snapshot_retention) {
-                tracing::warn!("old snapshots were not deleted: {error:#}");
+                tracing::warn!("failed to delete old snapshots: {error:#}");
             }
         }
         shutdown.cancelled().await;
@@ -190,11 +190,11 @@ pub fn restore(path: &Path, data_dir: &Path, force: bool) -> Result<()> {
     if !there.is_empty() {
         ensure!(
             force,
-            "{} holds the state of a cluster. End its server, and restore with --force, which sets that state aside",
+            "{} holds the state of a cluster. Stop its server, and restore with --force, which moves that state aside",
             data_dir.display()
         );
         // A server of another run directory may use it.
-        drop(etcd::Directory::open(&data_dir.join("etcd")).context("the server must not run")?);
+        drop(etcd::Directory::open(&data_dir.join("etcd")).context("the server must be stopped")?);
         let seconds = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
         let aside = data_dir.join(format!("{BEFORE_RESTORE}-{seconds}"));
         std::fs::create_dir_all(&aside).with_context(|| format!("create {}", aside.display()))?;
@@ -247,7 +247,7 @@ mod tests {
         let directory = old.join("snapshots");
         let saver = Saver { engine: store.clone(), data_dir: old.clone(), directory, node: "n".into() };
         let saved = saver.save("mine").unwrap();
-        assert!(saver.save("../x").unwrap_err().to_string().contains("is no name"));
+        assert!(saver.save("../x").unwrap_err().to_string().contains("is not a valid snapshot name"));
         store.write(put("b")).await.unwrap();
         assert_eq!(list(&saver.directory).unwrap(), std::slice::from_ref(&saved));
 
@@ -260,7 +260,7 @@ mod tests {
         assert!(found.revision > 1_000_000_000);
 
         assert!(restore(&saved.path, &new, false).unwrap_err().to_string().contains("--force"));
-        assert!(restore(&saved.path, &new, true).unwrap_err().to_string().contains("must not run"));
+        assert!(restore(&saved.path, &new, true).unwrap_err().to_string().contains("must be stopped"));
         drop(restored);
         released.cancelled().await;
         restore(&saved.path, &new, true).unwrap();

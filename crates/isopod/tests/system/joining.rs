@@ -178,7 +178,7 @@ fn refuse(joiner: &Joiner<'_>, cluster: &Cluster, expired: &str) {
         (&server, expired, NAME, "or it has expired or been deleted"),
         (&server, own, "node-1", "has a node node-1 already, and it is Ready"),
         (&server, own, "kubernetes", "no node may be called kubernetes"),
-        (&other, own, NAME, "it is not the cluster that the token is for"),
+        (&other, own, NAME, "the token is for a different cluster"),
     ] {
         let mut agent = joiner.machine.command("timeout");
         agent.args(["60", env!("CARGO_BIN_EXE_isopod"), "agent", "--server", server, "--token", token]);

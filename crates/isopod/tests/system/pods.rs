@@ -316,13 +316,16 @@ spec: {{containers: [{{name: c, image: {BUSYBOX}, resources: {{requests: {{cpu: 
 ---
 apiVersion: v1
 kind: Pod
-metadata: {{name: elsewhere}}
+metadata: {{name: unmatched-selector}}
 spec: {{nodeSelector: {{disk: ssd}}, terminationGracePeriodSeconds: 1, containers: [{{name: c, image: {BUSYBOX}, command: [sleep, '3600']}}]}}
 "
     ));
     for (pod, why) in [
         ("huge", "0/1 nodes are available: 1 Insufficient cpu."),
-        ("elsewhere", "0/1 nodes are available: 1 node(s) didn't match Pod's node affinity/selector."),
+        (
+            "unmatched-selector",
+            "0/1 nodes are available: 1 node(s) didn't match Pod's node affinity/selector.",
+        ),
     ] {
         until("the condition", || {
             let message =
@@ -332,6 +335,6 @@ spec: {{nodeSelector: {{disk: ssd}}, terminationGracePeriodSeconds: 1, container
     }
     assert!(n.kubectl("get events").contains("FailedScheduling"));
     cluster.kubectl("label node node-1 disk=ssd");
-    n.wait("condition=Ready", "pod/elsewhere");
+    n.wait("condition=Ready", "pod/unmatched-selector");
     cluster.kubectl("label node node-1 disk-");
 }

@@ -290,7 +290,7 @@ pub fn servers_join_with_their_own_token_only(cluster: &Cluster) {
     for (server, token, reason) in [
         (&first.url(), nodes.trim(), "this token does not let a server join"),
         (&first.url(), wrong.as_str(), "does not know the token"),
-        (&alone, own.trim(), "is not of the cluster that the token is for"),
+        (&alone, own.trim(), "does not match the token's CA hash"),
     ] {
         let mut joining = other.isopod("server");
         joining.args(["--disable-agent", "--server", server, "--token", token]).stdout(Stdio::null());

@@ -59,16 +59,16 @@ pub async fn run(
 fn report_change(known: (&[IpAddr], &str), now: (&[IpAddr], &str)) {
     if known.0 != now.0 {
         tracing::warn!(
-            "this machine's address has changed from {} to {}: others do not find it until Isopod is restarted. Keep the old \
-             address, or fix one with --node-ip",
+            "this machine's address has changed from {} to {}: it is unreachable until Isopod is restarted. Keep the old \
+             address, or pin one with --node-ip",
             join(known.0),
             join(now.0)
         );
     }
     if known.1 != now.1 {
         tracing::warn!(
-            "this machine's host name has changed from {} to {}: at the next start it would be another node. Fix the name with \
-             --node-name {}",
+            "this machine's host name has changed from {} to {}: at the next start it would register as a new node. Pin the \
+             name with --node-name {}",
             known.1,
             now.1,
             known.1
