@@ -18,6 +18,7 @@ use sha2::{Digest, Sha256};
 
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::volume_metrics::{self, ATTACH, DETACH, Operations, csi_plugin};
 
 /// Changes arrive in bursts.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -154,6 +155,7 @@ struct Controller {
     drivers: Informer<CSIDriver>,
     attachments: Informer<VolumeAttachment>,
     recorder: EventRecorder,
+    operations: Operations,
     unwanted: Mutex<HashMap<String, Timestamp>>,
     /// Attachments whose success has been reported.
     reported: Mutex<BTreeSet<String>>,
@@ -170,6 +172,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         drivers: ctx.client.informer(),
         attachments: ctx.client.informer(),
         recorder: ctx.client.recorder("attachdetach-controller", ""),
+        operations: Operations::new(ctx.families()),
         unwanted: Mutex::default(),
         reported: Mutex::default(),
         failures: Mutex::default(),
@@ -231,13 +234,19 @@ impl Controller {
             .filter(|v| attaches(&v.driver))
             .map(|v| (v.name.clone(), v))
             .collect();
+        self.record_finished_operations();
         if volumes.is_empty() && self.attachments.is_empty() {
+            volume_metrics::set_attachments(self.ctx.families(), &[], &[]);
             return Ok(None);
         }
         let (wanted, users) = self.wanted(&volumes);
         let nodes = self.nodes.list_typed(None).iter().map(node_state).collect();
         let attachments = self.attachments.list_typed(None);
         let present: Vec<Present> = attachments.iter().filter_map(present).collect();
+        let desired: Vec<&str> = wanted.iter().map(|(_, volume)| &*volume.driver).collect();
+        let actual: Vec<&str> =
+            attachments.iter().filter(|a| is_attached(a)).map(|a| &*a.spec.attacher).collect();
+        volume_metrics::set_attachments(self.ctx.families(), &desired, &actual);
         let now = self.ctx.clock.now();
         let actions = {
             let mut unwanted = self.unwanted.lock();
@@ -259,12 +268,15 @@ impl Controller {
         for action in actions {
             match action {
                 Action::Attach { volume, node } => {
+                    let name = volume.attachment(&node);
+                    self.operations.start(&name, ATTACH, &csi_plugin(&volume.driver));
                     let attachment: VolumeAttachment = serde_json::from_value(json!({
-                        "metadata": {"name": volume.attachment(&node)},
+                        "metadata": {"name": name},
                         "spec": {"attacher": volume.driver, "nodeName": node,
                             "source": {"persistentVolumeName": volume.name}}}))?;
                     match api.create(&PostParams::default(), &attachment).await {
                         Err(error) if !error.is_already_exists() => {
+                            self.operations.failed(&name);
                             let text = format!(
                                 "AttachVolume.Attach failed for volume {:?} : {}",
                                 volume.name,
@@ -277,7 +289,11 @@ impl Controller {
                     }
                 }
                 Action::Detach(name) => {
-                    api.delete(&name, &DeleteParams::default()).await.ignore_not_found()?;
+                    if let Some(attachment) = self.attachments.get_typed("", &name) {
+                        self.operations.start(&name, DETACH, &csi_plugin(&attachment.spec.attacher));
+                    }
+                    let deleted = api.delete(&name, &DeleteParams::default()).await.ignore_not_found();
+                    deleted.inspect_err(|_| self.operations.failed(&name))?;
                 }
                 Action::Refuse { volume, node } => {
                     let text = format!(
@@ -299,7 +315,8 @@ impl Controller {
             let (Some(own), Some(why)) = (self::present(attachment), failure(attachment, now)) else {
                 continue;
             };
-            if self.failures.lock().insert(own.name, why.clone()).as_ref() != Some(&why) {
+            if self.failures.lock().insert(own.name.clone(), why.clone()).as_ref() != Some(&why) {
+                self.operations.failed(&own.name);
                 let text = format!("AttachVolume.Attach failed for volume {:?} : {why}", own.volume);
                 event(&own.node, &own.volume, true, &text);
             }
@@ -308,6 +325,17 @@ impl Controller {
         // Sync again when the timeout for an unresponsive node or a missing attacher expires.
         let waits = !self.unwanted.lock().is_empty() || present.iter().any(|p| !p.attached && !p.deleting);
         Ok(waits.then_some(Duration::from_secs(30)))
+    }
+
+    fn record_finished_operations(&self) {
+        for (name, operation, age) in self.operations.pending() {
+            match (operation, self.attachments.get_typed("", &name).as_ref().map(is_attached)) {
+                (ATTACH, Some(true)) | (DETACH, None) => self.operations.succeeded(&name),
+                // Not at once: a new attachment may not be in the cache yet.
+                (_, None) if age > ATTACH_TIMEOUT.unsigned_abs() => self.operations.cancel(&name),
+                _ => {}
+            }
+        }
     }
 
     /// The volumes that pods need on their nodes, and which pods those are.
@@ -371,6 +399,10 @@ impl Controller {
     }
 }
 
+fn is_attached(attachment: &VolumeAttachment) -> bool {
+    attachment.status.as_ref().is_some_and(|status| status.attached)
+}
+
 fn node_state(node: &Node) -> (String, NodeState) {
     let status = node.status.as_ref();
     let ready = status.and_then(|s| s.conditions.as_ref()).into_iter().flatten();
@@ -416,7 +448,7 @@ fn present(attachment: &VolumeAttachment) -> Option<Present> {
         name,
         node: attachment.spec.node_name.clone(),
         volume: attachment.spec.source.persistent_volume_name.clone()?,
-        attached: attachment.status.as_ref().is_some_and(|s| s.attached),
+        attached: is_attached(attachment),
         deleting: attachment.metadata.deletion_timestamp.is_some(),
     })
 }

@@ -39,6 +39,7 @@ mod statefulset;
 mod support;
 mod tainteviction;
 mod ttlafterfinished;
+mod volume_metrics;
 mod volume_settings;
 mod volumebinder;
 mod volumeprotection;

@@ -9,6 +9,7 @@ use super::fields::*;
 use super::{BINDING_INDEX, Controller, plan};
 use crate::support::pods;
 use crate::support::status::update_status;
+use crate::volume_metrics::{self, PROVISION};
 
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 const PROVISIONER_BETA: &str = "volume.beta.kubernetes.io/storage-provisioner";
@@ -17,7 +18,10 @@ const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
 impl Controller {
     pub(super) async fn sync_claim(&self, key: &str) -> kube::Result<()> {
-        let Some(mut claim) = self.claims.get_key_typed(key) else { return Ok(()) };
+        let Some(mut claim) = self.claims.get_key_typed(key) else {
+            self.operations.cancel(key);
+            return Ok(());
+        };
         let completed = annotation(&claim.metadata, BIND_COMPLETED).is_some();
         if !completed && claim.metadata.deletion_timestamp.is_some() {
             return Ok(());
@@ -37,7 +41,7 @@ impl Controller {
                 .is_some_and(|class| text(&class.volume_binding_mode) == "WaitForFirstConsumer");
             volume = self.best_match(key, &claim, delayed);
             if volume.is_none() {
-                self.provision(&mut claim, class.as_ref(), delayed).await?;
+                self.provision(key, &mut claim, class.as_ref(), delayed).await?;
             }
         } else if let Some((reason, message)) = plan::binding_error(&claim, volume.as_ref()) {
             if claim_phase(&claim) != "Lost" {
@@ -47,6 +51,7 @@ impl Controller {
         }
         if let Some(volume) = &mut volume {
             self.bind(&mut claim, volume).await?;
+            self.operations.succeeded(key);
         }
         let status = Some(plan::claim_status(&claim, volume.as_ref()));
         if claim.status != status {
@@ -95,6 +100,7 @@ impl Controller {
     /// Names the provisioner for a claim that matches no volume, or reports what the claim waits for.
     async fn provision(
         &self,
+        key: &str,
         claim: &mut PersistentVolumeClaim,
         class: Option<&StorageClass>,
         delayed: bool,
@@ -104,7 +110,13 @@ impl Controller {
             if let Some(name) = plan::default_class(&classes) {
                 // The claim predates the default class; the update requeues it.
                 claim.spec.get_or_insert_default().storage_class_name = Some(name.to_owned());
-                return self.update_claim(claim).await;
+                let result = self.update_claim(claim).await;
+                volume_metrics::count_default_class_assignments(
+                    self.ctx.families(),
+                    1,
+                    result.is_err().into(),
+                );
+                return result;
             }
         }
         let regarding = reference(&*claim);
@@ -124,6 +136,7 @@ impl Controller {
                 self.recorder.warning(&regarding, "ProvisioningFailed", message);
             }
             Some(provisioner) => {
+                self.operations.start(key, PROVISION, provisioner);
                 if annotation(&claim.metadata, PROVISIONER) != Some(provisioner) {
                     annotate(&mut claim.metadata, PROVISIONER, provisioner);
                     annotate(&mut claim.metadata, PROVISIONER_BETA, provisioner);

@@ -53,6 +53,10 @@ pub(super) fn volume_class(volume: &PersistentVolume) -> &str {
     annotation(&volume.metadata, BETA_CLASS).unwrap_or(field)
 }
 
+pub(super) fn reclaim_policy(volume: &PersistentVolume) -> &str {
+    volume.spec.as_ref().map_or("", |spec| text(&spec.persistent_volume_reclaim_policy))
+}
+
 pub(super) fn volume_phase(volume: &PersistentVolume) -> &str {
     volume.status.as_ref().map_or("", |status| text(&status.phase))
 }

@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 
 use crate::Context;
 use crate::support::pods;
+use crate::volume_metrics::{self, Operations};
 pub(crate) use fields::claim_class;
 use fields::{claim_key, volume_name};
 pub(crate) use recycler_pod::Templates;
@@ -49,6 +50,7 @@ struct Controller {
     /// Volumes without a claim, by name. Kept decoded, as every unbound claim is compared with them.
     free: Mutex<BTreeMap<String, Arc<PersistentVolume>>>,
     templates: Templates,
+    operations: Operations,
     recorder: EventRecorder,
 }
 
@@ -62,10 +64,13 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         recorder: ctx.client.recorder("persistentvolume-controller", ""),
         recycle_queue: WorkQueue::new(),
         free: Mutex::default(),
+        operations: Operations::new(ctx.families()),
         templates: Templates::load(&ctx.config.volumes)?,
         ctx: ctx.clone(),
     });
 
+    // Exported from the start, so that the first increase is visible.
+    volume_metrics::count_default_class_assignments(ctx.families(), 0, 0);
     controller.volumes.add_index(BINDING_INDEX, |volume| {
         volume.decode::<PersistentVolume>().iter().filter_map(claim_key).collect()
     });
@@ -98,7 +103,9 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         let controller = controller.clone();
         async move {
             let result = match key {
-                Key::Claim(key) => controller.sync_claim(&key).await,
+                Key::Claim(key) => {
+                    controller.sync_claim(&key).await.inspect_err(|_| controller.operations.failed(&key))
+                }
                 Key::Volume(name) => controller.sync_volume(&name).await,
             };
             result.map(|()| None)

@@ -8,10 +8,14 @@ use kube::api::PostParams;
 use super::Controller;
 use super::fields::*;
 use super::plan::{self, VolumeAction};
+use crate::volume_metrics::DELETE;
 
 impl Controller {
     pub(super) async fn sync_volume(&self, name: &str) -> kube::Result<()> {
-        let Some(mut volume) = self.volumes.get_typed("", name) else { return Ok(()) };
+        let Some(mut volume) = self.volumes.get_typed("", name) else {
+            self.operations.succeeded(name);
+            return Ok(());
+        };
         let claim = self.claim_of(&volume).await?;
         let action = plan::volume_action(&volume, claim.as_ref());
         if let Some(phase) = plan::next_phase(&volume, action) {
@@ -22,6 +26,15 @@ impl Controller {
         }
         match (action, &claim) {
             (VolumeAction::Unbind, _) => self.unbind(&mut volume).await?,
+            (VolumeAction::Release, _) if reclaim_policy(&volume) == "Delete" => {
+                // The class names the provisioner: the volume's annotation may differ for each node.
+                let class = self.classes.get_typed("", volume_class(&volume));
+                self.operations.start(name, DELETE, class.as_ref().map_or("N/A", |class| &class.provisioner));
+            }
+            (VolumeAction::FailDeletion, _) => {
+                self.operations.start(name, DELETE, "N/A");
+                self.operations.failed(name);
+            }
             (VolumeAction::Recycle, _) => self.recycle_queue.add(name.to_owned()),
             (VolumeAction::ReportModeMismatch, Some(claim)) => {
                 let (to, why) = ("to requested PersistentVolumeClaim", "due to incompatible volumeMode.");
