@@ -200,11 +200,13 @@ impl Cgroups {
         let mut totals = pod_totals(pod);
         totals.cpu_limit = totals.cpu_limit.filter(|_| self.cpu_quota);
         if self.systemd {
-            return slices::make(&path, &slice_properties(&totals, self.pids_max)).map_err(io::Error::other);
+            slices::make(&path, &slice_properties(&totals, self.pids_max)).map_err(io::Error::other)?;
+            return self.limit_hugepages(&slice_path(&path), pod);
         }
         let path = path.trim_start_matches('/');
         self.make(path)?;
         self.limit_pids(path)?;
+        self.limit_hugepages(Path::new(path), pod)?;
         self.set_shares(path, milli_to_shares(totals.cpu_request))?;
         let quota = totals.cpu_limit.map(|cpu| (cpu * CPU_PERIOD / 1000).max(1000));
         if self.v2 {
@@ -215,6 +217,36 @@ impl Cgroups {
             self.write("cpu", path, "cpu.cfs_quota_us", &quota.unwrap_or(-1).to_string())?;
         }
         self.limit_memory(path, totals.memory_limit)
+    }
+
+    /// Limits a pod to the huge pages that it requests. Writes the files with either driver: systemd does not manage
+    /// this controller.
+    fn limit_hugepages(&self, path: &Path, pod: &Pod) -> io::Result<()> {
+        let Some(mut dir) = self.controller("hugetlb").filter(|_| !self.hugepage_sizes.is_empty()) else {
+            return Ok(());
+        };
+        for part in path.components() {
+            if self.v2 {
+                let _ = fs::write(dir.join("cgroup.subtree_control"), "+hugetlb");
+            }
+            dir.push(part);
+            fs::create_dir_all(&dir)?;
+        }
+        let limits = Some(pod_rules::Asks::requests(pod).total().to_typed());
+        let total = ResourceRequirements { limits, ..Default::default() };
+        let suffix = if self.v2 { "max" } else { "limit_in_bytes" };
+        for HugepageLimit { page_size, limit } in
+            hugepage_limits(&self.hugepage_sizes, &total, &Default::default())
+        {
+            for kind in ["", "rsvd."] {
+                let file = dir.join(format!("hugetlb.{page_size}.{kind}{suffix}"));
+                // The controller and its accounting of reservations are optional.
+                if file.exists() {
+                    fs::write(file, limit.to_string())?;
+                }
+            }
+        }
+        Ok(())
     }
 
     fn limit_pids(&self, path: &str) -> io::Result<()> {
@@ -230,6 +262,9 @@ impl Cgroups {
         if self.systemd {
             if let Err(error) = slices::remove(&path) {
                 tracing::warn!(name = path, %error, "removing a pod's slice");
+            }
+            if let Some(base) = self.controller("hugetlb").filter(|_| !self.v2) {
+                remove_tree(&base.join(slice_path(&path)));
             }
             return;
         }
@@ -564,5 +599,24 @@ mod tests {
         }
         assert_eq!(shares_to_weight(2), 1);
         assert_eq!(shares_to_weight(262_144), 10_000);
+    }
+
+    #[test]
+    fn a_pod_is_limited_to_the_huge_pages_that_it_requests() {
+        let container = serde_json::json!({"name": "c", "resources": {"requests": {"hugepages-2Mi": "4Mi"}}});
+        let pod = serde_json::json!({"spec": {"containers": [container, container]}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        for (v2, suffix) in [(true, "max"), (false, "limit_in_bytes")] {
+            let root = tempfile::tempdir().unwrap();
+            let base = root.path().join("hugetlb");
+            fs::create_dir_all(base.join("pod")).unwrap();
+            let files =
+                ["2MB", "2MB.rsvd", "1GB"].map(|size| base.join(format!("pod/hugetlb.{size}.{suffix}")));
+            files.iter().for_each(|file| fs::write(file, "max").unwrap());
+            let (hierarchies, hugepage_sizes) = (vec![base], vec![2 << 20, 1 << 30]);
+            let groups = Cgroups { v2, hierarchies, hugepage_sizes, ..Cgroups::detect(false, "", 1) };
+            groups.limit_hugepages(Path::new("pod"), &pod).unwrap();
+            assert_eq!(files.map(|file| fs::read_to_string(file).unwrap()), ["8388608", "8388608", "0"]);
+        }
     }
 }

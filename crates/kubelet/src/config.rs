@@ -262,101 +262,112 @@ impl Config {
 /// The kubelet's flags, named as upstream's.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Flags {
-    /// How to reach the API server and who this node is to it.
+    /// Kubeconfig file with the API server's address and the node's credentials.
     #[arg(long, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
-    /// How to request a certificate for --kubeconfig where that does not exist or its certificate has expired.
+    /// Kubeconfig file for TLS bootstrapping, used if --kubeconfig is missing or its certificate has expired.
     #[arg(long, value_name = "FILE")]
     pub bootstrap_kubeconfig: Option<PathBuf>,
     /// Directory of the certificates that the kubelet requests [default: /var/lib/kubelet/pki].
     #[arg(long, value_name = "DIR")]
     pub cert_dir: Option<PathBuf>,
-    /// A KubeletConfiguration; flags override it.
+    /// KubeletConfiguration file; flags override its settings.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Directory of files *.conf that override settings of --config, each those before it.
+    /// Directory of drop-in files (*.conf) that override --config; later files take precedence.
     #[arg(long, value_name = "DIR")]
     pub config_dir: Option<PathBuf>,
-    /// Name of the node instead of the host's.
+    /// Node name to use instead of the hostname.
     #[arg(long, value_name = "NAME")]
     pub hostname_override: Option<String>,
-    /// Address of the node instead of that of the default route; two for dual stack.
+    /// IP address of the node, or two for dual-stack. Defaults to the address of the default route.
     #[arg(long, value_delimiter = ',', value_name = "IP")]
     pub node_ip: Vec<IpAddr>,
-    /// Directory (or file) of static pods.
+    /// Directory or file with static pod manifests.
     #[arg(long, value_name = "PATH")]
     pub pod_manifest_path: Option<PathBuf>,
-    /// URL of static pods.
+    /// URL to fetch static pod manifests from.
     #[arg(long, value_name = "URL")]
     pub manifest_url: Option<String>,
-    /// Socket of a CRI runtime; an own containerd is started when absent.
+    /// Socket of the CRI runtime. If unset, the kubelet starts its own containerd.
     #[arg(long, value_name = "unix://PATH")]
     pub container_runtime_endpoint: Option<String>,
-    /// Addresses of the cluster's DNS.
+    /// IP addresses of the cluster DNS servers.
     #[arg(long, value_delimiter = ',', value_name = "IP")]
     pub cluster_dns: Vec<IpAddr>,
+    /// Cluster domain, added to the DNS search path of pods.
     #[arg(long, value_name = "DOMAIN")]
     pub cluster_domain: Option<String>,
     /// The resolver configuration that pods inherit.
     #[arg(long, value_name = "FILE")]
     pub resolv_conf: Option<PathBuf>,
+    /// Maximum number of pods on this node.
     #[arg(long, value_name = "N")]
     pub max_pods: Option<u32>,
-    /// cgroupfs or systemd.
+    /// Cgroup driver: cgroupfs or systemd.
     #[arg(long, value_name = "DRIVER")]
     pub cgroup_driver: Option<String>,
-    /// The control group below which those of pods are made.
+    /// Parent cgroup of all pod cgroups.
     #[arg(long, value_name = "PATH")]
     pub cgroup_root: Option<String>,
     /// Directory of the pods' volumes and state.
     #[arg(long, value_name = "DIR")]
     pub root_dir: Option<PathBuf>,
+    /// HTTPS port of the kubelet API.
     #[arg(long, value_name = "PORT")]
     pub port: Option<u16>,
+    /// IP address that the kubelet API listens on.
     #[arg(long, value_name = "IP")]
     pub address: Option<IpAddr>,
-    /// key=value:Effect, separated by commas.
+    /// Taints to register the node with, as comma-separated key=value:Effect.
     #[arg(long, value_delimiter = ',', value_name = "TAINTS")]
     pub register_with_taints: Vec<String>,
+    /// Whether the kubelet creates its Node object.
     #[arg(long, value_name = "BOOL")]
     pub register_node: Option<bool>,
-    /// key=value, separated by commas.
+    /// Labels to register the node with, as comma-separated key=value.
     #[arg(long, value_delimiter = ',', value_name = "LABELS")]
     pub node_labels: Vec<String>,
+    /// The cloud provider's ID of this machine, for the node's spec.providerID.
     #[arg(long, value_name = "ID")]
     pub provider_id: Option<String>,
-    /// Certificate authorities of those who may call this kubelet.
+    /// CA bundle for verifying client certificates.
     #[arg(long, value_name = "FILE")]
     pub client_ca_file: Option<PathBuf>,
+    /// Serving certificate of the kubelet API.
     #[arg(long, value_name = "FILE")]
     pub tls_cert_file: Option<PathBuf>,
+    /// Private key for --tls-cert-file.
     #[arg(long, value_name = "FILE")]
     pub tls_private_key_file: Option<PathBuf>,
-    /// The oldest version of TLS that is spoken: VersionTLS12 or VersionTLS13.
+    /// Minimum TLS version: VersionTLS12 or VersionTLS13.
     #[arg(long, value_name = "VERSION")]
     pub tls_min_version: Option<String>,
-    /// Processes and threads that a pod may have; -1 for no limit.
+    /// Maximum number of processes and threads per pod; -1 for no limit.
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub pod_max_pids: Option<i64>,
-    /// Webhook (the API server decides) or AlwaysAllow.
+    /// Authorization mode of the kubelet API: Webhook (SubjectAccessReview) or AlwaysAllow.
     #[arg(long, value_name = "MODE")]
     pub authorization_mode: Option<String>,
-    /// Refuse to run where kernel parameters are not as a node's should be.
+    /// Fail at startup if kernel parameters differ from the values that the kubelet expects.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub protect_kernel_defaults: Option<bool>,
-    /// signal<quantity, separated by commas.
+    /// Hard eviction thresholds, as comma-separated signal<quantity.
     #[arg(long, value_delimiter = ',', value_name = "THRESHOLDS")]
     pub eviction_hard: Vec<String>,
+    /// Resources reserved for system daemons, as comma-separated name=quantity.
     #[arg(long, value_delimiter = ',', value_name = "RESOURCES")]
     pub system_reserved: Vec<String>,
+    /// Resources reserved for Kubernetes components, as comma-separated name=quantity.
     #[arg(long, value_delimiter = ',', value_name = "RESOURCES")]
     pub kube_reserved: Vec<String>,
+    /// Whether to disallow parallel image pulls.
     #[arg(long, value_name = "BOOL")]
     pub serialize_image_pulls: Option<bool>,
-    /// Configuration of credential provider plugins for registries.
+    /// Configuration file of the image credential provider plugins.
     #[arg(long, value_name = "FILE", requires = "image_credential_provider_bin_dir")]
     pub image_credential_provider_config: Option<PathBuf>,
-    /// Where the programs of these plugins are.
+    /// Directory of the image credential provider binaries.
     #[arg(long, value_name = "DIR", requires = "image_credential_provider_config")]
     pub image_credential_provider_bin_dir: Option<PathBuf>,
     #[command(flatten)]
@@ -368,7 +379,7 @@ pub struct Flags {
 }
 
 accepted_flags! {
-    /// About logging, and about a runtime and statistics that upstream's kubelet has had.
+    /// Upstream's logging, cAdvisor and legacy runtime flags, accepted for compatibility.
     Accepted:
     "boot-id-file", "cloud-provider", "container-hints", "containerd", "containerd-namespace", "enable-load-reader",
     "event-storage-age-limit", "event-storage-event-limit", "experimental-allocatable-ignore-eviction",

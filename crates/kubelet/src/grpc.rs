@@ -17,13 +17,18 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint, Uri};
 
+use crate::metrics::CsiCalls;
+
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Connections that a server has at a time; plugins and exporters need one each.
 const CONNECTIONS_MAX: usize = 256;
 
 /// A connection to a plugin's socket, made on first use.
 #[derive(Clone)]
-pub struct Plugin(Channel);
+pub struct Plugin {
+    channel: Channel,
+    metrics: Option<CsiCalls>,
+}
 
 /// An error of a call, as upstream prints it.
 pub fn describe(status: &Status) -> String {
@@ -37,7 +42,12 @@ impl Plugin {
             let path = path.clone();
             async move { UnixStream::connect(path).await.map(TokioIo::new) }
         });
-        Plugin(Endpoint::from_static("http://localhost").connect_with_connector_lazy(connector))
+        let channel = Endpoint::from_static("http://localhost").connect_with_connector_lazy(connector);
+        Plugin { channel, metrics: None }
+    }
+
+    pub(crate) fn with_metrics(self, metrics: CsiCalls) -> Plugin {
+        Plugin { metrics: Some(metrics), ..self }
     }
 
     /// Calls `/service/method`.
@@ -56,14 +66,19 @@ impl Plugin {
         Resp: Message + Default + Send + Sync + 'static,
     {
         let work = async {
-            let mut grpc = tonic::client::Grpc::new(self.0.clone());
+            let mut grpc = tonic::client::Grpc::new(self.channel.clone());
             grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
             let codec = tonic_prost::ProstCodec::<Req, Resp>::default();
             let path = http::uri::PathAndQuery::from_static(path);
             Ok(grpc.unary(tonic::Request::new(request), path, codec).await?.into_inner())
         };
+        let begun = std::time::Instant::now();
         let outcome = tokio::time::timeout(CALL_TIMEOUT, work).await;
-        outcome.unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")))
+        let outcome = outcome.unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")));
+        if let Some(metrics) = &self.metrics {
+            metrics.record(path, outcome.as_ref().err().map(Status::code), begun.elapsed());
+        }
+        outcome
     }
 
     /// Calls a method that answers with a stream, which lasts as long as the plugin keeps it.
@@ -76,7 +91,7 @@ impl Plugin {
         Req: Message + Send + Sync + 'static,
         Resp: Message + Default + Send + Sync + 'static,
     {
-        let mut grpc = tonic::client::Grpc::new(self.0.clone());
+        let mut grpc = tonic::client::Grpc::new(self.channel.clone());
         grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
         let codec = tonic_prost::ProstCodec::<Req, Resp>::default();
         let path = http::uri::PathAndQuery::from_static(path);

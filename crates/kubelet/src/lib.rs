@@ -94,6 +94,8 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     for dir in [&config.root_dir, &config.pod_logs_dir] {
         std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
     }
+    // Paths below it are compared with the mount table, in which symbolic links are resolved.
+    config.root_dir = config.root_dir.canonicalize().context("resolving the root directory")?;
     let mut cgroups =
         cgroup::Cgroups::detect(config.systemd_cgroup, &config.cgroup_root, machine.memory_bytes as i64);
     cgroups.pids_max = config.pod_pids_limit;
@@ -180,7 +182,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     own(|k| Box::pin(runtime_events(k)));
     own(|k| Box::pin(sources::run(k)));
     own(|k| Box::pin(node::eviction::run(k)));
-    own(|k| Box::pin(node::garbage::run(k)));
+    own(|k| Box::pin(node::gc::run(k)));
     own(|k| Box::pin(node::shutdown::run(k)));
     shutdown.cancelled().await;
     tasks.close();

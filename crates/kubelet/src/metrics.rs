@@ -46,17 +46,17 @@ impl RuntimeCalls {
         RuntimeCalls {
             total: families.counter(
                 "kubelet_runtime_operations_total",
-                "[ALPHA] Calls to the container runtime.",
+                "[ALPHA] Number of container runtime operations.",
                 labels,
             ),
             errors: families.counter(
                 "kubelet_runtime_operations_errors_total",
-                "[ALPHA] Calls to the container runtime that failed.",
+                "[ALPHA] Number of failed container runtime operations.",
                 labels,
             ),
             durations: families.histogram(
                 "kubelet_runtime_operations_duration_seconds",
-                "[ALPHA] How long calls to the container runtime took.",
+                "[ALPHA] Duration of container runtime operations, in seconds.",
                 labels,
                 RUNTIME_BOUNDS,
             ),
@@ -90,6 +90,25 @@ fn operation(method: &str) -> String {
     name
 }
 
+/// Calls to one CSI driver.
+#[derive(Clone)]
+pub struct CsiCalls {
+    driver: Arc<str>,
+    durations: Arc<Family>,
+}
+
+impl CsiCalls {
+    pub fn record(&self, method: &str, error: Option<tonic::Code>, took: Duration) {
+        // The label has Go's spelling of the codes.
+        let code = match error {
+            None => "OK".to_owned(),
+            Some(tonic::Code::Cancelled) => "Canceled".to_owned(),
+            Some(code) => format!("{code:?}"),
+        };
+        self.durations.took(&[&self.driver, method, &code, "false"], took);
+    }
+}
+
 pub struct Metrics {
     pub families: Families,
     /// They have a path of their own.
@@ -116,65 +135,73 @@ impl Default for Metrics {
         let request: &[&str] = &["method", "path", "server_type", "long_running"];
         Metrics {
             runtime: RuntimeCalls::new(&f),
-            started_pods: f.counter("kubelet_started_pods_total", "[ALPHA] Pods that were started.", &[]),
+            started_pods: f.counter(
+                "kubelet_started_pods_total",
+                "[ALPHA] Number of pod sandboxes started.",
+                &[],
+            ),
             failed_pods: f.counter(
                 "kubelet_started_pods_errors_total",
-                "[ALPHA] Pods that could not be started.",
+                "[ALPHA] Number of failed pod sandbox starts.",
                 &[],
             ),
             started_containers: f.counter(
                 "kubelet_started_containers_total",
-                "[ALPHA] Containers that were started.",
+                "[ALPHA] Number of containers started.",
                 &["container_type"],
             ),
             failed_containers: f.counter(
                 "kubelet_started_containers_errors_total",
-                "[ALPHA] Containers that could not be started, by the reason in their status.",
+                "[ALPHA] Number of failed container starts, by waiting reason.",
                 &["container_type", "code"],
             ),
             terminated_containers: f.counter(
                 "kubelet_terminated_containers_total",
-                "[ALPHA] Containers that have ended.",
+                "[ALPHA] Number of terminated containers.",
                 &["container_type", "exit_code", "reason"],
             ),
             pod_starts: f.histogram(
                 "kubelet_pod_start_duration_seconds",
-                "[ALPHA] Time from when the kubelet first saw a pod until it ran.",
+                "[ALPHA] Seconds between the kubelet receiving a pod and its Running phase.",
                 &[],
                 START_BOUNDS,
             ),
             worker: f.histogram(
                 "kubelet_pod_worker_duration_seconds",
-                "[ALPHA] How long it took to look after a pod once.",
+                "[ALPHA] Duration of pod worker syncs, in seconds.",
                 &["operation_type"],
                 DEFAULT_BOUNDS,
             ),
             storage: f.histogram(
                 "storage_operation_duration_seconds",
-                "[ALPHA] How long operations on volumes took.",
+                "[ALPHA] Duration of single attempts of volume operations, in seconds.",
                 &["volume_plugin", "operation_name", "status", "migrated"],
                 STORAGE_BOUNDS,
             ),
             evictions: f.counter(
                 "kubelet_evictions",
-                "[ALPHA] Pods that were evicted, by what ran out.",
+                "[ALPHA] Number of evicted pods, by eviction signal.",
                 &["eviction_signal"],
             ),
-            requests: f.counter("kubelet_http_requests_total", "[ALPHA] Requests to the kubelet.", request),
+            requests: f.counter(
+                "kubelet_http_requests_total",
+                "[ALPHA] Number of HTTP requests to the kubelet.",
+                request,
+            ),
             request_durations: f.histogram(
                 "kubelet_http_requests_duration_seconds",
-                "[ALPHA] How long requests to the kubelet took.",
+                "[ALPHA] Duration of HTTP requests to the kubelet, in seconds.",
                 request,
                 DEFAULT_BOUNDS,
             ),
             probed: probes.counter(
                 "prober_probe_total",
-                "[BETA] Probes of containers, by their results.",
+                "[BETA] Number of container probes, by type and result.",
                 &["probe_type", "result", "container", "pod", "namespace", "pod_uid"],
             ),
             probe_durations: probes.histogram(
                 "prober_probe_duration_seconds",
-                "[ALPHA] How long probes took.",
+                "[ALPHA] Duration of container probes, in seconds.",
                 &["probe_type", "container", "pod", "namespace"],
                 DEFAULT_BOUNDS,
             ),
@@ -228,9 +255,30 @@ impl Metrics {
         self.worker.took(&[if first { "create" } else { "sync" }], took);
     }
 
-    pub fn volume_mounted(&self, plugin: &str, took: Duration, worked: bool) {
+    pub fn volume_operation(&self, plugin: &str, operation: &str, took: Duration, worked: bool) {
         let status = if worked { "success" } else { "fail-unknown" };
-        self.storage.took(&[plugin, "volume_mount", status, "false"], took);
+        self.storage.took(&[plugin, operation, status, "false"], took);
+    }
+
+    /// Records how long a pod waited for a volume, including attachment and retries.
+    pub fn volume_ready(&self, plugin: &str, waited: Duration) {
+        let durations = self.families.histogram(
+            "volume_operation_total_seconds",
+            "[ALPHA] Duration of volume operations including retries, in seconds.",
+            &["plugin_name", "operation_name"],
+            STORAGE_BOUNDS,
+        );
+        durations.took(&[plugin, "overall_volume_mount"], waited);
+    }
+
+    pub fn csi_calls(&self, driver: &str) -> CsiCalls {
+        let durations = self.families.histogram(
+            "csi_operations_seconds",
+            "[ALPHA] Duration of calls to CSI drivers, in seconds.",
+            &["driver_name", "method_name", "grpc_status_code", "migrated"],
+            STORAGE_BOUNDS,
+        );
+        CsiCalls { driver: driver.into(), durations }
     }
 
     pub fn evicted(&self, signal: &str) {
@@ -392,5 +440,18 @@ mod tests {
         let left = samples(&metrics.probes, "prober_probe_total");
         assert_eq!(left.len(), 1, "{left:?}");
         assert_eq!(samples(&metrics.probes, "prober_probe_duration_seconds_count").len(), 1);
+    }
+
+    #[tokio::test]
+    async fn csi_calls_are_recorded_with_their_status_code() {
+        let (metrics, dir) = (Metrics::default(), tempfile::tempdir().unwrap());
+        let calls = metrics.csi_calls("d");
+        for (error, code) in [(None, "OK"), (Some(tonic::Code::Cancelled), "Canceled")] {
+            calls.record("/s/A", error, Duration::ZERO);
+            assert_eq!(calls.durations.get(&["d", "/s/A", code, "false"]), 1.0);
+        }
+        let plugin = crate::grpc::Plugin::new(&dir.path().join("missing")).with_metrics(calls);
+        assert!(plugin.call::<(), ()>("/s/B", ()).await.is_err());
+        assert_eq!(samples(&metrics.families, "csi_operations_seconds_count").len(), 3);
     }
 }

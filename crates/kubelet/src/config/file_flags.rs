@@ -193,7 +193,7 @@ impl FromArgMatches for FileFlags {
 impl Args for FileFlags {
     fn augment_args(command: Command) -> Command {
         let flag = |(name, path, form): &(&'static str, &'static str, Form)| {
-            let flag = Arg::new(*name).long(*name).help(format!("As {path} in the file of --config"));
+            let flag = Arg::new(*name).long(*name).help(format!("Overrides {path} in the --config file"));
             match form {
                 Switch => {
                     flag.num_args(0..=1).require_equals(true).default_missing_value("true").value_name("BOOL")

@@ -14,6 +14,7 @@ use super::api::{CapacityRange, Empty, MountVolume, NodeExpandVolumeRequest, Vol
 use super::staging::is_final;
 use super::volumes::{secrets, staging_directory};
 use crate::events::pod_reference;
+use crate::files::is_listed;
 use crate::grpc::describe;
 use crate::kubelet::{Kubelet, api_message};
 use crate::quantity;
@@ -112,7 +113,11 @@ pub async fn expand(
             volume_id: source.volume_handle,
             volume_path: kubelet.csi.as_seen(path),
             capacity_range: Some(CapacityRange { required_bytes: quantity::value(&size.0).unwrap_or(0) }),
-            staging_target_path: if staging.exists() { kubelet.csi.as_seen(&staging) } else { String::new() },
+            staging_target_path: if is_listed(&staging) {
+                kubelet.csi.as_seen(&staging)
+            } else {
+                String::new()
+            },
             volume_capability: Some(VolumeCapability {
                 block: block.then_some(Empty {}),
                 mount: (!block).then(|| MountVolume {

@@ -23,7 +23,7 @@ pub async fn connect(kubelet: &Arc<Kubelet>, info: &PluginInfo) -> Result<(), St
         return Err(format!("none of the CSI versions of {} is supported: [{versions}]", info.name));
     }
     let socket = kubelet.csi.host_path(Path::new(&info.endpoint));
-    let plugin = Plugin::new(&socket);
+    let plugin = Plugin::new(&socket).with_metrics(kubelet.metrics.csi_calls(&info.name));
     let node: NodeGetInfoResponse = plugin.call("/csi.v1.Node/NodeGetInfo", Empty {}).await?;
     let capabilities: NodeGetCapabilitiesResponse =
         plugin.call("/csi.v1.Node/NodeGetCapabilities", Empty {}).await?;

@@ -12,6 +12,7 @@ use tonic::{Code, Status};
 
 use super::api::{Empty, NodeUnstageVolumeRequest};
 use super::volumes::{DATA, recorded};
+use crate::files::is_listed;
 use crate::grpc::describe;
 use crate::kubelet::Kubelet;
 
@@ -96,7 +97,9 @@ impl Staging {
 
 /// Makes a volume's directory and its record, without which nobody would know later whose it is.
 pub fn record(directory: &Path, volume: &Volume) -> std::io::Result<()> {
-    std::fs::create_dir_all(directory)?;
+    if !is_listed(directory) {
+        std::fs::create_dir_all(directory)?;
+    }
     let record = BTreeMap::from([("driverName", &volume.driver), ("volumeHandle", &volume.handle)]);
     crate::files::replace(&directory.with_file_name(DATA), &serde_json::to_vec(&record)?)
 }
@@ -141,7 +144,7 @@ pub fn release(kubelet: &Arc<Kubelet>, volume: Volume) {
 async fn unstage(kubelet: &Kubelet, volume: &Volume, directory: &Path, attempt: u64) -> Result<(), String> {
     let (csi, root) = (&kubelet.csi, &kubelet.config.root_dir);
     let _guard = csi.turn(&volume.handle).await;
-    if !csi.staging.is_latest(directory, attempt) || !directory.exists() || volume.is_used(root) {
+    if !csi.staging.is_latest(directory, attempt) || !is_listed(directory) || volume.is_used(root) {
         return Ok(());
     }
     let driver = csi.driver(&volume.driver)?;

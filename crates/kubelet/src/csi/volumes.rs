@@ -16,6 +16,7 @@ use super::api::{
 };
 use super::staging::{self, Volume};
 use super::{Capabilities, limits};
+use crate::files::is_listed;
 use crate::grpc::describe;
 use crate::kubelet::{Kubelet, api_message};
 use crate::pod::spec;
@@ -128,7 +129,7 @@ pub async fn usage(kubelet: &Kubelet, driver: &str, handle: &str, path: &Path) -
     let request = NodeGetVolumeStatsRequest {
         volume_id: handle.to_owned(),
         volume_path: kubelet.csi.as_seen(path),
-        staging_target_path: if staging.exists() { kubelet.csi.as_seen(&staging) } else { String::new() },
+        staging_target_path: if is_listed(&staging) { kubelet.csi.as_seen(&staging) } else { String::new() },
     };
     let answer = service.plugin.call("/csi.v1.Node/NodeGetVolumeStats", request).await;
     match answer {
@@ -334,9 +335,7 @@ async fn set_up(
     if let Some(ownership) = ownership
         && gives_to_group(policy, &wanted.fs_type, wanted.modes.as_deref(), wanted.read_only)
     {
-        let path = target.clone();
-        let given = tokio::task::spawn_blocking(move || ownership.apply(&path)).await;
-        given.map_err(|e| e.to_string())?.map_err(io)?;
+        ownership.apply(&target).await?;
     }
     Ok(target)
 }
@@ -362,9 +361,9 @@ pub async fn tear_down(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> 
         let driver = csi.driver(&volume.driver)?;
         let _guard = csi.turn(&volume.handle).await;
         let block = directory.join(BLOCK_TARGET);
-        let target = if block.exists() { block } else { directory.join(TARGET) };
+        let target = if is_listed(&block) { block } else { directory.join(TARGET) };
         let staging = volume.directory(&csi.root);
-        let is_staged = driver.capabilities.stages && staging.exists();
+        let is_staged = driver.capabilities.stages && is_listed(&staging);
         let is_inline = record.get("volumeLifecycleMode").is_some_and(|mode| mode == "Ephemeral");
         // A driver that could not stage a volume has not published it either.
         if is_staged || is_inline || !driver.capabilities.stages || is_mount_point(&target) {

@@ -1,7 +1,7 @@
 //! Node registration, status updates and lease renewal.
 
 pub mod eviction;
-pub mod garbage;
+pub mod gc;
 pub mod machine;
 pub mod shutdown;
 mod status;

@@ -79,7 +79,8 @@ pub fn admit(
         let text = "Failed to admit pod as the OS field doesn't match node OS";
         return refuse("PodOSNotSupported", text.into());
     }
-    if let Err(text) = super::confinement::check_apparmor(pod, super::confinement::apparmor_enabled) {
+    if let Err(text) = super::security_context::check_apparmor(pod, super::security_context::apparmor_enabled)
+    {
         return refuse("AppArmor", text);
     }
     let room = quantity::of(Some(allocatable), "pods").unwrap_or(i64::MAX);

@@ -6,7 +6,7 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::additions::Additions;
+use super::container_edits::ContainerEdits;
 use crate::cri::api::{Device, Mount, propagation};
 
 /// Where vendors put their files; those in the second win.
@@ -76,7 +76,7 @@ fn specs(directories: &[&Path]) -> Vec<Spec> {
     out
 }
 
-impl Additions {
+impl ContainerEdits {
     /// Replaces the names of devices by what they mean.
     pub fn resolve_cdi(&mut self) -> Result<(), String> {
         self.resolve_cdi_in(&DIRECTORIES.map(Path::new))
@@ -156,9 +156,9 @@ mod tests {
             r#"{"kind": "v.com/gpu", "devices": [{"name": "c", "containerEdits": {"env": ["C=c"]}}]}"#;
         std::fs::write(new.path().join("c.json"), newer).unwrap();
         let resolve = |names: &[&str]| {
-            let mut additions = Additions::default();
-            additions.add_cdi(names.iter().map(|n| format!("v.com/gpu={n}")));
-            additions.resolve_cdi_in(&[old.path(), new.path()]).map(|()| additions)
+            let mut edits = ContainerEdits::default();
+            edits.add_cdi(names.iter().map(|n| format!("v.com/gpu={n}")));
+            edits.resolve_cdi_in(&[old.path(), new.path()]).map(|()| edits)
         };
         let found = resolve(&["a", "c"]).unwrap();
         assert_eq!(found.env, [("ALL".to_owned(), "1".to_owned()), ("C".to_owned(), "c".to_owned())]);

@@ -2,9 +2,9 @@
 
 use k8s_openapi::api::core::v1::{Container, Pod, SeccompProfile};
 
-use super::additions::Additions;
+use super::container_edits::ContainerEdits;
 use super::user_namespace::Users;
-use super::{confinement, sandbox, spec};
+use super::{sandbox, security_context, spec};
 use crate::cgroup::Cgroups;
 use crate::config::Config;
 use crate::cri::api::*;
@@ -25,7 +25,7 @@ pub struct Parts<'a> {
     /// An ephemeral container's target, whose processes it sees.
     pub target_id: Option<String>,
     /// Settings from the container's devices.
-    pub additions: Additions,
+    pub edits: ContainerEdits,
 }
 
 pub fn log_name(container: &str, restarts: u32) -> String {
@@ -103,7 +103,7 @@ fn security(parts: &Parts<'_>, config: &Config) -> LinuxContainerSecurityContext
         namespaces.pid = namespace_mode::TARGET;
         namespaces.target_id.clone_from(target);
     }
-    let (apparmor, apparmor_profile) = confinement::apparmor(parts.pod, parts.container);
+    let (apparmor, apparmor_profile) = security_context::apparmor(parts.pod, parts.container);
     LinuxContainerSecurityContext {
         capabilities: capabilities.map(|c| Capability {
             add_capabilities: c.add.clone().unwrap_or_default(),
@@ -111,7 +111,7 @@ fn security(parts: &Parts<'_>, config: &Config) -> LinuxContainerSecurityContext
         }),
         privileged: own.and_then(|c| c.privileged).unwrap_or(false),
         namespace_options: Some(namespaces),
-        selinux_options: confinement::selinux(parts.pod, Some(parts.container)),
+        selinux_options: security_context::selinux(parts.pod, Some(parts.container)),
         run_as_user: user.or(*image_uid).map(|value| Int64Value { value }),
         run_as_group: group.map(|value| Int64Value { value }),
         run_as_username: if user.is_none() { image_name.clone() } else { String::new() },
@@ -137,7 +137,7 @@ pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Container
     labels.insert(cri::CONTAINER_NAME_LABEL.into(), container.name.clone());
     let path = container.termination_message_path.clone().unwrap_or_default();
     let policy = container.termination_message_policy.clone().unwrap_or_else(|| "File".into());
-    let mut annotations = parts.additions.annotations.clone();
+    let mut annotations = parts.edits.annotations.clone();
     annotations.extend([
         (cri::HASH_ANNOTATION.to_owned(), spec::container_hash(container)),
         (cri::RESTART_COUNT_ANNOTATION.to_owned(), parts.restarts.to_string()),
@@ -185,7 +185,7 @@ pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Container
             .map_or(0, stop_signal_number),
         // The container's own variables win.
         envs: parts
-            .additions
+            .edits
             .env
             .into_iter()
             .chain(parts.env)
@@ -193,7 +193,7 @@ pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Container
             .collect(),
         // Files owned by root on the host are owned by root in the pod.
         mounts: parts
-            .additions
+            .edits
             .mounts
             .into_iter()
             .chain(parts.mounts)
@@ -203,8 +203,8 @@ pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Container
                 ..m
             })
             .collect(),
-        devices: parts.additions.devices,
-        cdi_devices: parts.additions.cdi_devices.into_iter().map(|name| CdiDevice { name }).collect(),
+        devices: parts.edits.devices,
+        cdi_devices: parts.edits.cdi_devices.into_iter().map(|name| CdiDevice { name }).collect(),
     }
 }
 

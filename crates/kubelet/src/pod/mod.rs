@@ -1,10 +1,9 @@
 //! One pod: its spec, what the runtime has of it, the next operations, and its status.
 
-pub mod additions;
 pub mod admission;
 pub mod cdi;
-pub mod confinement;
 pub mod container;
+pub mod container_edits;
 pub mod env;
 mod env_file;
 pub mod lifecycle;
@@ -17,6 +16,7 @@ pub mod plan;
 mod plan_tests;
 pub mod resize;
 pub mod sandbox;
+pub mod security_context;
 pub mod spec;
 pub mod starts;
 pub mod state;

@@ -8,12 +8,12 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 use tokio::time::Instant;
 
-use super::additions::Additions;
+use super::container_edits::ContainerEdits;
 use super::observed::{Instance, Observed, Observer, message_host_path};
 use super::spec::{self, Kind};
 use super::starts::Starts;
 use super::{
-    cdi, confinement, container, env, env_file, lifecycle, log_links, network, sandbox, user_namespace,
+    cdi, container, env, env_file, lifecycle, log_links, network, sandbox, security_context, user_namespace,
 };
 use crate::cri::api::{Device, Mount, PodSandboxConfig, propagation};
 use crate::events::{container_reference, pod_reference};
@@ -75,11 +75,9 @@ impl PodContext {
         let ips = self.pod_ips(observed);
         let result = self.volumes.lock().await.sync(&self.kubelet, &self.handle, &self.pod, &ips).await;
         result.map_err(|failures| {
-            let mut texts = Vec::new();
-            for f in failures {
-                let text = format!("MountVolume.SetUp failed for volume \"{}\" : {}", f.volume, f.message);
+            let texts = volumes::failure::event_messages(&failures);
+            for text in &texts {
                 self.warn("FailedMount", text.clone());
-                texts.push(text);
             }
             texts.join("; ")
         })
@@ -268,11 +266,11 @@ impl PodContext {
                 // An unreachable NFS server blocks this call. The thread keeps the lock even if this task is
                 // cancelled: teardown must not delete files through a mount that appears late.
                 let (guard, root) = (self.volumes.clone().lock_owned().await, volume.path.clone());
-                let bind = tokio::task::spawn_blocking(move || {
+                let bind = crate::files::blocking(move || {
                     let _guard = guard;
                     subpath::bind(&root, &part, &place)
                 });
-                host_path = bind.await.map_err(|e| e.to_string())??;
+                host_path = bind.await?;
             }
             mounts.push(Mount {
                 container_path: if mount.mount_path.starts_with('/') {
@@ -283,7 +281,7 @@ impl PodContext {
                 host_path: host_path.to_string_lossy().into_owned(),
                 readonly: mount.read_only.unwrap_or(false) || volume.read_only,
                 selinux_relabel: volume.relabel,
-                recursive_read_only: confinement::recursive_read_only(mount, || recursive)?,
+                recursive_read_only: security_context::recursive_read_only(mount, || recursive)?,
                 propagation: match mount.mount_propagation.as_deref() {
                     Some("HostToContainer") => propagation::HOST_TO_CONTAINER,
                     Some("Bidirectional") => propagation::BIDIRECTIONAL,
@@ -392,11 +390,11 @@ impl PodContext {
         let env = self.environment(container, &pod_ips).await.map_err(config_error)?;
         let mounts = self.mounts(container, restarts, &pod_ips, &env).await.map_err(config_error)?;
         let devices = kubelet.devices.prepare(spec::uid(&self.pod), container).await.map_err(config_error)?;
-        let mut additions = Additions::of(devices, |path| kubelet.csi.host_path(path));
-        additions.devices.extend(self.volume_devices(container).await.map_err(config_error)?);
-        additions.add_cdi(kubelet.dra.devices(&self.pod, container).map_err(config_error)?);
+        let mut edits = ContainerEdits::of(devices, |path| kubelet.csi.host_path(path));
+        edits.devices.extend(self.volume_devices(container).await.map_err(config_error)?);
+        edits.add_cdi(kubelet.dra.devices(&self.pod, container).map_err(config_error)?);
         if !cdi::is_known_to(&kubelet.runtime_name, &kubelet.runtime_version) {
-            additions.resolve_cdi().map_err(config_error)?;
+            edits.resolve_cdi().map_err(config_error)?;
         }
         let log = sandbox::log_dir(&kubelet.config, &self.pod).join(name);
         tokio::fs::create_dir_all(&log).await.map_err(|e| config_error(e.to_string()))?;
@@ -417,7 +415,7 @@ impl PodContext {
                 mounts,
                 users,
                 target_id,
-                additions,
+                edits,
             },
             &kubelet.config,
             &kubelet.cgroups,
@@ -612,22 +610,20 @@ impl PodContext {
     pub async fn clean(&self) -> Result<(), String> {
         crate::allocation::release(&self.kubelet, &self.handle.uid);
         let _volumes = self.volumes.lock().await;
-        let root = self.kubelet.config.root_dir.clone();
-        let uid = self.handle.uid.clone();
-        crate::csi::volumes::tear_down(&self.kubelet, &uid).await?;
-        let done = tokio::task::spawn_blocking(move || volumes::tear_down(&root, &uid)).await;
-        match done {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => return Err(error.to_string()),
-            Err(error) => return Err(error.to_string()),
+        let begun = Instant::now();
+        let result = volumes::teardown::pod(&self.kubelet, &self.handle.uid).await;
+        for volume in self.handle.volumes().values() {
+            self.kubelet.metrics.volume_operation(
+                &volume.plugin,
+                "volume_unmount",
+                begun.elapsed(),
+                result.is_ok(),
+            );
         }
-        // It may be about another pod's disk. The next pod that ends tries again.
-        if let Err(error) = volumes::iscsi::release(&self.kubelet.config.root_dir).await {
-            tracing::warn!(error, "an iSCSI disk that no pod uses was not detached");
-        }
-        if let Err(error) = volumes::local::release(&self.kubelet.config.root_dir).await {
-            tracing::warn!(error, "a local disk that no pod uses is still mounted");
-        }
+        result?;
+        self.handle.set_volumes(&Default::default());
+        // A failure may be about another pod's disk. The next pod that ends tries again.
+        volumes::teardown::unused_disks(&self.kubelet.config.root_dir).await;
         for volume in spec::spec(&self.pod).volumes.iter().flatten().filter(|v| v.image.is_some()) {
             volumes::image::release(&self.kubelet, &self.handle.uid, &volume.name).await;
         }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::{Pod, SeccompProfile};
 
 use super::user_namespace::Users;
-use super::{confinement, network, spec};
+use super::{network, security_context, spec};
 use crate::cgroup::Cgroups;
 use crate::config::Config;
 use crate::cri::api::*;
@@ -107,7 +107,7 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
             cgroup_parent: cgroups.parent(pod),
             security_context: Some(LinuxSandboxSecurityContext {
                 namespace_options: Some(namespaces(pod, users)),
-                selinux_options: confinement::selinux(pod, None),
+                selinux_options: security_context::selinux(pod, None),
                 run_as_user: context.and_then(|c| c.run_as_user).map(|value| Int64Value { value }),
                 run_as_group: context.and_then(|c| c.run_as_group).map(|value| Int64Value { value }),
                 readonly_rootfs: false,

@@ -34,11 +34,13 @@ pub async fn own(kubelet: &Kubelet) -> String {
         let (Some(pod), known) = (handle.decode(), handle.volumes()) else { continue };
         for volume in spec::spec(&pod).volumes.iter().flatten() {
             let there = known.get(&volume.name);
-            let plugin = volumes::plugin(volume, there);
+            let plugin = there.map_or_else(|| volumes::plugin(volume, None), |there| there.plugin.clone());
             if there.is_some() {
                 *mounted.entry(plugin.clone()).or_default() += 1;
             }
-            *desired.entry(plugin).or_default() += 1;
+            if handle.is_admitted() {
+                *desired.entry(plugin).or_default() += 1;
+            }
         }
     }
     let mut gauge =

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use nix::mount::{MsFlags, mount};
+use nix::mount::{MsFlags, mount, umount};
 
 /// Generous, because large disks are slow.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -88,9 +88,21 @@ pub async fn grow(device: &Path, place: &Path) -> Result<(), String> {
 /// Shows a directory at `path` too, without what is mounted below it: unmounting that there would unmount it here.
 pub fn bind(place: &Path, path: &Path) -> Result<(), String> {
     std::fs::create_dir_all(path).map_err(|e| e.to_string())?;
+    bind_existing(place, path)
+}
+
+/// As [`bind`], for a mount point that exists.
+pub fn bind_existing(place: &Path, path: &Path) -> Result<(), String> {
     let none: Option<&str> = None;
     mount(Some(place), path, none, MsFlags::MS_BIND, none)
         .map_err(|e| format!("mount {}: {e}", path.display()))
+}
+
+/// Unmounts a disk, which waits until its dirty pages are written.
+pub async fn unmount(place: &Path) -> Result<(), String> {
+    let place = place.to_owned();
+    crate::files::blocking(move || umount(&place).map_err(|e| format!("unmount {}: {e}", place.display())))
+        .await
 }
 
 #[cfg(test)]

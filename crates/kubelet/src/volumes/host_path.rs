@@ -5,7 +5,12 @@ use std::os::unix::fs::{DirBuilderExt, FileTypeExt, OpenOptionsExt};
 use std::path::Path;
 
 /// Checks that `path` has the type `kind`, creating it for the `OrCreate` types.
-pub fn check(path: &Path, kind: &str) -> Result<(), String> {
+pub async fn check(path: &Path, kind: &str) -> Result<(), String> {
+    let (path, kind) = (path.to_owned(), kind.to_owned());
+    crate::files::blocking(move || check_blocking(&path, &kind)).await
+}
+
+fn check_blocking(path: &Path, kind: &str) -> Result<(), String> {
     let shown = path.display();
     let wrong = |what: &str| Err(format!("hostPath type check failed: {shown} is not a {what}"));
     let meta = fs::metadata(path);

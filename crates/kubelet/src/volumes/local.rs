@@ -5,12 +5,12 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{LocalVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod};
-use nix::mount::{MntFlags, umount2};
 
 use super::ownership::Ownership;
 use super::{disk, is_mount_point, mount_points_below};
 use crate::csi::expansion;
 use crate::events::pod_reference;
+use crate::files::blocking;
 use crate::kubelet::Kubelet;
 
 pub const PLUGIN: &str = "local-volume";
@@ -22,9 +22,13 @@ fn mounts(root: &Path) -> PathBuf {
     root.join("plugins/kubernetes.io").join(PLUGIN).join("mounts")
 }
 
+async fn metadata(path: &Path) -> Result<std::fs::Metadata, String> {
+    tokio::fs::metadata(path).await.map_err(|e| format!("{}: {e}", path.display()))
+}
+
 /// Whether the volume is a disk, which can grow.
-pub fn is_disk(source: &LocalVolumeSource) -> bool {
-    std::fs::metadata(&source.path).is_ok_and(|meta| meta.file_type().is_block_device())
+pub async fn is_disk(source: &LocalVolumeSource) -> bool {
+    metadata(Path::new(&source.path)).await.is_ok_and(|meta| meta.file_type().is_block_device())
 }
 
 /// Whether a pod has the volume.
@@ -45,11 +49,12 @@ pub async fn set_up(
     if is_mount_point(path) {
         return Ok(());
     }
-    let _guard = LOCK.lock().await;
     let root = &kubelet.config.root_dir;
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let mut from = PathBuf::from(&source.path);
-    let kind = std::fs::metadata(&from).map_err(|e| format!("{}: {e}", from.display()))?.file_type();
+    // Before the lock, so that a dead mount does not block other volumes.
+    let kind = metadata(&from).await?.file_type();
+    let _guard = LOCK.lock().await;
     if kind.is_block_device() {
         let place = mounts(root).join(name);
         if !is_mount_point(&place) {
@@ -62,10 +67,13 @@ pub async fn set_up(
         return Err(format!("{}: only directory and block device are supported", from.display()));
     }
     let is_shared = is_used(root, name)?;
-    disk::bind(&from, path)?;
+    // Not on the thread: after a cancellation, that must not recreate a mount point that teardown has removed.
+    std::fs::create_dir_all(path).map_err(|e| e.to_string())?;
+    let target = path.to_owned();
+    blocking(move || disk::bind_existing(&from, &target)).await?;
     let Some(ownership) = Ownership::of(pod) else { return Ok(()) };
     if is_shared {
-        let (wanted, has) = (ownership.group, std::fs::metadata(path).map_err(|e| e.to_string())?.gid());
+        let (wanted, has) = (ownership.group, metadata(path).await?.gid());
         if wanted != has {
             let text = format!(
                 "The requested fsGroup is {wanted}, but the volume {name} has GID {has}. The volume may not be shareable."
@@ -74,9 +82,7 @@ pub async fn set_up(
         }
         return Ok(());
     }
-    let path = path.to_owned();
-    let given = tokio::task::spawn_blocking(move || ownership.apply(&path)).await;
-    given.map_err(|e| e.to_string())?.map_err(|e| e.to_string())
+    ownership.apply(path).await
 }
 
 /// Lets the file system fill a disk whose volume has grown. Directories have no size of their own.
@@ -108,7 +114,7 @@ pub async fn release(root: &Path) -> Result<(), String> {
             continue;
         }
         if is_mount_point(&place) {
-            umount2(&place, MntFlags::empty()).map_err(|e| format!("unmount {}: {e}", place.display()))?;
+            disk::unmount(&place).await?;
         }
         let _ = std::fs::remove_dir(&place);
     }

@@ -3,6 +3,7 @@
 pub mod atomic;
 mod disk;
 mod empty_dir;
+pub mod failure;
 pub mod host_path;
 pub mod image;
 pub mod iscsi;
@@ -14,6 +15,7 @@ pub mod objects;
 pub mod ownership;
 mod project_quota;
 pub mod subpath;
+pub mod teardown;
 pub mod usage;
 
 use std::collections::{BTreeSet, HashMap};
@@ -28,7 +30,7 @@ use k8s_openapi::api::core::v1::{
     DownwardAPIVolumeFile, KeyToPath, PersistentVolume, PersistentVolumeClaim, Pod, ProjectedVolumeSource,
     Volume,
 };
-use nix::mount::{MsFlags, mount, umount2};
+use nix::mount::{MsFlags, mount};
 
 use crate::csi::{expansion, volumes as csi};
 use crate::events::pod_reference;
@@ -36,6 +38,7 @@ use crate::kubelet::Kubelet;
 use crate::pod::{env, spec};
 use crate::pods::PodHandle;
 use atomic::{File, Payload};
+use failure::{Failure, Step};
 use objects::{Data, Kind};
 use ownership::Ownership;
 use usage::Measure;
@@ -51,32 +54,34 @@ pub struct Mounted {
     pub measure: Measure,
     /// Belongs to the pod, so that SELinux may give its files the pod's label.
     pub relabel: bool,
+    /// The volume plugin, for metrics.
+    pub plugin: String,
 }
 
 impl Mounted {
     fn new(path: PathBuf, read_only: bool) -> Mounted {
-        Mounted { path, read_only, block: false, measure: Measure::Files, relabel: true }
+        Mounted {
+            path,
+            read_only,
+            block: false,
+            measure: Measure::Files,
+            relabel: true,
+            plugin: String::new(),
+        }
     }
 
     fn measured(self, measure: Measure) -> Mounted {
         Mounted { measure, ..self }
     }
 
-    fn device(path: PathBuf, measure: Measure) -> Mounted {
-        Mounted { path, read_only: false, block: true, measure, relabel: false }
+    fn device(path: PathBuf) -> Mounted {
+        Mounted { block: true, measure: Measure::Device, relabel: false, ..Mounted::new(path, false) }
     }
 
     /// Files that others use as well, or that have no labels.
     fn keeping_labels(self) -> Mounted {
         Mounted { relabel: false, ..self }
     }
-}
-
-/// Why a volume could not be set up.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Failure {
-    pub volume: String,
-    pub message: String,
 }
 
 struct Token {
@@ -149,17 +154,31 @@ impl PodVolumes {
                 groups: &mut self.groups,
                 next_resync,
             };
+            let mounted = self.mounted.contains_key(&volume.name);
+            let mut fail = |step, message| {
+                failures.push(Failure { volume: volume.name.clone(), step, mounted, message })
+            };
+            let claim = match setup.resolve_claim(volume).await {
+                Ok(claim) => claim,
+                Err(message) => {
+                    fail(Step::Resolve, message);
+                    continue;
+                }
+            };
+            let plugin = plugin(volume, claim.as_ref().map(|bound| &bound.1));
             let begun = Instant::now();
-            let outcome = setup.volume(volume).await;
-            if !self.mounted.contains_key(&volume.name) {
-                let plugin = plugin(volume, outcome.as_ref().ok());
-                kubelet.metrics.volume_mounted(&plugin, begun.elapsed(), outcome.is_ok());
+            let outcome = setup.volume(volume, claim).await;
+            if !mounted {
+                kubelet.metrics.volume_operation(&plugin, "volume_mount", begun.elapsed(), outcome.is_ok());
+                if outcome.is_ok() {
+                    kubelet.metrics.volume_ready(&plugin, handle.seen_since.elapsed());
+                }
             }
             match outcome {
                 Ok(mounted) => {
-                    self.mounted.insert(volume.name.clone(), mounted);
+                    self.mounted.insert(volume.name.clone(), Mounted { plugin, ..mounted });
                 }
-                Err(message) => failures.push(Failure { volume: volume.name.clone(), message }),
+                Err(message) => fail(Step::SetUp, message),
             }
         }
         handle.set_volumes(&self.mounted);
@@ -168,49 +187,36 @@ impl PodVolumes {
 }
 
 /// Upstream's name for the plugin that a volume needs.
-pub fn plugin(volume: &Volume, mounted: Option<&Mounted>) -> String {
-    if let Some(Measure::Driver { driver, .. }) = mounted.map(|mounted| &mounted.measure) {
+pub fn plugin(volume: &Volume, persistent: Option<&PersistentVolume>) -> String {
+    let spec = persistent.and_then(|volume| volume.spec.as_ref());
+    let inline = volume.csi.as_ref().map(|csi| &csi.driver);
+    if let Some(driver) = inline.or_else(|| Some(&spec?.csi.as_ref()?.driver)) {
         return format!("kubernetes.io/csi:{driver}");
     }
     let kinds = [
         ("empty-dir", volume.empty_dir.is_some()),
-        ("host-path", volume.host_path.is_some()),
+        ("host-path", volume.host_path.is_some() || spec.is_some_and(|spec| spec.host_path.is_some())),
         ("configmap", volume.config_map.is_some()),
         ("secret", volume.secret.is_some()),
         ("downward-api", volume.downward_api.is_some()),
         ("projected", volume.projected.is_some()),
-        ("csi", volume.csi.is_some()),
+        (local::PLUGIN, spec.is_some_and(|spec| spec.local.is_some())),
         ("image", volume.image.is_some()),
-        ("nfs", volume.nfs.is_some()),
-        ("iscsi", volume.iscsi.is_some()),
+        ("nfs", volume.nfs.is_some() || spec.is_some_and(|spec| spec.nfs.is_some())),
+        ("iscsi", volume.iscsi.is_some() || spec.is_some_and(|spec| spec.iscsi.is_some())),
     ];
-    let name = kinds.iter().find(|(_, is)| *is).map_or("local-volume", |(name, _)| name);
-    format!("kubernetes.io/{name}")
+    kinds.iter().find(|(_, is)| *is).map_or_else(|| "N/A".into(), |(name, _)| format!("kubernetes.io/{name}"))
 }
 
-/// Unmounts and removes everything of a pod, logs excepted.
-pub fn tear_down(root: &Path, uid: &str) -> std::io::Result<()> {
-    let dir = pod_dir(root, uid);
-    if !dir.exists() {
-        return Ok(());
-    }
-    let mut mounts = mount_points_below(&dir)?;
-    mounts.sort_by_key(|m| std::cmp::Reverse(m.as_os_str().len()));
-    for target in mounts {
-        if let Err(error) = umount2(&target, nix::mount::MntFlags::MNT_DETACH) {
-            // Whatever is mounted there must not be deleted along with the directory.
-            return Err(std::io::Error::other(format!("unmounting {}: {error}", target.display())));
-        }
-    }
-    match fs::remove_dir_all(&dir) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
+/// The mount table. An unrelated mount point whose name is not UTF-8 must not make it unreadable.
+fn mount_table() -> std::io::Result<String> {
+    Ok(String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?).into_owned())
 }
 
 /// The mount points at or below a directory.
 fn mount_points_below(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
+    let dir = &dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+    let mounts = mount_table()?;
     let points = mounts.lines().filter_map(|l| l.split(' ').nth(4).map(unescape)).map(PathBuf::from);
     Ok(points.filter(|p| p.starts_with(dir)).collect())
 }
@@ -237,7 +243,7 @@ fn unescape(text: &str) -> String {
 }
 
 pub fn is_mount_point(path: &Path) -> bool {
-    fs::read_to_string("/proc/self/mountinfo")
+    mount_table()
         .is_ok_and(|t| t.lines().any(|l| l.split(' ').nth(4).map(unescape).as_deref() == path.to_str()))
 }
 
@@ -251,6 +257,8 @@ struct Setup<'a> {
     next_resync: &'a mut Option<Timestamp>,
 }
 
+/// Boxed, because it would be part of every setup's future.
+type BoundClaim = Box<(PersistentVolumeClaim, PersistentVolume)>;
 type Outcome = Result<Mounted, String>;
 
 impl Setup<'_> {
@@ -262,7 +270,7 @@ impl Setup<'_> {
         volume_dir(&self.kubelet.config.root_dir, spec::uid(self.pod), plugin, name)
     }
 
-    async fn volume(&mut self, volume: &Volume) -> Outcome {
+    async fn volume(&mut self, volume: &Volume, claim: Option<BoundClaim>) -> Outcome {
         let name = &volume.name;
         let writable = |path: PathBuf| Ok(Mounted::new(path, false));
         if let Some(source) = &volume.empty_dir {
@@ -272,7 +280,7 @@ impl Setup<'_> {
         }
         if let Some(source) = &volume.host_path {
             let path = self.kubelet.csi.host_path(Path::new(&source.path));
-            host_path::check(&path, source.type_.as_deref().unwrap_or_default())?;
+            host_path::check(&path, source.type_.as_deref().unwrap_or_default()).await?;
             return Ok(Mounted::new(path, false).measured(Measure::Nothing).keeping_labels());
         }
         if let Some(source) = &volume.csi {
@@ -306,13 +314,11 @@ impl Setup<'_> {
             let payload = self.projected(name, source).await?;
             return self.write("projected", name, payload);
         }
-        if let Some(source) = &volume.persistent_volume_claim {
-            let mut mounted = self.claim(name, &source.claim_name, false).await?;
-            mounted.read_only |= source.read_only.unwrap_or(false);
+        if let Some(claim) = claim {
+            let mut mounted = self.claim(claim).await?;
+            mounted.read_only |=
+                volume.persistent_volume_claim.as_ref().is_some_and(|source| source.read_only == Some(true));
             return Ok(mounted);
-        }
-        if volume.ephemeral.is_some() {
-            return self.claim(name, &format!("{}-{name}", spec::name(self.pod)), true).await;
         }
         if let Some(source) = &volume.image {
             let path = self.dir("image", name);
@@ -337,7 +343,7 @@ impl Setup<'_> {
         let read_only =
             iscsi::set_up(self.kubelet, spec::namespace(self.pod), name, source, mode, &path).await?;
         if let Some(ownership) = Ownership::of(self.pod).filter(|_| is_new && !read_only) {
-            ownership.apply(&path).map_err(|e| e.to_string())?;
+            ownership.apply(&path).await?;
         }
         // Labels cannot be written to a read-only file system.
         let mounted = Mounted { relabel: !read_only, ..Mounted::new(path, read_only) };
@@ -507,10 +513,18 @@ impl Setup<'_> {
         self.kubelet.events.warning(&pod_reference(self.pod), "VolumeResizeFailed", text);
     }
 
-    /// The claim `name`, which the pod uses by the name `used_as`.
-    async fn claim(&mut self, used_as: &str, name: &str, ephemeral: bool) -> Outcome {
+    /// The claim and persistent volume behind `source`, if it refers to a claim.
+    async fn resolve_claim(&self, source: &Volume) -> Result<Option<BoundClaim>, String> {
+        let ephemeral = source.ephemeral.is_some();
+        let name = &match &source.persistent_volume_claim {
+            Some(claim) => claim.claim_name.clone(),
+            None if ephemeral => format!("{}-{}", spec::name(self.pod), source.name),
+            None => return Ok(None),
+        };
         let namespace = spec::namespace(self.pod);
-        let api_error = |e: kube::Error| crate::kubelet::api_message(&e);
+        let api_error = |e: kube::Error| {
+            format!("error processing PVC {namespace}/{name}: {}", crate::kubelet::api_message(&e))
+        };
         let claim: PersistentVolumeClaim =
             self.kubelet.client.namespaced(namespace).get(name).await.map_err(api_error)?;
         if ephemeral && !is_controlled_by(&claim, spec::uid(self.pod)) {
@@ -525,6 +539,15 @@ impl Setup<'_> {
             return Err(format!("PVC {namespace}/{name} is not bound"));
         };
         let volume: PersistentVolume = self.kubelet.client.all().get(&volume).await.map_err(api_error)?;
+        let mode = volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref());
+        check_mode(self.pod, &source.name, mode == Some("Block"))?;
+        Ok(Some(Box::new((claim, volume))))
+    }
+
+    async fn claim(&mut self, bound: BoundClaim) -> Outcome {
+        let (claim, volume) = *bound;
+        let (namespace, name) =
+            (spec::namespace(self.pod), claim.metadata.name.as_deref().unwrap_or_default());
         self.groups.extend(annotation(&volume, GID_ANNOTATION).and_then(|gid| gid.parse::<u32>().ok()));
         let spec = volume.spec.clone().unwrap_or_default();
         if spec.access_modes.as_deref() == Some(&["ReadWriteOncePod".to_owned()]) && self.is_in_use(name) {
@@ -534,7 +557,6 @@ impl Setup<'_> {
             );
         }
         let block = spec.volume_mode.as_deref() == Some("Block");
-        check_mode(self.pod, used_as, block)?;
         if let Some(source) = &spec.csi {
             let path = csi::persistent(self.kubelet, self.pod, &volume, self.fs_group()).await?;
             *self.next_resync = Some(Timestamp::now() + RESYNC_INTERVAL);
@@ -549,8 +571,8 @@ impl Setup<'_> {
         }
         if let Some(source) = spec.local.as_ref().filter(|_| block) {
             let path = PathBuf::from(&source.path);
-            host_path::check(&path, "BlockDevice")?;
-            return Ok(Mounted::device(path, Measure::Nothing));
+            host_path::check(&path, "BlockDevice").await?;
+            return Ok(Mounted::device(path));
         }
         if let Some(source) = spec.iscsi.as_ref().filter(|_| block) {
             let name = volume.metadata.name.as_deref().unwrap_or_default();
@@ -559,7 +581,7 @@ impl Setup<'_> {
                 .join(name);
             let read_only =
                 iscsi::set_up(self.kubelet, namespace, name, source, iscsi::Mode::Block, &path).await?;
-            return Ok(Mounted { read_only, ..Mounted::device(path, Measure::Nothing) });
+            return Ok(Mounted { read_only, ..Mounted::device(path) });
         }
         if block {
             return Err("this kind of persistent volume cannot be used as a block device".into());
@@ -578,13 +600,13 @@ impl Setup<'_> {
         if let Some(source) = &spec.host_path {
             let path = PathBuf::from(&source.path);
             let kind = source.type_.as_deref().filter(|t| !t.is_empty()).unwrap_or("DirectoryOrCreate");
-            host_path::check(&path, kind)?;
+            host_path::check(&path, kind).await?;
             return Ok(Mounted::new(path, false).measured(Measure::Nothing).keeping_labels());
         }
         if let Some(source) = &spec.local {
             let path = self.dir(local::PLUGIN, volume.metadata.name.as_deref().unwrap_or_default());
             local::set_up(self.kubelet, self.pod, &volume, source, &path).await?;
-            if local::is_disk(source) {
+            if local::is_disk(source).await {
                 *self.next_resync = Some(Timestamp::now() + RESYNC_INTERVAL);
             }
             if let Err(error) = local::expand(self.kubelet, self.pod, claim, &volume, source).await {
@@ -693,6 +715,20 @@ mod tests {
             ("unused", false, true),
         ] {
             assert_eq!(check_mode(&pod, volume, block).is_ok(), fits, "{volume} {block}");
+        }
+    }
+
+    #[test]
+    fn a_claim_has_the_plugin_of_its_persistent_volume() {
+        for (spec, want) in [
+            (json!({"nfs": {"server": "s", "path": "/"}}), "kubernetes.io/nfs"),
+            (json!({"hostPath": {"path": "/"}}), "kubernetes.io/host-path"),
+            (json!({"local": {"path": "/"}}), "kubernetes.io/local-volume"),
+            (json!({"csi": {"driver": "d", "volumeHandle": "h"}}), "kubernetes.io/csi:d"),
+            (json!({}), "N/A"),
+        ] {
+            let persistent = serde_json::from_value(json!({"spec": spec})).unwrap();
+            assert_eq!(plugin(&Volume::default(), Some(&persistent)), want);
         }
     }
 }

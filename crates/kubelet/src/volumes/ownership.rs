@@ -29,7 +29,12 @@ impl Ownership {
     }
 
     /// Gives a volume to the group.
-    pub fn apply(self, root: &Path) -> std::io::Result<()> {
+    pub async fn apply(self, root: &Path) -> Result<(), String> {
+        let root = root.to_owned();
+        crate::files::blocking(move || self.apply_blocking(&root).map_err(|e| e.to_string())).await
+    }
+
+    fn apply_blocking(self, root: &Path) -> std::io::Result<()> {
         // A link stands for the directory that it leads to.
         let root = root.canonicalize()?;
         if !self.only_if_root_differs || !self.is_given(&fs::metadata(&root)?) {
@@ -88,7 +93,7 @@ mod tests {
         {
             set(&file, 0o600);
             set(&root, root_before);
-            Ownership { group: own, only_if_root_differs: policy }.apply(&link).unwrap();
+            Ownership { group: own, only_if_root_differs: policy }.apply_blocking(&link).unwrap();
             assert_eq!((mode(&root), mode(&file)), (0o2770, file_after), "{policy} {root_before:o}");
         }
     }

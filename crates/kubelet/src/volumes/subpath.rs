@@ -36,7 +36,8 @@ pub fn bind(volume: &Path, part: &str, place: &Path) -> Result<PathBuf, String> 
     }
     if is_dir {
         fs::create_dir_all(place).map_err(|e| fail("place", &e))?;
-    } else {
+    } else if !crate::files::is_listed(place) {
+        // An existing file may still be a mount of the volume's file, which this would truncate.
         fs::write(place, b"").map_err(|e| fail("place", &e))?;
     }
     mount(Some(&source), place, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)

@@ -1,6 +1,7 @@
 //! Volume usage statistics.
 
 use std::collections::{HashMap, HashSet};
+use std::io::{Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,6 +27,8 @@ pub enum Measure {
     Files,
     /// The file system is the volume's own.
     FileSystem,
+    /// A raw block device has only a capacity.
+    Device,
     /// The CSI driver knows.
     Driver { driver: String, handle: String },
     /// Not at all.
@@ -47,6 +50,11 @@ impl Usage {
         let (available, capacity, inodes_free, inodes) = free_disk(path)?;
         let (used, inodes_used) = (capacity.saturating_sub(available), inodes.saturating_sub(inodes_free));
         Some(Usage { available, capacity, used, inodes_free, inodes, inodes_used })
+    }
+
+    fn of_device(path: &Path) -> Option<Usage> {
+        let capacity = std::fs::File::open(path).ok()?.seek(SeekFrom::End(0)).ok()?;
+        Some(Usage { capacity, ..Usage::default() })
     }
 
     fn of_files(path: &Path) -> Option<Usage> {
@@ -99,6 +107,7 @@ impl Usages {
                 self.keep(path, usage, false);
                 usage
             }
+            Measure::Device => self.read(path, Usage::of_device).await,
             Measure::Files => self.read(path, Usage::of_files).await,
             Measure::FileSystem => self.read(path, Usage::of_file_system).await,
         }
@@ -164,5 +173,12 @@ mod tests {
         assert_eq!(files(&root.join("missing")), (0, 0));
         let usage = Usage::of_files(&root).unwrap();
         assert!(usage.used == bytes && usage.capacity > usage.available, "{usage:?}");
+    }
+
+    #[test]
+    fn a_device_reports_only_its_capacity() {
+        let device = tempfile::NamedTempFile::new().unwrap();
+        device.as_file().set_len(4096).unwrap();
+        assert_eq!(Usage::of_device(device.path()), Some(Usage { capacity: 4096, ..Usage::default() }));
     }
 }

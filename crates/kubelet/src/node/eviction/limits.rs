@@ -46,7 +46,10 @@ pub async fn enforce(kubelet: &Kubelet) {
             v.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref().is_none_or(str::is_empty))
         };
         let volumes = spec::spec(&pod).volumes.iter().flatten().filter(on_disk);
-        let volumes = volumes.map(|v| (v.name.clone(), files(&base.join(&v.name)).0)).collect();
+        let names: Vec<String> = volumes.map(|v| v.name.clone()).collect();
+        let measure =
+            move || Ok(names.iter().map(|name| (name.clone(), files(&base.join(name)).0)).collect::<Used>());
+        let volumes = crate::files::blocking(measure).await.unwrap_or_default();
         if let Some((signal, message)) = over_limits(&pod, &volumes, &containers) {
             kubelet.metrics.evicted(signal);
             evict(kubelet, &handle, message, 1);

@@ -130,7 +130,7 @@ async fn reclaim(
         Signal::Memory | Signal::Pids => false,
     };
     if holds_images {
-        super::garbage::free_images(kubelet, true).await;
+        super::gc::free_images(kubelet, true).await;
         if watch.is_resolved(&observe(kubelet)) {
             return false;
         }

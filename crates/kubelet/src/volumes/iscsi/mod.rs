@@ -10,7 +10,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::SecretReference;
-use nix::mount::{MntFlags, umount2};
 use serde::{Deserialize, Serialize};
 
 use self::host::Host;
@@ -245,7 +244,7 @@ async fn detach_unused(host: &Host, root: &Path) -> Result<(), String> {
         return Ok(());
     }
     let _guard = LOCK.lock().await;
-    let mounts = std::fs::read_to_string("/proc/self/mountinfo").map_err(|e| e.to_string())?;
+    let mounts = super::mount_table().map_err(|e| e.to_string())?;
     let linked = linked_by_pods(root).map_err(|e| format!("listing the block devices of pods: {e}"))?;
     let mut attached = recorded(root);
     while let Some(index) =
@@ -253,7 +252,7 @@ async fn detach_unused(host: &Host, root: &Path) -> Result<(), String> {
     {
         let (place, disk) = attached.remove(index);
         if is_mount_point(&place) {
-            umount2(&place, MntFlags::empty()).map_err(|e| format!("unmount {}: {e}", place.display()))?;
+            disk::unmount(&place).await?;
         }
         let others: Vec<Disk> = attached.iter().map(|(_, other)| other.clone()).collect();
         host.detach(&disk, &others).await?;

@@ -7,7 +7,7 @@ use crate::cri::api::{Device, Mount};
 use crate::devices::api::ContainerAllocateResponse;
 
 #[derive(Debug, Default, PartialEq)]
-pub struct Additions {
+pub struct ContainerEdits {
     pub env: Vec<(String, String)>,
     pub mounts: Vec<Mount>,
     pub devices: Vec<Device>,
@@ -16,11 +16,14 @@ pub struct Additions {
     pub cdi_devices: Vec<String>,
 }
 
-impl Additions {
+impl ContainerEdits {
     /// Joins what plugins answered; of two that want the same, the first has it. `host_path` maps the paths that plugins
     /// see to the host's.
-    pub fn of(answers: Vec<ContainerAllocateResponse>, host_path: impl Fn(&Path) -> PathBuf) -> Additions {
-        let mut out = Additions::default();
+    pub fn of(
+        answers: Vec<ContainerAllocateResponse>,
+        host_path: impl Fn(&Path) -> PathBuf,
+    ) -> ContainerEdits {
+        let mut out = ContainerEdits::default();
         for answer in answers {
             for (name, value) in answer.envs {
                 if !out.env.iter().any(|(known, _)| *known == name) {

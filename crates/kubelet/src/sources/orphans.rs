@@ -1,0 +1,107 @@
+//! Cleanup of pods that were deleted while the kubelet was down.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+
+use crate::cri::{CriError, POD_UID_LABEL};
+use crate::kubelet::Kubelet;
+use crate::volumes::{self, teardown};
+
+/// Time to read the static pods, which would otherwise be taken for orphans.
+const STATIC_POD_DELAY: Duration = Duration::from_secs(5);
+const RETRY_FIRST: Duration = Duration::from_millis(500);
+const RETRY_MAX: Duration = Duration::from_secs(60);
+const GRACE_SECONDS: i64 = 2;
+
+pub async fn run(kubelet: Arc<Kubelet>, pods: client::Informer<Pod>) {
+    let work = async {
+        pods.synced().await;
+        tokio::time::sleep(STATIC_POD_DELAY).await;
+        release_devices(&kubelet).await;
+        // CSI drivers may register long after the kubelet has started.
+        retry(|| clean_up(&kubelet)).await;
+    };
+    kubelet.shutdown.run_until_cancelled(work).await;
+}
+
+async fn retry<F: Future<Output = bool>>(mut attempt: impl FnMut() -> F) {
+    let mut pause = RETRY_FIRST;
+    while !attempt().await {
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(RETRY_MAX);
+    }
+}
+
+async fn release_devices(kubelet: &Kubelet) {
+    kubelet.devices.retain(|uid| kubelet.pods.get(uid).is_some());
+    kubelet.alignment.retain(|uid| kubelet.pods.get(uid).is_some());
+    for uid in kubelet.dra.pods().into_iter().filter(|uid| kubelet.pods.get(uid).is_none()) {
+        if let Err(error) = kubelet.dra.unprepare(&uid).await {
+            tracing::warn!(uid, error, "an orphaned pod's devices stay prepared until their driver is there");
+        }
+    }
+}
+
+fn subdirectories(dir: &Path) -> Vec<String> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let directories = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    directories.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect()
+}
+
+fn succeeded(result: Result<(), CriError>) -> bool {
+    let Some(error) = result.err().filter(|error| !error.is_not_found()) else { return true };
+    tracing::warn!(%error, "failed to remove an orphaned pod from the runtime");
+    false
+}
+
+/// Returns whether nothing is left.
+async fn clean_up(kubelet: &Arc<Kubelet>) -> bool {
+    let (cri, root) = (&kubelet.cri, &kubelet.config.root_dir);
+    let Ok(sandboxes) = cri.list_sandboxes(None).await else { return false };
+    let Ok(containers) = cri.list_containers(None).await else { return false };
+    let is_orphan = |uid: &&String| !uid.is_empty() && kubelet.pods.get(uid).is_none();
+    let (mut done, mut uids) = (true, subdirectories(&root.join("pods")));
+    for sandbox in &sandboxes {
+        let Some(uid) = sandbox.labels.get(POD_UID_LABEL).filter(is_orphan) else { continue };
+        tracing::info!(sandbox = sandbox.id, uid, "cleaning up an orphaned pod");
+        for container in containers.iter().filter(|c| c.pod_sandbox_id == sandbox.id) {
+            if !succeeded(cri.stop_container(&container.id, GRACE_SECONDS).await) {
+                // It may still write to its volumes.
+                uids.retain(|other| other != uid);
+                done = false;
+            }
+            done &= succeeded(cri.remove_container(&container.id).await);
+        }
+        done &= succeeded(cri.stop_sandbox(&sandbox.id).await);
+        done &= succeeded(cri.remove_sandbox(&sandbox.id).await);
+    }
+    for uid in uids.iter().filter(is_orphan) {
+        let images = subdirectories(&volumes::pod_dir(root, uid).join("volumes/kubernetes.io~image"));
+        if let Err(error) = teardown::pod(kubelet, uid).await {
+            tracing::warn!(uid, error, "failed to unmount an orphaned pod's volumes");
+            done = false;
+            continue;
+        }
+        for name in images {
+            volumes::image::release(kubelet, uid, &name).await;
+        }
+        // Volumes are detached once the node no longer reports them as in use.
+        kubelet.node_changed.notify_one();
+    }
+    teardown::unused_disks(root).await && done
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn cleanup_is_retried_until_it_succeeds() {
+        let mut results = [false, true, false].into_iter();
+        retry(|| std::future::ready(results.next().unwrap())).await;
+        assert_eq!(results.len(), 1);
+    }
+}

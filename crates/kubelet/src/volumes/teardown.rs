@@ -1,0 +1,109 @@
+//! Unmounts and removes a pod's volumes. Works from the disk and the mount table alone, so it also handles pods that
+//! were deleted while the kubelet was down.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::Path;
+use std::sync::Arc;
+
+use nix::mount::{MntFlags, umount2};
+
+use super::{iscsi, local, mount_points_below, pod_dir};
+use crate::files::blocking;
+use crate::kubelet::Kubelet;
+
+/// The depth of `volumes/<plugin>/<name>/mount` and `volume-subpaths/<volume>/<container>/<index>`.
+const MOUNT_POINT_DEPTH: usize = 4;
+
+/// Unpublishes and unmounts a pod's volumes, and removes its directory.
+pub async fn pod(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> {
+    let root = kubelet.config.root_dir.clone();
+    // These keep a volume's file system busy, so they go before its driver unstages it.
+    let subpaths = pod_dir(&root, uid).join("volume-subpaths");
+    if subpaths.exists() {
+        blocking(move || unmount_below(&subpaths).map_err(|e| e.to_string())).await?;
+    }
+    crate::csi::volumes::tear_down(kubelet, uid).await?;
+    let uid = uid.to_owned();
+    blocking(move || remove_pod_dir(&root, &uid).map_err(|e| e.to_string())).await
+}
+
+/// Releases the iSCSI and local disks that no pod uses. Returns whether all were released.
+pub async fn unused_disks(root: &Path) -> bool {
+    let results = [iscsi::release(root).await, local::release(root).await];
+    for error in results.iter().filter_map(|result| result.as_ref().err()) {
+        tracing::warn!(error, "failed to release an unused disk");
+    }
+    results.iter().all(Result::is_ok)
+}
+
+/// Unmounts and removes everything of a pod, logs excepted.
+pub fn remove_pod_dir(root: &Path, uid: &str) -> io::Result<()> {
+    let dir = pod_dir(root, uid);
+    if !dir.exists() {
+        return Ok(());
+    }
+    unmount_below(&dir)?;
+    remove_mount_points(&dir, MOUNT_POINT_DEPTH)?;
+    match fs::remove_dir_all(&dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
+}
+
+fn unmount_below(dir: &Path) -> io::Result<()> {
+    let mut mounts = mount_points_below(dir)?;
+    mounts.sort_by_key(|m| std::cmp::Reverse(m.as_os_str().len()));
+    for target in mounts {
+        umount2(&target, MntFlags::MNT_DETACH)
+            .map_err(|error| io::Error::other(format!("unmounting {}: {error}", target.display())))?;
+    }
+    Ok(())
+}
+
+/// Removes empty directories, and fails at one that is mounted. A cancelled mount may still complete, and the recursive
+/// removal would then delete the volume's data; without its mount point it cannot.
+fn remove_mount_points(dir: &Path, depth: usize) -> io::Result<()> {
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        match fs::remove_dir(&path).map_err(|error| error.kind()) {
+            Err(ErrorKind::ResourceBusy) => {
+                return Err(io::Error::other(format!("{} is still mounted", path.display())));
+            }
+            Err(ErrorKind::DirectoryNotEmpty) if depth > 1 => remove_mount_points(&path, depth - 1)?,
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{disk, subpath};
+    use super::*;
+
+    #[test]
+    fn data_survives_teardown_below_a_symlinked_root() {
+        let dir = tempfile::tempdir().unwrap();
+        let [data, real, root] = ["data", "real", "root"].map(|name| dir.path().join(name));
+        fs::create_dir_all(data.join("sub")).unwrap();
+        fs::write(data.join("sub/file"), "kept").unwrap();
+        fs::create_dir(&real).unwrap();
+        std::os::unix::fs::symlink(&real, &root).unwrap();
+        let pod = pod_dir(&root, "u");
+        let volume = pod.join("volumes/kubernetes.io~csi/pv/mount");
+        if let Err(error) = disk::bind(&data, &volume) {
+            assert!(error.contains("EPERM") || error.contains("EACCES"), "{error}");
+            return eprintln!("skipped: mounting is not permitted");
+        }
+        let while_mounted = remove_mount_points(&pod, MOUNT_POINT_DEPTH);
+        // The file twice, as when its container restarts.
+        for (part, index) in [("sub", "0"), ("sub/file", "1"), ("sub/file", "1")] {
+            subpath::bind(&volume, part, &pod.join("volume-subpaths/v/c").join(index)).unwrap();
+        }
+        // Propagation may remove a listed mount early; the kubelet retries too.
+        assert!((0..5).any(|_| remove_pod_dir(&root, "u").is_ok()));
+        assert!(while_mounted.is_err() && !pod.exists());
+        assert_eq!(fs::read_to_string(data.join("sub/file")).unwrap(), "kept");
+    }
+}
