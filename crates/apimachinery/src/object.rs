@@ -61,7 +61,7 @@ impl Attributes {
     }
 }
 
-/// One revision of one object. `body` is its JSON without `metadata.resourceVersion`, as it lies in the store.
+/// One revision of one object. `body` is its JSON without `metadata.resourceVersion`, as it is kept in the store.
 #[derive(Clone, Debug)]
 pub struct Encoded {
     /// Shared by the clones of an object, which differ in their revision.

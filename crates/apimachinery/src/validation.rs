@@ -323,7 +323,7 @@ pub fn path_segment_name(name: &str) -> Vec<String> {
     wrong
 }
 
-/// Parses an address as Go does, but for IPv4 with leading zeros, which `strict` refuses anyway.
+/// Parses an address as Go does, except for IPv4 with leading zeros, which `strict` refuses anyway.
 pub fn ip(path: &Path, text: &str) -> Vec<FieldError> {
     match text.parse::<IpAddr>() {
         Err(_) => vec![FieldError::invalid(

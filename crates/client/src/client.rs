@@ -9,7 +9,7 @@ use kube::Api;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
-use crate::renewed::{self, Renewed};
+use crate::cert_reload::{self, ReloadingConnection};
 use crate::{
     EventRecorder, Informer, Informers, RawInformer, RemoteSource, Resource, Selection, WatchSource,
 };
@@ -62,9 +62,10 @@ impl Client {
     /// An HTTPS client for the kubeconfig's current context. `component` is its user agent.
     pub async fn from_kubeconfig(path: impl AsRef<Path>, component: &str) -> Result<Client, ClientError> {
         let path = path.as_ref();
-        let config = renewed::load(path).await?;
+        let config = cert_reload::load(path).await?;
         let agent = component.to_owned();
-        let Some(renewed) = Renewed::new(path, &config, move |config| open(config, &agent))? else {
+        let Some(renewed) = ReloadingConnection::new(path, &config, move |config| open(config, &agent))?
+        else {
             return Client::from_config(config, component);
         };
         let renewed = Arc::new(renewed);

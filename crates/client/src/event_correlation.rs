@@ -11,7 +11,7 @@ const SPAM_INTERVAL: Duration = Duration::from_secs(300);
 /// More than this many similar events within [`AGGREGATE_WINDOW`] become one.
 const AGGREGATE_AFTER: usize = 10;
 const AGGREGATE_WINDOW: Duration = Duration::from_secs(600);
-const REMEMBERED: usize = 4096;
+const CACHE_SIZE: usize = 4096;
 
 /// An event to record, without its timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -135,22 +135,22 @@ impl Correlator {
     }
 
     fn forget_old(&mut self, now: Timestamp) {
-        if self.tokens.len() > REMEMBERED {
+        if self.tokens.len() > CACHE_SIZE {
             let full = SPAM_INTERVAL * SPAM_BURST as u32;
             self.tokens.retain(|_, t| since(t.at, now) < full);
-            if self.tokens.len() > REMEMBERED {
+            if self.tokens.len() > CACHE_SIZE {
                 self.tokens.clear();
             }
         }
-        if self.similar.len() > REMEMBERED {
+        if self.similar.len() > CACHE_SIZE {
             self.similar.retain(|_, s| since(s.since, now) < AGGREGATE_WINDOW);
-            if self.similar.len() > REMEMBERED {
+            if self.similar.len() > CACHE_SIZE {
                 self.similar.clear();
             }
         }
-        if self.recorded.len() > REMEMBERED {
+        if self.recorded.len() > CACHE_SIZE {
             self.recorded.retain(|_, r| since(r.at, now) < AGGREGATE_WINDOW);
-            if self.recorded.len() > REMEMBERED {
+            if self.recorded.len() > CACHE_SIZE {
                 self.recorded.clear();
             }
         }

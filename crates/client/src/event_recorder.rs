@@ -163,7 +163,7 @@ impl Writer {
         match events.create(&PostParams::default(), &event).await {
             Ok(_) => self.correlator.created(&occurrence, &message, name, record.at),
             // Terminating namespaces reject new events.
-            Err(error) => tracing::debug!(%error, reason = record.reason, "an event could not be written"),
+            Err(error) => tracing::debug!(%error, reason = record.reason, "failed to write an event"),
         }
     }
 

@@ -4,6 +4,7 @@
 //! Components know nothing of the transport: in one process the informers are fed the API server's own bytes, over
 //! the network the same informers run on list and watch.
 
+mod cert_reload;
 mod client;
 mod connection;
 mod event_correlation;
@@ -15,7 +16,6 @@ mod leader_election;
 mod projection;
 mod queue_metrics;
 mod remote;
-mod renewed;
 mod resource;
 mod service_accounts;
 #[doc(hidden)]

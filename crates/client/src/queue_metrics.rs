@@ -28,33 +28,41 @@ pub struct QueueMetrics {
 impl QueueMetrics {
     pub fn new(families: &Families) -> QueueMetrics {
         QueueMetrics {
-            depth: families.gauge("workqueue_depth", "[BETA] Keys that wait for a worker.", NAME),
-            adds: families.counter("workqueue_adds_total", "[BETA] Keys that were queued.", NAME),
+            depth: families.gauge(
+                "workqueue_depth",
+                "[BETA] Number of keys waiting in the work queue.",
+                NAME,
+            ),
+            adds: families.counter(
+                "workqueue_adds_total",
+                "[BETA] Number of keys added to the work queue.",
+                NAME,
+            ),
             retries: families.counter(
                 "workqueue_retries_total",
-                "[BETA] Keys that were queued again after a failure.",
+                "[BETA] Number of keys requeued after a failure.",
                 NAME,
             ),
             waited: families.histogram(
                 "workqueue_queue_duration_seconds",
-                "[BETA] How long keys waited for a worker.",
+                "[BETA] Seconds a key spent queued before processing.",
                 NAME,
                 BOUNDS,
             ),
             worked: families.histogram(
                 "workqueue_work_duration_seconds",
-                "[BETA] How long the work on a key took.",
+                "[BETA] Seconds spent processing a key.",
                 NAME,
                 BOUNDS,
             ),
             unfinished: families.gauge(
                 "workqueue_unfinished_work_seconds",
-                "[BETA] How long the keys at work have been so, together.",
+                "[BETA] Sum of the elapsed seconds of all keys being processed.",
                 NAME,
             ),
             longest: families.gauge(
                 "workqueue_longest_running_processor_seconds",
-                "[BETA] How long the oldest of the keys at work has been so.",
+                "[BETA] Elapsed seconds of the key that has been processing the longest.",
                 NAME,
             ),
             queues: Mutex::default(),

@@ -85,7 +85,7 @@ enum Failure {
     Read(#[from] std::io::Error),
     #[error("{0}")]
     Request(#[from] http::Error),
-    #[error("the server does not answer")]
+    #[error("the server is not responding")]
     Silent(#[from] tokio::time::error::Elapsed),
     #[error("the informer is gone")]
     Stopped,

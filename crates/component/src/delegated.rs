@@ -30,7 +30,7 @@ pub fn certificate_user(connection: &rustls::ServerConnection) -> Option<User> {
     Some(User { name, groups })
 }
 
-/// How callers are authenticated, and how long answers of the API server are remembered.
+/// How callers are authenticated, and how long answers of the API server are cached.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     /// Whether callers without credentials are taken, as `system:anonymous`.

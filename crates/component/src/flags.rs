@@ -15,16 +15,16 @@ fn duration(text: &str) -> Result<Duration, String> {
 /// Flags about the lease that a component contends for.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ElectionFlags {
-    /// How long a lease is good for that is not renewed
+    /// Time after which a lease expires unless it is renewed
     #[arg(long, default_value = "15s", value_parser = duration, value_name = "DURATION")]
     pub leader_elect_lease_duration: Duration,
     /// How long the leader tries to renew its lease before it gives up
     #[arg(long, default_value = "10s", value_parser = duration, value_name = "DURATION")]
     pub leader_elect_renew_deadline: Duration,
-    /// Time between tries to get or renew the lease
+    /// Interval between attempts to acquire or renew the lease
     #[arg(long, default_value = "2s", value_parser = duration, value_name = "DURATION")]
     pub leader_elect_retry_period: Duration,
-    /// Name of the lease [default: that of the component]
+    /// Name of the lease [default: the component's name]
     #[arg(long, value_name = "NAME")]
     pub leader_elect_resource_name: Option<String>,
     /// Namespace of the lease
@@ -33,7 +33,7 @@ pub struct ElectionFlags {
 }
 
 impl ElectionFlags {
-    /// The lease of `component`, for nobody yet.
+    /// The lease of `component`, without a holder identity yet.
     pub fn election(&self, component: &str) -> LeaderElection {
         let name = self.leader_elect_resource_name.as_deref().unwrap_or(component);
         LeaderElection {
@@ -47,37 +47,37 @@ impl ElectionFlags {
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct ServingFlags {
-    /// Address that health and metrics are served at
+    /// Listen address for the health and metrics endpoints
     #[arg(long, default_value = "0.0.0.0", value_name = "IP")]
     pub bind_address: IpAddr,
-    /// Port of that; 0 serves neither [default: upstream's]
+    /// HTTPS port for the health and metrics endpoints; 0 disables them [default: same as upstream]
     #[arg(long, value_name = "PORT")]
     pub secure_port: Option<u16>,
-    /// Certificate to serve with [default: one that the component makes]
+    /// Serving certificate [default: self-signed]
     #[arg(long, value_name = "FILE", requires = "tls_private_key_file")]
     pub tls_cert_file: Option<PathBuf>,
     /// Key of --tls-cert-file
     #[arg(long, value_name = "FILE", requires = "tls_cert_file")]
     pub tls_private_key_file: Option<PathBuf>,
-    /// Oldest version of TLS that is spoken: VersionTLS12 or VersionTLS13
+    /// Minimum TLS version: VersionTLS12 or VersionTLS13
     #[arg(long, default_value = "VersionTLS12", value_name = "VERSION")]
     pub tls_min_version: transport::tls::Version,
-    /// Cipher suites of TLS 1.2, by Go's names [default: all that are safe]
+    /// Allowed TLS 1.2 cipher suites, named as in Go [default: all secure suites]
     #[arg(long, value_delimiter = ',', value_name = "NAMES")]
     pub tls_cipher_suites: Vec<String>,
-    /// Clients whose certificate this signed are who it says
+    /// CA bundle used to authenticate client certificates
     #[arg(long, value_name = "FILE")]
     pub client_ca_file: Option<PathBuf>,
-    /// Paths for everybody, without credentials
+    /// Paths served without authentication or authorization
     #[arg(long, value_delimiter = ',', default_value = "/healthz,/readyz,/livez", value_name = "PATHS")]
     pub authorization_always_allow_paths: Vec<String>,
-    /// How long it is remembered whose a token is
+    /// Cache TTL for token reviews
     #[arg(long, default_value = "10s", value_parser = duration, value_name = "DURATION")]
     pub authentication_token_webhook_cache_ttl: Duration,
-    /// How long it is remembered that a request was allowed
+    /// Cache TTL for authorization decisions that allow a request
     #[arg(long, default_value = "10s", value_parser = duration, value_name = "DURATION")]
     pub authorization_webhook_cache_authorized_ttl: Duration,
-    /// How long, that it was not
+    /// Cache TTL for authorization decisions that do not allow a request
     #[arg(long, default_value = "10s", value_parser = duration, value_name = "DURATION")]
     pub authorization_webhook_cache_unauthorized_ttl: Duration,
     #[command(flatten)]

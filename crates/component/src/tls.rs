@@ -15,7 +15,7 @@ use transport::tls::Version;
 pub struct Settings {
     /// Certificate and key; without them the server makes a certificate of its own.
     pub pair: Option<(PathBuf, PathBuf)>,
-    /// The pair is not there before somebody has issued it. Until then the server makes a certificate of its own.
+    /// The key pair does not exist until it has been issued. Until then the server uses a self-signed certificate.
     pub pair_is_requested: bool,
     /// Subject alternative names of the generated certificate.
     pub names: Vec<String>,
@@ -46,13 +46,13 @@ impl Tls {
         if now != self.changed {
             match self.settings.config() {
                 Ok(config) => {
-                    tracing::info!("the server uses its renewed certificate");
+                    tracing::info!("reloaded the serving certificate");
                     self.current = TlsAcceptor::from(config);
                     self.changed = now;
                 }
                 // Between the writes of a certificate and its key they do not fit; the next connection tries again.
                 Err(error) => {
-                    tracing::warn!(error = format!("{error:#}"), "the server keeps its old certificate");
+                    tracing::warn!(error = format!("{error:#}"), "keeping the old serving certificate");
                 }
             }
         }

@@ -119,7 +119,7 @@ impl<'a> DataWriter<'a> {
 }
 
 impl Drop for DataWriter<'_> {
-    /// What was begun and not finished is of no use, and would fill a full disk further.
+    /// An unfinished file is useless, and would fill a full disk further.
     fn drop(&mut self) {
         if let Some((name, _)) = self.open.take()
             && let Err(error) = self.disk.remove(&name.to_string())

@@ -339,7 +339,7 @@ impl Engine {
         let alarm = Alarm { member: self.shared.member.load(Ordering::Relaxed), kind: AlarmKind::NoSpace };
         tracing::warn!(
             quota,
-            "the quota is used up; puts are refused until space is freed and the alarm is disarmed"
+            "the quota is exceeded; puts are refused until space is freed and the alarm is disarmed"
         );
         self.set_alarm(alarm, true).await?;
         Err(Error::NoSpace)
@@ -641,11 +641,11 @@ impl Engine {
         if let Some(error) = self.lost() {
             return Some(error);
         }
-        if !self.shared.files.trouble.is_refusing() {
+        if !self.shared.files.disk_health.is_refusing() {
             return None;
         }
         let shared = self.shared.clone();
-        let refusing = move || shared.files.trouble.refusing(&*shared.disk);
+        let refusing = move || shared.files.disk_health.refusing(&*shared.disk);
         tokio::task::spawn_blocking(refusing).await.ok().flatten()
     }
 
@@ -656,23 +656,23 @@ impl Engine {
 
     /// Why writes fail at the moment, in words.
     pub fn trouble(&self) -> Option<String> {
-        let error = self.lost().or_else(|| self.shared.files.trouble.last_refusal());
+        let error = self.lost().or_else(|| self.shared.files.disk_health.last_refusal());
         error.map(|error| error.to_string())
     }
 
     /// Whether the disk has no room for what was to be written last.
     pub fn is_full(&self) -> bool {
-        self.shared.files.trouble.is_full()
+        self.shared.files.disk_health.is_full()
     }
 
     /// Whether the disk refused the last write for want of space or otherwise; nothing was lost.
     pub fn is_refusing(&self) -> bool {
-        self.shared.files.trouble.is_refusing()
+        self.shared.files.disk_health.is_refusing()
     }
 
     /// The number of damaged values that reads have found.
     pub fn found_damage(&self) -> watch::Receiver<u64> {
-        self.shared.files.trouble.found_damage()
+        self.shared.files.disk_health.found_damage()
     }
 
     /// Whether the alarm for damaged data is raised.

@@ -12,10 +12,10 @@ use parking_lot::{Mutex, RwLock};
 use storage::{Error, KeyValue, RangeResponse, Revision};
 
 use crate::disk::{Disk, ReadFile};
+use crate::disk_health::DiskHealth;
 use crate::record::{Record, RecordRef};
 use crate::request::{OpOutcome, TxnOutcome};
 use crate::state::{Done, Found, Fresh, Transacted, Values};
-use crate::trouble::Trouble;
 
 /// Reads that are no further apart than this are made as one.
 const GAP_MAX: u64 = 4096;
@@ -119,7 +119,7 @@ pub struct Files {
     open: RwLock<HashMap<u32, Open>>,
     cache: Mutex<Cache>,
     cache_bytes_max: usize,
-    pub(crate) trouble: Trouble,
+    pub(crate) disk_health: DiskHealth,
 }
 
 impl Files {
@@ -129,7 +129,7 @@ impl Files {
             open: RwLock::default(),
             cache: Mutex::default(),
             cache_bytes_max,
-            trouble: Trouble::default(),
+            disk_health: DiskHealth::default(),
         }
     }
 
@@ -242,7 +242,7 @@ impl Files {
             return self.load(record);
         }
         if let Err(Error::Corrupt(why)) = &result {
-            self.trouble.damaged(record, why);
+            self.disk_health.damaged(record, why);
         }
         result?;
         Ok(value.into())

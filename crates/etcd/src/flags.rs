@@ -2,9 +2,9 @@
 
 mod discovery;
 mod file;
-mod known;
 mod peers;
 mod security;
+mod unsupported;
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -20,22 +20,22 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// Flags of `etcd`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Flags {
-    /// Settings as YAML, by the names of these flags; other flags and the environment then do not count
+    /// YAML configuration file with flag names as keys; if set, other flags and environment variables are ignored
     #[arg(long, env = "ETCD_CONFIG_FILE")]
     pub config_file: Option<PathBuf>,
     /// Human-readable name of this member
     #[arg(long, env = "ETCD_NAME", default_value = "default")]
     pub name: String,
-    /// Where the data is kept [default: NAME.etcd]
+    /// Data directory [default: NAME.etcd]
     #[arg(long, env = "ETCD_DATA_DIR")]
     pub data_dir: Option<PathBuf>,
-    /// URLs to serve clients at
+    /// Listen URLs for clients
     #[arg(long, env = "ETCD_LISTEN_CLIENT_URLS", value_delimiter = ',')]
     pub listen_client_urls: Vec<String>,
     /// URLs that are advertised to clients
     #[arg(long, env = "ETCD_ADVERTISE_CLIENT_URLS", value_delimiter = ',')]
     pub advertise_client_urls: Vec<String>,
-    /// URLs to serve other members at
+    /// Listen URLs for peers
     #[arg(
         long,
         env = "ETCD_LISTEN_PEER_URLS",
@@ -43,7 +43,7 @@ pub struct Flags {
         default_value = "http://localhost:2380"
     )]
     pub listen_peer_urls: Vec<String>,
-    /// URLs of this member for the rest of the cluster
+    /// Peer URLs advertised to the other members
     #[arg(
         long,
         env = "ETCD_INITIAL_ADVERTISE_PEER_URLS",
@@ -63,21 +63,21 @@ pub struct Flags {
     /// URLs to serve /metrics and /health at as well
     #[arg(long, env = "ETCD_LISTEN_METRICS_URLS", value_delimiter = ',')]
     pub listen_metrics_urls: Vec<String>,
-    /// Serving certificate chain, PEM; read again when it changes
+    /// Serving certificate chain, PEM; reloaded when it changes
     #[arg(long, env = "ETCD_CERT_FILE")]
     pub cert_file: Option<PathBuf>,
     #[arg(long, env = "ETCD_KEY_FILE")]
     pub key_file: Option<PathBuf>,
-    /// Whom clients' certificates must be signed by
+    /// CA bundle used to verify client certificates
     #[arg(long, env = "ETCD_TRUSTED_CA_FILE")]
     pub trusted_ca_file: Option<PathBuf>,
-    /// Require client certificates; their common names are users
+    /// Require client certificates, and use their common names as user names
     #[arg(long, env = "ETCD_CLIENT_CERT_AUTH", default_value_t = false, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub client_cert_auth: bool,
-    /// Serve https with a certificate that the member makes itself
+    /// Serve clients over HTTPS with a self-signed certificate
     #[arg(long, env = "ETCD_AUTO_TLS", default_value_t = false, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub auto_tls: bool,
-    /// Bytes in use past which puts are refused and an alarm is raised (0: 2 GiB; negative: none)
+    /// Storage quota in bytes; above it, puts are rejected and an alarm is raised (0: 2 GiB; negative: no quota)
     #[arg(long, env = "ETCD_QUOTA_BACKEND_BYTES", default_value_t = 0, allow_negative_numbers = true)]
     pub quota_backend_bytes: i64,
     /// `periodic` or `revision`
@@ -92,7 +92,7 @@ pub struct Flags {
     pub max_txn_ops: usize,
     #[arg(long, env = "ETCD_MAX_CONCURRENT_STREAMS", default_value_t = u32::MAX)]
     pub max_concurrent_streams: u32,
-    /// How long a connection may be quiet before a keepalive ping is sent
+    /// How long a connection may be idle before a keepalive ping is sent
     #[arg(long, env = "ETCD_GRPC_KEEPALIVE_INTERVAL", default_value = "2h", value_parser = duration)]
     pub grpc_keepalive_interval: Duration,
     #[arg(long, env = "ETCD_GRPC_KEEPALIVE_TIMEOUT", default_value = "20s", value_parser = duration)]
@@ -100,13 +100,13 @@ pub struct Flags {
     /// `simple`, or `jwt,sign-method=…,pub-key=…,priv-key=…,ttl=…`
     #[arg(long, env = "ETCD_AUTH_TOKEN", default_value = "simple")]
     pub auth_token: String,
-    /// Seconds a simple token is good for after its last use
+    /// Seconds a simple token stays valid after its last use
     #[arg(long, env = "ETCD_AUTH_TOKEN_TTL", default_value_t = 300)]
     pub auth_token_ttl: u64,
-    /// Work that hashing a password takes, as a power of two (4 to 31)
+    /// bcrypt cost of password hashes, as a power of two (4 to 31)
     #[arg(long, env = "ETCD_BCRYPT_COST", default_value_t = 10)]
     pub bcrypt_cost: u32,
-    /// Interval of progress notifications to quiet watchers that requested them
+    /// Interval of progress notifications to idle watchers that requested them
     #[arg(
         long,
         alias = "experimental-watch-progress-notify-interval",
@@ -118,13 +118,13 @@ pub struct Flags {
     /// Serve the JSON gateway
     #[arg(long, env = "ETCD_ENABLE_GRPC_GATEWAY", default_value_t = true, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub enable_grpc_gateway: bool,
-    /// Do not wait for the disk: a power loss may undo acknowledged writes
+    /// Skip fsync: a power loss may lose acknowledged writes
     #[arg(long, env = "ETCD_UNSAFE_NO_FSYNC", default_value_t = false, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub unsafe_no_fsync: bool,
     /// Domain whose SRV records name the members of a new cluster
     #[arg(long, env = "ETCD_DISCOVERY_SRV", conflicts_with = "initial_cluster")]
     pub discovery_srv: Option<String>,
-    /// Ending of the names of those records, after _etcd-server-
+    /// Suffix of the SRV record names, after _etcd-server-
     #[arg(long, env = "ETCD_DISCOVERY_SRV_NAME", default_value = "")]
     pub discovery_srv_name: String,
     #[command(flatten)]
@@ -134,7 +134,7 @@ pub struct Flags {
     #[command(flatten)]
     pub accepted: Accepted,
     #[command(flatten)]
-    pub without_effect: known::WithoutEffect,
+    pub without_effect: unsupported::WithoutEffect,
 }
 
 /// Flags that change nothing here.
@@ -182,7 +182,7 @@ impl Flags {
         let mut flags = match &self.config_file {
             Some(path) => file::read(path)?,
             None => {
-                known::check_environment(std::env::vars_os().filter_map(|(name, value)| {
+                unsupported::check_environment(std::env::vars_os().filter_map(|(name, value)| {
                     Some((name.into_string().ok()?, value.to_string_lossy().into_owned()))
                 }))?;
                 self.clone()
@@ -242,7 +242,7 @@ impl Flags {
 
 /// A duration as Go writes it: `1h30m`, `1.5s`, `300ms`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is no duration such as 1h30m, 10s or 300ms");
+    let wrong = || format!("{text:?} is not a duration such as 1h30m, 10s or 300ms");
     if text == "0" {
         return Ok(Duration::ZERO);
     }

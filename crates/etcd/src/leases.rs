@@ -95,7 +95,7 @@ impl Timers {
         *self = Timers::default();
     }
 
-    /// Begins anew for a member that got the lead.
+    /// Resets the state for a member that became leader.
     pub fn lead(&mut self, term: u64) {
         *self = Timers { term: Some(term), ..Timers::default() };
     }

@@ -31,16 +31,17 @@
 pub mod api;
 pub mod auth;
 pub mod backup;
-pub(crate) mod beginning;
 pub mod bolt;
 pub(crate) mod checkpoint;
 pub(crate) mod cleaner;
 pub mod cluster;
 pub mod command;
 pub mod disk;
+pub(crate) mod disk_health;
 pub mod durations;
 pub mod engine;
 pub(crate) mod files;
+pub(crate) mod first_start;
 pub mod flags;
 pub mod frame;
 pub(crate) mod leases;
@@ -54,7 +55,6 @@ pub mod server;
 pub mod snapshot;
 pub mod state;
 pub mod tools;
-pub(crate) mod trouble;
 pub(crate) mod trust;
 
 pub use disk::Directory;

@@ -320,7 +320,8 @@ impl Log {
     fn take(&mut self, message: Message, batch: &mut Vec<Proposal>) {
         match message {
             Message::Propose(proposal) if self.owner.is_some() => {
-                let alone = "the data directory belongs to a member of a cluster, which has not begun".into();
+                let alone =
+                    "the data directory belongs to a member of a cluster, which has not started".into();
                 answer(proposal.reply, Applied::Refused(Error::Unavailable(alone)));
             }
             Message::Propose(proposal) => batch.push(proposal),
@@ -334,7 +335,7 @@ impl Log {
             | Message::SnapshotSent(..)
             | Message::Received(_) => {}
             Message::Defragment(reply) if self.owner.is_some() && self.replica.is_none() => {
-                let _ = reply.send(Err(Error::Unavailable("the member has not begun".into())));
+                let _ = reply.send(Err(Error::Unavailable("the member has not started".into())));
             }
             Message::Defragment(reply) => {
                 if let Err(error) = self.begin_defragment() {
@@ -392,7 +393,7 @@ impl Log {
     fn append(&mut self) -> Result<(), Failure> {
         if let Err(error) = self.file.append(&self.buffer) {
             let refused = Error::Unavailable(format!("append to the log: {error}"));
-            if self.shared.files.trouble.refused(&refused, error.kind(), self.buffer.len()) {
+            if self.shared.files.disk_health.refused(&refused, error.kind(), self.buffer.len()) {
                 tracing::error!(%error, "the disk refuses writes");
             }
             return Err(match self.file.truncate(self.file_len) {
@@ -405,8 +406,8 @@ impl Log {
             self.file.sync().map_err(|e| Failure::Fatal(Error::Unavailable(format!("sync the log: {e}"))))?;
             self.shared.syncs.observe(begun.elapsed());
         }
-        if self.shared.files.trouble.is_refusing() {
-            self.shared.files.trouble.written(self.buffer.len());
+        if self.shared.files.disk_health.is_refusing() {
+            self.shared.files.disk_health.written(self.buffer.len());
         }
         let len = self.buffer.len() as u64;
         self.file_len += len;
@@ -479,7 +480,7 @@ impl Log {
         let done = self.roll(self.shared.options.segment_bytes).and_then(|()| self.begin_task());
         if let Err(error) = done {
             tracing::warn!(%error, "could not clean up the data directory");
-            self.refuse_defragmenting(&format!("tidy the data directory: {error}"));
+            self.refuse_defragmenting(&format!("clean up the data directory: {error}"));
         }
     }
 
@@ -672,7 +673,7 @@ impl Log {
     }
 
     fn failed_task(&mut self, what: &str, error: &dyn std::fmt::Display) {
-        tracing::error!(%error, "{what} failed; it is tried again later");
+        tracing::error!(%error, "{what} failed; will be retried");
         self.retry_at = Some(Instant::now() + RETRY_AFTER);
         self.refuse_defragmenting(&format!("{what}: {error}"));
     }

@@ -56,7 +56,7 @@ impl Borrow<[u8]> for Key {
 /// A record as index, history and readers share it. There is no weak count: 8 B less for every version.
 pub type RecordRef = triomphe::Arc<Record>;
 
-/// Immutable but for the place of its value, which moves when its file is cleaned.
+/// Immutable except for the place of its value, which moves when its file is cleaned.
 #[derive(Debug)]
 pub struct Record {
     /// Shared by all versions of the key.

@@ -6,13 +6,13 @@ use storage::Error;
 
 use std::collections::VecDeque;
 
-use crate::beginning;
 use crate::checkpoint::{self, Position};
 use crate::cluster::codec::{self, EntryContent, Item, Items, Logged};
 use crate::cluster::entries::{Kept, Placed};
 use crate::command::{Command, Reader};
 use crate::disk::Disk;
 use crate::files::{FileName, Files};
+use crate::first_start;
 use crate::frame::{Frames, Tail};
 use crate::state::State;
 
@@ -91,10 +91,10 @@ pub fn check_version(disk: &dyn Disk) -> Result<Option<Owner>, Error> {
             )));
         }
     }
-    if let Some(name) = beginning::foreign(disk, &names)? {
+    if let Some(name) = first_start::foreign(disk, &names)? {
         return Err(Error::Corrupt(format!(
-            "the data directory holds {name} but does not say which version it has; an earlier version wrote it, \
-             which this program does not read"
+            "the data directory holds {name} but has no version marker; an earlier version wrote it, which this program does \
+             not read"
         )));
     }
     let mark = || -> io::Result<()> {
@@ -109,7 +109,7 @@ pub fn check_version(disk: &dyn Disk) -> Result<Option<Owner>, Error> {
 
 /// Reads the state back. Files that are no longer needed are listed like the others.
 pub fn recover(disk: &dyn Disk, files: &Files) -> Result<Recovered, Error> {
-    beginning::log_first(disk)?;
+    first_start::log_first(disk)?;
     let owner = check_version(disk)?;
     let names = disk.list().map_err(unreadable("list the data directory"))?;
     for name in names.iter().filter(|n| n.ends_with(".tmp")) {
@@ -136,7 +136,7 @@ pub fn recover(disk: &dyn Disk, files: &Files) -> Result<Recovered, Error> {
     };
     let mut checkpoints: Vec<u64> = names.iter().filter_map(|n| checkpoint::parse_name(n)).collect();
     checkpoints.sort_unstable();
-    beginning::check_log(&names)?;
+    first_start::check_log(&names)?;
     if let Some(newest) = checkpoints.pop() {
         let name = checkpoint::name(newest);
         let file = disk.open(&name).map_err(unreadable(&name))?;
@@ -242,8 +242,8 @@ fn replay_logs(disk: &dyn Disk, files: &Files, recovered: &mut Recovered) -> Res
             }
             Tail::Torn { .. } | Tail::Damaged { .. } => {
                 return Err(Error::Corrupt(format!(
-                    "{name} is damaged at byte {end} of {len}; entries follow it, so this is no interrupted write. \
-                     Restore the data directory from a snapshot"
+                    "{name} is damaged at byte {end} of {len}; entries follow it, so this is not an interrupted write. Restore the \
+                     data directory from a snapshot"
                 )));
             }
         }
@@ -316,7 +316,7 @@ fn replay_replicated(
             }
         }
     }
-    // Only now: what is committed may lie in this frame, in the place of entries that another leader left behind.
+    // Only now: what is committed may be in this frame, in the place of entries that another leader left behind.
     while *applied < committed
         && let Some(content) = pending.pop_front()
     {

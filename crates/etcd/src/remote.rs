@@ -133,7 +133,7 @@ impl Remote {
                 Ok(version) => return Ok(version),
                 Err(Error::Unavailable(why)) if is_denial(&why) => return Ok(String::new()),
                 Err(Error::Unavailable(why)) if tokio::time::Instant::now() < deadline => {
-                    tracing::debug!(why, "etcd does not answer yet");
+                    tracing::debug!(why, "etcd is not responding yet");
                     tokio::time::sleep(START_RETRY).await;
                 }
                 Err(error) => anyhow::bail!("reach etcd at {}: {error}", endpoints.join(",")),
@@ -343,11 +343,11 @@ fn endpoint(text: &str, options: &Options) -> anyhow::Result<Endpoint> {
         match (&options.certificate, &options.key) {
             (Some(certificate), Some(key)) => tls = tls.identity(Identity::from_pem(certificate, key)),
             (None, None) => {}
-            _ => anyhow::bail!("a client certificate and its key are only of use together"),
+            _ => anyhow::bail!("a client certificate and its key must be set together"),
         }
         let authorities = CertificateDer::pem_slice_iter(options.ca.as_deref().unwrap_or_default())
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|e| anyhow::anyhow!("the authorities for etcd endpoint {text}: {e}"))?;
+            .map_err(|e| anyhow::anyhow!("the CA certificates for etcd endpoint {text}: {e}"))?;
         endpoint = match authorities.is_empty() {
             true => endpoint.tls_config(tls),
             false => endpoint.tls_config_with_verifier(tls, Arc::new(Servers::new(authorities)?)),

@@ -27,7 +27,7 @@ pub enum Tool {
         #[command(subcommand)]
         command: SnapshotTool,
     },
-    /// Give back the space of what was deleted and compacted
+    /// Reclaim the disk space of deleted and compacted data
     Defrag {
         #[command(flatten)]
         target: Target,
@@ -36,7 +36,7 @@ pub enum Tool {
     Hashkv {
         #[command(flatten)]
         target: Target,
-        /// 0 is the newest
+        /// Revision to hash up to; 0 means the latest
         #[arg(long, default_value_t = 0)]
         rev: i64,
     },
@@ -50,13 +50,13 @@ pub enum SnapshotTool {
         target: Target,
         path: PathBuf,
     },
-    /// Print what a snapshot holds
+    /// Print a snapshot's hash, revision, key count and size
     Status {
         path: PathBuf,
         #[arg(long, short, default_value = "simple")]
         write_out: Format,
     },
-    /// Make a data directory of a snapshot that this or etcd's tool saved
+    /// Create a data directory from a snapshot saved by Isopod or etcdctl
     Restore(Box<Restore>),
 }
 
@@ -72,7 +72,7 @@ pub enum Format {
 pub struct Target {
     #[arg(long, env = "ETCDCTL_ENDPOINTS", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     pub endpoints: Vec<String>,
-    /// Whom the servers' certificates must be signed by
+    /// CA bundle used to verify server certificates
     #[arg(long, env = "ETCDCTL_CACERT")]
     pub cacert: Option<PathBuf>,
     /// Client certificate
@@ -88,7 +88,7 @@ pub struct Target {
 #[derive(Clone, Debug, Args)]
 pub struct Restore {
     pub path: PathBuf,
-    /// Must not exist, or be empty [default: NAME.etcd]
+    /// Target directory, which must be empty or absent [default: NAME.etcd]
     #[arg(long)]
     pub data_dir: Option<PathBuf>,
     #[arg(long, default_value = "default")]
@@ -99,13 +99,13 @@ pub struct Restore {
     pub initial_cluster: Vec<String>,
     #[arg(long, default_value = "etcd-cluster")]
     pub initial_cluster_token: String,
-    /// Needed for a file that was copied out of a data directory
+    /// Skip the integrity check; needed for a file that was copied out of a data directory
     #[arg(long)]
     pub skip_hash_check: bool,
-    /// Go on at a revision that is higher by this
+    /// Amount to add to the restored revision
     #[arg(long, default_value_t = 0)]
     pub bump_revision: u64,
-    /// Forget all history, so that watchers notice; needs --bump-revision
+    /// Mark all history as compacted, so that watchers relist; needs --bump-revision
     #[arg(long, requires = "bump_revision")]
     pub mark_compacted: bool,
 }
@@ -257,7 +257,7 @@ async fn save(target: &Target, path: &Path) -> Result<()> {
     drop(file);
     let saved = part.clone();
     let status = tokio::task::spawn_blocking(move || backup::status(&saved)).await?;
-    let status = status.context("the snapshot did not arrive whole")?;
+    let status = status.context("the received snapshot is incomplete")?;
     std::fs::rename(&part, path).with_context(|| format!("write {}", path.display()))?;
     println!("Snapshot saved at {} (revision {})", path.display(), status.revision);
     Ok(())

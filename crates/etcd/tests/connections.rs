@@ -151,7 +151,7 @@ async fn browsers_watch_over_a_websocket() {
     assert!(next(&mut socket).await.contains(r#""created":true"#));
     call(at, "", "kv/put", r#"{"key":"YQ==","value":"MQ=="}"#).await;
     assert!(next(&mut socket).await.contains(r#""value":"MQ==""#));
-    // The client goes on asking.
+    // The client keeps sending requests.
     socket.send(say(r#"{"create_request":{"key":"Yg==","watch_id":"5"}}"#)).await.unwrap();
     assert!(next(&mut socket).await.contains(r#""watch_id":"5""#));
     socket.close(None).await.unwrap();
@@ -219,7 +219,7 @@ async fn a_damaged_value_raises_the_alarm() {
     running.stop().await;
     let log = std::fs::read_dir(&data).unwrap().map(|f| f.unwrap().path());
     let log = log.into_iter().find(|f| f.file_name().unwrap().to_str().unwrap().starts_with("log-")).unwrap();
-    // Opened first, damaged then, as disks do it: what lies in the log is checked when it is replayed.
+    // Opened first, damaged then, as disks do it: what is in the log is checked when it is replayed.
     let running = start(&data, &[]).await;
     let at = running.address;
     let mut bytes = std::fs::read(&log).unwrap();

@@ -361,7 +361,7 @@ async fn kill_9_at_random_points() {
             next = batch.revision + 1;
         }
         assert_eq!(history.keys().copied().collect::<Vec<_>>(), (from..=revision).collect::<Vec<_>>());
-        // Whoever watched goes on after the last it saw: up to there it has seen everything, and all of it is true.
+        // A watcher resumes after its last event: up to there its events are complete and correct.
         last_seen = seen.keys().max().copied().unwrap_or(last_seen);
         for at in from..=seen.keys().max().copied().unwrap_or(0) {
             assert!(seen.contains_key(&at), "a watcher missed revision {at}");

@@ -82,15 +82,15 @@ async fn behaves(store: Remote, plain: Remote, root: &str) {
     );
 
     // A write outside the prefix: who requests the revision gets it, and so does the watch, without an event.
-    let elsewhere = written(write(&plain, "elsewhere", Expect::Anything, Some("x")).await);
+    let outside_revision = written(write(&plain, "elsewhere", Expect::Anything, Some("x")).await);
     let progress = async {
         loop {
-            assert!(store.revision().await.unwrap() >= elsewhere);
+            assert!(store.revision().await.unwrap() >= outside_revision);
             let next = tokio::time::timeout(Duration::from_millis(200), watch.next()).await;
             if let Ok(batch) = next {
                 let batch = batch.unwrap().unwrap();
                 assert!(batch.events.is_empty());
-                if batch.revision >= elsewhere {
+                if batch.revision >= outside_revision {
                     return;
                 }
             }
@@ -352,9 +352,9 @@ async fn a_user_limited_to_the_prefix_reads_consistently() {
     let store = connect("limited").await;
     let first = written(write(&store, "/registry/a", Expect::Absent, Some("1")).await);
     let mut watch = store.watch(KeyRange::prefix("/registry/b/"), first).await.unwrap();
-    let elsewhere = written(write(&root, "elsewhere", Expect::Anything, Some("x")).await);
-    assert!(store.revision().await.unwrap() >= elsewhere);
-    let caught_up = async { while watch.next().await.unwrap().unwrap().revision < elsewhere {} };
+    let outside_revision = written(write(&root, "elsewhere", Expect::Anything, Some("x")).await);
+    assert!(store.revision().await.unwrap() >= outside_revision);
+    let caught_up = async { while watch.next().await.unwrap().unwrap().revision < outside_revision {} };
     tokio::time::timeout(Duration::from_secs(10), caught_up).await.expect("the watch reports its progress");
     let denied = store.range(RangeRequest::new(KeyRange::key("elsewhere"))).await;
     assert!(matches!(denied, Err(Error::Unavailable(why)) if why.contains("permission denied")));

@@ -16,7 +16,7 @@ pub enum Literal {
     Bytes(Arc<[u8]>),
 }
 
-/// A node. Ids are dense, so that facts about nodes lie in plain vectors.
+/// A node. Ids are dense, so that facts about nodes fit in plain vectors.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Expr {
     pub id: usize,

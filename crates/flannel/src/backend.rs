@@ -229,7 +229,7 @@ impl Network {
             let entries = self.entries(&peer).is_none_or(|(arp, _)| neighbours.contains(&arp));
             let known = self.wireguard.is_none() || keys.iter().any(|key| peer.has_key(*key));
             if !route || !entries || !known {
-                self.add(&peer).with_context(|| format!("restoring the way to {node}"))?;
+                self.add(&peer).with_context(|| format!("restoring the route to {node}"))?;
                 tracing::info!(node, subnet = %peer.subnet, "restored the route to a node's pods");
             }
         }
@@ -246,12 +246,12 @@ impl Network {
             let taken = self.peers.iter().any(|(n, p)| n != node && p.subnet == old.subnet);
             let same = peer.as_ref().is_some_and(|p| p.subnet == old.subnet);
             if !taken {
-                self.remove(&old, same).with_context(|| format!("removing the way to {node}"))?;
+                self.remove(&old, same).with_context(|| format!("removing the route to {node}"))?;
             }
             self.peers.remove(node);
         }
         if let Some(peer) = peer {
-            self.add(&peer).with_context(|| format!("adding the way to {node}"))?;
+            self.add(&peer).with_context(|| format!("adding the route to {node}"))?;
             tracing::info!(node, subnet = %peer.subnet, via = %peer.public_ip, "pods of a node are reachable");
             self.peers.insert(node.to_owned(), peer);
         }
@@ -401,7 +401,7 @@ fn give_address(netlink: &mut Netlink, device: u32, lease: IpNet) -> anyhow::Res
                 .with_context(|| format!("removing {have} from the tunnel"))?;
         }
     }
-    netlink.add_address(device, wanted).with_context(|| format!("giving the tunnel {wanted}"))
+    netlink.add_address(device, wanted).with_context(|| format!("assigning {wanted} to the tunnel"))
 }
 
 #[cfg(test)]

@@ -214,14 +214,14 @@ fn parse_net_conf(text: &[u8]) -> anyhow::Result<(Vec<IpNet>, Backend, Tuning)> 
     let conf = member(&value, "Backend");
     let number = |field: &str, default: u64| match member(conf, field) {
         Value::Null => Ok(default),
-        value => match value.as_u64().with_context(|| format!("Backend.{field} {value} is no number"))? {
+        value => match value.as_u64().with_context(|| format!("Backend.{field} {value} is not a number"))? {
             0 => Ok(default),
             number => anyhow::Ok(number),
         },
     };
     let kind = match member(conf, "Type") {
         Value::Null => "vxlan",
-        value => value.as_str().with_context(|| format!("Backend.Type {value} is no text"))?,
+        value => value.as_str().with_context(|| format!("Backend.Type {value} is not a string"))?,
     };
     let backend = match kind.to_ascii_lowercase().as_str() {
         "vxlan" => Backend::Vxlan {
@@ -239,7 +239,8 @@ fn parse_net_conf(text: &[u8]) -> anyhow::Result<(Vec<IpNet>, Backend, Tuning)> 
                 Value::Null => None,
                 value => value.as_str().filter(|key| !key.is_empty()).map(|key| {
                     // The value is secret and is left out of the message.
-                    Key::from_base64(key).context("Backend.PSK is no key: wg genpsk makes one")
+                    Key::from_base64(key)
+                        .context("Backend.PSK is not a valid key: generate one with wg genpsk")
                 }),
             };
             let defaults = wireguard::Settings::default();
@@ -289,7 +290,7 @@ pub fn is_set_up(config: &Config) -> bool {
     files::conflist_path(config).exists()
 }
 
-/// Removes the bridge with its pods' links, the tunnel, all rules and all state. Safe to repeat; goes on after a
+/// Removes the bridge with its pods' links, the tunnel, all rules and all state. Safe to repeat; continues after a
 /// failure and reports the first.
 pub fn cleanup(config: &Config) -> anyhow::Result<()> {
     let mut first = Ok(());

@@ -168,7 +168,7 @@ impl Daemon {
             if let Err(error) = network.repair() {
                 tracing::warn!(
                     error = format!("{error:#}"),
-                    "the pod network is damaged and will be made anew"
+                    "the pod network is broken and will be recreated"
                 );
                 self.pod_network = None;
                 return;
@@ -214,7 +214,8 @@ impl Daemon {
                 let peer = Node::decode(&other).and_then(|n| n.peer(config.backend, family));
                 network.set(other.name(), peer)?;
             }
-            let cluster = config.cluster_cidr(family).context("the lease is of no configured network")?;
+            let cluster =
+                config.cluster_cidr(family).context("the lease is outside the configured networks")?;
             network.sweep(cluster)?;
             families.push(network);
         }

@@ -96,7 +96,7 @@ impl Device {
                 let private = random_key().context("making a key")?;
                 wireguard.configure(link.index, Some(private), port).with_context(setting)?;
                 let made = wireguard.device(link.index).with_context(setting)?;
-                made.public_key.with_context(|| format!("{name} took no key"))?
+                made.public_key.with_context(|| format!("{name} did not accept the key"))?
             }
         };
         if link.mtu != mtu {

@@ -26,7 +26,7 @@ pub struct Config {
     pub tls_key: Vec<u8>,
     /// Certificates for clients that ask for certain names.
     pub named_certificates: Vec<NamedCertificate>,
-    /// The share of requests after which a client of HTTP/2 has to connect anew.
+    /// The share of requests after which a client of HTTP/2 has to reconnect.
     pub goaway_chance: f64,
     pub browsers: Browsers,
     pub tls_min_version: tls::Version,

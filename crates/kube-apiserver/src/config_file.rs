@@ -68,14 +68,10 @@ impl Reloads {
             ),
             last: families.gauge(
                 last,
-                "When the configuration was last reloaded, in seconds since 1970.",
+                "Unix timestamp of the last configuration reload.",
                 &["status", "apiserver_id_hash"],
             ),
-            info: families.gauge(
-                info,
-                "The configuration in force, as a digest.",
-                &["apiserver_id_hash", "hash"],
-            ),
+            info: families.gauge(info, "Hash of the active configuration.", &["apiserver_id_hash", "hash"]),
         };
         reloads.in_force(text);
         reloads

@@ -36,20 +36,20 @@ pub struct Flags {
     pub advertise_address: Option<IpAddr>,
     #[arg(long, default_value_t = 6443)]
     pub secure_port: u16,
-    /// Serving certificate chain, PEM; made in --cert-dir when it is not given.
+    /// Serving certificate chain, PEM; generated in --cert-dir when it is not given.
     #[arg(long)]
     pub tls_cert_file: Option<PathBuf>,
     #[arg(long)]
     pub tls_private_key_file: Option<PathBuf>,
     #[arg(long, default_value = "/var/run/kubernetes")]
     pub cert_dir: PathBuf,
-    /// Oldest version of TLS that is spoken: VersionTLS12 or VersionTLS13
+    /// Minimum TLS version: VersionTLS12 or VersionTLS13
     #[arg(long, default_value = "VersionTLS12")]
     pub tls_min_version: tls::Version,
-    /// Cipher suites of TLS 1.2, by Go's names [default: all that are safe]
+    /// Allowed TLS 1.2 cipher suites, named as in Go [default: all secure suites]
     #[arg(long, value_delimiter = ',')]
     pub tls_cipher_suites: Vec<String>,
-    /// Clients whose certificate this signed are who it says.
+    /// CA bundle used to authenticate client certificates
     #[arg(long)]
     pub client_ca_file: Option<PathBuf>,
     /// Endpoints of an etcd v3 cluster.
@@ -61,21 +61,21 @@ pub struct Flags {
     pub etcd_certfile: Option<PathBuf>,
     #[arg(long)]
     pub etcd_keyfile: Option<PathBuf>,
-    /// Where in etcd everything is kept.
+    /// Prefix of all etcd keys.
     #[arg(long, default_value = "/registry")]
     pub etcd_prefix: String,
-    /// Where service addresses come from; a second range of the other family makes services dual-stack.
+    /// Service CIDR; a second CIDR of the other IP family enables dual-stack services.
     #[arg(long, value_delimiter = ',', default_value = "10.0.0.0/24")]
     pub service_cluster_ip_range: Vec<IpNet>,
     #[arg(long, default_value = "30000-32767")]
     pub service_node_port_range: String,
-    /// Port of all nodes at which the service `kubernetes` is reached, where it is new; 0 for none
+    /// Node port given to the `kubernetes` service when it is created; 0 for none
     #[arg(long, default_value_t = 0, value_name = "PORT")]
     pub kubernetes_service_node_port: u16,
-    /// Issuer of service account tokens; given again, further ones that are accepted.
+    /// Issuer of service account tokens; repeat the flag to accept additional issuers.
     #[arg(long)]
     pub service_account_issuer: Vec<String>,
-    /// Keys that service account tokens may be signed with.
+    /// Keys used to verify service account tokens.
     #[arg(long)]
     pub service_account_key_file: Vec<PathBuf>,
     /// Key that signs service account tokens.
@@ -83,7 +83,7 @@ pub struct Flags {
     pub service_account_signing_key_file: Option<PathBuf>,
     #[arg(long)]
     pub service_account_jwks_uri: Option<String>,
-    /// The longest that a token is issued for; 0 is no limit.
+    /// Maximum lifetime of an issued token; 0 means no limit.
     #[arg(long, default_value = "0s", value_parser = duration)]
     pub service_account_max_token_expiration: Duration,
     #[arg(long, default_value_t = true, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
@@ -96,13 +96,13 @@ pub struct Flags {
     pub enable_admission_plugins: Vec<String>,
     #[arg(long, value_delimiter = ',')]
     pub disable_admission_plugins: Vec<String>,
-    /// What single admission plugins are configured with (`apiserver.config.k8s.io` AdmissionConfiguration): PodSecurity.
+    /// Admission plugin configuration file (`apiserver.config.k8s.io` AdmissionConfiguration); only PodSecurity is configurable.
     #[arg(long)]
     pub admission_control_config_file: Option<PathBuf>,
-    /// How long a pod stays on a node that is not ready, unless it says so itself.
+    /// Seconds a pod tolerates a not-ready node, unless it has its own toleration.
     #[arg(long, default_value_t = 300)]
     pub default_not_ready_toleration_seconds: i64,
-    /// How long on one that does not answer.
+    /// Seconds a pod tolerates an unreachable node, unless it has its own toleration.
     #[arg(long, default_value_t = 300)]
     pub default_unreachable_toleration_seconds: i64,
     /// Static tokens: a CSV file of token, user, uid, groups.
@@ -120,7 +120,7 @@ pub struct Flags {
     pub requestheader_group_headers: Vec<String>,
     #[arg(long, value_delimiter = ',')]
     pub requestheader_extra_headers_prefix: Vec<String>,
-    /// What this server proves itself to extension servers with.
+    /// Client certificate presented to extension API servers.
     #[arg(long)]
     pub proxy_client_cert_file: Option<PathBuf>,
     #[arg(long)]
@@ -136,23 +136,24 @@ pub struct Flags {
     /// `group/version=true|false`, `api/all`, `api/beta`, `api/alpha`.
     #[arg(long, value_delimiter = ',')]
     pub runtime_config: Vec<String>,
-    /// Takes requests without credentials [default: true]
+    /// Allow requests without credentials [default: true]
     #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub anonymous_auth: Option<bool>,
     #[command(flatten)]
     pub authentication: AuthenticationFlags,
-    /// Makes bootstrap tokens usable.
+    /// Enable authentication with bootstrap tokens.
     #[arg(long, default_value_t = false, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub enable_bootstrap_token_auth: bool,
     /// Limits requests by flow schemas and priority levels (API priority and fairness).
     #[arg(long, default_value_t = true, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub enable_priority_and_fairness: bool,
-    /// Requests that read in progress; with the next, the seats that priority levels share.
+    /// Limit on concurrent read-only requests; its sum with --max-mutating-requests-inflight is the number of seats that priority
+    /// levels share.
     #[arg(long, default_value_t = 400)]
     pub max_requests_inflight: u32,
     #[arg(long, default_value_t = 200)]
     pub max_mutating_requests_inflight: u32,
-    /// How long a request may take that is not a watch or stream.
+    /// Timeout for requests other than watches and streams.
     #[arg(long, default_value = "1m0s", value_parser = duration)]
     pub request_timeout: Duration,
     /// How long events are kept.
@@ -164,7 +165,7 @@ pub struct Flags {
     pub encryption: EncryptionFlags,
     #[command(flatten)]
     pub audit: AuditFlags,
-    /// How long requests are still served after a signal to end, while `/readyz` fails.
+    /// How long requests are still served after a termination signal, while `/readyz` fails.
     #[arg(long, default_value = "0s", value_parser = duration)]
     pub shutdown_delay_duration: Duration,
     #[command(flatten)]
@@ -197,10 +198,10 @@ accepted_flags! {
 /// Flags about how resources are kept.
 #[derive(Clone, Debug, clap::Args)]
 pub struct EncryptionFlags {
-    /// Which resources are kept encrypted, and how (`apiserver.config.k8s.io/v1` EncryptionConfiguration)
+    /// Configuration file for encryption at rest (`apiserver.config.k8s.io/v1` EncryptionConfiguration)
     #[arg(long)]
     pub encryption_provider_config: Option<PathBuf>,
-    /// Follows the file
+    /// Reload the encryption configuration when the file changes
     #[arg(long, default_value_t = false, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub encryption_provider_config_automatic_reload: bool,
 }
@@ -320,7 +321,8 @@ fn read(path: &Option<PathBuf>) -> anyhow::Result<Option<Vec<u8>>> {
 fn runtime_config(flags: &[String]) -> anyhow::Result<Vec<(String, bool)>> {
     let one = |text: &String| {
         let (name, value) = text.split_once('=').unwrap_or((text, "true"));
-        let value = value.parse().with_context(|| format!("--runtime-config {text}: say true or false"))?;
+        let value =
+            value.parse().with_context(|| format!("--runtime-config {text}: expected true or false"))?;
         Ok((name.to_owned(), value))
     };
     flags.iter().map(one).collect()

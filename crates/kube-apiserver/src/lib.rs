@@ -25,7 +25,6 @@ pub mod metrics;
 mod outbound;
 pub mod proxy;
 pub mod registry;
-mod remembered;
 mod renewable;
 pub mod resource;
 pub mod resource_metrics;
@@ -35,6 +34,7 @@ mod server_certificates;
 mod server_id;
 pub mod tasks;
 pub mod tokens;
+mod ttl_cache;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -32,17 +32,17 @@ impl Default for Metrics {
             access: Access::new(&families),
             terminated: families.counter(
                 "apiserver_request_terminations_total",
-                "[ALPHA] Requests that the server ended to protect itself.",
+                "[ALPHA] Requests that the server terminated to protect itself.",
                 &["verb", "group", "version", "resource", "subresource", "scope", "component", "code"],
             ),
             deprecated: families.gauge(
                 "apiserver_requested_deprecated_apis",
-                "[STABLE] Deprecated APIs that were requested, and the release without them.",
+                "[STABLE] Deprecated APIs that were requested, and the release that removes them.",
                 &["group", "version", "resource", "subresource", "removed_release"],
             ),
             long: families.gauge(
                 "apiserver_longrunning_requests",
-                "[STABLE] Requests in progress that last as long as the client likes; watches and logs.",
+                "[STABLE] Active long-running requests, such as watches and logs.",
                 LABELS,
             ),
             families,
@@ -96,7 +96,7 @@ impl Metrics {
         self.families.render(out);
         self.requests.render(out);
         self.process.render(out);
-        let help = "[STABLE] Requests at work, of those that read and those that write.";
+        let help = "[STABLE] In-flight requests, split into read-only and mutating.";
         let mut writer = FamilyWriter::new(out, "apiserver_current_inflight_requests", "gauge", help);
         for (kind, count) in ["readOnly", "mutating"].into_iter().zip(&self.at_work) {
             writer.sample(&[("request_kind", kind)], count.load(Ordering::Relaxed));

@@ -237,7 +237,7 @@ impl Default for Backoff {
 }
 
 impl Backoff {
-    /// Calls until it succeeds, fails for good, or was tried often enough.
+    /// Calls until it succeeds, fails permanently, or was tried often enough.
     pub async fn retry<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         call: impl FnMut() -> F,

@@ -106,7 +106,7 @@ fn sample(summary: &Value, now: Timestamp) -> Sample {
 fn usage(before: &Reading, now: &Reading) -> Option<Usage> {
     let window = now.at.duration_since(before.at);
     let nanos = u64::try_from(window.as_nanos()).ok().filter(|n| *n > 0)?;
-    // A counter that went back was started anew.
+    // A counter that decreased was reset.
     let used = now.cpu_nanos.checked_sub(before.cpu_nanos)?;
     let nano_cores = u64::try_from(u128::from(used) * 1_000_000_000 / u128::from(nanos)).ok()?;
     Some(Usage { at: now.at, window, nano_cores, memory_bytes: now.memory_bytes })

@@ -32,7 +32,7 @@ use crate::metrics::Families;
 use crate::tasks::Tasks;
 use crate::tokens::{Issuer, KeySet, SigningKey};
 
-/// How long users of tokens of issuers are remembered.
+/// Cache TTL for users authenticated by JWT.
 const JWT_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// The configuration of JWT issuers and anonymous access.
@@ -268,7 +268,7 @@ pub async fn build(
     Ok((policy, bootstrap))
 }
 
-/// Issuers of tokens that are not this server's, and who may come without any.
+/// External token issuers and anonymous access.
 fn issuers(
     config: &Config,
     families: &Families,

@@ -49,7 +49,7 @@ pub struct Server {
     /// How the server was started, by the names of its flags.
     pub flags: BTreeMap<String, String>,
     pub browsers: Browsers,
-    /// The share of requests after which a client of HTTP/2 has to connect anew.
+    /// The share of requests after which a client of HTTP/2 has to reconnect.
     pub goaway_chance: f64,
     /// What the program around this server serves through it, by path.
     pub extensions: RwLock<BTreeMap<&'static str, Arc<Extension>>>,

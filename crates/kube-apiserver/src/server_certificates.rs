@@ -150,7 +150,7 @@ mod tests {
     async fn only_trusted_server_certificates_are_accepted() {
         let plain = certificate(false, "server.test", false);
         let authority = certificate(true, "server.test", false);
-        let elsewhere = certificate(true, "other.test", false);
+        let other_host = certificate(true, "other.test", false);
         let expired = certificate(true, "server.test", true);
         let unknown = "invalid peer certificate: UnknownIssuer";
         for (bundle, served, refused) in [
@@ -160,8 +160,8 @@ mod tests {
             (Some(&plain), &authority, "invalid peer certificate: Other"),
             (Some(&authority), &plain, "invalid peer certificate"),
             (
-                Some(&elsewhere),
-                &elsewhere,
+                Some(&other_host),
+                &other_host,
                 "invalid peer certificate: certificate not valid for name \"server.test\"",
             ),
             (Some(&expired), &expired, "invalid peer certificate: certificate expired"),

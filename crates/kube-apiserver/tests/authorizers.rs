@@ -91,14 +91,14 @@ async fn webhook_decisions_are_applied_and_cached() {
             pods.list(&selected).await.unwrap();
         }
         let seen = received.lock().clone();
-        assert_eq!(seen.len(), 1, "what was decided is remembered");
+        assert_eq!(seen.len(), 1, "the decision is cached");
         assert_eq!(seen[0]["apiVersion"], format!("authorization.k8s.io/{version}"));
         let groups = if version == "v1" { "groups" } else { "group" };
         assert_eq!(seen[0]["spec"][groups], json!(["dev", "system:authenticated"]));
         let attributes = &seen[0]["spec"]["resourceAttributes"];
         assert_eq!(attributes["labelSelector"]["requirements"][0]["key"], "a");
         assert_eq!(attributes["fieldSelector"]["requirements"][0]["values"], json!(["n"]));
-        // Denied for good, whatever RBAC says.
+        // A deny is final, whatever RBAC allows.
         let maps: Api<ConfigMap> = Api::namespaced(alice.clone(), "default");
         let refused = maps.list(&ListParams::default()).await.unwrap_err();
         let kube::Error::Api(status) = refused else { panic!() };

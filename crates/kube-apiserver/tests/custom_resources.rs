@@ -426,7 +426,7 @@ async fn versions_have_schemas_of_their_own() {
     let mut watch = std::pin::pin!(watch);
     let Some(Ok(WatchEvent::Added(seen))) = watch.next().await else { panic!("no event") };
     assert_eq!(seen.types.unwrap().api_version, format!("{GROUP}/v2"));
-    // A change of nothing stores it anew, and the next one does not.
+    // A no-op update rewrites it, and the next one does not.
     let nothing = Patch::Merge(json!({}));
     let before = v2.get("a").await.unwrap().metadata.resource_version;
     let rewritten = v2.patch("a", &PatchParams::default(), &nothing).await.unwrap();

@@ -253,7 +253,7 @@ async fn webhooks_authenticate_tokens() {
             assert_eq!(web.extra.unwrap()["k"], ["v"]);
             assert_eq!(who(handle, Some("bad")).await, Err(401));
         }
-        assert_eq!(requested.lock().len(), 2, "both are remembered");
+        assert_eq!(requested.lock().len(), 2, "both are cached");
         assert_eq!(requested.lock()[0]["spec"]["audiences"], json!(["api"]));
         assert_eq!(requested.lock()[0]["apiVersion"], format!("authentication.k8s.io/{version}"));
         // What is known here is not looked up there.

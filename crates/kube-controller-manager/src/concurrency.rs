@@ -52,8 +52,7 @@ impl FromArgMatches for Concurrency {
 impl Args for Concurrency {
     fn augment_args(command: Command) -> Command {
         let flag = |(name, default): &(&'static str, u16)| {
-            let help =
-                format!("Objects of this controller's that are worked on at a time [default: {default}]");
+            let help = format!("Number of objects this controller syncs concurrently [default: {default}]");
             Arg::new(*name).long(*name).value_name("N").value_parser(value_parser!(u16)).help(help)
         };
         command.args(FLAGS.iter().map(flag))

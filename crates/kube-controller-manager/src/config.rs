@@ -193,19 +193,19 @@ fn hostname() -> String {
 /// Command-line flags, named as upstream's.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Flags {
-    /// Kubeconfig that says how to reach the API server.
+    /// Kubeconfig for connecting to the API server
     #[arg(long, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
-    /// Controllers to run: '*' for the default ones, 'name' for one more, '-name' for one less.
+    /// Controllers to run: '*' for the defaults, 'name' to enable one, '-name' to disable one.
     #[arg(long, value_delimiter = ',', default_value = "*", allow_hyphen_values = true)]
     pub controllers: Vec<String>,
-    /// Range of the pods' addresses.
+    /// Pod CIDR of the cluster.
     #[arg(long, value_delimiter = ',', value_name = "CIDR")]
     pub cluster_cidr: Vec<IpNet>,
-    /// Range of the services' addresses.
+    /// Service CIDR of the cluster.
     #[arg(long, value_delimiter = ',', value_name = "CIDR")]
     pub service_cluster_ip_range: Vec<IpNet>,
-    /// Give each node a part of --cluster-cidr.
+    /// Allocate a pod CIDR from --cluster-cidr to each node.
     #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", action = clap::ArgAction::Set)]
     pub allocate_node_cidrs: bool,
     /// Prefix length of a node's pod CIDR.
@@ -220,10 +220,10 @@ pub struct Flags {
     /// Let each controller act as its own service account.
     #[arg(long, num_args = 0..=1, default_value_t = false, default_missing_value = "true", require_equals = true, action = clap::ArgAction::Set)]
     pub use_service_account_credentials: bool,
-    /// Work only while holding the lease kube-system/kube-controller-manager.
+    /// Enable leader election: run only while holding the lease kube-system/kube-controller-manager.
     #[arg(long, num_args = 0..=1, default_value_t = true, default_missing_value = "true", action = clap::ArgAction::Set)]
     pub leader_elect: bool,
-    /// CA certificate that pods get to trust the API server by.
+    /// CA certificate published to pods for verifying the API server.
     #[arg(long, value_name = "FILE")]
     pub root_ca_file: Option<PathBuf>,
     /// Key that signs legacy service account tokens.
@@ -235,19 +235,19 @@ pub struct Flags {
     /// Key of --cluster-signing-cert-file.
     #[arg(long, value_name = "FILE")]
     pub cluster_signing_key_file: Option<PathBuf>,
-    /// How long signed certificates are valid at most.
+    /// Maximum lifetime of signed certificates.
     #[arg(long, default_value = "8760h", value_parser = duration, value_name = "DURATION")]
     pub cluster_signing_duration: Duration,
     /// Finished pods beyond this number are deleted, oldest first; 0 turns it off.
     #[arg(long, default_value_t = 12_500, value_name = "N")]
     pub terminated_pod_gc_threshold: i32,
-    /// How long a node may be silent before it is unhealthy.
+    /// Time without a heartbeat after which a node is marked unhealthy.
     #[arg(long, default_value = "50s", value_parser = duration, value_name = "DURATION")]
     pub node_monitor_grace_period: Duration,
     /// As --node-monitor-grace-period, for nodes that just started.
     #[arg(long, default_value = "1m0s", value_parser = duration, value_name = "DURATION")]
     pub node_startup_grace_period: Duration,
-    /// Nodes per second from which pods are evicted in a zone that is well.
+    /// Nodes per second from which pods are evicted in a healthy zone.
     #[arg(long, default_value_t = 0.1, value_name = "RATE")]
     pub node_eviction_rate: f32,
     #[command(flatten)]
@@ -272,25 +272,25 @@ pub struct Flags {
     pub accepted: Accepted,
     #[command(flatten)]
     pub without_effect: WithoutEffect,
-    /// Objects garbage collected at a time.
+    /// Number of concurrent garbage collector workers.
     #[arg(long, default_value_t = 20, value_name = "N")]
     pub concurrent_gc_syncs: usize,
     /// How long a service account's token in a secret may be unused before it is deleted.
     #[arg(long, default_value = "8760h", value_parser = clean_up_period, value_name = "DURATION")]
     pub legacy_service_account_token_clean_up_period: Duration,
-    /// How often autoscalers look at their metrics.
+    /// Interval at which autoscalers evaluate their metrics.
     #[arg(long, default_value = "15s", value_parser = duration, value_name = "DURATION")]
     pub horizontal_pod_autoscaler_sync_period: Duration,
-    /// How long a higher recommendation keeps a workload from shrinking.
+    /// How long a higher recommendation keeps a workload from scaling down.
     #[arg(long, default_value = "5m0s", value_parser = duration, value_name = "DURATION")]
     pub horizontal_pod_autoscaler_downscale_stabilization: Duration,
-    /// How far use may be from its target, as a share of the target, before a workload is scaled.
+    /// Fraction by which a metric may deviate from its target without triggering scaling.
     #[arg(long, default_value_t = 0.1, value_name = "SHARE")]
     pub horizontal_pod_autoscaler_tolerance: f64,
-    /// How long after its start a pod's use of CPU may not count.
+    /// Time after a pod starts during which its CPU usage may be ignored.
     #[arg(long, default_value = "5m0s", value_parser = duration, value_name = "DURATION")]
     pub horizontal_pod_autoscaler_cpu_initialization_period: Duration,
-    /// How long after its start a pod that becomes unready is taken to be starting still.
+    /// Time after a pod starts during which it counts as still starting if it becomes unready.
     #[arg(long, default_value = "30s", value_parser = duration, value_name = "DURATION")]
     pub horizontal_pod_autoscaler_initial_readiness_delay: Duration,
 }

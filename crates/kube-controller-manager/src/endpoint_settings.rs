@@ -8,19 +8,19 @@ use crate::config::duration;
 
 #[derive(Clone, Debug, PartialEq, clap::Args)]
 pub struct EndpointSettings {
-    /// How long changes to pods are gathered before Endpoints are written.
+    /// How long changes to pods are batched before Endpoints are written.
     #[arg(long, default_value = "0s", value_parser = duration, value_name = "DURATION")]
     pub endpoint_updates_batch_period: Duration,
-    /// How long changes to pods are gathered before EndpointSlices are written.
+    /// How long changes to pods are batched before EndpointSlices are written.
     #[arg(long, default_value = "0s", value_parser = duration, value_name = "DURATION")]
     pub endpointslice_updates_batch_period: Duration,
-    /// How long changes to Endpoints are gathered before they are mirrored.
+    /// How long changes to Endpoints are batched before they are mirrored.
     #[arg(long, default_value = "0s", value_parser = duration, value_name = "DURATION")]
     pub mirroring_endpointslice_updates_batch_period: Duration,
-    /// Endpoints of an EndpointSlice at most.
+    /// Maximum number of endpoints in an EndpointSlice.
     #[arg(long, default_value_t = 100, value_parser = value_parser!(u16).range(1..=1000), value_name = "N")]
     pub max_endpoints_per_slice: u16,
-    /// Endpoints at most that are mirrored of a subset of Endpoints.
+    /// Maximum number of endpoints mirrored from one Endpoints subset.
     #[arg(long, default_value_t = 1000, value_parser = value_parser!(u16).range(1..=1000), value_name = "N")]
     pub mirroring_max_endpoints_per_subset: u16,
 }

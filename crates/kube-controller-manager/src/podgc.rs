@@ -73,12 +73,12 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         queue: ctx.queue("orphaned_pods_nodes"),
         deletions: ctx.families().counter(
             "pod_gc_collector_force_delete_pods_total",
-            "[ALPHA] Pods that were deleted without waiting for their node.",
+            "[ALPHA] Pods that were force-deleted.",
             &["namespace", "reason"],
         ),
         errors: ctx.families().counter(
             "pod_gc_collector_force_delete_pod_errors_total",
-            "[ALPHA] Pods that could not be deleted without waiting for their node.",
+            "[ALPHA] Errors while force-deleting pods.",
             &["namespace", "reason"],
         ),
         ctx: ctx.clone(),

@@ -45,7 +45,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     published.synced().await;
     let syncs = ctx.families().counter(
         "root_ca_cert_publisher_sync_total",
-        "[ALPHA] Syncs of the CA certificate of a namespace, by the API server's answer.",
+        "[ALPHA] Syncs of the CA certificate of a namespace, by response code.",
         &["code"],
     );
     let sync_time = ctx.families().histogram(

@@ -23,7 +23,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     jobs.synced().await;
     let delay = ctx.families().histogram(
         "ttl_after_finished_controller_job_deletion_duration_seconds",
-        "[ALPHA] How long after its time a finished job was deleted.",
+        "[ALPHA] Delay between the expiry of a finished Job's TTL and its deletion.",
         &[],
         &[0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 51.2, 102.4, 204.8, 409.6, 819.2],
     );

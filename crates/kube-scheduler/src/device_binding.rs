@@ -80,7 +80,7 @@ pub async fn bind(
                 return Ok(());
             }
             if changes.changed().await.is_err() {
-                return Err("the scheduler is ending".to_owned());
+                return Err("the scheduler is shutting down".to_owned());
             }
         }
     };
@@ -123,7 +123,7 @@ async fn report_extended(
         .map_err(|error| format!("update pod {} ExtendedResourceClaimStatus: {error}", pod.key()))
 }
 
-/// For whom a pod's claim is reserved: its group, where they share it, or the pod itself.
+/// The consumer that a pod's claim is reserved for: its group, if the claim is shared, or the pod itself.
 fn consumer(pod: &Pod, claim: &str) -> ResourceClaimConsumerReference {
     let member = pod.member.as_ref().filter(|member| member.shared_claims.contains(claim));
     match (member, &pod.group) {
@@ -196,7 +196,7 @@ async fn reserve(
     Err("too many conflicts".into())
 }
 
-/// Takes back the reservations of a pod that was not bound after all. Its claims stay allocated, but for the one that was made
+/// Takes back the reservations of a pod that was not bound after all. Its claims stay allocated, except for the one that was made
 /// for its extended resources: another node may need another.
 pub async fn release(client: &Client, shared: &Shared, pod: &Pod, allocations: &Allocations) {
     for (claim, _) in &allocations.claims {
@@ -217,7 +217,7 @@ pub async fn release(client: &Client, shared: &Shared, pod: &Pod, allocations: &
         let api = client.namespaced::<ResourceClaim>(namespace);
         let written = api.patch_status(name, &PatchParams::default(), &Patch::Strategic(patch)).await;
         if let Err(error) = written {
-            tracing::debug!(claim = name, namespace, %error, "the pod's reservation stays");
+            tracing::debug!(claim = name, namespace, %error, "failed to remove the pod's reservation");
         }
     }
 }
@@ -232,7 +232,7 @@ async fn delete(client: &Client, claim: &ResourceClaim) {
         api.delete(name, &DeleteParams::default()).await
     };
     if let Err(error) = outcome.await {
-        tracing::warn!(claim = name, namespace, %error, "a claim for extended resources stays");
+        tracing::warn!(claim = name, namespace, %error, "failed to delete a claim for extended resources");
     }
 }
 
@@ -246,6 +246,6 @@ pub async fn deallocate(client: &Client, claim: &ResourceClaim) {
     free.status = None;
     let api = client.namespaced::<ResourceClaim>(namespace);
     if let Err(error) = api.replace_status(name, &PostParams::default(), &free).await {
-        tracing::debug!(claim = name, namespace, %error, "the claim stays allocated");
+        tracing::debug!(claim = name, namespace, %error, "failed to deallocate the claim");
     }
 }

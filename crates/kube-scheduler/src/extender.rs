@@ -121,7 +121,11 @@ impl Extenders {
                     }
                 }
                 // The plugins' scores are good enough.
-                Err(error) => tracing::warn!(extender = extender.config.url_prefix, error, "did not score"),
+                Err(error) => tracing::warn!(
+                    extender = extender.config.url_prefix,
+                    error,
+                    "extender failed to score nodes"
+                ),
             }
         }
         Ok(judged)
@@ -165,7 +169,7 @@ fn chosen(answer: Value, all: &Victims, ignorable: bool) -> Result<Victims, Stri
     let nodes = lowered(answer).remove("nodenametometavictims").unwrap_or_default();
     let mut out = Victims::new();
     for (node, victims) in nodes.as_object().into_iter().flatten() {
-        let candidate = all.get(node).ok_or_else(|| format!("node {node:?} is no candidate"))?;
+        let candidate = all.get(node).ok_or_else(|| format!("node {node:?} is not a candidate"))?;
         let victims = lowered(victims.clone());
         let uids: HashSet<&str> = victims
             .get("pods")
@@ -344,7 +348,7 @@ impl Extender {
     ) -> Result<BTreeMap<String, i64>, String> {
         let arguments = self.arguments(pod, nodes, informer);
         let answer = self.ask(&self.config.prioritize_verb, &arguments).await.map_err(|e| e.to_string())?;
-        let Value::Array(scores) = answer else { return Err("the answer is no list of scores".into()) };
+        let Value::Array(scores) = answer else { return Err("the response is not a list of scores".into()) };
         let score = |score: Value| {
             let score = lowered(score);
             Some((score.get("host")?.as_str()?.to_owned(), score.get("score")?.as_i64()?))

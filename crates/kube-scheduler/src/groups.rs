@@ -131,7 +131,7 @@ struct Group {
     shown: Option<Condition>,
     /// What it is to show.
     wanted: Option<Condition>,
-    /// Once its pods had nodes the condition says so for good.
+    /// Once its pods have been scheduled, the condition stays true.
     scheduled: bool,
 }
 

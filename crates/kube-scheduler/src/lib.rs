@@ -60,13 +60,13 @@ ignored_flags! {
 /// Upstream's flags.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Flags {
-    /// How to reach the API server
+    /// Kubeconfig for connecting to the API server
     #[arg(long, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
-    /// A KubeSchedulerConfiguration; it says all that other flags would, but for those about serving
+    /// KubeSchedulerConfiguration file; overrides all other flags except the serving flags
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Work only while holding a lease
+    /// Enable leader election: run only while holding a lease
     #[arg(long, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub leader_elect: Option<bool>,
     #[command(flatten)]

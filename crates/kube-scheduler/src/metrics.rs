@@ -109,19 +109,19 @@ impl Default for Metrics {
         Metrics {
             attempts: f.counter(
                 "scheduler_schedule_attempts_total",
-                "[STABLE] Attempts to schedule pods, by how they ended.",
+                "[STABLE] Attempts to schedule pods, by result.",
                 labels,
             ),
             durations: f.histogram(
                 "scheduler_scheduling_attempt_duration_seconds",
-                "[STABLE] How long attempts took, binding included.",
+                "[STABLE] Duration of scheduling attempts, including binding.",
                 labels,
                 BOUNDS,
             ),
             algorithm: f
                 .histogram(
                     "scheduler_scheduling_algorithm_duration_seconds",
-                    "[ALPHA] How long it took to decide on a pod.",
+                    "[ALPHA] Duration of the scheduling algorithm for a pod.",
                     &[],
                     BOUNDS,
                 )
@@ -135,7 +135,7 @@ impl Default for Metrics {
             ),
             incoming: f.counter(
                 "scheduler_queue_incoming_pods_total",
-                "[STABLE] Pods that came to a queue, by the event that brought them there.",
+                "[STABLE] Pods added to a queue, by triggering event.",
                 &["queue", "event"],
             ),
             since_arrival: f.histogram(
@@ -146,30 +146,30 @@ impl Default for Metrics {
             ),
             attempts_needed: f.histogram(
                 "scheduler_pod_scheduling_attempts",
-                "[STABLE] Attempts until pods were bound.",
+                "[STABLE] Scheduling attempts needed to bind a pod.",
                 &[],
                 &[1.0, 2.0, 4.0, 8.0, 16.0],
             ),
             preemptions: f
                 .counter(
                     "scheduler_preemption_attempts_total",
-                    "[STABLE] Attempts to make room by preemption.",
+                    "[STABLE] Preemption attempts.",
                     &[],
                 )
                 .cell(&[]),
             victims: f.histogram(
                 "scheduler_preemption_victims",
-                "[STABLE] Pods that went for another.",
+                "[STABLE] Victims per preemption.",
                 &[],
                 &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0],
             ),
-            pending: f.gauge("scheduler_pending_pods", "[STABLE] Pods without a node, by queue.", &["queue"]),
+            pending: f.gauge("scheduler_pending_pods", "[STABLE] Pending pods, by queue.", &["queue"]),
             unschedulable: f.gauge(
                 "scheduler_unschedulable_pods",
-                "[ALPHA] Pods that a plugin refused all nodes for.",
+                "[ALPHA] Unschedulable pods, by the plugin that rejected them.",
                 &["plugin", "profile"],
             ),
-            cache_size: f.gauge("scheduler_cache_size", "[ALPHA] Nodes and pods that are known.", &["type"]),
+            cache_size: f.gauge("scheduler_cache_size", "[ALPHA] Nodes and pods in the scheduler's cache.", &["type"]),
             leads: f.gauge(
                 "leader_election_master_status",
                 "[ALPHA] Whether this process holds the lease.",
@@ -177,12 +177,12 @@ impl Default for Metrics {
             ),
             group_attempts: f.counter(
                 "scheduler_podgroup_schedule_attempts_total",
-                "[ALPHA] Attempts to schedule groups of pods, by how they ended.",
+                "[ALPHA] Attempts to schedule groups of pods, by result.",
                 labels,
             ),
             group_durations: f.histogram(
                 "scheduler_podgroup_scheduling_attempt_duration_seconds",
-                "[ALPHA] How long it took to decide on a group of pods.",
+                "[ALPHA] Duration of the scheduling algorithm for a pod group.",
                 labels,
                 BOUNDS,
             ),

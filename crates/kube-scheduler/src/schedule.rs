@@ -1,4 +1,4 @@
-//! One decision: a pod's node, or why it is unschedulable. Pure, but for what is cached to decide the next pod of the
+//! One decision: a pod's node, or why it is unschedulable. Pure, except for what is cached to decide the next pod of the
 //! same shape sooner.
 //!
 //! Sketch, for 5,000 nodes: what a node means for a pod by itself ([`rows`](crate::rows)) and what other pods mean for it

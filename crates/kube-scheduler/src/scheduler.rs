@@ -53,7 +53,7 @@ pub(crate) struct Shared {
     group_reports: tokio::sync::Mutex<()>,
 }
 
-/// A profile and what is remembered of its decisions.
+/// A profile and its cached results.
 struct ProfileState {
     profile: Arc<Profile>,
     memory: Memory,
@@ -692,7 +692,7 @@ impl Scheduler {
     }
 }
 
-/// For whom others are evicted.
+/// The pod or pod group that victims are preempted for.
 struct Preemptor<'a> {
     /// `pod` or `podgroup`.
     kind: &'static str,

@@ -1,5 +1,5 @@
 //! The cluster as one scheduling decision sees it. Kept up to date incrementally as pods and nodes change; what changed
-//! is remembered for a while, so that answers worked out before are brought up to date instead of made anew.
+//! is logged for a while, so that cached results are updated instead of recomputed.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -74,7 +74,7 @@ pub struct Snapshot {
     /// What replica sets and the like select, by their UID.
     controllers: HashMap<String, LabelSelector>,
     changes: VecDeque<Change>,
-    /// How many changes there were before those remembered.
+    /// How many changes there were before the oldest in the log.
     forgotten: u64,
     /// Changed with nodes' labels and taints, and with their number.
     pub layout: u64,

@@ -45,7 +45,7 @@ pub async fn bind(
                 }
             }
             if changes.changed().await.is_err() {
-                return Err("the scheduler is ending".to_owned());
+                return Err("the scheduler is shutting down".to_owned());
             }
         }
     };

@@ -189,7 +189,7 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
                 Ok(event) => event,
                 Err(error) => {
                     let object = delta.key();
-                    tracing::warn!(object, %error, "cannot be read; it is left as it was");
+                    tracing::warn!(object, %error, "failed to decode the object; keeping its previous state");
                     None
                 }
             };
@@ -223,7 +223,7 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
                 Ok(pod) => shared.state.lock().pod_changed(Arc::new(pod)),
                 Err(error) => {
                     let pod = delta.key();
-                    tracing::warn!(pod, %error, "cannot be read; it is left alone");
+                    tracing::warn!(pod, %error, "failed to decode the object; skipping it");
                     return;
                 }
             },
@@ -245,7 +245,7 @@ async fn follow_groups(client: &Client, shared: &Arc<Shared>) {
             _ => match groups.put(delta.object()) {
                 Ok(waiting) => waiting.iter().for_each(|uid| queue.retry(uid)),
                 Err(error) => {
-                    tracing::warn!(group = delta.key(), %error, "cannot be read; it is left as it was");
+                    tracing::warn!(group = delta.key(), %error, "failed to decode the object; keeping its previous state");
                 }
             },
         }
@@ -269,7 +269,7 @@ async fn follow_taint_rules(client: &Client, shared: &Arc<Shared>) {
             _ => devices.set_taint_rule(delta.object()),
         };
         if let Err(error) = read {
-            tracing::warn!(rule = delta.key(), %error, "cannot be read; it is left as it was");
+            tracing::warn!(rule = delta.key(), %error, "failed to decode the object; keeping its previous state");
             return;
         }
         state.queue.cluster_changed(Event::Devices, Instant::now());

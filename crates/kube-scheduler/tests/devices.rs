@@ -210,8 +210,8 @@ fn devices_in_use_are_left_alone() {
     assert_eq!(names(&allocate(&mut inventory, &[claim("c3", one)], "n").unwrap()), "r=b");
     // Where its devices are is where the pod can go.
     assert_eq!(allocate(&mut inventory, &[written.clone()], "n").map(|f| f.len()), Ok(0));
-    let elsewhere = allocate(&mut inventory, &[written], "m");
-    assert_eq!(elsewhere.unwrap_err(), "resourceclaim not available on the node");
+    let on_other_node = allocate(&mut inventory, &[written], "m");
+    assert_eq!(on_other_node.unwrap_err(), "resourceclaim not available on the node");
     // Administrators may look at what others have.
     let admin =
         json!({"requests": [{"name": "r", "exactly": {"deviceClassName": "gpu", "adminAccess": true}}]});

@@ -68,7 +68,7 @@ impl Process {
             out,
             "process_start_time_seconds",
             "gauge",
-            "When the process began, in seconds since the epoch.",
+            "Process start time as a Unix timestamp.",
             Some(seconds),
         );
     }
@@ -85,14 +85,14 @@ impl Process {
             out,
             "process_cpu_seconds_total",
             "counter",
-            "CPU time of user and system, in seconds.",
+            "User plus system CPU time in seconds.",
             used.map(|t| t / ticks_per_second()),
         );
         one(
             out,
             "process_max_fds",
             "gauge",
-            "File descriptors that may be open.",
+            "Limit on open file descriptors.",
             limit(&limits, "Max open files"),
         );
         one(
@@ -117,7 +117,7 @@ impl Process {
             out,
             "process_virtual_memory_max_bytes",
             "gauge",
-            "Virtual memory that may be had, in bytes.",
+            "Virtual memory limit in bytes.",
             limit(&limits, "Max address space"),
         );
     }

@@ -2,12 +2,12 @@
 //! state promptly. The kernel sends these events; nothing polls. [`netlink`] has the sockets and message framing
 //! that the network components share.
 
+mod backoff;
 mod events;
 mod firewall;
 pub mod netlink;
-mod pace;
 
+pub use backoff::Pace;
 pub use events::Events;
 pub use firewall::{Changes, Firewall};
 pub use netlink::{Message, Protocol};
-pub use pace::Pace;

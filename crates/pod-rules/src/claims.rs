@@ -108,7 +108,7 @@ pub fn consumer_group(name: &str, uid: &str) -> ResourceClaimConsumerReference {
     }
 }
 
-/// For whom a claim is reserved that an entry of a pod names: its group, where that has the same entry, or the pod itself.
+/// The consumer that a pod's claim is reserved for: its group, if that has the same entry, or the pod itself.
 pub fn consumer_of(
     pod: &Pod,
     group: Option<&PodGroup>,

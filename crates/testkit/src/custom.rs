@@ -19,7 +19,7 @@ const DEFINITION_BYTES: usize = 1_000_000;
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
-    /// How to reach the cluster
+    /// Kubeconfig for connecting to the API server
     #[arg(long)]
     kubeconfig: PathBuf,
     /// The server's process, whose CPU time is what is measured

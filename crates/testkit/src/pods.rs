@@ -16,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
-    /// How to reach the cluster
+    /// Kubeconfig for connecting to the API server
     #[arg(long)]
     kubeconfig: PathBuf,
     /// Image of the pods; it must be on the node

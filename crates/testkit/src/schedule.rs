@@ -21,7 +21,7 @@ const SAMPLES: usize = 100;
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
-    /// How to reach the cluster
+    /// Kubeconfig for connecting to the API server
     #[arg(long)]
     kubeconfig: PathBuf,
     #[arg(long, default_value_t = 5000)]
@@ -41,14 +41,14 @@ pub struct Flags {
 /// What the pods say about where they may be.
 #[derive(Clone, Copy, Debug, Default, PartialEq, clap::ValueEnum)]
 enum Kind {
-    /// Nothing
+    /// No constraints
     #[default]
     Plain,
-    /// Never two of them on a node
+    /// Anti-affinity: at most one pod per node
     Apart,
-    /// Evenly over three zones
+    /// Topology spread over three zones
     Spread,
-    /// More than any node has
+    /// Requests that exceed every node's capacity
     TooLarge,
 }
 

@@ -3,7 +3,7 @@
 //! gRPC clients write their target there as they were given it (`http://localhost:2379`, `#initially=[…]`, or nothing
 //! at all), and no gRPC server minds. hyper resets such a request before it reaches a handler. So on the way in the
 //! value is replaced by a host of the same length: then the HPACK table that client and server both keep (RFC 7541)
-//! stays the same on both sides, and nothing else has to be encoded anew.
+//! stays the same on both sides, and nothing else has to be encoded again.
 
 use std::collections::VecDeque;
 use std::io;
@@ -135,7 +135,7 @@ impl Requests {
         let len = u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize;
         let (kind, flags) = (header[3], header[4]);
         if kind == CONTINUATION || kind == HEADERS && (flags & END_HEADERS == 0 || len > FRAME_BYTES_MAX) {
-            // Fields that go on in the next frame are not followed, and without them the table is not known.
+            // Fields that continue in the next frame are not followed, and without them the table is not known.
             self.table.is_lost = true;
         }
         if kind != HEADERS || self.table.is_lost {

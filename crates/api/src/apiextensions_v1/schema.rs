@@ -304,7 +304,7 @@ fn is_plain_metadata(metadata: &Value) -> bool {
     })
 }
 
-/// Value validations must not specify structure. `int_or_string` tells which of the two standard int-or-string patterns
+/// Value validations must not specify structure. `int_or_string` indicates which of the two standard int-or-string patterns
 /// are present; those are exempt.
 fn value_checks(
     errors: &mut Errors,

@@ -225,7 +225,7 @@ fn reset_set(paths: &[&[&str]]) -> Set {
     out
 }
 
-/// Whether two objects are equal but for their managed fields.
+/// Whether two objects are equal except for their managed fields.
 fn same_but_managed(a: &Value, b: &Value) -> bool {
     let (Some(a), Some(b)) = (a.as_object(), b.as_object()) else { return a == b };
     a.len() == b.len()

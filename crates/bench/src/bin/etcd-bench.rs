@@ -27,7 +27,7 @@ use tonic::{Request, Status};
 struct Options {
     #[arg(long)]
     isopod: Option<PathBuf>,
-    /// Load this endpoint only, whoever serves it
+    /// Benchmark only this endpoint, which may be any etcd v3 server
     #[arg(long)]
     endpoint: Option<String>,
     /// Process whose CPU and memory are reported for --endpoint

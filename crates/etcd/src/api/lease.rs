@@ -17,6 +17,6 @@ messages! {
     LeaseLeasesRequest {}
     LeaseStatus { id ("ID"): int64 = 1; }
     LeaseLeasesResponse { header: ResponseHeader = 1; leases: repeated LeaseStatus = 2; }
-    /// leasepb.Lease, as it lies in a snapshot.
+    /// leasepb.Lease, as it is kept in a snapshot.
     StoredLease { id ("ID"): int64 = 1; ttl ("TTL"): int64 = 2; remaining_ttl ("RemainingTTL"): int64 = 3; }
 }

@@ -83,21 +83,21 @@ impl File {
                 best = Some((transaction, File { file: file.try_clone()?, page_bytes: size, root, high }));
             }
         }
-        let (_, found) = best.ok_or_else(|| corrupt("neither of its heads is valid"))?;
+        let (_, found) = best.ok_or_else(|| corrupt("neither of its meta pages is valid"))?;
         Ok(found)
     }
 
     /// A page with all that overflows it.
     fn page(&self, id: u64) -> io::Result<Vec<u8>> {
         if id < 2 || id >= self.high {
-            return Err(corrupt("a page refers to one that is not there"));
+            return Err(corrupt("a page refers to a missing page"));
         }
         let mut page = vec![0; self.page_bytes as usize];
         self.file.read_exact_at(&mut page, id * self.page_bytes)?;
         let overflow = u64::from(u32_at(&page, 12)?);
         let len = (overflow + 1) * self.page_bytes;
         if u64_at(&page, 0)? != id || overflow >= self.high - id || len > PAGE_BYTES_MAX {
-            return Err(corrupt("a page is not the one it should be"));
+            return Err(corrupt("a page has an unexpected ID or size"));
         }
         if overflow > 0 {
             page.resize(len as usize, 0);
@@ -117,7 +117,7 @@ impl File {
     ) -> io::Result<()> {
         // Each page is in the tree once, so a longer walk means a cycle.
         if depth > DEPTH_MAX || *pages_left == 0 {
-            return Err(corrupt("its pages form no tree"));
+            return Err(corrupt("its pages do not form a tree"));
         }
         *pages_left -= 1;
         let page = self.page(id)?;

@@ -111,7 +111,7 @@ impl Entries {
         }
     }
 
-    /// Begins anew behind a snapshot.
+    /// Resets the entries to follow a snapshot.
     pub fn restart(&mut self, index: u64, term: u64, members: ConfState) {
         self.kept.before = (index, term);
         self.kept.placed.clear();

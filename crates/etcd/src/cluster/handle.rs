@@ -99,7 +99,7 @@ impl Engine {
         } else {
             tokio::task::spawn_blocking(move || transfer::receive(&shared, letter, frames))
                 .await
-                .map_err(|e| Error::Unavailable(format!("take in the leader's state: {e}")))??
+                .map_err(|e| Error::Unavailable(format!("receive the leader's snapshot: {e}")))??
         };
         self.send(Message::Received(Box::new(received))).await
     }
@@ -209,7 +209,7 @@ impl Engine {
             self.send(Message::Transfer(to)).await?;
             return Ok(json!({}));
         }
-        Err(Error::Unavailable("the request of another member is not known".into()))
+        Err(Error::Unavailable("unknown peer request".into()))
     }
 
     /// Gives a lease its whole time at the leader, and waits for one as etcd does.

@@ -120,7 +120,7 @@ pub enum Role {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     pub term: u64,
-    /// 0 when nobody is known to lead.
+    /// 0 when no leader is known.
     pub leader: u64,
     pub role: Role,
     /// The last entry of this member's log.

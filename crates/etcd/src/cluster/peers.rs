@@ -108,7 +108,7 @@ async fn read_line(stream: &mut Connection) -> std::io::Result<Value> {
     let mut line = String::new();
     stream.take(LINE_MAX).read_line(&mut line).await?;
     serde_json::from_str(&line)
-        .map_err(|_| std::io::Error::other("the other side is no member of this version"))
+        .map_err(|_| std::io::Error::other("the peer is not a member of a compatible version"))
 }
 
 async fn connect(url: &str, security: &Security) -> anyhow::Result<Connection> {
@@ -187,7 +187,7 @@ impl Peers {
                 accepted = listener.accept() => match accepted {
                     Ok((stream, _)) => stream,
                     Err(error) => {
-                        tracing::warn!(%error, "accepting a member's connection failed");
+                        tracing::warn!(%error, "failed to accept a peer connection");
                         tokio::time::sleep(RETRY_MIN).await;
                         continue;
                     }
@@ -209,7 +209,7 @@ impl Peers {
                 tokio::select! {
                     () = shutdown.cancelled() => {}
                     served = served => if let Err(error) = served {
-                        tracing::debug!(error = format!("{error:#}"), "a member's connection ended");
+                        tracing::debug!(error = format!("{error:#}"), "a peer connection closed");
                     },
                 }
                 drop(slot);
@@ -240,7 +240,7 @@ impl Peers {
             None
         };
         if let Some(why) = refused {
-            tracing::warn!(member = format!("{from:x}"), why, "refused a member's connection");
+            tracing::warn!(member = format!("{from:x}"), why, "rejected a peer connection");
             return Ok(write_line(&mut stream, &json!({ "error": why })).await?);
         }
         write_line(&mut stream, &json!({})).await?;
@@ -273,7 +273,7 @@ impl Peers {
 
     /// Takes in the leader's state.
     async fn take_state(&self, engine: &WeakEngine, stream: &mut Connection) -> anyhow::Result<()> {
-        let cut = || anyhow::anyhow!("the state was cut short");
+        let cut = || anyhow::anyhow!("the snapshot is truncated");
         let first = read_frame(stream).await?.ok_or_else(cut)?;
         let letter = codec::take_message(&mut Bytes::from(first)).ok_or_else(cut)?;
         tracing::info!(from = format!("{:x}", letter.from), "receiving the leader's snapshot");
@@ -304,7 +304,7 @@ impl Peers {
             Some(record) => record.peer_urls,
             None => self.known.lock().get(&member).cloned().unwrap_or_default(),
         };
-        let mut last = anyhow::anyhow!("where member {member:x} is is not known");
+        let mut last = anyhow::anyhow!("the address of member {member:x} is unknown");
         for url in urls {
             match self.greet(&url, member, what).await {
                 Ok(stream) => return Ok(stream),

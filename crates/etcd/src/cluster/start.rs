@@ -227,7 +227,7 @@ impl Replication {
         if !self.listeners.lock().is_empty() {
             return Ok(());
         }
-        ensure!(!self.config.listen_urls.is_empty(), "there is no URL to serve other members at");
+        ensure!(!self.config.listen_urls.is_empty(), "no peer URL to listen on");
         for url in &self.config.listen_urls {
             let (scheme, authority) =
                 url.split_once("://").with_context(|| format!("{url}: expected http://HOST:PORT"))?;

@@ -133,13 +133,13 @@ pub(crate) fn receive(
     letter: Letter,
     mut frames: impl FnMut() -> Option<Vec<u8>>,
 ) -> Result<Received, Error> {
-    let cut = || Error::Unavailable("the state was cut short".into());
-    let failed = |e: std::io::Error| Error::Unavailable(format!("write the leader's state: {e}"));
+    let cut = || Error::Unavailable("the snapshot is truncated".into());
+    let failed = |e: std::io::Error| Error::Unavailable(format!("write the leader's snapshot: {e}"));
     let mut next = |expected: u64| -> Result<Vec<u8>, Error> {
         let bytes = frames().ok_or_else(cut)?;
         let frame =
             frame::read(&bytes, 0).filter(|frame| frame.index == expected && frame.end == bytes.len());
-        frame.ok_or_else(|| Error::Unavailable("the state was damaged on its way".into()))?;
+        frame.ok_or_else(|| Error::Unavailable("the snapshot was corrupted in transit".into()))?;
         Ok(bytes)
     };
     let first = next(0)?;

@@ -8,7 +8,7 @@ use clap::{CommandFactory, FromArgMatches};
 use serde_json::{Map, Value};
 
 use super::Flags;
-use super::known::{Alone, Names};
+use super::unsupported::{Alone, Names};
 
 /// Settings of clients and peers stand in groups, without the prefix that the flags have.
 const GROUPS: &[(&str, &str)] = &[("client-transport-security", ""), ("peer-transport-security", "peer-")];
@@ -20,7 +20,7 @@ const RENAMED: &[(&str, &str)] = &[
     ("peer-allowed-hostname", "peer-cert-allowed-hostname"),
     ("skip-client-san-verification", "client-skip-client-san-verification"),
 ];
-/// Only of use with settings that are refused, or covered by another one.
+/// Only relevant together with settings that are rejected, or covered by another one.
 const PASSED_OVER: &[&str] = &[
     "discovery-fallback",
     "log-level",
@@ -40,7 +40,7 @@ fn parse(bytes: &[u8]) -> Result<Flags> {
     let settings = match config_file::read(bytes)?.value {
         Value::Object(settings) => settings,
         Value::Null => Map::new(),
-        _ => bail!("expected settings such as `name: NAME`, one a line"),
+        _ => bail!("expected settings such as `name: NAME`, one per line"),
     };
     let names = Names::new();
     let mut arguments = Vec::new();
@@ -96,7 +96,7 @@ fn add(names: &Names, name: &str, value: &Value, written: &str, arguments: &mut 
     }
     if names.admit(name, &text, written)? {
         arguments.push(format!("--{name}={text}"));
-    } else if names.look_up(name) == super::known::Known::Unknown {
+    } else if names.look_up(name) == super::unsupported::Known::Unknown {
         bail!("{written}: no such setting");
     }
     Ok(())

@@ -10,7 +10,7 @@ use super::Flags;
 use crate::cluster::Peering;
 use crate::server::Tls;
 
-/// What `--listen-peer-urls` is when nobody sets it: members that stay alone do not listen there.
+/// The default of `--listen-peer-urls`: a member without peers does not listen there.
 pub const USUAL_URL: &str = "http://localhost:2380";
 
 /// As long as etcd's longest.
@@ -21,30 +21,30 @@ pub struct PeerFlags {
     /// Milliseconds between a leader's heartbeats
     #[arg(long, env = "ETCD_HEARTBEAT_INTERVAL", default_value_t = 100)]
     pub heartbeat_interval: u64,
-    /// Milliseconds without a leader's word after which a member wants to lead
+    /// Milliseconds without a heartbeat from the leader before a member starts an election
     #[arg(long, env = "ETCD_ELECTION_TIMEOUT", default_value_t = 1000)]
     pub election_timeout: u64,
-    /// Refuse changes of the members that would endanger the quorum
+    /// Reject membership changes that would endanger the quorum
     #[arg(long, env = "ETCD_STRICT_RECONFIG_CHECK", default_value_t = true, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub strict_reconfig_check: bool,
-    /// Go on with this member's data as the only member of the cluster
+    /// Start a single-member cluster from this member's data
     #[arg(long, env = "ETCD_FORCE_NEW_CLUSTER", default_value_t = false, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub force_new_cluster: bool,
     /// How often the leader compares the members' data, raising an alarm where it differs (0s: never)
     #[arg(long, alias = "experimental-corrupt-check-time", env = "ETCD_CORRUPT_CHECK_TIME", default_value = "0s", value_parser = super::duration)]
     pub corrupt_check_time: Duration,
-    /// Certificate chain for other members, PEM; read again when it changes
+    /// Certificate chain for other members, PEM; reloaded when it changes
     #[arg(long, env = "ETCD_PEER_CERT_FILE")]
     pub peer_cert_file: Option<PathBuf>,
     #[arg(long, env = "ETCD_PEER_KEY_FILE")]
     pub peer_key_file: Option<PathBuf>,
-    /// Whom other members' certificates must be signed by
+    /// CA bundle used to verify peer certificates
     #[arg(long, env = "ETCD_PEER_TRUSTED_CA_FILE")]
     pub peer_trusted_ca_file: Option<PathBuf>,
-    /// Require certificates of other members
+    /// Require client certificates from peers
     #[arg(long, env = "ETCD_PEER_CLIENT_CERT_AUTH", default_value_t = false, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub peer_client_cert_auth: bool,
-    /// Speak to other members with a certificate that the member makes itself, which nobody checks
+    /// Encrypt peer traffic with a self-signed certificate, which is not verified
     #[arg(long, env = "ETCD_PEER_AUTO_TLS", default_value_t = false, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub peer_auto_tls: bool,
 }

@@ -8,23 +8,23 @@ use crate::server::Access;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Security {
-    /// Serial numbers of client certificates that are refused, as a certificate revocation list; read again when it changes
+    /// Certificate revocation list for client certificates; reloaded when it changes
     #[arg(long, env = "ETCD_CLIENT_CRL_FILE")]
     pub client_crl_file: Option<PathBuf>,
-    /// Cipher suites of TLS 1.2 that may be used, by Go's names [default: all that are safe]
+    /// Allowed TLS 1.2 cipher suites, named as in Go [default: all secure suites]
     #[arg(long, env = "ETCD_CIPHER_SUITES", value_delimiter = ',')]
     pub cipher_suites: Vec<String>,
     #[arg(long, env = "ETCD_TLS_MIN_VERSION", default_value = "TLS1.2", value_parser = ["TLS1.2", "TLS1.3"])]
     pub tls_min_version: String,
     #[arg(long, env = "ETCD_TLS_MAX_VERSION", value_parser = ["TLS1.2", "TLS1.3"])]
     pub tls_max_version: Option<String>,
-    /// Origins whose pages in a browser may use the JSON gateway; * is any
+    /// CORS origins allowed to use the JSON gateway; * allows any
     #[arg(long, env = "ETCD_CORS", value_delimiter = ',', default_value = "*")]
     pub cors: Vec<String>,
-    /// Host names that requests without TLS may be addressed to; * is any
+    /// Host headers allowed in requests without TLS; * allows any
     #[arg(long, env = "ETCD_HOST_WHITELIST", value_delimiter = ',', default_value = "*")]
     pub host_whitelist: Vec<String>,
-    /// NAME=true|false,…: features of etcd by their gates
+    /// etcd feature gates, as NAME=true|false,…
     #[arg(long, env = "ETCD_FEATURE_GATES", value_delimiter = ',')]
     pub feature_gates: Vec<String>,
 }
@@ -67,7 +67,7 @@ impl Security {
                 bail!("--feature-gates: unrecognized feature gate: {name}");
             }
             if !matches!(value.trim().to_ascii_lowercase().as_str(), "true" | "false") {
-                bail!("--feature-gates: {name} is true or false, not {value:?}");
+                bail!("--feature-gates: {name} must be true or false, not {value:?}");
             }
         }
         Ok(())

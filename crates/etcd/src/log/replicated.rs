@@ -251,7 +251,7 @@ impl Replica {
         letter.set_msg_type(MessageType::MsgPropose);
         letter.set_entries(entries.into());
         if self.node.raft.step(letter).is_err() {
-            // The lead is being handed over, or nobody has it.
+            // Leadership is being transferred, or there is no leader.
             self.held.extend(given.into_iter().map(|(_, proposal)| (proposal, until)));
             return;
         }
@@ -276,7 +276,7 @@ impl Replica {
     fn may_change(&self, change: &ConfChange) -> Result<(), &'static str> {
         let raft = &self.node.raft;
         if raft.has_pending_conf() {
-            return Err("another change of the members is under way");
+            return Err("another membership change is in progress");
         }
         let adds = change.get_change_type() != ConfChangeType::RemoveNode;
         if adds && members::was_removed(self.shared.state.read().meta(), change.node_id) {
@@ -285,7 +285,7 @@ impl Replica {
             return Err("the member was removed");
         }
         if change.get_change_type() == ConfChangeType::RemoveNode && change.node_id == raft.id {
-            return Err("the leader cannot be removed; hand the lead over first");
+            return Err("the leader cannot be removed; transfer leadership first");
         }
         let learns = |member: u64| raft.prs().conf().learners().contains(&member);
         let matched = |member: u64| raft.prs().get(member).map_or(0, |progress| progress.matched);
@@ -554,7 +554,7 @@ impl Log {
     }
 
     fn disk_failure(&self) -> Error {
-        let refusal = self.shared.files.trouble.last_refusal();
+        let refusal = self.shared.files.disk_health.last_refusal();
         refusal.unwrap_or_else(|| Error::Unavailable("the disk refuses writes".into()))
     }
 
@@ -589,7 +589,7 @@ impl Log {
                     return true;
                 }
                 Err(error) => {
-                    tracing::error!(%error, "this member cannot go on; refusing all further requests");
+                    tracing::error!(%error, "this member cannot continue; refusing all further requests");
                     *self.shared.failed.lock() = Some(error);
                     return false;
                 }
@@ -608,7 +608,7 @@ impl Log {
             term = raft.term,
             leader = format!("{:x}", raft.leader_id),
             "{}",
-            if replica.leads() { "this member leads" } else { "the leader changed" }
+            if replica.leads() { "this member is now the leader" } else { "the leader changed" }
         );
         replica.retry_read_index();
     }
@@ -707,7 +707,7 @@ impl Log {
                 EntryContent::Members { change, command } => {
                     let members = replica.node.apply_conf_change(&change);
                     replica.node.mut_store().members =
-                        members.map_err(|e| Error::Unavailable(format!("change the members: {e}")))?;
+                        members.map_err(|e| Error::Unavailable(format!("change the membership: {e}")))?;
                     changed = true;
                     (change.id, command)
                 }
@@ -792,11 +792,11 @@ impl Log {
             return if self.index >= metadata.index {
                 Ok(true)
             } else {
-                Err(Error::Unavailable("a state that was to be installed is not there".into()))
+                Err(Error::Unavailable("the snapshot to install is missing".into()))
             };
         };
         let Received { state, checkpoint, revision, files, .. } = *received;
-        let failed = |e: std::io::Error| Error::Unavailable(format!("install the leader's state: {e}"));
+        let failed = |e: std::io::Error| Error::Unavailable(format!("install the leader's snapshot: {e}"));
         // The log continues at its current position; its earlier content is obsolete.
         self.sync_if_lazy().map_err(failed)?;
         let hard = replica.node.raft.hard_state();
@@ -826,7 +826,7 @@ impl Log {
         Ok(true)
     }
 
-    /// Gives up a state that was received. Its files go as others do that nothing lies in.
+    /// Discards a received snapshot. Its files are removed like any others without live data.
     fn discard(&mut self, received: Received) {
         received.checkpoint.discard(&*self.shared.disk);
         self.files.extend(received.files.into_iter().map(|(name, len)| (name.file(), (name, len))));

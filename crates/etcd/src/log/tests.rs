@@ -6,7 +6,7 @@ use crate::{Directory, Engine, Options, Put};
 
 use super::*;
 
-/// A writer holds the channel open that its own request lies in. So a request that is sent while the log thread ends must
+/// A writer holds the channel open that its own request is in. So a request that is sent while the log thread ends must
 /// be dropped by that thread, or its writer waits forever.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_in_flight_request_is_answered_when_the_log_fails() {

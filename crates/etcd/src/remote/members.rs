@@ -86,7 +86,7 @@ impl Members {
             }
             if !matches!(tokio::time::timeout_at(deadline, made.changed()).await, Ok(Ok(()))) {
                 let all: Vec<&str> = self.all.iter().map(|member| member.address.as_str()).collect();
-                return Err(Status::unavailable(format!("no member is reached at {}", all.join(", "))));
+                return Err(Status::unavailable(format!("no member is reachable at {}", all.join(", "))));
             }
         }
     }

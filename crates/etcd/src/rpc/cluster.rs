@@ -191,7 +191,8 @@ impl Member {
             return Ok(());
         }
         let failed = |why: String| Status::unavailable(format!("etcdserver: {why}"));
-        let replication = self.replication.get().ok_or_else(|| failed("this member stays alone".into()))?;
+        let replication =
+            self.replication.get().ok_or_else(|| failed("this member runs without replication".into()))?;
         let identity = self.identity.lock().clone();
         let owner = Owner { member: identity.member_id, cluster: identity.cluster_id };
         replication.begin(owner, records, &identity).await.map_err(|error| failed(format!("{error:#}")))?;
@@ -253,7 +254,7 @@ impl Member {
         let changed = Record { peer_urls: request.peer_urls, ..there.clone() };
         let written = self.engine.meta_write(Some(version), vec![changed.change()]).await;
         if written.map_err(failure::status)?.is_err() {
-            return Err(Status::unavailable("etcdserver: another change of the members is under way"));
+            return Err(Status::unavailable("etcdserver: another membership change is in progress"));
         }
         if request.id == self.header.member_id {
             self.identity.lock().peer_urls = changed.peer_urls;

@@ -111,13 +111,29 @@ impl Member {
         }
         self.identity(o);
         let (syncs, commits) = self.engine.durations();
-        syncs.write(o, "etcd_disk_wal_fsync_duration_seconds", "Making a batch of entries durable.");
-        commits.write(o, "etcd_disk_backend_commit_duration_seconds", "Applying a batch of entries.");
+        syncs.write(
+            o,
+            "etcd_disk_wal_fsync_duration_seconds",
+            "Seconds spent syncing a batch of log entries to disk.",
+        );
+        commits.write(
+            o,
+            "etcd_disk_backend_commit_duration_seconds",
+            "Seconds spent applying a batch of log entries.",
+        );
         let m = &self.metrics;
         m.defragmentations.write(o, "etcd_disk_backend_defrag_duration_seconds", "Defragmentations.");
-        m.snapshots.write(o, "etcd_disk_backend_snapshot_duration_seconds", "Snapshots that were sent.");
-        m.hashes.write(o, "etcd_mvcc_hash_duration_seconds", "Hashing the whole store.");
-        m.revision_hashes.write(o, "etcd_mvcc_hash_rev_duration_seconds", "Hashing up to a revision.");
+        m.snapshots.write(
+            o,
+            "etcd_disk_backend_snapshot_duration_seconds",
+            "Seconds spent sending a snapshot.",
+        );
+        m.hashes.write(o, "etcd_mvcc_hash_duration_seconds", "Seconds spent hashing the whole store.");
+        m.revision_hashes.write(
+            o,
+            "etcd_mvcc_hash_rev_duration_seconds",
+            "Seconds spent hashing the store up to a revision.",
+        );
         self.calls(o);
         process(o);
         out
@@ -130,41 +146,31 @@ impl Member {
         let leadership = self.engine.lead();
         let led = !self.engine.is_replicated() || leadership.leader != 0;
         vec![
-            ("etcd_server_has_leader", "gauge", "1 while the member knows a leader.", u64::from(led)),
-            ("etcd_server_is_leader", "gauge", "1 while the member leads.", u64::from(self.engine.leads())),
+            ("etcd_server_has_leader", "gauge", "1 if this member has a leader.", u64::from(led)),
+            (
+                "etcd_server_is_leader",
+                "gauge",
+                "1 if this member is the leader.",
+                u64::from(self.engine.leads()),
+            ),
             (
                 "etcd_server_is_learner",
                 "gauge",
-                "1 while the member only learns.",
+                "1 if this member is a learner.",
                 u64::from(self.is_learner()),
             ),
-            ("etcd_server_learner_promote_successes", "counter", "Learners made voters.", 0),
+            ("etcd_server_learner_promote_successes", "counter", "Learners promoted to voting members.", 0),
             (
                 "etcd_server_leader_changes_seen_total",
                 "counter",
-                "Changes of the leader since the start.",
+                "Leader changes since startup.",
                 m.leader_changes.get().max(1),
             ),
             ("etcd_server_heartbeat_send_failures_total", "counter", "Heartbeats sent too late.", 0),
-            (
-                "etcd_server_proposals_committed_total",
-                "gauge",
-                "Entries of the log that are committed.",
-                index,
-            ),
-            ("etcd_server_proposals_applied_total", "gauge", "Entries of the log that are applied.", index),
-            (
-                "etcd_server_proposals_pending",
-                "gauge",
-                "Proposals that wait for the log.",
-                self.engine.pending(),
-            ),
-            (
-                "etcd_server_proposals_failed_total",
-                "counter",
-                "Proposals that the log refused.",
-                self.engine.refused(),
-            ),
+            ("etcd_server_proposals_committed_total", "gauge", "Committed log entries.", index),
+            ("etcd_server_proposals_applied_total", "gauge", "Applied log entries.", index),
+            ("etcd_server_proposals_pending", "gauge", "Pending proposals.", self.engine.pending()),
+            ("etcd_server_proposals_failed_total", "counter", "Failed proposals.", self.engine.refused()),
             (
                 "etcd_server_slow_apply_total",
                 "counter",
@@ -184,22 +190,12 @@ impl Member {
                 "1 while a snapshot is being applied.",
                 0,
             ),
-            (
-                "etcd_server_health_success",
-                "counter",
-                "Checks of health that found it well.",
-                m.healthy.get(),
-            ),
-            (
-                "etcd_server_health_failures",
-                "counter",
-                "Checks of health that found it ill.",
-                m.unhealthy.get(),
-            ),
+            ("etcd_server_health_success", "counter", "Health checks that passed.", m.healthy.get()),
+            ("etcd_server_health_failures", "counter", "Health checks that failed.", m.unhealthy.get()),
             (
                 "etcd_server_quota_backend_bytes",
                 "gauge",
-                "Bytes in use past which puts are refused.",
+                "Storage quota in bytes, above which puts are rejected.",
                 self.limits.quota_bytes,
             ),
             (
@@ -243,7 +239,7 @@ impl Member {
             (
                 "etcd_debugging_server_lease_expired_total",
                 "counter",
-                "Leases that ran out.",
+                "Leases that expired.",
                 self.engine.expired(),
             ),
         ]
@@ -255,8 +251,13 @@ impl Member {
         let (live, _) = self.engine.statistics();
         let revision = |revision: storage::Revision| revision.try_into().unwrap_or_default();
         vec![
-            ("etcd_mvcc_db_total_size_in_bytes", "gauge", "Bytes of all files.", size.bytes),
-            ("etcd_mvcc_db_total_size_in_use_in_bytes", "gauge", "Bytes of what is kept.", size.bytes_in_use),
+            ("etcd_mvcc_db_total_size_in_bytes", "gauge", "Size of all data files in bytes.", size.bytes),
+            (
+                "etcd_mvcc_db_total_size_in_use_in_bytes",
+                "gauge",
+                "Size of the live data in bytes.",
+                size.bytes_in_use,
+            ),
             ("etcd_mvcc_put_total", "counter", "Puts, outside of transactions.", m.puts.get()),
             ("etcd_mvcc_range_total", "counter", "Ranges, outside of transactions.", m.ranges.get()),
             ("etcd_mvcc_delete_total", "counter", "Deletes, outside of transactions.", m.deletes.get()),
@@ -312,12 +313,12 @@ impl Member {
         for ((path, _), n) in &handled {
             *started.entry(path).or_default() += n;
         }
-        let help = "Calls that were answered, by method and code.";
+        let help = "Completed RPCs, by method and code.";
         let mut writer = FamilyWriter::new(o, "grpc_server_handled_total", "counter", help);
         for ((path, code), n) in &handled {
             write_calls(&mut writer, path, Some(*code), *n);
         }
-        let help = "Calls that were begun, by method; counted when they are answered.";
+        let help = "Started RPCs, by method; counted on completion.";
         let mut writer = FamilyWriter::new(o, "grpc_server_started_total", "counter", help);
         for (path, n) in started {
             write_calls(&mut writer, path, None, n);
@@ -355,7 +356,7 @@ fn process(o: &mut String) {
         o,
         "process_cpu_seconds_total",
         "counter",
-        "CPU time of user and system.",
+        "User plus system CPU time in seconds.",
         (field(14) + field(15)) as f64 / TICKS,
     );
     one(o, "process_virtual_memory_bytes", "gauge", "Virtual memory.", field(23));
@@ -366,7 +367,7 @@ fn process(o: &mut String) {
             o,
             "process_start_time_seconds",
             "gauge",
-            "When it began, since the epoch.",
+            "Process start time as a Unix timestamp.",
             booted + field(22) as f64 / TICKS,
         );
     }
@@ -381,7 +382,7 @@ fn process(o: &mut String) {
     let limit = nix::sys::resource::getrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE)
         .map_or(0, |(soft, _)| soft);
     one(o, "process_open_fds", "gauge", "Open file descriptors.", open);
-    one(o, "process_max_fds", "gauge", "File descriptors that may be open.", limit);
+    one(o, "process_max_fds", "gauge", "Limit on open file descriptors.", limit);
     one(o, "os_fd_used", "gauge", "Open file descriptors.", open);
-    one(o, "os_fd_limit", "gauge", "File descriptors that may be open.", limit);
+    one(o, "os_fd_limit", "gauge", "Limit on open file descriptors.", limit);
 }

@@ -41,8 +41,8 @@ pub fn refuse(access: &Access, uri: &Uri, headers: &HeaderMap) -> Option<Respons
     if allows(&access.hosts, host) {
         return None;
     }
-    tracing::warn!(host, "refused an HTTP request for a host that --host-whitelist does not name");
-    let body = format!("the host {host:?} is not known here; --host-whitelist names those that are\n");
+    tracing::warn!(host, "rejected an HTTP request for a host that is not in --host-whitelist");
+    let body = format!("the host {host:?} is not listed in --host-whitelist\n");
     Some(text(StatusCode::MISDIRECTED_REQUEST, "text/plain; charset=utf-8", body))
 }
 

@@ -151,7 +151,7 @@ fn read(path: &Path) -> Result<HashSet<Vec<u8>>> {
         Err(_) => bytes,
     };
     let (_, list) =
-        CertificateRevocationList::from_der(&der).ok().context("this is no certificate revocation list")?;
+        CertificateRevocationList::from_der(&der).ok().context("not a certificate revocation list")?;
     Ok(list.iter_revoked_certificates().map(|revoked| significant(revoked.raw_serial()).to_vec()).collect())
 }
 

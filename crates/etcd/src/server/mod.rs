@@ -5,7 +5,7 @@ mod clients;
 mod compaction;
 mod gateway;
 mod http;
-mod refusals;
+mod rejection_log;
 mod tls;
 mod websocket;
 
@@ -43,7 +43,7 @@ use crate::rpc::cluster::Identity;
 use crate::rpc::grpc::Body;
 use crate::rpc::{Limits, Member};
 use crate::{Alarm, AlarmKind, Directory, Engine, Options};
-use refusals::Refusals;
+use rejection_log::RejectionLog;
 pub use tls::Tls;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,7 +55,7 @@ const H2_SEND_BUFFER: usize = 1 << 20;
 /// Requests given up before they were looked at. A client may give up all it has under way at once; beyond this the
 /// connection ends.
 const H2_GIVEN_UP_MAX: usize = 1 << 16;
-/// What `--grpc-keepalive-interval` is when nobody sets it: too long to be worth the cost of HTTP/2's own pings.
+/// The default of `--grpc-keepalive-interval`: too long to be worth the cost of HTTP/2's own pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 /// After so long without a word TCP looks whether the client is still there, as etcd's does.
 const QUIET: Duration = Duration::from_secs(30);
@@ -120,7 +120,7 @@ impl Flags {
         let flags = self.settled()?;
         ensure!(
             flags.security.access() == crate::flags::Security::usual(),
-            "the configuration limits who is served and how: start the member with what Flags::member returns"
+            "the configuration has access restrictions: start the member with what Flags::member returns"
         );
         flags.settled_config()
     }
@@ -141,7 +141,7 @@ impl Flags {
             (Some(certificate), Some(key)) => Some((certificate.clone(), key.clone())),
             (None, None) if self.auto_tls => Some(self_signed(&data_dir, "client", &listen_client_urls)?),
             (None, None) => None,
-            _ => bail!("--cert-file and --key-file are only of use together"),
+            _ => bail!("--cert-file and --key-file must be set together"),
         };
         let tls = tls.map(|(certificate, key)| Tls {
             certificate,
@@ -150,7 +150,7 @@ impl Flags {
         });
         ensure!(
             security.client_crl_file.is_none() || tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()),
-            "--client-crl-file is about client certificates, and needs --cert-file, --key-file and --trusted-ca-file"
+            "--client-crl-file applies to client certificates, and needs --cert-file, --key-file and --trusted-ca-file"
         );
         ensure!(
             !self.client_cert_auth || tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()),
@@ -380,7 +380,7 @@ impl Prepared {
                 }
             });
         }
-        let refusals = Arc::new(Refusals::default());
+        let refusals = Arc::new(RejectionLog::default());
         let serving = TaskTracker::new();
         let cut = CancellationToken::new();
         let slots = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
@@ -403,7 +403,7 @@ impl Prepared {
             () = member.engine.left() => true,
         };
         if removed {
-            tracing::error!("the member has been permanently removed from the cluster; it ends");
+            tracing::error!("the member has been permanently removed from the cluster; exiting");
             shutdown.cancel();
         }
         if member.engine.leads() && member.engine.is_replicated() {
@@ -502,7 +502,7 @@ struct Front {
     config: Arc<Config>,
     access: Arc<Access>,
     metrics_only: bool,
-    refusals: Arc<Refusals>,
+    refusals: Arc<RejectionLog>,
 }
 
 /// The properties of a client's connection.

@@ -38,7 +38,7 @@ pub fn config(tls: &Tls, access: &Access) -> Result<rustls::ServerConfig> {
     let versions = versions(&access.versions)?;
     ensure!(
         access.cipher_suites.is_empty() || versions.contains(&&rustls::version::TLS12),
-        "--cipher-suites is about TLS 1.2, which --tls-min-version rules out"
+        "--cipher-suites applies to TLS 1.2, which --tls-min-version rules out"
     );
     let provider = Arc::new(provider(&access.cipher_suites)?);
     let builder =
@@ -69,7 +69,7 @@ fn provider(names: &[String]) -> Result<CryptoProvider> {
     transport::tls::provider(names).map_err(|error| match error {
         Unusable::Unknown(name) => anyhow!("--cipher-suites: unexpected TLS cipher suite {name:?}"),
         Unusable::NoneLeft(known) => {
-            anyhow!("--cipher-suites names none that this program has for TLS 1.2: {}", known.join(", "))
+            anyhow!("--cipher-suites lists no suite that is supported for TLS 1.2: {}", known.join(", "))
         }
     })
 }
@@ -179,8 +179,8 @@ fn load(certificate: &Path, key: &Path) -> Result<Arc<CertifiedKey>> {
         .collect::<Result<Vec<_>, _>>()
         .with_context(|| named(certificate))?;
     let key = PrivateKeyDer::from_pem_file(key).with_context(|| named(key))?;
-    let pair =
-        CertifiedKey::from_der(chain, key, &default_provider()).context("certificate and key do not fit")?;
+    let pair = CertifiedKey::from_der(chain, key, &default_provider())
+        .context("certificate and key do not match")?;
     Ok(Arc::new(pair))
 }
 

@@ -86,7 +86,7 @@ impl History {
             }
             ArcUnionBorrow::Second(versions) => {
                 let mut versions = versions.clone_arc();
-                // The vector is nobody else's as soon as this place lets go of it.
+                // The vector is uniquely owned once this reference is dropped.
                 self.0 = ArcUnion::from_first(version.clone());
                 Arc::make_mut(&mut versions).push(version);
                 self.0 = ArcUnion::from_second(versions);
@@ -94,7 +94,7 @@ impl History {
         }
     }
 
-    /// How many versions nobody can see who reads at `upto` or later.
+    /// How many versions are invisible to reads at `upto` or later.
     fn passed(&self, upto: Revision) -> usize {
         let first = self.first(|v| v.mod_revision <= upto).saturating_sub(1);
         let deleted = self.version(first).is_some_and(|v| v.is_tombstone() && v.mod_revision <= upto);

@@ -13,7 +13,7 @@ pub struct Scan<'a> {
     /// Where order or filters come between, everything has to be looked at before the limit.
     keep: usize,
     pub(super) found: Found,
-    /// Where to go on, and the revision to read as of.
+    /// Where to continue, and the revision to read as of.
     next: Option<(Key, Revision)>,
 }
 

@@ -18,7 +18,7 @@ use crate::support::FakeDisk;
 #[derive(Default)]
 struct Wires {
     engines: HashMap<u64, WeakEngine>,
-    /// From whom to whom nothing comes through.
+    /// The (sender, receiver) pairs that are partitioned.
     cut: HashSet<(u64, u64)>,
 }
 

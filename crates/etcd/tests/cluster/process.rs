@@ -221,7 +221,7 @@ async fn a_member_alone_grows_to_three_and_replaces_one() {
     })
     .await;
 
-    // Two are lost for good: the last goes on alone with what it has.
+    // Two are lost permanently: the last continues alone with what it has.
     second.stop().await;
     third.stop().await;
     first.stop().await;

@@ -1,5 +1,5 @@
 //! The same requests to the distribution's etcd and to ours, and their answers compared field by field. Response headers are
-//! left aside but for the revision. What differs on purpose is listed in `INTENDED`, with the reason.
+//! left aside except for the revision. What differs on purpose is listed in `INTENDED`, with the reason.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 

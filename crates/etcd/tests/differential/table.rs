@@ -701,7 +701,7 @@ fn access_control(t: &mut Table) {
             "",
         );
     }
-    // root goes on.
+    // root continues.
     auth!("UserDelete" AuthUserDeleteRequest { name: "root".to_owned() } AuthUserDeleteResponse);
     auth!("RoleDelete" AuthRoleDeleteRequest { role: "root".to_owned() } AuthRoleDeleteResponse);
     t.add::<api::AuthUserRevokeRoleResponse>(

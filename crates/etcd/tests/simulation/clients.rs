@@ -15,7 +15,7 @@ const KEYS: u64 = 4;
 /// What is left of the longer one gets into the log.
 const LEASE_SECONDS: [i64; 2] = [3, 8];
 
-/// Makes a call to some member; `None` when nobody knows what became of it.
+/// Makes a call to some member; `None` when the outcome is unknown.
 async fn ask<T, F>(cluster: &Cluster, call: impl FnOnce(Engine) -> F) -> Option<T>
 where
     F: Future<Output = Result<T, Error>>,
@@ -85,7 +85,7 @@ pub async fn work(id: u64, cluster: Cluster, history: Arc<History>) {
     }
 }
 
-/// Watches some member, and goes on at another where one ends.
+/// Watches some member, and continues at another where one ends.
 pub async fn watch(cluster: Cluster, history: Arc<History>) {
     let range = KeyRange::prefix("/k");
     let mut next = 2;

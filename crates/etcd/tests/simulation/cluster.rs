@@ -313,7 +313,7 @@ impl Cluster {
         }
     }
 
-    /// Ends all trouble.
+    /// Stops all injected faults.
     pub async fn heal(&self) {
         self.wires.heal();
         for member in self.members.lock().values() {

@@ -38,7 +38,7 @@ pub enum Outcome {
 struct Call {
     action: Action,
     begun: u64,
-    /// When the answer came, and what it was; without one, nobody knows what became of the call.
+    /// The response and its arrival time; without one, the call's outcome is unknown.
     ended: Option<(u64, Outcome)>,
 }
 

@@ -30,8 +30,8 @@ use history::History;
 use network::{Dice, Wires};
 
 /// How long clients work and things go wrong, by the clock of the simulation.
-const TROUBLE: Duration = Duration::from_secs(20);
-/// Within this a cluster without trouble must answer again.
+const FAULT_PERIOD: Duration = Duration::from_secs(20);
+/// Within this a cluster without faults must answer again.
 const RECOVERY: Duration = Duration::from_secs(60);
 const CLIENTS: u64 = 4;
 /// Calls that clients of all runs got an answer to.
@@ -55,7 +55,7 @@ fn run(seed: u64) -> u64 {
             .collect();
         working.push(tokio::spawn(clients::watch(cluster.clone(), history.clone())));
         working.push(tokio::spawn(clients::hold_leases(cluster.clone(), history.clone())));
-        let end = tokio::time::Instant::now() + TROUBLE;
+        let end = tokio::time::Instant::now() + FAULT_PERIOD;
         while tokio::time::Instant::now() < end {
             tokio::time::sleep(Duration::from_millis(20 + dice.below(1500))).await;
             cluster.inflict(Fault::draw(&dice)).await;

@@ -44,7 +44,7 @@ impl Dice {
     }
 }
 
-/// Holds up whoever comes while a member pauses. They go on in the order in which they came, which a channel of tokio's would
+/// Holds up whoever comes while a member pauses. They continue in the order in which they came, which a channel of tokio's would
 /// draw.
 #[derive(Default)]
 pub struct Gate {

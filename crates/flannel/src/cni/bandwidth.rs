@@ -67,7 +67,7 @@ fn host_link(netlink: &mut Netlink, previous: &Success) -> Result<Link, Error> {
             return Ok(link);
         }
     }
-    Err(Error::generic("no host interface found in the result of the plugins before"))
+    Err(Error::generic("no host interface found in the result of the previous plugins"))
 }
 
 pub fn add(request: &Request) -> Result<Success, Error> {

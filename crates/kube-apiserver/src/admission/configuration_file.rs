@@ -55,7 +55,7 @@ impl PluginSettings {
                     settings.pod_security =
                         Settings::parse(&text).with_context(|| format!("plugin {name}"))?;
                 }
-                _ => bail!("plugin {name} has no configuration here; PodSecurity has"),
+                _ => bail!("plugin {name} cannot be configured; only PodSecurity can"),
             }
         }
         Ok(settings)
@@ -93,6 +93,6 @@ mod tests {
         assert_eq!(by_file, in_place);
         assert_ne!(by_file, PluginSettings::default());
         let refused = parse("- {name: EventRateLimit, configuration: {}}\n").unwrap_err().to_string();
-        assert!(refused.starts_with("plugin EventRateLimit has no configuration here"), "{refused}");
+        assert!(refused.starts_with("plugin EventRateLimit cannot be configured"), "{refused}");
     }
 }

@@ -49,7 +49,7 @@ pub enum CallOutcome {
     Denied(u16),
     /// It failed and is needed.
     Failed,
-    /// It failed, and requests go on without it.
+    /// The webhook failed open.
     Ignored,
     /// What the server itself could not do.
     Broken,
@@ -103,12 +103,12 @@ impl AdmissionMetrics {
             ),
             webhook_rejections: families.counter(
                 "apiserver_admission_webhook_rejection_count",
-                "[ALPHA] Requests refused because of an admission webhook, and whether it said so or failed.",
+                "[ALPHA] Requests rejected because of an admission webhook, by whether it denied them or failed.",
                 &["name", "type", "operation", "error_type", "rejection_code"],
             ),
             fail_open: families.counter(
                 "apiserver_admission_webhook_fail_open_count",
-                "[ALPHA] Requests that went on without an admission webhook that failed.",
+                "[ALPHA] Requests that continued because an admission webhook failed open.",
                 &["name", "type"],
             ),
         }

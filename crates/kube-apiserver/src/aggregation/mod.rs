@@ -147,7 +147,7 @@ impl Aggregator {
         let mut request = Request::new(std::mem::take(&mut call.body));
         *request.method_mut() = call.method.clone();
         let path = call.uri.path_and_query().map_or("/", |p| p.as_str());
-        *request.uri_mut() = path.parse().map_err(|_| Status::bad_request("the path cannot be passed on"))?;
+        *request.uri_mut() = path.parse().map_err(|_| Status::bad_request("the path cannot be proxied"))?;
         let mut headers = if upgrading { call.headers.clone() } else { proxy::without_hops(&call.headers) };
         identify(&mut headers, &call.user);
         if !upgrading {
@@ -273,7 +273,7 @@ impl Aggregator {
             if let Some(updated) = with_condition(&value, verdict, &clock.now_rfc3339())
                 && let Err(error) = writer.update(GROUP, "v1", "apiservices/status", updated).await
             {
-                tracing::debug!(%error, "condition of an APIService not written; the next look tries again");
+                tracing::debug!(%error, "failed to update an APIService condition; retrying at the next check");
             }
         }
         self.unavailable.forget(|labels| !seen.contains(&labels[0]));
@@ -314,7 +314,7 @@ impl Aggregator {
 }
 
 /// Makes the APIServices of the groups this server serves itself.
-/// What is missing of the service an extension server is reached by: why nobody need ask it.
+/// Why the service of an extension server is unusable, which makes probing it unnecessary.
 fn absence(objects: &dyn Objects, reference: &Value) -> Option<(&'static str, String)> {
     let text = |field: &str| reference[field].as_str().unwrap_or_default();
     let (namespace, name) = (text("namespace"), text("name"));

@@ -283,7 +283,9 @@ impl ServiceAllocators {
             self.state.lock().addresses.take(ip, &owner);
             lost.push((ip, owner));
         }
-        Err(Status::internal("failed to allocate a serviceIP: other servers were faster each time"))
+        Err(Status::internal(
+            "failed to allocate a serviceIP: every attempt conflicted with another API server",
+        ))
     }
 
     /// Makes the IPAddress objects that services lack.

@@ -42,7 +42,7 @@ pub struct Errors(Arc<Family>);
 
 impl Errors {
     pub fn new(families: &Families) -> Errors {
-        let help = "Audit events that could not be kept, by the part that failed.";
+        let help = "Audit events that could not be recorded, by backend.";
         Errors(families.counter("apiserver_audit_error_total", help, &["plugin"]))
     }
 

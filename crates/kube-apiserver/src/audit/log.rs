@@ -16,13 +16,13 @@ use super::event::{Event, Format};
 pub struct LogConfig {
     /// `-` is standard output.
     pub path: PathBuf,
-    /// Days that files set aside are kept; 0 means for ever.
+    /// Days to keep rotated files; 0 means no limit.
     pub age_days_max: u64,
     /// How many of them are kept; 0 means all.
     pub backups_max: usize,
-    /// Megabytes after which a file is set aside; 0 means never.
+    /// Megabytes after which a file is rotated; 0 means never.
     pub megabytes_max: u64,
-    /// Whether files set aside are compressed (gzip).
+    /// Whether rotated files are compressed (gzip).
     pub compress: bool,
     pub format: Format,
 }
@@ -99,7 +99,7 @@ impl Log {
         self.forget(&format!("{stem}-"), &extension)
     }
 
-    /// Deletes files set aside that are too many or too old.
+    /// Deletes rotated files beyond the count or age limit.
     fn forget(&self, prefix: &str, extension: &str) -> anyhow::Result<()> {
         let directory = self.config.path.parent().filter(|d| !d.as_os_str().is_empty());
         let mut aside: Vec<PathBuf> = std::fs::read_dir(directory.unwrap_or(Path::new(".")))?

@@ -110,11 +110,7 @@ impl Audit {
             backends.push(Backend::start(sink, webhook.options, errors));
         }
         let events = families.counter("apiserver_audit_event_total", "Audit events that were sent.", &[]);
-        let levels = families.counter(
-            "apiserver_audit_level_total",
-            "Requests by the level that the audit policy has for them.",
-            &["level"],
-        );
+        let levels = families.counter("apiserver_audit_level_total", "Requests by audit level.", &["level"]);
         Ok(Audit {
             policy: Policy::parse(&config.policy).context("loading audit policy file")?,
             backends,
@@ -122,13 +118,13 @@ impl Audit {
             levels: Level::ALL.map(|level| levels.cell(&[level.name()])),
             rejected: families.counter(
                 "apiserver_audit_requests_rejected_total",
-                "Requests that failed because the audit log did.",
+                "Requests rejected because audit logging failed.",
                 &[],
             ),
         })
     }
 
-    /// Sends an event; `false` where the request must not go on without.
+    /// Sends an event; `false` if that failed and the request must be rejected.
     async fn send(&self, event: Event) -> bool {
         self.events.fetch_add(1, Ordering::Relaxed);
         let mut good = true;

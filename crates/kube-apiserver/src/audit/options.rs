@@ -21,7 +21,9 @@ impl std::str::FromStr for Mode {
             "batch" => Ok(Mode::Batch),
             "blocking" => Ok(Mode::Blocking),
             "blocking-strict" => Ok(Mode::BlockingStrict),
-            other => Err(format!("{other} is no mode, allowed modes are \"batch,blocking,blocking-strict\"")),
+            other => Err(format!(
+                "{other} is not a valid mode, allowed modes are \"batch,blocking,blocking-strict\""
+            )),
         }
     }
 }

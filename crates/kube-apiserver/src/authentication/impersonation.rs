@@ -143,10 +143,10 @@ impl AccessCheck<'_> {
         let decision = self.authorizer.authorize(&self.requestor, request).await;
         let allowed = if decision == Decision::Allow { "allowed" } else { "denied" };
         let labels = [self.mode.name(), allowed];
-        let help = "Authorizations requested on behalf of impersonation.";
+        let help = "Authorization checks made for impersonation.";
         let total = "apiserver_impersonation_authorization_attempts_total";
         self.families.counter(total, help, &["mode", "decision"]).inc(&labels);
-        let help = "Time of authorizations requested on behalf of impersonation, in seconds.";
+        let help = "Duration of authorization checks made for impersonation, in seconds.";
         let duration = "apiserver_impersonation_authorization_attempts_duration_seconds";
         self.families
             .histogram(duration, help, &["mode", "decision"], BOUNDS)
@@ -288,7 +288,7 @@ pub async fn impersonate(
         Err(_) => ["", "denied"],
     };
     let total = "apiserver_impersonation_attempts_total";
-    families.counter(total, "Requests made as somebody else.", &["mode", "decision"]).inc(&labels);
+    families.counter(total, "Requests that attempted impersonation.", &["mode", "decision"]).inc(&labels);
     let (duration, help) =
         ("apiserver_impersonation_attempts_duration_seconds", "Time to decide on impersonation, in seconds.");
     families.histogram(duration, help, &["mode", "decision"], BOUNDS).took(&labels, started.elapsed());

@@ -54,18 +54,18 @@ impl LegacyTokens {
             tasks,
             keys,
             audiences,
-            used: counter("serviceaccount_legacy_tokens_total", "Uses of tokens that are kept in secrets."),
+            used: counter("serviceaccount_legacy_tokens_total", "Uses of secret-based tokens."),
             invalid: counter(
                 "serviceaccount_invalid_legacy_auto_token_uses_total",
-                "Uses of tokens in secrets that were marked invalid.",
+                "Uses of invalidated secret-based tokens.",
             ),
             generated: counter(
                 "serviceaccount_legacy_auto_token_uses_total",
-                "Uses of tokens in secrets that service accounts name.",
+                "Uses of auto-generated secret-based tokens.",
             ),
             manual: counter(
                 "serviceaccount_legacy_manual_token_uses_total",
-                "Uses of tokens in secrets that somebody made.",
+                "Uses of manually created secret-based tokens.",
             ),
         }
     }

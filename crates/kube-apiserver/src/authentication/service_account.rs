@@ -15,7 +15,7 @@ use crate::metrics::Families;
 use crate::tokens::claims::Reference;
 use crate::tokens::{Claims, KeySet};
 
-/// How many verified tokens are remembered; the whole memory is dropped when it is full.
+/// How many verified tokens are cached; the cache is cleared when it is full.
 const CACHE_ENTRIES_MAX: usize = 10_000;
 /// Clocks may differ by this much, and what is being deleted keeps its tokens this long.
 const LEEWAY_SECONDS: i64 = 60;
@@ -47,11 +47,11 @@ impl ServiceAccounts {
             verified: Mutex::default(),
             valid: counter(
                 "serviceaccount_valid_tokens_total",
-                "[ALPHA] Uses of tokens that are not due to be replaced.",
+                "[ALPHA] Uses of service account tokens that are not stale.",
             ),
             stale: counter(
                 "serviceaccount_stale_tokens_total",
-                "[ALPHA] Uses of tokens that should have been replaced already.",
+                "[ALPHA] Uses of stale service account tokens, which should have been refreshed.",
             ),
         }
     }

@@ -12,13 +12,13 @@ use parking_lot::Mutex;
 use ring::hmac;
 
 use crate::metrics::{Families, Family};
-use crate::remembered::TtlCache;
+use crate::ttl_cache::TtlCache;
 
 /// The user and the requested audiences that the token is valid for; `None` for an unknown token; or why the check
 /// failed.
 pub type Outcome = Result<Option<(UserInfo, Vec<String>)>, String>;
 
-/// Tokens that are remembered.
+/// Tokens that are cached.
 const CACHE_ENTRIES_MAX: usize = 32_768;
 /// How long a look-up may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,7 +38,7 @@ pub struct TokenCache {
 }
 
 impl TokenCache {
-    /// Nothing is remembered for a time of zero. Errors never are.
+    /// A TTL of zero disables caching. Errors are never cached.
     pub fn new(
         success_ttl: Duration,
         failure_ttl: Duration,
@@ -55,12 +55,12 @@ impl TokenCache {
             in_flight: Mutex::default(),
             requests: families.counter(
                 "authentication_token_cache_request_total",
-                "Tokens that were looked for in the cache.",
+                "Token cache lookups.",
                 &["status"],
             ),
             fetches: families.counter(
                 "authentication_token_cache_fetch_total",
-                "Tokens that were not in the cache, and whether finding out succeeded.",
+                "Token fetches after a cache miss, by result.",
                 &["status"],
             ),
         }
@@ -190,7 +190,7 @@ mod tests {
         assert_eq!(cache.get("t", &x, look_up(Ok(None))).await, found);
         *time.lock() += Duration::from_secs(6);
         assert_eq!(cache.get("t", &x, look_up(Ok(None))).await, Ok(None));
-        // Errors are not remembered.
+        // Errors are not cached.
         for _ in 0..2 {
             let before = calls.load(Ordering::SeqCst);
             assert!(cache.get("e", &x, look_up(Err("no".into()))).await.is_err());

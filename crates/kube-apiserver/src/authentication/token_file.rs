@@ -35,7 +35,7 @@ impl TokenFile {
                 continue;
             }
             if is_heading(&columns) {
-                tracing::warn!("token file line {line}: names of columns are no token; the line is ignored");
+                tracing::warn!("token file line {line}: column headers are not a token; the line is ignored");
                 continue;
             }
             let groups = rest.first().copied().unwrap_or_default();
@@ -44,7 +44,7 @@ impl TokenFile {
             let user =
                 UserInfo { name: (*name).to_owned(), uid: (*uid).to_owned(), groups, ..UserInfo::default() };
             if users.insert((*token).to_owned(), user).is_some() {
-                tracing::warn!("token file line {line}: the token is there already; this line counts");
+                tracing::warn!("token file line {line}: duplicate token; this line takes precedence");
             }
         }
         Ok(TokenFile(users))

@@ -15,7 +15,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::metrics::{Families, Timer};
 
-/// How many verified leaves are remembered; the whole memory is dropped when it is full.
+/// How many verified leaves are cached; the cache is cleared when it is full.
 const CACHE_ENTRIES_MAX: usize = 4096;
 const UID_OID: &str = "1.3.6.1.4.1.57683.2";
 
@@ -77,7 +77,7 @@ impl ClientCertificates {
     pub fn new(ca_pem: &[u8], clock: Clock, families: &Families) -> anyhow::Result<ClientCertificates> {
         let left = families.histogram(
             "apiserver_client_certificate_expiration_seconds",
-            "[ALPHA] Seconds that certificates which requests came with are still good for.",
+            "[ALPHA] Seconds until the client certificates of requests expire.",
             &[],
             LEFT,
         );

@@ -101,7 +101,7 @@ impl Policies {
 }
 
 impl Policy {
-    /// Policies of old say less and mean more.
+    /// Policies in the legacy format treat omitted fields as wildcards.
     fn unversioned(self) -> Policy {
         let everybody = self.user == "*" || self.group == "*";
         let nobody = self.user.is_empty() && self.group.is_empty();

@@ -377,7 +377,7 @@ impl Step {
     fn new(kind: Kind, mode: Mode, name: &str, families: &Families) -> Step {
         let decisions = families.counter(
             "apiserver_authorization_decisions_total",
-            "Decisions that an authorizer made for good.",
+            "Final (allow or deny) decisions, by authorizer.",
             &["type", "name", "decision"],
         );
         let cell = |decision: &str| decisions.cell(&[mode.name(), name, decision]);

@@ -1,4 +1,4 @@
-//! Authorizers elsewhere: a request is described to them in a SubjectAccessReview.
+//! Webhook authorizers: a request is described to them in a SubjectAccessReview.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,10 +16,10 @@ use crate::config_file;
 use crate::interfaces::RequestInfo;
 use crate::metrics::{Families, Family};
 use crate::outbound::{Backoff, Failure, Service};
-use crate::remembered::TtlCache;
+use crate::ttl_cache::TtlCache;
 
 const CACHE_ENTRIES_MAX: usize = 8192;
-/// Requests with names longer than this, taken together, are not remembered.
+/// Requests with names longer than this, taken together, are not cached.
 const NAMES_BYTES_MAX: usize = 10_000;
 const BOUNDS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 const CONDITION_BOUNDS: &[f64] = &[0.001, 0.005, 0.01, 0.025, 0.1, 0.2, 0.25];
@@ -66,17 +66,17 @@ impl Metrics {
             ),
             fail_open: families.counter(
                 "apiserver_authorization_webhook_evaluations_fail_open_total",
-                "Requests that an authorization webhook had no opinion of because it failed.",
+                "Requests for which a failed authorization webhook counted as NoOpinion.",
                 RESULT,
             ),
             condition_errors: families.counter(
                 "apiserver_authorization_match_condition_evaluation_errors_total",
-                "Requests that match conditions of an authorization webhook failed on.",
+                "Errors in evaluating an authorization webhook's match conditions.",
                 KIND,
             ),
             condition_exclusions: families.counter(
                 "apiserver_authorization_match_condition_exclusions_total",
-                "Requests that match conditions kept from an authorization webhook.",
+                "Requests that skipped an authorization webhook because of its match conditions.",
                 KIND,
             ),
             condition_seconds: families.histogram(

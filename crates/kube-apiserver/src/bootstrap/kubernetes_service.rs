@@ -135,7 +135,7 @@ impl Bootstrap {
             match self.objects.get(group, resource, NAMESPACE, NAME).and_then(|o| o.to_value().ok()) {
                 None => ignore_existing(self.writer.create(group, "v1", resource, wanted).await)?,
                 Some(stored) => {
-                    // Servers with different ports would go on changing them for ever.
+                    // Servers with different ports would keep changing them for ever.
                     if let Some(kept) =
                         stored.pointer(ports).filter(|kept| servers.len() > 1 && kept.is_array())
                         && let Some(place) = wanted.pointer_mut(ports)

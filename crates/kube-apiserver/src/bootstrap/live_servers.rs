@@ -48,7 +48,7 @@ impl LiveServers {
             };
             let Some(outcome) = shutdown.run_until_cancelled(round).await else { break };
             if let Err(error) = outcome {
-                tracing::debug!(%error, "the lease of this API server was not renewed");
+                tracing::debug!(%error, "failed to renew this API server's lease");
                 if shutdown.run_until_cancelled(tokio::time::sleep(RETRY_AFTER)).await.is_none() {
                     break;
                 }

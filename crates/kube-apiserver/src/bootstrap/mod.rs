@@ -246,7 +246,7 @@ impl Bootstrap {
                 Ok(()) => return,
                 Err(error) => {
                     let name = item.object["metadata"]["name"].as_str().unwrap_or_default();
-                    tracing::warn!(resource = item.resource, name, %error, "default object not written");
+                    tracing::warn!(resource = item.resource, name, %error, "failed to write a default object");
                     tokio::time::sleep(Duration::from_millis(50 << attempt.min(6))).await;
                 }
             }
@@ -352,7 +352,7 @@ impl Bootstrap {
                     )
                     .await
             {
-                tracing::debug!(%error, "flow schema condition not written; its next change tries again");
+                tracing::debug!(%error, "failed to update a FlowSchema condition; retrying at its next change");
             }
         }
     }
@@ -369,7 +369,7 @@ impl Bootstrap {
             let mut object = role.clone();
             object["rules"] = rules;
             if let Err(error) = self.writer.update(RBAC, "v1", "clusterroles", object).await {
-                tracing::debug!(%error, "aggregated role not updated; its next change tries again");
+                tracing::debug!(%error, "failed to update an aggregated role; retrying at its next change");
             }
         }
     }

@@ -144,7 +144,7 @@ impl ResourceCache {
         self.len() == 0
     }
 
-    /// Lets the protobuf messages grow older that were kept for the next who asks. Whether any are left.
+    /// Ages the cached protobuf encodings. Returns whether any remain.
     pub(super) fn age_messages(&self) -> bool {
         self.state.read().objects.values().fold(false, |any, object| object.message.grow_older() | any)
     }

@@ -69,7 +69,7 @@ fn checks(server: &Server, endpoint: &str) -> Vec<Check> {
         let (well, why) = match name {
             "ping" | "log" | "loopback-serving-certificate" => (true, ""),
             "etcd" | "informer-sync" | "poststarthook/storage-readiness" => {
-                (synced, "the watch caches are not filled yet")
+                (synced, "the watch caches are not synced yet")
             }
             "shutdown" => (!server.registry.is_ending(), "process is shutting down"),
             // A server that lives may still be starting.
@@ -154,7 +154,7 @@ fn observe(server: &Server, endpoint: &str, name: &str, well: bool) {
     let health = &server.metrics.health;
     let result = health.gauge(
         "kubernetes_healthcheck",
-        "[STABLE] Result of a health check: 1 is well.",
+        "[STABLE] Result of a health check: 1 means healthy.",
         &["name", "type"],
     );
     result.set(&[name, endpoint], f64::from(u8::from(well)));
@@ -182,7 +182,7 @@ pub fn render(server: &Server, out: &mut String) {
             "Resource version that the watch cache has reached; the last 15 digits.",
             &|_| revision,
         ),
-        ("watch_cache_capacity", "Events that the watch cache keeps at most.", &|_| {
+        ("watch_cache_capacity", "Capacity of the watch cache, in events.", &|_| {
             crate::cache::resource::RING_EVENTS_MAX as u64
         }),
     ];
@@ -213,6 +213,6 @@ pub fn render(server: &Server, out: &mut String) {
         ("platform", "platform"),
     ]
     .map(|(label, field)| (label, version[field].as_str().unwrap_or_default()));
-    let help = "[ALPHA] Always 1; the labels say what was built.";
+    let help = "[ALPHA] Build information in the labels; the value is always 1.";
     FamilyWriter::new(out, name, "gauge", help).sample(&labels, 1);
 }

@@ -59,7 +59,7 @@ fn gcm(key: &[u8]) -> Result<aead::LessSafeKey> {
         32 => &aead::AES_256_GCM,
         n => bail!("crypto/aes: invalid key size {n}"),
     };
-    let key = aead::UnboundKey::new(algorithm, key).map_err(|_| anyhow!("the key is no AES key"))?;
+    let key = aead::UnboundKey::new(algorithm, key).map_err(|_| anyhow!("not a valid AES key"))?;
     Ok(aead::LessSafeKey::new(key))
 }
 
@@ -82,7 +82,7 @@ impl Source {
 
     /// `context` is where the value is kept.
     fn seal(&self, text: &[u8], context: &[u8]) -> Result<Vec<u8>> {
-        let Source::Seed(seed) = self else { bail!("keys of old are only read with") };
+        let Source::Seed(seed) = self else { bail!("legacy keys can only decrypt") };
         let mut head = [0; INFO_BYTES + aead::NONCE_LEN];
         SystemRandom::new().fill(&mut head).map_err(|_| anyhow!("no randomness"))?;
         let (info, nonce) = head.split_at(INFO_BYTES);
@@ -140,33 +140,33 @@ impl Metrics {
         Metrics {
             latency: families.histogram(
                 "apiserver_envelope_encryption_kms_operations_latency_seconds",
-                "Time of calls of KMS plugins, in seconds.",
+                "Duration of KMS plugin calls, in seconds.",
                 &["provider_name", "method_name", "grpc_status_code"],
                 LATENCY_BOUNDS,
             ),
             key_ids: families.counter(
                 "apiserver_envelope_encryption_key_id_hash_total",
-                "Values that were written or read, by the key of the plugin.",
+                "Values encrypted or decrypted, by KMS key ID.",
                 KEY,
             ),
             key_id_at: families.gauge(
                 "apiserver_envelope_encryption_key_id_hash_last_timestamp_seconds",
-                "When a key of the plugin was last used.",
+                "Time at which a KMS key ID was last used.",
                 KEY,
             ),
             status_at: families.gauge(
                 "apiserver_envelope_encryption_key_id_hash_status_last_timestamp_seconds",
-                "When the plugin last said that a key is current.",
+                "Time at which the KMS plugin's status last reported a key ID.",
                 &["provider_name", "key_id_hash", "apiserver_id_hash"],
             ),
             invalid: families.counter(
                 "apiserver_envelope_encryption_invalid_key_id_from_status_total",
-                "Names of keys from the plugin that cannot be taken.",
+                "Invalid key IDs reported by the KMS plugin.",
                 &["provider_name", "error"],
             ),
             sources: families.gauge(
                 "apiserver_envelope_encryption_dek_source_cache_size",
-                "Seeds and keys that are remembered.",
+                "Number of cached DEK seeds and keys.",
                 &["provider_name"],
             ),
         }
@@ -241,7 +241,7 @@ impl Kms {
         outcome.is_ok()
     }
 
-    /// Whether the plugin is well, and the seed current.
+    /// Whether the plugin is healthy and the seed current.
     pub async fn health(&self) -> Result<(), String> {
         let mut health_check = self.health_check.lock().await;
         if let Some((outcome, at)) = &health_check.outcome {
@@ -442,7 +442,7 @@ impl Kms {
     }
 }
 
-/// What a source is remembered by: everything the plugin reported of it.
+/// The cache key of a DEK source: everything the plugin reported of it.
 fn source_key(object: &EncryptedObject) -> Vec<u8> {
     EncryptedObject { encrypted_data: Vec::new(), ..object.clone() }.encode_to_vec()
 }

@@ -218,8 +218,8 @@ impl Shared {
         fresh.0 != epoch || !fresh.1.contains(key)
     }
 
-    /// A value of now as it was meant. One that cannot be read is empty: nobody may take it for the value, reads of
-    /// this object fail, all others go on.
+    /// Decrypts a current value. An unreadable one becomes empty, so that it is not mistaken for the value: reads of
+    /// this object fail, and all others still work.
     async fn open(&self, kv: Arc<KeyValue>) -> Result<Arc<KeyValue>, Error> {
         let rules = self.rules.load_full();
         let Some(rule) = rules.of(&kv.key) else { return Ok(kv) };

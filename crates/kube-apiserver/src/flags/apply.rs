@@ -175,7 +175,10 @@ impl Flags {
             if let Some((_, set)) = SETTINGS.iter().find(|(name, _)| name == field) {
                 set(&flags, config)?;
             } else if !applies_with_others(field) {
-                bail!("--{} is not for an API server that is part of isopod server", field.replace('_', "-"));
+                bail!(
+                    "--{} cannot be set for the API server embedded in isopod server",
+                    field.replace('_', "-")
+                );
             }
         }
         if has(belongs::<EncryptionFlags>) {
@@ -278,6 +281,6 @@ mod tests {
         assert!(config.security.group_features.preemption && !config.security.group_features.topology);
         assert!(config.security.authorization.modes().contains(&Mode::Rbac));
         let refused = changed(|config| Flags::apply_given(&parse("--etcd-servers=http://a:1"), config));
-        assert!(refused.err().unwrap().to_string().starts_with("--etcd-servers is not for"));
+        assert!(refused.err().unwrap().to_string().starts_with("--etcd-servers cannot be set"));
     }
 }

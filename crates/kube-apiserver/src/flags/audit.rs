@@ -15,25 +15,25 @@ const VERSION: &str = "audit.k8s.io/v1";
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct AuditFlags {
-    /// Which requests the audit log records, and in what detail (`audit.k8s.io/v1` Policy)
+    /// Audit policy file (`audit.k8s.io/v1` Policy): which requests are logged, and at what level
     #[arg(long)]
     pub audit_policy_file: Option<PathBuf>,
-    /// The audit log; - is standard output
+    /// Path of the audit log; - means standard output
     #[arg(long)]
     pub audit_log_path: Option<PathBuf>,
-    /// Days that audit logs set aside are kept; 0 is for ever
+    /// Days to keep rotated audit logs; 0 means no limit
     #[arg(long, default_value_t = 366, allow_negative_numbers = true)]
     pub audit_log_maxage: i64,
-    /// How many of them are kept; 0 is all
+    /// Number of rotated audit logs to keep; 0 keeps all
     #[arg(long, default_value_t = 100, allow_negative_numbers = true)]
     pub audit_log_maxbackup: i64,
-    /// Megabytes after which an audit log is set aside; 0 is never
+    /// Size in megabytes at which the audit log is rotated; 0 disables rotation
     #[arg(long, default_value_t = 100, allow_negative_numbers = true)]
     pub audit_log_maxsize: i64,
     /// json or legacy
     #[arg(long, default_value = "json")]
     pub audit_log_format: String,
-    /// Compresses audit logs that are set aside
+    /// Compress rotated audit logs
     #[arg(long, default_value_t = false, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub audit_log_compress: bool,
     #[arg(long, default_value = VERSION)]
@@ -41,7 +41,7 @@ pub struct AuditFlags {
     /// Whether requests wait for their events: batch, blocking or blocking-strict
     #[arg(long, default_value = "blocking")]
     pub audit_log_mode: String,
-    /// Events that may wait in mode batch
+    /// Number of events buffered in batch mode
     #[arg(long, default_value_t = 10_000, allow_negative_numbers = true)]
     pub audit_log_batch_buffer_size: i64,
     #[arg(long, default_value_t = 1, allow_negative_numbers = true)]
@@ -54,7 +54,7 @@ pub struct AuditFlags {
     pub audit_log_batch_throttle_qps: f32,
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     pub audit_log_batch_throttle_burst: i64,
-    /// Leaves out what requests and answers held where an event is too large
+    /// Omit request and response bodies from oversized events
     #[arg(long, default_value_t = false, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub audit_log_truncate_enabled: bool,
     #[arg(long, default_value_t = 10 << 20, allow_negative_numbers = true)]
@@ -73,13 +73,13 @@ pub struct AuditWebhookFlags {
     pub audit_webhook_config_file: Option<PathBuf>,
     #[arg(long, default_value = VERSION)]
     pub audit_webhook_version: String,
-    /// The pause before events are sent a second time
+    /// Delay before the first retry of a failed delivery
     #[arg(long, alias = "audit-webhook-batch-initial-backoff", default_value = "10s", value_parser = duration)]
     pub audit_webhook_initial_backoff: Duration,
     /// Whether requests wait for their events: batch, blocking or blocking-strict
     #[arg(long, default_value = "batch")]
     pub audit_webhook_mode: String,
-    /// Events that may wait in mode batch
+    /// Number of events buffered in batch mode
     #[arg(long, default_value_t = 10_000, allow_negative_numbers = true)]
     pub audit_webhook_batch_buffer_size: i64,
     #[arg(long, default_value_t = 400, allow_negative_numbers = true)]
@@ -92,7 +92,7 @@ pub struct AuditWebhookFlags {
     pub audit_webhook_batch_throttle_qps: f32,
     #[arg(long, default_value_t = 15, allow_negative_numbers = true)]
     pub audit_webhook_batch_throttle_burst: i64,
-    /// Leaves out what requests and answers held where an event is too large
+    /// Omit request and response bodies from oversized events
     #[arg(long, default_value_t = false, num_args = 0..=1, default_missing_value = "true", require_equals = true, action = ArgAction::Set)]
     pub audit_webhook_truncate_enabled: bool,
     #[arg(long, default_value_t = 10 << 20, allow_negative_numbers = true)]

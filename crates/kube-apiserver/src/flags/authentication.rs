@@ -15,31 +15,31 @@ use crate::security;
 /// Flags about tokens of others.
 #[derive(Clone, Debug, clap::Args)]
 pub struct AuthenticationFlags {
-    /// Whose tokens are taken, and who may come without (`apiserver.config.k8s.io` AuthenticationConfiguration)
+    /// Configuration file for JWT issuers and anonymous access (`apiserver.config.k8s.io` AuthenticationConfiguration)
     #[arg(long)]
     pub authentication_config: Option<PathBuf>,
     /// Kubeconfig of a webhook that authenticates bearer tokens
     #[arg(long)]
     pub authentication_token_webhook_config_file: Option<PathBuf>,
-    /// Version of the TokenReview it is sent
+    /// TokenReview version sent to the webhook
     #[arg(long, default_value = "v1beta1")]
     pub authentication_token_webhook_version: String,
-    /// How long its answers are remembered
+    /// Cache TTL for the webhook's responses
     #[arg(long, default_value = "2m", value_parser = duration)]
     pub authentication_token_webhook_cache_ttl: Duration,
-    /// Issuer whose tokens are taken
+    /// URL of the OIDC issuer whose tokens are accepted
     #[arg(long)]
     pub oidc_issuer_url: Option<String>,
-    /// Audience that they must be for
+    /// Audience required in OIDC tokens
     #[arg(long)]
     pub oidc_client_id: Option<String>,
-    /// Who signs the issuer's certificate [default: the machine's authorities]
+    /// CA bundle used to verify the issuer [default: the system's CAs]
     #[arg(long)]
     pub oidc_ca_file: Option<PathBuf>,
     /// Claim that holds the user's name [default: sub]
     #[arg(long)]
     pub oidc_username_claim: Option<String>,
-    /// What names are prefixed with; - for nothing [default: the issuer and #, for claims other than email]
+    /// Prefix for user names; - for none [default: the issuer and #, for claims other than email]
     #[arg(long)]
     pub oidc_username_prefix: Option<String>,
     /// Claim that holds the user's groups
@@ -47,7 +47,7 @@ pub struct AuthenticationFlags {
     pub oidc_groups_claim: Option<String>,
     #[arg(long)]
     pub oidc_groups_prefix: Option<String>,
-    /// Algorithms that tokens may be signed by [default: RS256]
+    /// Accepted signing algorithms [default: RS256]
     #[arg(long, value_delimiter = ',')]
     pub oidc_signing_algs: Vec<String>,
     /// `claim=value` that tokens must hold; may be repeated

@@ -16,22 +16,22 @@ pub struct AuthorizationFlags {
     /// Authorizers, in this order: AlwaysAllow, AlwaysDeny, ABAC, Webhook, RBAC, Node
     #[arg(long, value_delimiter = ',')]
     pub authorization_mode: Vec<String>,
-    /// Authorizers in their order (`apiserver.config.k8s.io` AuthorizationConfiguration), instead of the flags
+    /// Configuration file for the authorizer chain (`apiserver.config.k8s.io` AuthorizationConfiguration), instead of the flags
     #[arg(long)]
     pub authorization_config: Option<PathBuf>,
-    /// Policies of mode ABAC, a JSON object a line
+    /// ABAC policy file, with one JSON object per line
     #[arg(long)]
     pub authorization_policy_file: Option<PathBuf>,
-    /// Kubeconfig of the webhook of mode Webhook
+    /// Kubeconfig of the authorization webhook (mode Webhook)
     #[arg(long)]
     pub authorization_webhook_config_file: Option<PathBuf>,
-    /// Version of the SubjectAccessReview it is sent [default: v1beta1]
+    /// SubjectAccessReview version sent to the webhook [default: v1beta1]
     #[arg(long)]
     pub authorization_webhook_version: Option<String>,
-    /// How long it is remembered that it allowed a request [default: 5m]
+    /// Cache TTL for webhook responses that allow a request [default: 5m]
     #[arg(long, value_parser = duration)]
     pub authorization_webhook_cache_authorized_ttl: Option<Duration>,
-    /// How long, that it did not [default: 30s]
+    /// Cache TTL for webhook responses that do not allow a request [default: 30s]
     #[arg(long, value_parser = duration)]
     pub authorization_webhook_cache_unauthorized_ttl: Option<Duration>,
 }

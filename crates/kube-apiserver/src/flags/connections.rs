@@ -9,18 +9,18 @@ use crate::renewable::NamedCertificate;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct ConnectionFlags {
-    /// Certificate and key for clients that ask for certain names, as crt,key[:name,…]; `*.` stands for one label. Without names
-    /// those of the certificate count.
+    /// Certificate and key selected by SNI, as crt,key[:name,…]; `*.` matches one label. The names default to those in the
+    /// certificate.
     #[arg(long, value_name = "CRT,KEY[:NAMES]")]
     pub tls_sni_cert_key: Vec<String>,
-    /// Patterns of the sites whose pages may use the API from a browser.
+    /// Regular expressions that match the allowed CORS origins.
     #[arg(long, value_delimiter = ',', value_name = "PATTERNS")]
     pub cors_allowed_origins: Vec<String>,
     /// Directives of the header Strict-Transport-Security, such as max-age=31536000.
     #[arg(long, value_delimiter = ',', value_name = "DIRECTIVES")]
     pub strict_transport_security_directives: Vec<String>,
-    /// Share of requests, at most 0.02, after which a client of HTTP/2 has to connect anew, so that several servers behind a balancer
-    /// share the work.
+    /// Fraction of HTTP/2 requests (at most 0.02) that trigger a GOAWAY, so that clients reconnect and spread across the servers
+    /// behind a load balancer.
     #[arg(long, default_value_t = 0.0, value_name = "SHARE")]
     pub goaway_chance: f64,
 }

@@ -8,14 +8,14 @@ use crate::metrics::{self, Family, Timer};
 
 const SECONDS: &[f64] = &[0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0];
 
-/// Why a request was turned away.
+/// Why a request was rejected.
 #[derive(Clone, Copy)]
 pub enum Rejection {
     /// The queue was full.
     Full = 0,
     /// It waited for too long.
     TimeOut = 1,
-    /// No seat was free, and nobody waits for one.
+    /// No seat was free, and the priority level does not queue.
     Limit = 2,
 }
 
@@ -34,47 +34,47 @@ impl Families {
         Families {
             dispatched: families.counter(
                 "apiserver_flowcontrol_dispatched_requests_total",
-                "[BETA] Requests that were let in.",
+                "[BETA] Dispatched requests.",
                 LABELS,
             ),
             rejected: families.counter(
                 "apiserver_flowcontrol_rejected_requests_total",
-                "[BETA] Requests that were turned away.",
+                "[BETA] Rejected requests.",
                 &["flow_schema", "priority_level", "reason"],
             ),
             executing: [
                 families.gauge(
                     "apiserver_flowcontrol_current_executing_requests",
-                    "[BETA] Requests that were let in and have not ended.",
+                    "[BETA] Requests currently executing.",
                     LABELS,
                 ),
                 families.gauge(
                     "apiserver_flowcontrol_current_executing_seats",
-                    "[BETA] Seats of the requests that were let in and have not ended.",
+                    "[BETA] Seats occupied by executing requests.",
                     LABELS,
                 ),
             ],
             waiting: [
                 families.gauge(
                     "apiserver_flowcontrol_current_inqueue_requests",
-                    "[BETA] Requests that wait for their turn.",
+                    "[BETA] Requests currently queued.",
                     LABELS,
                 ),
                 families.gauge(
                     "apiserver_flowcontrol_current_inqueue_seats",
-                    "[ALPHA] Seats of the requests that wait for their turn.",
+                    "[ALPHA] Seats needed by queued requests.",
                     LABELS,
                 ),
             ],
             waited: families.histogram(
                 "apiserver_flowcontrol_request_wait_duration_seconds",
-                "[BETA] Seconds that requests waited, and whether they were let in then.",
+                "[BETA] Seconds that requests spent queued, by whether they then executed.",
                 &["execute", "flow_schema", "priority_level"],
                 SECONDS,
             ),
             took: families.histogram(
                 "apiserver_flowcontrol_request_execution_seconds",
-                "[ALPHA] Seconds from when requests were let in until they ended.",
+                "[ALPHA] Seconds that requests spent executing.",
                 &["flow_schema", "priority_level", "type"],
                 SECONDS,
             ),

@@ -1,4 +1,4 @@
-//! API priority and fairness (KEP-1040): which requests run now, which wait, which are turned away.
+//! API priority and fairness (KEP-1040): which requests run now, which wait, which are rejected.
 //!
 //! A request's flow schema determines its priority level and its flow. A level has a share of the server's seats; it
 //! may also use seats that other levels may lend and do not use. Requests beyond that wait in the level's queues, where
@@ -182,7 +182,7 @@ impl FlowControl {
         [*self.changes[0].borrow(), *self.changes[1].borrow()]
     }
 
-    /// The state, made anew when schemas or levels have changed.
+    /// The state, rebuilt when schemas or levels have changed.
     fn state(&self) -> Arc<State> {
         let state = self.state.load_full();
         let revisions = self.revisions();
@@ -288,7 +288,7 @@ impl FlowControl {
             }
         };
         level_metrics.waits(seats);
-        // Giving up drops the receiver; what was let in at the same moment is given back then.
+        // Giving up drops the receiver; what was dispatched at the same moment is given back then.
         let mut waiting = Waiting {
             control: self.clone(),
             level: level.clone(),
@@ -357,10 +357,10 @@ impl FlowControl {
         };
         let lower = |l: &Level| of(&l.nominal).saturating_sub(of(&l.lendable));
         let upper = |l: &Level| of(&l.nominal).saturating_add(of(&l.borrows_max));
-        family("nominal_limit_seats", "Seats a priority level is given.", &|l| of(&l.nominal));
-        family("lower_limit_seats", "Seats a priority level keeps when it lends all it may.", &lower);
-        family("upper_limit_seats", "Seats a priority level has when it borrows all it may.", &upper);
-        family("current_limit_seats", "Seats a priority level may use now.", &|l| state.limit(l));
+        family("nominal_limit_seats", "Nominal seat limit of a priority level.", &|l| of(&l.nominal));
+        family("lower_limit_seats", "Lower seat limit of a priority level, after maximum lending.", &lower);
+        family("upper_limit_seats", "Upper seat limit of a priority level, after maximum borrowing.", &upper);
+        family("current_limit_seats", "Current seat limit of a priority level.", &|l| state.limit(l));
     }
 }
 

@@ -29,7 +29,7 @@ pub struct Queues<T> {
     queues: Vec<Queue<T>>,
     hand_size: usize,
     length_max: usize,
-    /// Virtual time: when the request that was let in last began.
+    /// Virtual time: when the request that was dispatched last began.
     now: f64,
     waiting: usize,
 }
@@ -50,7 +50,7 @@ pub enum Entered {
 impl<T> Queues<T> {
     /// Sets the number of queues (0 disables queuing), the hand size and the queue length limit.
     pub fn set(&mut self, queues: usize, hand_size: usize, length_max: usize) {
-        // Queues in use stay until they are empty; what waits there is let in as ever.
+        // Queues in use stay until they are empty; their requests are dispatched as usual.
         if queues > self.queues.len() {
             self.queues.resize_with(queues, Queue::default);
         } else {
@@ -106,7 +106,7 @@ impl<T> Queues<T> {
         queue.executing += seats;
     }
 
-    /// The next request to let in, if it fits: of the queue whose turn it is, which comes first in the answer.
+    /// The next request to dispatch, if it fits, preceded in the result by the queue it came from.
     pub fn next(&mut self, fits: impl Fn(u32) -> bool) -> Option<(usize, u32, T)> {
         let finish =
             |q: &Queue<T>| q.waiting.front().map(|w| q.start + f64::from(w.seats) * EXPECTED_SECONDS);

@@ -82,7 +82,7 @@ pub async fn serve(
     drop(listener);
     tasks.close();
     if tokio::time::timeout(grace, tasks.wait()).await.is_err() {
-        tracing::info!(connections = tasks.len(), "ending the remaining connections");
+        tracing::info!(connections = tasks.len(), "closing the remaining connections");
         cut.cancel();
         tasks.wait().await;
     }
@@ -112,7 +112,7 @@ async fn connection(
         .map(|certs| certs.iter().map(|c| c.to_vec()).collect())
         .unwrap_or_default();
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-    // Ends with the server, or earlier where the client is to connect anew.
+    // Ends with the server, or earlier where the client is to reconnect.
     let leaving = shutdown.child_token();
     let (goaway, chance) = (leaving.clone(), server.goaway_chance);
     let service = service_fn(move |request: Request<Incoming>| {
@@ -130,7 +130,9 @@ async fn connection(
                 let answering = async move { filters::handle(&server, request, caller).await };
                 match AbortOnDropHandle::new(tokio::spawn(answering)).await {
                     Ok(answer) => answer,
-                    Err(_) => respond::status(&Status::internal("the server is ending"), Accept::default()),
+                    Err(_) => {
+                        respond::status(&Status::internal("the server is shutting down"), Accept::default())
+                    }
                 }
             } else {
                 filters::handle(&server, request, caller).await

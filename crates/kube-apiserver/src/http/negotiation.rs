@@ -45,7 +45,7 @@ pub struct Accept {
     pub encoding: Encoding,
     pub view: View,
     pub pretty: bool,
-    /// Whether the view is requested in its version of old, `meta.k8s.io/v1beta1`.
+    /// Whether the view is requested in the legacy version `meta.k8s.io/v1beta1`.
     pub beta: bool,
     /// Whether metadata is requested as a list.
     pub list: bool,

@@ -51,16 +51,13 @@ impl Access {
         };
         let authenticated = outcomes(
             ("authentication_attempts", "authentication_duration_seconds"),
-            ("[ALPHA] Attempts to find out who asks.", "[ALPHA] Seconds until it was known who asks."),
+            ("[ALPHA] Authentication attempts.", "[ALPHA] Seconds spent authenticating a request."),
         );
         let authorized = outcomes(
             ("authorization_attempts_total", "authorization_duration_seconds"),
-            (
-                "[ALPHA] Attempts to find out whether a request is allowed.",
-                "[ALPHA] Seconds until it was known whether a request is allowed.",
-            ),
+            ("[ALPHA] Authorization attempts.", "[ALPHA] Seconds spent authorizing a request."),
         );
-        let help = "[ALPHA] Requests of users who are known, by a few names.";
+        let help = "[ALPHA] Authenticated requests, grouped under a small set of user names.";
         let users = families.counter("authenticated_user_requests", help, &["username"]);
         Access {
             authenticated: ["success", "failure", "error"].map(authenticated),

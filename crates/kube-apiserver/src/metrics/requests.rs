@@ -264,7 +264,7 @@ impl Requests {
         if requests.is_empty() {
             return;
         }
-        let help = "[STABLE] Requests answered, by their labels and the code of the answer.";
+        let help = "[STABLE] Completed requests, by request attributes and response code.";
         let mut writer = FamilyWriter::new(out, "apiserver_request_total", "counter", help);
         for (key, series) in requests.iter() {
             let code = key.code.to_string();
@@ -278,7 +278,7 @@ impl Requests {
             out,
             "request_duration_seconds",
             "STABLE",
-            "Seconds until requests were answered.",
+            "Seconds taken to respond to a request.",
             &BOUNDS,
             &took,
         );
@@ -287,12 +287,19 @@ impl Requests {
             out,
             "request_sli_duration_seconds",
             "ALPHA",
-            "Seconds until requests were answered, without what webhooks took and the wait for a turn.",
+            "Seconds taken to respond to a request, excluding webhooks and flow control queues.",
             LEVEL_BOUNDS,
             &own,
         );
         let sizes = merged(&requests, |s| &s.sizes, |request| request.labels(&[]));
-        family(out, "response_sizes", "STABLE", "Bytes of the answers to what was read.", &SIZES, &sizes);
+        family(
+            out,
+            "response_sizes",
+            "STABLE",
+            "Size of responses to read requests, in bytes.",
+            &SIZES,
+            &sizes,
+        );
     }
 }
 

@@ -291,7 +291,8 @@ pub async fn stream(
     };
     let mut request = Request::new(Body::Empty);
     *request.method_mut() = call.method.clone();
-    *request.uri_mut() = uri.parse().map_err(|_| Status::bad_request("the options make no valid address"))?;
+    *request.uri_mut() =
+        uri.parse().map_err(|_| Status::bad_request("the options do not form a valid URL"))?;
     *request.headers_mut() = call.headers.clone();
     let authority = HeaderValue::from_str(&kubelet.authority()).map_err(Status::internal)?;
     request.headers_mut().insert(header::HOST, authority);

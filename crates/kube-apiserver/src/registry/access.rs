@@ -210,7 +210,7 @@ fn in_wanted_version(entry: &Entry, object: Arc<Encoded>) -> Arc<Encoded> {
 }
 
 impl Registry {
-    /// The objects `wanted` selects, then their changes, for ever: a stream that lost its place begins anew with a
+    /// The objects `wanted` selects, then their changes, for ever: a stream that lost its place restarts with a
     /// [`SourceEvent::Replace`].
     pub fn list_watch(
         self: &Arc<Self>,

@@ -1,4 +1,4 @@
-//! `componentstatuses`: whether the other parts of the control plane are well, found out for each request.
+//! `componentstatuses`: the health of the other control plane components, probed for each request.
 
 use std::time::Duration;
 

@@ -55,7 +55,7 @@ impl Controller {
         }
     }
 
-    /// Runs until `shutdown`; sets everything up anew whenever a definition changes.
+    /// Runs until `shutdown`; sets everything up again whenever a definition changes.
     pub async fn run(mut self, shutdown: CancellationToken) {
         let mut changes = self.access.changes(GROUP, RESOURCE);
         loop {

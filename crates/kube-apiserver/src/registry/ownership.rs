@@ -51,7 +51,7 @@ fn shown(owner: &Owner<'_>, object: &Value) -> Value {
 
 /// Why the fields that others own in other versions cannot be determined, if so: upstream turns a custom resource into each of these
 /// versions by its name alone and wants it declared there.
-fn untold(owner: &Owner<'_>, owned: &Value, objects: &[&Value]) -> Option<String> {
+fn version_conversion_error(owner: &Owner<'_>, owned: &Value, objects: &[&Value]) -> Option<String> {
     let own = owner.entry.api_version();
     let entries = owned.pointer("/metadata/managedFields")?.as_array()?;
     let mut versions: Vec<&str> =
@@ -67,7 +67,7 @@ fn untold(owner: &Owner<'_>, owned: &Value, objects: &[&Value]) -> Option<String
 /// Claims the fields of `new`, which was `old`, for the writer.
 fn claim(owner: &Owner<'_>, old: Option<&Value>, new: &mut Value) {
     if let Some(old) = old
-        && let Some(why) = untold(owner, old, &[old, new])
+        && let Some(why) = version_conversion_error(owner, old, &[old, new])
     {
         tracing::debug!(name = meta::text(old, "name"), why, "cannot determine who owns which field");
         meta::clear(new, "managedFields");
@@ -108,7 +108,7 @@ pub fn updated(owner: &Owner<'_>, old: &Value, new: &mut Value) {
 /// The stored object with a configuration, which is in the writer's version, merged into it, defaults included.
 pub fn applied(owner: &Owner<'_>, old: Option<&Value>, config: &Value, force: bool) -> Result<Value, Status> {
     if let Some(old) = old
-        && let Some(why) = untold(owner, old, &[old])
+        && let Some(why) = version_conversion_error(owner, old, &[old])
     {
         return Err(Status::unknown(why));
     }

@@ -39,7 +39,7 @@ impl Answer {
 
 pub struct Https {
     pub url: String,
-    /// PEM of whom to trust.
+    /// The CA certificate, as PEM.
     pub authority: String,
     _stop: DropGuard,
 }

@@ -38,7 +38,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         recorder: ctx.client.recorder("cronjob-controller", ""),
         delay: ctx.families().histogram(
             "cronjob_controller_job_creation_skew_duration_seconds",
-            "[STABLE] How long after its time the job of a cron job was created.",
+            "[STABLE] Delay between a CronJob's scheduled time and the creation of its Job.",
             &[],
             &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0],
         ),
@@ -323,7 +323,7 @@ impl Controller {
             Err(error) if error.is_already_exists() => {
                 let created_job = api.get(&name).await?;
                 let ours = created_job.metadata.owner_references.iter().flatten().any(|r| r.uid == owner.uid);
-                anyhow::ensure!(ours, "job {name} exists and belongs to somebody else");
+                anyhow::ensure!(ours, "job {name} exists and is not owned by this CronJob");
                 created_job
             }
             Err(error) => {

@@ -27,7 +27,7 @@ use plan::{Action, Observed, OwnerState, plan};
 pub(crate) const FOREGROUND: &str = "foregroundDeletion";
 pub(crate) const ORPHAN: &str = "orphan";
 /// Owners known to be gone; bounds how often the same absence is checked.
-const ABSENT_REMEMBERED: usize = 500;
+const ABSENT_OWNER_CACHE_SIZE: usize = 500;
 /// Discovery lags behind a changed CRD, so it is read again after this.
 const REDISCOVER_AFTER: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(4)];
 
@@ -194,7 +194,7 @@ impl Collector {
 
     fn record_absent(&self, uid: &str) {
         let mut absent = self.absent.lock();
-        if absent.len() >= ABSENT_REMEMBERED {
+        if absent.len() >= ABSENT_OWNER_CACHE_SIZE {
             absent.clear();
         }
         absent.insert(uid.to_owned());
@@ -243,7 +243,7 @@ impl Collector {
     }
 
     fn all_synced(&self) -> bool {
-        // A resource that cannot be listed must not stop the others for good: its objects are read from the API.
+        // A resource that cannot be listed must not stop the others permanently: its objects are read from the API.
         let watched = self.watched.read();
         let waiting = watched.values().filter(|w| !w.informer.has_synced()).count();
         !watched.is_empty() && (waiting == 0 || waiting * 20 < watched.len())

@@ -38,7 +38,7 @@ fn is_gang(spec: &JobSpec) -> bool {
     pods > 1 && plan::is_indexed(spec) && spec.completions == Some(pods) && !grouped
 }
 
-/// Whether the job never had a pod. One that began without a group goes on without.
+/// Whether the job never had a pod. One that began without a group continues without.
 fn is_new(status: &JobStatus) -> bool {
     status.start_time.is_none()
         && status.succeeded.unwrap_or(0) == 0

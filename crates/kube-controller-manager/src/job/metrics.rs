@@ -66,7 +66,7 @@ impl Metrics {
             ),
             pods_finished: families.counter(
                 "job_controller_job_pods_finished_total",
-                "[STABLE] Finished pods that their job's status counts.",
+                "[STABLE] Finished pods counted in their Job's status.",
                 &["completion_mode", "result"],
             ),
             pods_created: families.counter(

@@ -62,7 +62,7 @@ impl Monitor {
             ),
             desired: families.gauge(
                 "horizontal_pod_autoscaler_controller_desired_replicas",
-                "[ALPHA] The replicas that an autoscaler wants.",
+                "[ALPHA] Desired replica count of an autoscaler.",
                 &["namespace", "hpa_name"],
             ),
         }

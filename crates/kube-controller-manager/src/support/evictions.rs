@@ -23,7 +23,7 @@ impl Evictions {
             ),
             delay: families.histogram(
                 "taint_eviction_controller_pod_deletion_duration_seconds",
-                "[ALPHA] How long after its time a pod was evicted because of its node's taints.",
+                "[ALPHA] Delay between the due time of a node taint eviction and the pod's deletion.",
                 &[],
                 DELAYS,
             ),
@@ -39,7 +39,7 @@ impl Evictions {
             ),
             delay: families.histogram(
                 "device_taint_eviction_controller_pod_deletion_duration_seconds",
-                "[ALPHA] How long after its time a pod was evicted because of taints of its devices.",
+                "[ALPHA] Delay between the due time of a device taint eviction and the pod's deletion.",
                 &[],
                 DELAYS,
             ),

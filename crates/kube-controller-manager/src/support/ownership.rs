@@ -128,7 +128,7 @@ where
         let may = live.is_some_and(|live| {
             live.meta().uid.as_deref() == Some(&owner.uid) && live.meta().deletion_timestamp.is_none()
         });
-        anyhow::ensure!(may, "{} {}/{} is gone or going", owner.kind, owner.namespace, owner.name);
+        anyhow::ensure!(may, "{} {}/{} is deleted or being deleted", owner.kind, owner.namespace, owner.name);
         for object in adopt {
             let patch = json!({"metadata": {"uid": object.uid(), "ownerReferences": [owner.reference()]}});
             match api.patch(object.name(), &PatchParams::default(), &Patch::Strategic(patch)).await {

@@ -388,7 +388,7 @@ mod tests {
         .unwrap()
     }
 
-    /// All that is known, counted anew.
+    /// Recomputes the whole inventory.
     fn counted(inventory: &Inventory) -> InUse {
         let mut all = InUse::default();
         for claim in inventory.claims.values().filter(|claim| !inventory.is_pending(claim)) {

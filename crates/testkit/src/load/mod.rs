@@ -217,7 +217,7 @@ impl<'a> Load<'a> {
         let (code, length, _) =
             self.connections[0].send_counting(Request::get(pods.to_owned(), JSON)).await?;
         if !code.is_success() || length < self.flags.pods * POD_BYTES_MIN {
-            bail!("{code}: {length} bytes are no list of {} pods", self.flags.pods);
+            bail!("{code}: {length} bytes are not a list of {} pods", self.flags.pods);
         }
         Ok(())
     }

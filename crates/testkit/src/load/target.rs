@@ -57,7 +57,7 @@ impl Flags {
                 identity: None,
             },
             (None, Some(path)) => from_kubeconfig(path)?,
-            (None, None) => bail!("say with --kubeconfig or --server where the API server is"),
+            (None, None) => bail!("set --kubeconfig or --server"),
         };
         access.target()
     }

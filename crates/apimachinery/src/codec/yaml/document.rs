@@ -16,7 +16,7 @@ pub struct Problem {
     pub message: String,
     /// The line that upstream's library reports, which may differ or be absent.
     pub(super) printed_line: usize,
-    /// Upstream has two libraries at work; only messages of the first begin with `yaml:`.
+    /// Upstream uses two YAML libraries; only messages of the first begin with `yaml:`.
     pub(super) of_parser: bool,
 }
 

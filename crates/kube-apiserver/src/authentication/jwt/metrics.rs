@@ -22,18 +22,18 @@ impl Metrics {
         Metrics {
             latency: families.histogram(
                 "apiserver_authentication_jwt_authenticator_latency_seconds",
-                "Time spent on a JWT that was not remembered, in seconds.",
+                "Seconds spent authenticating an uncached JWT.",
                 &["result", "jwt_issuer_hash"],
                 BOUNDS,
             ),
             fetched_at: families.gauge(
                 "apiserver_authentication_jwt_authenticator_jwks_fetch_last_timestamp_seconds",
-                "When the keys of an issuer were last fetched, or fetching failed.",
+                "Time of the last JWKS fetch from an issuer, by result.",
                 &["result", "jwt_issuer_hash", "apiserver_id_hash"],
             ),
             key_set: families.gauge(
                 "apiserver_authentication_jwt_authenticator_jwks_fetch_last_key_set_info",
-                "The keys of an issuer that were last fetched, as a digest.",
+                "Hash of the JWKS last fetched from an issuer.",
                 &["jwt_issuer_hash", "apiserver_id_hash", "hash"],
             ),
             issuer: hash(issuer.as_bytes()),

@@ -40,7 +40,7 @@ pub use reload::Reloading;
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Clocks of issuers may be ahead by this much.
 const NOT_BEFORE_LEEWAY_SECONDS: f64 = 60.0;
-/// Issuers of distributed claims that are remembered.
+/// Issuers of distributed claims that are cached.
 const CLAIM_ISSUERS_MAX: usize = 64;
 /// Google's tokens name their issuer without its scheme.
 const GOOGLE: (&str, &str) = ("accounts.google.com", "https://accounts.google.com");
@@ -69,7 +69,7 @@ struct Issuer {
     keys: ArcSwapOption<RemoteKeys>,
     /// Why it was not.
     health: watch::Sender<Option<String>>,
-    /// Those who vouch for claims that lie elsewhere.
+    /// Issuers of distributed claims.
     claim_issuers: Mutex<HashMap<String, Arc<RemoteKeys>>>,
 }
 
@@ -176,7 +176,7 @@ impl Issuer {
                     return;
                 }
                 Err(why) => {
-                    tracing::error!(issuer = issuer.url, %why, "an issuer of tokens cannot be reached");
+                    tracing::error!(issuer = issuer.url, %why, "a JWT issuer is unreachable");
                     self.health.send_replace(Some(why));
                 }
             }
@@ -275,7 +275,7 @@ fn list(texts: &[String]) -> String {
     format!("[{}]", quoted.join(" "))
 }
 
-/// Whether verified claims are from whom they should be, for us, and valid now.
+/// Checks the issuer, audience and validity period of verified claims.
 fn check(claims: &Claims, issuer: &str, audiences: &[String], now: Timestamp) -> Result<(), String> {
     let from = claims.get("iss").and_then(Value::as_str).unwrap_or_default();
     if from != issuer && (from, issuer) != GOOGLE {

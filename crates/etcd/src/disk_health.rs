@@ -16,11 +16,11 @@ const TRY_EVERY: Duration = Duration::from_secs(1);
 const TRIED_BYTES_MIN: usize = 64 << 10;
 /// A leftover is removed at the next start, like all files of this kind.
 const TRIED_FILE: &str = "space.tmp";
-/// Damaged values that are remembered so as to be logged only once.
+/// How many corrupt values are tracked, so that each is logged only once.
 const DAMAGED_MAX: usize = 4096;
 
 #[derive(Default)]
-pub(crate) struct Trouble {
+pub(crate) struct DiskHealth {
     refused: Mutex<Option<Refused>>,
     damaged: Mutex<HashSet<(Revision, u32)>>,
     found_damage: watch::Sender<u64>,
@@ -34,7 +34,7 @@ struct Refused {
     tried: Instant,
 }
 
-impl Trouble {
+impl DiskHealth {
     /// Notes that an append of so many bytes was refused; whether that is news.
     pub fn refused(&self, error: &Error, kind: io::ErrorKind, bytes: usize) -> bool {
         let is_full = matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);

@@ -1,4 +1,4 @@
-//! Answers of others, remembered for a while.
+//! A TTL cache for authentication and authorization results.
 
 use std::collections::HashMap;
 use std::hash::Hash;

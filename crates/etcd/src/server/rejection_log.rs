@@ -11,7 +11,7 @@ const LINES_MAX: u32 = 10;
 const LINE_EVERY: Duration = Duration::from_secs(6);
 
 #[derive(Default)]
-pub struct Refusals(Mutex<State>);
+pub struct RejectionLog(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -38,7 +38,7 @@ impl State {
     }
 }
 
-impl Refusals {
+impl RejectionLog {
     pub fn log(&self, peer: Option<SocketAddr>, why: &dyn Display) {
         let Some(passed_over) = self.0.lock().admit(Instant::now()) else { return };
         let peer = peer.map_or_else(|| "unknown".to_owned(), |peer| peer.to_string());

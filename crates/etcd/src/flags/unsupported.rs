@@ -1,4 +1,4 @@
-//! The settings of etcd that this program does not have: those that may be passed over, and those that must not.
+//! etcd settings that are not implemented: those that can be ignored, and those that must be rejected.
 
 use anyhow::{Result, bail};
 use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches};
@@ -46,7 +46,7 @@ const WITHOUT_EFFECT: &[&str] = &[
     "warning-unary-request-duration",
 ];
 
-/// These would change what is served, to whom, or where data lies. Any that is no flag of this program is refused.
+/// These would change what is served, who has access, or where data is stored. Unimplemented ones are rejected.
 const OF_ETCD: &[&str] = &[
     "client-cert-allowed-hostname",
     "client-cert-file",

@@ -20,7 +20,7 @@ pub(crate) async fn load(path: &Path) -> Result<kube::Config, ClientError> {
 }
 
 /// Reconnects when the files have changed.
-pub(crate) struct Renewed<F> {
+pub(crate) struct ReloadingConnection<F> {
     kubeconfig: PathBuf,
     /// Certificate and key.
     files: Vec<PathBuf>,
@@ -38,13 +38,13 @@ fn changed(files: &[PathBuf]) -> Vec<Option<SystemTime>> {
     files.iter().map(|file| std::fs::metadata(file).and_then(|m| m.modified()).ok()).collect()
 }
 
-impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> Renewed<F> {
+impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> ReloadingConnection<F> {
     /// `None` if there is no certificate, or it is embedded in the kubeconfig.
     pub(crate) fn new(
         kubeconfig: &Path,
         config: &kube::Config,
         open: F,
-    ) -> Result<Option<Renewed<F>>, ClientError> {
+    ) -> Result<Option<ReloadingConnection<F>>, ClientError> {
         let files = [&config.auth_info.client_certificate, &config.auth_info.client_key];
         let files: Vec<PathBuf> = files.into_iter().flatten().map(PathBuf::from).collect();
         if files.is_empty() {
@@ -53,7 +53,12 @@ impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> Renewed<F> {
         let changed = changed(&files);
         let state =
             State { client: open(config.clone())?, changed, next_check: Instant::now() + CHECK_INTERVAL };
-        Ok(Some(Renewed { kubeconfig: kubeconfig.to_owned(), files, open, state: Mutex::new(state) }))
+        Ok(Some(ReloadingConnection {
+            kubeconfig: kubeconfig.to_owned(),
+            files,
+            open,
+            state: Mutex::new(state),
+        }))
     }
 
     /// The client for the next request.
@@ -68,11 +73,11 @@ impl<F: Fn(kube::Config) -> Result<kube::Client, ClientError>> Renewed<F> {
         if changed != state.changed {
             match load(&self.kubeconfig).await.and_then(&self.open) {
                 Ok(client) => {
-                    tracing::info!("requests to the API server are made with the renewed certificate");
+                    tracing::info!("using the renewed client certificate");
                     (state.client, state.changed) = (client, changed);
                 }
                 // Certificate and key mismatch between their two writes.
-                Err(error) => tracing::warn!(%error, "requests are still made with the old certificate"),
+                Err(error) => tracing::warn!(%error, "still using the old client certificate"),
             }
         }
         state.client.clone()

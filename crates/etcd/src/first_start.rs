@@ -39,9 +39,9 @@ pub fn log_first(disk: &dyn Disk) -> Result<(), Error> {
 pub fn foreign<'a>(disk: &dyn Disk, names: &'a [String]) -> Result<Option<&'a String>, Error> {
     if names.iter().any(|name| name == ETCDS_DIRECTORY) {
         return Err(Error::Unavailable(
-            "the data directory belongs to etcd, whose files this program does not read. Start etcd on it, save a \
-             snapshot (etcdctl snapshot save FILE), and make a new directory of that (isopod etcd snapshot restore \
-             FILE --data-dir DIRECTORY)"
+            "the data directory belongs to etcd, whose files this program does not read. Start etcd on it, save a snapshot \
+             (etcdctl snapshot save FILE), and restore it into a new directory (isopod etcd snapshot restore FILE --data-dir \
+             DIRECTORY)"
                 .into(),
         ));
     }
@@ -60,8 +60,8 @@ pub fn check_log(names: &[String]) -> Result<(), Error> {
         return Ok(());
     }
     Err(Error::Corrupt(
-        "the data directory holds neither a log nor a checkpoint, though a store was begun in it. Bring its files back or \
-         restore a snapshot; to begin anew, remove the directory"
+        "the data directory holds neither a log nor a checkpoint, though a store was initialized in it. Recover its files \
+         or restore a snapshot; to start over, remove the directory"
             .into(),
     ))
 }
