@@ -78,6 +78,7 @@ fn main() -> ExitCode {
     if let Some(plugin) = cni_plugin() {
         return flannel::cni::main(&plugin);
     }
+    residency::begin_startup();
     let invocation = match cli::parse() {
         Ok(invocation) => invocation,
         Err(error) => return fail(&error),
@@ -97,6 +98,7 @@ fn main() -> ExitCode {
     let cores = std::thread::available_parallelism().map_or(WORKERS_MIN, usize::from);
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(cores.clamp(WORKERS_MIN, WORKERS_MAX))
+        .on_thread_park(residency::release_thread_heap)
         .enable_all()
         .build();
     let outcome = match runtime {

@@ -3,26 +3,58 @@
 //! The kernel pages code in on demand and reclaims it only under memory pressure, so startup code would stay resident
 //! for weeks. Code pages are file-backed: releasing one costs at most a minor fault when it next runs.
 
+use std::cell::Cell;
+use std::ffi::c_long;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use libmimalloc_sys as mi;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// How often to check whether the process is idle. The first check is at the end of startup.
+/// How often to check whether the process is idle.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const FIRST_CHECK_DELAY: Duration = Duration::from_secs(5);
+/// How long the components take to run their startup code.
+const STARTUP: Duration = Duration::from_millis(300);
 /// The CPU time between two checks below which the process is idle: half a percent of a core.
 const IDLE_CPU_MAX: Duration = Duration::from_millis(50);
 /// The minimum CPU time since the last release for another to be worthwhile.
 const WORK_MIN: Duration = Duration::from_millis(30);
 
-/// Releases memory whenever the process becomes idle, until `shutdown`.
+/// How often the heap was released. Each thread has to release its own part.
+static RELEASES: AtomicUsize = AtomicUsize::new(0);
+
+/// mimalloc's option `purge_delay`, which its Rust binding does not name, and the value that it had before startup.
+const PURGE_DELAY: mi::mi_option_t = 15;
+static USUAL_PURGE_DELAY: OnceLock<c_long> = OnceLock::new();
+
+/// Returns freed pages to the kernel at once, until [`release_when_idle`] ends startup. Parsing flags and bootstrapping free
+/// megabytes; each page that is reused for a few long-lived objects would stay resident as a whole.
+pub fn begin_startup() {
+    // SAFETY: reads an integer.
+    USUAL_PURGE_DELAY.get_or_init(|| unsafe { mi::mi_option_get(PURGE_DELAY) });
+    set_purge_delay(0);
+}
+
+fn set_purge_delay(milliseconds: c_long) {
+    // SAFETY: stores one word that the allocator reads for each purge; both the old and the new value are valid then.
+    unsafe { mi::mi_option_set(PURGE_DELAY, milliseconds) };
+}
+
+/// Releases memory after startup and whenever the process becomes idle, until `shutdown`.
 pub async fn release_when_idle(shutdown: CancellationToken) {
-    let Some(code) = code() else { return };
+    let code = program_pages();
+    // A busy server is never idle.
+    shutdown.run_until_cancelled(tokio::time::sleep(STARTUP)).await;
+    if let Some(delay) = USUAL_PURGE_DELAY.get() {
+        set_purge_delay(*delay);
+    }
+    release_memory(&code);
     let (mut cpu_at_last_check, mut released_at) = (cpu_time(), Duration::ZERO);
     let mut wait = FIRST_CHECK_DELAY;
     while shutdown.run_until_cancelled(tokio::time::sleep(wait)).await.is_some() {
@@ -40,7 +72,7 @@ pub async fn release_when_idle(shutdown: CancellationToken) {
 /// Releases memory whenever `freed` signals a large deallocation, until `shutdown`.
 pub async fn release_freed(freed: Arc<Notify>, shutdown: CancellationToken) {
     while shutdown.run_until_cancelled(freed.notified()).await.is_some() {
-        give_back_heap();
+        release_heap();
     }
 }
 
@@ -50,40 +82,66 @@ fn cpu_time() -> Duration {
     Duration::from_micros(u64::try_from(micros).unwrap_or_default())
 }
 
-/// Where this program's code is mapped.
-fn code() -> Option<Range<usize>> {
-    let maps = std::fs::read_to_string("/proc/self/maps").ok()?;
-    code_around(code_around as *const () as usize, &maps)
+/// Where this program's code and constants are mapped.
+fn program_pages() -> Vec<Range<usize>> {
+    let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
+    // String literals need no relocation, so their mapping is never written, unlike that of constants with pointers.
+    let constants = file_mapping("constant".as_ptr() as usize, "r--p", &maps);
+    code_around(code_around as *const () as usize, &maps).into_iter().chain(constants).collect()
 }
 
 /// The mapping that contains `address`, if it is read-only code (proc_pid_maps(5)).
 fn code_around(address: usize, maps: &str) -> Option<Range<usize>> {
+    file_mapping(address, "r-xp", maps)
+}
+
+fn file_mapping(address: usize, permissions: &str, maps: &str) -> Option<Range<usize>> {
     maps.lines().find_map(|line| {
         let mut fields = line.split_whitespace();
         let (begin, end) = fields.next()?.split_once('-')?;
         let range = usize::from_str_radix(begin, 16).ok()?..usize::from_str_radix(end, 16).ok()?;
-        let of_a_file = fields.next()? == "r-xp" && fields.nth(2)? != "0";
+        let of_a_file = fields.next()? == permissions && fields.nth(2)? != "0";
         (range.contains(&address) && of_a_file).then_some(range)
     })
 }
 
-fn give_back_heap() {
-    // SAFETY: may be called at any time. It returns freed memory that the allocator has kept for the next burst.
-    unsafe { libmimalloc_sys::mi_collect(true) };
+/// Returns the allocator's free memory to the kernel: this thread's now, that of workers when they next run out of work.
+fn release_heap() {
+    RELEASES.fetch_add(1, Ordering::Relaxed);
+    release_thread_heap();
 }
 
-fn release_memory(code: &Range<usize>) {
-    give_back_heap();
-    // SAFETY: the range is a private mapping of a file, and never was writable: the same bytes come back when they are next touched.
-    let outcome = unsafe { libc::madvise(code.start as *mut libc::c_void, code.len(), libc::MADV_DONTNEED) };
-    if outcome != 0 {
-        tracing::debug!(error = %std::io::Error::last_os_error(), "failed to release code pages");
+/// Does this thread's part of [`release_heap`], if that is due.
+pub fn release_thread_heap() {
+    thread_local!(static DONE: Cell<usize> = const { Cell::new(0) });
+    let due = RELEASES.load(Ordering::Relaxed);
+    if DONE.replace(due) != due {
+        // SAFETY: may be called at any time. It returns freed memory that the allocator has kept for the next burst.
+        unsafe { mi::mi_collect(true) };
+    }
+}
+
+fn release_memory(program: &[Range<usize>]) {
+    release_heap();
+    for range in program {
+        // SAFETY: the range is a private mapping of a file, and never was writable: the same bytes come back when they are next touched.
+        let outcome =
+            unsafe { libc::madvise(range.start as *mut libc::c_void, range.len(), libc::MADV_DONTNEED) };
+        if outcome != 0 {
+            tracing::debug!(error = %std::io::Error::last_os_error(), "failed to release the program's pages");
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_option_number_is_that_of_the_purge_delay() {
+        // SAFETY: reads an integer.
+        assert_eq!(unsafe { mi::mi_option_get(PURGE_DELAY) }, 1000, "no other option has this default");
+    }
 
     #[test]
     fn code_is_the_mapping_that_holds_the_address() {
@@ -110,8 +168,8 @@ mod tests {
 
     #[test]
     fn released_code_pages_still_execute() {
-        let code = code().expect("this test is code");
-        assert!(code.contains(&(code_around as *const () as usize)));
+        let code = program_pages();
+        assert!(code[0].contains(&(code_around as *const () as usize)));
         release_memory(&code);
         assert_eq!(code_around(1, "0-2 r-xp 0 fe:00 7 x"), Some(0..2));
     }
