@@ -165,6 +165,8 @@ impl Pod {
         let raw: RawPod = apimachinery::object::read(&object.body)?;
         let mut spec = raw.spec;
         spec.init_containers.iter_mut().for_each(|c| c.init = true);
+        // Kept for the pod's lifetime; the usual two would have room for four.
+        spec.tolerations = spec.tolerations.to_vec();
         let mut asks = asks(&spec, &raw.status);
         let (requests, pod_level_nonzero) =
             (asks.total(), asks.pod_level_total_with_stand_ins().map(Box::new));

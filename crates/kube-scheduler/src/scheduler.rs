@@ -733,7 +733,7 @@ impl Reporter {
             },
         };
         let pods = self.client.namespaced::<ApiPod>(&pod.namespace);
-        let _: serde_json::Value =
+        let _: serde::de::IgnoredAny =
             pods.create_subresource("binding", &pod.name, &PostParams::default(), &binding).await?;
         self.recorder.normal(&reference(pod), "Scheduled", message);
         Ok(())
@@ -759,7 +759,7 @@ impl Reporter {
             if pod.unschedulable_reason.is_empty() {
                 condition["lastTransitionTime"] = apimachinery::clock::Clock::system().now_rfc3339().into();
             }
-            status["conditions"] = json!([condition]);
+            status["conditions"] = vec![condition].into();
         }
         if let Some(node) = nominated.filter(|node| *node != pod.nominated_node) {
             status["nominatedNodeName"] = (!node.is_empty()).then_some(node).into();
@@ -776,7 +776,9 @@ impl Reporter {
             return;
         }
         let pods = self.client.namespaced::<ApiPod>(&pod.namespace);
-        let patch = Patch::Strategic(json!({"metadata": {"uid": pod.uid}, "status": status}));
+        let mut patch = json!({"metadata": {"uid": pod.uid}});
+        patch["status"] = status;
+        let patch = Patch::Strategic(patch);
         let request = kube::core::Request::new(pods.resource_url()).patch_subresource(
             "status",
             &pod.name,

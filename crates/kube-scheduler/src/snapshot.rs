@@ -16,6 +16,8 @@ use crate::storage::Storage;
 
 /// The length of the change log; a cache that is further behind is rebuilt.
 const CHANGES_MAX: usize = 8192;
+/// How many changes usually lie between assuming a pod and the event of its binding, at most.
+const BINDING_LAG: usize = 256;
 /// The domain of nodes that lack a topology's label.
 pub const NOWHERE: u32 = u32::MAX;
 
@@ -277,6 +279,14 @@ impl Snapshot {
             && let Some(known) = self.nodes[slot].pods.iter_mut().find(|p| p.uid == pod.uid)
             && known.weighs_as(&pod)
         {
+            // The change log would keep the assumed copy of every pod that was just bound.
+            let logged = self.changes.iter_mut().rev().take(BINDING_LAG).find_map(|change| match change {
+                Change::Pod { pod, .. } if Arc::ptr_eq(pod, known) => Some(pod),
+                _ => None,
+            });
+            if let Some(logged) = logged {
+                *logged = pod.clone();
+            }
             *known = pod;
             return;
         }
