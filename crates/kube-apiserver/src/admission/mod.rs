@@ -39,7 +39,6 @@ use serde_json::{Map, Value};
 
 use crate::authorization;
 use crate::interfaces::{Admission, AdmissionRequest, Objects, Operation, Writer};
-use crate::security::failure;
 use metrics::Step;
 
 pub use metrics::AdmissionMetrics;
@@ -341,7 +340,7 @@ pub(crate) fn name<'a>(request: &'a AdmissionRequest<'_>) -> &'a str {
 
 /// A refusal of this request.
 pub(crate) fn refuse(request: &AdmissionRequest<'_>, message: impl std::fmt::Display) -> Status {
-    failure::forbidden(request.group, request.resource, name(request), message)
+    Status::forbidden(request.resource, request.group, name(request), message)
 }
 
 /// The member as an object, made empty where it is missing or of another kind.

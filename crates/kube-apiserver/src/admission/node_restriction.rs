@@ -6,7 +6,6 @@ use serde_json::Value;
 use super::{Context, is_mirror_pod, items, refuse};
 use crate::authorization::node::node_name;
 use crate::interfaces::{AdmissionRequest, Operation, RequestInfo};
-use crate::security::failure;
 
 const RESTRICTED: &str = "node-restriction.kubernetes.io";
 /// Labels of the kubernetes.io and k8s.io domains that kubelets set.
@@ -42,7 +41,7 @@ fn decide(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Resu
     let deny = |text: String| Err(refuse(request, text));
     let pod_on_node = |name: &str| -> Result<bool, Status> {
         let pod = context.objects.get("", "pods", request.namespace, name);
-        let pod = pod.ok_or_else(|| failure::not_found("", "pods", name))?;
+        let pod = pod.ok_or_else(|| Status::not_found("pods", "", name))?;
         Ok(pod.attributes.field("spec.nodeName") == Some(node))
     };
     match (request.group, request.resource, request.subresource) {
@@ -144,7 +143,7 @@ fn pod_create(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> 
         return deny(format!("node {node:?} must not set blockOwnerDeletion on an owner reference"));
     }
     let own = context.objects.get("", "nodes", "", node);
-    let own = own.ok_or_else(|| failure::not_found("", "nodes", node))?;
+    let own = own.ok_or_else(|| Status::not_found("nodes", "", node))?;
     let uid = owner["uid"].as_str().unwrap_or_default();
     if uid != own.uid() {
         return deny(format!("node {node} UID mismatch: expected {uid} got {}", own.uid()));
@@ -269,7 +268,7 @@ fn token(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Resul
         return deny("node requested token with a pod binding without a uid");
     }
     let pod = context.objects.get("", "pods", request.namespace, text("name"));
-    let pod = pod.ok_or_else(|| failure::not_found("", "pods", text("name")))?;
+    let pod = pod.ok_or_else(|| Status::not_found("pods", "", text("name")))?;
     if pod.uid() != text("uid") {
         return deny(&format!(
             "the UID in the bound object reference ({}) does not match the UID in record. The object might have been \

@@ -23,7 +23,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::FutureExt;
 
 use crate::interfaces::{Authenticator, Credentials, Notes};
-use crate::security::failure;
 use token_cache::{Outcome, TokenCache};
 
 const WEBSOCKET_TOKEN_PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
@@ -163,12 +162,12 @@ impl Authenticator for Chain {
                 Ok((user, _)) => Ok(authenticated(user)),
                 Err(why) => {
                     tracing::debug!(%why, "Unable to authenticate the request");
-                    Err(failure::unauthorized())
+                    Err(Status::unauthorized())
                 }
             };
         }
         if rejected || !self.anonymous.admits(credentials.path) {
-            return Err(failure::unauthorized());
+            return Err(Status::unauthorized());
         }
         Ok(UserInfo::anonymous())
     }

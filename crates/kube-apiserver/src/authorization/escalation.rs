@@ -10,7 +10,6 @@ use super::Chain;
 use super::rbac::{GROUP, RoleRef};
 use super::rule::{PolicyRule, describe, uncovered};
 use crate::interfaces::{AdmissionRequest, Operation, RequestInfo};
-use crate::security::failure;
 
 fn rules_of(object: &Value) -> Vec<PolicyRule> {
     serde_json::from_value(object["rules"].clone()).unwrap_or_default()
@@ -93,7 +92,7 @@ pub fn check(chain: &Chain, request: &AdmissionRequest<'_>) -> Result<(), Status
                 return Ok(());
             }
             let Some(rules) = chain.rbac.role_rules(&role, request.namespace) else {
-                return Err(failure::not_found(GROUP, resource, &role.name));
+                return Err(Status::not_found(resource, GROUP, &role.name));
             };
             confirm(chain, request, &rules)
         }
@@ -103,7 +102,7 @@ pub fn check(chain: &Chain, request: &AdmissionRequest<'_>) -> Result<(), Status
 
 fn refused(request: &AdmissionRequest<'_>, message: &str) -> Status {
     let name = request.object["metadata"]["name"].as_str().unwrap_or(request.name);
-    failure::forbidden(request.group, request.resource, name, message)
+    Status::forbidden(request.resource, request.group, name, message)
 }
 
 fn confirm(chain: &Chain, request: &AdmissionRequest<'_>, wanted: &[PolicyRule]) -> Result<(), Status> {

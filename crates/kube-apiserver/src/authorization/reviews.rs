@@ -289,7 +289,7 @@ impl Answers {
     fn rules(&self, user: &UserInfo, object: &mut Value) -> Result<(), Status> {
         let namespace = text(&object["spec"]["namespace"]);
         if namespace.is_empty() {
-            return Err(failure::bad_request("no namespace on request"));
+            return Err(Status::bad_request("no namespace on request"));
         }
         let (rules, unknown) = self.authorizers.rules(user, &namespace);
         let (mut resource_rules, mut path_rules) = (Vec::new(), Vec::new());
@@ -322,7 +322,7 @@ impl Answers {
         let spec = &object["spec"];
         let token = text(&spec["token"]);
         if token.is_empty() {
-            return Err(failure::bad_request("token is required for TokenReview in authentication"));
+            return Err(Status::bad_request("token is required for TokenReview in authentication"));
         }
         let requested = strings(&spec["audiences"]);
         let audiences = if requested.is_empty() { self.issuer.audiences.clone() } else { requested.clone() };
@@ -348,7 +348,7 @@ impl Reviews for Answers {
         mut object: Value,
     ) -> Result<Value, Status> {
         if !object.is_object() {
-            return Err(failure::bad_request("the request body is not an object"));
+            return Err(Status::bad_request("the request body is not an object"));
         }
         match resource {
             "tokenreviews" => self.token(&mut object).await?,

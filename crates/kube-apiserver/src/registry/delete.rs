@@ -13,7 +13,6 @@ use super::write::{Write, encode};
 use super::{Entry, Stored, meta, output, unchanged};
 use crate::admission::versions::VersionsOf;
 use crate::interfaces::{AdmissionRequest, Operation};
-use crate::security::failure;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
@@ -231,7 +230,7 @@ impl Write<'_> {
         let key = entry.key(namespace, name);
         let missing = || Status::not_found(&entry.resource, &entry.group, name);
         if let Some(why) = (entry.rules.protected)(name) {
-            return Err(failure::forbidden(&entry.group, &entry.resource, name, why));
+            return Err(Status::forbidden(&entry.resource, &entry.group, name, why));
         }
         for _ in 0..ATTEMPTS_MAX {
             let stored = registry.read(cache, &key).await?.ok_or_else(missing)?;

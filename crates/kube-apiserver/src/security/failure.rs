@@ -9,82 +9,45 @@ fn failure(code: u16, reason: &str, message: String) -> Status {
     Status { status: "Failure".into(), code, reason: reason.into(), message, details: None }
 }
 
-pub fn unauthorized() -> Status {
-    failure(401, "Unauthorized", "Unauthorized".into())
-}
-
-pub fn bad_request(message: impl Into<String>) -> Status {
-    failure(400, "BadRequest", message.into())
-}
-
 pub fn internal(message: impl std::fmt::Display) -> Status {
     failure(500, "InternalError", format!("Internal error occurred: {message}"))
 }
 
-/// `pods` or `deployments.apps`.
+// These forward to `Status`, for programs that use them. They take the group before the resource.
+
+#[doc(hidden)]
+pub fn unauthorized() -> Status {
+    Status::unauthorized()
+}
+
+#[doc(hidden)]
+pub fn bad_request(message: impl Into<String>) -> Status {
+    Status::bad_request(message)
+}
+
+#[doc(hidden)]
 pub fn group_resource(group: &str, resource: &str) -> String {
-    if group.is_empty() { resource.to_owned() } else { format!("{resource}.{group}") }
+    apimachinery::status::qualified(resource, group)
 }
 
-/// `pods "x" is forbidden: message`; without a name the resource alone, without a resource the message alone.
+#[doc(hidden)]
 pub fn forbidden(group: &str, resource: &str, name: &str, message: impl std::fmt::Display) -> Status {
-    let text = if resource.is_empty() {
-        format!("forbidden: {message}")
-    } else if name.is_empty() {
-        format!("{} is forbidden: {message}", group_resource(group, resource))
-    } else {
-        format!("{} {name:?} is forbidden: {message}", group_resource(group, resource))
-    };
-    Status {
-        details: Some(Box::new(Details {
-            name: name.into(),
-            group: group.into(),
-            kind: resource.into(),
-            ..Details::default()
-        })),
-        ..failure(403, "Forbidden", text)
-    }
+    Status::forbidden(resource, group, name, message)
 }
 
+#[doc(hidden)]
 pub fn not_found(group: &str, resource: &str, name: &str) -> Status {
-    Status {
-        details: Some(Box::new(Details {
-            name: name.into(),
-            group: group.into(),
-            kind: resource.into(),
-            ..Details::default()
-        })),
-        ..failure(404, "NotFound", format!("{} {name:?} not found", group_resource(group, resource)))
-    }
+    Status::not_found(resource, group, name)
 }
 
+#[doc(hidden)]
 pub fn already_exists(group: &str, resource: &str, name: &str) -> Status {
-    Status {
-        details: Some(Box::new(Details {
-            name: name.into(),
-            group: group.into(),
-            kind: resource.into(),
-            ..Details::default()
-        })),
-        ..failure(
-            409,
-            "AlreadyExists",
-            format!("{} {name:?} already exists", group_resource(group, resource)),
-        )
-    }
+    Status::already_exists(resource, group, name)
 }
 
+#[doc(hidden)]
 pub fn conflict(group: &str, resource: &str, name: &str, why: impl std::fmt::Display) -> Status {
-    let what = group_resource(group, resource);
-    Status {
-        details: Some(Box::new(Details {
-            name: name.into(),
-            group: group.into(),
-            kind: resource.into(),
-            ..Details::default()
-        })),
-        ..failure(409, "Conflict", format!("Operation cannot be fulfilled on {what} {name:?}: {why}"))
-    }
+    Status::conflict(resource, group, name, why)
 }
 
 /// A 422 for one field; `value` as it is printed.
@@ -119,7 +82,7 @@ pub fn invalid_cause(
 pub fn access_denied(user: &UserInfo, request: &RequestInfo, reason: &str) -> Status {
     let what = access_message(user, request);
     let message = if reason.is_empty() { what } else { format!("{what}: {reason}") };
-    forbidden(&request.group, &request.resource, &request.name, message)
+    Status::forbidden(&request.resource, &request.group, &request.name, message)
 }
 
 fn access_message(user: &UserInfo, request: &RequestInfo) -> String {

@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::failure;
 use crate::interfaces::{Objects, Writer};
 
 type Key = (String, String);
@@ -103,7 +102,7 @@ impl Writer for FakeObjects {
         let (ns, name) =
             (meta["namespace"].as_str().unwrap_or_default(), meta["name"].as_str().unwrap_or_default());
         if self.get(group, resource, ns, name).is_some() {
-            return Err(failure::already_exists(group, resource, name));
+            return Err(Status::already_exists(resource, group, name));
         }
         Ok(self.put(group, resource, object))
     }
@@ -137,13 +136,13 @@ impl Writer for FakeObjects {
         namespace: &str,
         name: &str,
     ) -> Result<Arc<Encoded>, Status> {
-        self.get(group, resource, namespace, name).ok_or_else(|| failure::not_found(group, resource, name))
+        self.get(group, resource, namespace, name).ok_or_else(|| Status::not_found(resource, group, name))
     }
 
     async fn delete(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Result<(), Status> {
         let mut state = self.state.lock();
         let of_resource = state.objects.entry(key(group, resource)).or_default();
         let gone = of_resource.remove(&apimachinery::object::object_key(namespace, name));
-        gone.map(|_| ()).ok_or_else(|| failure::not_found(group, resource, name))
+        gone.map(|_| ()).ok_or_else(|| Status::not_found(resource, group, name))
     }
 }

@@ -39,10 +39,10 @@ impl Issuer {
     /// The TokenRequest with its status.
     pub fn issue(&self, namespace: &str, name: &str, mut request: Value) -> Result<Value, Status> {
         let Some(key) = &self.key else {
-            return Err(failure::not_found("", "serviceaccounts/token", name));
+            return Err(Status::not_found("serviceaccounts/token", "", name));
         };
         if !request.is_object() {
-            return Err(failure::bad_request("the request body is not a TokenRequest"));
+            return Err(Status::bad_request("the request body is not a TokenRequest"));
         }
         for (field, want, what) in [("name", name, "name"), ("namespace", namespace, "namespace")] {
             let got = request["metadata"][field].as_str().unwrap_or_default();
@@ -58,9 +58,9 @@ impl Issuer {
         let account = self.find("serviceaccounts", namespace, name)?;
         let requested_uid = request["metadata"]["uid"].as_str().unwrap_or_default();
         if !requested_uid.is_empty() && requested_uid != account.uid() {
-            return Err(failure::conflict(
-                "authentication.k8s.io",
+            return Err(Status::conflict(
                 "TokenRequest",
+                "authentication.k8s.io",
                 name,
                 format!(
                     "the UID in the token request ({requested_uid}) does not match the UID of the service account ({})",
@@ -145,7 +145,7 @@ impl Issuer {
     }
 
     fn find(&self, resource: &str, namespace: &str, name: &str) -> Result<Arc<Encoded>, Status> {
-        self.objects.get("", resource, namespace, name).ok_or_else(|| failure::not_found("", resource, name))
+        self.objects.get("", resource, namespace, name).ok_or_else(|| Status::not_found(resource, "", name))
     }
 
     fn bind(
@@ -168,7 +168,7 @@ impl Issuer {
                 let spec = &value["spec"];
                 let runs_as = spec["serviceAccountName"].as_str().unwrap_or_default();
                 if runs_as != account {
-                    return Err(failure::bad_request(format!(
+                    return Err(Status::bad_request(format!(
                         "cannot bind token for serviceaccount {account:?} to pod running with different \
                          serviceaccount name."
                     )));
@@ -191,16 +191,16 @@ impl Issuer {
                 secret
             }
             _ => {
-                return Err(failure::bad_request(format!(
+                return Err(Status::bad_request(format!(
                     "cannot bind token to object of type {}, Kind={kind}",
                     text("apiVersion")
                 )));
             }
         };
         if !uid.is_empty() && uid != bound.uid() {
-            return Err(failure::conflict(
-                "",
+            return Err(Status::conflict(
                 kind,
+                "",
                 name,
                 format!(
                     "the UID in the bound object reference ({uid}) does not match the UID in record. The object \

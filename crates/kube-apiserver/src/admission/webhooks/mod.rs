@@ -286,7 +286,7 @@ impl Webhooks {
     ) -> Result<(Value, Vec<String>), CallError> {
         if request.dry_run && !matches!(hook.spec["sideEffects"].as_str(), Some("None" | "NoneOnDryRun")) {
             let text = format!("admission webhook {:?} does not support dry run", hook.name);
-            return Err(CallError::Fatal(failure::bad_request(text)));
+            return Err(CallError::Fatal(Status::bad_request(text)));
         }
         let versions: Vec<&str> =
             items(&hook.spec, "admissionReviewVersions").filter_map(Value::as_str).collect();
