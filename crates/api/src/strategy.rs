@@ -293,7 +293,7 @@ impl Rules {
             let kept = |name: &str| matches!(name, "status" | "metadata" | "kind" | "apiVersion");
             members.retain(|name, _| kept(name) || was.contains_key(name));
             for (name, value) in was {
-                if !kept(name) {
+                if !kept(name) && members.get(name) != Some(value) {
                     members.insert(name.clone(), value.clone());
                 }
             }

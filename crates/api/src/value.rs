@@ -112,8 +112,8 @@ pub trait Write {
 }
 
 fn split(path: &str) -> (Option<&str>, &str) {
-    match path.rsplit_once('.') {
-        Some((head, last)) => (Some(head), last),
+    match path.bytes().rposition(|b| b == b'.') {
+        Some(dot) => (Some(&path[..dot]), &path[dot + 1..]),
         None => (None, path),
     }
 }
@@ -187,6 +187,7 @@ impl Write for Value {
             Value::Null => {
                 self.remove(path);
             }
+            value if value == self.at(path) => {}
             value => self.put(path, value.clone()),
         }
     }

@@ -42,6 +42,10 @@ impl std::fmt::Debug for Clock {
 
 /// `metav1.Time`'s form: whole seconds, UTC.
 pub fn rfc3339_seconds(at: Timestamp) -> String {
+    // Several times faster than `strftime`, and the same from 1970 on.
+    if at >= Timestamp::UNIX_EPOCH {
+        return jiff::fmt::temporal::DateTimePrinter::new().precision(Some(0)).timestamp_to_string(&at);
+    }
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
@@ -54,4 +58,18 @@ pub fn time_zone(name: &str) -> Option<jiff::tz::TimeZone> {
     }
     let data = std::fs::read(format!("{ZONES}/{name}")).ok()?;
     jiff::tz::TimeZone::tzif(name, &data).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn times_are_truncated_to_seconds() {
+        for (time, want) in [
+            ("2026-01-02T03:04:05.999Z", "2026-01-02T03:04:05Z"),
+            ("1970-01-01T01:00:00+01:00", "1970-01-01T00:00:00Z"),
+            ("0001-01-01T00:00:00.5Z", "0001-01-01T00:00:00Z"),
+        ] {
+            assert_eq!(super::rfc3339_seconds(time.parse().unwrap()), want);
+        }
+    }
 }

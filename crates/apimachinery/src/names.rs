@@ -33,7 +33,8 @@ pub fn safe_encode(text: &str) -> String {
 
 /// A fresh object UID.
 pub fn uid() -> String {
-    uuid::Uuid::new_v4().to_string()
+    // The thread's generator is cryptographically secure, too, and needs no system call.
+    uuid::Builder::from_random_bytes(rand::random::<u128>().to_le_bytes()).into_uuid().to_string()
 }
 
 #[cfg(test)]

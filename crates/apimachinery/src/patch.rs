@@ -108,11 +108,9 @@ pub fn unrestorable(value: &Value, schema: &Schema) -> Option<String> {
         if like.contains(&kind) { None } else { Some(format!("unrecognized type: {name}")) }
     };
     match (&schema.kind, value) {
-        (Kind::Object(_), Value::Object(members)) => schema
-            .fields()
-            .iter()
-            .filter_map(|f| Some((members.get(&*f.name)?, &f.schema)))
-            .find_map(|(value, schema)| unrestorable(value, schema)),
+        (Kind::Object(_), Value::Object(members)) => {
+            members.iter().find_map(|(name, value)| unrestorable(value, &schema.field(name)?.schema))
+        }
         (Kind::Object(_), _) => Some(format!("cannot restore struct from: {kind}")),
         (Kind::Map(values), Value::Object(members)) => {
             members.values().find_map(|value| unrestorable(value, values))

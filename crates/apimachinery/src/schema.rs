@@ -213,6 +213,12 @@ impl Field {
     }
 }
 
+/// As `str::cmp`. Most field names differ in their first byte, which takes no call of `memcmp`.
+#[inline]
+fn compare_names(a: &str, b: &str) -> std::cmp::Ordering {
+    a.bytes().next().cmp(&b.bytes().next()).then_with(|| a.cmp(b))
+}
+
 impl Schema {
     const fn make(kind: Kind, name: &'static str, go: &'static str, flags: u8) -> Schema {
         Schema { kind, name, go, flags, default: None, numbers: &[], always: &[] }
@@ -269,7 +275,7 @@ impl Schema {
     /// The field of an object.
     pub fn field(&self, name: &str) -> Option<&Field> {
         let fields = self.fields();
-        fields.binary_search_by(|f| f.name.as_ref().cmp(name)).ok().map(|i| &fields[i])
+        fields.binary_search_by(|f| compare_names(&f.name, name)).ok().map(|i| &fields[i])
     }
 
     /// As [`Schema::field`], but faster for sorted names: `expected` is the index of the previous lookup, or where to
@@ -279,7 +285,7 @@ impl Schema {
         let near = fields.get(*expected..).unwrap_or_default();
         // Skip a few omitted fields.
         for (i, field) in near.iter().take(4).enumerate() {
-            match field.name.as_ref().cmp(name) {
+            match compare_names(&field.name, name) {
                 std::cmp::Ordering::Less => {}
                 std::cmp::Ordering::Equal => {
                     *expected += i + 1;
@@ -288,7 +294,7 @@ impl Schema {
                 std::cmp::Ordering::Greater => break,
             }
         }
-        let found = fields.binary_search_by(|f| f.name.as_ref().cmp(name)).ok()?;
+        let found = fields.binary_search_by(|f| compare_names(&f.name, name)).ok()?;
         *expected = found + 1;
         Some(&fields[found])
     }

@@ -150,7 +150,7 @@ impl Entry {
 }
 
 fn entries(object: &Value) -> Option<Vec<Entry>> {
-    let list = match object.pointer("/metadata/managedFields") {
+    let list = match object["metadata"].get("managedFields") {
         None | Some(Value::Null) => return Some(vec![]),
         Some(list) => list.as_array()?,
     };
@@ -217,7 +217,7 @@ fn reset_set(paths: &[&[&str]]) -> Set {
         let mut children = Set::new();
         for (i, name) in path.iter().enumerate().rev() {
             let mut parent = Set::new();
-            set::insert(&mut parent, format!("f:{name}"), i + 1 == path.len(), children);
+            set::insert(&mut parent, ["f:", name].concat(), i + 1 == path.len(), children);
             children = parent;
         }
         set::union(&mut out, &children);
@@ -228,8 +228,9 @@ fn reset_set(paths: &[&[&str]]) -> Set {
 /// Whether two objects are equal except for their managed fields.
 fn same_but_managed(a: &Value, b: &Value) -> bool {
     let (Some(a), Some(b)) = (a.as_object(), b.as_object()) else { return a == b };
+    // From the end: it is most often the status that differs.
     a.len() == b.len()
-        && a.iter().all(|(name, value)| match (name.as_str(), value, b.get(name)) {
+        && a.iter().rev().all(|(name, value)| match (name.as_str(), value, b.get(name)) {
             ("metadata", Value::Object(a), Some(Value::Object(b))) => {
                 let rest = |m: &Map<String, Value>| m.len() - usize::from(m.contains_key("managedFields"));
                 rest(a) == rest(b) && a.iter().all(|(k, v)| k == "managedFields" || b.get(k) == Some(v))
@@ -243,7 +244,7 @@ fn same_but_managed(a: &Value, b: &Value) -> bool {
 /// `metadata.managedFields` of `new`; a client-supplied value is handled as upstream does (an emptied list resets).
 pub fn update(live: Option<&Value>, new: &mut Value, schema: &Schema, writer: &Writer<'_>) {
     let sent = take_managed_fields(new);
-    let live_managed = live.and_then(|l| l.pointer("/metadata/managedFields"));
+    let live_managed = live.and_then(|l| l["metadata"].get("managedFields"));
     let reset = writer.subresource.is_empty()
         && sent.as_ref().and_then(Value::as_array).is_some_and(|list| {
             list.is_empty() || list.len() == 1 && list[0].as_object().is_some_and(Map::is_empty)

@@ -1,10 +1,13 @@
 //! Patches, and what they make of an object.
 
+use std::collections::BTreeMap;
+
 use apimachinery::codec::{self, MediaType};
 use apimachinery::field_path::Path;
 use apimachinery::patch;
 use apimachinery::status::{FieldError, Status};
-use serde_json::{Value, json};
+use serde_json::value::RawValue;
+use serde_json::{Map, Value, json};
 
 use super::decoding::{Read, Shape, Strictness, check_kind, check_same_kind, not_registered};
 
@@ -54,6 +57,44 @@ pub fn apply_patch(old: &Value, patch: &[u8], kind: PatchKind, shape: Shape<'_>)
             "application/merge-patch+json",
         ])),
     }
+}
+
+/// Runs `apply`, which patches and checks a built-in object, only on the top-level fields that the patch names. Most patches
+/// change the status or the metadata, a small part of the object. Managed fields that the patch does not name are left out of
+/// the result; an update without them keeps the stored ones.
+pub(crate) fn to_named_fields(
+    old: &Value,
+    patch: &[u8],
+    kind: PatchKind,
+    apply: impl Fn(&Value) -> Result<Read, Status>,
+) -> Result<Read, Status> {
+    let partial = || {
+        let named = matches!(kind, PatchKind::Merge | PatchKind::Strategic).then(|| field_names(patch))??;
+        if let Some(metadata) = named.get("metadata")
+            && field_names(metadata.get().as_bytes())?.contains_key("managedFields")
+        {
+            return None;
+        }
+        let is_patched =
+            |name: &str| matches!(name, "apiVersion" | "kind" | "metadata") || named.contains_key(name);
+        let copy = |(name, value): (&String, &Value)| (name.clone(), value.clone());
+        let old = old.as_object()?;
+        let metadata = old.get("metadata")?.as_object()?.iter().filter(|(name, _)| *name != "managedFields");
+        let mut part: Map<_, _> =
+            old.iter().filter(|(name, _)| is_patched(name) && *name != "metadata").map(copy).collect();
+        part.insert("metadata".to_owned(), metadata.map(copy).collect());
+        let (mut new, warnings) = apply(&Value::Object(part)).ok()?;
+        new.as_object_mut()?.extend(old.iter().filter(|(name, _)| !is_patched(name)).map(copy));
+        Some((new, warnings))
+    };
+    // Error messages quote the whole object.
+    partial().map_or_else(|| apply(old), Ok)
+}
+
+/// The fields of one object in a patch; `None` if it has a directive, which may affect fields that it does not name.
+fn field_names(patch: &[u8]) -> Option<BTreeMap<&str, &RawValue>> {
+    let fields: BTreeMap<&str, &RawValue> = serde_json::from_slice(patch).ok()?;
+    fields.keys().all(|name| !name.starts_with('$')).then_some(fields)
 }
 
 /// A patch whose outcome is no object of the kind.
@@ -149,4 +190,60 @@ fn check_patched_kind(value: &Value, shape: Shape<'_>) -> Result<(), Status> {
         return Err(Status::internal("Object 'apiVersion' is missing in 'object has no apiVersion field'"));
     }
     check_same_kind(value, shape)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn patching_the_named_fields_equals_patching_the_whole_object() {
+        let shape = Shape::builtin("", "v1", "Pod");
+        let managed = json!([{"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
+            "fieldsV1": {"f:spec": {}}}]);
+        let old = json!({"apiVersion": "v1", "kind": "Pod",
+            "metadata": {"name": "p", "labels": {"a": "b"}, "finalizers": ["x/y"], "managedFields": managed},
+            "spec": {"containers": [{"name": "c", "image": "i", "resources": {}}]},
+            "status": {"phase": "Pending"}});
+        let patches = [
+            r#"{}"#,
+            r#"null"#,
+            r#"{"status": "#,
+            r#"{"status": {"conditions": [{"type": "Ready", "status": "True"}]}}"#,
+            r#"{"status": {"phase": 1}}"#,
+            r#"{"status": {"unknown": 1}, "Spec": {}}"#,
+            r#"{"status": null, "spec": null}"#,
+            r#"{"sp\u0065c": {"nodeName": "n"}}"#,
+            r#"{"spec": {"nodeName": "n"}, "spec": {"hostname": "h"}}"#,
+            r#"{"kind": "Node"}"#,
+            r#"{"metadata": null}"#,
+            r#"{"metadata": {"labels": {"a": null, "c": "d"}}}"#,
+            r#"{"metadata": {"managedFields": [{}]}}"#,
+            r#"{"metadata": {"managedFields": []}, "metadata": {}}"#,
+            r#"{"metadata": {"$deleteFromPrimitiveList/finalizers": ["x/y"]}}"#,
+            r#"{"$patch": "replace", "metadata": {"name": "p"}}"#,
+            r#"{"$retainKeys": ["metadata"]}"#,
+        ];
+        let with_stored_managers = |(mut new, warnings): Read| {
+            if new["metadata"]["managedFields"].is_null() {
+                new["metadata"]["managedFields"] = managed.clone();
+            }
+            (new, warnings)
+        };
+        for patch in patches {
+            for kind in [PatchKind::Merge, PatchKind::Strategic] {
+                for strictness in [Strictness::Warn, Strictness::Strict] {
+                    let bytes = patch.as_bytes();
+                    let apply = |target: &Value| {
+                        recheck(apply_patch(target, bytes, kind, shape)?, bytes, kind, strictness, shape)
+                    };
+                    assert_eq!(
+                        to_named_fields(&old, bytes, kind, apply).map(with_stored_managers),
+                        apply(&old).map(with_stored_managers),
+                        "{kind:?} {patch}"
+                    );
+                }
+            }
+        }
+    }
 }

@@ -53,7 +53,7 @@ fn shown(owner: &Owner<'_>, object: &Value) -> Value {
 /// versions by its name alone and wants it declared there.
 fn version_conversion_error(owner: &Owner<'_>, owned: &Value, objects: &[&Value]) -> Option<String> {
     let own = owner.entry.api_version();
-    let entries = owned.pointer("/metadata/managedFields")?.as_array()?;
+    let entries = owned["metadata"]["managedFields"].as_array()?;
     let mut versions: Vec<&str> =
         entries.iter().filter_map(|e| e["apiVersion"].as_str()).filter(|version| *version != own).collect();
     versions.sort_unstable();

@@ -290,11 +290,19 @@ pub async fn patch(
     }
     let info = call.info.clone();
     let compute = |old: &Value| {
-        let mut shown = old.clone();
-        entry.strategy.to_request(&mut shown);
-        let patched = patching::apply_patch(&shown, &body, kind, entry.shape())?;
-        check_name(&info, &patched)?;
-        let (mut new, complaints) = patching::recheck(patched, &body, kind, strictness, entry.shape())?;
+        let apply = |target: &Value| {
+            let patched = patching::apply_patch(target, &body, kind, entry.shape())?;
+            check_name(&info, &patched)?;
+            patching::recheck(patched, &body, kind, strictness, entry.shape())
+        };
+        let (mut new, complaints) =
+            if entry.strategy.is_unstructured() || !entry.strategy.works_in_request_version() {
+                let mut shown = old.clone();
+                entry.strategy.to_request(&mut shown);
+                apply(&shown)?
+            } else {
+                patching::to_named_fields(old, &body, kind, apply)?
+            };
         check_identity(entry, &info, &mut new)?;
         let warnings = if strictness == Strictness::Warn { complaints } else { Vec::new() };
         entry.strategy.read_request(&mut new);

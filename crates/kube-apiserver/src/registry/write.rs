@@ -22,7 +22,6 @@ use crate::cache::ROOT;
 use crate::http::respond;
 use crate::interfaces::{AdmissionRequest, Notes, Operation, Policy, Reservation};
 use crate::resource::Findings;
-use crate::security::failure;
 
 /// Rounds of read, change and compare-and-put before a write gives up.
 const ATTEMPTS_MAX: usize = 8;
@@ -88,6 +87,11 @@ impl Write<'_> {
         Owner { entry: self.entry, subresource: self.subresource, manager: &self.manager, now }
     }
 
+    /// Whether there are webhooks or policies, which may read and change the object.
+    fn has_external_admission(&self) -> bool {
+        self.policy.as_ref().is_some_and(|p| p.admission.shows_objects())
+    }
+
     fn invalid(&self, name: &str, errors: Vec<FieldError>) -> Result<(), Status> {
         if errors.is_empty() {
             return Ok(());
@@ -122,7 +126,7 @@ impl Write<'_> {
             && operation == Operation::Create
             && self.subresource.is_empty()
         {
-            return Err(failure::forbidden(&self.entry.group, &self.entry.resource, name, why));
+            return Err(Status::forbidden(&self.entry.resource, &self.entry.group, name, why));
         }
         let kind = match self.entry.subresource(self.subresource) {
             Some(s) if !self.subresource.is_empty() => &s.kind,
@@ -165,7 +169,7 @@ impl Write<'_> {
             ));
         }
         entry.strategy.defaults(&mut object);
-        let shown = self.policy.as_ref().is_some_and(|p| p.admission.shows_objects());
+        let shown = self.has_external_admission();
         // Webhooks that convert want whole objects.
         let managed = match shown || entry.strategy.is_unstructured() {
             true => Err(Unusual),
@@ -254,6 +258,9 @@ impl Write<'_> {
                     None => Ok(Written { object: without_revision(encoded), created: true }),
                 };
             }
+            // A decoded object is ten times the size of its JSON. Freed before the wait for the disk, its memory serves
+            // the next request while it is still in the CPU's cache.
+            drop(object);
             let lease = self.lease().await?;
             match registry.put(cache, &key, Expect::Absent, Arc::new(encoded.clone()), lease).await {
                 Ok(Stored::Done { revision }) => {
@@ -269,6 +276,7 @@ impl Write<'_> {
                     if attempt == NAMES_MAX {
                         return Err(Status::generate_name_conflict(&entry.resource, &entry.group, &name));
                     }
+                    object = encoded.to_value().map_err(Status::internal)?;
                 }
                 Err(error) => {
                     self.release(reserved).await;
@@ -372,6 +380,8 @@ impl Write<'_> {
                 entry.strategy.to_stored(&mut new)?;
             }
             let encoded = encode(entry, &mut new);
+            // Not kept during the wait for the disk, as in `finish_create`.
+            drop((new, old));
             if self.dry_run {
                 self.release(reserved).await;
                 let object = Encoded { resource_version: stored.resource_version, ..encoded };
@@ -524,8 +534,12 @@ impl Write<'_> {
             ownership::updated(&self.owner(), old, &mut new);
         }
         let namespace_seen = entry.namespace_of(namespace, name);
+        // The built-in plugins leave status updates unchanged.
+        let may_mutate = self.subresource != "status" || self.has_external_admission();
         self.admit(Operation::Update, namespace_seen, name, &mut new, Some(old), false).await?;
-        entry.strategy.defaults(&mut new);
+        if may_mutate {
+            entry.strategy.defaults(&mut new);
+        }
         let now = || self.registry.clock.now_rfc3339();
         entry.strategy.prepare_for_update(self.subresource, &mut new, old, &now);
         let Findings { mut errors, warnings } = entry.strategy.validate_update(self.subresource, &new, old);
@@ -577,6 +591,7 @@ impl Write<'_> {
                 return Ok(stored);
             }
             let encoded = encode_with(entry, &mut object, managed.as_deref());
+            drop(object);
             if self.dry_run {
                 return Ok(Arc::new(Encoded { resource_version: stored.resource_version, ..encoded }));
             }
