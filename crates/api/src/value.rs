@@ -1,6 +1,7 @@
 //! Accessors for `serde_json::Value`. An absent or mistyped field reads as the empty value: decoding has already
 //! checked types against the schema.
 
+use apimachinery::field_name::{field, field_mut};
 use apimachinery::quantity::Quantity;
 use serde_json::{Map, Value};
 
@@ -44,20 +45,15 @@ fn first(path: &str) -> (&str, Option<&str>) {
 
 impl Read for Value {
     fn get_or_null(&self, name: &str) -> &Value {
-        self.get(name).unwrap_or(&NULL)
+        field(self, name).unwrap_or(&NULL)
     }
 
     fn at(&self, path: &str) -> &Value {
         let (mut value, mut rest) = (self, Some(path));
         while let Some(path) = rest {
             let (name, below) = first(path);
-            match value {
-                Value::Object(members) => match members.get(name) {
-                    Some(v) => value = v,
-                    None => return &NULL,
-                },
-                _ => return &NULL,
-            }
+            let Some(found) = field(value, name) else { return &NULL };
+            value = found;
             rest = below;
         }
         value
@@ -141,7 +137,7 @@ impl Write for Value {
         let (mut value, mut rest) = (self, Some(path));
         while let Some(path) = rest {
             let (name, below) = first(path);
-            value = value.as_object_mut()?.get_mut(name)?;
+            value = field_mut(value, name)?;
             rest = below;
         }
         (!value.is_null()).then_some(value)

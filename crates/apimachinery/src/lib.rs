@@ -8,6 +8,7 @@ pub mod continue_token;
 pub mod cron;
 pub mod defaults;
 pub mod duration;
+pub mod field_name;
 pub mod field_path;
 pub mod formats;
 pub mod go;

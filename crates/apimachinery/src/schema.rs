@@ -9,6 +9,8 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
+use crate::field_name::compare_names;
+
 /// One type.
 #[derive(Debug)]
 pub struct Schema {
@@ -211,12 +213,6 @@ impl Field {
     pub fn retains_keys(&self) -> bool {
         self.patch_strategy.split(',').any(|s| s == "retainKeys")
     }
-}
-
-/// As `str::cmp`. Most field names differ in their first byte, which takes no call of `memcmp`.
-#[inline]
-fn compare_names(a: &str, b: &str) -> std::cmp::Ordering {
-    a.bytes().next().cmp(&b.bytes().next()).then_with(|| a.cmp(b))
 }
 
 impl Schema {

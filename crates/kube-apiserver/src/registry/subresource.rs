@@ -29,7 +29,7 @@ pub async fn serve(
     call: &mut Call,
 ) -> Result<Response<Body>, Status> {
     let registry = &server.registry;
-    let info = call.info.clone();
+    let info = &call.info;
     let Some(sub) = entry.subresource(&info.subresource) else {
         return Err(Status::no_such_resource());
     };
@@ -40,20 +40,20 @@ pub async fn serve(
     call.check_route(entry)?;
     let name = sub.name.as_str();
     match (entry.resource.as_str(), name) {
-        (_, "scale") => return scale(registry, entry, call).await,
+        (_, "scale") => return Box::pin(scale(registry, entry, call)).await,
         ("pods", "binding") => return bind_one(registry, entry, call).await,
-        ("pods", "eviction") => return evict(registry, entry, call).await,
-        ("serviceaccounts", "token") => return token(registry, entry, call).await,
-        ("pods", "log") => return proxy::log(registry, &server.kubelets, call).await,
+        ("pods", "eviction") => return Box::pin(evict(registry, entry, call)).await,
+        ("serviceaccounts", "token") => return Box::pin(token(registry, entry, call)).await,
+        ("pods", "log") => return Box::pin(proxy::log(registry, &server.kubelets, call)).await,
         ("pods", "exec" | "attach" | "portforward") => {
-            return proxy::stream(registry, &server.kubelets, call).await;
+            return Box::pin(proxy::stream(registry, &server.kubelets, call)).await;
         }
         ("pods" | "services" | "nodes", "proxy") => {
-            return proxy::forward(registry, &server.kubelets, call).await;
+            return Box::pin(proxy::forward(registry, &server.kubelets, call)).await;
         }
         _ => {}
     }
-    match info.verb.as_str() {
+    match call.info.verb.as_str() {
         "get" => verbs::get(registry, entry, call).await,
         "update" => verbs::update(registry, entry, call, name).await,
         "patch" => verbs::patch(registry, entry, call, name).await,

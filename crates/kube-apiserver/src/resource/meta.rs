@@ -1,9 +1,13 @@
 //! Small reads and changes of an object's metadata.
 
+use apimachinery::field_name;
 use serde_json::{Map, Value};
 
 pub fn text<'a>(object: &'a Value, field: &str) -> &'a str {
-    object.get("metadata").and_then(|m| m.get(field)).and_then(Value::as_str).unwrap_or_default()
+    field_name::field(object, "metadata")
+        .and_then(|m| field_name::field(m, field))
+        .and_then(Value::as_str)
+        .unwrap_or_default()
 }
 
 pub fn metadata(object: &mut Value) -> &mut Map<String, Value> {
