@@ -1,8 +1,10 @@
 //! Removes the mounts and cgroups that a node leaves behind. flannel and kube-proxy clean up the network.
 
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-use nix::mount::{MntFlags, umount2};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// The directories below which a node mounts. Excludes the user's own mounts of them or of the data directory.
 pub fn of_node(data_dir: &Path, run_dir: &Path) -> [PathBuf; 4] {
@@ -11,11 +13,27 @@ pub fn of_node(data_dir: &Path, run_dir: &Path) -> [PathBuf; 4] {
 
 /// Unmounts everything below the directories, deepest first. Returns the remaining mounts.
 pub fn unmount_below(directories: &[PathBuf]) -> Vec<PathBuf> {
-    let directories: Vec<PathBuf> = directories.iter().map(|directory| as_mounted(directory)).collect();
+    // A directory may itself be a symlink to another disk.
+    let directories: Vec<PathBuf> =
+        directories.iter().map(|d| d.canonicalize().unwrap_or_else(|_| as_mounted(d))).collect();
     let below = |path: &Path| directories.iter().any(|d| path != d && path.starts_with(d));
     let mut mounts: Vec<PathBuf> = mounts().into_iter().filter(|path| below(path)).collect();
     mounts.sort();
-    mounts.into_iter().rev().filter(|path| umount2(path, MntFlags::MNT_DETACH).is_err()).collect()
+    // Unmounts below a bind mount would propagate to its source, such as a hostPath.
+    let mut shared = Vec::new();
+    for pair in mounts.windows(2).filter(|pair| pair[1].starts_with(&pair[0])) {
+        if mount(None::<&str>, &pair[0], None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>)
+            .is_err()
+        {
+            shared.push(pair[0].clone());
+        }
+    }
+    let is_shared = |path: &Path| shared.iter().any(|outer| path.starts_with(outer));
+    mounts
+        .into_iter()
+        .rev()
+        .filter(|path| is_shared(path) || umount2(path, MntFlags::MNT_DETACH).is_err())
+        .collect()
 }
 
 /// A path with symlinks resolved, as in the mount table.
@@ -27,29 +45,32 @@ pub fn as_mounted(path: &Path) -> PathBuf {
     }
 }
 
-/// All mount points.
+/// All mount points. Exits if they are unknown, because callers would go on to delete files through mounts.
 pub fn mounts() -> Vec<PathBuf> {
-    let table = std::fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    table
-        .lines()
-        .filter_map(|line| line.split(' ').nth(1))
-        .map(|path| PathBuf::from(unescape(path)))
-        .collect()
+    read_mounts(Path::new("/proc/self/mounts")).unwrap_or_else(|error| {
+        eprintln!("isopod: failed to read /proc/self/mounts: {error}");
+        std::process::exit(1)
+    })
+}
+
+fn read_mounts(table: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let table = std::fs::read(table)?;
+    let fields = table.split(|b| *b == b'\n').filter_map(|line| line.split(|b| *b == b' ').nth(1));
+    Ok(fields.map(|field| unescape(field).into()).collect())
 }
 
 /// The mount table writes blanks and the like as three octal digits.
-fn unescape(path: &str) -> String {
-    let mut out = Vec::with_capacity(path.len());
-    let bytes = path.as_bytes();
+fn unescape(bytes: &[u8]) -> OsString {
+    let mut out = Vec::with_capacity(bytes.len());
     let mut i = 0;
     while i < bytes.len() {
         let octal = (bytes[i] == b'\\')
-            .then(|| path.get(i + 1..i + 4).and_then(|d| u8::from_str_radix(d, 8).ok()))
+            .then(|| u8::from_str_radix(std::str::from_utf8(bytes.get(i + 1..i + 4)?).ok()?, 8).ok())
             .flatten();
         out.push(octal.unwrap_or(bytes[i]));
         i += if octal.is_some() { 4 } else { 1 };
     }
-    String::from_utf8_lossy(&out).into_owned()
+    OsString::from_vec(out)
 }
 
 /// Removes `kubepods` below the cgroup `root` with all below it, in every hierarchy, and `root` where nothing else is in it.
@@ -129,7 +150,18 @@ mod tests {
     #[test]
     fn reads_escaped_mount_points() {
         for (escaped, want) in [("/a", "/a"), (r"/a\040b", "/a b"), (r"/a\134", r"/a\"), (r"/a\9", r"/a\9")] {
-            assert_eq!(super::unescape(escaped), want);
+            assert_eq!(super::unescape(escaped.as_bytes()), want);
         }
+    }
+
+    #[test]
+    fn the_mount_table_must_be_readable_but_need_not_be_utf8() {
+        let directory = tempfile::tempdir().unwrap();
+        let table = directory.path().join("mounts");
+        assert!(super::read_mounts(&table).is_err());
+        std::fs::write(&table, b"t /a\xff tmpfs rw 0 0\nt /b tmpfs rw 0 0\n").unwrap();
+        let mounts = super::read_mounts(&table).unwrap();
+        assert_eq!(mounts.len(), 2);
+        assert_eq!(mounts[0].as_os_str().as_encoded_bytes(), b"/a\xff");
     }
 }
