@@ -387,6 +387,10 @@ impl PodContext {
             (None, name) => (None, name.to_owned()),
         };
         container::check_non_root(&self.pod, container, &image_user).map_err(config_error)?;
+        if kind == Kind::Ephemeral && self.handle.volumes().len() < spec::used_volumes(&self.pod).len() {
+            // It may be the first to use a volume. A failure matters only if it needs that volume, which shows below.
+            let _ = Box::pin(self.sync_volumes(observed)).await;
+        }
         let env = self.environment(container, &pod_ips).await.map_err(config_error)?;
         let mounts = self.mounts(container, restarts, &pod_ips, &env).await.map_err(config_error)?;
         let devices = kubelet.devices.prepare(spec::uid(&self.pod), container).await.map_err(config_error)?;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
+use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec, Volume};
 
 /// Why a container exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -35,6 +35,19 @@ pub fn init_containers(pod: &Pod) -> &[Container] {
 
 pub fn ephemeral_containers(pod: &Pod) -> &[EphemeralContainer] {
     spec(pod).ephemeral_containers.as_deref().unwrap_or_default()
+}
+
+/// The volumes that a container mounts, uses as a device or reads variables from. Only these are set up.
+pub fn used_volumes(pod: &Pod) -> Vec<&Volume> {
+    let ephemeral: Vec<Container> = ephemeral_containers(pod).iter().map(as_container).collect();
+    let is_used = |volume: &&Volume| {
+        init_containers(pod).iter().chain(&spec(pod).containers).chain(&ephemeral).any(|container| {
+            container.volume_mounts.iter().flatten().any(|mount| mount.name == volume.name)
+                || container.volume_devices.iter().flatten().any(|device| device.name == volume.name)
+                || super::env::files(container).any(|(name, _)| name == volume.name)
+        })
+    };
+    spec(pod).volumes.iter().flatten().filter(is_used).collect()
 }
 
 /// An init container that keeps running beside the main ones.

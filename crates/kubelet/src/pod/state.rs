@@ -532,9 +532,9 @@ impl State {
                 volume.downward_api.is_some() || projections.any(|s| s.downward_api.is_some())
             });
         }
-        let due = view
-            .volumes
-            .is_some_and(|v| v.refresh_at.is_some_and(|at| at <= now) || v.mounted < volumes.len());
+        let due = view.volumes.is_some_and(|v| {
+            v.refresh_at.is_some_and(|at| at <= now) || v.mounted < spec::used_volumes(view.pod).len()
+        });
         if let Some(at) = self.volumes_not_before.filter(|at| *at > now) {
             actions.push(Action::WakeAt(at));
         } else if due || self.volumes_outdated {

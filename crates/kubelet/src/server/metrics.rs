@@ -32,7 +32,7 @@ pub async fn own(kubelet: &Kubelet) -> String {
             *states.entry(state).or_default() += 1;
         }
         let (Some(pod), known) = (handle.decode(), handle.volumes()) else { continue };
-        for volume in spec::spec(&pod).volumes.iter().flatten() {
+        for volume in spec::used_volumes(&pod) {
             let there = known.get(&volume.name);
             let plugin = there.map_or_else(|| volumes::plugin(volume, None), |there| there.plugin.clone());
             if there.is_some() {

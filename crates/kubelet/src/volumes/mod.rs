@@ -1,6 +1,7 @@
 //! Setup, refresh and teardown of a pod's volumes.
 
 pub mod atomic;
+mod block;
 mod disk;
 mod empty_dir;
 pub mod failure;
@@ -19,7 +20,9 @@ pub mod teardown;
 pub mod usage;
 
 use std::collections::{BTreeSet, HashMap};
+use std::ffi::OsString;
 use std::fs;
+use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -143,7 +146,7 @@ impl PodVolumes {
     ) -> Result<(), Vec<Failure>> {
         let mut failures = Vec::new();
         self.resync_at = None;
-        for volume in spec::spec(pod).volumes.iter().flatten() {
+        for volume in spec::used_volumes(pod) {
             let next_resync = &mut self.resync_at;
             let mut setup = Setup {
                 kubelet,
@@ -216,15 +219,21 @@ fn mount_table() -> std::io::Result<String> {
 /// The mount points at or below a directory.
 fn mount_points_below(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
     let dir = &dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
-    let mounts = mount_table()?;
-    let points = mounts.lines().filter_map(|l| l.split(' ').nth(4).map(unescape)).map(PathBuf::from);
-    Ok(points.filter(|p| p.starts_with(dir)).collect())
+    Ok(mount_points(&fs::read("/proc/self/mountinfo")?).filter(|p| p.starts_with(dir)).collect())
+}
+
+fn mount_points(table: &[u8]) -> impl Iterator<Item = PathBuf> {
+    let fields = table.split(|b| *b == b'\n').filter_map(|line| line.split(|b| *b == b' ').nth(4));
+    fields.map(|field| OsString::from_vec(unescape_bytes(field)).into())
+}
+
+fn unescape(text: &str) -> String {
+    String::from_utf8_lossy(&unescape_bytes(text.as_bytes())).into_owned()
 }
 
 /// mountinfo writes blanks and the like as octal.
-fn unescape(text: &str) -> String {
-    let mut out = Vec::with_capacity(text.len());
-    let bytes = text.as_bytes();
+fn unescape_bytes(bytes: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(bytes.len());
     let mut i = 0;
     while i < bytes.len() {
         let octal = bytes.get(i + 1..i + 4).filter(|_| bytes[i] == b'\\');
@@ -239,12 +248,20 @@ fn unescape(text: &str) -> String {
             }
         }
     }
-    String::from_utf8_lossy(&out).into_owned()
+    out
 }
 
 pub fn is_mount_point(path: &Path) -> bool {
-    mount_table()
-        .is_ok_and(|t| t.lines().any(|l| l.split(' ').nth(4).map(unescape).as_deref() == path.to_str()))
+    fs::read("/proc/self/mountinfo").is_ok_and(|table| {
+        let path = as_mounted(path);
+        mount_points(&table).any(|point| point == path)
+    })
+}
+
+/// A path as in the mount table. Resolves only the parent, because the path itself may be a dead mount.
+fn as_mounted(path: &Path) -> PathBuf {
+    let resolved = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+    resolved().unwrap_or_else(|| path.to_owned())
 }
 
 struct Setup<'a> {
@@ -507,6 +524,18 @@ impl Setup<'_> {
         })
     }
 
+    fn link_device(
+        &self,
+        layout: &block::Layout,
+        volume: &PersistentVolume,
+        device: &Path,
+    ) -> Result<(), String> {
+        let name = volume.metadata.name.as_deref().unwrap_or_default();
+        layout
+            .link(&self.kubelet.config.root_dir, spec::uid(self.pod), name, device)
+            .map_err(|e| format!("failed to link the block device: {e}"))
+    }
+
     fn report_failed_expansion(&self, volume: &PersistentVolume, error: &str) {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         let text = format!("NodeExpandVolume.NodeExpandVolume failed for volume {name:?} : {error}");
@@ -560,6 +589,9 @@ impl Setup<'_> {
         if let Some(source) = &spec.csi {
             let path = csi::persistent(self.kubelet, self.pod, &volume, self.fs_group()).await?;
             *self.next_resync = Some(Timestamp::now() + RESYNC_INTERVAL);
+            if block {
+                self.link_device(&block::CSI, &volume, &path)?;
+            }
             // The pod can run on the unexpanded volume; the next sync retries.
             if let Err(error) = expansion::expand(self.kubelet, self.pod, claim, &volume, &path).await {
                 self.report_failed_expansion(&volume, &error);
@@ -572,6 +604,7 @@ impl Setup<'_> {
         if let Some(source) = spec.local.as_ref().filter(|_| block) {
             let path = PathBuf::from(&source.path);
             host_path::check(&path, "BlockDevice").await?;
+            self.link_device(&block::LOCAL, &volume, &path)?;
             return Ok(Mounted::device(path));
         }
         if let Some(source) = spec.iscsi.as_ref().filter(|_| block) {
@@ -639,7 +672,7 @@ fn check_mode(pod: &Pod, volume: &str, block: bool) -> Result<(), String> {
 
 /// Whether a pod uses a claim, by name or through a generic ephemeral volume.
 fn uses_claim(pod: &Pod, claim: &str) -> bool {
-    spec::spec(pod).volumes.iter().flatten().any(|volume| {
+    spec::used_volumes(pod).into_iter().any(|volume| {
         volume.persistent_volume_claim.as_ref().is_some_and(|source| source.claim_name == claim)
             || volume.ephemeral.is_some() && format!("{}-{}", spec::name(pod), volume.name) == claim
     })
@@ -730,5 +763,25 @@ mod tests {
             let persistent = serde_json::from_value(json!({"spec": spec})).unwrap();
             assert_eq!(plugin(&Volume::default(), Some(&persistent)), want);
         }
+    }
+
+    #[test]
+    fn mount_points_need_not_be_utf8() {
+        let point = mount_points(b"1 2 0:3 / /a\xff\\040b rw\n").next().unwrap();
+        assert_eq!(point.into_os_string().into_vec(), b"/a\xff b");
+    }
+
+    #[test]
+    fn only_volumes_that_containers_refer_to_are_used() {
+        let volumes = ["mount", "device", "unused", "env", "debug"].map(|name| json!({"name": name}));
+        let file = json!({"fileKeyRef": {"volumeName": "env", "path": "p", "key": "k"}});
+        let pod = json!({"spec": {"volumes": volumes,
+            "initContainers": [{"name": "i", "volumeMounts": [{"name": "mount", "mountPath": "/a"}]}],
+            "containers": [{"name": "c", "volumeDevices": [{"name": "device", "devicePath": "/a"}],
+                "env": [{"name": "E", "valueFrom": file}]}],
+            "ephemeralContainers": [{"name": "e", "volumeMounts": [{"name": "debug", "mountPath": "/a"}]}]}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let used: Vec<&str> = spec::used_volumes(&pod).iter().map(|volume| &*volume.name).collect();
+        assert_eq!(used, ["mount", "device", "env", "debug"]);
     }
 }

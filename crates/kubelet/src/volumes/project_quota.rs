@@ -56,7 +56,7 @@ struct Quotas {
 impl Quotas {
     /// None: the file system of `directory` keeps none.
     fn of(directory: &Path) -> io::Result<Option<Quotas>> {
-        let mounts = fs::read_to_string("/proc/self/mountinfo")?;
+        let mounts = super::mount_table()?;
         let device = device(&mounts, fs::metadata(directory)?.st_dev());
         Ok(device.and_then(|device| CString::new(device).ok()).map(|device| Quotas { device }))
     }

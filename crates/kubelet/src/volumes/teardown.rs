@@ -6,9 +6,9 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 
-use nix::mount::{MntFlags, umount2};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-use super::{iscsi, local, mount_points_below, pod_dir};
+use super::{block, iscsi, local, mount_points_below, pod_dir};
 use crate::files::blocking;
 use crate::kubelet::Kubelet;
 
@@ -44,6 +44,7 @@ pub fn remove_pod_dir(root: &Path, uid: &str) -> io::Result<()> {
         return Ok(());
     }
     unmount_below(&dir)?;
+    block::unlink(root, uid)?;
     remove_mount_points(&dir, MOUNT_POINT_DEPTH)?;
     match fs::remove_dir_all(&dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
@@ -52,13 +53,27 @@ pub fn remove_pod_dir(root: &Path, uid: &str) -> io::Result<()> {
 }
 
 fn unmount_below(dir: &Path) -> io::Result<()> {
-    let mut mounts = mount_points_below(dir)?;
-    mounts.sort_by_key(|m| std::cmp::Reverse(m.as_os_str().len()));
-    for target in mounts {
-        umount2(&target, MntFlags::MNT_DETACH)
-            .map_err(|error| io::Error::other(format!("unmounting {}: {error}", target.display())))?;
+    // Detaching a mount may uncover others.
+    loop {
+        let mounts = mount_points_below(dir)?;
+        if mounts.is_empty() {
+            return Ok(());
+        }
+        let contains = |outer: &Path, inner: &Path| inner != outer && inner.starts_with(outer);
+        for target in mounts.iter().filter(|inner| !mounts.iter().any(|outer| contains(outer, inner))) {
+            detach(target, mounts.iter().any(|inner| contains(target, inner)))
+                .map_err(|error| io::Error::other(format!("unmounting {}: {error}", target.display())))?;
+        }
     }
-    Ok(())
+}
+
+/// Detaches a mount and its submounts. A bind mount of a shared mount is its peer, so propagation is cut first:
+/// otherwise the source would lose its submounts too. Cutting it at setup would break `Bidirectional` mounts.
+pub(super) fn detach(target: &Path, has_submounts: bool) -> nix::Result<()> {
+    if has_submounts {
+        mount(None::<&str>, target, None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>)?;
+    }
+    umount2(target, MntFlags::MNT_DETACH)
 }
 
 /// Removes empty directories, and fails at one that is mounted. A cancelled mount may still complete, and the recursive
@@ -105,5 +120,26 @@ mod tests {
         assert!((0..5).any(|_| remove_pod_dir(&root, "u").is_ok()));
         assert!(while_mounted.is_err() && !pod.exists());
         assert_eq!(fs::read_to_string(data.join("sub/file")).unwrap(), "kept");
+    }
+
+    #[test]
+    fn submounts_of_a_shared_host_path_stay_mounted() {
+        let dir = tempfile::tempdir().unwrap();
+        let [data, host, root] = ["data", "host", "root"].map(|name| dir.path().join(name));
+        fs::create_dir_all(data.join("kept")).unwrap();
+        fs::create_dir(&host).unwrap();
+        if mount(Some("tmpfs"), &host, Some("tmpfs"), MsFlags::empty(), None::<&str>).is_err() {
+            return eprintln!("skipped: mounting is not permitted");
+        }
+        mount(None::<&str>, &host, None::<&str>, MsFlags::MS_SHARED, None::<&str>).unwrap();
+        disk::bind(&data, &host.join("sub/disk")).unwrap();
+        // Twice, as when the container restarts.
+        for _ in 0..2 {
+            subpath::bind(&host, "sub", &pod_dir(&root, "u").join("volume-subpaths/v/c/0")).unwrap();
+        }
+        let removed = remove_pod_dir(&root, "u");
+        let kept = host.join("sub/disk/kept").exists();
+        unmount_below(dir.path()).unwrap();
+        assert!(removed.is_ok() && kept, "{removed:?}");
     }
 }
