@@ -27,13 +27,14 @@ pub const NODES: &str = "system:nodes";
 
 /// The config map, in `kube-system`, with the flags of the server that its nodes must share.
 pub const SETTINGS: &str = "isopod-cluster";
-const SHARED_FLAGS: [&str; 7] = [
+const SHARED_FLAGS: [&str; 8] = [
     "cluster-cidr",
     "service-cidr",
     "cluster-dns",
     "cluster-domain",
     "flannel-backend",
     "load-balancer-pool",
+    "load-balancer-mode",
     "disable",
 ];
 

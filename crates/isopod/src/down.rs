@@ -104,6 +104,7 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path) -> Result<
     // Pod network and cgroup names are global, so they belong to the running node.
     if let Some(_lock) = node_lock::take()? {
         kube_proxy::cleanup().await.context("remove kube-proxy's rules")?;
+        service_lb::cleanup().await.context("remove the rules of load balancers")?;
         network_policy::cleanup().await.context("remove the rules of network policies")?;
         let mut network = crate::settings::flannel_files(&node.name, data_dir, run_dir);
         if let Some(endpoint) = &node.container_runtime_endpoint

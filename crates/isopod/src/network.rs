@@ -54,14 +54,17 @@ pub fn start_on_node(
     }
     if flags.has(Part::Servicelb) && !flags.load_balancer_pool.is_empty() {
         let client = clients.load_balancers;
+        let mode = flags.load_balancer_mode.unwrap_or_default();
         let config = service_lb::AnnounceConfig {
             node_name: node.name.clone(),
             node_ips: node.addresses.clone(),
             pools: flags.load_balancer_pool.clone(),
         };
         components.keep_running("load-balancers", move |shutdown| {
-            service_lb::announce(config.clone(), client.clone(), shutdown)
+            service_lb::announce_with(config.clone(), mode, client.clone(), shutdown)
         });
+    } else {
+        keep_removed(components, "load-balancers", service_lb::cleanup);
     }
     if let Some(client) = clients.ingress.filter(|_| flags.has(Part::Ingress)) {
         let config = ingress::Config {

@@ -134,6 +134,11 @@ pub struct ServerFlags {
     /// share the nodes' addresses]
     #[arg(long, value_delimiter = ',', value_name = "RANGE")]
     pub load_balancer_pool: Vec<service_lb::Pool>,
+    /// Which nodes serve a pool address with externalTrafficPolicy Local: single (the one that announces it) or spread
+    /// (all with endpoints) [default: single]
+    // No default value: it would be published to agents, and those of earlier releases reject unknown settings.
+    #[arg(long, value_name = "MODE")]
+    pub load_balancer_mode: Option<service_lb::Mode>,
     /// Built-in components to disable, for example to replace them with your own
     #[arg(long, value_delimiter = ',', value_name = "PART")]
     pub disable: Vec<Part>,

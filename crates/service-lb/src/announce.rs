@@ -1,6 +1,7 @@
 //! Announces load balancer IPs on the local network: one node answers for each pool address.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,9 +13,11 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::controller::load_balancers;
-use crate::neighbours::Neighbours;
-use crate::plan::{Serving, addresses_now, announcer, key};
+use crate::neighbours::{Neighbours, interfaces, peer};
+use crate::plan::{Mode, Serving, addresses_now, affinity_s, announcer, is_local, key, targets};
 use crate::pool::Pool;
+use crate::rules::{Balancer, Family, Target};
+use crate::spread::{Spreader, cleanup};
 
 const BATCH_PERIOD: Duration = Duration::from_millis(50);
 
@@ -27,6 +30,16 @@ pub struct Config {
 
 /// Runs until `shutdown` on a node.
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
+    run_with(config, Mode::Single, client, shutdown).await
+}
+
+/// Like [`run`], in a mode that all nodes share. The rules of [`Mode::Spread`] outlast it; see [`cleanup`].
+pub async fn run_with(
+    config: Config,
+    mode: Mode,
+    client: Client,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
     let changed = Arc::new(Notify::new());
     let (services, slices, nodes): (Informer<Service>, Informer<EndpointSlice>, Informer<Node>) =
         (client.informer(), client.informer(), client.informer());
@@ -40,28 +53,77 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         () = shutdown.cancelled() => return Ok(()),
         ((), (), ()) = async { tokio::join!(services.synced(), slices.synced(), nodes.synced()) } => {}
     }
-    let mut neighbours = Neighbours::new(config.node_ips);
+    let in_use = |family: &Family| config.pools.iter().any(|pool| Family::of(pool.first()) == *family);
+    let mut spreader = (mode == Mode::Spread).then(|| Spreader::new(in_use));
+    if spreader.is_none()
+        && let Err(error) = cleanup().await
+    {
+        tracing::warn!(%error, "could not remove earlier rules of load balancers");
+    }
+    let mut neighbours = Neighbours::new(config.node_ips.clone());
     loop {
         let services = load_balancers(&services);
-        let mut own: BTreeSet<IpAddr> = BTreeSet::new();
-        if !services.is_empty() {
-            let nodes = serving.values();
-            for service in &services {
-                let slices = slices.by_index_typed(SERVICE_INDEX, &key(service));
-                let addresses = addresses_now(service).into_iter();
-                let ours = addresses.filter(|address| {
-                    config.pools.iter().any(|pool| pool.contains(*address))
-                        && announcer(*address, service, &nodes, &slices) == Some(&config.node_name)
-                });
-                own.extend(ours);
+        let nodes = if services.is_empty() { vec![] } else { serving.values() };
+        let (mut own, mut balancers) = (BTreeSet::new(), vec![]);
+        for service in &services {
+            let slices = slices.by_index_typed(SERVICE_INDEX, &key(service));
+            let addresses = addresses_now(service).into_iter();
+            for address in addresses.filter(|ip| config.pools.iter().any(|pool| pool.contains(*ip))) {
+                if announcer(address, service, &nodes, &slices, mode) == Some(&config.node_name) {
+                    own.insert(address);
+                }
+                if mode == Mode::Spread && is_local(service) {
+                    let affinity_s = affinity_s(service);
+                    let mut balancer = Balancer { address, affinity_s, interfaces: vec![], targets: vec![] };
+                    if own.contains(&address) {
+                        let targets = targets(address, &nodes, &slices);
+                        add_targets(&mut balancer, &targets, &config.node_name, &neighbours)?;
+                    }
+                    balancers.push(balancer);
+                }
             }
+        }
+        // The rules come first, so that they are in place when an announcement draws traffic.
+        if let Some(spreader) = &mut spreader
+            && let Err(error) = spreader.sync(&balancers).await
+        {
+            tracing::error!(%error, "cannot spread the connections of load balancers; will be retried");
         }
         neighbours.announce(own);
         tokio::select! {
             () = shutdown.cancelled() => break,
             () = changed.notified() => tokio::time::sleep(BATCH_PERIOD).await,
+            () = damaged(spreader.as_mut()) => {}
         }
     }
     neighbours.stop().await;
     Ok(())
+}
+
+/// Completes a load balancer that this node announces. Nodes behind a router are left out.
+fn add_targets(
+    balancer: &mut Balancer,
+    nodes: &[(&Serving, bool)],
+    own_name: &str,
+    neighbours: &Neighbours,
+) -> io::Result<()> {
+    let interfaces = interfaces()?;
+    balancer.interfaces = neighbours.indexes(balancer.address, &interfaces);
+    for &(node, draining) in nodes {
+        if node.name == own_name {
+            balancer.targets.push(Target { peer: None, draining });
+        } else if let Some(peer) = peer(balancer.address, &node.all_addresses, &interfaces) {
+            balancer.targets.push(Target { peer: Some(peer), draining });
+        } else {
+            tracing::debug!(address = %balancer.address, node = node.name, "no shared link to spread connections over");
+        }
+    }
+    Ok(())
+}
+
+async fn damaged(spreader: Option<&mut Spreader>) {
+    match spreader {
+        Some(spreader) => spreader.damaged().await,
+        None => std::future::pending().await,
+    }
 }

@@ -2,15 +2,18 @@
 //! kube-proxy forwards traffic for such an address and port to the service.
 //!
 //! [`plan`] and [`pool`] decide (pure); [`controller`] watches and writes; on the nodes [`announce`] lets others find the
-//! addresses of the pools.
+//! addresses of the pools, and [`spread`] applies the [`rules`] (pure) that pass their connections to other nodes.
 
 mod announce;
 mod controller;
 mod neighbours;
 mod plan;
 mod pool;
+mod rules;
+mod spread;
 
-pub use announce::{Config as AnnounceConfig, run as announce};
+pub use announce::{Config as AnnounceConfig, run as announce, run_with as announce_with};
 pub use controller::{release, run};
-pub use plan::Config;
+pub use plan::{Config, Mode};
 pub use pool::Pool;
+pub use spread::cleanup;

@@ -13,6 +13,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::rules::Peer;
+
 const BROADCAST: [u8; 6] = [0xff; 6];
 const ARP_REQUEST: u8 = 1;
 const ARP_REPLY: u8 = 2;
@@ -25,14 +27,20 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 /// An interface with the networks that it is in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Interface {
+pub struct Interface {
     index: u32,
     mac: [u8; 6],
     networks: Vec<IpNet>,
 }
 
+impl Interface {
+    fn is_on_link(&self, address: IpAddr) -> bool {
+        self.networks.iter().any(|net| net.contains(&address))
+    }
+}
+
 /// The interfaces that have a hardware address, by name.
-fn interfaces() -> io::Result<BTreeMap<String, Interface>> {
+pub fn interfaces() -> io::Result<BTreeMap<String, Interface>> {
     let mut all: BTreeMap<String, Interface> = BTreeMap::new();
     for found in nix::ifaddrs::getifaddrs()? {
         let interface = all.entry(found.interface_name).or_default();
@@ -60,6 +68,17 @@ fn interfaces() -> io::Result<BTreeMap<String, Interface>> {
     Ok(all)
 }
 
+/// The way to a node with these addresses for packets to `balancer`, if it shares a link with this one. The load
+/// balancer's own link is preferred, as reverse path filters expect clients there.
+pub fn peer(balancer: IpAddr, addresses: &[IpAddr], all: &BTreeMap<String, Interface>) -> Option<Peer> {
+    let of_family = addresses.iter().filter(|address| address.is_ipv4() == balancer.is_ipv4());
+    let ways = of_family.flat_map(|address| all.values().map(move |interface| (*address, interface)));
+    let (address, interface) = ways
+        .filter(|(address, interface)| interface.is_on_link(*address))
+        .min_by_key(|(_, interface)| !interface.is_on_link(balancer))?;
+    Some(Peer { address, interface: interface.index })
+}
+
 /// The responders and the addresses that they answer for.
 pub struct Neighbours {
     /// The node's addresses. Their interfaces announce load balancer IPs that are outside all of the node's
@@ -83,9 +102,14 @@ impl Neighbours {
 
     /// Whether an address is announced on an interface.
     fn leads_to(&self, interface: &Interface, address: IpAddr, all: &BTreeMap<String, Interface>) -> bool {
-        let has = |interface: &Interface| interface.networks.iter().any(|net| net.contains(&address));
+        let has = |interface: &Interface| interface.is_on_link(address);
         let is_nodes = |net: &IpNet| self.node_ips.contains(&net.addr());
         has(interface) || interface.networks.iter().any(is_nodes) && !all.values().any(has)
+    }
+
+    /// The indexes of the interfaces on which an address is announced.
+    pub fn indexes(&self, address: IpAddr, all: &BTreeMap<String, Interface>) -> Vec<u32> {
+        all.values().filter(|interface| self.leads_to(interface, address, all)).map(|i| i.index).collect()
     }
 
     /// Answers for these addresses from now on.
@@ -335,6 +359,28 @@ impl Discovery {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn peers_are_reached_without_a_router() {
+        let all = BTreeMap::from([(1, "10.0.0.1/24"), (2, "192.0.2.1/24"), (3, "fd00::1/64")].map(
+            |(index, net)| {
+                (
+                    format!("eth{index}"),
+                    Interface { index, mac: [2; 6], networks: vec![net.parse().unwrap()] },
+                )
+            },
+        ));
+        for (balancer, addresses, want) in [
+            ("192.0.2.200", "10.0.0.2 192.0.2.2", Some(("192.0.2.2", 2))),
+            ("192.0.2.200", "198.51.100.2 10.0.0.2", Some(("10.0.0.2", 1))),
+            ("192.0.2.200", "198.51.100.2 fd00::2", None),
+            ("2001:db8::1", "192.0.2.2 fd00::2", Some(("fd00::2", 3))),
+        ] {
+            let addresses: Vec<IpAddr> = addresses.split(' ').map(|ip| ip.parse().unwrap()).collect();
+            let want = want.map(|(address, interface)| Peer { address: address.parse().unwrap(), interface });
+            assert_eq!(peer(balancer.parse().unwrap(), &addresses, &all), want, "{addresses:?}");
+        }
+    }
 
     #[test]
     fn only_requests_for_own_addresses_are_answered() {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
+use std::str::FromStr;
 
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -11,6 +12,7 @@ use crate::pool::{Pool, choose};
 /// Nodes that carry this label with any value but `false` take no traffic of load balancers.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
+const DEFAULT_AFFINITY_S: i32 = 10_800;
 
 #[derive(Clone, Debug, Default)]
 pub struct Config {
@@ -18,6 +20,28 @@ pub struct Config {
     pub reserved_ports: Vec<(i32, &'static str)>,
     /// The address pools. Without any, services share the nodes' addresses.
     pub pools: Vec<Pool>,
+}
+
+/// Which nodes serve the pool address of a service with `externalTrafficPolicy: Local`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Mode {
+    /// The announcing node alone.
+    #[default]
+    Single,
+    /// All nodes with endpoints.
+    Spread,
+}
+
+impl FromStr for Mode {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Mode, Self::Err> {
+        match text {
+            "single" => Ok(Mode::Single),
+            "spread" => Ok(Mode::Spread),
+            _ => Err("choose single or spread"),
+        }
+    }
 }
 
 /// The result of the assignment for one service.
@@ -36,6 +60,17 @@ fn is_wanted(service: &Service) -> bool {
         && spec.load_balancer_class.is_none()
 }
 
+pub fn is_local(service: &Service) -> bool {
+    service.spec.as_ref().is_some_and(|s| s.external_traffic_policy.as_deref() == Some("Local"))
+}
+
+/// The timeout of a service's session affinity, if it has one.
+pub fn affinity_s(service: &Service) -> Option<i32> {
+    let spec = service.spec.as_ref().filter(|s| s.session_affinity.as_deref() == Some("ClientIP"))?;
+    let timeout = spec.session_affinity_config.as_ref().and_then(|c| c.client_ip.as_ref()?.timeout_seconds);
+    Some(timeout.unwrap_or(DEFAULT_AFFINITY_S))
+}
+
 pub fn key(service: &Service) -> String {
     let (namespace, name) = (&service.metadata.namespace, &service.metadata.name);
     format!("{}/{}", namespace.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default())
@@ -52,12 +87,16 @@ pub fn addresses_now(service: &Service) -> Vec<IpAddr> {
 pub struct Serving {
     pub name: String,
     pub addresses: Vec<IpAddr>,
+    /// Internal and external ones.
+    pub all_addresses: Vec<IpAddr>,
 }
 
 impl Serving {
     pub fn of(node: &Node) -> Option<Serving> {
         let name = node.metadata.name.clone()?;
-        takes_traffic(node).then(|| Serving { name, addresses: node_addresses(node) })
+        let listed = node.status.iter().flat_map(|s| s.addresses.iter().flatten());
+        let all_addresses = listed.filter_map(|a| a.address.parse().ok()).collect();
+        takes_traffic(node).then(|| Serving { name, addresses: node_addresses(node), all_addresses })
     }
 }
 
@@ -137,7 +176,7 @@ pub fn plan(
         }
         taken.extend(ports.into_iter().map(|p| (p, format!("service {key}"))));
         let slices = slices(&key);
-        let local = spec.external_traffic_policy.as_deref() == Some("Local");
+        let local = is_local(service);
         let with_endpoints = nodes_with_endpoints(&slices);
         let families = spec.ip_families.as_deref().unwrap_or_default();
         let is_spoken = |ip: &IpAddr| {
@@ -156,17 +195,47 @@ pub fn plan(
 
 /// The node that announces an address of a pool: all nodes come to the same one, and few addresses move when nodes come and
 /// go.
+///
+/// With [`Mode::Spread`] endpoints do not count, so the node that knows the flows stays through a rollout. It outranks
+/// every node that it passes packets to, so they cannot loop even while nodes disagree about who is ready.
 pub fn announcer<'a>(
     address: IpAddr,
     service: &Service,
     nodes: &'a [Serving],
     slices: &[EndpointSlice],
+    mode: Mode,
 ) -> Option<&'a String> {
-    let local = service.spec.as_ref().is_some_and(|s| s.external_traffic_policy.as_deref() == Some("Local"));
+    let local = is_local(service) && mode == Mode::Single;
     let with_endpoints = nodes_with_endpoints(slices);
     let names = nodes.iter().map(|node| &node.name);
     let serving = names.filter(|name| !local || with_endpoints.contains(name.as_str()));
     serving.max_by_key(|name| (hash(&format!("{name} {address}")), name.as_str()))
+}
+
+/// The nodes with endpoints of an address's family, ordered by name, and whether each is draining. New connections go to
+/// ready endpoints or, as in kube-proxy, to terminating ones that still serve if none is ready.
+pub fn targets<'a>(
+    address: IpAddr,
+    nodes: &'a [Serving],
+    slices: &[EndpointSlice],
+) -> Vec<(&'a Serving, bool)> {
+    let family = if address.is_ipv4() { "IPv4" } else { "IPv6" };
+    let slices = slices.iter().filter(|slice| slice.address_type == family);
+    let mut found: BTreeMap<&str, (&Serving, bool, bool)> = BTreeMap::new();
+    for endpoint in slices.flat_map(|slice| slice.endpoints.iter().flatten()) {
+        let Some(node) = nodes.iter().find(|n| endpoint.node_name.as_ref() == Some(&n.name)) else {
+            continue;
+        };
+        let conditions = endpoint.conditions.clone().unwrap_or_default();
+        let (_, ready, fallback) = found.entry(&node.name).or_insert((node, false, false));
+        *ready |= conditions.ready.unwrap_or(true);
+        *fallback |= conditions.serving.unwrap_or(true) && conditions.terminating.unwrap_or(false);
+    }
+    let any_ready = found.values().any(|(_, ready, _)| *ready);
+    found
+        .values()
+        .map(|&(node, ready, fallback)| (node, if any_ready { !ready } else { !fallback }))
+        .collect()
 }
 
 /// FNV-1a with a last mix: the same in every release, as nodes of two releases have to agree.
@@ -306,6 +375,29 @@ mod tests {
     }
 
     #[test]
+    fn nodes_without_ready_endpoints_drain() {
+        let nodes = serving(&["b", "a"].map(|name| node(name, "192.0.2.1", json!({}))));
+        let (ready, failing) = (&json!({}), &json!({"ready": false, "serving": false}));
+        let terminating = &json!({"ready": false, "serving": true, "terminating": true});
+        for (family, endpoints, want) in [
+            ("IPv4", [("b", ready), ("a", ready)], &[("a", false), ("b", false)][..]),
+            ("IPv4", [("a", ready), ("b", terminating)], &[("a", false), ("b", true)]),
+            ("IPv4", [("a", failing), ("b", terminating)], &[("a", true), ("b", false)]),
+            ("IPv4", [("a", ready), ("a", failing)], &[("a", false)]),
+            ("IPv4", [("lost", ready), ("b", terminating)], &[("b", false)]),
+            ("IPv6", [("a", ready), ("b", ready)], &[]),
+        ] {
+            let endpoints =
+                endpoints.map(|(node, conditions)| json!({"nodeName": node, "conditions": conditions}));
+            let slice =
+                serde_json::from_value(json!({"addressType": family, "endpoints": endpoints})).unwrap();
+            let got = targets(IpAddr::from([192, 0, 2, 200]), &nodes, &[slice]);
+            let got: Vec<_> = got.iter().map(|(node, draining)| (node.name.as_str(), *draining)).collect();
+            assert_eq!(got, want, "{endpoints:?}");
+        }
+    }
+
+    #[test]
     fn one_ready_node_announces_an_address() {
         let ready = |name: &str, ready: &str| {
             node(name, "192.0.2.1", json!({"status": {"conditions": [{"type": "Ready", "status": ready}]}}))
@@ -317,7 +409,8 @@ mod tests {
         let any = service("s", json!({}));
         let local = service("s", json!({"externalTrafficPolicy": "Local"}));
         let of = |service: &Service, nodes: &[Node], last: u8| {
-            announcer(IpAddr::from([192, 0, 2, last]), service, &serving(nodes), &slices).cloned()
+            announcer(IpAddr::from([192, 0, 2, last]), service, &serving(nodes), &slices, Mode::Single)
+                .cloned()
         };
         let all = ["a", "b", "c"].map(|name| ready(name, "True"));
         let without_c = [ready("a", "True"), ready("b", "True"), ready("c", "Unknown")];
@@ -327,6 +420,8 @@ mod tests {
             let after = of(&any, &without_c, last).unwrap();
             assert!(before == after || before == "c", "{last} moved from {before} to {after}");
             assert_eq!(of(&local, &all, last).as_deref(), Some("b"));
+            let (address, nodes) = (IpAddr::from([192, 0, 2, last]), serving(&all));
+            assert_eq!(announcer(address, &local, &nodes, &slices, Mode::Spread), Some(&before));
             *by_node.entry(before).or_default() += 1;
         }
         assert!(by_node.len() == 3 && by_node.values().all(|n| *n > 50), "{by_node:?}");

@@ -49,6 +49,10 @@ fn next(address: IpAddr) -> Option<IpAddr> {
 }
 
 impl Pool {
+    pub(crate) fn first(&self) -> IpAddr {
+        self.first
+    }
+
     pub fn contains(&self, address: IpAddr) -> bool {
         address.is_ipv4() == self.first.is_ipv4() && self.first <= address && address <= self.last
     }

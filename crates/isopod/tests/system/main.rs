@@ -17,6 +17,7 @@ mod faults;
 mod joining;
 mod kubectl;
 mod lifecycle;
+mod load_balancers;
 mod machine;
 mod members;
 mod network;
@@ -81,6 +82,10 @@ const SCENARIOS: &[Scenario] = &[
     (
         "pods_and_services_have_addresses_of_both_families",
         dual_stack::pods_and_services_have_addresses_of_both_families,
+    ),
+    (
+        "load_balancers_spread_connections_over_nodes",
+        load_balancers::load_balancers_spread_connections_over_nodes,
     ),
     (
         "down_ends_the_pods_in_a_runtime_that_was_there_before",
