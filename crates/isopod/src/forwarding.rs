@@ -15,6 +15,27 @@ fn disabled_in(root: &Path) -> Vec<String> {
     SETTINGS.into_iter().filter(is_off).map(String::from).collect()
 }
 
+/// Turns on IPv6 forwarding without losing the routes that routers advertise.
+pub fn enable_ipv6() -> std::io::Result<()> {
+    enable_ipv6_in(Path::new("/proc/sys/net/ipv6/conf"))
+}
+
+fn enable_ipv6_in(conf: &Path) -> std::io::Result<()> {
+    let is = |path: &Path, want: &str| std::fs::read_to_string(path).is_ok_and(|value| value.trim() == want);
+    let forwarding = conf.join("all/forwarding");
+    if !is(&forwarding, "0") {
+        return Ok(());
+    }
+    for interface in std::fs::read_dir(conf)? {
+        // 1 accepts advertisements only while forwarding is off.
+        let accept_ra = interface?.path().join("accept_ra");
+        if is(&accept_ra, "1") {
+            std::fs::write(accept_ra, "2")?;
+        }
+    }
+    std::fs::write(forwarding, "1")
+}
+
 /// Turns `settings` off, unless something else on this machine came to rely on them.
 pub fn disable(settings: &[String]) {
     disable_in(settings, Path::new("/proc/sys"), Path::new("/sys/class/net"));
@@ -43,6 +64,21 @@ fn disable_in(settings: &[String], root: &Path, interfaces: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ipv6_forwarding_does_not_change_who_accepts_router_advertisements() {
+        let names = ["all/forwarding", "eth0/accept_ra", "eth1/accept_ra"];
+        for (before, after) in [(["0", "1", "0"], ["1", "2", "0"]), (["1", "1", "0"], ["1", "1", "0"])] {
+            let conf = tempfile::tempdir().unwrap();
+            let paths = names.map(|name| conf.path().join(name));
+            for (path, value) in paths.iter().zip(before) {
+                std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+                std::fs::write(path, value).unwrap();
+            }
+            enable_ipv6_in(conf.path()).unwrap();
+            assert_eq!(paths.map(|path| std::fs::read_to_string(path).unwrap()), after);
+        }
+    }
 
     #[test]
     fn forwarding_is_restored_unless_bridges_or_tunnels_exist() {

@@ -444,17 +444,29 @@ fn connect_host(plan: &Plan, flags: &ServerFlags, switch: &Machine) -> Result<()
         }
     }
     // Machines reach what this host reaches.
-    let table = format!("isopod-{}", plan.id);
-    let rules = format!(
-        "add table ip {table}\ndelete table ip {table}\ntable ip {table} {{\n chain postrouting {{\n  type nat hook postrouting \
-         priority srcnat;\n  ip saddr {range} oifname != \"{link}\" masquerade\n }}\n}}\n"
-    );
-    nft(&rules)?;
+    masquerade(plan, "ip", &range)?;
+    if plan.has_ipv6() {
+        masquerade(plan, "ip6", &ipnet::Ipv6Net::new(plan.ipv6_address(0), 64)?.trunc().to_string())?;
+        crate::forwarding::enable_ipv6().context("turn on IPv6 forwarding")?;
+    }
     let forwarding = Path::new("/proc/sys/net/ipv4/ip_forward");
     if std::fs::read_to_string(forwarding).is_ok_and(|on| on.trim() == "0") {
         std::fs::write(forwarding, "1").context("turn on forwarding")?;
     }
     Ok(())
+}
+
+fn masquerade(plan: &Plan, family: &str, range: &str) -> Result<()> {
+    let (delete, id, link) = (delete_table(plan, family), &plan.id, plan.host_link());
+    nft(&format!(
+        "{delete}table {family} isopod-{id} {{\n chain postrouting {{\n  type nat hook postrouting priority srcnat;\n  \
+         {family} saddr {range} oifname != \"{link}\" masquerade\n }}\n}}\n"
+    ))
+}
+
+/// The commands that delete this host's table for the machines, whether or not it exists.
+fn delete_table(plan: &Plan, family: &str) -> String {
+    format!("add table {family} isopod-{0}\ndelete table {family} isopod-{0}\n", plan.id)
 }
 
 fn nft(rules: &str) -> Result<()> {
@@ -537,8 +549,10 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, purge: bool) -> Result<()> {
         return Err(error);
     }
     let _ = run(ip(&["link", "delete", &plan.host_link()]));
-    let table = format!("isopod-{}", plan.id);
-    nft(&format!("add table ip {table}\ndelete table ip {table}\n"))?;
+    nft(&delete_table(plan, "ip"))?;
+    if plan.has_ipv6() {
+        nft(&delete_table(plan, "ip6"))?;
+    }
     plan.namespace_dir().remove()?;
     crate::node_cleanup::remove_cgroups(&plan.cgroup_root);
     remove(&plan.run_dir.join("nodes"))?;

@@ -1,6 +1,6 @@
 //! Pods, services, node ports and names over IPv4 and IPv6.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, TcpListener};
 
 use crate::cluster::{Cluster, until};
 use crate::machine::output;
@@ -21,6 +21,7 @@ pub fn pods_and_services_have_addresses_of_both_families(cluster: &Cluster) {
         nodes_and_pods(several);
         services(several);
         names(several);
+        outside(cluster, several);
         policies(several);
     });
 }
@@ -137,6 +138,22 @@ fn names(several: &Several) {
             assert!(answer.contains(name), "{server}: {answer}");
         }
     }
+}
+
+/// Pods reach a machine beyond the host, which has no route back to them or their nodes.
+fn outside(cluster: &Cluster, several: &Several) {
+    let other = cluster.network.add(5);
+    for (machine, address) in [(&several.host, "2001:db8:5::1/64"), (&other, "2001:db8:5::2/64")] {
+        output(machine.command("ip").args(["address", "add", address, "dev", "eth0", "nodad"]));
+    }
+    let listener = other.run(|| TcpListener::bind("[::]:7000")).expect("listen");
+    listener.set_nonblocking(true).expect("do not block");
+    let pod = &pods(several)[0];
+    let (_, client) = until("a pod to connect over IPv6", || {
+        let _ = several.try_kubectl(&format!("exec {pod} -- timeout 2 nc 2001:db8:5::2 7000"));
+        listener.accept().ok()
+    });
+    assert_eq!(client.ip().to_string(), "2001:db8:5::1");
 }
 
 fn policies(several: &Several) {
