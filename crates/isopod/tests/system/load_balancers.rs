@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
-use std::net::{IpAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
 use crate::cluster::{Cluster, until};
@@ -49,13 +49,24 @@ fn scenario(several: &Several) {
     several.kubectl(r#"patch service echo -p {"spec":{"sessionAffinity":"ClientIP"}}"#);
     expect_pods(1);
 
+    // Pods see the client's own address.
     for pod in open.iter().map(|connection| &connection.pod).collect::<BTreeSet<_>>() {
-        let sockets = several.kubectl(&format!("exec {pod} -- netstat -tnW"));
+        let sockets = several.kubectl(&format!("exec {pod} -- cat /proc/net/tcp6"));
         for connection in open.iter().filter(|connection| connection.pod == *pod) {
             let client = connection.stream.get_ref().local_addr().expect("the client's address");
-            assert!(sockets.contains(&format!("{}:{}", client.ip(), client.port())), "{client}: {sockets}");
+            assert!(sockets.contains(&as_in_proc(client)), "{client}: {sockets}");
         }
     }
+}
+
+/// An address as `/proc/net/tcp6` shows it. BusyBox's netstat truncates long ones.
+fn as_in_proc(address: SocketAddr) -> String {
+    let octets = match address.ip() {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
+        IpAddr::V6(ip) => ip.octets(),
+    };
+    let words = octets.as_chunks().0.iter().map(|word| format!("{:08X}", u32::from_ne_bytes(*word)));
+    format!("{}:{:04X}", words.collect::<String>(), address.port())
 }
 
 struct Connection {
