@@ -3,16 +3,17 @@
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{
-    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition, Pod,
+    PersistentVolume, PersistentVolumeClaim, PersistentVolumeClaimCondition, PersistentVolumeSpec, Pod,
 };
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::PostParams;
 use tonic::{Code, Status};
 
-use super::api::{CapacityRange, Empty, MountVolume, NodeExpandVolumeRequest, VolumeCapability};
+use super::Capabilities;
+use super::api::{AccessMode, CapacityRange, Empty, MountVolume, NodeExpandVolumeRequest, VolumeCapability};
 use super::staging::is_final;
-use super::volumes::{secrets, staging_directory};
+use super::volumes::{access_mode, is_claimed_read_only, secrets, staging_directory};
 use crate::events::pod_reference;
 use crate::files::is_listed;
 use crate::grpc::describe;
@@ -90,6 +91,21 @@ async fn write_status(
     written.map_err(|e| api_message(&e))
 }
 
+/// How the volume is used. CSI requires the access mode in every capability.
+fn capability(spec: &PersistentVolumeSpec, driver: Capabilities) -> VolumeCapability {
+    let block = spec.volume_mode.as_deref() == Some("Block");
+    let mode = access_mode(spec.access_modes.as_deref().unwrap_or_default(), driver);
+    VolumeCapability {
+        block: block.then_some(Empty {}),
+        mount: (!block).then(|| MountVolume {
+            fs_type: spec.csi.as_ref().and_then(|source| source.fs_type.clone()).unwrap_or_default(),
+            mount_flags: spec.mount_options.clone().unwrap_or_default(),
+            volume_mount_group: String::new(),
+        }),
+        access_mode: Some(AccessMode { mode }),
+    }
+}
+
 /// Has the driver grow a volume that is larger than its claim knows.
 pub async fn expand(
     kubelet: &Kubelet,
@@ -99,7 +115,11 @@ pub async fn expand(
     path: &Path,
 ) -> Result<(), String> {
     let spec = volume.spec.clone().unwrap_or_default();
-    let (Some(size), Some(source)) = (grown(&claim, volume), spec.csi) else { return Ok(()) };
+    let (Some(size), Some(source)) = (grown(&claim, volume), spec.csi.clone()) else { return Ok(()) };
+    if is_claimed_read_only(pod, volume) {
+        // A read-only mount cannot be resized; the next pod that writes does it.
+        return Ok(());
+    }
     let Some(size) = size_to_reach(&claim, size) else { return Ok(()) };
     let driver = kubelet.csi.driver(&source.driver)?;
     if driver.capabilities.expands && source.read_only != Some(true) {
@@ -107,7 +127,6 @@ pub async fn expand(
         let secret = secret.map(|r| (r.namespace.unwrap_or_default(), r.name.unwrap_or_default()));
         let secrets = secrets(kubelet, &secret).await?;
         let staging = staging_directory(&kubelet.config.root_dir, &source.driver, &source.volume_handle);
-        let block = spec.volume_mode.as_deref() == Some("Block");
         let _guard = kubelet.csi.turn(&source.volume_handle).await;
         let request = NodeExpandVolumeRequest {
             volume_id: source.volume_handle,
@@ -118,15 +137,7 @@ pub async fn expand(
             } else {
                 String::new()
             },
-            volume_capability: Some(VolumeCapability {
-                block: block.then_some(Empty {}),
-                mount: (!block).then(|| MountVolume {
-                    fs_type: source.fs_type.unwrap_or_default(),
-                    mount_flags: spec.mount_options.unwrap_or_default(),
-                    volume_mount_group: String::new(),
-                }),
-                access_mode: None,
-            }),
+            volume_capability: Some(capability(&spec, driver.capabilities)),
             secrets,
         };
         if progress(&claim) == Some(PENDING) {
@@ -181,6 +192,14 @@ mod tests {
                 (serde_json::from_value(claim).unwrap(), serde_json::from_value(volume).unwrap());
             assert_eq!(grown(&claim, &volume).map(|q| q.0).as_deref(), want);
         }
+    }
+
+    #[test]
+    fn expansion_requests_carry_the_access_mode() {
+        let spec = json!({"accessModes": ["ReadWriteMany"], "csi": {"fsType": "xfs"}});
+        let capability = capability(&serde_json::from_value(spec).unwrap(), Capabilities::default());
+        assert_eq!(capability.access_mode, Some(AccessMode { mode: 5 }));
+        assert_eq!(capability.mount.unwrap().fs_type, "xfs");
     }
 
     fn claim(progress: &str, requested: &str) -> PersistentVolumeClaim {

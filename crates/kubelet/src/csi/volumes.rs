@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::{CSIVolumeSource, PersistentVolume, Pod, Secret};
-use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
+use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment, VolumeAttachmentStatus};
 use sha2::{Digest, Sha256};
 
 use super::api::{
@@ -44,7 +44,7 @@ pub fn attachment_name(handle: &str, driver: &str, node: &str) -> String {
 }
 
 /// CSI's number for how a volume is used; a driver without SINGLE_NODE_MULTI_WRITER gets the older one.
-fn access_mode(modes: &[String], capabilities: Capabilities) -> i32 {
+pub(super) fn access_mode(modes: &[String], capabilities: Capabilities) -> i32 {
     let fine = capabilities.single_node_multi_writer;
     match modes.first().map(String::as_str) {
         Some("ReadOnlyMany") => 3,
@@ -67,6 +67,20 @@ fn gives_to_group(policy: &str, fs_type: &str, modes: Option<&[String]>, read_on
             !fs_type.is_empty() && modes.is_none_or(once)
         }
     }
+}
+
+/// Whether the pod uses a persistent volume's claim with `readOnly`. Volumes of a pod that name the same claim share one
+/// mount, so all of them must.
+pub(super) fn is_claimed_read_only(pod: &Pod, volume: &PersistentVolume) -> bool {
+    let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.name.as_ref());
+    let sources = spec::spec(pod).volumes.iter().flatten().filter_map(|v| v.persistent_volume_claim.as_ref());
+    let mut uses = sources.filter(|source| Some(&source.claim_name) == claim).peekable();
+    uses.peek().is_some() && uses.all(|source| source.read_only == Some(true))
+}
+
+/// An attachment that is being deleted counts as absent: it reports `attached` until the driver has detached the volume.
+fn attachment_status(attachment: Option<VolumeAttachment>) -> VolumeAttachmentStatus {
+    attachment.filter(|a| a.metadata.deletion_timestamp.is_none()).and_then(|a| a.status).unwrap_or_default()
 }
 
 /// The description of a persistent or inline volume.
@@ -106,7 +120,7 @@ pub async fn persistent(
         handle: source.volume_handle,
         fs_type: source.fs_type.unwrap_or_default(),
         context: source.volume_attributes.unwrap_or_default(),
-        read_only: source.read_only.unwrap_or(false),
+        read_only: source.read_only.unwrap_or(false) || is_claimed_read_only(pod, volume),
         modes: Some(spec.access_modes.unwrap_or_default()),
         mount_flags: spec.mount_options.unwrap_or_default(),
         stage_secret: secret(source.node_stage_secret_ref),
@@ -236,7 +250,7 @@ async fn set_up(
             Err(kube::Error::Api(status)) if status.code == 403 => None,
             found => found.map_err(api_error)?,
         };
-        let status = attachment.and_then(|a| a.status).unwrap_or_default();
+        let status = attachment_status(attachment);
         if !status.attached {
             limits::check(kubelet, pod, (&wanted.driver, &known), &status).await;
             return Err(format!("volume {} is not attached yet", wanted.name));
@@ -391,7 +405,34 @@ pub async fn tear_down(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> 
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{from_value, json};
+
     use super::*;
+
+    #[test]
+    fn a_volume_that_is_being_detached_is_not_attached() {
+        for (deleted, want) in [(None, true), (Some("2026-01-01T00:00:00Z"), false)] {
+            let attachment =
+                json!({"metadata": {"deletionTimestamp": deleted}, "status": {"attached": true}});
+            assert_eq!(attachment_status(from_value(attachment).unwrap()).attached, want);
+        }
+        assert!(!attachment_status(None).attached);
+    }
+
+    #[test]
+    fn a_claim_is_read_only_if_every_use_is() {
+        let volume = from_value(json!({"spec": {"claimRef": {"name": "a"}}})).unwrap();
+        for (uses, want) in [
+            (&[("a", true), ("b", false)][..], true),
+            (&[("a", true), ("a", false)], false),
+            (&[("a", false)], false),
+            (&[("b", true)], false),
+        ] {
+            let source = |(name, read_only): &(&str, bool)| json!({"persistentVolumeClaim": {"claimName": name, "readOnly": read_only}});
+            let pod = json!({"spec": {"volumes": uses.iter().map(source).collect::<Vec<_>>()}});
+            assert_eq!(is_claimed_read_only(&from_value(pod).unwrap(), &volume), want, "{uses:?}");
+        }
+    }
 
     #[test]
     fn access_modes_map_to_csi_modes() {
