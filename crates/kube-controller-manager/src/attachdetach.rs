@@ -58,6 +58,11 @@ impl Volume {
         format!("csi-{hex}")
     }
 
+    /// Several persistent volumes may name one volume of a driver.
+    fn is_same(&self, other: &Volume) -> bool {
+        self.handle == other.handle && self.driver == other.driver
+    }
+
     fn unique(&self) -> String {
         format!("kubernetes.io/csi/{}^{}", self.driver, self.handle)
     }
@@ -111,8 +116,12 @@ fn plan(
 ) -> Vec<Action> {
     let mut actions = Vec::new();
     unwanted.retain(|name, _| present.iter().any(|p| p.name == *name));
-    for attachment in present {
-        let needed = wanted.iter().any(|(node, v)| *node == attachment.node && v.name == attachment.volume);
+    // Looked up once, because the loops below compare every attachment with every wanted volume.
+    let present: Vec<_> = present.iter().map(|p| (p, volumes.get(&p.volume))).collect();
+    for (attachment, volume) in &present {
+        let needed = volume.is_some_and(|volume| {
+            wanted.iter().any(|(node, v)| *node == attachment.node && v.is_same(volume))
+        });
         if needed {
             unwanted.remove(&attachment.name);
             continue;
@@ -121,9 +130,7 @@ fn plan(
             continue;
         }
         let since = *unwanted.entry(attachment.name.clone()).or_insert(now);
-        let mounted = |node: &NodeState| {
-            volumes.get(&attachment.volume).is_some_and(|v| node.in_use.contains(&v.unique()))
-        };
+        let mounted = |node: &NodeState| volume.is_some_and(|v| node.in_use.contains(&v.unique()));
         let safe = match nodes.get(&attachment.node) {
             None => true,
             Some(node) if node.out_of_service => true,
@@ -133,15 +140,19 @@ fn plan(
             actions.push(Action::Detach(attachment.name.clone()));
         }
     }
+    // Includes the attachments planned here, or pods scheduled together would get an exclusive volume on two nodes.
+    let mut placed: Vec<(&String, &Volume)> =
+        present.iter().filter_map(|&(p, v)| Some((&p.node, v?))).collect();
     for (node, volume) in wanted {
-        if present.iter().any(|p| p.node == *node && p.volume == volume.name) {
+        if placed.iter().any(|(n, v)| *n == node && v.is_same(volume)) {
             continue;
         }
-        let on_another_node = present.iter().any(|p| p.volume == volume.name && p.node != *node);
-        actions.push(match on_another_node && !volume.shared {
-            true => Action::Refuse { volume: volume.name.clone(), node: node.clone() },
-            false => Action::Attach { volume: volume.clone(), node: node.clone() },
-        });
+        if !volume.shared && placed.iter().any(|(_, v)| v.is_same(volume)) {
+            actions.push(Action::Refuse { volume: volume.name.clone(), node: node.clone() });
+        } else {
+            actions.push(Action::Attach { volume: volume.clone(), node: node.clone() });
+            placed.push((node, volume));
+        }
     }
     actions
 }
@@ -535,10 +546,30 @@ mod tests {
             ("made by somebody else", &[], &["foreign"], false, idle.clone(), 60, &[]),
             ("the node has gone", &[], &["gone"], false, idle.clone(), 0, &["detach gone"]),
             ("on another node", &["b"], &["a"], false, mounted(true, false), 0, &["refuse b"]),
+            ("two nodes at once", &["a", "b"], &[], false, idle.clone(), 0, &["attach a", "refuse b"]),
+            ("shared at once", &["a", "b"], &[], true, idle.clone(), 0, &["attach a", "attach b"]),
             ("shared", &["a", "b"], &["a"], true, mounted(true, false), 0, &["attach b"]),
         ] {
             assert_eq!(run(wanted, attached, shared, state, minutes), want, "{what}");
         }
+    }
+
+    #[test]
+    fn persistent_volumes_with_one_handle_share_their_attachment() {
+        let alias = Volume { name: "alias".into(), ..volume(false) };
+        let volumes = [volume(false), alias.clone()].map(|v| (v.name.clone(), v)).into();
+        let wanted = ["a", "b"].map(|node| (node.to_owned(), alias.clone())).into();
+        let present = Present {
+            name: "a".into(),
+            node: "a".into(),
+            volume: "pv".into(),
+            attached: true,
+            deleting: false,
+            own: true,
+        };
+        let actions =
+            plan(&wanted, &[present], &volumes, &HashMap::new(), &mut HashMap::new(), Timestamp::now());
+        assert_eq!(actions, [Action::Refuse { volume: "alias".into(), node: "b".into() }]);
     }
 
     #[test]
