@@ -168,7 +168,7 @@ pub fn delete_entries(directory: &Path, own: impl Fn(&str) -> bool) -> Result<Ve
 
 /// Deletes a file or directory without entering mounts below it, which may hold foreign data.
 fn delete_tree(path: &Path) -> Result<()> {
-    let mounts = crate::node_cleanup::mounts();
+    let mounts = crate::node_cleanup::mounts()?;
     let path = &crate::node_cleanup::as_mounted(path);
     if let Some(mount) = mounts.iter().find(|mount| *mount != path && mount.starts_with(path)) {
         bail!("{} is still mounted; unmount it and try again", mount.display());

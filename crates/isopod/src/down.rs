@@ -117,7 +117,7 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path) -> Result<
     } else {
         print_line!("another Isopod node is running on this machine: keeping its pod network");
     }
-    for path in node_cleanup::unmount_below(&node_cleanup::of_node(data_dir, run_dir)) {
+    for path in node_cleanup::unmount_below(&node_cleanup::of_node(data_dir, run_dir))? {
         eprintln!("isopod: {} could not be unmounted", path.display());
     }
     node_cleanup::remove_cgroups(&node.cgroup_root);

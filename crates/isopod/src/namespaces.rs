@@ -214,7 +214,7 @@ impl Machine {
 }
 
 fn is_mount_point(path: &Path) -> bool {
-    crate::node_cleanup::mounts().iter().any(|mounted| mounted == path)
+    crate::node_cleanup::mounts().is_ok_and(|mounts| mounts.iter().any(|mounted| mounted == path))
 }
 
 #[cfg(test)]

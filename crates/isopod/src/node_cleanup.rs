@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
+use anyhow::{Context, Result};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// The directories below which a node mounts. Excludes the user's own mounts of them or of the data directory.
@@ -12,12 +13,12 @@ pub fn of_node(data_dir: &Path, run_dir: &Path) -> [PathBuf; 4] {
 }
 
 /// Unmounts everything below the directories, deepest first. Returns the remaining mounts.
-pub fn unmount_below(directories: &[PathBuf]) -> Vec<PathBuf> {
+pub fn unmount_below(directories: &[PathBuf]) -> Result<Vec<PathBuf>> {
     // A directory may itself be a symlink to another disk.
     let directories: Vec<PathBuf> =
         directories.iter().map(|d| d.canonicalize().unwrap_or_else(|_| as_mounted(d))).collect();
     let below = |path: &Path| directories.iter().any(|d| path != d && path.starts_with(d));
-    let mut mounts: Vec<PathBuf> = mounts().into_iter().filter(|path| below(path)).collect();
+    let mut mounts: Vec<PathBuf> = mounts()?.into_iter().filter(|path| below(path)).collect();
     mounts.sort();
     // Unmounts below a bind mount would propagate to its source, such as a hostPath.
     let mut shared = Vec::new();
@@ -29,11 +30,8 @@ pub fn unmount_below(directories: &[PathBuf]) -> Vec<PathBuf> {
         }
     }
     let is_shared = |path: &Path| shared.iter().any(|outer| path.starts_with(outer));
-    mounts
-        .into_iter()
-        .rev()
-        .filter(|path| is_shared(path) || umount2(path, MntFlags::MNT_DETACH).is_err())
-        .collect()
+    let stays = |path: &PathBuf| is_shared(path) || umount2(path, MntFlags::MNT_DETACH).is_err();
+    Ok(mounts.into_iter().rev().filter(stays).collect())
 }
 
 /// A path with symlinks resolved, as in the mount table.
@@ -45,12 +43,9 @@ pub fn as_mounted(path: &Path) -> PathBuf {
     }
 }
 
-/// All mount points. Exits if they are unknown, because callers would go on to delete files through mounts.
-pub fn mounts() -> Vec<PathBuf> {
-    read_mounts(Path::new("/proc/self/mounts")).unwrap_or_else(|error| {
-        eprintln!("isopod: failed to read /proc/self/mounts: {error}");
-        std::process::exit(1)
-    })
+/// All mount points.
+pub fn mounts() -> Result<Vec<PathBuf>> {
+    read_mounts(Path::new("/proc/self/mounts")).context("read /proc/self/mounts")
 }
 
 fn read_mounts(table: &Path) -> std::io::Result<Vec<PathBuf>> {
