@@ -9,7 +9,8 @@ use nftables::{Part, Table};
 
 use crate::rules::{Balancer, Family, base};
 
-const TABLE: &str = "service-lb";
+/// Without the prefix, flannel would take it for the host's firewall and insert rules.
+const TABLE: &str = "isopod-service-lb";
 /// `dup` is not available in tables of the family `inet`.
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
