@@ -126,6 +126,14 @@ impl Pod {
         apimachinery::object::object_key(&self.namespace, &self.name)
     }
 
+    /// Frees what only serves to choose a node, if the pod has one. Members of a group are still compared with each other.
+    pub(crate) fn trimmed(mut self) -> Pod {
+        if !self.node_name.is_empty() && self.group.is_none() {
+            (self.tolerations, self.node_selector, self.images) = Default::default();
+        }
+        self
+    }
+
     /// Parses the terms of a pod that was not decoded from an object.
     pub fn complete(pod: Arc<Pod>) -> Arc<Pod> {
         let unread = |a: &&Affinity| a.pod_affinity.is_some() || a.pod_anti_affinity.is_some();
@@ -165,8 +173,6 @@ impl Pod {
         let raw: RawPod = apimachinery::object::read(&object.body)?;
         let mut spec = raw.spec;
         spec.init_containers.iter_mut().for_each(|c| c.init = true);
-        // Kept for the pod's lifetime; the usual two would have room for four.
-        spec.tolerations = spec.tolerations.to_vec();
         let mut asks = asks(&spec, &raw.status);
         let (requests, pod_level_nonzero) =
             (asks.total(), asks.pod_level_total_with_stand_ins().map(Box::new));

@@ -16,8 +16,6 @@ use crate::storage::Storage;
 
 /// The length of the change log; a cache that is further behind is rebuilt.
 const CHANGES_MAX: usize = 8192;
-/// How many changes usually lie between assuming a pod and the event of its binding, at most.
-const BINDING_LAG: usize = 256;
 /// The domain of nodes that lack a topology's label.
 pub const NOWHERE: u32 = u32::MAX;
 
@@ -280,11 +278,12 @@ impl Snapshot {
             && known.weighs_as(&pod)
         {
             // The change log would keep the assumed copy of every pod that was just bound.
-            let logged = self.changes.iter_mut().rev().take(BINDING_LAG).find_map(|change| match change {
-                Change::Pod { pod, .. } if Arc::ptr_eq(pod, known) => Some(pod),
-                _ => None,
-            });
-            if let Some(logged) = logged {
+            if Arc::strong_count(known) > 1
+                && let Some(logged) = self.changes.iter_mut().rev().find_map(|change| match change {
+                    Change::Pod { pod, .. } if Arc::ptr_eq(pod, known) => Some(pod),
+                    _ => None,
+                })
+            {
                 *logged = pod.clone();
             }
             *known = pod;
@@ -341,5 +340,19 @@ impl Snapshot {
         let all = services.filter(|s| s.matches_with(label)).chain(controller);
         let selector = all.fold(LabelSelector::everything(), LabelSelector::and);
         (!selector.is_everything()).then_some(selector)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_assumed_copy_of_a_pod_is_freed_once_it_is_bound() {
+        let pod = Pod { uid: "u".into(), node_name: "n".into(), ..Pod::default() };
+        let (mut snapshot, assumed) = (Snapshot::default(), Arc::new(pod.clone()));
+        snapshot.place(assumed.clone());
+        snapshot.place(Arc::new(pod));
+        assert_eq!((Arc::strong_count(&assumed), snapshot.version()), (1, 1));
     }
 }

@@ -219,7 +219,7 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
         match delta {
             Delta::Deleted(object) => shared.state.lock().pod_gone(object.uid()),
             // Decoding takes longer than everything else, and others wait for the lock.
-            _ => match Pod::decode(delta.object()) {
+            _ => match Pod::decode(delta.object()).map(Pod::trimmed) {
                 Ok(pod) => shared.state.lock().pod_changed(Arc::new(pod)),
                 Err(error) => {
                     let pod = delta.key();
