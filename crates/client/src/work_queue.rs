@@ -216,6 +216,12 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         if let (Some(instruments), Some(since)) = (instruments, since) {
             instruments.done(since.elapsed());
         }
+        // A backlog of all objects, as at startup, is rare.
+        if state.ready.is_empty() && state.ready.capacity() > 256 {
+            state.ready.shrink_to_fit();
+            state.dirty.shrink_to_fit();
+            state.waiting.shrink_to_fit();
+        }
         if state.dirty.contains(key) {
             state.push_ready(key.clone(), instruments);
             drop(state);

@@ -6,8 +6,8 @@
 use std::cell::Cell;
 use std::ffi::c_long;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use libmimalloc_sys as mi;
@@ -29,15 +29,14 @@ const WORK_MIN: Duration = Duration::from_millis(30);
 /// How often the heap was released. Each thread has to release its own part.
 static RELEASES: AtomicUsize = AtomicUsize::new(0);
 
-/// mimalloc's option `purge_delay`, which its Rust binding does not name, and the value that it had before startup.
+/// mimalloc's option `purge_delay`, which its Rust binding does not name.
 const PURGE_DELAY: mi::mi_option_t = 15;
-static USUAL_PURGE_DELAY: OnceLock<c_long> = OnceLock::new();
+/// A tenth of the default: long enough for a busy server to reuse its pages.
+const PURGE_DELAY_MILLISECONDS: c_long = 100;
 
 /// Returns freed pages to the kernel at once, until [`release_when_idle`] ends startup. Parsing flags and bootstrapping free
 /// megabytes; each page that is reused for a few long-lived objects would stay resident as a whole.
 pub fn begin_startup() {
-    // SAFETY: reads an integer.
-    USUAL_PURGE_DELAY.get_or_init(|| unsafe { mi::mi_option_get(PURGE_DELAY) });
     set_purge_delay(0);
 }
 
@@ -51,9 +50,7 @@ pub async fn release_when_idle(shutdown: CancellationToken) {
     let code = program_pages();
     // A busy server is never idle.
     shutdown.run_until_cancelled(tokio::time::sleep(STARTUP)).await;
-    if let Some(delay) = USUAL_PURGE_DELAY.get() {
-        set_purge_delay(*delay);
-    }
+    set_purge_delay(PURGE_DELAY_MILLISECONDS);
     release_memory(&code);
     let (mut cpu_at_last_check, mut released_at) = (cpu_time(), Duration::ZERO);
     let mut wait = FIRST_CHECK_DELAY;

@@ -79,10 +79,12 @@ pub(crate) fn to_named_fields(
             |name: &str| matches!(name, "apiVersion" | "kind" | "metadata") || named.contains_key(name);
         let copy = |(name, value): (&String, &Value)| (name.clone(), value.clone());
         let old = old.as_object()?;
-        let metadata = old.get("metadata")?.as_object()?.iter().filter(|(name, _)| *name != "managedFields");
-        let mut part: Map<_, _> =
-            old.iter().filter(|(name, _)| is_patched(name) && *name != "metadata").map(copy).collect();
-        part.insert("metadata".to_owned(), metadata.map(copy).collect());
+        let (mut part, mut metadata) = (Map::new(), Map::new());
+        metadata.extend(
+            old.get("metadata")?.as_object()?.iter().filter(|(name, _)| *name != "managedFields").map(copy),
+        );
+        part.extend(old.iter().filter(|(name, _)| is_patched(name) && *name != "metadata").map(copy));
+        part.insert("metadata".to_owned(), metadata.into());
         let (mut new, warnings) = apply(&Value::Object(part)).ok()?;
         new.as_object_mut()?.extend(old.iter().filter(|(name, _)| !is_patched(name)).map(copy));
         Some((new, warnings))

@@ -379,7 +379,11 @@ impl Write<'_> {
             if !removing {
                 entry.strategy.to_stored(&mut new)?;
             }
-            let encoded = encode(entry, &mut new);
+            let mut encoded = encode(entry, &mut new);
+            // The watch cache keeps recent revisions, and few updates change labels or selectable fields.
+            if encoded.attributes == stored.attributes {
+                encoded.attributes = stored.attributes.clone();
+            }
             // Not kept during the wait for the disk, as in `finish_create`.
             drop((new, old));
             if self.dry_run {

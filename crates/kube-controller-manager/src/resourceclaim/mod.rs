@@ -3,7 +3,7 @@
 
 mod template;
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -14,6 +14,7 @@ use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReferen
 use k8s_openapi::api::scheduling::v1alpha2::{PodGroup, PodGroupResourceClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use memchr::memmem::Finder;
 use pod_rules::claims::{self, ClaimOf, FINALIZER};
 use serde_json::{Value, json};
 
@@ -44,8 +45,11 @@ struct Controller {
 
 /// Few pods have claims; the others are not decoded.
 fn has_claims(pod: &Encoded) -> bool {
+    // Runs three times for every change of every pod; one search rules out nearly all.
+    static COMMON_PART: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("esourceClaim"));
     let has = |text: &[u8]| memchr::memmem::find(&pod.body, text).is_some();
-    has(b"\"resourceClaims\"") || has(b"\"extendedResourceClaimStatus\"")
+    COMMON_PART.find(&pod.body).is_some()
+        && (has(b"\"resourceClaims\"") || has(b"\"extendedResourceClaimStatus\""))
 }
 
 fn template_key(namespace: &str, name: &str) -> String {
