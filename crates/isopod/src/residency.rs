@@ -6,6 +6,7 @@
 use std::cell::Cell;
 use std::ffi::c_long;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use libmimalloc_sys as mi;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike;
+use nix::unistd::{SysconfVar, sysconf};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +26,7 @@ const STARTUP: Duration = Duration::from_millis(300);
 /// The CPU time between two checks below which the process is idle: half a percent of a core.
 const IDLE_CPU_MAX: Duration = Duration::from_millis(50);
 /// The minimum CPU time since the last release for another to be worthwhile.
-const WORK_MIN: Duration = Duration::from_millis(30);
+const WORK_MIN: Duration = Duration::from_millis(5);
 
 /// How often the heap was released. Each thread has to release its own part.
 static RELEASES: AtomicUsize = AtomicUsize::new(0);
@@ -82,9 +84,33 @@ fn cpu_time() -> Duration {
 /// Where this program's code and constants are mapped.
 fn program_pages() -> Vec<Range<usize>> {
     let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
-    // String literals need no relocation, so their mapping is never written, unlike that of constants with pointers.
-    let constants = file_mapping("constant".as_ptr() as usize, "r--p", &maps);
-    code_around(code_around as *const () as usize, &maps).into_iter().chain(constants).collect()
+    // Constants with pointers, such as the schema tables, have a mapping of their own.
+    static WITH_POINTER: &str = "constant";
+    let constants = [WITH_POINTER.as_ptr() as usize, &raw const WITH_POINTER as usize];
+    let constants = constants.into_iter().filter_map(|address| file_mapping(address, "r--p", &maps));
+    let code = code_around(code_around as *const () as usize, &maps);
+    code.into_iter().chain(constants.filter_map(unmodified).flatten()).collect()
+}
+
+/// The parts of a file's mapping that the dynamic loader did not write to (proc_pid_pagemap(5)).
+fn unmodified(mapping: Range<usize>) -> Option<Vec<Range<usize>>> {
+    const PRESENT_OR_SWAPPED: u64 = 0b11 << 62;
+    const OF_FILE: u64 = 1 << 61;
+    let page = usize::try_from(sysconf(SysconfVar::PAGE_SIZE).ok()??).ok()?;
+    let mut entries = vec![[0; 8]; mapping.len() / page];
+    let pagemap = std::fs::File::open("/proc/self/pagemap").ok()?;
+    pagemap.read_exact_at(entries.as_flattened_mut(), (mapping.start / page * 8) as u64).ok()?;
+    let flags = |entry: &[u8; 8]| u64::from_ne_bytes(*entry);
+    // An emulated kernel may report nothing at all.
+    entries.iter().find(|entry| flags(entry) & OF_FILE != 0)?;
+    let mut start = mapping.start;
+    let runs = entries.split(|entry| flags(entry) & PRESENT_OR_SWAPPED != 0 && flags(entry) & OF_FILE == 0);
+    let parts = runs.map(|run| {
+        let part = start..start + run.len() * page;
+        start = part.end + page;
+        part
+    });
+    Some(parts.filter(|part| !part.is_empty()).collect())
 }
 
 /// The mapping that contains `address`, if it is read-only code (proc_pid_maps(5)).
@@ -121,7 +147,7 @@ pub fn release_thread_heap() {
 fn release_memory(program: &[Range<usize>]) {
     release_heap();
     for range in program {
-        // SAFETY: the range is a private mapping of a file, and never was writable: the same bytes come back when they are next touched.
+        // SAFETY: the range is a read-only mapping of a file, and was never written: the same bytes come back when they are next touched.
         let outcome =
             unsafe { libc::madvise(range.start as *mut libc::c_void, range.len(), libc::MADV_DONTNEED) };
         if outcome != 0 {
