@@ -68,6 +68,7 @@ const SCENARIOS: &[Scenario] = &[
     ("plugins_give_devices_to_containers", devices::plugins_give_devices_to_containers),
     ("drivers_prepare_claimed_devices", claims::drivers_prepare_claimed_devices),
     ("second_node_of_single_components_joins", nodes::second_node_of_single_components_joins),
+    ("static_pods_start_without_an_api_server", nodes::static_pods_start_without_an_api_server),
     ("nodes_recover_from_faults", faults::nodes_recover_from_faults),
     ("a_machine_joins_with_a_token", joining::a_machine_joins_with_a_token),
     ("machines_that_may_not_join_log_why", joining::machines_that_may_not_join_log_why),

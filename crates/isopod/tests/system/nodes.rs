@@ -10,7 +10,7 @@ use rcgen::{
     CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType,
 };
 
-use crate::cluster::{Cluster, until};
+use crate::cluster::{BUSYBOX, Cluster, until};
 use crate::joining;
 use crate::machine::{Machine, output, try_output};
 
@@ -163,6 +163,41 @@ impl Drop for SecondNode<'_> {
         }
         let line = ["delete", "node", NAME, "--ignore-not-found"];
         let _ = self.cluster.kubectl_command(&line).stdout(Stdio::null()).status();
+    }
+}
+
+/// kubeadm runs the API server itself as a static pod.
+pub fn static_pods_start_without_an_api_server(cluster: &Cluster) {
+    let (machine, directory) = (cluster.network.add(2), cluster.directory.join("offline"));
+    std::fs::create_dir_all(directory.join("manifests")).expect("create its directories");
+    let mut node = SecondNode { cluster, machine, directory, components: Vec::new() };
+    cluster.network.cut(2, true);
+    node.start(
+        "kubelet",
+        &[
+            ("--kubeconfig", &node.write_kubeconfig("kubelet", "token: unused")),
+            ("--cert-dir", &node.path("pki")),
+            ("--pod-manifest-path", &node.path("manifests")),
+            ("--hostname-override", NAME),
+            ("--node-ip", &node.machine.address.to_string()),
+            ("--data-dir", &node.path("data")),
+            ("--run-dir", &node.path("run")),
+            ("--cgroup-root", &node.cgroup_root()),
+        ],
+    );
+    until("the image", || {
+        try_output(node.isopod("images").arg("import").arg(cluster.image("busybox.tar"))).ok()
+    });
+    // The second shows that the directory is still watched.
+    for name in ["first", "second"] {
+        let manifest = format!(
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{hostNetwork: true, restartPolicy: Never, \
+             volumes: [{{name: out, hostPath: {{path: '{}', type: DirectoryOrCreate}}}}], containers: [{{name: main, \
+             image: '{BUSYBOX}', command: [touch, /out/{name}], volumeMounts: [{{name: out, mountPath: /out}}]}}]}}}}",
+            node.path("out")
+        );
+        std::fs::write(node.path(&format!("manifests/{name}.yaml")), manifest).expect("write the manifest");
+        until("the static pod's file", || std::fs::metadata(node.path(&format!("out/{name}"))).ok());
     }
 }
 

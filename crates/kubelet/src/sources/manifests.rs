@@ -24,6 +24,8 @@ const MANIFEST_BYTES_MAX: u64 = 10 << 20;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The retry interval for creating a mirror pod.
 const MIRROR_RETRY: Duration = Duration::from_secs(2);
+/// How long static pods wait for the services of their environment variables. The API server may itself be a static pod.
+const API_WAIT: Duration = Duration::from_secs(2);
 
 pub async fn run(kubelet: Arc<Kubelet>, pods: Informer<Pod>) {
     let (path, url) = (kubelet.config.manifest_path.clone(), kubelet.config.manifest_url.clone());
@@ -37,6 +39,7 @@ pub async fn run(kubelet: Arc<Kubelet>, pods: Informer<Pod>) {
             None
         }
     });
+    let _ = tokio::time::timeout(API_WAIT, kubelet.services.synced()).await;
     let mut mirror_lost = kubelet.mirror_lost.subscribe();
     let mut known: HashMap<String, Arc<PodHandle>> = HashMap::new();
     // Manifests are read again and again; what is wrong with them is logged once.
@@ -78,12 +81,13 @@ pub async fn run(kubelet: Arc<Kubelet>, pods: Informer<Pod>) {
             kubelet.start_pod(handle);
         }
         let waiting = found.len() > known.len();
-        let mut incomplete = false;
-        pods.synced().await;
-        for (uid, handle) in &known {
-            incomplete |= !mirror(&kubelet, handle, &found[uid], &pods).await;
+        let mut incomplete = !pods.raw().has_synced();
+        if !incomplete {
+            for (uid, handle) in &known {
+                incomplete |= !mirror(&kubelet, handle, &found[uid], &pods).await;
+            }
+            sweep(&kubelet, &found, &pods).await;
         }
-        sweep(&kubelet, &found, &pods).await;
         let pause = if waiting || incomplete {
             MIRROR_RETRY
         } else if url.is_some() || watch.is_none() {

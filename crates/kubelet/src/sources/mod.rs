@@ -22,6 +22,8 @@ enum News {
 }
 
 pub async fn run(kubelet: Arc<Kubelet>) {
+    let pods = crate::pods_of(&kubelet.client, &kubelet.config.node_name);
+    let statics = kubelet.tasks.spawn(manifests::run(kubelet.clone(), pods.clone()));
     // Variables of services belong into containers from the first one on.
     let ready = async {
         kubelet.services.synced().await;
@@ -30,7 +32,6 @@ pub async fn run(kubelet: Arc<Kubelet>) {
         _ = kubelet.shutdown.cancelled() => return,
         _ = ready => {}
     }
-    let pods = crate::pods_of(&kubelet.client, &kubelet.config.node_name);
     let (queue, mut news) = mpsc::channel(QUEUE);
     pods.subscribe(move |delta| {
         let item = match delta {
@@ -41,7 +42,6 @@ pub async fn run(kubelet: Arc<Kubelet>) {
             tracing::error!("the queue of pods is full; a change was lost");
         }
     });
-    let statics = kubelet.tasks.spawn(manifests::run(kubelet.clone(), pods.clone()));
     let orphans = kubelet.tasks.spawn(orphans::run(kubelet.clone(), pods.clone()));
     loop {
         let item = tokio::select! {
