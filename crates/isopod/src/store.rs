@@ -70,7 +70,8 @@ pub async fn open(flags: &ServerFlags, pki: &Pki, initial: Vec<(String, String)>
     }
     let store_dir = flags.data_dir.join("etcd");
     let directory = Directory::open(&store_dir).with_context(|| format!("open {}", store_dir.display()))?;
-    let options = Options { sync: flags.durable_writes, ..Options::default() };
+    // Half the usual cache of values: the API server reads from its watch cache.
+    let options = Options { sync: flags.durable_writes, cache_bytes: 4 << 20, ..Options::default() };
     let engine = Engine::open(Arc::new(directory), options).context("open the store")?;
     let (leases, ended) = (engine.clone(), shutdown.clone());
     work.spawn(async move { leases.run_leases(ended.cancelled_owned()).await });

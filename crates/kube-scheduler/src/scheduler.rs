@@ -206,7 +206,7 @@ impl State {
         self.snapshot.storage.assume(&volumes.found, &volumes.to_provision, &node);
         let assumed = Pod { node_name: node.clone(), ..(**pod).clone() };
         self.snapshot.forget_nomination(&pod.uid);
-        self.snapshot.place(Arc::new(assumed));
+        self.snapshot.place(Arc::new(assumed.trimmed()));
         self.assumed.insert(pod.uid.clone(), node.clone());
         Outcome::Bind { node, volumes, devices }
     }

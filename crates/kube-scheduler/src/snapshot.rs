@@ -14,7 +14,8 @@ use crate::node::Node;
 use crate::pod::Pod;
 use crate::storage::Storage;
 
-/// The length of the change log; a cache that is further behind is rebuilt.
+/// Bounds of the change log's length; a cache that is further behind is rebuilt.
+const CHANGES_MIN: usize = 1024;
 const CHANGES_MAX: usize = 8192;
 /// The domain of nodes that lack a topology's label.
 pub const NOWHERE: u32 = u32::MAX;
@@ -164,7 +165,9 @@ impl Snapshot {
     }
 
     fn changed(&mut self, change: Change) {
-        if self.changes.len() == CHANGES_MAX {
+        // The log keeps old versions of pods alive, and rebuilding a cache is cheap in a small cluster.
+        let limit = ((self.known + self.placed.len()) / 8).clamp(CHANGES_MIN, CHANGES_MAX);
+        while self.changes.len() >= limit {
             self.changes.pop_front();
             self.forgotten += 1;
         }
