@@ -97,14 +97,15 @@ impl Choice {
             return Err(free.len());
         }
         let has_places = known.values().any(|d| !nodes(d).is_empty());
-        let (mut aligned, mut elsewhere, mut nowhere) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+        let (mut aligned, mut unaligned, mut no_topology) =
+            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for id in free {
             let at = known.get(id).map(nodes).unwrap_or_default();
             let group = match affinity.filter(|_| has_places) {
-                Some(_) if at.is_empty() => &mut nowhere,
+                Some(_) if at.is_empty() => &mut no_topology,
                 Some(affinity) if mask(&at) & affinity != 0 => &mut aligned,
-                Some(_) => &mut elsewhere,
-                None => &mut nowhere,
+                Some(_) => &mut unaligned,
+                None => &mut no_topology,
             };
             group.insert(id.clone());
         }
@@ -116,7 +117,7 @@ impl Choice {
         choice.take(&aligned);
         if choice.missing() > 0 {
             choice.offered = free.union(&choice.taken).cloned().collect();
-            choice.groups = vec![elsewhere, nowhere];
+            choice.groups = vec![unaligned, no_topology];
         }
         Ok(choice)
     }
