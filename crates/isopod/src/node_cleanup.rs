@@ -1,10 +1,9 @@
 //! Removes the mounts and cgroups that a node leaves behind. flannel and kube-proxy clean up the network.
 
-use std::ffi::OsString;
-use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result};
+use anyhow::Result;
+pub use kubelet::mount_table::as_mounted;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// The directories below which a node mounts. Excludes the user's own mounts of them or of the data directory.
@@ -34,38 +33,9 @@ pub fn unmount_below(directories: &[PathBuf]) -> Result<Vec<PathBuf>> {
     Ok(mounts.into_iter().rev().filter(stays).collect())
 }
 
-/// A path with symlinks resolved, as in the mount table.
-pub fn as_mounted(path: &Path) -> PathBuf {
-    let parent = path.parent().and_then(|parent| parent.canonicalize().ok());
-    match (parent, path.file_name()) {
-        (Some(parent), Some(name)) => parent.join(name),
-        _ => path.to_owned(),
-    }
-}
-
 /// All mount points.
 pub fn mounts() -> Result<Vec<PathBuf>> {
-    read_mounts(Path::new("/proc/self/mounts")).context("read /proc/self/mounts")
-}
-
-fn read_mounts(table: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let table = std::fs::read(table)?;
-    let fields = table.split(|b| *b == b'\n').filter_map(|line| line.split(|b| *b == b' ').nth(1));
-    Ok(fields.map(|field| unescape(field).into()).collect())
-}
-
-/// The mount table writes blanks and the like as three octal digits.
-fn unescape(bytes: &[u8]) -> OsString {
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut i = 0;
-    while i < bytes.len() {
-        let octal = (bytes[i] == b'\\')
-            .then(|| u8::from_str_radix(std::str::from_utf8(bytes.get(i + 1..i + 4)?).ok()?, 8).ok())
-            .flatten();
-        out.push(octal.unwrap_or(bytes[i]));
-        i += if octal.is_some() { 4 } else { 1 };
-    }
-    OsString::from_vec(out)
+    Ok(kubelet::mount_table::mount_points_below(Path::new("/"))?)
 }
 
 /// Removes `kubepods` below the cgroup `root` with all below it, in every hierarchy, and `root` where nothing else is in it.
@@ -140,23 +110,5 @@ mod tests {
         );
         super::remove_logs_of(&["uid-2".into()], &logs, &links);
         assert!(!logs.exists() && !links.exists());
-    }
-
-    #[test]
-    fn reads_escaped_mount_points() {
-        for (escaped, want) in [("/a", "/a"), (r"/a\040b", "/a b"), (r"/a\134", r"/a\"), (r"/a\9", r"/a\9")] {
-            assert_eq!(super::unescape(escaped.as_bytes()), want);
-        }
-    }
-
-    #[test]
-    fn the_mount_table_must_be_readable_but_need_not_be_utf8() {
-        let directory = tempfile::tempdir().unwrap();
-        let table = directory.path().join("mounts");
-        assert!(super::read_mounts(&table).is_err());
-        std::fs::write(&table, b"t /a\xff tmpfs rw 0 0\nt /b tmpfs rw 0 0\n").unwrap();
-        let mounts = super::read_mounts(&table).unwrap();
-        assert_eq!(mounts.len(), 2);
-        assert_eq!(mounts[0].as_os_str().as_encoded_bytes(), b"/a\xff");
     }
 }

@@ -68,8 +68,11 @@ impl Cgroups {
 
     /// The cgroup parent of a pod's containers in CRI.
     pub fn parent(&self, pod: &Pod) -> String {
-        let uid = spec::uid(pod);
-        let class = match spec::qos(pod) {
+        self.pod_group(spec::uid(pod), spec::qos(pod))
+    }
+
+    fn pod_group(&self, uid: &str, qos: Qos) -> String {
+        let class = match qos {
             Qos::Guaranteed => "",
             Qos::Burstable => "burstable",
             Qos::BestEffort => "besteffort",
@@ -258,7 +261,17 @@ impl Cgroups {
 
     /// Removes what is left of a pod's group; processes in it are already gone.
     pub fn remove_pod(&self, pod: &Pod) {
-        let path = self.parent(pod);
+        self.remove(self.parent(pod));
+    }
+
+    /// Removes the group of a pod whose spec, and with it its QoS class, is unknown.
+    pub(crate) fn remove_orphan(&self, uid: &str) {
+        for qos in [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort] {
+            self.remove(self.pod_group(uid, qos));
+        }
+    }
+
+    fn remove(&self, path: String) {
         if self.systemd {
             if let Err(error) = slices::remove(&path) {
                 tracing::warn!(name = path, %error, "removing a pod's slice");
@@ -618,5 +631,16 @@ mod tests {
             groups.limit_hugepages(Path::new("pod"), &pod).unwrap();
             assert_eq!(files.map(|file| fs::read_to_string(file).unwrap()), ["8388608", "8388608", "0"]);
         }
+    }
+
+    #[test]
+    fn an_orphans_cgroup_is_removed_in_every_qos_class() {
+        let root = tempfile::tempdir().unwrap();
+        let dirs = ["pod1", "burstable/pod1", "besteffort/pod1", "besteffort/pod2"]
+            .map(|path| root.path().join("kubepods").join(path));
+        dirs.iter().for_each(|dir| fs::create_dir_all(dir.join("container")).unwrap());
+        let groups = Cgroups { hierarchies: vec![root.path().to_owned()], ..Cgroups::detect(false, "", 1) };
+        groups.remove_orphan("1");
+        assert_eq!(dirs.map(|dir| dir.exists()), [false, false, false, true]);
     }
 }

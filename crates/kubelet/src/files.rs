@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Replaces a file in one step, on the disk before this returns. Only root may read it.
 pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
@@ -27,6 +27,17 @@ pub async fn blocking<T: Send + 'static>(
     // Boxed, so that the task machinery is instantiated per result type instead of per closure.
     let work: Box<dyn FnOnce() -> Result<T, String> + Send> = Box::new(work);
     tokio::task::spawn_blocking(work).await.map_err(|e| e.to_string())?
+}
+
+/// The entries of a directory; none if there is no such directory.
+pub fn entries(path: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(path) {
+        Ok(list) => list.map(|entry| entry.map(|entry| entry.path())).collect(),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Ok(Vec::new())
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Whether the parent directory lists `path`. Unlike `stat`, this neither hangs on a dead mount nor misses a stale one.

@@ -22,6 +22,7 @@ mod kernel;
 mod kubelet;
 mod logind;
 mod metrics;
+pub mod mount_table;
 mod net;
 mod node;
 mod outage;

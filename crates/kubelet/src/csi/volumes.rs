@@ -2,6 +2,7 @@
 //! teardown is recorded beside each volume, in the same place as upstream.
 
 use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -16,11 +17,11 @@ use super::api::{
 };
 use super::staging::{self, Volume};
 use super::{Capabilities, limits};
-use crate::files::is_listed;
+use crate::files::{entries, is_listed};
 use crate::grpc::describe;
 use crate::kubelet::{Kubelet, api_message};
+use crate::mount_table::is_mount_point;
 use crate::pod::spec;
-use crate::volumes::is_mount_point;
 use crate::volumes::ownership::Ownership;
 use crate::volumes::usage::Usage;
 
@@ -30,6 +31,10 @@ const TARGET: &str = "mount";
 const BLOCK_TARGET: &str = "device";
 /// Marks volumes that are published again from time to time.
 const REPUBLISHED: &str = "requiresRepublish";
+/// Marks volumes whose fsGroup walk has not completed. They may be mounted, but are not ready.
+const FS_GROUP_PENDING: &str = "fsGroupPending";
+/// The error of a setup that only waits for the volume's attachment.
+pub(crate) const NOT_ATTACHED: &str = "the volume is not attached yet";
 type Strings = BTreeMap<String, String>;
 
 fn hash(parts: &[&str]) -> String {
@@ -224,8 +229,7 @@ async fn set_up(
     let (csi, root, api_error) = (&kubelet.csi, &kubelet.config.root_dir, |e: kube::Error| api_message(&e));
     let own = directory(root, spec::uid(pod), &wanted.name);
     let target = own.join(if wanted.block { BLOCK_TARGET } else { TARGET });
-    let known = std::fs::read_to_string(own.join(DATA)).ok().filter(|_| is_mount_point(&target));
-    let known = known.and_then(|text| serde_json::from_str::<Strings>(&text).ok());
+    let known = if is_mount_point(&target)? { completed_record(&own) } else { None };
     let is_published = known.is_some();
     if known.is_some_and(|record| !record.contains_key(REPUBLISHED)) {
         return Ok(target);
@@ -253,7 +257,7 @@ async fn set_up(
         let status = attachment_status(attachment);
         if !status.attached {
             limits::check(kubelet, pod, (&wanted.driver, &known), &status).await;
-            return Err(format!("volume {} is not attached yet", wanted.name));
+            return Err(NOT_ATTACHED.into());
         }
         publish_context = status.attachment_metadata.unwrap_or_default();
     }
@@ -270,7 +274,7 @@ async fn set_up(
             mode: access_mode(wanted.modes.as_deref().unwrap_or_default(), driver.capabilities),
         }),
     };
-    let io = |e: std::io::Error| e.to_string();
+    let io = |e: io::Error| e.to_string();
     let mut record: Strings = [
         ("specVolID", wanted.name.as_str()),
         ("volumeHandle", wanted.handle.as_str()),
@@ -284,10 +288,15 @@ async fn set_up(
     if known.requires_republish == Some(true) {
         record.insert(REPUBLISHED.into(), "true".into());
     }
+    let policy = known.fs_group_policy.as_deref().unwrap_or("ReadWriteOnceWithFSType");
+    let ownership = Ownership::of(pod)
+        .filter(|_| by_driver.is_none() && !wanted.block && !is_published)
+        .filter(|_| gives_to_group(policy, &wanted.fs_type, wanted.modes.as_deref(), wanted.read_only));
+    if ownership.is_some() {
+        record.insert(FS_GROUP_PENDING.into(), "true".into());
+    }
     // Written first: whatever the driver does from here on can be undone.
-    std::fs::create_dir_all(&own).map_err(io)?;
-    let text = serde_json::to_string(&record).map_err(|e| e.to_string())?;
-    std::fs::write(own.join(DATA), text).map_err(io)?;
+    write_record(&own, &record).map_err(io)?;
     kubelet.node_changed.notify_one();
     let mut staging = String::new();
     if driver.capabilities.stages && !wanted.ephemeral {
@@ -344,14 +353,62 @@ async fn set_up(
         volume_context: context,
     };
     driver.plugin.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request).await?;
-    let policy = known.fs_group_policy.as_deref().unwrap_or("ReadWriteOnceWithFSType");
-    let ownership = Ownership::of(pod).filter(|_| by_driver.is_none() && !wanted.block && !is_published);
-    if let Some(ownership) = ownership
-        && gives_to_group(policy, &wanted.fs_type, wanted.modes.as_deref(), wanted.read_only)
-    {
-        ownership.apply(&target).await?;
+    if let Some(ownership) = ownership {
+        let applied = ownership.apply(&target).await;
+        applied.map_err(|e| format!("applyFSGroup failed for vol {}: {e}", wanted.handle))?;
+        record.remove(FS_GROUP_PENDING);
+        write_record(&own, &record).map_err(io)?;
     }
     Ok(target)
+}
+
+/// `None` if the record is missing or corrupt, which no retry would change.
+fn read_record(directory: &Path) -> io::Result<Option<Strings>> {
+    match std::fs::read_to_string(directory.join(DATA)) {
+        Ok(text) => Ok(serde_json::from_str(&text).ok()),
+        Err(e)
+            if matches!(
+                e.kind(),
+                ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::InvalidData
+            ) =>
+        {
+            Ok(None)
+        }
+        Err(e) => Err(e),
+    }
+}
+
+fn write_record(directory: &Path, record: &Strings) -> io::Result<()> {
+    // Spares retries and republishing an fsync.
+    if read_record(directory).is_ok_and(|old| old.as_ref() == Some(record)) {
+        return Ok(());
+    }
+    crate::files::replace(&directory.join(DATA), &serde_json::to_vec(record)?)
+}
+
+/// The record of a mounted volume, unless its setup must be repeated.
+fn completed_record(directory: &Path) -> Option<Strings> {
+    read_record(directory).ok()?.filter(|record| !record.contains_key(FS_GROUP_PENDING))
+}
+
+/// The records of a pod's volumes. Fails rather than omit a volume that its driver must unpublish.
+fn records_to_unpublish(
+    root: &Path,
+    uid: &str,
+    is_mounted: fn(&Path) -> Result<bool, String>,
+) -> Result<Vec<(PathBuf, Strings)>, String> {
+    let mut records = Vec::new();
+    for dir in entries(&directory(root, uid, "")).map_err(|e| format!("listing CSI volumes: {e}"))? {
+        let file = dir.join(DATA);
+        match read_record(&dir).map_err(|e| format!("{}: {e}", file.display()))? {
+            Some(record) => records.push((dir, record)),
+            None if is_mounted(&dir.join(TARGET))? || is_mounted(&dir.join(BLOCK_TARGET))? => {
+                return Err(format!("{} is missing or corrupt, and its volume is mounted", file.display()));
+            }
+            None => {}
+        }
+    }
+    Ok(records)
 }
 
 /// The records of all CSI volumes in pods' directories, each with its directory.
@@ -359,7 +416,7 @@ pub fn recorded(root: &Path) -> Vec<(PathBuf, Strings)> {
     let list = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
     let volumes = list(root.join("pods")).flat_map(|pod| list(pod.join("volumes/kubernetes.io~csi")));
     let read = |dir: PathBuf| {
-        let record = serde_json::from_str(&std::fs::read_to_string(dir.join(DATA)).ok()?).ok()?;
+        let record = read_record(&dir).ok()??;
         Some((dir, record))
     };
     volumes.filter_map(read).collect()
@@ -368,9 +425,7 @@ pub fn recorded(root: &Path) -> Vec<(PathBuf, Strings)> {
 /// Has drivers take back the volumes of a pod, before anything else of it is removed.
 pub async fn tear_down(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> {
     let csi = &kubelet.csi;
-    let pod = csi.root.join("pods").join(uid);
-    let own: Vec<_> = recorded(&csi.root).into_iter().filter(|(dir, _)| dir.starts_with(&pod)).collect();
-    for (directory, record) in own {
+    for (directory, record) in records_to_unpublish(&csi.root, uid, is_mount_point)? {
         let volume = Volume::of(&record);
         let driver = csi.driver(&volume.driver)?;
         let _guard = csi.turn(&volume.handle).await;
@@ -380,14 +435,14 @@ pub async fn tear_down(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> 
         let is_staged = driver.capabilities.stages && is_listed(&staging);
         let is_inline = record.get("volumeLifecycleMode").is_some_and(|mode| mode == "Ephemeral");
         // A driver that could not stage a volume has not published it either.
-        if is_staged || is_inline || !driver.capabilities.stages || is_mount_point(&target) {
+        if is_staged || is_inline || !driver.capabilities.stages || is_mount_point(&target)? {
             let request = NodeUnpublishVolumeRequest {
                 volume_id: volume.handle.clone(),
                 target_path: csi.as_seen(&target),
             };
             driver.plugin.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request).await?;
         }
-        if is_mount_point(&target) {
+        if is_mount_point(&target)? {
             return Err(format!("driver {} has left {} mounted", volume.driver, target.display()));
         }
         let _ = std::fs::remove_dir(&target).or_else(|_| std::fs::remove_file(&target));
@@ -460,5 +515,31 @@ mod tests {
         ] {
             assert_eq!(gives_to_group(policy, fs_type, Some(modes), read_only), want, "{policy} {fs_type}");
         }
+    }
+
+    #[test]
+    fn setup_is_repeated_until_fs_group_is_applied() {
+        let dir = tempfile::tempdir().unwrap();
+        for (key, completed) in [(FS_GROUP_PENDING, false), (REPUBLISHED, true)] {
+            write_record(dir.path(), &[(key.to_owned(), "true".to_owned())].into()).unwrap();
+            assert_eq!(completed_record(dir.path()).is_some(), completed, "{key}");
+        }
+    }
+
+    #[test]
+    fn an_unreadable_record_stops_teardown() {
+        let root = tempfile::tempdir().unwrap();
+        let count = |is_mounted| records_to_unpublish(root.path(), "u", is_mounted).ok().map(|all| all.len());
+        let mounted_and_not = || (count(|_| Ok(true)), count(|_| Ok(false)));
+        assert_eq!(mounted_and_not(), (Some(0), Some(0)), "no volumes");
+        let dir = directory(root.path(), "u", "pv");
+        write_record(&dir, &Strings::new()).unwrap();
+        assert_eq!(mounted_and_not(), (Some(1), Some(1)), "intact");
+        std::fs::write(dir.join(DATA), "{").unwrap();
+        assert_eq!(mounted_and_not(), (None, Some(0)), "corrupt");
+        std::fs::remove_file(dir.join(DATA)).unwrap();
+        assert_eq!(mounted_and_not(), (None, Some(0)), "missing");
+        std::fs::create_dir(dir.join(DATA)).unwrap();
+        assert_eq!(mounted_and_not(), (None, None), "read error");
     }
 }

@@ -2,7 +2,7 @@
 //! unprepare them after its containers have terminated.
 
 pub mod api;
-mod checkpoint;
+pub(crate) mod checkpoint;
 pub mod registration;
 
 use std::collections::{BTreeMap, HashMap};

@@ -11,7 +11,7 @@ use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use super::observed::{Instance, Observed, Observer, message_host_path};
-use super::operations::{PodContext, forbidden_sysctl};
+use super::operations::{PodContext, SandboxError, forbidden_sysctl};
 use super::starts::Starts;
 use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, View, Volumes, step};
 use super::status::{self, Verdict};
@@ -318,6 +318,8 @@ impl Worker {
                 Failure::NoObject => {}
                 // Also reported in its waiting reason and in an event.
                 Failure::Start(error) => tracing::debug!(pod, namespace, operation, ?error, "failed"),
+                // Waiting for an attachment.
+                Failure::Sandbox(SandboxError::Volumes(error)) if error.is_empty() => {}
                 Failure::Sandbox(error) => tracing::warn!(pod, namespace, operation, %error, "failed"),
                 Failure::Other(error) if error.is_empty() => {}
                 Failure::Other(error) => tracing::warn!(pod, namespace, operation, error, "failed"),

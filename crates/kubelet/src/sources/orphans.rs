@@ -7,6 +7,7 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::cri::{CriError, POD_UID_LABEL};
+use crate::dra::Dra;
 use crate::kubelet::Kubelet;
 use crate::volumes::{self, teardown};
 
@@ -20,8 +21,9 @@ pub async fn run(kubelet: Arc<Kubelet>, pods: client::Informer<Pod>) {
     let work = async {
         pods.synced().await;
         tokio::time::sleep(STATIC_POD_DELAY).await;
-        release_devices(&kubelet).await;
-        // CSI drivers may register long after the kubelet has started.
+        kubelet.devices.retain(|uid| kubelet.pods.get(uid).is_some());
+        kubelet.alignment.retain(|uid| kubelet.pods.get(uid).is_some());
+        // CSI and DRA drivers may register long after the kubelet has started.
         retry(|| clean_up(&kubelet)).await;
     };
     kubelet.shutdown.run_until_cancelled(work).await;
@@ -35,14 +37,18 @@ async fn retry<F: Future<Output = bool>>(mut attempt: impl FnMut() -> F) {
     }
 }
 
-async fn release_devices(kubelet: &Kubelet) {
-    kubelet.devices.retain(|uid| kubelet.pods.get(uid).is_some());
-    kubelet.alignment.retain(|uid| kubelet.pods.get(uid).is_some());
-    for uid in kubelet.dra.pods().into_iter().filter(|uid| kubelet.pods.get(uid).is_none()) {
-        if let Err(error) = kubelet.dra.unprepare(&uid).await {
-            tracing::warn!(uid, error, "an orphaned pod's devices stay prepared until their driver is there");
+/// Returns whether the claims of all selected pods are unprepared.
+async fn unprepare_claims(dra: &Dra, selected: impl Fn(&String) -> bool) -> bool {
+    let mut done = true;
+    for uid in dra.pods() {
+        if selected(&uid)
+            && let Err(error) = dra.unprepare(&uid).await
+        {
+            tracing::warn!(uid, error, "failed to unprepare an orphaned pod's devices");
+            done = false;
         }
     }
+    done
 }
 
 fn subdirectories(dir: &Path) -> Vec<String> {
@@ -63,14 +69,14 @@ async fn clean_up(kubelet: &Arc<Kubelet>) -> bool {
     let Ok(sandboxes) = cri.list_sandboxes(None).await else { return false };
     let Ok(containers) = cri.list_containers(None).await else { return false };
     let is_orphan = |uid: &&String| !uid.is_empty() && kubelet.pods.get(uid).is_none();
-    let (mut done, mut uids) = (true, subdirectories(&root.join("pods")));
+    let (mut done, mut running, uids) = (true, Vec::new(), subdirectories(&root.join("pods")));
     for sandbox in &sandboxes {
         let Some(uid) = sandbox.labels.get(POD_UID_LABEL).filter(is_orphan) else { continue };
         tracing::info!(sandbox = sandbox.id, uid, "cleaning up an orphaned pod");
         for container in containers.iter().filter(|c| c.pod_sandbox_id == sandbox.id) {
             if !succeeded(cri.stop_container(&container.id, GRACE_SECONDS).await) {
-                // It may still write to its volumes.
-                uids.retain(|other| other != uid);
+                // It may still use its volumes and devices.
+                running.push(uid);
                 done = false;
             }
             done &= succeeded(cri.remove_container(&container.id).await);
@@ -78,7 +84,18 @@ async fn clean_up(kubelet: &Arc<Kubelet>) -> bool {
         done &= succeeded(cri.stop_sandbox(&sandbox.id).await);
         done &= succeeded(cri.remove_sandbox(&sandbox.id).await);
     }
-    for uid in uids.iter().filter(is_orphan) {
+    let is_stopped = |uid: &String| is_orphan(&uid) && !running.contains(&uid);
+    // A pod gets its cgroup first, so it may have any of these without the others.
+    let with_claims = kubelet.dra.pods();
+    let with_sandbox = sandboxes.iter().filter_map(|sandbox| sandbox.labels.get(POD_UID_LABEL));
+    for uid in with_sandbox.chain(&with_claims).chain(&uids).filter(|uid| is_stopped(uid)) {
+        kubelet.cgroups.remove_orphan(uid);
+    }
+    done &= unprepare_claims(&kubelet.dra, is_stopped).await;
+    for uid in &uids {
+        if !is_stopped(uid) {
+            continue;
+        }
         let images = subdirectories(&volumes::pod_dir(root, uid).join("volumes/kubernetes.io~image"));
         if let Err(error) = teardown::pod(kubelet, uid).await {
             tracing::warn!(uid, error, "failed to unmount an orphaned pod's volumes");
@@ -97,11 +114,25 @@ async fn clean_up(kubelet: &Arc<Kubelet>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dra::checkpoint::{self, Claim};
 
     #[tokio::test]
     async fn cleanup_is_retried_until_it_succeeds() {
         let mut results = [false, true, false].into_iter();
         retry(|| std::future::ready(results.next().unwrap())).await;
         assert_eq!(results.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn cleanup_is_incomplete_while_a_dra_driver_is_missing() {
+        let root = tempfile::tempdir().unwrap();
+        let mut claim = Claim::default();
+        claim.pods.entry("orphan".into()).or_default();
+        claim.drivers.entry("missing.example".into()).or_default();
+        checkpoint::write(root.path(), vec![claim]).unwrap();
+        let dra = Dra::new(root.path());
+        assert!(unprepare_claims(&dra, |uid| uid != "orphan").await);
+        assert!(!unprepare_claims(&dra, |uid| uid == "orphan").await);
+        assert!(dra.holds("orphan"));
     }
 }

@@ -26,7 +26,7 @@ pub fn set_up(
     let backing = match on_disk {
         true if path.exists() => return Ok(()),
         true => None,
-        false if is_mount_point(path) => return Ok(()),
+        false if is_mount_point(path)? => return Ok(()),
         false => Some(file_system(pod, source, quantity::of(Some(&kubelet.allocatable()), "memory"))?),
     };
     create(path, backing, group).map_err(|e| e.to_string())

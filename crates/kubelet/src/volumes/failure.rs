@@ -1,10 +1,20 @@
 //! Volume setup failures and their `FailedMount` events.
 
+use crate::csi::volumes::NOT_ATTACHED;
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Step {
     /// Finding a claim's persistent volume and checking that the pod may use it.
     Resolve,
+    /// Waiting for an attachment. It has no event: the attach-detach controller reports failures to attach.
+    Attach,
     SetUp,
+}
+
+impl Step {
+    pub fn of_setup_error(error: &str) -> Step {
+        if error == NOT_ATTACHED { Step::Attach } else { Step::SetUp }
+    }
 }
 
 /// Why a volume could not be set up or refreshed.
@@ -20,6 +30,7 @@ pub struct Failure {
 /// One message per failed setup, and one for all unresolved claims that keep the pod from starting.
 pub fn event_messages(failures: &[Failure]) -> Vec<String> {
     let (mut messages, mut unmounted, mut unresolved, mut causes) = (vec![], vec![], vec![], vec![]);
+    let mut unattached = vec![];
     for Failure { volume, step, mounted, message } in failures {
         if !mounted {
             unmounted.push(volume.as_str());
@@ -28,6 +39,7 @@ pub fn event_messages(failures: &[Failure]) -> Vec<String> {
             Step::SetUp => {
                 messages.push(format!("MountVolume.SetUp failed for volume {volume:?} : {message}"))
             }
+            Step::Attach => unattached.push(volume.as_str()),
             Step::Resolve if *mounted => {}
             Step::Resolve => {
                 unresolved.push(volume.as_str());
@@ -37,10 +49,12 @@ pub fn event_messages(failures: &[Failure]) -> Vec<String> {
     }
     if !unresolved.is_empty() {
         unmounted.sort_unstable();
+        unattached.sort_unstable();
         unresolved.sort_unstable();
         messages.push(format!(
-            "Unable to attach or mount volumes: unmounted volumes=[{}], unattached volumes=[], failed to process volumes=[{}]: {}",
+            "Unable to attach or mount volumes: unmounted volumes=[{}], unattached volumes=[{}], failed to process volumes=[{}]: {}",
             unmounted.join(" "),
+            unattached.join(" "),
             unresolved.join(" "),
             causes.join("; ")
         ));
@@ -66,5 +80,14 @@ mod tests {
                 "Unable to attach or mount volumes: unmounted volumes=[a b], unattached volumes=[], failed to process volumes=[a]: why",
             ]
         );
+    }
+
+    #[test]
+    fn waiting_for_an_attachment_has_no_event() {
+        let failures = [("a", Step::of_setup_error(NOT_ATTACHED)), ("b", Step::Resolve)]
+            .map(|(name, step)| Failure { volume: name.into(), step, mounted: false, message: "why".into() });
+        assert!(event_messages(&failures[..1]).is_empty());
+        assert!(event_messages(&failures)[0].contains("unattached volumes=[a]"));
+        assert_eq!(Step::of_setup_error("why"), Step::SetUp);
     }
 }

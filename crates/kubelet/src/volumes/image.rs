@@ -21,7 +21,7 @@ pub async fn set_up(
     source: &ImageVolumeSource,
     path: &Path,
 ) -> Result<(), String> {
-    if super::is_mount_point(path) {
+    if super::is_mount_point(path)? {
         return Ok(());
     }
     if kubelet.runtime_name != "containerd" {

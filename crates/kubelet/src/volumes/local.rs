@@ -46,7 +46,7 @@ pub async fn set_up(
     source: &LocalVolumeSource,
     path: &Path,
 ) -> Result<(), String> {
-    if is_mount_point(path) {
+    if is_mount_point(path)? {
         return Ok(());
     }
     let root = &kubelet.config.root_dir;
@@ -57,7 +57,7 @@ pub async fn set_up(
     let _guard = LOCK.lock().await;
     if kind.is_block_device() {
         let place = mounts(root).join(name);
-        if !is_mount_point(&place) {
+        if !is_mount_point(&place)? {
             std::fs::create_dir_all(&place).map_err(|e| e.to_string())?;
             let options = super::mount_options(volume);
             disk::mount_at(&from, &place, source.fs_type.as_deref(), &options, false).await?;
@@ -95,7 +95,7 @@ pub async fn expand(
 ) -> Result<(), String> {
     let Some(size) = expansion::grown(&claim, volume) else { return Ok(()) };
     let place = mounts(&kubelet.config.root_dir).join(volume.metadata.name.as_deref().unwrap_or_default());
-    if is_mount_point(&place) {
+    if is_mount_point(&place)? {
         disk::grow(Path::new(&source.path), &place).await?;
     }
     expansion::report(kubelet, pod, claim, volume, size).await
@@ -113,7 +113,7 @@ pub async fn release(root: &Path) -> Result<(), String> {
         if is_used(root, &entry.file_name().to_string_lossy())? {
             continue;
         }
-        if is_mount_point(&place) {
+        if is_mount_point(&place)? {
             disk::unmount(&place).await?;
         }
         let _ = std::fs::remove_dir(&place);

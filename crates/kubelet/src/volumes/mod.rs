@@ -20,9 +20,7 @@ pub mod teardown;
 pub mod usage;
 
 use std::collections::{BTreeSet, HashMap};
-use std::ffi::OsString;
 use std::fs;
-use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -38,6 +36,7 @@ use nix::mount::{MsFlags, mount};
 use crate::csi::{expansion, volumes as csi};
 use crate::events::pod_reference;
 use crate::kubelet::Kubelet;
+use crate::mount_table::{is_mount_point, mount_points_below};
 use crate::pod::{env, spec};
 use crate::pods::PodHandle;
 use atomic::{File, Payload};
@@ -171,7 +170,8 @@ impl PodVolumes {
             let plugin = plugin(volume, claim.as_ref().map(|bound| &bound.1));
             let begun = Instant::now();
             let outcome = setup.volume(volume, claim).await;
-            if !mounted {
+            let step = outcome.as_ref().err().map_or(Step::SetUp, |error| Step::of_setup_error(error));
+            if !mounted && step == Step::SetUp {
                 kubelet.metrics.volume_operation(&plugin, "volume_mount", begun.elapsed(), outcome.is_ok());
                 if outcome.is_ok() {
                     kubelet.metrics.volume_ready(&plugin, handle.seen_since.elapsed());
@@ -181,7 +181,7 @@ impl PodVolumes {
                 Ok(mounted) => {
                     self.mounted.insert(volume.name.clone(), Mounted { plugin, ..mounted });
                 }
-                Err(message) => fail(Step::SetUp, message),
+                Err(message) => fail(step, message),
             }
         }
         handle.set_volumes(&self.mounted);
@@ -209,59 +209,6 @@ pub fn plugin(volume: &Volume, persistent: Option<&PersistentVolume>) -> String 
         ("iscsi", volume.iscsi.is_some() || spec.is_some_and(|spec| spec.iscsi.is_some())),
     ];
     kinds.iter().find(|(_, is)| *is).map_or_else(|| "N/A".into(), |(name, _)| format!("kubernetes.io/{name}"))
-}
-
-/// The mount table. An unrelated mount point whose name is not UTF-8 must not make it unreadable.
-fn mount_table() -> std::io::Result<String> {
-    Ok(String::from_utf8_lossy(&fs::read("/proc/self/mountinfo")?).into_owned())
-}
-
-/// The mount points at or below a directory.
-fn mount_points_below(dir: &Path) -> std::io::Result<Vec<PathBuf>> {
-    let dir = &dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
-    Ok(mount_points(&fs::read("/proc/self/mountinfo")?).filter(|p| p.starts_with(dir)).collect())
-}
-
-fn mount_points(table: &[u8]) -> impl Iterator<Item = PathBuf> {
-    let fields = table.split(|b| *b == b'\n').filter_map(|line| line.split(|b| *b == b' ').nth(4));
-    fields.map(|field| OsString::from_vec(unescape_bytes(field)).into())
-}
-
-fn unescape(text: &str) -> String {
-    String::from_utf8_lossy(&unescape_bytes(text.as_bytes())).into_owned()
-}
-
-/// mountinfo writes blanks and the like as octal.
-fn unescape_bytes(bytes: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut i = 0;
-    while i < bytes.len() {
-        let octal = bytes.get(i + 1..i + 4).filter(|_| bytes[i] == b'\\');
-        match octal.and_then(|o| std::str::from_utf8(o).ok()).and_then(|o| u8::from_str_radix(o, 8).ok()) {
-            Some(byte) => {
-                out.push(byte);
-                i += 4;
-            }
-            None => {
-                out.push(bytes[i]);
-                i += 1;
-            }
-        }
-    }
-    out
-}
-
-pub fn is_mount_point(path: &Path) -> bool {
-    fs::read("/proc/self/mountinfo").is_ok_and(|table| {
-        let path = as_mounted(path);
-        mount_points(&table).any(|point| point == path)
-    })
-}
-
-/// A path as in the mount table. Resolves only the parent, because the path itself may be a dead mount.
-fn as_mounted(path: &Path) -> PathBuf {
-    let resolved = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
-    resolved().unwrap_or_else(|| path.to_owned())
 }
 
 struct Setup<'a> {
@@ -355,7 +302,7 @@ impl Setup<'_> {
 
     async fn iscsi(&self, name: &str, source: &impl serde::Serialize, options: Vec<String>) -> Outcome {
         let path = self.dir("iscsi", name);
-        let is_new = !is_mount_point(&path);
+        let is_new = !is_mount_point(&path)?;
         let mode = iscsi::Mode::Filesystem { mount_options: options };
         let read_only =
             iscsi::set_up(self.kubelet, spec::namespace(self.pod), name, source, mode, &path).await?;
@@ -763,12 +710,6 @@ mod tests {
             let persistent = serde_json::from_value(json!({"spec": spec})).unwrap();
             assert_eq!(plugin(&Volume::default(), Some(&persistent)), want);
         }
-    }
-
-    #[test]
-    fn mount_points_need_not_be_utf8() {
-        let point = mount_points(b"1 2 0:3 / /a\xff\\040b rw\n").next().unwrap();
-        assert_eq!(point.into_os_string().into_vec(), b"/a\xff b");
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub async fn set_up(
     options: &[String],
     path: &Path,
 ) -> Result<(), String> {
-    if is_mount_point(path) {
+    if is_mount_point(path)? {
         return Ok(());
     }
     std::fs::create_dir_all(path).map_err(|e| e.to_string())?;

@@ -38,7 +38,7 @@ impl Ownership {
         // A link stands for the directory that it leads to.
         let root = root.canonicalize()?;
         if !self.only_if_root_differs || !self.is_given(&fs::metadata(&root)?) {
-            self.give(&root);
+            self.give(&root)?;
         }
         Ok(())
     }
@@ -48,27 +48,32 @@ impl Ownership {
     }
 
     /// Changes the root last, so that a matching root implies a complete walk. Files that cannot be changed are
-    /// skipped.
-    fn give(self, path: &Path) {
+    /// skipped, but a directory that cannot be read fails the walk.
+    fn give(self, path: &Path) -> std::io::Result<()> {
         let report = |error: std::io::Error| {
             tracing::warn!(path = %path.display(), group = self.group, %error, "failed to apply fsGroup to a file");
         };
-        let Ok(meta) = fs::symlink_metadata(path) else { return };
+        let meta = fs::symlink_metadata(path)?;
         if meta.is_dir() {
-            for entry in fs::read_dir(path).into_iter().flatten().flatten() {
-                self.give(&entry.path());
+            for entry in fs::read_dir(path)? {
+                match self.give(&entry?.path()) {
+                    // Another pod may delete files meanwhile.
+                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                    result => result?,
+                }
             }
         }
         if let Err(error) = lchown(path, None, Some(self.group)) {
             report(error);
         }
         if meta.is_symlink() {
-            return;
+            return Ok(());
         }
         let mode = meta.mode() & 0o7777 | if meta.is_dir() { DIRECTORY } else { FILE };
         if let Err(error) = fs::set_permissions(path, fs::Permissions::from_mode(mode)) {
             report(error);
         }
+        Ok(())
     }
 }
 
@@ -96,5 +101,22 @@ mod tests {
             Ownership { group: own, only_if_root_differs: policy }.apply_blocking(&link).unwrap();
             assert_eq!((mode(&root), mode(&file)), (0o2770, file_after), "{policy} {root_before:o}");
         }
+    }
+
+    #[test]
+    fn an_incomplete_walk_fails_and_leaves_the_root_unchanged() {
+        let directory = tempfile::tempdir().unwrap();
+        let [root, outer] = ["volume", "outer"].map(|name| directory.path().join(name));
+        fs::create_dir(&root).unwrap();
+        // Not even root can read a path longer than PATH_MAX.
+        for _ in 0..20 {
+            fs::create_dir(&outer).unwrap();
+            fs::rename(&root, outer.join("d".repeat(250))).unwrap();
+            fs::rename(&outer, &root).unwrap();
+        }
+        let before = fs::metadata(&root).unwrap();
+        let ownership = Ownership { group: before.gid(), only_if_root_differs: false };
+        assert!(ownership.apply_blocking(&root).is_err());
+        assert_eq!(fs::metadata(&root).unwrap().mode(), before.mode());
     }
 }

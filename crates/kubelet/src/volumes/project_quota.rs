@@ -9,7 +9,7 @@ use std::path::Path;
 
 use parking_lot::Mutex;
 
-use super::unescape;
+use crate::mount_table::MountTable;
 
 const PROJECT: libc::c_int = 2;
 /// Files in the directory belong to its project, too.
@@ -37,15 +37,12 @@ nix::ioctl_read!(get_attributes, b'X', 31, Attributes);
 nix::ioctl_write_ptr!(set_attributes, b'X', 32, Attributes);
 
 /// The device of the file system with this number, if it keeps project quotas.
-fn device(mounts: &str, number: u64) -> Option<String> {
+fn device(table: &MountTable, number: u64) -> Option<String> {
     let (major, minor) = (libc::major(number), libc::minor(number));
     let number = format!("{major}:{minor}");
-    mounts.lines().find_map(|line| {
-        let (place, source) = line.split_once(" - ")?;
-        let mut source = source.split(' ').skip(1);
-        let (device, options) = (source.next()?, source.next()?);
-        let keeps = options.split(',').any(|option| matches!(option, "prjquota" | "pquota"));
-        (keeps && place.split(' ').nth(2) == Some(&number)).then(|| unescape(device))
+    table.mounts().find_map(|mount| {
+        let keeps = mount.has_super_option("prjquota") || mount.has_super_option("pquota");
+        (keeps && mount.device == number.as_bytes()).then(|| mount.source().to_string_lossy().into_owned())
     })
 }
 
@@ -56,7 +53,7 @@ struct Quotas {
 impl Quotas {
     /// None: the file system of `directory` keeps none.
     fn of(directory: &Path) -> io::Result<Option<Quotas>> {
-        let mounts = super::mount_table()?;
+        let mounts = MountTable::read()?;
         let device = device(&mounts, fs::metadata(directory)?.st_dev());
         Ok(device.and_then(|device| CString::new(device).ok()).map(|device| Quotas { device }))
     }
@@ -149,6 +146,7 @@ mod tests {
 30 22 254:16 /a /var/lib/isopod rw - xfs /dev/my\\040disk rw,attr2,prjquota
 31 22 254:32 / /home rw - ext4 /dev/vdc rw,usrquota
 32 22 0:5 / /run rw - tmpfs tmpfs rw";
+        let table = MountTable(mounts.into());
         for (major, minor, want) in [
             (254, 0, Some("/dev/vda")),
             (254, 16, Some("/dev/my disk")),
@@ -156,7 +154,7 @@ mod tests {
             (0, 5, None),
             (8, 0, None),
         ] {
-            assert_eq!(device(mounts, libc::makedev(major, minor)).as_deref(), want, "{major}:{minor}");
+            assert_eq!(device(&table, libc::makedev(major, minor)).as_deref(), want, "{major}:{minor}");
         }
     }
 

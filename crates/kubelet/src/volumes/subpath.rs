@@ -28,7 +28,7 @@ pub fn bind(volume: &Path, part: &str, place: &Path) -> Result<PathBuf, String> 
     };
     let source = PathBuf::from(format!("/proc/self/fd/{}", fd.as_raw_fd()));
     let is_dir = fs::metadata(&source).map_err(|e| fail("inspecting", &e))?.is_dir();
-    if super::is_mount_point(place) {
+    if super::is_mount_point(place)? {
         let _ = super::teardown::detach(place, true);
     }
     if let Some(parent) = place.parent() {

@@ -94,8 +94,16 @@ fn remove_mount_points(dir: &Path, depth: usize) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
     use super::super::{disk, subpath};
     use super::*;
+
+    /// Unlike `eprintln!`, bypasses output capture.
+    fn report_skipped() {
+        let thread = std::thread::current();
+        let _ = writeln!(io::stderr(), "SKIPPED {}: needs root to mount", thread.name().unwrap_or_default());
+    }
 
     #[test]
     fn data_survives_teardown_below_a_symlinked_root() {
@@ -109,7 +117,7 @@ mod tests {
         let volume = pod.join("volumes/kubernetes.io~csi/pv/mount");
         if let Err(error) = disk::bind(&data, &volume) {
             assert!(error.contains("EPERM") || error.contains("EACCES"), "{error}");
-            return eprintln!("skipped: mounting is not permitted");
+            return report_skipped();
         }
         let while_mounted = remove_mount_points(&pod, MOUNT_POINT_DEPTH);
         // The file twice, as when its container restarts.
@@ -128,8 +136,9 @@ mod tests {
         let [data, host, root] = ["data", "host", "root"].map(|name| dir.path().join(name));
         fs::create_dir_all(data.join("kept")).unwrap();
         fs::create_dir(&host).unwrap();
-        if mount(Some("tmpfs"), &host, Some("tmpfs"), MsFlags::empty(), None::<&str>).is_err() {
-            return eprintln!("skipped: mounting is not permitted");
+        if let Err(error) = mount(Some("tmpfs"), &host, Some("tmpfs"), MsFlags::empty(), None::<&str>) {
+            assert!(matches!(error, nix::Error::EPERM | nix::Error::EACCES), "{error}");
+            return report_skipped();
         }
         mount(None::<&str>, &host, None::<&str>, MsFlags::MS_SHARED, None::<&str>).unwrap();
         disk::bind(&data, &host.join("sub/disk")).unwrap();

@@ -15,7 +15,9 @@ use serde::{Deserialize, Serialize};
 use self::host::Host;
 use super::{disk, is_mount_point};
 use crate::csi::volumes::secrets;
+use crate::files::entries;
 use crate::kubelet::Kubelet;
+use crate::mount_table::MountTable;
 
 /// The directory of a pod's links to raw block devices, relative to the pod's directory.
 pub const POD_DEVICES: &str = "volumeDevices/kubernetes.io~iscsi";
@@ -129,7 +131,7 @@ pub async fn set_up(
         Mode::Block => (true, Vec::new()),
     };
     let (host, disk) = (Host::default(), Disk::new(&source, volume_name, block));
-    if is_set_up(&host, &disk, path) {
+    if is_set_up(&host, &disk, path)? {
         return Ok(source.read_only);
     }
     let named = source.secret_ref.map(|secret| {
@@ -189,8 +191,8 @@ fn record(place: &Path) -> PathBuf {
 }
 
 /// Whether `path` leads to the disk. A link's existence is not enough: after a reboot its target may be another disk.
-fn is_set_up(host: &Host, disk: &Disk, path: &Path) -> bool {
-    if disk.block { host.is_device_of(disk, path) } else { is_mount_point(path) }
+fn is_set_up(host: &Host, disk: &Disk, path: &Path) -> Result<bool, String> {
+    if disk.block { Ok(host.is_device_of(disk, path)) } else { is_mount_point(path) }
 }
 
 fn replace_link(target: &Path, link: &Path) -> Result<(), String> {
@@ -219,7 +221,7 @@ async fn publish(host: &Host, root: &Path, wanted: &Disk, usage: &Usage, path: &
         ));
     }
     let place = global_path(root, wanted);
-    if !is_set_up(host, wanted, &place) {
+    if !is_set_up(host, wanted, &place)? {
         // Recorded first, so that a partial attachment is cleaned up too.
         let content = serde_json::to_vec(wanted).map_err(|e| e.to_string())?;
         crate::files::replace(&record(&place), &content).map_err(|e| e.to_string())?;
@@ -244,14 +246,14 @@ async fn detach_unused(host: &Host, root: &Path) -> Result<(), String> {
         return Ok(());
     }
     let _guard = LOCK.lock().await;
-    let mounts = super::mount_table().map_err(|e| e.to_string())?;
+    let mounts = MountTable::read().map_err(|e| e.to_string())?;
     let linked = linked_by_pods(root).map_err(|e| format!("listing the block devices of pods: {e}"))?;
     let mut attached = recorded(root);
     while let Some(index) =
         attached.iter().position(|(place, _)| !linked.contains(place) && !is_shared(&mounts, place))
     {
         let (place, disk) = attached.remove(index);
-        if is_mount_point(&place) {
+        if is_mount_point(&place)? {
             disk::unmount(&place).await?;
         }
         let others: Vec<Disk> = attached.iter().map(|(_, other)| other.clone()).collect();
@@ -262,17 +264,6 @@ async fn detach_unused(host: &Host, root: &Path) -> Result<(), String> {
         let _ = place.parent().map(std::fs::remove_dir);
     }
     Ok(())
-}
-
-/// The entries of a directory; none if there is no such directory.
-fn entries(path: &Path) -> io::Result<Vec<PathBuf>> {
-    match std::fs::read_dir(path) {
-        Ok(list) => list.map(|entry| entry.map(|entry| entry.path())).collect(),
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            Ok(Vec::new())
-        }
-        Err(error) => Err(error),
-    }
 }
 
 /// The global paths of the raw block volumes that pods use.
@@ -297,13 +288,8 @@ fn recorded(root: &Path) -> Vec<(PathBuf, Disk)> {
 }
 
 /// Whether the file system at the global path `place` is also mounted outside the plugin's directory.
-fn is_shared(mounts: &str, place: &Path) -> bool {
-    let lines: Vec<Vec<&str>> = mounts.lines().map(|line| line.split(' ').collect()).collect();
-    let device = |line: &Vec<&str>| line.get(2).map(|device| (*device).to_owned());
-    let point = |line: &Vec<&str>| line.get(4).map(|point| super::unescape(point)).map(PathBuf::from);
-    let Some(own) = lines.iter().find(|line| point(line).as_deref() == Some(place)) else { return false };
+fn is_shared(table: &MountTable, place: &Path) -> bool {
+    let Some(own) = table.mounts().find(|mount| mount.point == place) else { return false };
     let plugin = place.ancestors().nth(2).unwrap_or(place);
-    lines
-        .iter()
-        .any(|line| device(line) == device(own) && point(line).is_some_and(|at| !at.starts_with(plugin)))
+    table.mounts().any(|mount| mount.device == own.device && !mount.point.starts_with(plugin))
 }

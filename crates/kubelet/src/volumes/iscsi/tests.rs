@@ -109,10 +109,11 @@ fn a_disk_is_in_use_while_a_pod_has_it() {
     let global = "36 25 8:16 / /k/plugins/kubernetes.io/iscsi/iface-default/a\\040b rw - ext4 /dev/sdb rw\n";
     let pod = "37 25 8:16 / /k/pods/u/volumes/kubernetes.io~iscsi/v rw - ext4 /dev/sdb rw\n";
     let other = "38 25 8:32 / /other rw - ext4 /dev/sdc rw\n";
-    assert!(is_shared(&[global, pod, other].concat(), place));
-    assert!(!is_shared(&[global, other].concat(), place));
-    assert!(!is_shared(other, place));
-    assert!(!is_shared(&[global, &global.replace("iface-default", "iface-other")].concat(), place));
+    let is_shared = |table: &str| is_shared(&MountTable(table.into()), place);
+    assert!(is_shared(&[global, pod, other].concat()));
+    assert!(!is_shared(&[global, other].concat()));
+    assert!(!is_shared(other));
+    assert!(!is_shared(&[global, &global.replace("iface-default", "iface-other")].concat()));
 }
 
 #[test]

@@ -1,0 +1,119 @@
+//! The mount table of this process. An unreadable table is an error, never "not mounted": callers format, mount over
+//! or delete what they take to be unmounted.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::unix::ffi::OsStringExt;
+use std::path::{Path, PathBuf};
+
+const MOUNTINFO: &str = "/proc/self/mountinfo";
+
+/// Bytes, because mount points need not be UTF-8.
+pub(crate) struct MountTable(pub Vec<u8>);
+
+/// A line of the table.
+pub(crate) struct Mount<'a> {
+    /// `major:minor`.
+    pub device: &'a [u8],
+    pub point: PathBuf,
+    source: &'a [u8],
+    super_options: &'a [u8],
+}
+
+impl MountTable {
+    pub fn read() -> io::Result<MountTable> {
+        MountTable::read_from(Path::new(MOUNTINFO))
+    }
+
+    fn read_from(file: &Path) -> io::Result<MountTable> {
+        let describe = |e: io::Error| io::Error::other(format!("read {}: {e}", file.display()));
+        std::fs::read(file).map(MountTable).map_err(describe)
+    }
+
+    pub fn mounts(&self) -> impl Iterator<Item = Mount<'_>> {
+        self.0.split(|b| *b == b'\n').filter_map(Mount::parse)
+    }
+}
+
+impl Mount<'_> {
+    fn parse(line: &[u8]) -> Option<Mount<'_>> {
+        let mut fields = line.split(|b| *b == b' ');
+        let (device, point) = (fields.nth(2)?, unescape(fields.nth(1)?).into());
+        // A dash ends the optional fields, and the file system type follows it.
+        let mut rest = fields.skip_while(|field| *field != b"-").skip(2);
+        let (source, super_options) = (rest.next().unwrap_or_default(), rest.next().unwrap_or_default());
+        Some(Mount { device, point, source, super_options })
+    }
+
+    pub fn source(&self) -> OsString {
+        unescape(self.source)
+    }
+
+    pub fn has_super_option(&self, name: &str) -> bool {
+        self.super_options.split(|b| *b == b',').any(|option| option == name.as_bytes())
+    }
+}
+
+/// The table escapes whitespace and backslashes as three octal digits.
+fn unescape(bytes: &[u8]) -> OsString {
+    let mut out = Vec::with_capacity(bytes.len());
+    let mut i = 0;
+    while i < bytes.len() {
+        let octal = (bytes[i] == b'\\')
+            .then(|| u8::from_str_radix(std::str::from_utf8(bytes.get(i + 1..i + 4)?).ok()?, 8).ok())
+            .flatten();
+        out.push(octal.unwrap_or(bytes[i]));
+        i += if octal.is_some() { 4 } else { 1 };
+    }
+    OsString::from_vec(out)
+}
+
+/// The mount points at or below a directory.
+pub fn mount_points_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let dir = &dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+    Ok(MountTable::read()?.mounts().map(|mount| mount.point).filter(|p| p.starts_with(dir)).collect())
+}
+
+pub(crate) fn is_mount_point(path: &Path) -> Result<bool, String> {
+    is_mount_point_in(Path::new(MOUNTINFO), path).map_err(|e| e.to_string())
+}
+
+fn is_mount_point_in(table: &Path, path: &Path) -> io::Result<bool> {
+    let path = as_mounted(path);
+    Ok(MountTable::read_from(table)?.mounts().any(|mount| mount.point == path))
+}
+
+/// A path as in the mount table. Resolves only the parent, because the path itself may be a dead mount.
+pub fn as_mounted(path: &Path) -> PathBuf {
+    let resolved = || Some(path.parent()?.canonicalize().ok()?.join(path.file_name()?));
+    resolved().unwrap_or_else(|| path.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_escaped_mount_points() {
+        for (escaped, want) in [("/a", "/a"), (r"/a\040b", "/a b"), (r"/a\134", r"/a\"), (r"/a\9", r"/a\9")] {
+            assert_eq!(unescape(escaped.as_bytes()), want);
+        }
+    }
+
+    #[test]
+    fn mount_points_need_not_be_utf8() {
+        let point = Mount::parse(b"1 2 0:3 / /a\xff\\040b rw").unwrap().point;
+        assert_eq!(point.into_os_string().into_vec(), b"/a\xff b");
+    }
+
+    #[test]
+    fn the_mount_table_must_be_readable_but_need_not_be_utf8() {
+        let directory = tempfile::tempdir().unwrap();
+        let table = directory.path().join("mountinfo");
+        let is_mounted = |path: &[u8]| is_mount_point_in(&table, Path::new(&OsString::from_vec(path.into())));
+        assert!(is_mounted(b"/b").is_err());
+        std::fs::write(&table, b"1 2 0:3 / /a\xff rw - tmpfs t rw\n4 2 0:5 / /b rw - tmpfs t rw\n").unwrap();
+        assert!(is_mounted(b"/a\xff").unwrap() && is_mounted(b"/b").unwrap());
+        assert!(!is_mounted(b"/c").unwrap());
+    }
+}
