@@ -11,7 +11,7 @@ use client::{Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::api::{DeleteParams, ListParams, Patch, PatchParams, PostParams};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -95,7 +95,11 @@ enum Action {
         volume: Volume,
         node: String,
     },
-    Detach(String),
+    Detach {
+        name: String,
+        /// Why the node's unmount is not awaited, as a metric label.
+        forced: Option<&'static str>,
+    },
     /// The volume is attached to another node and does not support multi-attach.
     Refuse {
         volume: String,
@@ -131,14 +135,13 @@ fn plan(
         }
         let since = *unwanted.entry(attachment.name.clone()).or_insert(now);
         let mounted = |node: &NodeState| volume.is_some_and(|v| node.in_use.contains(&v.unique()));
-        let safe = match nodes.get(&attachment.node) {
-            None => true,
-            Some(node) if node.out_of_service => true,
-            Some(node) => !mounted(node) || !node.ready && now.duration_since(since) >= FORCE_DETACH_TIMEOUT,
+        let forced = match nodes.get(&attachment.node) {
+            Some(node) if !node.ready && now.duration_since(since) >= FORCE_DETACH_TIMEOUT => Some("timeout"),
+            Some(node) if node.out_of_service => Some("out-of-service"),
+            Some(node) if mounted(node) => continue,
+            _ => None,
         };
-        if safe {
-            actions.push(Action::Detach(attachment.name.clone()));
-        }
+        actions.push(Action::Detach { name: attachment.name.clone(), forced });
     }
     // Includes the attachments planned here, or pods scheduled together would get an exclusive volume on two nodes.
     let mut placed: Vec<(&String, &Volume)> =
@@ -155,6 +158,20 @@ fn plan(
         }
     }
     actions
+}
+
+/// Plans from the cache, and again from the `live` attachments before attaching an exclusive volume: the cache may lack
+/// one that the last sync or the previous leader created.
+async fn confirmed_plan(
+    plan: impl Fn(&[Present]) -> Vec<Action>,
+    cached: &[Present],
+    live: impl Future<Output = anyhow::Result<Vec<Present>>>,
+) -> anyhow::Result<Vec<Action>> {
+    let actions = plan(cached);
+    if actions.iter().any(|action| matches!(action, Action::Attach { volume, .. } if !volume.shared)) {
+        return Ok(plan(&live.await?));
+    }
+    Ok(actions)
 }
 
 struct Controller {
@@ -259,15 +276,18 @@ impl Controller {
             attachments.iter().filter(|a| is_attached(a)).map(|a| &*a.spec.attacher).collect();
         volume_metrics::set_attachments(self.ctx.families(), &desired, &actual);
         let now = self.ctx.clock.now();
-        let actions = {
+        let plan_for = |present: &[Present]| {
             let mut unwanted = self.unwanted.lock();
             if self.ctx.config.volumes.disable_force_detach_on_timeout {
                 // Restarts the timeouts at each sync, so none expires.
                 unwanted.clear();
             }
-            plan(&wanted, &present, &volumes, &nodes, &mut unwanted, now)
+            plan(&wanted, present, &volumes, &nodes, &mut unwanted, now)
         };
         let api = self.ctx.client.all::<VolumeAttachment>();
+        let live =
+            async { Ok(api.list(&ListParams::default()).await?.iter().filter_map(self::present).collect()) };
+        let actions = confirmed_plan(plan_for, &present, live).await?;
         let event = |node: &str, volume: &str, warning: bool, text: &str| {
             for pod in users.get(&(node.to_owned(), volume.to_owned())).into_iter().flatten() {
                 match warning {
@@ -299,7 +319,10 @@ impl Controller {
                         _ => {}
                     }
                 }
-                Action::Detach(name) => {
+                Action::Detach { name, forced } => {
+                    if let Some(reason) = forced {
+                        self.operations.count_forced_detach(&name, reason);
+                    }
                     if let Some(attachment) = self.attachments.get_typed("", &name) {
                         self.operations.start(&name, DETACH, &csi_plugin(&attachment.spec.attacher));
                     }
@@ -521,7 +544,8 @@ mod tests {
             .into_iter()
             .map(|action| match action {
                 Action::Attach { node, .. } => format!("attach {node}"),
-                Action::Detach(name) => format!("detach {name}"),
+                Action::Detach { name, forced: None } => format!("detach {name}"),
+                Action::Detach { name, forced: Some(reason) } => format!("detach {name}: {reason}"),
                 Action::Refuse { node, .. } => format!("refuse {node}"),
             })
             .collect()
@@ -541,8 +565,8 @@ mod tests {
             ("the pod has gone", &[], &["a"], false, idle.clone(), 0, &["detach a"]),
             ("still mounted", &[], &["a"], false, mounted(true, false), 60, &[]),
             ("the node is silent", &[], &["a"], false, mounted(false, false), 5, &[]),
-            ("silent for long", &[], &["a"], false, mounted(false, false), 6, &["detach a"]),
-            ("out of service", &[], &["a"], false, mounted(false, true), 0, &["detach a"]),
+            ("silent for long", &[], &["a"], false, mounted(false, false), 6, &["detach a: timeout"]),
+            ("out of service", &[], &["a"], false, mounted(false, true), 0, &["detach a: out-of-service"]),
             ("made by somebody else", &[], &["foreign"], false, idle.clone(), 60, &[]),
             ("the node has gone", &[], &["gone"], false, idle.clone(), 0, &["detach gone"]),
             ("on another node", &["b"], &["a"], false, mounted(true, false), 0, &["refuse b"]),
@@ -589,7 +613,7 @@ mod tests {
             plan(&wanted, &present, volumes, &nodes, &mut HashMap::new(), Timestamp::now())
         };
         assert_eq!(plan_with(&[("pv".to_owned(), volume(false))].into()), []);
-        assert_eq!(plan_with(&HashMap::new()), [Action::Detach("a".into())]);
+        assert_eq!(plan_with(&HashMap::new()), [Action::Detach { name: "a".into(), forced: None }]);
     }
 
     #[test]
@@ -618,5 +642,27 @@ mod tests {
         let name = volume(false).attachment("n");
         assert!(name.starts_with("csi-") && name.len() == 68, "{name}");
         assert!(is_own_name(&name) && !is_own_name("csi-1") && !is_own_name("va-e2e-4fdfz"));
+    }
+
+    #[tokio::test]
+    async fn a_stale_cache_does_not_attach_an_exclusive_volume_twice() {
+        let volumes = [("pv".to_owned(), volume(false))].into();
+        let wanted = ["a", "b"].map(|node| (node.to_owned(), volume(false))).into();
+        let plan_for = |present: &[Present]| {
+            plan(&wanted, present, &volumes, &HashMap::new(), &mut HashMap::new(), Timestamp::now())
+        };
+        let live = [Present {
+            name: "b".into(),
+            node: "b".into(),
+            volume: "pv".into(),
+            attached: false,
+            deleting: false,
+            own: true,
+        }];
+        let actions = confirmed_plan(plan_for, &[], async { Ok(live.to_vec()) }).await.unwrap();
+        assert_eq!(actions, [Action::Refuse { volume: "pv".into(), node: "a".into() }]);
+        let unavailable = || async { anyhow::bail!("unavailable") };
+        assert!(confirmed_plan(plan_for, &[], unavailable()).await.is_err());
+        assert_eq!(confirmed_plan(plan_for, &live, unavailable()).await.unwrap(), actions);
     }
 }

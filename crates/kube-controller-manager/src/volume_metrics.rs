@@ -11,6 +11,7 @@ pub(crate) const DELETE: &str = "delete";
 pub(crate) const ATTACH: &str = "volume_attach";
 pub(crate) const DETACH: &str = "volume_detach";
 
+const FORCED_DETACHES: &str = "attach_detach_controller_attachdetach_controller_forced_detaches";
 const BOUNDS: Bounds = &[0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 15.0, 25.0, 50.0, 120.0, 300.0, 600.0];
 const LABELS: &[&str] = &["plugin_name", "operation_name"];
 
@@ -39,6 +40,14 @@ impl Operations {
                 key.to_owned(),
                 Operation { name, plugin: plugin.to_owned(), started: Instant::now() },
             );
+        }
+    }
+
+    /// Call before [`Operations::start`]. A detach that is already pending is a retry and is not counted.
+    pub(crate) fn count_forced_detach(&self, key: &str, reason: &str) {
+        if self.pending.lock().get(key).is_none_or(|operation| operation.name != DETACH) {
+            let help = "[ALPHA] Number of detaches that did not wait for the node to unmount the volume.";
+            self.families.counter(FORCED_DETACHES, help, &["reason"]).inc(&[reason]);
         }
     }
 
@@ -153,5 +162,16 @@ mod tests {
         set_attachments(&families, &["a", "b"], &["a"]);
         set_attachments(&families, &["a", "a"], &[]);
         assert_eq!(values(&families, "attachdetach_controller_total_volumes"), ["2"]);
+    }
+
+    #[test]
+    fn a_retried_forced_detach_is_counted_once() {
+        let families = Families::default();
+        let operations = Operations::new(&families);
+        for _ in 0..2 {
+            operations.count_forced_detach("k", "timeout");
+            operations.start("k", DETACH, "p");
+        }
+        assert_eq!(values(&families, FORCED_DETACHES), ["1"]);
     }
 }
