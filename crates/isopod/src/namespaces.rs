@@ -35,7 +35,7 @@ impl NamespaceDir {
     /// Prepares the directory for pinning namespaces: its mounts must not propagate back into them.
     pub fn prepare(&self) -> Result<()> {
         std::fs::create_dir_all(&self.directory)?;
-        if is_mount_point(&self.directory) {
+        if is_mount_point(&self.directory)? {
             return Ok(());
         }
         let context = || format!("prepare {}", self.directory.display());
@@ -132,7 +132,7 @@ impl NamespaceDir {
         let mut namespaces = Vec::new();
         for kind in &KINDS {
             let path = self.file(name, kind);
-            if is_mount_point(&path) {
+            if is_mount_point(&path).ok()? {
                 namespaces.push((File::open(path).ok()?, kind.flag));
             }
         }
@@ -213,8 +213,8 @@ impl Machine {
     }
 }
 
-fn is_mount_point(path: &Path) -> bool {
-    crate::node_cleanup::mounts().is_ok_and(|mounts| mounts.iter().any(|mounted| mounted == path))
+fn is_mount_point(path: &Path) -> Result<bool> {
+    Ok(crate::node_cleanup::mounts()?.iter().any(|mounted| mounted == path))
 }
 
 #[cfg(test)]

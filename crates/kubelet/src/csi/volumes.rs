@@ -22,6 +22,7 @@ use crate::grpc::describe;
 use crate::kubelet::{Kubelet, api_message};
 use crate::mount_table::is_mount_point;
 use crate::pod::spec;
+use crate::volumes::failure::SetupError;
 use crate::volumes::ownership::Ownership;
 use crate::volumes::usage::Usage;
 
@@ -33,8 +34,6 @@ const BLOCK_TARGET: &str = "device";
 const REPUBLISHED: &str = "requiresRepublish";
 /// Marks volumes whose fsGroup walk has not completed. They may be mounted, but are not ready.
 const FS_GROUP_PENDING: &str = "fsGroupPending";
-/// The error of a setup that only waits for the volume's attachment.
-pub(crate) const NOT_ATTACHED: &str = "the volume is not attached yet";
 type Strings = BTreeMap<String, String>;
 
 fn hash(parts: &[&str]) -> String {
@@ -113,7 +112,7 @@ pub async fn persistent(
     pod: &Pod,
     volume: &PersistentVolume,
     group: Option<u32>,
-) -> Result<PathBuf, String> {
+) -> Result<PathBuf, SetupError> {
     let spec = volume.spec.clone().unwrap_or_default();
     let source = spec.csi.ok_or("the volume has no CSI source")?;
     let secret = |r: Option<k8s_openapi::api::core::v1::SecretReference>| {
@@ -180,7 +179,7 @@ pub async fn inline(
     name: &str,
     source: &CSIVolumeSource,
     group: Option<u32>,
-) -> Result<PathBuf, String> {
+) -> Result<PathBuf, SetupError> {
     let secret = source.node_publish_secret_ref.as_ref();
     let wanted = Wanted {
         name: name.to_owned(),
@@ -225,7 +224,7 @@ async fn set_up(
     pod: &Pod,
     wanted: Wanted,
     group: Option<u32>,
-) -> Result<PathBuf, String> {
+) -> Result<PathBuf, SetupError> {
     let (csi, root, api_error) = (&kubelet.csi, &kubelet.config.root_dir, |e: kube::Error| api_message(&e));
     let own = directory(root, spec::uid(pod), &wanted.name);
     let target = own.join(if wanted.block { BLOCK_TARGET } else { TARGET });
@@ -243,7 +242,8 @@ async fn set_up(
         return Err(format!(
             "volume mode {mode:?} not supported by driver {} (only supports {modes:?})",
             wanted.driver
-        ));
+        )
+        .into());
     }
     let node = &kubelet.config.node_name;
     let mut publish_context = Strings::new();
@@ -257,7 +257,7 @@ async fn set_up(
         let status = attachment_status(attachment);
         if !status.attached {
             limits::check(kubelet, pod, (&wanted.driver, &known), &status).await;
-            return Err(NOT_ATTACHED.into());
+            return Err(SetupError::NotAttached);
         }
         publish_context = status.attachment_metadata.unwrap_or_default();
     }
@@ -318,7 +318,7 @@ async fn set_up(
                 if staging::is_final(&status) {
                     csi.staging.forget(&directory);
                 }
-                return Err(describe(&status));
+                return Err(describe(&status).into());
             }
             csi.staging.staged(&directory);
         }

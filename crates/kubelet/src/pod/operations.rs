@@ -35,6 +35,8 @@ pub struct StartError {
 pub enum SandboxError {
     #[error("{0}")]
     Volumes(String),
+    #[error("waiting for volumes to be attached")]
+    NotAttached,
     #[error("{0}")]
     Other(String),
 }
@@ -71,7 +73,7 @@ impl PodContext {
         if spec::host_network(&self.pod) { self.kubelet.host_ips.clone() } else { observed.ips().to_vec() }
     }
 
-    pub async fn sync_volumes(&self, observed: &Observed) -> Result<(), String> {
+    pub async fn sync_volumes(&self, observed: &Observed) -> Result<(), SandboxError> {
         let ips = self.pod_ips(observed);
         let result = self.volumes.lock().await.sync(&self.kubelet, &self.handle, &self.pod, &ips).await;
         result.map_err(|failures| {
@@ -79,7 +81,7 @@ impl PodContext {
             for text in &texts {
                 self.warn("FailedMount", text.clone());
             }
-            texts.join("; ")
+            if texts.is_empty() { SandboxError::NotAttached } else { SandboxError::Volumes(texts.join("; ")) }
         })
     }
 
@@ -123,7 +125,7 @@ impl PodContext {
             self.warn("FailedPrepareDynamicResources", text.clone());
             text
         })?;
-        self.sync_volumes(observed).await.map_err(SandboxError::Volumes)?;
+        self.sync_volumes(observed).await?;
         let fail = |text: String| {
             let text = format!("Failed to create pod sandbox: {text}");
             self.warn("FailedCreatePodSandBox", text.clone());

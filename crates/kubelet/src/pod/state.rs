@@ -142,6 +142,8 @@ pub enum Failure {
     Sandbox(SandboxError),
     /// The API has no such object any more.
     NoObject,
+    /// Expected, or reported elsewhere: it is retried without a log message.
+    Quiet,
     Other(String),
 }
 
@@ -608,7 +610,8 @@ impl State {
                     return;
                 };
                 // Volume failures are often transient: an object was just created, or a permission just granted.
-                let late = matches!(failure, Failure::Sandbox(SandboxError::Volumes(_)));
+                let late =
+                    matches!(failure, Failure::Sandbox(SandboxError::Volumes(_) | SandboxError::NotAttached));
                 let first = if late { 50i64 } else { 500 };
                 let delay = (first << self.sandbox_failures.min(10)).min(30_000);
                 self.sandbox_failures += 1;

@@ -142,6 +142,7 @@ fn sandbox_creation_is_retried_with_backoff() {
     // What failed, and the pauses after it in milliseconds.
     let cases = [
         (SandboxError::Volumes("v".into()), [50, 100, 200]),
+        (SandboxError::NotAttached, [50, 100, 200]),
         (SandboxError::Other("o".into()), [500, 1000, 2000]),
     ];
     for (error, pauses) in cases {

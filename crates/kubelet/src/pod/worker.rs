@@ -315,13 +315,10 @@ impl Worker {
             let handle = self.handle();
             let (namespace, pod, operation) = (&handle.namespace, &handle.name, operation.name());
             match failure {
-                Failure::NoObject => {}
+                Failure::NoObject | Failure::Quiet | Failure::Sandbox(SandboxError::NotAttached) => {}
                 // Also reported in its waiting reason and in an event.
                 Failure::Start(error) => tracing::debug!(pod, namespace, operation, ?error, "failed"),
-                // Waiting for an attachment.
-                Failure::Sandbox(SandboxError::Volumes(error)) if error.is_empty() => {}
                 Failure::Sandbox(error) => tracing::warn!(pod, namespace, operation, %error, "failed"),
-                Failure::Other(error) if error.is_empty() => {}
                 Failure::Other(error) => tracing::warn!(pod, namespace, operation, error, "failed"),
             }
         }
@@ -395,7 +392,7 @@ async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operat
         Operation::Planned(action) => return execute_planned(&context, &observed, action).await,
         Operation::SyncVolumes => {
             // Failures are reported as events.
-            context.sync_volumes(&observed).await.map_err(|_| Failure::Other(String::new()))
+            context.sync_volumes(&observed).await.map_err(|_| Failure::Quiet)
         }
         Operation::Resize { id, name, .. } => match spec::find(&context.pod, &name) {
             Some((_, container)) => context.resize(&id, &container).await.map_err(Failure::Other),
@@ -420,12 +417,13 @@ async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operat
                     Ok(())
                 }
                 Ok(None) => Err(Failure::NoObject),
-                Err(error) => Err(Failure::Other(error.unwrap_or_default())),
+                Err(error) => Err(error.map_or(Failure::Quiet, Failure::Other)),
             }
         }
-        Operation::DeleteObject => {
-            kubelet.delete_pod(&context.pod).await.map_err(|error| Failure::Other(error.unwrap_or_default()))
-        }
+        Operation::DeleteObject => kubelet
+            .delete_pod(&context.pod)
+            .await
+            .map_err(|error| error.map_or(Failure::Quiet, Failure::Other)),
     }
 }
 

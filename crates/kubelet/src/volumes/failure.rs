@@ -1,7 +1,5 @@
 //! Volume setup failures and their `FailedMount` events.
 
-use crate::csi::volumes::NOT_ATTACHED;
-
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Step {
     /// Finding a claim's persistent volume and checking that the pod may use it.
@@ -11,9 +9,32 @@ pub enum Step {
     SetUp,
 }
 
-impl Step {
-    pub fn of_setup_error(error: &str) -> Step {
-        if error == NOT_ATTACHED { Step::Attach } else { Step::SetUp }
+#[derive(Debug, thiserror::Error)]
+pub enum SetupError {
+    #[error("the volume is not attached yet")]
+    NotAttached,
+    #[error("{0}")]
+    Other(String),
+}
+
+impl SetupError {
+    pub fn step(&self) -> Step {
+        match self {
+            SetupError::NotAttached => Step::Attach,
+            SetupError::Other(_) => Step::SetUp,
+        }
+    }
+}
+
+impl From<String> for SetupError {
+    fn from(message: String) -> SetupError {
+        SetupError::Other(message)
+    }
+}
+
+impl From<&str> for SetupError {
+    fn from(message: &str) -> SetupError {
+        SetupError::Other(message.to_owned())
     }
 }
 
@@ -84,10 +105,10 @@ mod tests {
 
     #[test]
     fn waiting_for_an_attachment_has_no_event() {
-        let failures = [("a", Step::of_setup_error(NOT_ATTACHED)), ("b", Step::Resolve)]
+        let failures = [("a", SetupError::NotAttached.step()), ("b", Step::Resolve)]
             .map(|(name, step)| Failure { volume: name.into(), step, mounted: false, message: "why".into() });
         assert!(event_messages(&failures[..1]).is_empty());
         assert!(event_messages(&failures)[0].contains("unattached volumes=[a]"));
-        assert_eq!(Step::of_setup_error("why"), Step::SetUp);
+        assert_eq!(SetupError::from("why").step(), Step::SetUp);
     }
 }

@@ -40,7 +40,7 @@ use crate::mount_table::{is_mount_point, mount_points_below};
 use crate::pod::{env, spec};
 use crate::pods::PodHandle;
 use atomic::{File, Payload};
-use failure::{Failure, Step};
+use failure::{Failure, SetupError, Step};
 use objects::{Data, Kind};
 use ownership::Ownership;
 use usage::Measure;
@@ -170,7 +170,7 @@ impl PodVolumes {
             let plugin = plugin(volume, claim.as_ref().map(|bound| &bound.1));
             let begun = Instant::now();
             let outcome = setup.volume(volume, claim).await;
-            let step = outcome.as_ref().err().map_or(Step::SetUp, |error| Step::of_setup_error(error));
+            let step = outcome.as_ref().err().map_or(Step::SetUp, SetupError::step);
             if !mounted && step == Step::SetUp {
                 kubelet.metrics.volume_operation(&plugin, "volume_mount", begun.elapsed(), outcome.is_ok());
                 if outcome.is_ok() {
@@ -181,7 +181,7 @@ impl PodVolumes {
                 Ok(mounted) => {
                     self.mounted.insert(volume.name.clone(), Mounted { plugin, ..mounted });
                 }
-                Err(message) => fail(step, message),
+                Err(error) => fail(step, error.to_string()),
             }
         }
         handle.set_volumes(&self.mounted);
@@ -223,7 +223,7 @@ struct Setup<'a> {
 
 /// Boxed, because it would be part of every setup's future.
 type BoundClaim = Box<(PersistentVolumeClaim, PersistentVolume)>;
-type Outcome = Result<Mounted, String>;
+type Outcome = Result<Mounted, SetupError>;
 
 impl Setup<'_> {
     fn fs_group(&self) -> Option<u32> {
