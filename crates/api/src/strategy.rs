@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::OnceLock;
 
+use apimachinery::codec::partial::Mask;
 use apimachinery::status::FieldError;
 use apimachinery::user::UserInfo;
 use serde_json::Value;
@@ -59,6 +60,9 @@ pub struct Rules {
     pub first_status: &'static str,
     /// A status update leaves labels, annotations, finalizers and owners alone too.
     pub status_keeps_metadata: bool,
+    /// The fields of the spec that a status update reads: for validation, selectors and the built-in admission plugins. If set,
+    /// status patches decode only these. The defaults of the status must not depend on the spec.
+    pub spec_for_status: Option<Mask>,
     /// Fields whose change increments the generation; empty if the resource has no generation.
     pub generation: &'static [&'static str],
     /// Where the pod's template is, for kinds that have one.
@@ -131,6 +135,7 @@ pub const DEFAULT: Rules = Rules {
     status_on_create: false,
     first_status: "",
     status_keeps_metadata: false,
+    spec_for_status: None,
     generation: &[],
     template: "",
     create_on_update: false,
@@ -260,7 +265,9 @@ impl Rules {
     pub fn prepare_for_create(&self, object: &mut Value) {
         if self.status && !self.status_on_create {
             object.remove("status");
-            if let Ok(first) = serde_json::from_str::<Value>(self.first_status) {
+            if !self.first_status.is_empty()
+                && let Ok(first) = serde_json::from_str::<Value>(self.first_status)
+            {
                 object.put("status", first);
             }
         }

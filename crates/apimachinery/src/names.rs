@@ -34,7 +34,8 @@ pub fn safe_encode(text: &str) -> String {
 /// A fresh object UID.
 pub fn uid() -> String {
     // The thread's generator is cryptographically secure, too, and needs no system call.
-    uuid::Builder::from_random_bytes(rand::random::<u128>().to_le_bytes()).into_uuid().to_string()
+    let uuid = uuid::Builder::from_random_bytes(rand::random::<u128>().to_le_bytes()).into_uuid();
+    uuid.hyphenated().encode_lower(&mut uuid::Uuid::encode_buffer()).to_owned()
 }
 
 #[cfg(test)]

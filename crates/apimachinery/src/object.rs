@@ -4,6 +4,7 @@
 //! Sketch: a 3.5 KB pod costs its bytes plus about 300 B of attributes; the typed struct would take 16 KB. Nobody
 //! holds typed structs; they are decoded for the moment.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -205,12 +206,14 @@ impl Encoded {
     ) -> Encoded {
         let meta = &value["metadata"];
         let text = |v: &Value| v.as_str().unwrap_or_default().into();
-        let mut labels: Vec<(Arc<str>, Arc<str>)> = meta["labels"]
-            .as_object()
-            .map(|m| {
-                m.iter().map(|(k, v)| (k.as_str().into(), v.as_str().unwrap_or_default().into())).collect()
-            })
-            .unwrap_or_default();
+        // Collecting would reserve more than is needed, and shrinking copies.
+        let pairs = meta["labels"].as_object();
+        let mut labels = Vec::with_capacity(pairs.map_or(0, Map::len));
+        for (key, value) in pairs.into_iter().flatten() {
+            labels.push((interned(key), interned(value.as_str().unwrap_or_default())));
+        }
+        let mut selectable = Vec::with_capacity(fields.len());
+        selectable.extend(fields.into_iter().map(|(path, value)| (path, value.into())));
         labels.sort();
         let owners = meta["ownerReferences"]
             .as_array()
@@ -232,7 +235,7 @@ impl Encoded {
                 name: text(&meta["name"]),
                 uid: text(&meta["uid"]),
                 labels: labels.into(),
-                fields: fields.into_iter().map(|(p, v)| (p, v.into())).collect(),
+                fields: selectable.into(),
                 owners,
                 deleting: !meta["deletionTimestamp"].is_null(),
             }),
@@ -360,6 +363,21 @@ impl Encoded {
     }
 }
 
+/// A shared copy of a label's key or value, if this thread has had the same text recently. Most objects of a kind have the
+/// same keys, and many the same values.
+fn interned(text: &str) -> Arc<str> {
+    const SLOTS: usize = 251;
+    thread_local!(static RECENT: RefCell<Vec<Arc<str>>> = RefCell::new(vec![Arc::default(); SLOTS]));
+    let hash = text.bytes().fold(0usize, |hash, byte| hash.wrapping_mul(31).wrapping_add(byte.into()));
+    RECENT.with_borrow_mut(|recent| {
+        let slot = &mut recent[hash % SLOTS];
+        if **slot != *text {
+            *slot = text.into();
+        }
+        slot.clone()
+    })
+}
+
 /// The fields of a built-in object in serialization order: type and metadata first, as upstream writes them and some
 /// readers expect.
 pub fn in_order(members: &Map<String, Value>) -> impl Iterator<Item = (&String, &Value)> {
@@ -379,7 +397,7 @@ impl Serialize for InOrder<'_> {
 
 /// `namespace/name`, or the name alone where there is no namespace.
 pub fn object_key(namespace: &str, name: &str) -> String {
-    if namespace.is_empty() { name.to_owned() } else { format!("{namespace}/{name}") }
+    if namespace.is_empty() { name.to_owned() } else { [namespace, "/", name].concat() }
 }
 
 /// Finds the top-level `"metadata":{` of a JSON object; 0 where there is none.
@@ -540,6 +558,14 @@ mod tests {
         assert!(kept());
         object.message.grow_older();
         assert!(!kept());
+    }
+
+    #[test]
+    fn equal_labels_share_memory_and_colliding_ones_keep_their_text() {
+        assert!(Arc::ptr_eq(&interned("app"), &interned("app")));
+        for text in (0..1000).map(|i| i.to_string()) {
+            assert_eq!(*interned(&text), text);
+        }
     }
 
     #[test]

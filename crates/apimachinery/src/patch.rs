@@ -258,10 +258,11 @@ fn merge_object(
 fn fresh(value: Value) -> Option<Value> {
     Some(match value {
         Value::Object(members) if members.contains_key("$patch") => return None,
-        Value::Object(members) => without_directives(members)
-            .into_iter()
-            .filter_map(|(name, value)| Some((name, fresh(value)?)))
-            .collect(),
+        Value::Object(members) => {
+            let mut members = without_directives(members);
+            members.retain(|_, value| fresh(value.take()).map(|kept| *value = kept).is_some());
+            Value::Object(members)
+        }
         Value::Array(elements) => elements.into_iter().filter_map(fresh).collect(),
         other => other,
     })
@@ -302,13 +303,10 @@ fn check_order(patch: &[Value], order: &[Value], key: &str) -> Result<(), Status
     )))
 }
 
-fn without_directives(patch: Map<String, Value>) -> Map<String, Value> {
+fn without_directives(mut patch: Map<String, Value>) -> Map<String, Value> {
     patch
-        .into_iter()
-        .filter(|(k, v)| {
-            !v.is_null() && !k.starts_with(ORDER) && !k.starts_with(DELETE) && k != "$retainKeys"
-        })
-        .collect()
+        .retain(|k, v| !v.is_null() && !k.starts_with(ORDER) && !k.starts_with(DELETE) && k != "$retainKeys");
+    patch
 }
 
 fn merge_list(

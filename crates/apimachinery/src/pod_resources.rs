@@ -47,27 +47,40 @@ fn raise(to: &mut Amounts, floor: &Amounts) {
     }
 }
 
-/// The sum over containers and sidecars, at least what any init container needs while it runs, with the pod's own
-/// requests or limits (`field`) in place of the sums.
-pub fn of_pod(spec: &Value, field: &str) -> Amounts {
-    let mut total = Amounts::new();
-    for container in items(spec, "containers") {
-        add(&mut total, &amounts(&container["resources"][field]));
-    }
-    let (mut sidecars, mut starting) = (Amounts::new(), Amounts::new());
-    for container in items(spec, "initContainers") {
-        let own = amounts(&container["resources"][field]);
-        if container["restartPolicy"] == "Always" {
+/// The most that a pod's containers need at one time: the sum over containers and sidecars, or an init container with the
+/// sidecars started before it. Each init container comes with whether it is a sidecar.
+pub fn peak<T: Default>(
+    containers: impl Iterator<Item = T>,
+    init_containers: impl Iterator<Item = (T, bool)>,
+    add: fn(&mut T, &T),
+    raise: fn(&mut T, &T),
+) -> T {
+    let (mut total, mut sidecars, mut starting) = (T::default(), T::default(), T::default());
+    containers.for_each(|own| add(&mut total, &own));
+    for (mut own, is_sidecar) in init_containers {
+        if is_sidecar {
             add(&mut total, &own);
             add(&mut sidecars, &own);
             raise(&mut starting, &sidecars);
         } else {
-            let mut needed = own;
-            add(&mut needed, &sidecars);
-            raise(&mut starting, &needed);
+            add(&mut own, &sidecars);
+            raise(&mut starting, &own);
         }
     }
     raise(&mut total, &starting);
+    total
+}
+
+/// The [`peak`] of the containers' requests or limits (`field`).
+pub fn of_containers(spec: &Value, field: &str) -> Amounts {
+    let own = |container: &Value| amounts(&container["resources"][field]);
+    let init_containers = items(spec, "initContainers").map(|c| (own(c), c["restartPolicy"] == "Always"));
+    peak(items(spec, "containers").map(own), init_containers, add, raise)
+}
+
+/// [`of_containers`], with pod-level requests or limits in place of the sums.
+pub fn of_pod(spec: &Value, field: &str) -> Amounts {
+    let mut total = of_containers(spec, field);
     for (name, amount) in amounts(&spec["resources"][field]) {
         total.insert(name, amount);
     }

@@ -208,6 +208,11 @@ impl<'a> Reader<'a> {
         Ok(String::new())
     }
 
+    /// The text that has not been read yet.
+    pub(super) fn rest(&self) -> &'a str {
+        &self.text[self.at..]
+    }
+
     /// The text of the next value.
     pub(super) fn raw(&mut self) -> Result<&'a str> {
         let start = self.at;

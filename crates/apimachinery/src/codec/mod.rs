@@ -7,6 +7,7 @@
 mod inlined;
 pub mod json;
 pub mod numbers;
+pub mod partial;
 pub mod protobuf;
 mod time;
 mod transcode;
@@ -264,8 +265,10 @@ pub fn type_meta(bytes: &[u8], media_type: MediaType) -> Result<(String, String)
 }
 
 pub fn encode_json(value: &Value) -> Vec<u8> {
+    let mut out = Vec::with_capacity(1024);
     // Values have string keys only; writing to a Vec cannot fail.
-    serde_json::to_vec(value).unwrap_or_default()
+    let _ = serde_json::to_writer(&mut out, value);
+    out
 }
 
 pub fn encode_yaml(value: &Value) -> Vec<u8> {

@@ -211,6 +211,14 @@ fn strip(fields: &mut Set) {
     }
 }
 
+/// Removes the fields that the strategy resets. Most writes change none of them.
+fn remove_reset_fields(fields: &mut Set, writer: &Writer<'_>) {
+    let resets = |name: &str| writer.reset_fields.iter().any(|path| path.first() == Some(&name));
+    if fields.keys().filter_map(|element| element.strip_prefix("f:")).any(resets) {
+        set::subtract_trees(fields, &reset_set(writer.reset_fields));
+    }
+}
+
 fn reset_set(paths: &[&[&str]]) -> Set {
     let mut out = Set::new();
     for path in paths {
@@ -272,7 +280,7 @@ pub fn update(live: Option<&Value>, new: &mut Value, schema: &Schema, writer: &W
         };
         sent.or_else(|| live.and_then(entries)).unwrap_or_default()
     };
-    if managers.is_empty() && live.is_some_and(|l| l.pointer("/metadata/uid").is_some()) {
+    if managers.is_empty() && live.is_some_and(|l| l["metadata"].get("uid").is_some()) {
         // Written before fields were tracked, or tracking was reset: the first apply will begin it.
         return;
     }
@@ -299,9 +307,8 @@ fn give_changes(
     strip_meta: bool,
 ) {
     let mut changes = walk::compare(live, new, schema);
-    let reset = reset_set(writer.reset_fields);
     for part in [&mut changes.removed, &mut changes.modified, &mut changes.added] {
-        set::subtract_trees(part, &reset);
+        remove_reset_fields(part, writer);
     }
     if changes.is_same() {
         managers.retain(|e| !e.fields.is_empty());
@@ -406,7 +413,7 @@ pub fn apply(
     let merged = walk::merge(&base, config, schema);
 
     let mut own = walk::fields_of(config, Some(schema));
-    set::subtract_trees(&mut own, &reset_set(writer.reset_fields));
+    remove_reset_fields(&mut own, writer);
     let mut mine = Entry::new(writer, true, own);
     let last = managers.iter().position(|e| e.same_owner(&mine)).map(|i| managers.remove(i));
     let new = match &last {
@@ -422,9 +429,8 @@ pub fn apply(
         &blank
     };
     let mut changes = walk::compare(old, &new, schema);
-    let reset = reset_set(writer.reset_fields);
     for part in [&mut changes.removed, &mut changes.modified, &mut changes.added] {
-        set::subtract_trees(part, &reset);
+        remove_reset_fields(part, writer);
     }
     let changed = changes.take_changed();
     let mut conflicts: Vec<(&Entry, Set)> = managers

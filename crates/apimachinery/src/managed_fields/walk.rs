@@ -300,12 +300,19 @@ fn differ(old: Option<&Value>, new: Option<&Value>, schema: Option<&Schema>) -> 
             let none = Map::new();
             let old_members = old.and_then(Value::as_object).unwrap_or(&none);
             let new_members = new.and_then(Value::as_object).unwrap_or(&none);
-            let gone = old_members.keys().filter(|k| !new_members.contains_key(*k));
-            for name in new_members.keys().chain(gone) {
+            // Both maps are sorted, so one pass pairs their fields.
+            let (mut olds, mut news) = (old_members.iter().peekable(), new_members.iter().peekable());
+            loop {
+                let order = match (olds.peek(), news.peek()) {
+                    (Some((old, _)), Some((new, _))) => old.cmp(new),
+                    _ => std::cmp::Ordering::Equal,
+                };
+                let (old, new) = (olds.next_if(|_| order.is_le()), news.next_if(|_| order.is_ge()));
+                let Some((name, _)) = old.or(new) else { break };
                 if is_managed_fields(schema, name) {
                     continue;
                 }
-                let (old, new) = (old_members.get(name), new_members.get(name));
+                let (old, new) = (old.map(|(_, value)| value), new.map(|(_, value)| value));
                 if old != new {
                     let below = differ(old, new, member(schema, name).0);
                     out.insert(field_element(name), below);

@@ -73,6 +73,9 @@ pub(super) fn signing(context: &Context, request: &mut AdmissionRequest<'_>) -> 
         && request.resource == "certificatesigningrequests"
         && request.subresource == "status"
         && request.operation == Operation::Update;
+    if !signs {
+        return Ok(());
+    }
     let old = request.old_object.unwrap_or(&Value::Null);
     let failed = |v: &Value| {
         super::items(&v["status"], "conditions")
@@ -82,7 +85,7 @@ pub(super) fn signing(context: &Context, request: &mut AdmissionRequest<'_>) -> 
     };
     let changed = request.object["status"]["certificate"] != old["status"]["certificate"]
         || failed(request.object) != failed(old);
-    if !signs || !changed {
+    if !changed {
         return Ok(());
     }
     let signer = signer(old);

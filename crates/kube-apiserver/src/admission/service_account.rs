@@ -1,11 +1,11 @@
 //! ServiceAccount: every pod runs as an account, with its pull secrets and a mounted token.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
 use apimachinery::status::Status;
-use rand::Rng as _;
+use memchr::memmem::Finder;
 use serde_json::{Value, json};
 
 use super::{Context, array, creates, is_mirror_pod, items, refuse};
@@ -14,8 +14,6 @@ use crate::tokens::request::PROJECTED_EXPIRATION_SECONDS;
 
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const VOLUME_PREFIX: &str = "kube-api-access-";
-/// Names without vowels and look-alikes, as all generated names.
-const NAME_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 /// The default account of a new namespace appears a moment after the namespace.
 const DEFAULT_ACCOUNT_WAIT: Duration = Duration::from_secs(1);
 
@@ -37,7 +35,13 @@ pub(super) async fn admit(context: &Context, request: &mut AdmissionRequest<'_>)
             ),
         ));
     };
-    let account: Value = serde_json::from_slice(&account.body).unwrap_or_default();
+    // Most accounts have neither field that matters, and need not be decoded.
+    static FIELDS: LazyLock<[Finder<'_>; 2]> =
+        LazyLock::new(|| ["imagePullSecrets", "automountServiceAccountToken"].map(Finder::new));
+    let account = match FIELDS.iter().any(|field| field.find(&account.body).is_some()) {
+        true => serde_json::from_slice(&account.body).unwrap_or_default(),
+        false => Value::Null,
+    };
     apply(request.object, &account);
     Ok(())
 }
@@ -111,12 +115,7 @@ fn mount_token(spec: &mut Value) {
         is_token.then(|| name.to_owned())
     });
     let is_new = existing.is_none();
-    let volume = existing.unwrap_or_else(|| {
-        let mut random = rand::rng();
-        let suffix: String =
-            (0..5).map(|_| char::from(NAME_ALPHABET[random.random_range(0..NAME_ALPHABET.len())])).collect();
-        format!("{VOLUME_PREFIX}{suffix}")
-    });
+    let volume = existing.unwrap_or_else(|| apimachinery::names::generate(VOLUME_PREFIX));
     let mut used = false;
     for field in ["initContainers", "containers"] {
         for container in spec.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten() {

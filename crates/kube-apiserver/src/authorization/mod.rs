@@ -409,7 +409,7 @@ impl Authorizer for Chain {
                 return Decision::Allow;
             }
         }
-        match self.decide(user, request).await {
+        match Box::pin(self.decide(user, request)).await {
             Opinion { verdict: Verdict::Allow, .. } => Decision::Allow,
             Opinion { error: Some(why), .. } => Decision::Failed(why),
             Opinion { reason, .. } => Decision::Deny(reason),

@@ -59,38 +59,59 @@ pub fn apply_patch(old: &Value, patch: &[u8], kind: PatchKind, shape: Shape<'_>)
     }
 }
 
-/// Runs `apply`, which patches and checks a built-in object, only on the top-level fields that the patch names. Most patches
+/// The top-level and metadata fields that a merge patch names.
+pub(crate) struct NamedFields<'a> {
+    top: BTreeMap<&'a str, &'a RawValue>,
+    metadata: BTreeMap<&'a str, &'a RawValue>,
+}
+
+impl<'a> NamedFields<'a> {
+    /// `None` if the patch may change other fields, or the managed fields.
+    pub(crate) fn of(patch: &'a [u8], kind: PatchKind) -> Option<NamedFields<'a>> {
+        let top = matches!(kind, PatchKind::Merge | PatchKind::Strategic).then(|| field_names(patch))??;
+        let metadata = match top.get("metadata") {
+            Some(&metadata) => field_names(metadata.get().as_bytes())?,
+            None => BTreeMap::new(),
+        };
+        (!metadata.contains_key("managedFields")).then_some(NamedFields { top, metadata })
+    }
+
+    pub(crate) fn are_status_or_metadata(&self) -> bool {
+        self.top.keys().all(|name| matches!(*name, "status" | "metadata"))
+    }
+}
+
+/// Runs `apply`, which patches and checks a built-in object, only on the fields that the patch names. Most patches
 /// change the status or the metadata, a small part of the object. Managed fields that the patch does not name are left out of
 /// the result; an update without them keeps the stored ones.
 pub(crate) fn to_named_fields(
     old: &Value,
-    patch: &[u8],
-    kind: PatchKind,
+    named: Option<&NamedFields<'_>>,
     apply: impl Fn(&Value) -> Result<Read, Status>,
 ) -> Result<Read, Status> {
     let partial = || {
-        let named = matches!(kind, PatchKind::Merge | PatchKind::Strategic).then(|| field_names(patch))??;
-        if let Some(metadata) = named.get("metadata")
-            && field_names(metadata.get().as_bytes())?.contains_key("managedFields")
-        {
-            return None;
-        }
-        let is_patched =
-            |name: &str| matches!(name, "apiVersion" | "kind" | "metadata") || named.contains_key(name);
-        let copy = |(name, value): (&String, &Value)| (name.clone(), value.clone());
-        let old = old.as_object()?;
+        let named = named?;
+        let in_top = |name: &str| matches!(name, "apiVersion" | "kind") || named.top.contains_key(name);
+        let in_metadata = |name: &str| name == "name" || named.metadata.contains_key(name);
+        let (old, old_metadata) = (old.as_object()?, old.get("metadata")?.as_object()?);
         let (mut part, mut metadata) = (Map::new(), Map::new());
-        metadata.extend(
-            old.get("metadata")?.as_object()?.iter().filter(|(name, _)| *name != "managedFields").map(copy),
-        );
-        part.extend(old.iter().filter(|(name, _)| is_patched(name) && *name != "metadata").map(copy));
+        copy_fields(&mut metadata, old_metadata, &in_metadata);
+        copy_fields(&mut part, old, &|name| name != "metadata" && in_top(name));
         part.insert("metadata".to_owned(), metadata.into());
         let (mut new, warnings) = apply(&Value::Object(part)).ok()?;
-        new.as_object_mut()?.extend(old.iter().filter(|(name, _)| !is_patched(name)).map(copy));
+        let metadata = new.get_mut("metadata")?.as_object_mut()?;
+        copy_fields(metadata, old_metadata, &|name| name != "managedFields" && !in_metadata(name));
+        copy_fields(new.as_object_mut()?, old, &|name| name != "metadata" && !in_top(name));
         Some((new, warnings))
     };
     // Error messages quote the whole object.
     partial().map_or_else(|| apply(old), Ok)
+}
+
+fn copy_fields(to: &mut Map<String, Value>, from: &Map<String, Value>, selected: &dyn Fn(&str) -> bool) {
+    to.extend(
+        from.iter().filter(|(name, _)| selected(name)).map(|(name, value)| (name.clone(), value.clone())),
+    );
 }
 
 /// The fields of one object in a patch; `None` if it has a directive, which may affect fields that it does not name.
@@ -219,6 +240,8 @@ mod tests {
             r#"{"spec": {"nodeName": "n"}, "spec": {"hostname": "h"}}"#,
             r#"{"kind": "Node"}"#,
             r#"{"metadata": null}"#,
+            r#"{"metadata": {"labels": {"a": "x"}}, "metadata": {}}"#,
+            r#"{"metadata": {"finalizers": null, "Labels": {}, "uid": "u"}}"#,
             r#"{"metadata": {"labels": {"a": null, "c": "d"}}}"#,
             r#"{"metadata": {"managedFields": [{}]}}"#,
             r#"{"metadata": {"managedFields": []}, "metadata": {}}"#,
@@ -240,7 +263,8 @@ mod tests {
                         recheck(apply_patch(target, bytes, kind, shape)?, bytes, kind, strictness, shape)
                     };
                     assert_eq!(
-                        to_named_fields(&old, bytes, kind, apply).map(with_stored_managers),
+                        to_named_fields(&old, NamedFields::of(bytes, kind).as_ref(), apply)
+                            .map(with_stored_managers),
                         apply(&old).map(with_stored_managers),
                         "{kind:?} {patch}"
                     );

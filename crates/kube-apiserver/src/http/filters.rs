@@ -1,4 +1,7 @@
 //! The filter chain: identification, authentication, impersonation, limits, authorization, and the response format.
+//!
+//! Futures of rare paths are boxed, here and in the handlers: a request's future is as large as its largest branch, and is
+//! copied several times.
 
 use std::net::SocketAddr;
 use std::panic::AssertUnwindSafe;
@@ -96,7 +99,9 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
         }
     };
     if let Some(record) = call.record.take() {
-        response = record.end(response, failure.as_ref(), &call.notes.annotations, is_long(&call.info)).await;
+        response =
+            Box::pin(record.end(response, failure.as_ref(), &call.notes.annotations, is_long(&call.info)))
+                .await;
     }
     let streams = call.info.verb == "watch" || call.info.resource == "pods" && call.info.subresource == "log";
     if streams
@@ -232,7 +237,7 @@ async fn answer(
     let policy = match server.registry.policy() {
         Ok(policy) => policy,
         // Health is served before there is a policy.
-        Err(_) if unguarded => return discovery::serve(server, call).await,
+        Err(_) if unguarded => return Box::pin(discovery::serve(server, call)).await,
         Err(status) => return Err(status),
     };
     let peer = match &caller {
@@ -349,7 +354,7 @@ async fn record(
         Some((user, constraint)) => (user, Some((&call.user, constraint.as_str()))),
         None => (&call.user, None),
     };
-    match audit.begin(id, &call.uri, &call.headers, &call.info, user, other, peer, received).await {
+    match Box::pin(audit.begin(id, &call.uri, &call.headers, &call.info, user, other, peer, received)).await {
         Ok(record) => {
             call.record = record.map(Box::new);
             None

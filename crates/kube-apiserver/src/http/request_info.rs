@@ -1,5 +1,7 @@
 //! Parses a request's method, path and query into its `RequestInfo`.
 
+use std::borrow::Cow;
+
 use http::Method;
 use percent_encoding::percent_decode_str;
 
@@ -47,19 +49,19 @@ pub fn parse(method: &Method, path: &str, query: &Query) -> RequestInfo {
         path: path.to_owned(),
         ..RequestInfo::default()
     };
-    let parts: Vec<String> = path
+    let parts: Vec<Cow<'_, str>> = path
         .split('/')
         .filter(|p| !p.is_empty())
-        .map(|p| percent_decode_str(p).decode_utf8_lossy().into_owned())
+        .map(|p| percent_decode_str(p).decode_utf8_lossy())
         .collect();
-    let mut rest: &[String] = match parts.first().map(String::as_str) {
+    let mut rest = match parts.first().map(Cow::as_ref) {
         Some("api") if parts.len() >= 3 => {
-            info.version = parts[1].clone();
+            info.version = parts[1].to_string();
             &parts[2..]
         }
         Some("apis") if parts.len() >= 4 => {
-            info.group = parts[1].clone();
-            info.version = parts[2].clone();
+            info.group = parts[1].to_string();
+            info.version = parts[2].to_string();
             &parts[3..]
         }
         _ => return info,
@@ -83,17 +85,17 @@ pub fn parse(method: &Method, path: &str, query: &Query) -> RequestInfo {
         }
     }
     if rest[0] == "namespaces" && rest.len() > 1 {
-        info.namespace = rest[1].clone();
-        if rest.len() > 2 && !NAMESPACE_SUBRESOURCES.contains(&rest[2].as_str()) {
+        info.namespace = rest[1].to_string();
+        if rest.len() > 2 && !NAMESPACE_SUBRESOURCES.contains(&&*rest[2]) {
             rest = &rest[2..];
         }
     }
-    info.resource = rest[0].clone();
+    info.resource = rest[0].to_string();
     if let Some(name) = rest.get(1) {
-        info.name = name.clone();
+        info.name = name.to_string();
     }
     if let Some(subresource) = rest.get(2) {
-        info.subresource = subresource.clone();
+        info.subresource = subresource.to_string();
     }
     info.label_selector = query.non_empty("labelSelector").map(str::to_owned);
     info.field_selector = query.non_empty("fieldSelector").map(str::to_owned);

@@ -16,7 +16,7 @@ use crate::server::Server;
 /// Answers a resource request.
 pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Body>, Status> {
     let registry = &server.registry;
-    let info = call.info.clone();
+    let info = &call.info;
     if call.uri.path().contains("//") && info.subresource != "proxy" {
         return Err(Status::no_such_resource());
     }
@@ -79,8 +79,9 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
         return match info.verb.as_str() {
             "list" => {
                 let show = call.show(entry, registry)?;
-                let page = registry.list(entry, &selection, &ListOptions::parse(&call.query)?).await?;
-                let response = list::response(show, page).await;
+                let page =
+                    Box::pin(registry.list(entry, &selection, &ListOptions::parse(&call.query)?)).await?;
+                let response = Box::pin(list::response(show, page)).await;
                 registry.cache.messages_made();
                 response
             }
@@ -93,7 +94,7 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
                     selection.fields =
                         apimachinery::selector::FieldSelector::equal("metadata.name", &info.name);
                 }
-                registry.watch(entry, &selection, &options, show.accept, show.include).await
+                Box::pin(registry.watch(entry, &selection, &options, show.accept, show.include)).await
             }
             _ => Box::pin(verbs::delete_collection(registry, entry, call, &selection)).await,
         };

@@ -41,7 +41,7 @@ pub async fn serve(
     let name = sub.name.as_str();
     match (entry.resource.as_str(), name) {
         (_, "scale") => return Box::pin(scale(registry, entry, call)).await,
-        ("pods", "binding") => return bind_one(registry, entry, call).await,
+        ("pods", "binding") => return Box::pin(bind_one(registry, entry, call)).await,
         ("pods", "eviction") => return Box::pin(evict(registry, entry, call)).await,
         ("serviceaccounts", "token") => return Box::pin(token(registry, entry, call)).await,
         ("pods", "log") => return Box::pin(proxy::log(registry, &server.kubelets, call)).await,
@@ -55,8 +55,8 @@ pub async fn serve(
     }
     match call.info.verb.as_str() {
         "get" => verbs::get(registry, entry, call).await,
-        "update" => verbs::update(registry, entry, call, name).await,
-        "patch" => verbs::patch(registry, entry, call, name).await,
+        "update" => Box::pin(verbs::update(registry, entry, call, name)).await,
+        "patch" => Box::pin(verbs::patch(registry, entry, call, name)).await,
         _ => Err(Status::no_such_method()),
     }
 }

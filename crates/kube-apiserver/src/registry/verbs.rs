@@ -16,7 +16,7 @@ use super::selection::Selection;
 use super::write::{Change, Write, Written};
 use super::{Entry, Registry, encoding, meta};
 use crate::encode::decoding::{self, Strictness};
-use crate::encode::patching::{self, PatchKind};
+use crate::encode::patching::{self, NamedFields, PatchKind};
 use crate::http::Body;
 use crate::http::call::Call;
 use crate::http::negotiation::{self, Accept, Encoding, View};
@@ -204,10 +204,9 @@ pub async fn create(
     let mut object = call.decode(entry.shape()).await?;
     check_identity(entry, &call.info, &mut object)?;
     entry.strategy.read_request(&mut object);
-    let user = call.user.clone();
-    let mut write = call.write(registry, entry, &user, "")?;
+    let mut write = call.write(registry, entry, &call.user, "")?;
     let written = write.create(&call.info.namespace, object).await;
-    call.absorb(&mut write);
+    call.notes.append(&mut write.notes);
     show.response(StatusCode::CREATED, &written?.object)
 }
 
@@ -286,13 +285,16 @@ pub async fn patch(
             meta::set(&mut config, "name", call.info.name.as_str());
         }
         check_identity(entry, &call.info, &mut config)?;
-        return finish(registry, entry, call, sub, Change::Apply { config, force }, show).await;
+        return Box::pin(finish(registry, entry, call, sub, Change::Apply { config, force }, show)).await;
     }
-    let info = call.info.clone();
+    let named = NamedFields::of(&body, kind);
+    let keeps_spec = sub == "status" && named.as_ref().is_some_and(NamedFields::are_status_or_metadata);
+    let spec_mask = entry.rules.spec_for_status.as_ref().filter(|_| keeps_spec);
+    let info = &call.info;
     let compute = |old: &Value| {
         let apply = |target: &Value| {
             let patched = patching::apply_patch(target, &body, kind, entry.shape())?;
-            check_name(&info, &patched)?;
+            check_name(info, &patched)?;
             patching::recheck(patched, &body, kind, strictness, entry.shape())
         };
         let (mut new, complaints) =
@@ -301,14 +303,17 @@ pub async fn patch(
                 entry.strategy.to_request(&mut shown);
                 apply(&shown)?
             } else {
-                patching::to_named_fields(old, &body, kind, apply)?
+                patching::to_named_fields(old, named.as_ref(), apply)?
             };
-        check_identity(entry, &info, &mut new)?;
+        check_identity(entry, info, &mut new)?;
         let warnings = if strictness == Strictness::Warn { complaints } else { Vec::new() };
         entry.strategy.read_request(&mut new);
         Ok((new, warnings))
     };
-    finish(registry, entry, call, sub, Change::With(&compute), show).await
+    let mut write = call.write(registry, entry, &call.user, sub)?;
+    let written = write.update_masked(&info.namespace, &info.name, Change::With(&compute), spec_mask).await;
+    call.notes.append(&mut write.notes);
+    show.response(StatusCode::OK, &written?.object)
 }
 
 /// DeleteOptions from the body, or from the query.

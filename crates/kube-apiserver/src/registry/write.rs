@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::clock::Clock;
+use apimachinery::codec::partial::{self, Mask, write_fields, write_json, write_name};
 use apimachinery::managed_fields::Unusual;
-use apimachinery::object::{Encoded, InOrder, in_order};
+use apimachinery::object::{Encoded, in_order};
 use apimachinery::status::{FieldError, Status};
 use apimachinery::user::UserInfo;
 use bytes::Bytes;
@@ -299,7 +300,7 @@ impl Write<'_> {
         if !self.entry.rules.expires {
             return Ok(0);
         }
-        self.registry.leases.for_events(&*self.registry.store, &self.registry.clock).await
+        Box::pin(self.registry.leases.for_events(&*self.registry.store, &self.registry.clock)).await
     }
 
     async fn reserve(&self, object: &mut Value, old: Option<&Value>) -> Result<Option<Reservation>, Status> {
@@ -326,6 +327,18 @@ impl Write<'_> {
         name: &str,
         change: Change<'_>,
     ) -> Result<Written, Status> {
+        self.update_masked(namespace, name, change, None).await
+    }
+
+    /// As [`Write::update`]. A status update that does not touch the spec may pass the fields of the spec that it needs.
+    pub(super) async fn update_masked(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        change: Change<'_>,
+        spec_mask: Option<&Mask>,
+    ) -> Result<Written, Status> {
+        let mut spec_mask = spec_mask.filter(|_| !self.has_external_admission());
         let (entry, registry) = (self.entry, self.registry);
         let cache = registry.cache_of(entry)?;
         let key = entry.key(namespace, name);
@@ -336,10 +349,10 @@ impl Write<'_> {
             fresh = true;
         }
         let warnings = self.notes.warnings.len();
-        for _ in 0..ATTEMPTS_MAX {
+        for _ in 0..ATTEMPTS_MAX + usize::from(spec_mask.is_some()) {
             self.notes.warnings.truncate(warnings);
             let Some(stored) = current.clone() else {
-                match self.create_instead(namespace, name, &change).await {
+                match Box::pin(self.create_instead(namespace, name, &change)).await {
                     // Somebody else was first: change what they made.
                     Err(status)
                         if status.reason == "AlreadyExists" && !matches!(change, Change::Replace(_)) =>
@@ -351,8 +364,22 @@ impl Write<'_> {
                     done => return done,
                 }
             };
-            let old = output::working(entry, &stored)?;
-            let attempted = self.change_once(namespace, name, &old, &change).await;
+            let (old, spec) = match spec_mask.and_then(|mask| partial::decode_for_status(&stored.body, mask))
+            {
+                Some((mut old, spec)) => {
+                    meta::set(&mut old, "resourceVersion", stored.resource_version.to_string());
+                    (old, Some(spec))
+                }
+                None => (output::working(entry, &stored)?, None),
+            };
+            let attempted = self.change_once(namespace, name, &old, &change, spec.is_some()).await;
+            // Messages about invalid patches quote the whole object, and a webhook that was just added must see it, too.
+            if spec.is_some()
+                && (attempted.as_ref().is_err_and(|e| e.code == 422) || self.has_external_admission())
+            {
+                spec_mask = None;
+                continue;
+            }
             let settled = match &attempted {
                 Ok(new) => {
                     !meta::same(new, &old)
@@ -379,7 +406,10 @@ impl Write<'_> {
             if !removing {
                 entry.strategy.to_stored(&mut new)?;
             }
-            let mut encoded = encode(entry, &mut new);
+            let mut encoded = match &spec {
+                Some(spec) => encode_by(entry, &mut new, &|out, new| spec.write(out, new)),
+                None => encode(entry, &mut new),
+            };
             // The watch cache keeps recent revisions, and few updates change labels or selectable fields.
             if encoded.attributes == stored.attributes {
                 encoded.attributes = stored.attributes.clone();
@@ -481,6 +511,7 @@ impl Write<'_> {
         name: &str,
         old: &Value,
         change: &Change<'_>,
+        masked: bool,
     ) -> Result<Value, Status> {
         let entry = self.entry;
         let mut new = match change {
@@ -533,13 +564,18 @@ impl Write<'_> {
         if meta::text(&new, "name").is_empty() {
             meta::set(&mut new, "name", name);
         }
+        // The fields that a mask left out would get defaults.
+        let spec = new.get_mut("spec").filter(|_| masked).map(Value::take);
         entry.strategy.defaults(&mut new);
+        if let Some(spec) = spec {
+            new["spec"] = spec;
+        }
         if !matches!(change, Change::Apply { .. }) {
             ownership::updated(&self.owner(), old, &mut new);
         }
         let namespace_seen = entry.namespace_of(namespace, name);
         // The built-in plugins leave status updates unchanged.
-        let may_mutate = self.subresource != "status" || self.has_external_admission();
+        let may_mutate = self.subresource != "status" || !masked && self.has_external_admission();
         self.admit(Operation::Update, namespace_seen, name, &mut new, Some(old), false).await?;
         if may_mutate {
             entry.strategy.defaults(&mut new);
@@ -627,6 +663,18 @@ pub fn encode(entry: &Entry, object: &mut Value) -> Encoded {
 
 /// As [`encode`], with managed fields that are JSON already.
 fn encode_with(entry: &Entry, object: &mut Value, managed: Option<&str>) -> Encoded {
+    let write = |out: &mut Vec<u8>, name: &str, value: &Value| match (name, value.as_object(), managed) {
+        ("metadata", Some(metadata), Some(managed)) => write_metadata(out, metadata, managed),
+        _ => write_json(out, value),
+    };
+    encode_by(entry, object, &|out, object| match object.as_object() {
+        Some(fields) if entry.strategy.is_unstructured() => write_fields(out, fields.iter(), write),
+        Some(fields) => write_fields(out, in_order(fields), write),
+        None => write_json(out, object),
+    })
+}
+
+fn encode_by(entry: &Entry, object: &mut Value, write: &dyn Fn(&mut Vec<u8>, &Value)) -> Encoded {
     thread_local! {
         /// Grown once, so that bodies are allocated in their exact size.
         static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
@@ -634,22 +682,7 @@ fn encode_with(entry: &Entry, object: &mut Value, managed: Option<&str>) -> Enco
     meta::clear(object, "resourceVersion");
     let body = SCRATCH.with_borrow_mut(|scratch| {
         scratch.clear();
-        match (managed, object.as_object()) {
-            (Some(managed), Some(members)) => {
-                let write = |out: &mut Vec<u8>, name: &str, value: &Value| match (name, value.as_object()) {
-                    ("metadata", Some(metadata)) => write_metadata(out, metadata, managed),
-                    _ => write_json(out, value),
-                };
-                match entry.strategy.is_unstructured() {
-                    true => write_members(scratch, members.iter(), write),
-                    false => write_members(scratch, in_order(members), write),
-                }
-            }
-            (None, Some(members)) if !entry.strategy.is_unstructured() => {
-                write_json(scratch, &InOrder(members))
-            }
-            _ => write_json(scratch, object),
-        }
+        write(scratch, object);
         let body = Bytes::copy_from_slice(scratch);
         if scratch.capacity() > SCRATCH_BYTES_MAX {
             *scratch = Vec::new();
@@ -657,28 +690,6 @@ fn encode_with(entry: &Entry, object: &mut Value, managed: Option<&str>) -> Enco
         body
     });
     Encoded::with_value(body, 0, object, entry.strategy.selectable_fields(object))
-}
-
-fn write_json(out: &mut Vec<u8>, value: &(impl serde::Serialize + ?Sized)) {
-    // Values have string keys only; writing to memory cannot fail.
-    let _ = apimachinery::codec::numbers::to_writer(out, value);
-}
-
-fn write_members<'a>(
-    out: &mut Vec<u8>,
-    members: impl Iterator<Item = (&'a String, &'a Value)>,
-    write: impl Fn(&mut Vec<u8>, &str, &Value),
-) {
-    out.push(b'{');
-    for (i, (name, value)) in members.enumerate() {
-        if i > 0 {
-            out.push(b',');
-        }
-        write_json(out, name);
-        out.push(b':');
-        write(out, name, value);
-    }
-    out.push(b'}');
 }
 
 /// The metadata with managed fields among its members, in their place.
@@ -689,8 +700,7 @@ fn write_metadata(out: &mut Vec<u8>, metadata: &Map<String, Value>, managed: &st
     let mut separator: &[u8] = b"";
     let mut put = |out: &mut Vec<u8>, name: &str, value: &dyn Fn(&mut Vec<u8>)| {
         out.extend_from_slice(std::mem::replace(&mut separator, b","));
-        write_json(out, name);
-        out.push(b':');
+        write_name(out, name);
         value(out);
     };
     for (name, value) in metadata {

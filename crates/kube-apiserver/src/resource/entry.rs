@@ -81,6 +81,6 @@ impl Entry {
 
     /// The key in the resource's cache.
     pub fn key(&self, namespace: &str, name: &str) -> String {
-        if self.namespaced { format!("{namespace}/{name}") } else { name.to_owned() }
+        if self.namespaced { [namespace, "/", name].concat() } else { name.to_owned() }
     }
 }

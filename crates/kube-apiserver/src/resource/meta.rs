@@ -14,8 +14,10 @@ pub fn metadata(object: &mut Value) -> &mut Map<String, Value> {
     if !object.is_object() {
         *object = Value::Object(Map::new());
     }
-    let members = object.as_object_mut().expect("an object, as just ensured");
-    let metadata = members.entry("metadata").or_insert_with(|| Value::Object(Map::new()));
+    if field_name::field(object, "metadata").is_none() {
+        object["metadata"] = Value::Null;
+    }
+    let metadata = field_name::field_mut(object, "metadata").expect("present, as just ensured");
     if !metadata.is_object() {
         *metadata = Value::Object(Map::new());
     }
@@ -79,7 +81,8 @@ fn same_managers(a: &Value, b: &Value) -> bool {
 fn same_members(a: &Value, b: &Value, same: impl Fn(&str, Option<&Value>, Option<&Value>) -> bool) -> bool {
     match (a.as_object(), b.as_object()) {
         (Some(a), Some(b)) => {
-            a.iter().all(|(k, x)| same(k, Some(x), b.get(k)))
+            // From the end: it is most often the status that differs.
+            a.iter().rev().all(|(k, x)| same(k, Some(x), b.get(k)))
                 && b.iter().all(|(k, y)| a.contains_key(k) || same(k, None, Some(y)))
         }
         _ => a == b,

@@ -1,7 +1,5 @@
 //! Defaults of pods and pod templates.
 
-use std::collections::BTreeMap;
-
 use apimachinery::quantity::Quantity;
 use serde_json::{Map, Value, json};
 
@@ -15,6 +13,7 @@ const CONTAINER_LISTS: [&str; 3] = ["containers", "initContainers", "ephemeralCo
 /// Defaults a pod's spec, and adds pod-only defaults. Templates omit those, so that they do not change when the
 /// defaults do.
 pub fn pod(pod: &mut Value) {
+    addresses(pod);
     let Some(spec) = pod.find_mut("spec") else { return };
     pod_spec(spec);
     for list in ["containers", "initContainers"] {
@@ -39,7 +38,6 @@ pub fn pod(pod: &mut Value) {
             }
         }
     }
-    addresses(pod);
 }
 
 /// Keeps `podIP` and `podIPs` consistent; `podIP` wins on conflict.
@@ -89,7 +87,7 @@ fn pod_requests(spec: &mut Value) {
     let Some(limits) = spec.at("resources.limits").as_object().filter(|l| !l.is_empty()).cloned() else {
         return;
     };
-    let sums = container_requests(spec);
+    let sums = apimachinery::pod_resources::of_containers(spec, "requests");
     if let Some(requests) = spec.object_mut("resources.requests") {
         for (name, sum) in sums {
             if matches!(name.as_str(), "cpu" | "memory") {
@@ -102,55 +100,6 @@ fn pod_requests(spec: &mut Value) {
             }
         }
     }
-}
-
-/// The aggregate requests of a pod's containers: the sum of those that run together, or the peak during initialization
-/// if higher.
-fn container_requests(spec: &Value) -> BTreeMap<String, Quantity> {
-    let requests = |container: &Value| -> BTreeMap<String, Quantity> {
-        container
-            .entries("resources.requests")
-            .filter_map(|(name, value)| Some((name.clone(), quantity(value)?)))
-            .collect()
-    };
-    let add = |into: &mut BTreeMap<String, Quantity>, more: BTreeMap<String, Quantity>| {
-        for (name, q) in more {
-            let sum = match into.get(&name) {
-                Some(s) => *s + q,
-                None => q,
-            };
-            into.insert(name, sum);
-        }
-    };
-    let most = |into: &mut BTreeMap<String, Quantity>, other: BTreeMap<String, Quantity>| {
-        for (name, q) in other {
-            match into.get(&name) {
-                Some(s) if *s >= q => {}
-                _ => {
-                    into.insert(name, q);
-                }
-            }
-        }
-    };
-    let mut running = BTreeMap::new();
-    for container in spec.list("containers") {
-        add(&mut running, requests(container));
-    }
-    let (mut sidecars, mut starting) = (BTreeMap::new(), BTreeMap::new());
-    for container in spec.list("initContainers") {
-        let own = requests(container);
-        if container.text("restartPolicy") == "Always" {
-            add(&mut running, own.clone());
-            add(&mut sidecars, own);
-            most(&mut starting, sidecars.clone());
-        } else {
-            let mut together = sidecars.clone();
-            add(&mut together, own);
-            most(&mut starting, together);
-        }
-    }
-    most(&mut running, starting);
-    running
 }
 
 /// The spec of a pod or of a template.

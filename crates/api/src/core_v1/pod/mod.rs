@@ -8,11 +8,31 @@ pub mod validation;
 pub mod volume;
 pub mod warnings;
 
+use apimachinery::codec::partial::Mask;
 use apimachinery::quantity::Quantity;
 use serde_json::{Value, json};
 
 use crate::equality;
 use crate::value::{Read, Write, quantity};
+
+/// The fields that [`update::status_update`], [`fields`] and the NodeRestriction plugin read.
+pub const SPEC_FOR_STATUS: Mask = Mask(&[
+    ("containers", CONTAINER_FOR_STATUS),
+    ("hostNetwork", Mask::ALL),
+    ("initContainers", CONTAINER_FOR_STATUS),
+    ("nodeName", Mask::ALL),
+    ("resourceClaims", Mask::ALL),
+    ("restartPolicy", Mask::ALL),
+    ("schedulerName", Mask::ALL),
+    ("serviceAccountName", Mask::ALL),
+]);
+
+const CONTAINER_FOR_STATUS: Mask = Mask(&[
+    ("name", Mask::ALL),
+    ("resources", Mask::ALL),
+    ("restartPolicy", Mask::ALL),
+    ("restartPolicyRules", Mask::ALL),
+]);
 
 pub fn prepare_for_create(pod: &mut Value) {
     let qos = qos_class(pod);
@@ -52,6 +72,9 @@ pub fn drop_disabled(spec: &mut Value) {
 
 /// Writes the values that `matchLabelKeys` and `mismatchLabelKeys` stand for into the selectors beside them.
 fn resolve_label_keys(pod: &mut Value) {
+    if !pod.has("spec.affinity") && !pod.has("spec.topologySpreadConstraints") {
+        return;
+    }
     let labels = pod.at("metadata.labels").clone();
     for kind in ["podAffinity", "podAntiAffinity"] {
         let required = format!("spec.affinity.{kind}.requiredDuringSchedulingIgnoredDuringExecution");
@@ -177,24 +200,22 @@ pub fn graceful_deletion(pod: &Value, requested: Option<i64>) -> Option<i64> {
 }
 
 pub fn fields(pod: &Value) -> Vec<(&'static str, String)> {
-    let addresses: Vec<&str> = pod.list("status.podIPs").iter().map(|ip| ip.text("ip")).collect();
-    let mut fields: Vec<(&'static str, String)> = [
-        "spec.nodeName",
-        "spec.restartPolicy",
-        "spec.schedulerName",
-        "spec.serviceAccountName",
-        "status.phase",
-        "status.podIP",
-        "status.nominatedNodeName",
-    ]
-    .into_iter()
-    .map(|path| (path, pod.text(path).to_owned()))
-    .collect();
-    if fields[5].1.is_empty() {
-        fields[5].1 = addresses.first().copied().unwrap_or_default().to_owned();
-    }
-    fields.push(("spec.hostNetwork", pod.flag("spec.hostNetwork").to_string()));
-    fields
+    let (spec, status) = (pod.at("spec"), pod.at("status"));
+    let address = match status.text("podIP") {
+        "" => status.list("podIPs").first().map_or("", |ip| ip.text("ip")),
+        address => address,
+    };
+    let fields = [
+        ("spec.nodeName", spec.text("nodeName")),
+        ("spec.restartPolicy", spec.text("restartPolicy")),
+        ("spec.schedulerName", spec.text("schedulerName")),
+        ("spec.serviceAccountName", spec.text("serviceAccountName")),
+        ("status.phase", status.text("phase")),
+        ("status.podIP", address),
+        ("status.nominatedNodeName", status.text("nominatedNodeName")),
+        ("spec.hostNetwork", if spec.flag("hostNetwork") { "true" } else { "false" }),
+    ];
+    fields.iter().map(|(path, value)| (*path, (*value).to_owned())).collect()
 }
 
 /// `Guaranteed`, `Burstable` or `BestEffort`, from the cpu and memory of all containers, or from pod-level resources if

@@ -194,6 +194,7 @@ fn collect(old: &Value, new: &Value, at: String, lines: &mut Vec<String>) {
     }
 }
 
+/// May read only [`super::SPEC_FOR_STATUS`] of the spec.
 pub fn status_update(new: &Value, old: &Value) -> Errors {
     let mut errors = Errors::new();
     annotations_update(&mut errors, new, old);

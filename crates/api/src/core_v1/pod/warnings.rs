@@ -165,11 +165,11 @@ fn of_template(template: &Value, root: &Path<'_>) -> Vec<String> {
     }
     containers(spec, &path, |container, path| {
         let name = container.text("name");
-        let key = format!("{SECCOMP_CONTAINER}{name}");
+        let key = [SECCOMP_CONTAINER, name].concat();
         if !container.has("securityContext.seccompProfile") && annotations.get(&key).is_some() {
             out.push(format!("{}: {seccomp}", annotations_path.key(&key)));
         }
-        let key = format!("{APPARMOR_CONTAINER}{name}");
+        let key = [APPARMOR_CONTAINER, name].concat();
         let has_field =
             container.has("securityContext.appArmorProfile") || spec.has("securityContext.appArmorProfile");
         if !is_pod && !has_field && annotations.get(&key).is_some() {

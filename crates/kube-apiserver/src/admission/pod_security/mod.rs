@@ -144,7 +144,11 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
     }
     let Some(namespace) = context.objects.get("", "namespaces", "", request.namespace) else { return Ok(()) };
     let Settings { defaults, exemptions } = &context.plugins.pod_security;
-    let (policy, problems) = policy(|key| namespace.attributes.label(key), defaults);
+    let (policy, problems) = match namespace.attributes.labels.iter().any(|(key, _)| key.starts_with(PREFIX))
+    {
+        true => policy(|key| namespace.attributes.label(key), defaults),
+        false => (defaults.clone(), Vec::new()),
+    };
     let spec = match template(request.group, request.resource, request.object) {
         Some((_, spec)) => spec,
         None => &request.object["spec"],

@@ -158,7 +158,7 @@ impl Quotas {
         let _turn = turn.lock().await;
         let mut charged: Vec<String> = Vec::new();
         for attempt in 1..=ATTEMPTS {
-            match self.attempt(context, request, &mut charged).await {
+            match Box::pin(self.attempt(context, request, &mut charged)).await {
                 Err(status) if status.reason == "Conflict" && attempt < ATTEMPTS => {}
                 other => return other,
             }

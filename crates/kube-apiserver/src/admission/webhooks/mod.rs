@@ -367,7 +367,7 @@ impl Webhooks {
                 continue;
             }
             let began = Instant::now();
-            let outcome = self.call_webhook(context, hook, &presented, request, Step::Admit).await;
+            let outcome = Box::pin(self.call_webhook(context, hook, &presented, request, Step::Admit)).await;
             request.notes.waited += began.elapsed();
             match outcome {
                 Ok((response, warnings)) => {

@@ -1,0 +1,218 @@
+//! Partial decoding of stored objects for status updates.
+//!
+//! The spec and the record of who owns its fields are most of a pod, and a status update changes neither. They stay text, and
+//! are copied into the new revision.
+
+use serde_json::{Map, Value, json};
+
+use super::json::Reader;
+use super::{DecodeError, numbers};
+use crate::managed_fields::MAX_UPDATE_MANAGERS;
+use crate::object::in_order;
+
+/// The fields to decode, of an object or of each item of a list. [`Mask::ALL`] selects everything.
+#[derive(Clone, Copy, Debug)]
+pub struct Mask(pub &'static [(&'static str, Mask)]);
+
+impl Mask {
+    pub const ALL: Mask = Mask(&[]);
+}
+
+/// The path of each manager's fields of the spec.
+const OWNED_SPEC: &[&str] = &["metadata", "managedFields", "fieldsV1", "f:spec"];
+
+/// The JSON that [`decode_for_status`] did not decode completely.
+#[derive(Debug)]
+pub struct StoredSpec<'a> {
+    spec: &'a str,
+    /// The values at [`OWNED_SPEC`]. The decoded object has `{"i:INDEX": {}}` for each, which is a valid field set.
+    owned: Vec<&'a str>,
+}
+
+/// Decodes a built-in object with only the fields of its spec that `mask` selects. `None` if it has to be decoded completely.
+pub fn decode_for_status<'a>(body: &'a [u8], mask: &Mask) -> Option<(Value, StoredSpec<'a>)> {
+    let mut reader = Reader::new(std::str::from_utf8(body).ok()?, false, false);
+    let (mut spec, mut owned) = (None, Vec::new());
+    let object = read_fields(&mut reader, &mut |reader, name| {
+        if name != "spec" {
+            return read_with_placeholders(reader, name, OWNED_SPEC, &mut owned).map(Some);
+        }
+        let text = reader.rest();
+        let value = read_masked(reader, mask)?;
+        spec = Some(&text[..text.len() - reader.rest().len()]);
+        Ok(Some(value))
+    });
+    let object = object.ok()?;
+    // With one more manager the oldest would be merged, which needs all their fields.
+    let managers = object["metadata"]["managedFields"].as_array().map_or(0, Vec::len);
+    (managers < MAX_UPDATE_MANAGERS).then_some((object, StoredSpec { spec: spec?, owned }))
+}
+
+/// Reads one field's value; `None` leaves the field out.
+type ReadField<'a, 'f> = dyn FnMut(&mut Reader<'a>, &str) -> Result<Option<Value>, DecodeError> + 'f;
+
+/// Reads an object, or each object of a list, field by field.
+fn read_fields<'a>(reader: &mut Reader<'a>, read: &mut ReadField<'a, '_>) -> Result<Value, DecodeError> {
+    let (open, close, mut value) = match reader.peek() {
+        Some(b'{') => (b'{', b'}', Value::Object(Map::new())),
+        Some(b'[') => (b'[', b']', Value::Array(Vec::new())),
+        _ => return reader.any(),
+    };
+    reader.deeper()?;
+    if !reader.open(open)? {
+        return Ok(value);
+    }
+    loop {
+        if let Value::Object(fields) = &mut value {
+            let name = reader.key()?;
+            if let Some(field) = read(reader, &name)? {
+                fields.insert(name.into_owned(), field);
+            }
+        } else if let Value::Array(items) = &mut value {
+            reader.blanks();
+            items.push(read_fields(reader, read)?);
+        }
+        if reader.after_member(close, "after a value")? {
+            reader.shallower();
+            return Ok(value);
+        }
+    }
+}
+
+fn read_masked(reader: &mut Reader<'_>, mask: &Mask) -> Result<Value, DecodeError> {
+    if mask.0.is_empty() {
+        return reader.any();
+    }
+    read_fields(reader, &mut |reader, name| match mask.0.iter().find(|(selected, _)| *selected == name) {
+        Some((_, mask)) => read_masked(reader, mask).map(Some),
+        None => reader.skip().map(|()| None),
+    })
+}
+
+/// Reads the field `name`, and moves the values at `path` into `texts`.
+fn read_with_placeholders<'a>(
+    reader: &mut Reader<'a>,
+    name: &str,
+    path: &[&str],
+    texts: &mut Vec<&'a str>,
+) -> Result<Value, DecodeError> {
+    match path.strip_prefix(&[name]) {
+        None => reader.any(),
+        Some([]) => {
+            let placeholder = ["i:", itoa::Buffer::new().format(texts.len())].concat();
+            texts.push(reader.raw()?);
+            Ok(json!({placeholder: {}}))
+        }
+        Some(rest) => read_fields(reader, &mut |reader, name| {
+            read_with_placeholders(reader, name, rest, texts).map(Some)
+        }),
+    }
+}
+
+impl StoredSpec<'_> {
+    /// Encodes the updated object with the stored spec and its owners.
+    pub fn write(&self, out: &mut Vec<u8>, object: &Value) {
+        let Some(fields) = object.as_object() else { return write_json(out, object) };
+        write_fields(out, in_order(fields), |out, name, value| match name {
+            "spec" => out.extend_from_slice(self.spec.as_bytes()),
+            _ => self.write_field(out, name, value, OWNED_SPEC),
+        });
+    }
+
+    /// The inverse of [`read_with_placeholders`].
+    fn write_field(&self, out: &mut Vec<u8>, name: &str, value: &Value, path: &[&str]) {
+        match (path.strip_prefix(&[name]), value) {
+            (Some([]), Value::Object(placeholder)) => {
+                let index = placeholder.keys().find_map(|key| key.strip_prefix("i:")?.parse::<usize>().ok());
+                match index.and_then(|index| self.owned.get(index)) {
+                    Some(text) => out.extend_from_slice(text.as_bytes()),
+                    None => write_json(out, value),
+                }
+            }
+            (Some(rest), Value::Object(fields)) => {
+                write_fields(out, fields.iter(), |out, name, value| self.write_field(out, name, value, rest));
+            }
+            (Some(_), Value::Array(items)) => {
+                out.push(b'[');
+                for (i, item) in items.iter().enumerate() {
+                    if i > 0 {
+                        out.push(b',');
+                    }
+                    self.write_field(out, name, item, path);
+                }
+                out.push(b']');
+            }
+            _ => write_json(out, value),
+        }
+    }
+}
+
+/// Appends compact JSON.
+pub fn write_json(out: &mut Vec<u8>, value: &Value) {
+    // Values have string keys only; writing to memory cannot fail.
+    let _ = numbers::to_writer(out, value);
+}
+
+/// Appends the name of a field and its colon.
+pub fn write_name(out: &mut Vec<u8>, name: &str) {
+    let _ = numbers::to_writer(&mut *out, name);
+    out.push(b':');
+}
+
+/// Appends an object; `write` encodes each value.
+pub fn write_fields<'a>(
+    out: &mut Vec<u8>,
+    fields: impl Iterator<Item = (&'a String, &'a Value)>,
+    write: impl Fn(&mut Vec<u8>, &str, &Value),
+) {
+    out.push(b'{');
+    for (i, (name, value)) in fields.enumerate() {
+        if i > 0 {
+            out.push(b',');
+        }
+        write_name(out, name);
+        write(out, name, value);
+    }
+    out.push(b'}');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::object::InOrder;
+
+    const MASK: Mask = Mask(&[("containers", Mask(&[("name", Mask::ALL)])), ("nodeName", Mask::ALL)]);
+
+    fn pod(managers: usize) -> Value {
+        let entry =
+            |i| json!({"manager": format!("m{i}"), "fieldsV1": {"f:spec": {format!("i:{}", 9 - i): {}}}});
+        json!({"kind": "Pod", "apiVersion": "v1",
+            "metadata": {"labels": {"f:spec": "\"}"}, "managedFields": (0..managers).map(entry).collect::<Value>()},
+            "spec": {"containers": [{"name": "c", "args": ["]}\\"]}, {}], "nodeName": "n", "volumes": []},
+            "status": {"spec": {"a": 1}}})
+    }
+
+    #[test]
+    fn skipped_fields_are_restored_after_managers_were_reordered() {
+        for managers in [0, 1, 9] {
+            let mut whole = pod(managers);
+            let body = whole.to_string();
+            let (mut part, stored) = decode_for_status(body.as_bytes(), &MASK).unwrap();
+            assert_eq!(part["spec"], json!({"containers": [{"name": "c"}, {}], "nodeName": "n"}));
+            for object in [&mut part, &mut whole] {
+                object["metadata"]["managedFields"].as_array_mut().unwrap().reverse();
+                object["status"]["phase"] = "Running".into();
+            }
+            let mut written = Vec::new();
+            stored.write(&mut written, &part);
+            assert_eq!(written, serde_json::to_vec(&InOrder(whole.as_object().unwrap())).unwrap());
+        }
+    }
+
+    #[test]
+    fn unusual_objects_are_not_decoded_partially() {
+        for body in [&pod(MAX_UPDATE_MANAGERS).to_string(), r#"{"metadata":{}}"#, r#"{"spec":{"a":"#, ""] {
+            assert!(decode_for_status(body.as_bytes(), &MASK).is_none(), "{body}");
+        }
+    }
+}
