@@ -278,24 +278,12 @@ impl Asks {
     /// Init containers run one after another before the others, each beside the sidecars started before it: the pod
     /// needs as much as the greediest moment does.
     fn sum(&self, amounts: impl Fn(&Ask) -> Resources) -> Resources {
-        let mut total = Resources::default();
-        for ask in &self.containers {
-            total.add(&amounts(ask));
-        }
-        let (mut sidecars, mut start) = (Resources::default(), Resources::default());
-        for ask in &self.init_containers {
-            let own = amounts(ask);
-            if ask.sidecar {
-                total.add(&own);
-                sidecars.add(&own);
-                start.at_least(&sidecars);
-            } else {
-                let mut moment = sidecars.clone();
-                moment.add(&own);
-                start.at_least(&moment);
-            }
-        }
-        total.at_least(&start);
+        let mut total = apimachinery::pod_resources::peak(
+            self.containers.iter().map(&amounts),
+            self.init_containers.iter().map(|ask| (amounts(ask), ask.sidecar)),
+            Resources::add,
+            Resources::at_least,
+        );
         let whole = Resources::from_map(&self.whole);
         for name in self.whole.keys().filter(|name| of_pods(name)) {
             total.set(name, whole.get(name));
