@@ -2,11 +2,12 @@
 //! object's size.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use apimachinery::object::Encoded;
 use apimachinery::selector::LabelSelector;
 use k8s_openapi::api::core::v1::{Affinity, PodResourceClaim, PodResourceClaimStatus, Toleration};
+use memchr::memmem::Finder;
 use pod_rules::{Ask, Asks};
 pub use pod_rules::{HostPort, Resources};
 use serde::Deserialize;
@@ -119,6 +120,7 @@ pub struct Pod {
     pub unschedulable_reason: String,
     pub unschedulable_message: String,
     pub generation: i64,
+    pub resource_version: u64,
 }
 
 impl Pod {
@@ -181,16 +183,11 @@ impl Pod {
         let nonzero = asks.total_with_stand_ins();
         let labels: BTreeMap<String, String> = raw.metadata.labels;
         let terms = spec.affinity.as_deref().and_then(|a| PodTerms::parse(a, object.namespace(), &labels));
-        let scheduled =
-            raw.status.conditions.iter().find(|c| c.type_ == "PodScheduled" && c.status == "False");
-        let preempted = raw.status.conditions.iter().any(|c| {
-            c.type_ == "DisruptionTarget" && c.status == "True" && c.reason == "PreemptionByScheduler"
-        });
         let containers = || spec.init_containers.iter().chain(&spec.containers);
         // Ordinary init containers have ended before the ports of others are of any use.
         let running = spec.containers.iter().chain(spec.init_containers.iter().filter(|c| c.is_sidecar()));
         let image_volumes = spec.volumes.iter().filter_map(|v| v.image.as_ref());
-        Ok(Pod {
+        let pod = Pod {
             host_ports: running
                 .flat_map(|c| &c.ports)
                 .filter_map(|p| HostPort::new(&p.host_ip, &p.protocol, p.host_port))
@@ -224,7 +221,6 @@ impl Pod {
             container_asks: container_asks(&spec),
             offered_by_classes: BTreeMap::new(),
             device_claims: spec.resource_claims,
-            device_claim_statuses: raw.status.resource_claim_statuses,
             spread: spec.topology_spread_constraints.iter().map(|c| c.parse(&labels)).collect(),
             namespace: raw.metadata.namespace,
             name: raw.metadata.name,
@@ -232,7 +228,6 @@ impl Pod {
             labels,
             created: raw.metadata.creation_timestamp,
             deleting: object.attributes.deleting,
-            preempted,
             controller: object.attributes.controller().map(|o| (&*o.uid).into()),
             node_name: spec.node_name,
             scheduler_name: spec.scheduler_name,
@@ -246,14 +241,49 @@ impl Pod {
             gates: spec.scheduling_gates.into_iter().map(|g| g.name).collect(),
             group: spec.scheduling_group.and_then(|g| g.pod_group_name).map(Arc::from),
             member: None,
-            nominated_node: raw.status.nominated_node_name,
-            finished: matches!(raw.status.phase.as_str(), "Succeeded" | "Failed"),
-            started: raw.status.start_time,
-            unschedulable_reason: scheduled.map(|c| c.reason.clone()).unwrap_or_default(),
-            unschedulable_message: scheduled.map(|c| c.message.clone()).unwrap_or_default(),
             generation: raw.metadata.generation,
-        })
+            ..Pod::default()
+        };
+        Ok(pod.with_status(raw.status, object))
     }
+
+    /// Decodes only the status of `new`, if nothing else differs from `old`, from which this pod was decoded. The scheduler's own
+    /// status updates of pending pods come back so.
+    pub(crate) fn decode_status_update(&self, old: &Encoded, new: &Encoded) -> Option<Pod> {
+        if self.resource_version != old.resource_version || old.attributes != new.attributes {
+            return None;
+        }
+        let ((old_spec, old_status), (spec, status)) = (spec_and_status(old)?, spec_and_status(new)?);
+        let same_requests = !old_status.has_resources() && !status.has_resources();
+        (old_spec == spec && same_requests).then(|| self.clone().with_status(status, new))
+    }
+
+    fn with_status(mut self, status: RawStatus, object: &Encoded) -> Pod {
+        self.preempted = status.conditions.iter().any(|c| {
+            c.type_ == "DisruptionTarget" && c.status == "True" && c.reason == "PreemptionByScheduler"
+        });
+        let scheduled =
+            status.conditions.into_iter().find(|c| c.type_ == "PodScheduled" && c.status == "False");
+        (self.unschedulable_reason, self.unschedulable_message) =
+            scheduled.map(|c| (c.reason, c.message)).unwrap_or_default();
+        self.device_claim_statuses = status.resource_claim_statuses;
+        self.nominated_node = status.nominated_node_name;
+        self.finished = matches!(status.phase.as_str(), "Succeeded" | "Failed");
+        self.started = status.start_time;
+        self.resource_version = object.resource_version;
+        self
+    }
+}
+
+/// The JSON of a pod's spec, and its status, if these are its last two fields.
+fn spec_and_status(pod: &Encoded) -> Option<(&[u8], RawStatus)> {
+    // Neither can occur within a string. A nested status would be followed by more text, and fail to decode.
+    static FIELDS: LazyLock<[Finder<'_>; 2]> =
+        LazyLock::new(|| [r#","spec":{"#, r#","status":{"#].map(Finder::new));
+    let [spec, status] = &*FIELDS;
+    let rest = pod.body[spec.find(&pod.body)?..].strip_suffix(b"}")?;
+    let (spec, rest) = rest.split_at(status.find(rest)?);
+    Some((spec, apimachinery::object::read(&rest[status.needle().len() - 1..]).ok()?))
 }
 
 /// As nodes name images: a name without a tag means the latest.
@@ -514,6 +544,15 @@ struct RawStatus {
     resource_claim_statuses: Vec<PodResourceClaimStatus>,
 }
 
+impl RawStatus {
+    /// Whether it may change the pod's effective requests.
+    fn has_resources(&self) -> bool {
+        self.resources.is_some()
+            || !self.container_statuses.is_empty()
+            || !self.init_container_statuses.is_empty()
+    }
+}
+
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct RawContainerStatus {
@@ -530,4 +569,43 @@ struct RawCondition {
     status: String,
     reason: String,
     message: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn decoding_only_the_status_equals_decoding_the_pod() {
+        let encode = |pod: &Value, version| Encoded::with_value(pod.to_string().into(), version, pod, vec![]);
+        let pod = json!({"metadata": {"name": "p", "annotations": {"a": ",\"spec\":{,\"status\":{}"}},
+            "spec": {"containers": [{"name": "c"}]}, "status": {"nominatedNodeName": "n"}});
+        let old = encode(&pod, 1);
+        let known = Pod::decode(&old).unwrap();
+        let condition = json!([{"type": "PodScheduled", "status": "False", "reason": "r", "message": "m"}]);
+        let resized = json!([{"name": "c", "resources": {"requests": {"cpu": "1"}}}]);
+        for (part, field, value, only_status) in [
+            ("status", "conditions", condition, true),
+            ("status", "nominatedNodeName", json!(""), true),
+            ("status", "phase", json!("Failed"), true),
+            ("status", "containerStatuses", resized, false),
+            ("spec", "nodeName", json!("n"), false),
+            ("spec", "status", json!({}), false),
+            ("metadata", "labels", json!({"a": "b"}), false),
+            ("metadata", "deletionTimestamp", json!("2026-01-01T00:00:00Z"), false),
+        ] {
+            let mut changed = pod.clone();
+            changed[part][field] = value;
+            let new = encode(&changed, 3);
+            let want = only_status.then(|| Pod::decode(&new).unwrap());
+            assert_eq!(
+                format!("{:?}", known.decode_status_update(&old, &new)),
+                format!("{want:?}"),
+                "{field}"
+            );
+            assert!(known.decode_status_update(&encode(&pod, 2), &new).is_none(), "a revision was missed");
+        }
+    }
 }

@@ -3,6 +3,7 @@
 mod group_attempt;
 mod group_preemption;
 mod group_topology;
+mod status_patch;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::group_attempt::Due;
+use self::status_patch::NotScheduled;
 use crate::configuration::Configuration;
 use crate::devices::{self, Allocations};
 use crate::extender::{Extender, Extenders, Judged};
@@ -513,6 +515,7 @@ impl Scheduler {
         }
         let (shared, metrics) = (self.shared.clone(), self.metrics.clone());
         let attempts = shared.state.lock().queue.attempts(&pod.uid);
+        // The task is as large as its largest branch, so the large ones are boxed.
         tasks.spawn(async move {
             let ended = |ended: Ended| metrics.ended(&pod.scheduler_name, ended, began.elapsed());
             let point = |point: ExtensionPoint, succeeded: bool, since: Instant| {
@@ -540,7 +543,7 @@ impl Scheduler {
                             &volumes,
                             this.profile.volume_patience,
                         );
-                        let bound = bound.await;
+                        let bound = Box::pin(bound).await;
                         let gone = shared.state.lock().volumes_done(&pod.uid, &volumes, bound.is_ok());
                         if let Err(message) = bound {
                             point(ExtensionPoint::PreBind, false, since);
@@ -567,13 +570,13 @@ impl Scheduler {
                             &devices,
                             wait_limit,
                         );
-                        let bound = bound.await;
+                        let bound = Box::pin(bound).await;
                         let gone = shared.state.lock().devices_done(&pod.uid, &devices, bound.is_ok());
                         shared.wake.notify_one();
                         if let Err(message) = bound {
                             point(ExtensionPoint::PreBind, false, since);
                             ended(Ended::Error);
-                            device_binding::release(&this.client, &shared, &pod, &devices).await;
+                            Box::pin(device_binding::release(&this.client, &shared, &pod, &devices)).await;
                             if !gone {
                                 this.failed(&pod, "SchedulerError", &message, None).await;
                             }
@@ -584,7 +587,7 @@ impl Scheduler {
                         point(ExtensionPoint::PreBind, true, since);
                     }
                     let since = Instant::now();
-                    let bound = this.bind(&pod, &node).await;
+                    let bound = Box::pin(this.bind(&pod, &node)).await;
                     point(ExtensionPoint::Bind, bound.is_ok(), since);
                     ended(if bound.is_ok() { Ended::Scheduled } else { Ended::Error });
                     if let (Ok(()), Some((attempts, since))) = (&bound, attempts) {
@@ -592,7 +595,7 @@ impl Scheduler {
                     }
                     if let Err(error) = bound {
                         if !devices.is_empty() {
-                            device_binding::release(&this.client, &shared, &pod, &devices).await;
+                            Box::pin(device_binding::release(&this.client, &shared, &pod, &devices)).await;
                         }
                         let gone = matches!(&error, kube::Error::Api(s) if s.code == 404);
                         shared.state.lock().not_bound(&pod.uid, gone);
@@ -607,7 +610,7 @@ impl Scheduler {
                 Outcome::Wait { why, nominated, misplaced } => {
                     ended(Ended::Unschedulable);
                     if let Some(claim) = misplaced {
-                        device_binding::deallocate(&this.client, &claim).await;
+                        Box::pin(device_binding::deallocate(&this.client, &claim)).await;
                     }
                     this.unschedulable(&pod, &why, nominated.as_deref()).await;
                     drop(permit);
@@ -630,7 +633,7 @@ impl Scheduler {
                         scheduler: &pod.scheduler_name,
                         place: &candidate.node,
                     };
-                    let evicted = this.evict(&preemptor, &candidate.victims).await;
+                    let evicted = Box::pin(this.evict(&preemptor, &candidate.victims)).await;
                     let mut state = shared.state.lock();
                     // Until here the pod was in flight, so that it did not look for more victims.
                     match evicted {
@@ -750,44 +753,23 @@ impl Reporter {
 
     /// Writes the PodScheduled condition and the nominated node, where they changed.
     async fn condition(&self, pod: &Pod, reason: &str, message: &str, nominated: Option<&str>) {
-        let mut status = json!({});
-        if pod.unschedulable_reason != reason || pod.unschedulable_message != message {
-            let mut condition = json!({
-                "type": "PodScheduled", "status": "False", "reason": reason, "message": message,
-                "lastProbeTime": null, "observedGeneration": pod.generation,
-            });
-            if pod.unschedulable_reason.is_empty() {
-                condition["lastTransitionTime"] = apimachinery::clock::Clock::system().now_rfc3339().into();
-            }
-            status["conditions"] = vec![condition].into();
+        let changed = pod.unschedulable_reason != reason || pod.unschedulable_message != message;
+        let condition = changed.then(|| NotScheduled::new(pod, reason, message));
+        let nominated = nominated.filter(|node| *node != pod.nominated_node);
+        if changed || nominated.is_some() {
+            self.patch_status(pod, condition, nominated).await;
         }
-        if let Some(node) = nominated.filter(|node| *node != pod.nominated_node) {
-            status["nominatedNodeName"] = (!node.is_empty()).then_some(node).into();
-        }
-        self.patch_status(pod, status).await;
     }
 
     async fn nominate(&self, pod: &Pod, node: &str) {
-        self.patch_status(pod, json!({"nominatedNodeName": (!node.is_empty()).then_some(node)})).await;
+        self.patch_status(pod, None, Some(node)).await;
     }
 
-    async fn patch_status(&self, pod: &Pod, status: serde_json::Value) {
-        if status.as_object().is_none_or(serde_json::Map::is_empty) {
-            return;
-        }
-        let pods = self.client.namespaced::<ApiPod>(&pod.namespace);
-        let mut patch = json!({"metadata": {"uid": pod.uid}});
-        patch["status"] = status;
-        let patch = Patch::Strategic(patch);
-        let request = kube::core::Request::new(pods.resource_url()).patch_subresource(
-            "status",
-            &pod.name,
-            &PatchParams::default(),
-            &patch,
-        );
+    async fn patch_status(&self, pod: &Pod, condition: Option<NotScheduled<'_>>, nominated: Option<&str>) {
         // The pod in the response is not needed, and not decoded.
-        let written =
-            async { self.client.kube().request_text(request.map_err(kube::Error::BuildRequest)?).await };
+        let written = async {
+            self.client.kube().request_text(status_patch::request(pod, condition, nominated)?).await
+        };
         if let Err(error) = written.await {
             tracing::debug!(pod = pod.key(), %error, "could not write the status");
         }

@@ -219,7 +219,7 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
         match delta {
             Delta::Deleted(object) => shared.state.lock().pod_gone(object.uid()),
             // Decoding takes longer than everything else, and others wait for the lock.
-            _ => match Pod::decode(delta.object()).map(Pod::trimmed) {
+            _ => match decode_pod(&shared, delta) {
                 Ok(pod) => shared.state.lock().pod_changed(Arc::new(pod)),
                 Err(error) => {
                     let pod = delta.key();
@@ -231,6 +231,14 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
         shared.wake.notify_one();
     });
     pods.synced().await;
+}
+
+fn decode_pod(shared: &Shared, delta: &Delta) -> Result<Pod, serde_json::Error> {
+    let updated = delta.old().and_then(|old| {
+        let pending = shared.state.lock().queue.get(old.uid())?.clone();
+        pending.decode_status_update(old, delta.object())
+    });
+    updated.map_or_else(|| Pod::decode(delta.object()).map(Pod::trimmed), Ok)
 }
 
 async fn follow_groups(client: &Client, shared: &Arc<Shared>) {
