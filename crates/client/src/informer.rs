@@ -122,8 +122,13 @@ struct Index {
 }
 
 impl Index {
-    fn insert(&mut self, object: &Arc<Encoded>) {
-        for key in (self.extract)(object) {
+    fn put(&mut self, object: &Arc<Encoded>, old: Option<&Arc<Encoded>>) {
+        let keys = (self.extract)(object);
+        // Under the same keys the new revision replaces the old one.
+        if let Some(old) = old.filter(|old| (self.extract)(old) != keys) {
+            self.remove(old);
+        }
+        for key in keys {
             self.entries.entry(key.into()).or_default().replace(Entry(object.clone()));
         }
     }
@@ -155,10 +160,7 @@ impl State {
     fn put(&mut self, object: &Arc<Encoded>) -> Option<Arc<Encoded>> {
         let old = self.objects.replace(Entry(object.clone())).map(|e| e.0);
         for index in self.indexes.values_mut() {
-            if let Some(old) = &old {
-                index.remove(old);
-            }
-            index.insert(object);
+            index.put(object, old.as_ref());
         }
         old
     }
@@ -256,7 +258,7 @@ impl RawInformer {
         }
         let mut index = Index { extract, entries: HashMap::new() };
         for entry in &state.objects {
-            index.insert(&entry.0);
+            index.put(&entry.0, None);
         }
         state.indexes.insert(name, index);
     }

@@ -14,6 +14,11 @@ use crate::{Delta, Informer};
 pub struct Projection<T>(Mutex<BTreeMap<String, T>>);
 
 impl<T: Clone> Projection<T> {
+    /// Whether the object of this key has a value.
+    pub fn contains(&self, key: &str) -> bool {
+        self.0.lock().contains_key(key)
+    }
+
     /// Ordered by the keys of their objects.
     pub fn values(&self) -> Vec<T> {
         self.0.lock().values().cloned().collect()

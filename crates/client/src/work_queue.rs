@@ -40,13 +40,12 @@ struct Inner<K> {
 }
 
 struct State<K> {
-    ready: VecDeque<K>,
+    /// With the time at which each key was queued.
+    ready: VecDeque<(K, Instant)>,
     /// Keys that wait in `ready`, or for their worker to be done.
     dirty: HashSet<K>,
     /// When processing of each key started.
     processing: HashMap<K, Instant>,
-    /// When each key entered `ready`, if metrics are enabled.
-    waiting: HashMap<K, Instant>,
     failures: HashMap<K, u32>,
     delayed: BTreeMap<(Instant, u64), K>,
     due: HashMap<K, (Instant, u64)>,
@@ -75,7 +74,6 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
                     ready: VecDeque::new(),
                     dirty: HashSet::new(),
                     processing: HashMap::new(),
-                    waiting: HashMap::new(),
                     failures: HashMap::new(),
                     delayed: BTreeMap::new(),
                     due: HashMap::new(),
@@ -184,11 +182,10 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
                 let now = Instant::now();
                 let instruments = self.inner.instruments.get();
                 state.move_due(now, instruments);
-                if let Some(key) = state.ready.pop_front() {
+                if let Some((key, since)) = state.ready.pop_front() {
                     state.dirty.remove(&key);
                     state.processing.insert(key.clone(), now);
                     if let Some(instruments) = instruments {
-                        let since = state.waiting.remove(&key).unwrap_or(now);
                         instruments.taken(now - since, state.ready.len());
                     }
                     if !state.ready.is_empty() {
@@ -220,7 +217,6 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         if state.ready.is_empty() && state.ready.capacity() > 256 {
             state.ready.shrink_to_fit();
             state.dirty.shrink_to_fit();
-            state.waiting.shrink_to_fit();
         }
         if state.dirty.contains(key) {
             state.push_ready(key.clone(), instruments);
@@ -263,10 +259,9 @@ impl<K: Clone + Eq + Hash> State<K> {
 
     fn push_ready(&mut self, key: K, instruments: Option<&Instruments>) {
         if let Some(instruments) = instruments {
-            self.waiting.insert(key.clone(), Instant::now());
             instruments.added(self.ready.len() + 1);
         }
-        self.ready.push_back(key);
+        self.ready.push_back((key, Instant::now()));
     }
 
     fn move_due(&mut self, now: Instant, instruments: Option<&Instruments>) {

@@ -43,7 +43,7 @@ pub async fn run_with(
     let wake = changed.clone();
     classes.subscribe(move |_| wake.notify_one());
     let wake = changed.clone();
-    let ready = nodes.project(name_if_ready, move || wake.notify_one());
+    let ready = nodes.project(|node| is_ready(node).then_some(()), move || wake.notify_one());
     let wake = changed.clone();
     proxies.subscribe(move |_| wake.notify_one());
     let gateways = Gateways::new(&client, own_addresses, &changed);
@@ -52,7 +52,7 @@ pub async fn run_with(
         _ = async { tokio::join!(gateways.watched.synced(), ingresses.synced(), classes.synced(), nodes.synced(), proxies.synced()) } => {}
     }
     loop {
-        let proxies = addresses(&proxies.list_typed(None), &ready.values());
+        let proxies = addresses(&proxies.list_typed(None), |node| ready.contains(node));
         let mut fine = gateways.write(&client, &proxies).await;
         let addresses: BTreeSet<String> = proxies.keys().map(ToString::to_string).collect();
         if !ingresses.is_empty() {
@@ -75,17 +75,15 @@ pub async fn run_with(
     }
 }
 
-fn name_if_ready(node: &Node) -> Option<String> {
+fn is_ready(node: &Node) -> bool {
     let mut conditions = node.status.iter().flat_map(|s| s.conditions.iter().flatten());
-    let ready = conditions.any(|c| c.type_ == "Ready" && c.status == "True");
-    node.metadata.name.clone().filter(|_| ready)
+    conditions.any(|c| c.type_ == "Ready" && c.status == "True")
 }
 
 /// The addresses of proxies on nodes that are ready, with their nodes.
-fn addresses(proxies: &[EndpointSlice], ready: &[String]) -> BTreeMap<IpAddr, String> {
-    let ready: BTreeSet<&str> = ready.iter().map(String::as_str).collect();
+fn addresses(proxies: &[EndpointSlice], ready: impl Fn(&str) -> bool) -> BTreeMap<IpAddr, String> {
     let endpoints = proxies.iter().flat_map(|p| p.endpoints.iter().flatten());
-    let on_ready = endpoints.filter_map(|e| Some((e, e.node_name.as_deref().filter(|n| ready.contains(n))?)));
+    let on_ready = endpoints.filter_map(|e| Some((e, e.node_name.as_deref().filter(|n| ready(n))?)));
     on_ready
         .flat_map(|(e, node)| {
             e.addresses.iter().filter_map(move |ip| Some((ip.parse().ok()?, node.to_owned())))
@@ -133,9 +131,10 @@ mod tests {
             proxy("gone", "192.0.2.4"),
         ];
         let nodes = [node("a", "True"), node("b", "True"), node("c", "Unknown")];
-        let ready: Vec<String> = nodes.iter().filter_map(name_if_ready).collect();
+        let ready =
+            |name: &str| nodes.iter().any(|n| n.metadata.name.as_deref() == Some(name) && is_ready(n));
         let have: Vec<(String, String)> =
-            addresses(&proxies, &ready).into_iter().map(|(ip, node)| (ip.to_string(), node)).collect();
+            addresses(&proxies, ready).into_iter().map(|(ip, node)| (ip.to_string(), node)).collect();
         let want =
             [("192.0.2.1", "b"), ("192.0.2.2", "a")].map(|(ip, node)| (ip.to_owned(), node.to_owned()));
         assert_eq!(have, want);

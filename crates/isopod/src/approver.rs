@@ -48,7 +48,6 @@ pub async fn run(client: Client, reserved: Reserved, shutdown: CancellationToken
     let queue = WorkQueue::<String>::new();
     let requests = client.informer::<CertificateSigningRequest>();
     let nodes = client.informer::<Node>();
-    nodes.add_index(CLAIMED, claimed);
     let slices = client.informer::<EndpointSlice>();
     let q = queue.clone();
     requests.subscribe(move |delta| {
@@ -128,6 +127,8 @@ fn decide(csr: &CertificateSigningRequest, nodes: &Informer<Node>, reserved: &Re
             let Some(name) = subject.node() else { return Decision::None };
             let addresses = subject.addresses.iter().map(IpAddr::to_string);
             let requested = subject.names.iter().cloned().chain(addresses);
+            // Not before the first request: the index decodes every change of a node.
+            nodes.add_index(CLAIMED, claimed);
             let others: Vec<Node> = requested.flat_map(|text| nodes.by_index_typed(CLAIMED, &text)).collect();
             let others = others.iter().filter(|n| n.metadata.name.as_deref() != Some(name));
             serves(name, &subject, others, reserved)

@@ -15,6 +15,8 @@ use serde_json::json;
 use crate::Context;
 use crate::support::errors::IgnoreNotFound;
 
+/// As upstream. Each waits for a durable write.
+const WORKERS: usize = 30;
 const MASK_IPV4: u8 = 24;
 const MASK_IPV6: u8 = 64;
 
@@ -168,7 +170,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     // All existing allocations must be known before allocating.
     controller.nodes.synced().await;
-    run_workers(queue, 1, ctx.shutdown.clone(), move |name| {
+    run_workers(queue, WORKERS, ctx.shutdown.clone(), move |name| {
         let controller = controller.clone();
         async move { controller.sync(&name).await }
     })

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use client::{Client, EventRecorder, Informer, Projection, SERVICE_INDEX, reference};
@@ -28,7 +28,8 @@ struct Controller {
     events: EventRecorder,
     services: Informer<Service>,
     slices: Informer<EndpointSlice>,
-    nodes: Arc<Projection<Serving>>,
+    /// Built for the first load balancer: from then on every change of a node is decoded.
+    nodes: LazyLock<Arc<Projection<Serving>>, Box<dyn FnOnce() -> Arc<Projection<Serving>> + Send>>,
     /// Rejected services with the reason, so that each is reported once.
     refused: HashMap<String, String>,
 }
@@ -42,15 +43,22 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     services.subscribe(move |_| wake.notify_one());
     let wake = changed.clone();
     slices.subscribe(move |_| wake.notify_one());
-    let wake = changed.clone();
-    let serving = nodes.project(Serving::of, move || wake.notify_one());
     tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
         ((), (), ()) = async { tokio::join!(services.synced(), slices.synced(), nodes.synced()) } => {}
     }
+    let wake = changed.clone();
+    let serving = Box::new(move || nodes.project(Serving::of, move || wake.notify_one()));
     let events = client.recorder("service-controller", "");
-    let mut controller =
-        Controller { config, client, events, services, slices, nodes: serving, refused: HashMap::new() };
+    let mut controller = Controller {
+        config,
+        client,
+        events,
+        services,
+        slices,
+        nodes: LazyLock::new(serving),
+        refused: HashMap::new(),
+    };
     loop {
         let fine = tokio::select! {
             () = shutdown.cancelled() => return Ok(()),

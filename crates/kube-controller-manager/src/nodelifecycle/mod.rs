@@ -19,10 +19,13 @@ use tokio::time::Instant;
 
 use self::metrics::Metrics;
 use crate::Context;
-use crate::support::errors::IgnoreNotFound;
+use crate::support::errors::{ApiError, IgnoreNotFound};
 use crate::support::pods;
 pub use zones::UnhealthyZones;
 use zones::{Change, Turn, Zones, zone_of};
+
+/// As upstream.
+const WORKERS: usize = 8;
 
 struct Health {
     /// The time of the last heartbeat, by the local clock.
@@ -71,7 +74,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.nodes.synced().await;
     leases.synced().await;
     let queue = controller.queue.clone();
-    run_workers(queue, 4, ctx.shutdown.clone(), move |name| {
+    run_workers(queue, WORKERS, ctx.shutdown.clone(), move |name| {
         let controller = controller.clone();
         async move {
             let start = Instant::now();
@@ -167,7 +170,11 @@ impl Controller {
             }
         }
         let status = plan::ready(&node).to_owned();
-        let again = self.taint(name, &node, now).await?;
+        let again = match self.taint(name, &node, now).await {
+            // The change that caused the conflict queues the node again. Retries are rate-limited over all nodes.
+            Err(error) if error.is_conflict() => return Ok(None),
+            result => result?,
+        };
         if marked.as_deref() != Some(&status) {
             if status != "True" && plan::condition(&node, "Ready").is_some() {
                 if marked.is_some() {
@@ -186,7 +193,7 @@ impl Controller {
     }
 
     /// Returns when to retry if the node is rate-limited.
-    async fn taint(&self, name: &str, node: &Node, now: Timestamp) -> anyhow::Result<Option<Duration>> {
+    async fn taint(&self, name: &str, node: &Node, now: Timestamp) -> kube::Result<Option<Duration>> {
         let (mut evict, mut again) = (self.zones.lock().any_ready(), None);
         let begins = evict && plan::begins_eviction(node);
         if begins {
