@@ -268,7 +268,7 @@ pub fn client_config(errors: &mut Errors, config: &Value, path: &Path<'_>) {
                 if !url.starts_with('/') {
                     errors.invalid(&path, url, "must start with a '/'");
                 }
-                // What comes after the first character, be that a slash or not.
+                // Skip the first character, whether or not it is a slash.
                 let rest = url.char_indices().nth(1).map_or("", |(i, _)| &url[i..]);
                 let rest = rest.strip_suffix('/').unwrap_or(rest);
                 for (i, step) in rest.split('/').enumerate() {
@@ -286,7 +286,7 @@ pub fn client_config(errors: &mut Errors, config: &Value, path: &Path<'_>) {
     }
 }
 
-/// Operations, groups, versions and resources that a webhook or policy is about.
+/// Validates the operations, groups, versions and resources that a webhook or policy matches.
 fn rule(errors: &mut Errors, rule: &Value, path: &Path<'_>) {
     let operations = rule.list("operations");
     let at = path.child("operations");

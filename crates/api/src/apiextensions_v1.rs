@@ -9,7 +9,7 @@ use crate::strategy::{Rules, WITH_STATUS};
 use crate::value::{Read, Write};
 
 pub const GROUP: &str = "apiextensions.k8s.io";
-/// Keeps a definition until its objects are gone.
+/// Blocks a CRD's removal until its custom resources are deleted.
 pub const CLEANUP_FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 pub static RULES: &[Rules] = &[Rules {

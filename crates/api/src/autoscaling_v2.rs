@@ -23,7 +23,7 @@ pub static RULES: &[Rules] = &[Rules {
     ..WITH_STATUS
 }];
 
-/// Without metrics an autoscaler aims at this much of the requested CPU.
+/// The default target CPU utilization, used if no metrics are specified.
 const CPU_UTILIZATION_PERCENT: i64 = 80;
 
 fn defaults(autoscaler: &mut Value) {

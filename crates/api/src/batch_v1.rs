@@ -96,7 +96,7 @@ fn job_defaults(job: &mut Value) {
     }
 }
 
-/// A job without labels has those of its pods.
+/// A job without labels inherits those of its pod template.
 fn label_as_template(job: &mut Value) {
     let labels = job.at("spec.template.metadata.labels").clone();
     if labels.is_object() && job.at("metadata.labels").as_object().is_none_or(serde_json::Map::is_empty) {
@@ -104,7 +104,7 @@ fn label_as_template(job: &mut Value) {
     }
 }
 
-/// What jobs share with the templates of cron jobs.
+/// Defaults shared by jobs and the job templates of cron jobs.
 fn job_spec_defaults(spec: &mut Value) {
     for rule in spec.list_mut("podFailurePolicy.rules") {
         for condition in rule.list_mut("onPodConditions") {

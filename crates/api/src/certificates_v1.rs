@@ -33,7 +33,7 @@ pub static RULES: &[Rules] = &[
             labels: crate::core_v1::labels!["spec.signerName"],
             error: label_not_supported,
         },
-        // Nobody owns a request: it cannot change.
+        // The spec is immutable, so no field manager owns it.
         reset: &[&["spec"], &["status"]],
         ..WITH_STATUS
     },

@@ -53,7 +53,7 @@ fn rename(object: &mut Value, names: &[(&str, &str)], forward: bool) {
     }
 }
 
-/// Annotations in which v1 carries what it has no fields for.
+/// Annotations that preserve the v2 fields that v1 lacks.
 const METRICS: &str = "autoscaling.alpha.kubernetes.io/metrics";
 const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
@@ -157,7 +157,7 @@ fn autoscaler_to_v1(object: &mut Value) {
     }
 }
 
-/// The member that a metric of a type is described in.
+/// The field that holds a metric of this type.
 fn member(kind: &str) -> Option<&'static str> {
     Some(match kind {
         "Resource" => "resource",
@@ -169,7 +169,7 @@ fn member(kind: &str) -> Option<&'static str> {
     })
 }
 
-/// The flat shape that metrics have in the annotation, into v2's nested one.
+/// Converts a metric from the annotation's flat form to v2's nested form.
 fn metric_to_v2(metric: Value) -> Option<Value> {
     let kind = metric.text("type").to_owned();
     let name = member(&kind)?;

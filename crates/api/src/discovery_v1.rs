@@ -44,7 +44,7 @@ pub static RULES: &[Rules] = &[Rules {
     ..DEFAULT
 }];
 
-/// Topology was a member of older versions: what is written to it is dropped.
+/// Drops writes to the topology field of older API versions.
 fn drop_topology(slice: &mut Value) {
     for endpoint in slice.list_mut("endpoints") {
         endpoint.remove("deprecatedTopology");

@@ -37,7 +37,7 @@ pub mod strategy;
 pub mod table;
 pub mod value;
 
-/// The earlier name of what [`strategy()`] returns, for programs that use it.
+/// The former name of what [`strategy()`] returns, kept for compatibility.
 #[doc(hidden)]
 pub use strategy::Rules as Strategy;
 pub use strategy::strategy;

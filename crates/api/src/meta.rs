@@ -67,8 +67,8 @@ pub fn validate(meta: &Value, namespaced: bool, name_rule: fn(&str, bool) -> Vec
     errors
 }
 
-/// Checks what an update does to metadata. That the resource version is given where it must be is the registry's
-/// business, because stored objects carry none.
+/// Validates a metadata update. The registry checks for a required resource version, because stored objects
+/// carry none.
 pub fn validate_update(new: &Value, old: &Value) -> Errors {
     let mut errors = Errors::new();
     let path = Path::new("metadata");
@@ -217,7 +217,7 @@ fn managed_fields(errors: &mut Errors, entries: &[Value], path: &Path<'_>) {
     }
 }
 
-/// Names without a domain are Kubernetes' own.
+/// Finalizer names without a domain are reserved for Kubernetes.
 pub fn known_finalizers(errors: &mut Errors, finalizers: &[Value]) {
     let metadata = Path::new("metadata");
     let list = metadata.child("finalizers");

@@ -607,7 +607,7 @@ fn conditions_to_bind(errors: &mut Errors, device: &Value, path: &Path<'_>) {
     }
 }
 
-/// A key as paths show it.
+/// Truncates a key for use in field paths.
 fn cut(key: &str) -> &str {
     key.get(..96).unwrap_or(key)
 }

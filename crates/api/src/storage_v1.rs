@@ -208,7 +208,7 @@ fn validate_class_update(new: &Value, old: &Value) -> Errors {
 fn validate_driver(driver: &Value) -> Errors {
     let mut errors = Errors::new();
     let name = driver.text("metadata.name");
-    // Why it is no valid object name has been reported already.
+    // An invalid object name has already been reported.
     if check::dns1123_subdomain(name).is_empty() {
         driver_name(&mut errors, name, &Path::new("metadata").child("name"));
     }

@@ -65,7 +65,7 @@ pub struct Rules {
     pub spec_for_status: Option<Mask>,
     /// Fields whose change increments the generation; empty if the resource has no generation.
     pub generation: &'static [&'static str],
-    /// Where the pod's template is, for kinds that have one.
+    /// The path of the pod template, for kinds that have one.
     pub template: &'static str,
     pub create_on_update: bool,
     pub unconditional_update: bool,
@@ -248,8 +248,8 @@ impl Rules {
 /// The create, update and delete strategy. Objects are in the resource's storage version
 /// ([`crate::convert::storage_version`]); requests in another version are converted before, and responses after.
 impl Rules {
-    /// Fills in what was left out. Runs after decoding, again after mutating admission, and on what is read from
-    /// storage in an older shape. Idempotent.
+    /// Applies defaults. Runs after decoding, again after mutating admission, and on objects read from storage in an
+    /// older shape. Idempotent.
     pub fn defaults(&self, object: &mut Value) {
         (self.defaults)(object);
     }
@@ -292,7 +292,7 @@ impl Rules {
         self.count_generation(new, old);
     }
 
-    /// Carries over what an update through `status` cannot change (spec and, for some resources, metadata).
+    /// Preserves the fields that an update through `status` cannot change (spec and, for some resources, metadata).
     pub fn prepare_for_status_update(&self, new: &mut Value, old: &Value) {
         keep_system_metadata(new, old);
         // Everything but the status: some kinds have no member named spec.

@@ -13,7 +13,7 @@ use crate::value::{Read, Write};
 const SPEC: Path<'static> = Path::new("spec");
 const STATUS: Path<'static> = Path::new("status");
 
-/// Numbers that are not negative, where they are given.
+/// Validates that the given fields are non-negative if set.
 fn not_negative(errors: &mut Errors, holder: &Value, names: &[&str], path: &Path<'_>) {
     for name in names {
         errors.not_negative(&path.child(name), holder.int(name));

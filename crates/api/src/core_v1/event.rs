@@ -60,7 +60,7 @@ pub fn fields(event: &Value) -> Vec<(&'static str, String)> {
     fields
 }
 
-/// Members that are always shown.
+/// Defaults the fields that are always serialized.
 pub fn defaults(event: &mut Value) {
     event.put_default("source", serde_json::json!({}));
     event.put_default("reportingComponent", "");

@@ -75,7 +75,7 @@ pub fn claim_defaults(claim: &mut Value) {
     claim_spec_defaults(claim);
 }
 
-/// What claims and templates of claims share.
+/// Defaults shared by claims and claim templates.
 pub fn claim_spec_defaults(claim: &mut Value) {
     claim.put_default("spec.volumeMode", "Filesystem");
 }

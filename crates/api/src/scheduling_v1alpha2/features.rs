@@ -14,7 +14,7 @@ const CLAIMS_MAX: usize = 4;
 const TOPOLOGIES_MAX: usize = 1;
 const PRIORITY_MAX: i64 = 1_000_000_000;
 
-/// The members of groups and their templates that belong to features which are off.
+/// The fields of groups and their templates that belong to disabled features.
 fn members_off(features: Features) -> impl Iterator<Item = &'static str> {
     let members = [
         ("schedulingConstraints", features.topology),

@@ -107,7 +107,7 @@ fn resolve_term(term: &mut Value, labels: &Value) {
     }
     if !added.is_empty() {
         let mut all = term.list("labelSelector.matchExpressions").to_vec();
-        // Run twice (defaults after admission), it must not add twice.
+        // Must be idempotent, because defaulting runs again after admission.
         added.retain(|a| !all.contains(a));
         all.extend(added);
         term.put("labelSelector.matchExpressions", all);

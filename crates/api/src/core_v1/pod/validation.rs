@@ -311,7 +311,7 @@ fn names(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
     }
     for (name, rule) in rules {
         let value = spec.text(name);
-        // Of these only the class may be an empty text and not absent.
+        // Of these fields, only `runtimeClassName` distinguishes empty from absent.
         if !value.is_empty() || name == "runtimeClassName" && spec.has(name) {
             errors.invalid_each(&path.child(name), value, rule(value));
         }
@@ -421,7 +421,7 @@ fn resource_claims(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
     }
 }
 
-/// Resources of the pod as a whole.
+/// Validates pod-level resources.
 fn pod_resources(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
     let own = spec.at("resources");
     if own.is_null() {
