@@ -22,7 +22,7 @@ impl Clock {
         (self.0)()
     }
 
-    /// The present second in RFC 3339, as `metav1.Time` is written.
+    /// The current second in RFC 3339, as `metav1.Time` is written.
     pub fn now_rfc3339(&self) -> String {
         rfc3339_seconds(self.now())
     }

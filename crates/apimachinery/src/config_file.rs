@@ -131,7 +131,7 @@ impl File {
         self.decode_value(value)
     }
 
-    /// The first value that is not of the type that `schema` has in its place.
+    /// The first value whose type does not match `schema`.
     pub fn mistyped(&self, schema: &Schema) -> Option<Problem> {
         let mut steps = Vec::new();
         let (expected, found) = mistyped(&self.value, schema, &mut steps)?;

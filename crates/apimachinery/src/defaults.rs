@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use crate::schema::{Kind, Schema};
 
-/// Sets what is absent (or null where null is not allowed) to its declared default, from the outside in.
+/// Applies declared defaults, top-down, to fields that are absent, or null but not nullable.
 pub fn apply(value: &mut Value, schema: &Schema) {
     match (&schema.kind, value) {
         (Kind::Object(fields), Value::Object(object)) => {

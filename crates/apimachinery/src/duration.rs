@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Parses Go's notation; negative durations are refused. `None` if it is no duration.
+/// Parses Go's notation; negative durations are refused. `None` if it is invalid.
 pub fn parse(text: &str) -> Option<Duration> {
     parse_nanos(text).and_then(|n| u64::try_from(n).ok()).map(Duration::from_nanos)
 }

@@ -75,7 +75,7 @@ fn is_mac(text: &str) -> bool {
     matches!(groups.len() * width / 2, 6 | 8 | 20) && groups.iter().all(group)
 }
 
-/// Dashes may be left out. Of a version, the fourth group also names the variant, except in version 3.
+/// Dashes are optional. If a version other than 3 is required, the fourth group must also have the variant bits.
 fn is_uuid(text: &str, version: Option<char>) -> bool {
     let (mut plain, mut rest) = (String::with_capacity(32), text);
     for width in [8, 4, 4, 4, 12] {
@@ -175,7 +175,7 @@ fn is_date(text: &str) -> bool {
     text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok()
 }
 
-/// A time of day must have its seconds and its zone; the fraction may follow any sign.
+/// Seconds and time zone are required; any character may precede the fraction.
 fn is_date_time(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     let Some((date, time)) = text.split_once('t') else { return false };

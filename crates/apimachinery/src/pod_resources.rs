@@ -13,7 +13,7 @@ pub(crate) fn items<'a>(value: &'a Value, field: &str) -> std::slice::Iter<'a, V
 /// Quantities by resource name.
 pub type Amounts = BTreeMap<String, Quantity>;
 
-/// Reads a resource list; what does not parse is left to validation.
+/// Reads a resource list; invalid quantities are left to validation.
 pub fn amounts(list: &Value) -> Amounts {
     list.as_object()
         .into_iter()
@@ -93,7 +93,7 @@ pub fn with_overhead(spec: &Value, field: &str) -> Amounts {
     for (name, amount) in amounts(&spec["overhead"]) {
         match total.get_mut(&name) {
             Some(sum) => *sum += amount,
-            // An overhead alone does not make a limit.
+            // Overhead is added only to limits that are set.
             None if field == "requests" => {
                 total.insert(name, amount);
             }

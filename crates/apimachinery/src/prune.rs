@@ -57,8 +57,8 @@ fn walk(value: &mut Value, schema: &Schema, path: &mut String, warnings: &mut Ve
     }
 }
 
-/// Removes the members of a custom resource that are null although their schema neither allows that nor has a default to put
-/// there. Elements of lists stay.
+/// Removes a custom resource's null fields that are neither nullable nor defaulted. List items are
+/// kept.
 pub fn nulls(value: &mut Value, schema: &Schema) {
     let stays = |of: &Schema| !of.is_custom() || of.nullable() || of.default().is_some();
     // Metadata is read as its type.

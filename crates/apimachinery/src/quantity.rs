@@ -190,7 +190,7 @@ impl Quantity {
         self.nanos % NANO == 0
     }
 
-    /// Whether nothing finer than thousandths is in it.
+    /// Whether the value is a whole number of milli-units.
     pub fn is_whole_milli(&self) -> bool {
         self.nanos % (NANO / 1000) == 0
     }
@@ -230,7 +230,7 @@ pub fn canonical(text: &str) -> Result<String, ParseError> {
     Quantity::parse(text.trim()).map(|q| q.to_string())
 }
 
-/// Whether this is one of the many quantities that are canonical at a glance: up to three digits and a common suffix.
+/// A fast check for common canonical quantities: up to three digits and a common suffix.
 fn is_plain(text: &str) -> bool {
     let digits = text.bytes().take_while(u8::is_ascii_digit).count();
     (1..=3).contains(&digits)

@@ -74,7 +74,7 @@ pub fn tracks(group: &str, resource: &str, name: &str) -> bool {
     }
 }
 
-/// Devices that a claim may take, by class; of a request with alternatives, the most of each class.
+/// The devices that a claim may use, by class; for a request with subrequests, the maximum per class.
 fn devices(claim_spec: &Value) -> Amounts {
     let mut total = Amounts::new();
     for request in items(&claim_spec["devices"], "requests") {
@@ -196,7 +196,7 @@ fn compute(requests: &Amounts, limits: &Amounts) -> Amounts {
     out
 }
 
-/// Whether a pod still takes resources: it has not ended, and is not long past its deletion.
+/// Whether a pod counts against quota: it is not terminal, and not long past its deletion.
 fn pod_counts(pod: &Value, now: Timestamp) -> bool {
     if matches!(pod["status"]["phase"].as_str(), Some("Failed" | "Succeeded")) {
         return false;

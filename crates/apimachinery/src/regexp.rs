@@ -3,7 +3,7 @@
 
 use regex::Regex;
 
-/// The most repetitions of one element, those of the groups around it included.
+/// The maximum repeat count of one element, including that of enclosing groups.
 const REPEATS_MAX: u32 = 1000;
 const POSIX_CLASSES: [&str; 14] = [
     "alnum", "alpha", "ascii", "blank", "cntrl", "digit", "graph", "lower", "print", "punct", "space",
@@ -297,7 +297,7 @@ fn class_char<'a>(text: &'a str, class: &str) -> Result<(char, &'a str), String>
     }
 }
 
-/// `\d`, `\pL`, `\p{Greek}` at the start of a text, as what stands for it within brackets.
+/// Translates a leading `\d`, `\pL` or `\p{Greek}` into its equivalent inside brackets.
 fn named_class(text: &str) -> Result<Option<(String, &str)>, String> {
     let of_perl = match text.get(..2) {
         Some("\\d") => "0-9",
@@ -357,7 +357,7 @@ fn escaped(text: &str) -> Result<(char, &str), String> {
             };
             let digits = Some(digits).filter(|d| d.bytes().all(|b| b.is_ascii_hexdigit()));
             let value = digits.and_then(|d| u32::from_str_radix(d, 16).ok()).and_then(char::from_u32);
-            // Go names the escape up to the character that makes it wrong.
+            // Go's error quotes the escape up to the offending character.
             let Some(value) = value else {
                 let length = match rest.strip_prefix('{') {
                     Some(inner) => inner.bytes().take_while(u8::is_ascii_hexdigit).count() + 2,
@@ -374,7 +374,7 @@ fn escaped(text: &str) -> Result<(char, &str), String> {
     found.ok_or_else(|| error("invalid escape sequence", before(text, rest)))
 }
 
-/// `{2}`, `{2,}` or `{2,5}` at the start of a text: least, most, and what follows. Other braces stand for themselves.
+/// Parses a leading `{2}`, `{2,}` or `{2,5}` into minimum, maximum and remaining text. Other braces are literals.
 fn repetitions(text: &str) -> Option<(u32, Option<u32>, &str)> {
     let (inner, rest) = text[1..].split_once('}')?;
     let number = |text: &str| {

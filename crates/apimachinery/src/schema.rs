@@ -122,7 +122,7 @@ pub struct Field {
     pub name: Cow<'static, str>,
     pub schema: Ref,
     flags: u8,
-    /// Protobuf numbers on the way to the field, one per message; zeros fill up. All zero: not in protobuf.
+    /// The path of protobuf field numbers, one per nested message, padded with zeros. All zero if not in protobuf.
     pub numbers: [u8; 4],
     /// `patchStrategy` of strategic merge patches: empty, `merge`, `replace`, `retainKeys` or `merge,retainKeys`.
     pub patch_strategy: &'static str,
@@ -237,7 +237,7 @@ impl Schema {
         self.fields().get(usize::from(index).checked_sub(1)?)
     }
 
-    /// Adds what Go always writes.
+    /// Adds the fields that Go always serializes.
     pub(crate) fn fill(&self, object: &mut Map<String, Value>) {
         let fields = self.fields();
         for index in self.always {
@@ -341,12 +341,12 @@ impl Schema {
         self.flags & NULLABLE != 0
     }
 
-    /// Whether unknown fields stay.
+    /// Whether unknown fields are preserved.
     pub fn preserves_unknown(&self) -> bool {
         self.flags & PRESERVE != 0
     }
 
-    /// Whether the value is a complete object of its own.
+    /// Whether the value is an embedded resource.
     pub fn embedded(&self) -> bool {
         self.flags & EMBEDDED != 0
     }

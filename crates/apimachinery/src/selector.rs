@@ -116,7 +116,7 @@ impl LabelSelector {
         &self.requirements
     }
 
-    /// Whether it selects all there is.
+    /// Whether the selector matches everything.
     pub fn is_everything(&self) -> bool {
         !self.nothing && self.requirements.is_empty()
     }

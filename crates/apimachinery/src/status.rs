@@ -27,7 +27,7 @@ pub struct Status {
     pub code: u16,
 }
 
-/// What a failure is about.
+/// Identifies the object and causes of a failure.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Details {
@@ -149,7 +149,7 @@ impl Status {
         status
     }
 
-    /// Without a resource the message begins with `forbidden:`; without a name it speaks of the resource.
+    /// Without a resource the message begins with `forbidden:`; without a name it refers to the resource.
     pub fn forbidden(resource: &str, group: &str, name: &str, why: impl Display) -> Status {
         let message = match (resource.is_empty() && group.is_empty(), name.is_empty()) {
             (true, _) => format!("forbidden: {why}"),

@@ -402,7 +402,7 @@ fn kind_of(value: &Value) -> &'static str {
     }
 }
 
-/// What Go calls the format of a value that it has read.
+/// Go's name for the format of a decoded value.
 fn format_of(value: &Value) -> &'static str {
     match value {
         Value::Number(n) if !n.is_i64() => "float64",
@@ -562,7 +562,7 @@ mod tests {
             assert_eq!(texts.join("; "), want);
         }
         assert_eq!(validator.validate(&json!({}))[0].to_string(), "spec: Required value");
-        // What has not changed passes; what holds it must be whole.
+        // Unchanged values pass; a changed parent must itself be valid.
         let object = |spec: Value| json!({"apiVersion": "a/v1", "kind": "A", "metadata": {}, "spec": spec});
         for (new, old, want) in [
             (json!({"name": "AB", "free": 1}), json!({"name": "AB"}), 0),

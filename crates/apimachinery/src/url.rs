@@ -94,7 +94,7 @@ fn bad_escape(path: &str) -> Option<String> {
     })
 }
 
-/// The path with everything escaped that must be; escapes that are there stay.
+/// Percent-encodes a path, preserving existing escapes.
 fn escaped_path(path: &str) -> String {
     let mut out = String::with_capacity(path.len());
     for b in path.bytes() {

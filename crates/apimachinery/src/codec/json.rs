@@ -303,7 +303,7 @@ impl<'a> Reader<'a> {
                 return Err(DecodeError::new(why.to_string()));
             }
             if matches!(schema.kind, Kind::Time | Kind::MicroTime | Kind::Duration) {
-                // Go reads these as texts first.
+                // Go decodes these as strings first.
                 return Err(self.mismatch_of(kind_of(&found), "string"));
             }
             return Err(self.mismatch(kind_of(&found), schema));
@@ -937,7 +937,7 @@ fn parse_number(text: &str) -> Value {
     }
     match text.parse::<f64>().ok().and_then(Number::from_f64) {
         Some(n) => Value::Number(n),
-        // Beyond what a double holds.
+        // Out of range for a double.
         None => Value::Null,
     }
 }

@@ -1,4 +1,4 @@
-//! Numbers without a type, as Go reads and writes them: whole ones that fit are integers, all others doubles.
+//! Untyped numbers, as Go reads and writes them: integers if they are whole and in range, otherwise doubles.
 
 use std::io;
 
@@ -9,14 +9,14 @@ use serde_json::{Number, Value};
 /// The largest whole number up to which doubles are exact.
 const EXACT_MAX: f64 = ((1u64 << 53) - 1) as f64;
 
-/// A number of a custom resource; `None` beyond what a double holds.
+/// A number of a custom resource; `None` if it overflows a double.
 pub(super) fn untyped(text: &str) -> Option<Value> {
     if let Ok(n) = text.parse::<i64>() {
         return Some(n.into());
     }
     let number = text.parse::<f64>().ok()?;
     if is_whole(number) {
-        // Within what an i64 holds.
+        // In range for an i64.
         return Some((number as i64).into());
     }
     Number::from_f64(number).map(Value::Number)

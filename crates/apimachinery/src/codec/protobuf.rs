@@ -276,7 +276,7 @@ fn empty(schema: &Schema) -> Value {
     }
 }
 
-/// One value that is no repeated field; `Null` where Go's value would be null in JSON.
+/// Decodes a non-repeated value; `Null` where Go's value would be null in JSON.
 fn single(item: &Item<'_>, schema: &Schema, depth: usize) -> Result<Value> {
     let wrong = || error("wrong wireType");
     let bytes = || match item {
@@ -541,8 +541,8 @@ pub fn transcode_message(json: &[u8], schema: &Schema) -> Result<Vec<u8>> {
     Ok(message.as_slice().to_vec())
 }
 
-/// How a list of items, given as messages, begins in its envelope. The envelope begins with its length, so the lengths
-/// of the items must be known; they follow with [`put_list_item`], and [`put_list_end`] after the last.
+/// Encodes the envelope and header of a list of messages. The envelope begins with its length, so the lengths of the
+/// items must be known; they follow with [`put_list_item`], and [`put_list_end`] after the last.
 pub fn list_head(
     api_version: &str,
     list_kind: &str,
@@ -630,7 +630,7 @@ fn put_object(out: &mut Vec<u8>, value: &Value, schema: &Schema) {
             } else if let Some(field) = schema.field(name) {
                 present.push((field, value));
             } else {
-                // Went past an unknown member; start over behind it.
+                // The scan passed an unknown field; resume after its position.
                 let at = schema.fields().partition_point(|f| *f.name < **name);
                 fields = schema.fields()[at..].iter();
             }

@@ -52,7 +52,7 @@ pub(crate) fn seconds(text: &str) -> Option<(i64, i32)> {
 }
 
 pub(crate) fn parse(text: &str) -> Option<Timestamp> {
-    // Go wants the capital letters, a full date and an offset; jiff takes more.
+    // Go requires uppercase letters, a full date and an offset; jiff is more lenient.
     if text.as_bytes().get(10) != Some(&b'T') || text.contains('[') {
         return None;
     }

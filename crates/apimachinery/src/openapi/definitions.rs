@@ -40,7 +40,7 @@ pub(super) fn references(schema: &Schema, out: &mut Vec<String>) {
     }
 }
 
-/// Definitions that are no structs.
+/// Definitions of non-struct types.
 pub(super) fn special(flavor: Flavor, facts: &Facts, name: &str) -> Option<Value> {
     let mut out = shape(flavor, name)?;
     if let Value::Object(out) = &mut out {
@@ -211,7 +211,7 @@ fn property(flavor: Flavor, facts: &Facts, owner: &str, field: &Field) -> Value 
     Value::Object(out)
 }
 
-/// A schema where it is used. References stand alone in version 3, so there they are wrapped.
+/// The schema at a point of use. In v3 a `$ref` cannot have siblings, so references are wrapped.
 fn inline(flavor: Flavor, schema: &Schema, property: bool) -> Map<String, Value> {
     let mut out = Map::new();
     if let Some(name) = named(schema) {
@@ -341,7 +341,7 @@ fn add_object_properties(flavor: Flavor, facts: &Facts, properties: &mut Map<Str
     );
 }
 
-/// Objects within the object have a kind and metadata of their own.
+/// Adds kind and metadata fields to embedded resources.
 fn add_embedded(flavor: Flavor, facts: &Facts, schema: &mut Value) {
     let Value::Object(object) = schema else { return };
     if let Some(Value::Object(properties)) = object.get_mut("properties") {

@@ -1,6 +1,6 @@
-//! OpenAPI documents of what is served, made from the schema tables and the resource rows. Documents are written
-//! piece by piece, so that building one never holds it as a tree. Descriptions of
-//! built-in types are those of the crate `k8s-openapi`.
+//! OpenAPI documents of the served resources, generated from the schema tables and the resource rows. Documents are
+//! written piece by piece, so that building one never holds it as a tree. Descriptions of built-in types are those of
+//! the crate `k8s-openapi`.
 
 mod definitions;
 mod facts;
@@ -58,7 +58,7 @@ pub struct CustomResource {
     pub selectable_fields: Value,
 }
 
-/// A resource as paths see it, built-in or custom.
+/// The data needed to generate the paths of a built-in or custom resource.
 struct Served {
     group: String,
     version: String,
@@ -346,7 +346,7 @@ fn for_each_of_v2(
     Ok(())
 }
 
-/// The members of version 2 beside paths and definitions.
+/// The top-level v2 fields other than paths and definitions.
 fn others_of_v2() -> Map<String, Value> {
     let others = [
         ("swagger", json!("2.0")),

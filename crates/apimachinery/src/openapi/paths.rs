@@ -141,7 +141,7 @@ struct Operation<'a> {
     tag: String,
     action: &'a str,
     kind: Value,
-    /// What the request is of, in words.
+    /// The operation's description.
     description: String,
     /// Path parameters.
     place: &'a [&'a str],
@@ -186,7 +186,7 @@ fn item(operations: Vec<(&str, Value)>) -> Value {
 }
 
 fn article(kind: &str) -> String {
-    // As upstream has it: plural kinds go without.
+    // As upstream, plural kinds get no article.
     match kind.chars().next() {
         _ if kind.ends_with('s') && !kind.ends_with("ss") => kind.to_owned(),
         Some('A' | 'E' | 'I' | 'O' | 'U') => format!("an {kind}"),

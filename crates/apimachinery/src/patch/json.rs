@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 
 use crate::codec::{self, MediaType};
 
-/// What all copies of one patch may add, in bytes of JSON.
+/// The total size that one patch's `copy` operations may add, in bytes of JSON.
 const COPIED_BYTES_MAX: usize = 3 << 20;
 
 /// A list of operations.

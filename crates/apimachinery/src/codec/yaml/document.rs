@@ -38,9 +38,9 @@ impl Problem {
 pub(super) type Id = u32;
 
 pub(super) struct Node {
-    /// From 0.
+    /// Zero-based.
     pub line: u32,
-    /// The last node within; of a scalar, itself.
+    /// The last descendant; for a scalar, the node itself.
     pub last: Id,
     pub kind: Kind,
 }
@@ -53,7 +53,7 @@ pub(super) enum Kind {
         plain: bool,
     },
     List(Vec<Id>),
-    /// Keys and values in turn.
+    /// Alternating keys and values.
     Map(Vec<Id>),
     Alias {
         name: String,
@@ -162,7 +162,7 @@ fn next_line(stream: &mut Stream<'_>) -> Option<usize> {
     }
 }
 
-/// A list or map whose end is still to come.
+/// A list or map that is not yet closed.
 struct Open {
     id: Id,
     children: Vec<Id>,

@@ -1,4 +1,4 @@
-//! YAML by way of JSON, as upstream reads it: YAML 1.1 scalars, keys that are texts, one document.
+//! YAML converted to JSON, as upstream reads it: YAML 1.1 scalars, string keys, one document.
 
 mod document;
 mod scalar;

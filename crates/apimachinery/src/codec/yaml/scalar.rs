@@ -92,7 +92,7 @@ fn number(text: &str) -> Option<Scalar<'static>> {
     integer(&digits).or_else(|| float(&digits))
 }
 
-/// In the base that the first digits name; a leading zero makes it octal.
+/// Parses an integer in the base given by its prefix; a leading zero means octal.
 fn integer(text: &str) -> Option<Scalar<'static>> {
     let (sign, digits) = match text.as_bytes().first()? {
         sign @ (b'+' | b'-') => (Some(*sign), &text[1..]),

@@ -1,4 +1,4 @@
-//! A document as JSON text: aliases and merges resolved, keys as texts in their order, the last of repeated keys kept.
+//! A document as JSON text: aliases and merges resolved, keys converted to strings and ordered, the last of repeated keys kept.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;

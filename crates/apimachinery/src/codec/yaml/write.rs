@@ -16,7 +16,7 @@ pub fn write(value: &Value) -> String {
     let _ = document(&mut emitter, value);
     drop(emitter);
     let mut text = String::from_utf8(out).unwrap_or_default();
-    // Behind a text that ends in empty lines the library marks the document's end; upstream does not.
+    // After a string that ends in empty lines, the library emits a document end marker; upstream does not.
     if text.ends_with("\n...\n") {
         text.truncate(text.len() - 4);
     }
