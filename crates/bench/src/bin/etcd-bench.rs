@@ -235,7 +235,7 @@ async fn compare_and_puts(server: &Server, options: &Options) -> Result<()> {
     let what = format!("compare-and-put 1 KiB, {} clients", options.clients);
     load(server, options, &what, "/etcdserverpb.KV/Txn", options.clients, move |client, _, last| {
         let key = Bytes::from(format!("/bench/cas/{client:04}"));
-        // The last answer's revision is the key's; the first write takes whatever is there.
+        // The last response has the key's revision; the first write is unconditional.
         let revision = last
             .and_then(|bytes| api::TxnResponse::decode(&bytes[..]).ok())
             .filter(|answer| answer.succeeded)
@@ -294,7 +294,7 @@ async fn ranges(server: &Server, options: &Options) -> Result<()> {
     .await
 }
 
-/// Every watcher sees every put; what the puts cost without watchers is measured first and taken off.
+/// Every watcher sees every put; the cost of the puts without watchers is measured first and subtracted.
 async fn watches(server: &Server, options: &Options) -> Result<()> {
     let (received, messages) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
     let mut tasks = tokio::task::JoinSet::new();
@@ -438,7 +438,7 @@ fn local(port: u16) -> String {
     format!("http://127.0.0.1:{port}")
 }
 
-/// Starts the member that serves clients at `port` and the others at the next one; `cluster` lists them all.
+/// Starts the member that serves clients at `port` and peers at the next port; `cluster` lists them all.
 fn start(program: &Path, words: &[&str], directory: &Path, port: u16, cluster: &str) -> Result<Process> {
     let directory = directory.join(port.to_string());
     std::fs::create_dir_all(&directory)?;

@@ -1,4 +1,4 @@
-//! A soak: half of the load that the machine can bear, with compaction, leases that expire, and watchers that come and
+//! A soak test at half of the machine's maximum load, with compaction, leases that expire, and watchers that come and
 //! go. Memory, latency and disk should stay flat. Usage: `store-soak DIRECTORY [SECONDS]`, 1200 seconds by default.
 
 use std::sync::Arc;
