@@ -49,7 +49,7 @@ pub(crate) fn service(config: kube::Config) -> Result<Connection, kube::Error> {
     connector.set_tcp_user_timeout(Some(ACKNOWLEDGED_WITHIN));
     let connector = config.rustls_https_connector_with_connector(connector)?;
     let http: legacy::Client<_, Body> = legacy::Builder::new(TokioExecutor::new()).build(connector);
-    // A few quick retries; the library's own default waits a quarter of an hour in the end.
+    // A few quick retries; the library's own default backs off to a quarter of an hour.
     Ok(BoxCloneSyncService::new(
         ServiceBuilder::new()
             .layer(config.base_uri_layer())

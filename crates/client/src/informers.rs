@@ -85,7 +85,7 @@ impl Informers {
         self.len() == 0
     }
 
-    /// Ends all tasks and waits for them, at most for `max_wait`.
+    /// Stops all tasks and waits for them, at most for `max_wait`.
     pub async fn shutdown(&self, max_wait: Duration) {
         self.inner.shutdown.cancel();
         self.inner.tasks.close();

@@ -57,8 +57,8 @@ impl LeaderElector {
     }
 
     /// Waits for the lease, then runs `lead` for as long as it is held. Returns when `lead` has ended, the lease is
-    /// lost (`lead`'s token is cancelled, and `lead` awaited), or `shutdown` is cancelled; the lease is given
-    /// back then. Returns whether the lease was lost.
+    /// lost (`lead`'s token is cancelled, and `lead` awaited), or `shutdown` is cancelled; the lease is released then.
+    /// Returns whether the lease was lost.
     pub async fn run<F, Fut>(mut self, shutdown: CancellationToken, lead: F) -> bool
     where
         F: FnOnce(CancellationToken) -> Fut,

@@ -276,7 +276,7 @@ impl Reflector {
     }
 }
 
-/// The selectable fields of pods that readers of informers ask for.
+/// The selectable pod fields that informer consumers use.
 fn pod_fields(pod: &Value) -> Vec<(&'static str, String)> {
     let text = |v: &Value| v.as_str().unwrap_or_default().to_owned();
     vec![("spec.nodeName", text(&pod["spec"]["nodeName"])), ("status.phase", text(&pod["status"]["phase"]))]

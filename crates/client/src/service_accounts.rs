@@ -21,7 +21,7 @@ const LIFETIME: Duration = Duration::from_secs(3600);
 /// A token is renewed when this much of its time is left.
 const RENEWED_BEFORE: Duration = Duration::from_secs(600);
 
-/// Makes clients of the service accounts of one namespace.
+/// Creates clients for the service accounts of one namespace.
 pub struct ServiceAccounts {
     /// How the API server is reached, without credentials.
     config: kube::Config,

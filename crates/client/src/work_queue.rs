@@ -234,7 +234,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         self.len() == 0
     }
 
-    /// Ends the queue: waiters get `None`, nothing can be added.
+    /// Closes the queue: waiters get `None`, nothing can be added.
     pub fn close(&self) {
         let mut state = self.inner.state.lock();
         state.closed = true;
