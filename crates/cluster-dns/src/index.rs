@@ -215,7 +215,7 @@ impl Index {
         }
     }
 
-    /// `of`: the service the slice belongs to and what is in it.
+    /// `of` holds the slice's Service and its content.
     pub fn put_slice(&mut self, namespace: &str, name: &str, of: Option<(&str, Slice)>) {
         let slice_key = key(namespace, name);
         if let Some(owner) = self.slice_owner.remove(&slice_key)

@@ -89,8 +89,8 @@ impl Flags {
     }
 }
 
-/// Runs until `shutdown`. Names of the cluster are answered once the informers have everything; until then nothing
-/// is bound, so that no client gets NXDOMAIN for a name that exists.
+/// Runs until `shutdown`. Names of the cluster are answered once the informers have synced; until then nothing is
+/// bound, so that no client gets NXDOMAIN for a name that exists.
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
     let index = Arc::new(RwLock::new(Index::default()));
     let services: Informer<Service> = client.informer();

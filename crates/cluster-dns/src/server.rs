@@ -115,7 +115,7 @@ impl Shared {
                 reply.authorities.clear();
                 return reply.to_vec().ok().filter(|b| b.len() <= request.size_max);
             }
-            // In proportion, so that a long answer takes few rounds.
+            // Shrink proportionally, so that a long response needs few iterations.
             let keep = reply.answers.len() * request.size_max / bytes.len();
             reply.answers.truncate(keep.min(reply.answers.len() - 1));
             bytes = reply.to_vec().ok()?;
@@ -242,7 +242,7 @@ impl Shared {
                 reply.insert_additionals(theirs.additionals);
                 reply
             }
-            // The alias is known even where its target is not.
+            // Return the CNAME even if its target cannot be resolved.
             Err(_) if chased => {
                 let mut reply = self.reply(&request, ResponseCode::NoError);
                 reply.insert_answers(records);

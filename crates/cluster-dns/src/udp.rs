@@ -64,7 +64,7 @@ impl Socket {
             for part in message.cmsgs()? {
                 match part {
                     ControlMessageOwned::Ipv4PacketInfo(info) => {
-                        // The answer leaves by route; only its source is fixed.
+                        // The routing table selects the interface; only the source address is fixed.
                         at = Some(At::V4(libc::in_pktinfo {
                             ipi_ifindex: 0,
                             ipi_spec_dst: info.ipi_addr,

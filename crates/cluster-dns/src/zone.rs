@@ -23,7 +23,7 @@ pub struct Answer {
 #[derive(Debug, PartialEq)]
 pub enum Lookup {
     Found(Answer),
-    /// The name exists; it has nothing of the type.
+    /// The name exists, but has no records of this type.
     NoData,
     NxDomain,
     /// The name is outside the cluster's zones.
@@ -275,7 +275,7 @@ fn pod_record(name: &Name, pod: &str, kind: RecordType) -> Lookup {
 }
 
 fn external(name: &Name, target: &str, kind: RecordType) -> Lookup {
-    // An address is no name; such a service resolves to nothing.
+    // An IP address is not a valid CNAME target, so such a Service resolves to nothing.
     if target.parse::<IpAddr>().is_ok() {
         return Lookup::NoData;
     }
