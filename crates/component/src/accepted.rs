@@ -1,6 +1,6 @@
 //! Upstream flags that are accepted without effect, so that existing manifests and scripts keep working.
 
-/// Declares flags that are taken with any value and have no effect.
+/// Declares flags that are accepted with any value and have no effect.
 #[macro_export]
 macro_rules! accepted_flags {
     ($(#[$meta:meta])* $name:ident: $($flag:literal),* $(,)?) => {
@@ -38,7 +38,7 @@ macro_rules! accepted_flags {
     };
 }
 
-/// Declares flags that are taken and have no effect although they should: `given` names those that a user set.
+/// Declares flags that are accepted but not implemented; `given` lists those that the user set.
 #[macro_export]
 macro_rules! ignored_flags {
     ($(#[$meta:meta])* $name:ident: $($flag:literal),* $(,)?) => {
@@ -75,7 +75,7 @@ macro_rules! ignored_flags {
 }
 
 accepted_flags! {
-    /// About logging, profiling and the rate of requests to the API: Isopod logs by `--log-level`, and the API server limits
+    /// Flags for logging, profiling and client rate limits: Isopod logs by `--log-level`, and the API server limits
     /// rates by itself.
     AcceptedByAll:
     "allow-metric-labels", "allow-metric-labels-manifest", "contention-profiling", "disable-http2-serving", "disabled-metrics",

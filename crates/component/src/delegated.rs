@@ -20,7 +20,7 @@ pub struct User {
     pub groups: Vec<String>,
 }
 
-/// Whom a client's certificate names; it has been verified.
+/// The user in a verified client certificate.
 pub fn certificate_user(connection: &rustls::ServerConnection) -> Option<User> {
     let certificate = connection.peer_certificates()?.first()?;
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
@@ -33,7 +33,7 @@ pub fn certificate_user(connection: &rustls::ServerConnection) -> Option<User> {
 /// How callers are authenticated, and how long answers of the API server are cached.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// Whether callers without credentials are taken, as `system:anonymous`.
+    /// Whether callers without credentials are accepted, as `system:anonymous`.
     pub anonymous: bool,
     /// Whether tokens are reviewed.
     pub tokens: bool,

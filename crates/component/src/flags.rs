@@ -105,7 +105,7 @@ pub struct Serving {
 }
 
 impl ServingFlags {
-    /// None where nothing is served. `port` is upstream's.
+    /// `None` if serving is disabled. `port` is upstream's default.
     pub fn serving(&self, port: u16) -> Option<Serving> {
         let port = self.secure_port.unwrap_or(port);
         let names = ["localhost".to_owned(), "127.0.0.1".to_owned()];

@@ -71,7 +71,7 @@ pub async fn serve(listener: TcpListener, handler: Handler, shutdown: Cancellati
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
                 Ok((stream, _)) => drop(connections.spawn(answer(stream, handler.clone()))),
-                // Out of descriptors, most likely: give others time to close theirs.
+                // Most likely out of file descriptors: wait for some to be closed.
                 Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
             },
         }

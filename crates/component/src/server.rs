@@ -78,7 +78,7 @@ fn answer(code: StatusCode, content_type: &'static str, body: impl Into<Bytes>) 
     response
 }
 
-/// A refusal as API servers put it.
+/// An error response in the API server's Status format.
 fn refusal(code: StatusCode, reason: &str, message: impl Into<String>) -> Answer {
     let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
         "message": message.into(), "reason": reason, "details": {}, "code": code.as_u16()});
@@ -89,7 +89,7 @@ fn failed(error: &kube::Error) -> Answer {
     refusal(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", format!("Internal error occurred: {error}"))
 }
 
-/// Whether a path is one of those for everybody, which may end in `*`.
+/// Whether a path matches an always-allowed path, which may end in `*`.
 fn is_open(open: &[String], path: &str) -> bool {
     open.iter().any(|known| match known.strip_suffix('*') {
         Some(prefix) => path.starts_with(prefix),
@@ -151,7 +151,7 @@ impl Server {
     }
 }
 
-/// Does a component's work while its diagnostics are served, if they are to be.
+/// Runs a component, and serves its diagnostics meanwhile if that is enabled.
 pub async fn serve_beside(
     serving: Option<Serving>,
     client: Client,

@@ -13,16 +13,16 @@ use transport::tls::Version;
 
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// Certificate and key; without them the server makes a certificate of its own.
+    /// Certificate and key; without them the server generates a self-signed certificate.
     pub pair: Option<(PathBuf, PathBuf)>,
     /// The key pair does not exist until it has been issued. Until then the server uses a self-signed certificate.
     pub pair_is_requested: bool,
     /// Subject alternative names of the generated certificate.
     pub names: Vec<String>,
-    /// Authorities of clients' certificates.
+    /// The CAs for client certificates.
     pub client_ca: Option<PathBuf>,
     pub min_version: Version,
-    /// Of TLS 1.2, by Go's names; empty for all that are safe.
+    /// TLS 1.2 cipher suites by their Go names; empty for all secure ones.
     pub cipher_suites: Vec<String>,
 }
 
@@ -50,7 +50,7 @@ impl Tls {
                     self.current = TlsAcceptor::from(config);
                     self.changed = now;
                 }
-                // Between the writes of a certificate and its key they do not fit; the next connection tries again.
+                // Certificate and key mismatch between their two writes; the next connection retries.
                 Err(error) => {
                     tracing::warn!(error = format!("{error:#}"), "keeping the old serving certificate");
                 }
