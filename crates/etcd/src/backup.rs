@@ -1,4 +1,4 @@
-//! Snapshots as etcd's tools know them: a bbolt database with etcd's buckets, followed by its SHA-256 once a client has saved
+//! Snapshots in etcd's format: a bbolt database with etcd's buckets, followed by its SHA-256 once a client has saved
 //! it. Written from the engine, read back into an empty data directory.
 
 use std::fs;
@@ -25,7 +25,7 @@ use crate::{Alarm, AlarmKind, Header, Snapshot, Version};
 /// Buckets that hold the meta bucket's records, by the part of their key before the slash.
 const META_BUCKETS: [&str; 5] = ["auth", "authRoles", "authUsers", "members", "members_removed"];
 const CHECKSUM_BYTES: u64 = 32;
-/// Databases are made of pages, which are multiples of this; what is over is the checksum.
+/// Page sizes are multiples of this, so any remainder of the file size is the checksum.
 const PAGE_BYTES_MIN: u64 = 512;
 const CHUNK_BYTES: usize = 1 << 20;
 const TOMBSTONE: u8 = b't';
@@ -69,7 +69,7 @@ pub struct Checked {
 }
 
 impl BackupFile {
-    /// The database as a file of `etcdctl snapshot save` has it.
+    /// Appends the checksum, as in a file from `etcdctl snapshot save`.
     pub fn with_checksum(self) -> Checked {
         Checked { file: self, hash: Sha256::new(), checksum: None }
     }
@@ -202,7 +202,7 @@ pub struct Status {
     pub version: String,
 }
 
-/// Opens a snapshot that was saved; its checksum must be there and right unless `check` is off.
+/// Opens a saved snapshot. If `check` is set, its checksum must be present and correct.
 fn open(path: &Path, check: bool) -> anyhow::Result<bolt::File> {
     let file = fs::File::open(path).with_context(|| format!("open {}", path.display()))?;
     let len = file.metadata()?.len();
@@ -234,7 +234,7 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// Reads a snapshot through.
+/// Scans a snapshot and computes its status.
 pub fn status(path: &Path) -> anyhow::Result<Status> {
     let len = fs::metadata(path).with_context(|| format!("open {}", path.display()))?.len();
     let has_checksum = len % PAGE_BYTES_MIN == CHECKSUM_BYTES;
@@ -277,16 +277,16 @@ fn revision(key: &[u8]) -> Option<(Revision, u32, bool)> {
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
     pub identity: Identity,
-    /// The other members of the cluster that begins with the snapshot.
+    /// The other members of the restored cluster.
     pub others: Vec<Record>,
     pub skip_hash_check: bool,
     /// Added to the revision, so that clients see that history was cut.
     pub bump_revision: u64,
-    /// Forgets everything up to the bumped revision.
+    /// Marks history up to the bumped revision as compacted.
     pub mark_compacted: bool,
 }
 
-/// Makes a data directory of a snapshot. `disk` must be empty.
+/// Restores a snapshot into a data directory. `disk` must be empty.
 pub fn restore(
     path: &Path,
     disk: &dyn crate::disk::Disk,
@@ -357,7 +357,7 @@ pub fn restore(
     Ok(header)
 }
 
-/// A version as bucket `key` has it.
+/// Decodes an entry of the `key` bucket.
 fn version(key: &[u8], value: &[u8]) -> Result<Version, storage::Error> {
     let wrong = |what: &str| storage::Error::Corrupt(format!("the snapshot's key bucket: {what}"));
     let (main, sub, tombstone) = revision(key).ok_or_else(|| wrong("a revision is malformed"))?;

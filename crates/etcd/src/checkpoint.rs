@@ -29,7 +29,7 @@ const END: u8 = 2;
 
 const CHUNK_KEYS: usize = 512;
 
-/// Records that go from one thread to the other at once.
+/// The batch size of records passed between the two threads.
 const HANDED_OVER: usize = 1 << 13;
 
 /// A checkpoint's position in the log.
@@ -38,17 +38,17 @@ pub struct Position {
     /// The last log entry it includes.
     pub index: u64,
     pub revision: Revision,
-    /// Where the entry after that is written: the log's file, and the byte in it.
+    /// The log file and offset of the next entry.
     pub file: u32,
     pub offset: u64,
-    /// Of a replicated log.
+    /// Set for a replicated log.
     pub mark: Option<Mark>,
 }
 
 /// The Raft term and vote at a checkpoint's position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Mark {
-    /// Of the entry at the position's index.
+    /// The term of the entry at the position's index.
     pub term: u64,
     /// The newest term, and whom the member voted for in it.
     pub newest_term: u64,
@@ -119,7 +119,7 @@ impl Writer {
         self.file.sync()
     }
 
-    /// Gives the checkpoint up.
+    /// Discards the unfinished checkpoint.
     pub fn discard(self, disk: &dyn Disk) {
         let _ = disk.remove(&self.temporary);
     }
@@ -193,7 +193,7 @@ fn put_mark(out: &mut Vec<u8>, mark: Option<Mark>) {
     }
 }
 
-/// There is none where the log is not replicated.
+/// `None` if the log is not replicated.
 fn take_mark(input: &mut &[u8]) -> Option<Mark> {
     let mut number = || take_i64(input).map(|n| n as u64);
     Some(Mark { term: number()?, newest_term: number()?, vote: number()? })
@@ -325,7 +325,7 @@ pub fn read(
         moved: None,
         end: Ok(false),
     };
-    // Half of the work is making records, the other half building the index of them.
+    // Two threads share the work: one decodes records, the other builds the index.
     let (sender, receiver) = std::sync::mpsc::sync_channel::<Vec<RecordRef>>(4);
     let state = std::thread::scope(|scope| {
         scope.spawn(|| {

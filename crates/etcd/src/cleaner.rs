@@ -1,6 +1,6 @@
-//! Copies live values out of mostly dead files, so that they can be removed. Runs beside the log thread: it reads the
-//! files, asks the state which values are still needed, writes those to data files, and only when they are durable
-//! moves the records over, a few at a time. A data file holds frames of puts, as a log does.
+//! Copies live values out of mostly dead files, so that they can be removed. Runs concurrently with the log thread: it
+//! reads the files, asks the state which values are still needed, writes those to data files, and only when they are
+//! durable repoints the records, a few at a time. A data file holds frames of puts, as a log does.
 
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -23,7 +23,7 @@ const CHUNK: usize = 256;
 /// One frame of a data file holds about this much.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// What is left to the disk at a time, so that a sync of the log never waits behind a large one.
+/// The bytes written between syncs, so that a log sync never waits behind a large one.
 pub(crate) const SYNC_BYTES: u64 = 2 << 20;
 
 /// Files that were written, and their lengths. The victims hold no live values any more.
@@ -193,7 +193,7 @@ fn copy(
     Ok(())
 }
 
-/// Lets records point to the files that are finished.
+/// Repoints records to the finished data files.
 fn apply_moves(
     shared: &Shared,
     writer: &DataWriter<'_>,
@@ -211,14 +211,14 @@ fn apply_moves(
     for chunk in ready.chunks(CHUNK) {
         let mut state = shared.state.write();
         for Move { record, from, to } in chunk {
-            // What was swept meanwhile is accounted for already.
+            // Records swept in the meantime are already accounted for.
             let kept = state.versions(&record.key).any(|v| std::ptr::eq(&*v, &**record));
             if kept && record.place() == *from {
                 state.moved(record, *to);
             }
         }
         drop(state);
-        // Writers first.
+        // Give writers a chance to take the lock.
         std::thread::yield_now();
     }
     Ok(())

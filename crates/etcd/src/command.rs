@@ -1,7 +1,7 @@
 //! The commands of the state machine, and their encoding in the log. Commands are proposals: what they do is decided
 //! when they are applied, so that a replicated log can sit between proposing and applying.
 //!
-//! Values stay where the log puts them: encoding notes the place of each value in the file, decoding finds it again.
+//! Values stay in the log: encoding records each value's file location, and decoding recovers it.
 
 use bytes::Bytes;
 use storage::{Change, Expect, KeyRange, LeaseId, Revision};
@@ -28,7 +28,7 @@ pub enum Command {
     LeaseRevoke {
         lease: LeaseId,
     },
-    /// What is left of leases' time, for after a restart; 0 is all of it. Leases that are gone are passed over.
+    /// Checkpoints leases' remaining TTLs for use after a restart; 0 means the full TTL. Missing leases are ignored.
     LeaseRemaining(Vec<(LeaseId, i64)>),
     Compact {
         revision: Revision,
@@ -78,7 +78,7 @@ const DELETE: u8 = 1;
 const RANGE: u8 = 2;
 const NESTED: u8 = 3;
 
-/// Deeper transactions are taken for damage. The gRPC decoder allows no more.
+/// Deeper transactions are treated as corruption. The gRPC decoder allows no more.
 const DEPTH_MAX: usize = 100;
 
 /// A buffer for encoded commands that will be written at offset `base` of file `file`.
@@ -217,7 +217,7 @@ pub struct Reader<'a> {
     pub input: &'a [u8],
     pub file: u32,
     pub end: u64,
-    /// Whether values are wanted; otherwise only their places are noted.
+    /// Whether to load values; otherwise only their locations are recorded.
     pub values: bool,
 }
 
@@ -429,7 +429,7 @@ impl Command {
         }
     }
 
-    /// `None` when the bytes are no command of this version.
+    /// `None` if the bytes are not a valid command of this version.
     pub fn decode(reader: &mut Reader<'_>) -> Option<Command> {
         Some(match reader.u8()? {
             WRITE => Command::Write {
@@ -468,7 +468,7 @@ impl Command {
         })
     }
 
-    /// What the command may add to the store, in bytes; 0 when it adds nothing and a full store may take it.
+    /// An upper bound on the bytes that the command adds; if 0, a full store still accepts it.
     pub(crate) fn cost(&self) -> u64 {
         match self {
             Command::Write { key, change: ChangeTo::Put { value, .. }, .. } => put_cost(key, value),

@@ -13,7 +13,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 pub trait Disk: Send + Sync + 'static {
     /// Names of all files.
     fn list(&self) -> io::Result<Vec<String>>;
-    /// Opens a file for reading at any place, also while it grows and after it was removed.
+    /// Opens a file for random reads, which keep working while it grows and after it was removed.
     fn open(&self, name: &str) -> io::Result<Arc<dyn ReadFile>>;
     /// Opens a file for appending after cutting it to `len` bytes; creates it when it is missing.
     fn append_to(&self, name: &str, len: u64) -> io::Result<Box<dyn AppendFile>>;
@@ -44,7 +44,7 @@ pub trait AppendFile: Send {
 pub struct Directory {
     path: PathBuf,
     _lock: File,
-    /// Behind the lock, which is free when this is dropped.
+    /// Declared after the lock, so that the lock is released before this is dropped.
     released: DropGuard,
 }
 

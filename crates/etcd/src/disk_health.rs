@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use crate::disk::Disk;
 use crate::record::Record;
 
-/// How often the disk is tried while it refuses writes.
+/// How often the disk is probed while writes fail.
 const TRY_EVERY: Duration = Duration::from_secs(1);
 const TRIED_BYTES_MIN: usize = 64 << 10;
 /// A leftover is removed at the next start, like all files of this kind.
@@ -26,7 +26,7 @@ pub(crate) struct DiskHealth {
     found_damage: watch::Sender<u64>,
 }
 
-/// The write that the disk did not take.
+/// The write that failed.
 struct Refused {
     error: Error,
     is_full: bool,
@@ -35,7 +35,7 @@ struct Refused {
 }
 
 impl DiskHealth {
-    /// Notes that an append of so many bytes was refused; whether that is news.
+    /// Records a failed append of `bytes`. Returns whether the failure is new.
     pub fn refused(&self, error: &Error, kind: io::ErrorKind, bytes: usize) -> bool {
         let is_full = matches!(kind, io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
         let mut refused = self.refused.lock();
@@ -44,7 +44,7 @@ impl DiskHealth {
         is_new
     }
 
-    /// Notes that so many bytes were written. A short write may fit where a longer one did not.
+    /// Records a successful write of `bytes`. A short write may fit where a longer one did not.
     pub fn written(&self, bytes: usize) {
         let mut refused = self.refused.lock();
         if refused.as_ref().is_some_and(|before| before.bytes <= bytes) {
@@ -53,7 +53,7 @@ impl DiskHealth {
         }
     }
 
-    /// Why writes are refused, if they are. Writes a file now and then to find out, so call it where blocking does no harm.
+    /// The current write error, if any. May block, because it occasionally writes a probe file.
     pub fn refusing(&self, disk: &dyn Disk) -> Option<Error> {
         let bytes = {
             let mut refused = self.refused.lock();
@@ -70,7 +70,7 @@ impl DiskHealth {
         self.last_refusal()
     }
 
-    /// Whether a write was refused and none as long has succeeded since.
+    /// Whether a write failed and none of at least that size has succeeded since.
     pub fn is_refusing(&self) -> bool {
         self.refused.lock().is_some()
     }
@@ -79,7 +79,7 @@ impl DiskHealth {
         self.refused.lock().as_ref().map(|refused| refused.error.clone())
     }
 
-    /// Whether that was for want of space.
+    /// Whether the write failed for lack of space.
     pub fn is_full(&self) -> bool {
         self.refused.lock().as_ref().is_some_and(|refused| refused.is_full)
     }

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use metrics::FamilyWriter;
 
-/// Buckets of etcd's disk histograms: 1 ms, and twice as long each.
+/// Buckets of etcd's disk histograms: doubling from 1 ms.
 const BUCKETS: usize = 14;
 const FIRST: Duration = Duration::from_millis(1);
 
-/// Counts durations by their length.
+/// A histogram of durations.
 #[derive(Default)]
 pub struct Durations {
     buckets: [AtomicU64; BUCKETS],

@@ -1,9 +1,9 @@
-//! The embedded engine: what callers see. One log thread (module [`log`](crate::log)) owns the files.
+//! The public API of the embedded engine. One log thread (module [`log`](crate::log)) owns the files.
 //!
 //! Writers hand commands to the log thread over a bounded channel and wait. Readers and watchers take the state's read
-//! lock for the time of cloning pointers, and read values from cache or disk after that; they never wait for a write.
-//! A watcher holds nothing but the revision it wants next and reads the shared history, so a slow one costs nothing
-//! and is cut off when history moves past it.
+//! lock only to clone pointers, and read values from cache or disk after that; they never wait for a write. A watcher
+//! holds nothing but the revision it wants next and reads the shared history, so a slow one costs nothing and is
+//! cancelled when that revision is compacted.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -35,7 +35,7 @@ use crate::state::{Applied, EventsMax, Found, Happened, Scan, State, is_one_key}
 /// The engine's options; the defaults suit a cluster's API server.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Whether a write waits for the disk. Off, a crash of the machine (not of the process) loses the newest writes.
+    /// Whether writes are synced to disk. If not, a machine crash (but not a process crash) loses the newest writes.
     pub sync: bool,
     /// Commands waiting for the log thread.
     pub queue_max: usize,
@@ -43,15 +43,15 @@ pub struct Options {
     pub batch_commands_max: usize,
     /// Bytes in one frame, beyond the first command.
     pub batch_bytes_max: usize,
-    /// A frame that would be longer is refused: one request is as large as that by itself. No more than
-    /// [`PAYLOAD_MAX`](crate::frame::PAYLOAD_MAX), past which a frame is taken for damage.
+    /// The maximum frame size, which only an oversized single request can exceed. At most
+    /// [`PAYLOAD_MAX`](crate::frame::PAYLOAD_MAX), past which a frame is treated as corrupt.
     pub frame_bytes_max: usize,
     /// A new file begins past this length.
     pub segment_bytes: u64,
-    /// A checkpoint is taken when the log has grown by this since the last one, but by no less than the size of the
-    /// last one, and by four times as much when that was a moment ago.
+    /// The log growth that triggers a checkpoint; four times this if the last one was recent, and never less than that
+    /// one's size.
     pub checkpoint_bytes: u64,
-    /// Key-values kept in memory: those written or read last.
+    /// The size of the cache of recently written or read key-values.
     pub cache_bytes: usize,
     /// Events kept for watchers before the engine compacts by itself; 0 leaves compaction to the caller.
     pub history_events_max: usize,
@@ -61,14 +61,14 @@ pub struct Options {
     pub watch_batch_bytes: usize,
     /// Bytes in use past which puts are refused and the alarm is raised; 0 is no limit.
     pub quota_bytes: u64,
-    /// Whose alarms this engine raises.
+    /// The member ID under which this engine raises alarms.
     pub member_id: u64,
-    /// Shorter leases are granted this time.
+    /// The minimum lease TTL; shorter requests are raised to it.
     pub lease_ttl_seconds_min: i64,
-    /// How long a read of a cluster's member waits for the leader.
+    /// How long a linearizable read waits for the leader.
     pub read_timeout: Duration,
-    /// Run as tasks of the present runtime instead of threads: with one thread and a paused clock, everything then happens
-    /// in an order that follows from the request.
+    /// Run as tasks of the current runtime instead of threads. With one thread and a paused clock, execution is then
+    /// deterministic.
     pub tasks: bool,
 }
 
@@ -101,15 +101,15 @@ pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
 /// Values beyond this are read on a thread that may block.
 const READ_INLINE_BYTES_MAX: usize = 1 << 20;
 
-/// Keys looked at under one hold of the lock.
+/// Keys scanned per lock acquisition.
 const SCAN_KEYS: usize = 1 << 13;
 
 /// Bytes on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Size {
-    /// Of all files.
+    /// The total size of all files.
     pub bytes: u64,
-    /// Of the versions that are kept: what the quota counts. The rest is reused as files are cleaned.
+    /// The size of the retained versions, which the quota applies to. The rest is reused as files are cleaned.
     pub bytes_in_use: u64,
 }
 
@@ -143,19 +143,19 @@ pub(crate) struct Shared {
     pub disk: Arc<dyn Disk>,
     /// The newest applied revision; watchers sleep on it.
     pub applied: watch::Receiver<Revision>,
-    /// Everything up to here that compaction made unreachable is gone.
+    /// The revision up to which compacted versions have been dropped.
     pub swept: watch::Receiver<Revision>,
-    /// Set once: why nothing can be written any more.
+    /// Set once: the fatal error that stopped all writes.
     pub failed: Mutex<Option<Error>>,
     pub timers: Mutex<Timers>,
     pub timers_changed: tokio::sync::Notify,
-    /// Held for writing while the log gets what is left of leases, and for reading while it gets that nothing is missing.
+    /// Write-locked while remaining lease TTLs are checkpointed; read-locked while a renewal clears a checkpoint.
     pub notes: tokio::sync::RwLock<()>,
     pub index: AtomicU64,
     pub disk_bytes: AtomicU64,
     pub bytes_in_use: AtomicU64,
     pub no_space: AtomicBool,
-    /// Making a batch durable, and applying it.
+    /// The latencies of syncing and applying batches.
     pub syncs: Durations,
     pub commits: Durations,
     pub counts: Counts,
@@ -164,17 +164,17 @@ pub(crate) struct Shared {
     pub meta_version: AtomicU64,
     /// The number of the next file.
     pub next_file: Arc<AtomicU32>,
-    /// While the alarm for damaged data is raised.
+    /// Set while the CORRUPT alarm is raised.
     pub corrupt: AtomicBool,
-    /// Whom the directory belonged to when it was opened.
+    /// The directory's member and cluster IDs when it was opened.
     pub owner: Option<Owner>,
-    /// Whose alarms this engine raises.
+    /// The member ID under which this engine raises alarms.
     pub member: AtomicU64,
     /// Set once this is a member of a cluster.
     pub replicated: AtomicBool,
     pub network: RwLock<Option<Arc<dyn Network>>>,
     pub leadership: watch::Sender<Leadership>,
-    /// Answers what other members ask that is not about the store.
+    /// The handler for peer requests that the store does not handle.
     pub answers: OnceLock<Answers>,
     /// Set when the cluster has removed this member.
     pub removed: watch::Sender<bool>,
@@ -191,15 +191,15 @@ pub(crate) struct Counts {
     pub refused: AtomicU64,
     /// Batches that took longer than [`SLOW`] to apply.
     pub slow: AtomicU64,
-    /// Leases that ran out.
+    /// Expired leases.
     pub expired: AtomicU64,
 }
 
-/// etcd's bound for entries that took too long.
+/// etcd's threshold for slow applies.
 pub(crate) const SLOW: Duration = Duration::from_millis(100);
 
 impl Shared {
-    /// Notes of the state what is wanted without its lock.
+    /// Copies the state fields that are read without the lock.
     pub fn note(&self, state: &State) {
         self.bytes_in_use.store(state.bytes_in_use(), Ordering::Relaxed);
         self.meta_version.store(state.meta_version(), Ordering::Release);
@@ -208,7 +208,7 @@ impl Shared {
         self.corrupt.store(raised(AlarmKind::Corrupt), Ordering::Relaxed);
     }
 
-    /// Runs what reads `bytes` of values where that does no harm.
+    /// Runs a read of `bytes` of values, on a blocking thread if it is large.
     async fn fetch<T: Send + 'static>(
         self: &Arc<Shared>,
         bytes: usize,
@@ -248,7 +248,7 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Recovers the state and starts the log thread. Leases run only inside [`Engine::run_leases`].
+    /// Recovers the state and starts the log thread. Leases expire only inside [`Engine::run_leases`].
     pub fn open(disk: Arc<dyn Disk>, options: Options) -> Result<Engine, Error> {
         let files = Files::new(disk.clone(), options.cache_bytes);
         let mut recovered = recovery::recover(&*disk, &files)?;
@@ -312,7 +312,7 @@ impl Engine {
         self.propose_in(None, command).await
     }
 
-    /// With a term, only while this member leads in it: a later leader may know better.
+    /// If `term` is set, proposes only while this member leads in that term: a later leader may have newer information.
     async fn propose_in(&self, term: Option<u64>, command: Command) -> Result<Applied, Error> {
         let (reply, answer) = oneshot::channel();
         let proposal = Proposal { command, reply: Some(reply), term };
@@ -323,7 +323,7 @@ impl Engine {
         }
     }
 
-    /// Refuses what would grow a full store, and raises the alarm when the quota is reached.
+    /// Rejects commands that would grow a full store, and raises the alarm when the quota is reached.
     async fn admit(&self, command: &Command) -> Result<(), Error> {
         let cost = command.cost();
         if cost == 0 {
@@ -345,13 +345,13 @@ impl Engine {
         Err(Error::NoSpace)
     }
 
-    /// Reads a range, as new as the cluster is.
+    /// A linearizable range read.
     pub async fn query(&self, query: &Query) -> Result<RangeResponse, Error> {
         self.linearize().await?;
         self.query_here(query).await
     }
 
-    /// Reads a range as this member has it, which in a cluster may be a little old.
+    /// A serializable range read from the local state, which may be stale in a cluster.
     pub async fn query_here(&self, query: &Query) -> Result<RangeResponse, Error> {
         let found = self.find(query)?;
         let bytes = if found.keys_only { 0 } else { Files::reading(&found.records) };
@@ -375,8 +375,8 @@ impl Engine {
         Ok(scan.finish())
     }
 
-    /// Runs a transaction; returns when it is durable. One that cannot write never touches the log. Keys and values are kept as
-    /// they come, and should not be slices of something larger.
+    /// Runs a transaction; returns when it is durable. One that cannot write never touches the log. Keys and values are
+    /// retained without copying, so they should not be slices of a larger buffer.
     pub async fn txn(&self, txn: Txn) -> Result<TxnOutcome, Error> {
         let transacted = if txn.is_read_only() {
             self.linearize().await?;
@@ -419,9 +419,9 @@ impl Engine {
         self.shared.applied.clone()
     }
 
-    /// The events in any of `ranges` from revision `from` on (0 is the oldest there is), whole revisions only, in
-    /// order; all there are up to the batch's revision. `previous` fills in what each event replaced. Fails with
-    /// [`Error::Compacted`] where `from` is no longer known.
+    /// The events in any of `ranges` from revision `from` on (0 is the oldest available), whole revisions only, in
+    /// order; complete up to the batch's revision. `previous` fills in each event's previous value. Fails with
+    /// [`Error::Compacted`] if `from` was compacted.
     pub async fn events(
         &self,
         ranges: &[KeyRange],
@@ -456,11 +456,11 @@ impl Engine {
             return Err(Error::LeaseTtlTooLarge);
         }
         let ttl_seconds = ttl_seconds.max(self.shared.options.lease_ttl_seconds_min).max(1);
-        // Ids are drawn, not counted, so that a restart cannot give one twice.
+        // IDs are random rather than sequential, so that a restart does not reuse one.
         let lease = if id == 0 { (random_bits() & i64::MAX).max(1) } else { id };
         self.propose(Command::LeaseGrant { lease, ttl_seconds }).await?;
         if self.is_replicated() {
-            // Its time runs at the leader, from when it is applied there.
+            // The leader starts the lease's timer when it applies the grant.
             return Ok(LeaseGrant { id: lease, ttl_seconds });
         }
         self.shared.timers.lock().set(lease, seconds(ttl_seconds), false, Instant::now());
@@ -468,7 +468,7 @@ impl Engine {
         Ok(LeaseGrant { id: lease, ttl_seconds })
     }
 
-    /// Gives a lease its whole time again, which is returned.
+    /// Renews a lease and returns its TTL.
     pub async fn renew(&self, id: LeaseId) -> Result<i64, Error> {
         if self.is_replicated() {
             return self.renew_replicated(id).await;
@@ -486,7 +486,7 @@ impl Engine {
             (timers.term(), timers.renew(id, seconds(ttl_seconds), Instant::now()))
         };
         match renewed {
-            // Its end has come, and its revocation is on the way.
+            // The lease has expired, and its revocation is in progress.
             None => return Err(Error::LeaseNotFound),
             Some(true) => {
                 let _after_notes = self.shared.notes.read().await;
@@ -528,7 +528,7 @@ impl Engine {
         ids
     }
 
-    /// All leases, those that run out first before the others.
+    /// All leases, ordered by expiry.
     pub fn leases_by_expiry(&self) -> Vec<LeaseId> {
         let (ids, now) = (self.lease_ids(), Instant::now());
         let timers = self.shared.timers.lock();
@@ -538,7 +538,7 @@ impl Engine {
         leases.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Revokes leases as they run out; returns when `shutdown` completes.
+    /// Revokes leases as they expire; returns when `shutdown` completes.
     pub async fn run_leases(&self, shutdown: impl Future<Output = ()>) {
         tokio::pin!(shutdown);
         loop {
@@ -649,23 +649,23 @@ impl Engine {
         tokio::task::spawn_blocking(refusing).await.ok().flatten()
     }
 
-    /// Why nothing will be written any more before a restart, if so.
+    /// The fatal error that blocks all writes until a restart, if any.
     pub fn lost(&self) -> Option<Error> {
         self.shared.failed.lock().clone()
     }
 
-    /// Why writes fail at the moment, in words.
+    /// A description of the current write failure, if any.
     pub fn trouble(&self) -> Option<String> {
         let error = self.lost().or_else(|| self.shared.files.disk_health.last_refusal());
         error.map(|error| error.to_string())
     }
 
-    /// Whether the disk has no room for what was to be written last.
+    /// Whether the last write failed for lack of disk space.
     pub fn is_full(&self) -> bool {
         self.shared.files.disk_health.is_full()
     }
 
-    /// Whether the disk refused the last write for want of space or otherwise; nothing was lost.
+    /// Whether the last write failed, for lack of space or another reason, without data loss.
     pub fn is_refusing(&self) -> bool {
         self.shared.files.disk_health.is_refusing()
     }
@@ -675,7 +675,7 @@ impl Engine {
         self.shared.files.disk_health.found_damage()
     }
 
-    /// Whether the alarm for damaged data is raised.
+    /// Whether the CORRUPT alarm is raised.
     pub fn is_corrupt(&self) -> bool {
         self.shared.corrupt.load(Ordering::Relaxed)
     }
@@ -692,8 +692,8 @@ impl Engine {
         }
     }
 
-    /// Changes meta keys, all or nothing. With `expect`, only where the bucket still has that version. The bucket's
-    /// version afterwards: `Ok` of the new one, `Err` of the present one that was not expected.
+    /// Changes meta keys atomically; with `expect`, only if the bucket still has that version. Returns `Ok` with the
+    /// new version, or `Err` with the current one on a mismatch.
     pub async fn meta_write(
         &self,
         expect: Option<u64>,
@@ -732,7 +732,7 @@ impl Engine {
         self.shared.state.read().meta_version()
     }
 
-    /// Ends this member: the cluster has removed it.
+    /// Stops this member after its removal from the cluster.
     pub(crate) fn leave(&self) {
         self.shared.removed.send_replace(true);
     }
@@ -743,7 +743,7 @@ impl Engine {
         let _ = removed.wait_for(|removed| *removed).await;
     }
 
-    /// The state as it is now, to be read at leisure. While it is held, compaction frees nothing newer.
+    /// A point-in-time view of the state. While it is held, compaction frees nothing newer.
     pub fn snapshot(&self) -> Snapshot {
         Snapshot::new(self.shared.clone())
     }
@@ -768,7 +768,7 @@ impl Engine {
         self.shared.counts.slow.load(Ordering::Relaxed)
     }
 
-    /// Leases that ran out.
+    /// The number of expired leases.
     pub fn expired(&self) -> u64 {
         self.shared.counts.expired.load(Ordering::Relaxed)
     }
@@ -852,7 +852,7 @@ impl Store for Engine {
             count_only: request.count_only,
             ..Query::new(request.range)
         };
-        // What a revision holds does not change.
+        // Past revisions are immutable.
         if request.revision.is_some_and(|revision| revision <= self.current_revision()) {
             return self.query_here(&query).await;
         }

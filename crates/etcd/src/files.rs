@@ -1,4 +1,4 @@
-//! Where values are read from: the files of the data directory, behind a bounded cache of key-values.
+//! Reads values from the files of the data directory, behind a bounded cache of key-values.
 //!
 //! Recent writes are cached, so that watchers and caches above share the writer's bytes; the oldest are evicted first
 //! unless they were read meanwhile. A value read from disk is checked against its checksum.
@@ -17,9 +17,9 @@ use crate::record::{Record, RecordRef};
 use crate::request::{OpOutcome, TxnOutcome};
 use crate::state::{Done, Found, Fresh, Transacted, Values};
 
-/// Reads that are no further apart than this are made as one.
+/// Reads separated by at most this many bytes are coalesced.
 const GAP_MAX: u64 = 4096;
-/// One read is no longer than this, unless a value is.
+/// The maximum size of one read, unless a single value is larger.
 const READ_MAX: u64 = 256 << 10;
 
 /// A file name: the kind, the file's number and, for a log, the index of its first entry.
@@ -160,7 +160,7 @@ impl Files {
         for record in gone {
             cache.remove(record.position());
         }
-        // The order also lists what is gone; it must not grow with that.
+        // The eviction queue also lists removed entries, which must not accumulate.
         if cache.order.len() > 2 * cache.entries.len() + 1024 {
             let Cache { entries, order, .. } = &mut *cache;
             order.retain(|position| entries.contains_key(position));
@@ -182,7 +182,7 @@ impl Files {
         if let [record] = records {
             return Ok(vec![self.key_value(record)?]);
         }
-        // One large scan must not push everything else out.
+        // One large scan must not evict the whole cache.
         self.read_values(records, self.cache_bytes_max / 4)
     }
 
@@ -295,7 +295,7 @@ impl Files {
                     Some(value) if self.verify(record, value).is_ok() => {
                         take(*i, Bytes::copy_from_slice(value));
                     }
-                    // Moved meanwhile, or damaged: find out by itself.
+                    // The value was moved or is corrupt; load it individually to find out.
                     _ => take(*i, self.load(record)?),
                 }
             }
@@ -377,7 +377,7 @@ impl Files {
     }
 }
 
-/// Each place is read once: the cleaner moves values meanwhile, and a sort panics where an order changes under it.
+/// Reads each location once: the cleaner moves values concurrently, and a sort can panic if its keys change.
 fn sort_by_place(records: &[RecordRef], wanted: &mut [usize]) {
     wanted.sort_by_cached_key(|i| {
         let place = records[*i].place();

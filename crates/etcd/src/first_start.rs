@@ -8,7 +8,7 @@ use crate::disk::Disk;
 use crate::files::FileName;
 
 const VERSION_FILE: &str = "VERSION";
-/// What etcd keeps everything in.
+/// Upstream etcd's data subdirectory.
 const ETCDS_DIRECTORY: &str = "member";
 
 fn failed(e: io::Error) -> Error {
@@ -25,7 +25,7 @@ pub fn log_first(disk: &dyn Disk) -> Result<(), Error> {
     if names.iter().any(|name| name == ETCDS_DIRECTORY || is_ours(name)) {
         return Ok(());
     }
-    // An empty file is one whose writing was cut short.
+    // An empty file is left by an interrupted write.
     if names.iter().any(|name| name == VERSION_FILE)
         && disk.open(VERSION_FILE).and_then(|file| file.size()).map_err(failed)? > 0
     {
@@ -53,7 +53,7 @@ pub fn foreign<'a>(disk: &dyn Disk, names: &'a [String]) -> Result<Option<&'a St
     Ok(None)
 }
 
-/// Refuses a store whose files are gone, which would otherwise be an empty one.
+/// Rejects a store that has lost its files, which would otherwise start empty.
 pub fn check_log(names: &[String]) -> Result<(), Error> {
     let is_log = |name: &String| matches!(FileName::parse(name), Some(FileName::Log { .. }));
     if names.iter().any(|name| is_log(name) || crate::checkpoint::parse_name(name).is_some()) {

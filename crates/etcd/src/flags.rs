@@ -177,7 +177,7 @@ pub enum Retention {
 }
 
 impl Flags {
-    /// The flags as they are meant: those of the configuration file, where there is one, and the members that DNS names.
+    /// The effective flags, after reading the configuration file, if any, and DNS discovery.
     pub fn settled(&self) -> anyhow::Result<Flags> {
         let mut flags = match &self.config_file {
             Some(path) => file::read(path)?,
@@ -226,7 +226,7 @@ impl Flags {
         }
     }
 
-    /// Where clients are served, and the URLs that they are given.
+    /// The client listen URLs and advertised URLs.
     pub fn client_urls(&self) -> anyhow::Result<(Vec<String>, Vec<String>)> {
         let usual = || vec!["http://localhost:2379".to_owned()];
         match (self.listen_client_urls.is_empty(), self.advertise_client_urls.is_empty()) {

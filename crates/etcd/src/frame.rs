@@ -5,8 +5,8 @@
 //! after itself. `index` is the log index of the first entry in a log frame and a running number
 //! elsewhere.
 //!
-//! The next frame is appended only after the last one was synced. So a bad frame with nothing valid behind it is a
-//! torn tail that was never acknowledged, and a bad frame with a valid one behind it is damage.
+//! The next frame is appended only after the last one was synced. So a bad frame with nothing valid behind it is a torn
+//! tail that was never acknowledged, and a bad frame with a valid one behind it is corruption.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::disk::ReadFile;
 /// Bytes before the payload.
 pub const HEADER_LEN: usize = 16;
 
-/// Larger payloads are taken for damage.
+/// Larger payloads are treated as corruption.
 pub const PAYLOAD_MAX: usize = 256 << 20;
 
 /// Starts a frame in `out`; the caller appends the payload and calls [`finish`] with the returned position.
@@ -68,7 +68,7 @@ pub enum Tail {
     Damaged { at: usize },
 }
 
-/// Judges what begins at `at`, where no frame could be read. Frames that may follow have an index of at least
+/// Classifies the bytes at `at`, where no frame could be read. Frames that may follow have an index of at least
 /// `next_index`.
 pub fn judge(bytes: &[u8], at: usize, next_index: u64) -> Tail {
     if at >= bytes.len() {
@@ -94,7 +94,7 @@ pub struct Frames {
     window_at: u64,
 }
 
-/// What is read at once.
+/// The read buffer size.
 const WINDOW: u64 = 1 << 20;
 
 /// One intact frame of a file.
@@ -133,7 +133,7 @@ impl Frames {
         Ok(Some(FileFrame { index: frame.index, payload: frame.payload, start, end: self.at }))
     }
 
-    /// Has `n` bytes from `at` on in the window; `None` where the file is shorter.
+    /// Loads `n` bytes at `at` into the window; `None` if the file is shorter.
     fn fill(&mut self, n: u64) -> io::Result<Option<&[u8]>> {
         if self.at + n > self.len {
             return Ok(None);

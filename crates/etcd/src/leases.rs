@@ -1,6 +1,6 @@
-//! When leases run out. Only the member that serves leases keeps this; the state knows just the times granted and, so
-//! that a restart does not give everybody the whole time again, what was left when that was last noted in the log.
-//! That is noted when half of what was left has passed, and at least every five minutes.
+//! Lease expiry timers, kept only by the member that serves leases. The state holds just the granted TTL and the last
+//! checkpointed remaining TTL, so that a restart does not reset every lease to its full TTL. A checkpoint is logged
+//! when half of the remaining TTL has passed, and at least every five minutes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -9,14 +9,14 @@ use storage::LeaseId;
 use tokio::time::Instant;
 
 const NOTE_EVERY: Duration = Duration::from_secs(300);
-/// What is left is not worth noting below this.
+/// Remaining TTLs below this are not checkpointed.
 const NOTE_MIN: Duration = Duration::from_secs(4);
 
 struct Timer {
     deadline: Instant,
-    /// When to note what is left.
+    /// When to checkpoint the remaining TTL.
     note: Option<Instant>,
-    /// Whether the log says that less than the whole time is left.
+    /// Whether the log has a checkpoint of less than the full TTL.
     noted: bool,
 }
 
@@ -30,7 +30,7 @@ impl Timer {
 pub struct Timers {
     timers: HashMap<LeaseId, Timer>,
     wakes: BTreeSet<(Instant, LeaseId)>,
-    /// In a cluster, when the member that has these timers got the lead. What follows from them must not outlast it.
+    /// In a cluster, the term in which this member became leader. Proposals from these timers are valid only in that term.
     term: Option<u64>,
 }
 
@@ -38,7 +38,7 @@ pub struct Timers {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Due {
     pub expired: Vec<LeaseId>,
-    /// Leases, and the seconds that are left to note.
+    /// Leases to checkpoint, with their remaining seconds.
     pub notes: Vec<(LeaseId, i64)>,
 }
 
@@ -60,15 +60,15 @@ impl Timers {
         self.timers.insert(lease, timer);
     }
 
-    /// Gives a lease its whole time again. Whether the log has to record that nothing is missing any more; `None`
-    /// when the lease has no timer.
+    /// Resets a lease to its full TTL. Returns whether a TTL checkpoint in the log must be cleared; `None` if the lease
+    /// has no timer.
     pub fn renew(&mut self, lease: LeaseId, whole: Duration, now: Instant) -> Option<bool> {
         let noted = self.timers.get(&lease)?.noted;
         self.set(lease, whole, noted, now);
         Some(noted)
     }
 
-    /// The log records that nothing is missing.
+    /// Records that the lease's TTL checkpoint was cleared in the log.
     pub fn cleared(&mut self, lease: LeaseId) {
         if let Some(timer) = self.timers.get_mut(&lease) {
             timer.noted = false;
@@ -81,7 +81,7 @@ impl Timers {
         }
     }
 
-    /// Tries an expired lease again later, unless another leader has given it more time since.
+    /// Retries a lease's revocation later, unless the term has changed, as another leader may have extended it.
     pub fn retry(&mut self, lease: LeaseId, at: Instant, term: Option<u64>) {
         if term != self.term {
             return;
@@ -112,7 +112,7 @@ impl Timers {
         self.wakes.first().map(|(at, _)| *at)
     }
 
-    /// Takes what is due. Expired leases lose their timers.
+    /// Returns the due expirations and checkpoints. Expired leases lose their timers.
     pub fn due(&mut self, now: Instant) -> Due {
         let mut due = Due::default();
         while let Some((at, lease)) = self.wakes.first().copied()

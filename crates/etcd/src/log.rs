@@ -1,14 +1,14 @@
-//! The log thread: it owns the files, decides the order of commands, and keeps house.
+//! The log thread: it owns the files, decides the order of commands, and schedules maintenance.
 //!
 //! It takes everything that has arrived while the last sync ran, appends it as one frame, syncs once, applies in order
 //! under a short write lock, and wakes the writers. Between batches it sweeps away what compaction made unreachable, a
 //! few thousand events at a time. Checkpoints and the cleaning of files run on a thread of their own, one task at a
-//! time; the log thread begins them and takes their results.
+//! time; the log thread starts them and collects their results.
 //!
-//! Values stay in the log file that they were first written to. When more is wasted than used, and more than two files,
-//! the cleaner copies what is left in files less than half in use to data files. A file without live values is removed
-//! once a checkpoint that reflects this is durable. So disk is bounded by about twice what is in use and a few files,
-//! and most values are written once in their life.
+//! Values stay in the log file that they were first written to. When dead data exceeds both the live data and two
+//! files, the cleaner copies the live values of files that are less than half used to data files. A file without live
+//! values is removed once a checkpoint that reflects this is durable. So disk is bounded by about twice what is in use
+//! and a few files, and most values are written only once.
 
 mod replicated;
 #[cfg(test)]
@@ -45,15 +45,15 @@ const SWEEP_EVENTS: usize = 2048;
 /// A busy log is checkpointed a quarter as often as an idle one.
 const CHECKPOINT_PAUSE: Duration = Duration::from_secs(10);
 
-/// After a task has failed.
+/// The retry delay after a background task fails.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 
-/// What one cleaning copies at most.
+/// The maximum bytes copied in one cleaning pass.
 const CLEAN_BYTES_MAX: u64 = 256 << 20;
 
 pub(crate) struct Proposal {
     pub command: Command,
-    /// Nobody waits for what the log thread itself proposes.
+    /// `None` for the log thread's own proposals.
     pub reply: Option<oneshot::Sender<Applied>>,
     /// Only the leader of this term may write it.
     pub term: Option<u64>,
@@ -64,19 +64,19 @@ pub(crate) enum Message {
     Defragment(oneshot::Sender<Result<(), Error>>),
     Checkpointed(io::Result<u64>),
     Cleaned(Result<Cleaned, Error>),
-    /// Become a member of a cluster, with what is there.
+    /// Start replication from the current state.
     Replicate(Box<Begin>, oneshot::Sender<Result<(), Error>>),
-    /// What follows is for members of clusters only. A heartbeat interval has passed.
+    /// This and the following variants are only for cluster members. A heartbeat interval has passed.
     Tick,
-    /// From other members.
+    /// Raft messages from other members.
     Letters(Vec<raft::eraftpb::Message>),
     /// Answered when everything is applied that was committed when this was sent.
     Read(oneshot::Sender<Result<(), Error>>),
     Reconfigure(Reconfigure),
-    /// Hand the lead over.
+    /// Transfer leadership.
     Transfer(u64),
     Unreachable(u64),
-    /// Whether a state arrived at a member.
+    /// Whether a snapshot reached a member.
     SnapshotSent(u64, bool),
     Received(Box<Received>),
 }
@@ -84,7 +84,7 @@ pub(crate) enum Message {
 enum Failure {
     /// Nothing was written; later appends may succeed.
     Refused(Error),
-    /// What the file holds is unknown.
+    /// The file's content is unknown.
     Fatal(Error),
 }
 
@@ -119,20 +119,20 @@ struct Log {
     since_checkpoint: u64,
     checkpoint_at: Instant,
     task: Option<Task>,
-    /// Files were cleaned, and nothing but a checkpoint keeps them from being removed.
+    /// Files were cleaned, and can be removed after the next checkpoint.
     just_cleaned: bool,
     /// After a failure, when to try tasks again.
     retry_at: Option<Instant>,
-    /// Files that could not be cleaned; they are let be.
+    /// Files that could not be cleaned; they are skipped.
     bad: Vec<u32>,
     /// Removed files that may still have readers.
     removed: Vec<u32>,
     defragmenting: Vec<oneshot::Sender<Result<(), Error>>>,
     buffer: Vec<u8>,
     sweep_max: usize,
-    /// Once this is a member of a cluster.
+    /// Set once this is a member of a cluster.
     replica: Option<Box<Replica>>,
-    /// What was found of a replicated log, until the replica begins.
+    /// The recovered Raft state, held until the replica starts.
     kept: Option<Kept>,
     owner: Option<Owner>,
 }
@@ -204,12 +204,12 @@ pub(crate) fn start(
 impl Log {
     fn run(self, mut receiver: mpsc::Receiver<Message>) {
         self.work(&mut receiver);
-        // Dropping the receiver would leave behind what is sent at that moment, and its sender would wait forever.
+        // Just dropping the receiver could strand a concurrently sent message, whose sender would wait forever.
         receiver.close();
         while receiver.blocking_recv().is_some() {}
     }
 
-    /// Returns when all handles of the engine are gone, or when the log is lost.
+    /// Returns when all engine handles are dropped, or on a fatal log error.
     fn work(mut self, receiver: &mut mpsc::Receiver<Message>) {
         loop {
             let message = if self.shared.state.read().is_swept() {
@@ -231,7 +231,7 @@ impl Log {
         }
     }
 
-    /// [`Log::run`] among the tasks of a runtime.
+    /// [`Log::run`] as an async task.
     async fn run_as_task(self, mut receiver: mpsc::Receiver<Message>) {
         self.work_as_task(&mut receiver).await;
         receiver.close();
@@ -252,7 +252,7 @@ impl Log {
         }
     }
 
-    /// Does what takes long beside the log, which then gets the result.
+    /// Runs slow work in the background, and sends its result to the log thread.
     fn beside(&self, work: impl FnOnce() -> Message + Send + 'static) -> io::Result<()> {
         let Some(messages) = self.messages.upgrade() else { return Ok(()) };
         if self.shared.options.tasks {
@@ -269,10 +269,10 @@ impl Log {
         Ok(())
     }
 
-    /// Deals with a message and those that have arrived since; false when the log is lost.
+    /// Handles a message and all queued ones; returns false on a fatal log error.
     fn turn(&mut self, message: Message, receiver: &mut mpsc::Receiver<Message>) -> bool {
         if self.shared.failed.lock().is_some() {
-            // Found out while keeping house. What the file holds is unknown, so nothing may follow.
+            // Maintenance hit a fatal error. The file's content is unknown, so nothing more may be appended.
             return false;
         }
         if self.replica.is_some() {
@@ -349,7 +349,7 @@ impl Log {
         }
     }
 
-    /// Logs and applies a batch; false when the log is lost.
+    /// Logs and applies a batch; returns false on a fatal log error.
     fn commit(&mut self, batch: &mut Vec<Proposal>) -> bool {
         self.encode(batch);
         let logged = if self.buffer.len() > self.shared.options.frame_bytes_max.min(frame::PAYLOAD_MAX) {
@@ -388,8 +388,8 @@ impl Log {
         frame::finish(&mut self.buffer, at);
     }
 
-    /// Makes the frame durable. What could not be appended is cut off again. After a failed sync nobody knows what
-    /// the disk holds, so that ends the engine.
+    /// Makes the frame durable. A failed append is truncated. After a failed sync the disk's content is unknown, so
+    /// that is fatal to the engine.
     fn append(&mut self) -> Result<(), Failure> {
         if let Err(error) = self.file.append(&self.buffer) {
             let refused = Error::Unavailable(format!("append to the log: {error}"));
@@ -455,7 +455,7 @@ impl Log {
         answers
     }
 
-    /// Puts another state in the place of the present one, which is returned.
+    /// Replaces the state and returns the old one.
     fn replace_state(&mut self, state: State) -> State {
         let revision = state.revision();
         let old = {
@@ -472,7 +472,7 @@ impl Log {
     /// Sweeps, compacts, rolls files, and begins tasks. Failing here costs space, not safety.
     fn keep_house(&mut self) {
         if self.owner.is_some() && self.replica.is_none() {
-            // Which entries hold is not known until the replica begins.
+            // It is unknown which entries are committed until the replica starts.
             return;
         }
         self.sweep();
@@ -546,7 +546,7 @@ impl Log {
         Ok(())
     }
 
-    /// Where writes do not wait for the disk, checkpoints still must not run ahead of the values that they refer to.
+    /// Even if writes are not synced, a checkpoint must not become durable before the values that it references.
     fn sync_if_lazy(&mut self) -> io::Result<()> {
         if self.shared.options.sync { Ok(()) } else { self.file.sync() }
     }
@@ -597,14 +597,14 @@ impl Log {
         if grown || frees {
             return self.begin_checkpoint(empty);
         }
-        // Much of what is written soon dies by itself. Some space is well spent on waiting for that.
+        // Many values are superseded soon after they are written, so delaying cleaning is worth some space.
         let (len, used) = closed.iter().fold((0, 0), |(l, u), (_, len, used)| (l + len, u + used));
         let wasteful = len - used.min(len) > used.max(2 * segment_bytes);
         let mut victims: Vec<(u32, u64, u64)> = closed
             .into_iter()
             .filter(|_| thorough || wasteful)
             .filter(|(number, len, used)| {
-                // What cleaning leaves wastes next to nothing, so that defragmentation comes to an end.
+                // Cleaned files have almost no dead data, so defragmentation terminates.
                 let waste = len - used.min(len);
                 let much = if thorough { waste > 64 && waste > len / 10 } else { waste > len / 2 };
                 *used > 0 && much && !self.bad.contains(number)
@@ -688,7 +688,7 @@ impl Log {
         let Some(Task::Checkpoint { position, empty }) = self.task.take() else { return };
         match result {
             Ok(bytes) => {
-                // A state that came from another member meanwhile has a newer one.
+                // A snapshot installed in the meantime has a newer checkpoint.
                 if self.checkpoint.is_none_or(|newest| newest.index <= position.index) {
                     self.checkpoint = Some(position);
                     self.checkpoint_bytes = bytes;
@@ -708,7 +708,7 @@ impl Log {
             state.forget_file(*number);
         }
         drop(state);
-        // Somebody may be about to read a version that was swept just now.
+        // A reader may be about to read a version that was swept just now.
         self.shared.files.close(&std::mem::replace(&mut self.removed, empty));
         self.publish_size();
     }

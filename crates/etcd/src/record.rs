@@ -10,7 +10,7 @@ use triomphe::ThinArc;
 
 use crate::request::Place;
 
-/// Bytes that a version is taken to use beside its key and value.
+/// The accounted overhead of a version, in addition to its key and value.
 const OVERHEAD: u64 = 64;
 
 /// Bytes of a put in the log beside its key and value.
@@ -20,7 +20,7 @@ const STORED_OVERHEAD: u64 = 23;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Key(ThinArc<(), u8>);
 
-// In the order of the bytes; the pointer's own order looks at the length first.
+// Orders by bytes; the pointer type's own ordering compares lengths first.
 impl Ord for Key {
     fn cmp(&self, other: &Key) -> Ordering {
         self[..].cmp(other)

@@ -1,4 +1,4 @@
-//! From files to state: the newest checkpoint, then every log entry after it.
+//! Recovers the state from disk: the newest checkpoint, then every log entry after it.
 
 use std::io;
 
@@ -17,9 +17,9 @@ use crate::frame::{Frames, Tail};
 use crate::state::State;
 
 const VERSION_FILE: &str = "VERSION";
-/// Of a member that is alone.
+/// The version of a standalone member's directory.
 const VERSION: &str = "2\n";
-/// Of a member of a replicated cluster; its id and the cluster's follow.
+/// The version of a replicated member's directory, followed by the member and cluster IDs.
 const REPLICATED_VERSION: &str = "3 ";
 
 /// Which member of which cluster a directory belongs to.
@@ -52,7 +52,7 @@ pub struct Recovered {
     pub since_checkpoint: u64,
     /// The state that Raft resumes from, if the log is replicated.
     pub kept: Option<Kept>,
-    /// Whom the directory belongs to, when it has been part of a cluster.
+    /// The directory's member and cluster IDs, if it has been part of a cluster.
     pub owner: Option<Owner>,
 }
 
@@ -76,7 +76,7 @@ pub fn check_version(disk: &dyn Disk) -> Result<Option<Owner>, Error> {
         let file = disk.open(VERSION_FILE).map_err(unreadable(VERSION_FILE))?;
         let mut text = vec![0; file.size().map_err(unreadable(VERSION_FILE))?.min(64) as usize];
         file.read_at(&mut text, 0).map_err(unreadable(VERSION_FILE))?;
-        // An empty file is one whose writing was cut short, in a directory that holds nothing yet.
+        // An empty file is left by an interrupted write, in a directory without data.
         if text == VERSION.as_bytes() {
             return Ok(None);
         }
@@ -179,15 +179,15 @@ fn replay_logs(disk: &dyn Disk, files: &Files, recovered: &mut Recovered) -> Res
         let name = recovered.files[*at].0;
         let index = recovered.kept.as_ref().map_or(recovered.index, |kept| kept.last());
         let is_last = i + 1 == logs.len();
-        // The file that the checkpoint stands in, and those after it, may hold a vote behind their last entry.
+        // The file at the checkpoint's position, and later ones, may hold a vote after their last entry.
         let counted = recovered.checkpoint.is_none_or(|p| p.mark.is_none() && p.file != *file);
         if counted && logs.get(i + 1).is_some_and(|(_, next, _)| *next <= recovered.index + 1) {
-            // The checkpoint has it all; the file is there for its values.
+            // The checkpoint covers this file, which is kept only for its values.
             continue;
         }
         let replicated = recovered.checkpoint.filter(|position| position.mark.is_some());
         if replicated.is_some_and(|position| *file < position.file) {
-            // What it has beyond the checkpoint is void, and so are its terms.
+            // The file's entries and terms beyond the checkpoint are obsolete.
             continue;
         }
         let begins_here = replicated.is_some_and(|position| *file == position.file);
@@ -276,7 +276,7 @@ fn replay(
     Ok(())
 }
 
-/// Notes where the entries of one frame lie, and applies what is known to be committed.
+/// Records the locations of a frame's entries, and applies those known to be committed.
 fn replay_replicated(
     recovered: &mut Recovered,
     pending: &mut VecDeque<EntryContent>,
@@ -287,7 +287,7 @@ fn replay_replicated(
 ) -> Result<(), String> {
     let Recovered { state, index: applied, kept, .. } = recovered;
     let kept = kept.get_or_insert_with(|| {
-        // The log was one member's until here; what is in it is committed.
+        // The log was unreplicated up to here, so all earlier entries are committed.
         let mut kept = Kept { before: (*applied, 1), ..Kept::default() };
         (kept.hard.term, kept.hard.commit) = (1, *applied);
         kept
@@ -316,7 +316,7 @@ fn replay_replicated(
             }
         }
     }
-    // Only now: what is committed may be in this frame, in the place of entries that another leader left behind.
+    // Apply only now: this frame's committed entries may replace entries left by another leader.
     while *applied < committed
         && let Some(content) = pending.pop_front()
     {

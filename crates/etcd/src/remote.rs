@@ -1,10 +1,10 @@
-//! The store's trait over etcd's v3 API: any etcd from 3.4 on, by several endpoints, with TLS.
+//! Implements the store's trait over etcd's v3 API: any etcd from 3.4 on, with several endpoints, with TLS.
 //!
-//! Progress: a watcher of one range learns nothing of writes outside it, yet a consistent read of a cache asks whether
-//! all up to the store's revision has arrived. Asking for the revision therefore also asks the watches for their
-//! progress. Servers before 3.4.25 and 3.5.8 may answer that before they sent the events; on those, watches cover the
-//! whole key space and drop what is not theirs, so that every revision is observed. Where the caller may not read all
-//! that, they cover what it may read, and a key is written there when revisions were created outside it.
+//! Watch progress: a range watcher sees no writes outside its range, but a consistent cache read must know that all
+//! events up to the store's revision have arrived. Reading the revision therefore also requests progress on the
+//! watches. Servers before 3.4.25 and 3.5.8 may report progress before sending the events; on those, watches cover the
+//! whole key space and filter locally, so that every revision is observed. If the user may not read all keys, watches
+//! cover the readable prefix, and a key is written there when revisions were created outside it.
 
 mod members;
 
@@ -37,30 +37,30 @@ use members::{Connected, Effect, Members, classify_failure};
 const ROOT: &[u8] = b"/registry";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// After so long a member that should answer a read is taken to be gone, if there are others.
+/// The read timeout after which a member is considered unreachable, if there are others.
 const READ_TIMEOUT: Duration = Duration::from_secs(4);
-/// Before the same member is tried again.
+/// The delay before retrying the same member.
 const CALL_RETRY: Duration = Duration::from_millis(25);
 
-/// How long a start waits for the store, and how often it asks meanwhile.
+/// How long startup waits for the store, and the polling interval.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 const START_RETRY: Duration = Duration::from_millis(100);
-/// etcd ends connections that ping more often than every five seconds.
+/// etcd closes connections that ping more often than every five seconds.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Keys in one answer; more are read page by page at one revision.
+/// Keys per response; more are read page by page at one revision.
 const PAGE_KEYS: usize = 10_000;
 /// Requests to one watch that wait to be sent.
 const WATCH_REQUESTS_MAX: usize = 8;
-/// Written below the prefix so that watches of it hear of newer revisions.
+/// Written below the prefix so that watches of it observe newer revisions.
 const PROGRESS_KEY: &[u8] = b"/registry/isopod-watch-progress";
-/// Lets a member end the call when it has lost its leader, instead of leaving it without news.
+/// Makes a member fail the call when it loses its leader, instead of going silent.
 const REQUIRE_LEADER: &str = "hasleader";
 
 /// The key range that watches cover on the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Coverage {
-    /// Pending requests: the server reports progress in order.
+    /// Only the requested range: the server reports progress in order.
     Range,
     Everything,
     Prefix,
@@ -71,11 +71,11 @@ enum Coverage {
 pub struct Options {
     /// `http://host:port` or `https://host:port`; of several, any that answers is used.
     pub endpoints: Vec<String>,
-    /// Whom the servers' certificates must be signed by.
+    /// The CA for the servers' certificates.
     pub ca: Option<Vec<u8>>,
     pub certificate: Option<Vec<u8>>,
     pub key: Option<Vec<u8>>,
-    /// Where the store keeps what the API server calls `/registry`.
+    /// The key prefix that replaces `/registry` in the store.
     pub prefix: Option<String>,
 }
 
@@ -151,7 +151,7 @@ impl Remote {
         !matches!(answer, Err(Error::Unavailable(why)) if is_denial(&why))
     }
 
-    /// Makes a call that changes nothing, or nothing that a second one would.
+    /// Makes a read-only or idempotent call.
     async fn read<Q, A>(&self, path: &'static str, message: Q) -> Result<A, Error>
     where
         Q: prost::Message + Clone + 'static,
@@ -254,7 +254,7 @@ impl Remote {
         }
     }
 
-    /// etcd's two ends of a range.
+    /// Encodes a range as etcd's `key` and `range_end`.
     fn ends(&self, range: &KeyRange) -> (Bytes, Bytes) {
         let start =
             if range.start.is_empty() { Bytes::from_static(b"\0") } else { self.outward(&range.start) };
@@ -270,7 +270,7 @@ impl Remote {
     }
 
     fn key_value(&self, kv: &api::KeyValue) -> Arc<KeyValue> {
-        // Copied, for what was decoded holds the whole answer's memory.
+        // Copy, because the decoded fields keep the whole response buffer alive.
         Arc::new(KeyValue {
             key: self.inward(&kv.key),
             value: Bytes::copy_from_slice(&kv.value),
@@ -308,7 +308,7 @@ fn grpc(channel: &Channel) -> tonic::client::Grpc<Channel> {
     tonic::client::Grpc::new(channel.clone()).max_decoding_message_size(usize::MAX)
 }
 
-/// Whether an error says that the user may not do that.
+/// Whether an error is a permission denial.
 fn is_denial(why: &str) -> bool {
     why.contains("permission denied")
 }
@@ -368,7 +368,7 @@ fn progress_is_ordered(version: &str) -> bool {
     }
 }
 
-/// What etcd's error means to a caller.
+/// Converts an etcd status to a store error.
 fn error(status: &Status) -> Error {
     let text = status.message();
     if text.contains("required revision has been compacted") {
@@ -556,7 +556,7 @@ impl Store for Remote {
             Coverage::Range => {
                 let progress = api::watch_request::RequestUnion::Progress(api::WatchProgressRequest {});
                 let rpc_request = api::WatchRequest { request_union: Some(progress) };
-                // A full queue has requests for progress in it.
+                // A full queue already contains progress requests.
                 self.watches.lock().retain(|watch| {
                     !is_behind(watch)
                         || !matches!(

@@ -119,7 +119,7 @@ pub struct Place {
 /// A value being written: its bytes and their location in the log.
 #[derive(Clone, Debug, Default)]
 pub struct Value {
-    /// Empty when a log is replayed, where only the place counts.
+    /// Empty during log replay, which needs only the location.
     pub bytes: Bytes,
     pub len: u32,
     pub crc: u32,
@@ -146,11 +146,11 @@ pub struct Put {
     pub value: Value,
     /// 0 means none.
     pub lease: LeaseId,
-    /// Answer with the key-value that was there before.
+    /// Return the previous key-value.
     pub previous: bool,
-    /// Keep the value there is; the key must exist.
+    /// Keep the current value; the key must exist.
     pub ignore_value: bool,
-    /// Keep the lease there is; the key must exist.
+    /// Keep the current lease; the key must exist.
     pub ignore_lease: bool,
 }
 
@@ -163,7 +163,7 @@ impl Put {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeleteRange {
     pub range: KeyRange,
-    /// Answer with the key-values that were deleted.
+    /// Return the deleted key-values.
     pub previous: bool,
 }
 
@@ -220,7 +220,7 @@ impl Op {
     }
 }
 
-/// What a put is taken to cost before it is made.
+/// The estimated quota cost of a put.
 pub(crate) fn put_cost(key: &[u8], value: &Value) -> u64 {
     256 + key.len() as u64 + u64::from(value.len)
 }

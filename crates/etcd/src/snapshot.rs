@@ -46,8 +46,8 @@ impl Snapshot {
         Snapshot { shared, header, records: None }
     }
 
-    /// Versions up to `revision` in order, without those that compaction at `compacted` has passed by unless they are
-    /// what can be read at `kept`.
+    /// Versions up to `revision`, in order. Those compacted at `compacted` are omitted unless they are visible at
+    /// `kept`.
     fn records(&self, revision: Revision, compacted: Revision, kept: Revision) -> Vec<RecordRef> {
         let mut records: Vec<RecordRef> = Vec::new();
         let mut from: Option<Key> = Some(Key::from(&[][..]));
@@ -67,8 +67,8 @@ impl Snapshot {
         records
     }
 
-    /// The next versions in the order of revisions, about `bytes_max` of them; `None` when that was all. Reads the
-    /// disk, so call it where blocking does no harm.
+    /// The next versions in the order of revisions, about `bytes_max` of them; `None` at the end. Blocks on
+    /// disk reads.
     pub fn next(&mut self, bytes_max: usize) -> Result<Option<Vec<Version>>, Error> {
         if self.records.is_none() {
             let Header { revision, compacted, .. } = self.header;
@@ -95,7 +95,7 @@ impl Snapshot {
     }
 
     /// etcd's hash of its key bucket: CRC-32C over the bucket's name and every revision with its protobuf message. As
-    /// there, what is older than the compacted revision counts only where it can be read at `upto`.
+    /// in etcd, versions older than the compacted revision count only if they are visible at `upto`.
     pub(crate) fn hash_kv(&mut self, upto: Revision) -> Result<HashKv, Error> {
         self.records = Some(self.records(upto, self.header.compacted, upto).into_iter());
         let mut hash = crc32c::crc32c(b"key");

@@ -2,9 +2,9 @@
 //! deterministic: applying the same commands gives the same state. No I/O, no clock; values, which are stored in the
 //! log, are requested through [`Values`] where a transaction compares them.
 //!
-//! Sketch: a version costs one [`Record`] (72 B with its count), a pointer in history, and for the first version of a
+//! Costs: a version costs one [`Record`] (72 B with its count), a pointer in history, and for the first version of a
 //! key the key itself and a map slot of 24 B; about 180 B in all for a key of 30 B. A write finds its key in the map
-//! and allocates the record. Readers hold the lock for the time of cloning pointers. Compaction only sets a number;
+//! and allocates the record. Readers hold the lock only to clone pointers. Compaction only sets a number;
 //! [`State::sweep`] then drops superseded versions a few at a time, in the order of history, so no request waits for
 //! it.
 
@@ -29,16 +29,16 @@ use crate::request::{Alarm, Place, Query, Value};
 use history::{History, Version};
 pub use scan::Scan;
 
-/// Where the state finds a value.
+/// Loads values for the state machine.
 pub trait Values {
     fn value(&self, record: &Record) -> Result<Bytes, Error>;
 }
 
-/// A lease and the keys that end with it.
+/// A lease and its attached keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
     pub ttl_seconds: i64,
-    /// What was left when that was last noted; 0 is all of it.
+    /// The last checkpointed remaining TTL; 0 means the full TTL.
     pub remaining_seconds: i64,
     pub keys: BTreeSet<Key>,
 }
@@ -102,7 +102,7 @@ pub struct Happened {
 }
 
 impl Transacted {
-    /// Bytes of values that the answer holds.
+    /// The total size of the result's values.
     pub fn reading(&self) -> usize {
         let bytes = |records: &[RecordRef]| records.iter().map(|r| r.len as usize).sum::<usize>();
         self.outcomes
@@ -131,16 +131,16 @@ pub struct EventsMax {
     pub bytes: usize,
 }
 
-/// Events looked at under one hold of the lock.
+/// Events scanned per lock acquisition.
 const EVENTS_SCANNED_MAX: usize = 1 << 14;
 
-/// Everything a member knows.
+/// A member's complete state.
 #[derive(Debug)]
 pub struct State {
     revision: Revision,
     compacted: Revision,
     keys: BTreeMap<Key, History>,
-    /// Every version that compaction has not passed by, in order.
+    /// All uncompacted versions, in order.
     events: VecDeque<RecordRef>,
     leases: HashMap<LeaseId, Lease>,
     alarms: BTreeSet<Alarm>,
@@ -148,10 +148,10 @@ pub struct State {
     meta_version: u64,
     live_keys: usize,
     bytes_in_use: u64,
-    /// Bytes that are in use by file: values and what the log keeps with them.
+    /// Live bytes per file: values and their log overhead.
     file_use: HashMap<u32, u64>,
-    /// Somebody is reading as of these revisions (with a count): sweeping must leave them readable. Only what is kept
-    /// in memory depends on it, never an answer.
+    /// Revisions pinned by readers, with reference counts: sweeping must leave them readable. Pins affect only what
+    /// stays in memory, never a result.
     pins: Mutex<BTreeMap<Revision, usize>>,
     /// Changes made so far by the transaction being applied.
     changes: u32,
@@ -231,7 +231,7 @@ impl State {
             }
         }
         std::thread::scope(|scope| {
-            // Sorted by what lies beside the pointers, since following each would take long.
+            // Sort by keys stored next to the pointers, because dereferencing each would be slow.
             let sorted = scope.spawn(|| {
                 events.sort_unstable_by_key(|(position, _)| *position);
                 events.into_iter().map(|(_, record)| record).collect()
@@ -242,7 +242,7 @@ impl State {
         state
     }
 
-    /// Takes in the versions of one key, which leaves `life` empty.
+    /// Inserts the versions of one key, which leaves `life` empty.
     fn restore_key(
         &mut self,
         life: &mut Vec<RecordRef>,
@@ -423,7 +423,7 @@ impl State {
         Applied::Written { revision: self.revision }
     }
 
-    /// Makes a change of the revision that is under way.
+    /// Adds a put to the revision being applied.
     fn put(&mut self, key: &Bytes, value: &Value, lease: LeaseId, previous: Option<RecordRef>) {
         let revision = self.revision + 1;
         // One allocation of the key serves the map and every version.
@@ -503,7 +503,7 @@ impl State {
             }
         }
         if self.changes > 0 {
-            // As in etcd, all the keys of a lease go in one revision.
+            // As in etcd, all the keys of a lease are deleted in one revision.
             self.revision += 1;
         }
         Applied::Done { changed: true }
@@ -520,7 +520,7 @@ impl State {
         Applied::Done { changed: true }
     }
 
-    /// Whether [`State::sweep`] has something to do.
+    /// Whether [`State::sweep`] has nothing left to do.
     pub fn is_swept(&self) -> bool {
         let upto = self.sweepable();
         self.events.front().is_none_or(|e| e.mod_revision > upto)

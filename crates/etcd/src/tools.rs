@@ -228,7 +228,7 @@ fn described(status: &backup::Status, format: Format) -> String {
     }
 }
 
-/// Streams a snapshot into a file, which gets its name when it is whole and its checksum is right.
+/// Streams a snapshot into a file, which is renamed into place once it is complete and its checksum matches.
 async fn save(target: &Target, path: &Path) -> Result<()> {
     ensure!(
         target.endpoints.len() == 1,

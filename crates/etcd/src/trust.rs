@@ -1,4 +1,4 @@
-//! Certificates that may sign others, shown by a client or a server as their own.
+//! Verification of CA certificates that a client or server presents as its leaf certificate.
 //!
 //! `openssl req -x509` creates such certificates, and Go's TLS accepts them, so small setups have one certificate that
 //! is server, client and authority. The library refuses them before it checks their issuer, so the whole chain is
@@ -16,9 +16,9 @@ use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 use x509_parser::time::ASN1Time;
 
-/// Certificates between the one that is shown and an authority.
+/// The maximum number of intermediate certificates.
 const DEPTH_MAX: usize = 8;
-/// Signatures that one peer may have us check.
+/// The maximum number of signature checks per peer.
 const SIGNATURES_MAX: usize = 32;
 
 /// The purpose that a certificate is presented for.
@@ -33,7 +33,7 @@ pub fn parsed(certificate: &[u8]) -> Option<X509Certificate<'_>> {
     X509Certificate::from_der(certificate).ok().map(|(_, parsed)| parsed)
 }
 
-/// Whether a certificate may sign others and leads to an authority.
+/// Whether a certificate is a CA certificate and chains to a trusted CA.
 pub fn is_trusted_authority(
     shown: &CertificateDer<'_>,
     between: &[CertificateDer<'_>],
@@ -82,7 +82,7 @@ impl ChainSearch<'_> {
     }
 
     fn is_signed(&mut self, certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
-        // Constraints on names are for the library; who has such needs certificates of the usual kind.
+        // Only the library checks name constraints; setups that use them need ordinary leaf certificates.
         let may = issuer.is_ca()
             && issuer.subject() == certificate.issuer()
             && matches!(issuer.name_constraints(), Ok(None))
@@ -107,7 +107,7 @@ impl ChainSearch<'_> {
     }
 }
 
-/// Trusts servers whose certificates lead to one of these authorities.
+/// Trusts servers whose certificates chain to one of these authorities.
 #[derive(Debug)]
 pub struct Servers {
     usual: Arc<WebPkiServerVerifier>,

@@ -1,5 +1,5 @@
-//! What clients do to a connection, and it to them: any authority, many requests given up at once, browsers, certificates of
-//! every kind, damaged values.
+//! Connection-level behaviour: arbitrary `:authority` values, mass cancellation, browsers, all kinds of certificates,
+//! corrupt values.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -29,8 +29,8 @@ fn literal(name: &str, value: &str) -> Vec<u8> {
     [&[0x40, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
 }
 
-/// Asks for a range twice on one connection, as gRPC does: first with fields written out, then with their numbers. What the
-/// server said, until it answered both or reset one.
+/// Sends two range requests on one connection, as gRPC does: first with literal header fields, then with HPACK indexes.
+/// Reads until the server has answered both or reset one.
 async fn ask_twice(address: std::net::SocketAddr, authority: &str) -> (usize, usize) {
     let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
     let first = [
@@ -106,7 +106,7 @@ async fn mass_stream_resets_keep_the_connection_open() {
         sent.extend(frame(1, 4, 2 * i + 1, &fields.concat()));
         sent.extend(frame(3, 0, 2 * i + 1, &8u32.to_be_bytes()));
     }
-    // A ping is answered by a connection that lives.
+    // A live connection acknowledges a ping.
     sent.extend(frame(6, 0, 0, b"are here"));
     let (mut reader, mut writer) = stream.split();
     let read = async {
@@ -219,7 +219,7 @@ async fn a_damaged_value_raises_the_alarm() {
     running.stop().await;
     let log = std::fs::read_dir(&data).unwrap().map(|f| f.unwrap().path());
     let log = log.into_iter().find(|f| f.file_name().unwrap().to_str().unwrap().starts_with("log-")).unwrap();
-    // Opened first, damaged then, as disks do it: what is in the log is checked when it is replayed.
+    // Corrupt the data after opening, as a disk would: replay verifies the log at startup.
     let running = start(&data, &[]).await;
     let at = running.address;
     let mut bytes = std::fs::read(&log).unwrap();
@@ -286,7 +286,7 @@ async fn directories_that_hold_something_else_are_refused() {
     assert!(error.contains("neither a log nor a checkpoint"), "{error}");
 }
 
-/// Keep-alives end for who may not renew the lease, not for the others on the connection.
+/// Keep-alives fail for a user who may not renew the lease, but not for others on the connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keep_alives_are_answered_in_order() {
     let directory = tempfile::tempdir().unwrap();

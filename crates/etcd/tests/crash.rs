@@ -229,7 +229,7 @@ async fn leases_run_out_and_deadlines_survive_a_restart() {
     let engine = open(&disk, &Options::default()).unwrap();
     let lease = engine.grant(0, 100).await.unwrap().id;
     put_leased(&engine, "/leased", lease).await;
-    // After half the time, what is left is in the log.
+    // After half the TTL, the remaining TTL is checkpointed in the log.
     engine.run_leases(tokio::time::sleep(std::time::Duration::from_secs(51))).await;
     put(&engine, "/after", "x").await.unwrap();
     drop(engine);

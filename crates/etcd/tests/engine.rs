@@ -121,7 +121,7 @@ async fn a_backup_restores_to_the_same_state() {
     engine.set_alarm(Alarm { member: 1, kind: AlarmKind::Corrupt }, true).await.unwrap();
 
     let mut snapshot = engine.snapshot();
-    // What happens later is not in it, and takes nothing from it.
+    // Later writes neither appear in the snapshot nor remove anything from it.
     for i in 0..300 {
         put(&engine, &format!("/k{}", i % 17), "later").await.unwrap();
     }

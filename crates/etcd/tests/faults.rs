@@ -141,7 +141,7 @@ async fn run_watcher(engine: Engine, journal: Arc<Mutex<Journal>>, from: Revisio
     }
 }
 
-/// Compares what was recovered with what is known, and settles what was under way.
+/// Compares the recovered state with the journal, and resolves in-flight writes.
 async fn verify(engine: &Engine, journal: &mut Journal) {
     let (revision, compacted) = (engine.current_revision(), engine.compacted());
     let known = journal.acknowledged.keys().chain(journal.seen.keys()).max().copied().unwrap_or(1);
@@ -229,7 +229,7 @@ async fn a_power_loss_at_any_point_under_load() {
         let steps = if random.below(5) == 0 { random.below(12) } else { random.below(900) };
         disk.0.lock().steps_left = Some(steps);
         load(&disk, point + 1, &journal).await;
-        // One in four is only the end of the process: what was written stays.
+        // One in four is a process crash, which keeps unsynced writes.
         let whole = random.below(4) == 0;
         disk =
             disk.after_power_loss(

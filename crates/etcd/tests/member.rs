@@ -419,7 +419,7 @@ async fn certificates_are_required_and_reloaded() {
     running.stop().await;
 }
 
-/// What etcd's dashboards and alerts ask for.
+/// The metrics that etcd's dashboards and alerts query.
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_have_etcds_names() {
     let directory = tempfile::tempdir().unwrap();
@@ -446,8 +446,8 @@ async fn metrics_have_etcds_names() {
     running.stop().await;
 }
 
-/// A client that ends its side of a call a little after the message has done nothing wrong. A connection bears only some thousand
-/// streams that were reset.
+/// A client may half-close a call shortly after its message. Such streams must not be reset, because a connection
+/// tolerates only a few thousand resets.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_that_end_late_do_not_cost_the_connection() {
     use etcd::api::{RangeRequest, RangeResponse};

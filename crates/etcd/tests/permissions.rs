@@ -1,5 +1,5 @@
-//! Who may do what while access control is on: every call, as nobody, as a user with a few keys, and as root. The answers are
-//! those of etcd 3.6.14.
+//! Authorization of every call: anonymously, as a user with a few keys, and as root. The answers are those of etcd
+//! 3.6.14.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -123,7 +123,7 @@ async fn every_call_checks_permissions() {
             None => assert!(!answer.contains("\"code\""), "{path} {body} as alice: {answer}"),
         }
     }
-    // Browsers write the kind of token before it.
+    // Browsers prefix the token with its scheme.
     let root = format!("Bearer {}", token("root", "r").await);
     for (path, body) in [
         ("lease/leases", "{}"),

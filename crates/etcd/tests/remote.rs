@@ -46,7 +46,7 @@ fn written(outcome: WriteOutcome) -> i64 {
     }
 }
 
-/// What an API server asks of a store. `root` is where it really lies.
+/// Exercises the operations that an API server needs. `root` is the actual key prefix.
 async fn behaves(store: Remote, plain: Remote, root: &str) {
     let first = written(write(&store, "/registry/a", Expect::Absent, Some("1")).await);
     let WriteOutcome::Unmet { current: Some(current), .. } =
@@ -81,7 +81,7 @@ async fn behaves(store: Remote, plain: Remote, root: &str) {
         matches!(&batch.events[..], [Event::Delete { key, revision, .. }] if key == "/registry/a" && *revision == third)
     );
 
-    // A write outside the prefix: who requests the revision gets it, and so does the watch, without an event.
+    // A write outside the prefix: both a revision read and the watch report its revision, without an event.
     let outside_revision = written(write(&plain, "elsewhere", Expect::Anything, Some("x")).await);
     let progress = async {
         loop {
@@ -227,7 +227,7 @@ async fn no_request_fails_while_one_of_three_members_is_down() {
         }
     };
     tokio::time::timeout(Duration::from_secs(30), settled).await.unwrap();
-    // Not the leader, whose end any client notices.
+    // Choose a follower, because losing the leader affects every client.
     let mut follower = None;
     for (i, (url, _)) in members.iter().enumerate() {
         let mut client = tonic::client::Grpc::new(
@@ -264,7 +264,7 @@ fn put(key: &str) -> WriteRequest {
     WriteRequest { key: key.to_owned().into(), expect: Expect::Anything, change }
 }
 
-/// An API server whose role ends with its prefix: a member that asks for certificates, and other keys that are written meanwhile.
+/// An API server whose role covers only its prefix, on a member that requires client certificates, with concurrent writes to other keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_user_limited_to_the_prefix_reads_consistently() {
     use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};

@@ -1,4 +1,4 @@
-//! JSON as the gateway speaks it: protobuf's mapping with the protocol's own field names.
+//! The gateway's JSON encoding: protobuf's mapping with the protocol's own field names.
 
 use std::marker::PhantomData;
 
@@ -27,8 +27,8 @@ pub fn to_value<T: Json>(message: &T) -> Value {
     Value::Object(out)
 }
 
-/// Decodes a message. Fields that it does not have are passed over, since newer clients may know more; `null` is an
-/// unset field.
+/// Decodes a message. Unknown fields are ignored, since newer clients may send them; `null` is an unset
+/// field.
 pub fn from_value<T: Json>(value: &Value) -> Result<T, String> {
     let Value::Object(fields) = value else { return Err(format!("expected an object, got {value}")) };
     let mut message = T::default();
@@ -231,7 +231,7 @@ impl<E: EnumNames> Enumerations<E> {
     }
 }
 
-/// The JSON form of a oneof, whose members stand beside the message's other fields.
+/// The JSON form of a oneof, whose members are inlined with the message's other fields.
 macro_rules! oneof_json {
     ($message:ident, $field:ident, $oneof:path, { $($variant:ident $name:literal),+ $(,)? } $(, plain { $($p:ident)+ })?) => {
         impl $crate::api::json::Json for $message {

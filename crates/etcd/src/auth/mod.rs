@@ -1,4 +1,4 @@
-//! Users, roles and what they may do: etcd's access control.
+//! etcd's access control: users, roles and permissions.
 //!
 //! The records are stored in the engine's meta bucket as etcd keeps them (`authUsers/NAME`, `authRoles/NAME`,
 //! `auth/…`), so that they are included in snapshots. One copy is kept decoded; a change is made on a copy of that,
@@ -30,7 +30,7 @@ const ROLES: &str = "authRoles/";
 const ENABLED: &str = "auth/authEnabled";
 const REVISION: &str = "auth/authRevision";
 
-/// What the first member of a cluster writes before there are any users.
+/// The initial auth revision record, written by a cluster's first member.
 pub(crate) fn first_revision() -> (Bytes, Option<Bytes>) {
     (REVISION.into(), Some(Bytes::copy_from_slice(&1u64.to_be_bytes())))
 }
@@ -39,7 +39,7 @@ pub(crate) fn first_revision() -> (Bytes, Option<Bytes>) {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
     pub user: String,
-    /// At which revision of users and roles; 0 for nobody.
+    /// The auth revision at authentication; 0 for an anonymous caller.
     pub revision: u64,
 }
 
@@ -75,7 +75,7 @@ impl Auth {
             tokens,
             bcrypt_cost,
         };
-        // In a cluster the first entry has it.
+        // In a cluster, the first log entry sets the initial revision.
         if auth.state.load().revision == 0
             && !auth.engine.is_replicated()
             && let Err(status) = auth.change(false, |_, _| Ok(())).await
@@ -85,7 +85,7 @@ impl Auth {
         Ok(auth)
     }
 
-    /// Users and roles as they are now: another member may have changed them.
+    /// The current users and roles, which another member may have changed.
     fn state(&self) -> Guard<Arc<State>> {
         let state = self.state.load();
         if state.read_at == self.engine.meta_version_now() {
@@ -127,7 +127,7 @@ impl Auth {
         if !state.enabled {
             return Ok(None);
         }
-        // A browser cannot set the header by itself, so tokens also come as it writes them.
+        // Browser clients send the token with a `Bearer` prefix.
         if let Some(token) = token.map(|token| token.strip_prefix("Bearer ").unwrap_or(token)) {
             let Some(Holder { user, revision }) = self.tokens.holder(token, state.revision) else {
                 return Err(failure::INVALID_AUTH_TOKEN);
@@ -161,7 +161,7 @@ impl Auth {
         }
     }
 
-    /// Writes what `work` changes; a change that moves the revision makes older tokens with a revision stale.
+    /// Persists the changes that `work` makes. Advancing the auth revision makes tokens with an older revision stale.
     async fn change(
         &self,
         moves_revision: bool,
@@ -186,7 +186,7 @@ impl Auth {
         if changes.is_empty() {
             return Ok(());
         }
-        // The lock makes this the only writer here, and the version the only one in the cluster.
+        // The lock excludes local writers; the version check excludes those on other members.
         match self.engine.meta_write(Some(state.read_at), changes).await.map_err(failure::status)? {
             Ok(_) => Ok(()),
             Err(_) => Err(Status::unavailable(

@@ -77,7 +77,7 @@ impl Permissions {
     }
 }
 
-/// etcd's two ends: no end is one key, `"\0"` is no end.
+/// Decodes etcd's range end: empty means a single key, `"\0"` means unbounded.
 pub fn range_of(key: &Bytes, range_end: &Bytes) -> KeyRange {
     match &range_end[..] {
         [] => KeyRange::key(key.clone()),

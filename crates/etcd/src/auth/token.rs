@@ -1,4 +1,4 @@
-//! Tokens that `Authenticate` hands out: simple ones, which this member remembers, and signed ones (JWT).
+//! Tokens that `Authenticate` issues: simple ones, which this member remembers, and signed ones (JWT).
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -64,7 +64,7 @@ impl Tokens {
         }
     }
 
-    /// Whose a token of this member is; `None` also where tokens speak for themselves.
+    /// The user of a simple token that this member knows; always `None` for JWTs.
     pub fn owner(&self, token: &str) -> Option<String> {
         match self {
             Tokens::Simple(simple) => simple.user(token),
@@ -77,7 +77,7 @@ impl Tokens {
         matches!(self, Tokens::Simple(simple) if simple.user(token).is_none())
     }
 
-    /// Takes over a token that another member handed out.
+    /// Caches a token that another member issued.
     pub fn adopt(&self, token: &str, user: &str) {
         if let Tokens::Simple(simple) = self {
             simple.hold(token.to_owned(), user);
@@ -145,7 +145,7 @@ impl Simple {
 pub struct Jwt {
     algorithm: Algorithm,
     ttl: Duration,
-    /// Without it tokens can be checked but not made.
+    /// Without this key, tokens can be verified but not issued.
     sign: Option<EncodingKey>,
     verify: DecodingKey,
 }

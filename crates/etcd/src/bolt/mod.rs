@@ -25,7 +25,7 @@ const FREE_LIST: u16 = 0x10;
 /// Marks a leaf's element as a bucket.
 const IS_BUCKET: u32 = 0x01;
 
-/// FNV-1a, which guards the metas.
+/// FNV-1a, the checksum of meta pages.
 fn fnv64a(bytes: &[u8]) -> u64 {
     bytes
         .iter()

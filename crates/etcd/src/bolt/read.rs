@@ -7,7 +7,7 @@ use super::{
 
 const PAGE_SIZES: std::ops::RangeInclusive<u32> = 512..=(1 << 20);
 const DEPTH_MAX: usize = 64;
-/// Bytes of one page with what overflows it; etcd's largest value is far smaller.
+/// The maximum size of a page including its overflow pages; etcd's largest value is far smaller.
 const PAGE_BYTES_MAX: u64 = 1 << 30;
 
 /// A database file, open for reading.
@@ -87,7 +87,7 @@ impl File {
         Ok(found)
     }
 
-    /// A page with all that overflows it.
+    /// Reads a page and its overflow pages.
     fn page(&self, id: u64) -> io::Result<Vec<u8>> {
         if id < 2 || id >= self.high {
             return Err(corrupt("a page refers to a missing page"));
@@ -195,7 +195,7 @@ impl File {
     }
 }
 
-/// Page size, root, free list, first page beyond all, and transaction of a meta page that is whole.
+/// Parses a valid meta page: page size, root, free list, high-water mark and transaction ID.
 fn meta(page: &[u8]) -> Option<(u32, u64, u64, u64, u64)> {
     let meta = page.get(PAGE_HEADER..PAGE_HEADER + META_BYTES)?;
     let sum = u64::from_le_bytes(meta[56..].try_into().ok()?);

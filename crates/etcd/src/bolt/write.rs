@@ -11,7 +11,7 @@ const PAGE: usize = 4096;
 /// Metas and the list of free pages come first.
 const FIRST_PAGE: u64 = 3;
 const FREE_LIST_PAGE: u64 = 2;
-/// What both metas say they are the work of; the second counts.
+/// The transaction IDs of the two meta pages; the second is current.
 const TRANSACTIONS: [u64; 2] = [0, 1];
 
 /// Writes a file front to back; only the metas, which name the root, are filled in at the end.
@@ -22,7 +22,7 @@ pub struct Writer {
     buckets: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// One bucket in the making; keys must ascend.
+/// A bucket being written; keys must ascend.
 pub struct Bucket<'a> {
     writer: &'a mut Writer,
     leaf: Page,
@@ -30,11 +30,11 @@ pub struct Bucket<'a> {
     leaves: Vec<(Vec<u8>, u64)>,
 }
 
-/// A page in the making.
+/// A page being built.
 struct Page {
     flags: u16,
     elements: Vec<[u8; ELEMENT]>,
-    /// Keys and values, and where each element's begin.
+    /// Keys and values, and each element's offset.
     data: Vec<u8>,
     begins: Vec<usize>,
     first_key: Vec<u8>,
@@ -75,7 +75,7 @@ impl Page {
         self.elements.push(element);
     }
 
-    /// Offsets count from an element's own begin.
+    /// Offsets are relative to the start of each element.
     fn bytes(&self, id: u64, overflow: u32) -> Vec<u8> {
         let mut out = Vec::with_capacity(PAGE_HEADER + self.elements.len() * ELEMENT + self.data.len());
         out.extend_from_slice(&id.to_le_bytes());
@@ -116,7 +116,7 @@ impl Writer {
         Ok(id)
     }
 
-    /// Writes the branches over `children` and gives the root's page.
+    /// Writes the branches over `children` and returns the root's page.
     fn branches(&mut self, mut children: Vec<(Vec<u8>, u64)>) -> io::Result<u64> {
         while children.len() > 1 {
             let mut parents = Vec::new();
@@ -134,7 +134,7 @@ impl Writer {
         Ok(children[0].1)
     }
 
-    /// Writes the root bucket and the metas; gives the file back.
+    /// Writes the root bucket and the metas; returns the file.
     pub fn finish(mut self) -> io::Result<File> {
         self.buckets.sort();
         let mut leaf = Page::new(LEAF);
@@ -160,7 +160,7 @@ fn meta_page(id: u64, root: u64, high: u64, transaction: u64) -> Vec<u8> {
     for word in [MAGIC, VERSION, PAGE as u32, 0] {
         out.extend_from_slice(&word.to_le_bytes());
     }
-    // The root bucket and its sequence, the free list, the first page beyond all.
+    // The root bucket and its sequence, the free list, the high-water mark.
     for word in [root, 0, FREE_LIST_PAGE, high, transaction] {
         out.extend_from_slice(&word.to_le_bytes());
     }
@@ -181,11 +181,11 @@ impl Bucket<'_> {
         Ok(())
     }
 
-    /// Ends the bucket and names it.
+    /// Finishes the bucket and registers it under `name`.
     pub fn finish(mut self, name: &[u8]) -> io::Result<()> {
         let mut value = vec![0; BUCKET_HEADER];
         if self.leaves.is_empty() && self.leaf.elements.is_empty() {
-            // An empty bucket is a page within its value.
+            // An empty bucket is stored inline in its value.
             value.extend_from_slice(&self.leaf.bytes(0, 0));
         } else {
             if !self.leaf.elements.is_empty() {

@@ -1,4 +1,4 @@
-//! Whether all members hold the same data. They apply the same entries, so a difference is damage.
+//! Checks that all members hold the same data. They apply the same entries, so any difference is corruption.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -17,7 +17,7 @@ const TERM: u8 = 2;
 const NORMAL: u8 = 3;
 const CONFIGURATION: u8 = 4;
 
-/// One entry as a log frame has it.
+/// One entry of a log frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Logged<'a> {
     pub term: u64,
@@ -39,7 +39,7 @@ pub fn put_hard(out: &mut Vec<u8>, hard: &HardState) {
     }
 }
 
-/// Appends entries; `place` learns the term, kind, position in `out` and length of each.
+/// Appends entries; `place` receives the term, kind, position in `out` and length of each.
 pub fn put_entries(out: &mut Vec<u8>, entries: &[Entry], mut place: impl FnMut(&Entry, usize)) {
     let mut term = 0;
     for entry in entries {
@@ -97,7 +97,7 @@ impl<'a> Items<'a> {
 }
 
 impl<'a> Iterator for Items<'a> {
-    /// `Err` is damage.
+    /// `Err` means corruption.
     type Item = Result<Item<'a>, &'static str>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -121,7 +121,7 @@ pub enum EntryContent {
         id: u64,
         command: Command,
     },
-    /// A change of the members, and what it does to their records.
+    /// A membership change and its updates to the member records.
     Members {
         change: ConfChange,
         command: Command,
@@ -131,7 +131,7 @@ pub enum EntryContent {
 /// An entry's data: the proposal's number and its command.
 pub fn encode(id: u64, command: &mut Command) -> Bytes {
     let mut out = id.to_le_bytes().to_vec();
-    // Where the values lie is known when the entry is in the log.
+    // Value locations are known only once the entry is in the log.
     command.encode(&mut Writer { out: &mut out, file: 0, base: 0 });
     out.into()
 }
@@ -174,7 +174,7 @@ impl<'a> Commands<'a> {
 }
 
 impl Iterator for Commands<'_> {
-    /// `None` is damage.
+    /// `None` means corruption.
     type Item = Option<Command>;
 
     fn next(&mut self) -> Option<Option<Command>> {

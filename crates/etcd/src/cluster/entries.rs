@@ -42,7 +42,7 @@ impl Kept {
         self.before.0 + self.placed.len() as u64
     }
 
-    /// The term of an entry; `None` when it is not known any more or not yet.
+    /// The term of an entry; `None` if it was discarded or does not exist yet.
     pub fn term(&self, index: u64) -> Option<u64> {
         if index == self.before.0 {
             return Some(self.before.1);
@@ -50,7 +50,7 @@ impl Kept {
         self.placed.get(usize::try_from(index.checked_sub(self.before.0 + 1)?).ok()?).map(|p| p.term)
     }
 
-    /// Puts an entry in its place; those after it are void.
+    /// Stores an entry's location and truncates all later entries.
     pub fn put(&mut self, index: u64, placed: Placed) -> bool {
         let Some(at) = index.checked_sub(self.before.0 + 1).map(|at| at as usize) else { return false };
         if at > self.placed.len() {
@@ -85,7 +85,7 @@ impl Entries {
         Entries { shared, kept, recent: VecDeque::new(), recent_bytes: 0, members, applied }
     }
 
-    /// Takes in entries that are in the log now.
+    /// Adds entries that were just written to the log.
     pub fn append(&mut self, entries: Vec<Entry>, placed: &[Placed]) {
         for (entry, placed) in entries.into_iter().zip(placed) {
             while self.recent.back().is_some_and(|last| last.index >= entry.index) {
@@ -183,7 +183,7 @@ impl Storage for Entries {
         Ok(self.kept.last())
     }
 
-    /// Only says which state it would be: the state itself is streamed.
+    /// Returns only the snapshot's metadata: the state itself is streamed.
     fn snapshot(&self, _: u64, _: u64) -> raft::Result<Snapshot> {
         let mut snapshot = Snapshot::default();
         let metadata = snapshot.mut_metadata();

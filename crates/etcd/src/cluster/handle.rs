@@ -16,7 +16,7 @@ use crate::engine::{Engine, LeaseStatus, Shared};
 use crate::log::{self, Message, Reconfigure};
 use crate::state::Applied;
 
-/// An engine that does not stay open for this.
+/// A handle that does not keep the engine open.
 #[derive(Clone)]
 pub struct WeakEngine {
     shared: Weak<Shared>,
@@ -32,7 +32,7 @@ impl WeakEngine {
 /// A membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Also makes a learner one that votes.
+    /// Also promotes a learner.
     AddVoter,
     AddLearner,
     Remove,
@@ -47,7 +47,7 @@ impl Engine {
         WeakEngine { shared: Arc::downgrade(&self.shared), messages: self.messages.downgrade() }
     }
 
-    /// Makes this a member of a cluster: one that was alone until now, one that starts again, or a new one.
+    /// Starts replication: for a previously standalone member, a restarting member, or a new one.
     pub async fn replicate(&self, begin: Begin) -> Result<(), Error> {
         *self.shared.network.write() = Some(begin.network.clone());
         self.shared.member.store(begin.owner.member, Ordering::Relaxed);
@@ -56,7 +56,7 @@ impl Engine {
         answer.await.map_err(|_| self.stopped())?
     }
 
-    /// Which member of which cluster the data belongs to; `None` for one that has always been alone.
+    /// The member and cluster IDs of the data; `None` if it has never been replicated.
     pub fn owner(&self) -> Option<Owner> {
         self.shared.owner
     }
@@ -74,7 +74,7 @@ impl Engine {
         let _ = self.messages.try_send(Message::Tick);
     }
 
-    /// Takes in what other members sent.
+    /// Delivers Raft messages from other members.
     pub async fn letters(&self, letters: Vec<Letter>) -> Result<(), Error> {
         self.send(Message::Letters(letters)).await
     }
@@ -87,7 +87,7 @@ impl Engine {
         let _ = self.send(Message::SnapshotSent(member, arrived)).await;
     }
 
-    /// Takes in a state that the leader sends: its letter, and the frames of [`Sending`](super::transfer::Sending).
+    /// Receives a snapshot from the leader: its Raft message, and the frames of [`Sending`](super::transfer::Sending).
     pub async fn take_state(
         &self,
         letter: Letter,
@@ -144,7 +144,7 @@ impl Engine {
         futures::future::join_all(requested).await.into_iter().flatten().collect()
     }
 
-    /// The other members that answer now.
+    /// The other members that currently respond.
     pub async fn answering(&self) -> Vec<u64> {
         let answers = self.ask_others(&json!({ "here": true })).await;
         answers.iter().filter_map(|answer| answer["member"].as_u64()).collect()
@@ -155,7 +155,7 @@ impl Engine {
         let _ = self.shared.answers.set(Box::new(answers));
     }
 
-    /// Has the leader answer.
+    /// Sends a request to the leader.
     async fn call_leader(&self, request: Value) -> Result<Value, Error> {
         let leader = self.shared.leadership.borrow().leader;
         if leader == 0 {
@@ -167,7 +167,7 @@ impl Engine {
         self.network()?.call(leader, request).await
     }
 
-    /// Answers another member.
+    /// Handles another member's request.
     pub async fn answer(&self, request: Value) -> Result<Value, Error> {
         if request["here"].is_boolean() {
             return Ok(json!({ "member": self.shared.member.load(Ordering::Relaxed) }));
@@ -212,7 +212,7 @@ impl Engine {
         Err(Error::Unavailable("unknown peer request".into()))
     }
 
-    /// Gives a lease its whole time at the leader, and waits for one as etcd does.
+    /// Renews a lease at the leader. Like etcd, waits for a leader if there is none.
     pub(crate) async fn renew_replicated(&self, id: LeaseId) -> Result<i64, Error> {
         let renewed = async {
             loop {
@@ -240,10 +240,10 @@ impl Engine {
 
     async fn renew_here(&self, id: LeaseId) -> Result<i64, Error> {
         let term = self.lead().term;
-        // A leader that is none any more must not make promises.
+        // Confirm leadership: a deposed leader must not acknowledge a renewal.
         self.linearize().await?;
         match self.renew_timer(id).await {
-            // Without the lead there are no timers.
+            // Only the leader has lease timers.
             Err(Error::LeaseNotFound) if !self.leads() || self.lead().term != term => {
                 Err(Error::Unavailable(log::NOT_LEADER.into()))
             }
@@ -251,7 +251,7 @@ impl Engine {
         }
     }
 
-    /// [`Engine::lease_status`] with the time that is left at the leader.
+    /// [`Engine::lease_status`] with the remaining TTL from the leader.
     pub async fn lease_time(&self, id: LeaseId, keys: bool) -> Result<Option<LeaseStatus>, Error> {
         if self.leads() {
             return Ok(self.lease_status(id, keys));
@@ -271,7 +271,7 @@ impl Engine {
         members::was_removed(self.shared.state.read().meta(), member)
     }
 
-    /// Adds, promotes or removes a member; returns when the cluster has agreed.
+    /// Adds, promotes or removes a member; returns when the change is committed.
     pub async fn reconfigure(&self, change: Change, id: u64, record: Option<Record>) -> Result<(), Error> {
         let name = match change {
             Change::AddVoter => "voter",
@@ -317,7 +317,7 @@ impl Engine {
         }
     }
 
-    /// Hands the lead to another member; returns when it leads.
+    /// Transfers leadership to another member, and returns once that member is the leader.
     pub async fn transfer_lead(&self, to: u64) -> Result<(), Error> {
         let mut leadership = self.leadership();
         self.call_leader(json!({ "lead": to })).await?;

@@ -2,18 +2,18 @@
 //!
 //! # Design
 //!
-//! Raft is tikv's `raft` crate, whose `RawNode` is a state machine without threads, clock, disk or network. It lives in the
-//! log thread ([`log`](crate::log)), which feeds it what arrives and does what it wants done; time (a message per tick), disk
-//! ([`Disk`](crate::disk::Disk)) and network ([`Network`]) come in through handles, and elections are drawn from a seed.
+//! Raft is tikv's `raft` crate, whose `RawNode` is a state machine without threads, clock, disk or network. It lives in the log
+//! thread ([`log`](crate::log)), which feeds it incoming messages and processes its `Ready` output; time (a message per tick), disk
+//! ([`Disk`](crate::disk::Disk)) and network ([`Network`]) come in through handles, and election timeouts are derived from a seed.
 //!
 //! **One log.** Raft's log is the engine's log: an entry is written once, in a frame with all that arrived with it,
 //! with one sync, and its value stays in the entry. A frame of a replicated log is marked by its first byte and holds
 //! terms and hard states beside the commands ([`codec`]). Memory holds the locations of recent entries ([`entries`]);
 //! slow members are served from the files.
 //!
-//! **A single member** runs no Raft: its log, and what a write costs, are as they were before there were clusters. The
-//! moment a second member is added, Raft begins at the log's end, with all before it committed in term 1. From then on
-//! `VERSION` holds `3` and names member and cluster, so that older releases refuse the directory.
+//! **A single member** runs no Raft: its log format and write cost are those of the unreplicated store. The moment a
+//! second member is added, Raft begins at the log's end, with all before it committed in term 1. From then on `VERSION`
+//! holds `3` and names member and cluster, so that older releases refuse the directory.
 //!
 //! **A new cluster** begins with the same first entry on each member, the records of all members. A member that is added
 //! later begins with nothing.
@@ -22,13 +22,13 @@
 //! its values, on a connection of its own while writes continue ([`transfer`]). It is written to data files and a
 //! checkpoint beside the old state, and replaces it once complete.
 //!
-//! **Reads** are linearizable: they wait until this member has applied what was committed when they came (Raft's ReadIndex, one
-//! question for all readers waiting). Serializable reads and watches are answered from the member's own state.
+//! **Reads** are linearizable: they wait until this member has applied what was committed when they arrived (Raft's ReadIndex,
+//! one request for all waiting readers). Serializable reads and watches are answered from the member's own state.
 //!
 //! **Leases** expire at the leader. Their remaining TTLs are checkpointed in the log, and a new leader resumes from
 //! those.
 //!
-//! # A member within another program
+//! # Embedding a member
 //!
 //! ```no_run
 //! # async fn example() -> anyhow::Result<()> {
@@ -71,21 +71,21 @@ use crate::snapshot::Snapshot;
 pub use handle::{Change, WeakEngine};
 pub use start::{Peering, Replication};
 
-/// Why the leader does not make a learner one that votes.
+/// The leader's error for promoting a learner that has not caught up.
 pub(crate) const NOT_IN_SYNC: &str = "can only promote a learner member which is in sync with leader";
 
-/// A message of Raft's.
+/// A Raft message.
 pub type Letter = raft::eraftpb::Message;
 
 /// The transport between members.
 pub trait Network: Send + Sync + 'static {
-    /// Sends without waiting. What cannot be sent is lost, which Raft bears.
+    /// Sends without blocking. Undeliverable messages are dropped, which Raft tolerates.
     fn send(&self, letters: Vec<Letter>);
 
-    /// Streams a state, and reports with [`Engine::snapshot_sent`](crate::Engine::snapshot_sent) how that ended.
+    /// Streams a snapshot, and reports the result with [`Engine::snapshot_sent`](crate::Engine::snapshot_sent).
     fn send_snapshot(&self, letter: Letter, snapshot: Snapshot);
 
-    /// Has another member answer with [`Engine::answer`](crate::Engine::answer).
+    /// Sends a request that the other member handles in [`Engine::answer`](crate::Engine::answer).
     fn call(&self, member: u64, request: Value) -> BoxFuture<'_, Result<Value, Error>>;
 
     /// The records of members have changed.
@@ -96,15 +96,15 @@ pub trait Network: Send + Sync + 'static {
 pub struct Begin {
     pub owner: Owner,
     pub network: Arc<dyn Network>,
-    /// Between two calls of [`Engine::tick`](crate::Engine::tick): the time between heartbeats.
+    /// The heartbeat interval: the time between calls of [`Engine::tick`](crate::Engine::tick).
     pub tick: Duration,
-    /// Without word from a leader for so many ticks, and up to twice as many, a member wants to lead.
+    /// The election timeout in ticks, randomized up to twice this value.
     pub election_ticks: usize,
-    /// For what is drawn: election timeouts and the numbers of proposals. No two starts may have the same.
+    /// The seed for election timeouts and proposal IDs. It must differ on every start.
     pub seed: u64,
     /// Make this the only member, with the state that it has.
     pub force_new: bool,
-    /// Change the members only while enough of them answer.
+    /// Allow membership changes only while enough members respond.
     pub strict: bool,
 }
 

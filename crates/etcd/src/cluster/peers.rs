@@ -2,7 +2,7 @@
 //!
 //! A connection begins with a line of JSON that names sender, receiver and purpose, which is answered with a line. Then
 //! come Raft's messages, one way only (each member keeps a connection to each other one); or requests and their
-//! answers; or a state. Each has a little-endian length prefix.
+//! responses; or a snapshot. Each has a little-endian length prefix.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -26,21 +26,21 @@ use super::{Letter, Network, Owner, WeakEngine, codec};
 use crate::Engine;
 use crate::snapshot::Snapshot;
 
-/// Messages that wait for a connection; more are lost.
+/// The capacity of a peer's send queue; further messages are dropped.
 const LETTERS_MAX: usize = 4096;
-/// What is written at once.
+/// The batch size of one write.
 const WRITE_BYTES: usize = 256 << 10;
-/// No message is longer.
+/// The maximum message size.
 const FRAME_MAX: usize = 512 << 20;
-/// The first line of a connection is no longer.
+/// The maximum length of a connection's first line.
 const LINE_MAX: u64 = 1 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A member that does not take what is sent for so long is cut off, so that a healed network is used at once.
+/// A connection whose writes stall for this long is closed, so that a healed network is used at once.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
 const CALL_TIMEOUT: Duration = Duration::from_secs(7);
-/// Connections for requests that are kept for the next one.
+/// The maximum number of idle request connections kept for reuse.
 const IDLE_MAX: usize = 8;
 const CONNECTIONS_MAX: usize = 1024;
 
@@ -61,7 +61,7 @@ pub struct Peers {
     owner: Mutex<Owner>,
     engine: OnceLock<WeakEngine>,
     security: Security,
-    /// Where members are until their records are here.
+    /// Peer URLs to use until the member records are available.
     known: Mutex<HashMap<u64, Vec<String>>>,
     links: Mutex<HashMap<u64, mpsc::Sender<Letter>>>,
     idle: Mutex<HashMap<u64, Vec<Connection>>>,
@@ -93,7 +93,7 @@ async fn read_frame(stream: &mut Connection) -> std::io::Result<Option<Vec<u8>>>
     if len > FRAME_MAX {
         return Err(std::io::Error::other("a message is too long"));
     }
-    // Memory follows what arrives, not what was announced.
+    // Grow the buffer as data arrives, instead of trusting the announced length.
     let mut bytes = Vec::with_capacity(len.min(1 << 20));
     stream.take(len as u64).read_to_end(&mut bytes).await?;
     if bytes.len() < len { Ok(None) } else { Ok(Some(bytes)) }
@@ -129,7 +129,7 @@ async fn connect(url: &str, security: &Security) -> anyhow::Result<Connection> {
     Ok(BufStream::new(Box::new(stream)))
 }
 
-/// The cluster's id and members, as one of them at `url` knows them.
+/// Fetches the cluster ID and member list from the member at `url`.
 pub async fn ask_members(url: &str, security: &Security) -> anyhow::Result<(u64, Vec<Record>)> {
     let mut stream = connect(url, security).await?;
     write_line(&mut stream, &json!({ "for": "members" })).await?;
@@ -165,7 +165,7 @@ impl Peers {
         }
     }
 
-    /// Ends all connections.
+    /// Closes all connections.
     pub async fn stop(&self) {
         self.shutdown.cancel();
         self.links.lock().clear();
@@ -271,7 +271,7 @@ impl Peers {
         Ok(())
     }
 
-    /// Takes in the leader's state.
+    /// Receives a snapshot from the leader.
     async fn take_state(&self, engine: &WeakEngine, stream: &mut Connection) -> anyhow::Result<()> {
         let cut = || anyhow::anyhow!("the snapshot is truncated");
         let first = read_frame(stream).await?.ok_or_else(cut)?;
@@ -332,7 +332,7 @@ impl Peers {
         }
     }
 
-    /// Carries messages to one member for as long as it is one.
+    /// Sends messages to one peer for as long as it is a member.
     async fn link(self: Arc<Peers>, member: u64, mut letters: mpsc::Receiver<Letter>) {
         let (mut pause, mut reached) = (RETRY_MIN, true);
         loop {
@@ -367,7 +367,7 @@ impl Peers {
                 () = tokio::time::sleep(pause) => {}
             }
             pause = (pause * 2).min(RETRY_MAX);
-            // What waited is old by now.
+            // Drop the queued messages, which are stale by now.
             while letters.try_recv().is_ok() {}
         }
     }
@@ -378,7 +378,7 @@ impl Peers {
         loop {
             let letter = tokio::select! {
                 () = self.shutdown.cancelled() => return false,
-                // The other side sends nothing: this is its end.
+                // The peer never sends on this connection, so a completed read means that it closed.
                 _ = stream.read_u8() => return true,
                 letter = letters.recv() => letter,
             };

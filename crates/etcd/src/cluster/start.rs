@@ -24,23 +24,23 @@ pub struct Peering {
     pub listen_urls: Vec<String>,
     /// Listen there while the member is alone, too.
     pub listen_always: bool,
-    /// The member's certificate for others and, with `client_ca`, whose certificates theirs have to be.
+    /// The peer certificate and, in `client_ca`, the CA that must have signed other members' certificates.
     pub tls: Option<Tls>,
-    /// Take other members' certificates unseen.
+    /// Accept peer certificates without verification.
     pub any_certificate: bool,
     /// The members of a new cluster, or of the one to join, this one included: names and URLs.
     pub initial: Vec<(String, String)>,
-    /// Become one more member of an existing cluster, to which this one was added.
+    /// Join an existing cluster to which this member was already added.
     pub joining: bool,
     pub heartbeat: Duration,
     pub election: Duration,
-    /// Go on with this member's data as the only member.
+    /// Start a single-member cluster from this member's data.
     pub force_new: bool,
-    /// Refuse changes of the members that would endanger the quorum.
+    /// Reject membership changes that would endanger the quorum.
     pub strict: bool,
     /// How often the members' data is compared; 0 is never.
     pub compare: Duration,
-    /// Events kept for watchers before the store compacts by itself; 0 leaves that to others, as in etcd.
+    /// Events kept for watchers before the store compacts by itself; 0 leaves compaction to clients, as in etcd.
     pub history_events_max: usize,
     /// Which clients are served.
     pub access: Access,
@@ -66,7 +66,7 @@ impl Default for Peering {
     }
 }
 
-/// Members that took longer to publish themselves try again after this.
+/// The retry interval for publishing this member's attributes.
 const PUBLISH_AGAIN: Duration = Duration::from_millis(500);
 
 /// A member's identity at start-up, and its cluster, if any.
@@ -76,7 +76,7 @@ pub struct Start {
 }
 
 impl Start {
-    /// Finds out from the data, and for a new member from its configuration and the other members.
+    /// Determines the identity from the stored data or, for a new member, from its configuration and its peers.
     pub async fn plan(given: Identity, token: &str, config: &Peering, engine: &Engine) -> Result<Start> {
         let records = engine.members();
         if let Some(owner) = engine.owner() {
@@ -88,7 +88,7 @@ impl Start {
             cluster: Some((Owner { member, cluster }, records)),
         };
         if records.len() > 1 {
-            // The first start ended between writing the members down and becoming one.
+            // The first start was interrupted after writing the member records, before replication began.
             let cluster = cluster_id(records.iter().map(|record| record.id));
             return Ok(here(given.member_id, records, cluster));
         }
@@ -120,7 +120,7 @@ impl Start {
         let requested =
             futures::future::join_all(others().map(|url| peers::ask_members(url, &security))).await;
         for (other, there) in requested.into_iter().flatten() {
-            // It would vote with a log that it has lost.
+            // A member that has lost its log must not vote under its old identity.
             ensure!(
                 other == cluster,
                 "--initial-cluster-state new: the others have already been bootstrapped, as cluster {other:x}; join them \
@@ -257,7 +257,7 @@ impl Replication {
         self.config.strict
     }
 
-    /// Where other members are served.
+    /// The peer listen addresses.
     pub fn addresses(&self) -> Vec<std::net::SocketAddr> {
         self.addresses.lock().clone()
     }
@@ -286,7 +286,7 @@ impl Replication {
         let (engine, shutdown) = (self.engine.downgrade(), self.shutdown.clone());
         self.tasks.spawn(async move {
             let mut interval = tokio::time::interval(heartbeat);
-            // Time that the process did not run is not time without a leader.
+            // Time during which the process was suspended must not count toward the election timeout.
             interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {
                 tokio::select! {
@@ -301,7 +301,7 @@ impl Replication {
         Ok(())
     }
 
-    /// Writes this member's name and client URLs into its record, once the cluster takes writes.
+    /// Writes this member's name and client URLs into its record, once the cluster accepts writes.
     fn publish(&self, member: u64, identity: &Identity) {
         let (engine, shutdown) = (self.engine.downgrade(), self.shutdown.clone());
         let (name, client_urls) = (identity.name.clone(), identity.client_urls.clone());
@@ -327,7 +327,7 @@ impl Replication {
         });
     }
 
-    /// Ends connections and tasks, so that the engine can close.
+    /// Stops connections and tasks, so that the engine can close.
     pub async fn stop(&self) {
         self.shutdown.cancel();
         let peers = self.peers.lock().take();
@@ -339,7 +339,7 @@ impl Replication {
     }
 }
 
-/// Whether the record says what it should.
+/// Returns whether the record is up to date.
 async fn publish(engine: &Engine, member: u64, name: &str, client_urls: &[String]) -> Result<bool, Error> {
     engine.linearize().await?;
     let version = engine.meta_version();

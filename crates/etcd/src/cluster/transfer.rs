@@ -127,7 +127,7 @@ impl<'a> Writing<'a> {
     }
 }
 
-/// Writes a state that arrives in `frames` beside the present one. Blocks.
+/// Writes the snapshot from `frames` alongside the current state. Blocks.
 pub(crate) fn receive(
     shared: &Shared,
     letter: Letter,
@@ -151,7 +151,7 @@ pub(crate) fn receive(
     for number in 1.. {
         let bytes = next(number)?;
         let mut input = &bytes[frame::HEADER_LEN..];
-        // A frame without a payload ends the state.
+        // An empty frame marks the end of the snapshot.
         if input.is_empty() {
             break;
         }

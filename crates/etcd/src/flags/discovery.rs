@@ -66,7 +66,7 @@ pub fn members(wanted: &Wanted<'_>, resolvers: &[SocketAddr]) -> Result<Vec<Stri
     Ok(members)
 }
 
-/// Hosts and ports of an SRV record, the most wanted first.
+/// Hosts and ports of an SRV record, in priority order.
 fn lookup(record: &str, resolvers: &[SocketAddr]) -> Result<Vec<(String, u16)>> {
     ensure!(!resolvers.is_empty(), "/etc/resolv.conf names no resolver");
     let mut name = Name::from_ascii(record)?;

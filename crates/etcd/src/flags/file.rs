@@ -1,4 +1,4 @@
-//! `--config-file`: etcd's settings as YAML. With it, other flags and the environment do not count.
+//! `--config-file`: etcd's settings as YAML. With it, other flags and the environment are ignored.
 
 use std::path::Path;
 
@@ -10,9 +10,9 @@ use serde_json::{Map, Value};
 use super::Flags;
 use super::unsupported::{Alone, Names};
 
-/// Settings of clients and peers stand in groups, without the prefix that the flags have.
+/// Client and peer settings are nested in sections, without the flags' prefix.
 const GROUPS: &[(&str, &str)] = &[("client-transport-security", ""), ("peer-transport-security", "peer-")];
-/// Flags of other names than in a group.
+/// Settings whose name in a section differs from the flag's.
 const RENAMED: &[(&str, &str)] = &[
     ("allowed-cn", "client-cert-allowed-cn"),
     ("allowed-hostname", "client-cert-allowed-hostname"),
@@ -70,13 +70,13 @@ fn parse(bytes: &[u8]) -> Result<Flags> {
     Ok(Alone::from_arg_matches(&matches).map_err(plain)?.flags)
 }
 
-/// The first line says what is wrong; the rest is about command lines.
+/// Keeps only the first line of a clap error; the rest is command line usage.
 fn plain(error: clap::Error) -> anyhow::Error {
     let text = error.to_string();
     anyhow::anyhow!("{}", text.lines().next().unwrap_or_default().trim_start_matches("error: "))
 }
 
-/// Adds a setting as the flag that it is.
+/// Converts a setting to its flag.
 fn add(names: &Names, name: &str, value: &Value, written: &str, arguments: &mut Vec<String>) -> Result<()> {
     let plain = |value: &Value| match value {
         Value::String(text) => Some(text.clone()),

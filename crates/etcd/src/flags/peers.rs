@@ -13,7 +13,7 @@ use crate::server::Tls;
 /// The default of `--listen-peer-urls`: a member without peers does not listen there.
 pub const USUAL_URL: &str = "http://localhost:2380";
 
-/// As long as etcd's longest.
+/// etcd's maximum election timeout.
 const ELECTION_TIMEOUT_MAX: u64 = 50_000;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -117,7 +117,7 @@ impl Flags {
                 let (certificate, key) = crate::server::self_signed(&self.data_dir(), "peer", urls)?;
                 Some(Tls { certificate, key, ..Tls::default() })
             }
-            // Nothing is missing while the member is alone.
+            // Peer TLS is not required while the member has no peers.
             _ => None,
         };
         let checked = tls.as_ref().is_some_and(|tls| tls.client_ca.is_some());

@@ -29,7 +29,7 @@ pub struct Security {
     pub feature_gates: Vec<String>,
 }
 
-/// What the gates of etcd are about, which is either so here, or not needed.
+/// etcd's feature gates, whose behaviour either always applies here or is not needed.
 const GATES: &[&str] = &[
     "AllAlpha",
     "AllBeta",

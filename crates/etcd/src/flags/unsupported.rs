@@ -5,7 +5,7 @@ use clap::{Arg, ArgAction, ArgMatches, CommandFactory, FromArgMatches};
 
 use super::Flags;
 
-/// These tune or diagnose what etcd does inside. They are taken and change nothing.
+/// These tune or diagnose etcd's internals. They are accepted and ignored.
 const WITHOUT_EFFECT: &[&str] = &[
     "backend-bbolt-freelist-type",
     "bootstrap-defrag-threshold-megabytes",
@@ -79,7 +79,7 @@ const OF_ETCD: &[&str] = &[
     "wal-dir",
 ];
 
-/// Whether a value leaves a setting as it is without it.
+/// Whether a value is equivalent to leaving the setting unset.
 fn is_off(value: &str) -> bool {
     matches!(value, "" | "false" | "0" | "0s" | "off")
 }
@@ -149,7 +149,7 @@ impl Names {
         }
     }
 
-    /// Refuses what is not supported, unless the value turns it off. Whether the setting is a flag.
+    /// Rejects an unsupported setting, unless the value disables it. Returns whether the setting is a flag.
     pub fn admit(&self, name: &str, value: &str, written: &str) -> Result<bool> {
         match self.look_up(name) {
             Known::Unsupported if !is_off(value) => {
@@ -160,8 +160,8 @@ impl Names {
     }
 }
 
-/// Refuses variables that would be refused as flags. Others that are no setting of etcd's get a warning: a pod in a
-/// namespace with a service named `etcd` has several.
+/// Rejects variables that would be rejected as flags. Unknown ones only get a warning: a pod in a namespace with a
+/// service named `etcd` has several.
 pub fn check_environment(variables: impl Iterator<Item = (String, String)>) -> Result<()> {
     let mut names = None;
     for (variable, value) in variables {

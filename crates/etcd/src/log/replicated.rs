@@ -1,7 +1,7 @@
 //! The log thread of a member of a cluster: Raft sits between proposing and applying.
 //!
-//! Everything that has arrived (proposals, messages of other members, ticks) is passed to Raft first; what Raft then
-//! wants to be durable is one frame and one sync. A leader's messages are sent before its own sync, so that all members
+//! Everything that has arrived (proposals, messages of other members, ticks) is passed to Raft first; its output is
+//! then persisted with one frame and one sync. A leader's messages are sent before its own sync, so that all members
 //! write at once. A member whose disk is full stays silent until there is room, and so loses leadership.
 
 use std::collections::BTreeMap;
@@ -30,15 +30,15 @@ use crate::recovery;
 use crate::snapshot::Snapshot;
 use crate::state::{Applied, State};
 
-/// Messages taken in before what they lead to is written.
+/// The maximum number of messages processed before their results are persisted.
 const MESSAGES_MAX: usize = 1024;
-/// Writers that wait for the cluster.
+/// The maximum number of writers waiting for a commit.
 const WAITING_MAX: usize = 50_000;
 /// Bytes of entries in one message.
 const MESSAGE_BYTES: u64 = 1 << 20;
-/// Messages on their way to a member that has not answered yet.
+/// The maximum number of unacknowledged messages per member.
 const IN_FLIGHT_MAX: usize = 256;
-/// After so many ticks a question to the leader is repeated.
+/// The retry interval of a ReadIndex request, in ticks.
 const READ_AGAIN_TICKS: u64 = 3;
 
 /// How long a write may take beyond two election timeouts, as in etcd.
@@ -51,30 +51,30 @@ pub(crate) const LEADER_LOST: &str = "request timed out, possibly due to previou
 
 struct Waiting {
     reply: oneshot::Sender<Applied>,
-    /// Of the leader that it was given to.
+    /// The term of the leader that received the proposal.
     term: u64,
     until: u64,
 }
 
-/// Readers that want a state as new as the cluster's when their request came.
+/// Pending linearizable reads.
 #[derive(Default)]
 struct Reads {
     arrived: Vec<oneshot::Sender<Result<(), Error>>>,
-    /// Number and tick of the question that is on its way, and for whom.
+    /// The in-flight ReadIndex request: its ID, its tick and its readers.
     confirming: Option<(u64, u64, Vec<oneshot::Sender<Result<(), Error>>>)>,
-    /// Those who wait until an entry is applied.
+    /// Readers waiting for their read index to be applied.
     confirmed: Vec<(u64, Vec<oneshot::Sender<Result<(), Error>>>)>,
     number: u64,
 }
 
-/// A change of the members, with what it does to their records.
+/// A membership change and its updates to the member records.
 pub(crate) struct Reconfigure {
     pub change: ConfChange,
     pub command: Command,
     pub reply: oneshot::Sender<Applied>,
 }
 
-/// A whole state that the leader sent, ready to replace the present one.
+/// A snapshot from the leader, ready to replace the current state.
 pub(crate) struct Received {
     pub letter: Letter,
     pub state: State,
@@ -99,10 +99,10 @@ pub(super) struct Replica {
     request_ticks: u64,
     /// The hard state that the log holds.
     written: HardState,
-    /// What could not be written for lack of space.
+    /// The `Ready` that could not be persisted for lack of space.
     blocked: Option<Ready>,
     received: Option<Box<Received>>,
-    /// Members to which a state was sent meanwhile, and whether it arrived: Raft sends them nothing until it knows.
+    /// Snapshot results not yet reported to Raft, which sends those members nothing until it gets them.
     snapshots_sent: Vec<(u64, bool)>,
     /// When each other member was last heard of.
     last_contact: BTreeMap<u64, u64>,
@@ -115,7 +115,7 @@ fn refuse(proposal: Proposal, why: Error) {
     answer(proposal.reply, Applied::Refused(why));
 }
 
-/// A step of a generator that is enough to spread elections.
+/// One step of a pseudo-random generator, good enough for election jitter.
 fn draw(seed: &mut u64) -> u64 {
     *seed ^= *seed << 13;
     *seed ^= *seed >> 7;
@@ -182,7 +182,7 @@ impl Replica {
 
     /// Raft draws election timeouts from the process's own randomness; members that run from a seed must not depend on that.
     ///
-    /// Returns whether this member began to lead.
+    /// Returns whether this member became leader.
     fn draw_timeout(&mut self) -> bool {
         let now = (self.node.raft.term, self.node.raft.state);
         if now == self.drawn {
@@ -263,7 +263,7 @@ impl Replica {
         }
     }
 
-    /// Gives proposals that wait for a leader to it.
+    /// Submits the proposals that were waiting for a leader.
     fn release(&mut self, frame_bytes_max: usize) {
         if self.node.raft.leader_id != 0 && self.node.raft.lead_transferee.is_none() && !self.held.is_empty()
         {
@@ -272,7 +272,7 @@ impl Replica {
         }
     }
 
-    /// Whether the cluster can bear the change now: etcd's conditions, as far as only the leader knows.
+    /// Whether a membership change is safe now: those of etcd's checks that only the leader can perform.
     fn may_change(&self, change: &ConfChange) -> Result<(), &'static str> {
         let raft = &self.node.raft;
         if raft.has_pending_conf() {
@@ -333,7 +333,7 @@ impl Replica {
         }
     }
 
-    /// Counts time, and ends what has waited too long.
+    /// Advances the clock and times out pending requests.
     fn tick(&mut self) {
         self.ticks += 1;
         if self.blocked.is_none() {
@@ -356,14 +356,14 @@ impl Replica {
         self.reads.arrived.retain(|reader| !reader.is_closed());
     }
 
-    /// The member that was to confirm the cluster's revision may not answer any more.
+    /// Retries the ReadIndex request, whose recipient may no longer respond.
     fn retry_read_index(&mut self) {
         if let Some((_, _, readers)) = self.reads.confirming.take() {
             self.reads.arrived.splice(0..0, readers);
         }
     }
 
-    /// Asks the leader how far the cluster is, once for all who want to know.
+    /// Sends one ReadIndex request for all waiting readers.
     fn request_read_index(&mut self) {
         if self.reads.confirming.is_some() || self.reads.arrived.is_empty() || self.node.raft.leader_id == 0 {
             return;
@@ -392,7 +392,7 @@ impl Replica {
         }
     }
 
-    /// Fails writes that went to earlier leaders: a new one leads, and whether it has them is not known.
+    /// Fails writes proposed in earlier terms: it is unknown whether the new leader has them.
     fn give_up_before(&mut self, term: u64) {
         let older = |waiting: &Waiting| waiting.term < term;
         let lost: Vec<u64> = self.waiting.iter().filter(|(_, w)| older(w)).map(|(id, _)| *id).collect();
@@ -403,7 +403,7 @@ impl Replica {
 }
 
 impl Log {
-    /// Goes on as a member of a cluster.
+    /// Switches the log to replicated mode.
     pub(super) fn replicate(&mut self, begin: Begin) -> Result<(), Error> {
         let owner = begin.owner;
         if self.owner.is_some_and(|there| there != owner) {
@@ -418,7 +418,7 @@ impl Log {
             self.owner = Some(owner);
         }
         if self.index == 0 && !members::all(self.shared.state.read().meta()).is_empty() {
-            // A state with something in it is not that of a member that begins with nothing.
+            // Log a no-op, to distinguish a non-empty state from that of a new, empty member.
             let command = Command::Meta { expect: None, changes: Vec::new() };
             self.commit(&mut vec![Proposal { command, reply: None, term: None }]);
         }
@@ -433,7 +433,7 @@ impl Log {
         Ok(())
     }
 
-    /// Leaves this member alone in the cluster, with the state that it has. What the others did not agree to is void.
+    /// Makes this the cluster's only member, keeping its state. Uncommitted entries are discarded.
     fn force_new(&mut self, member: u64) -> std::io::Result<()> {
         let kept = self.kept.take().unwrap_or_default();
         let term = kept.term(self.index).unwrap_or(kept.hard.term).max(1);
@@ -463,7 +463,7 @@ impl Log {
         Ok(())
     }
 
-    /// Takes in what has arrived, and does what follows from it; false when the log is lost.
+    /// Processes queued messages and Raft's resulting output; returns false on a fatal log error.
     pub(super) fn turn_replicated(&mut self, first: Message, receiver: &mut mpsc::Receiver<Message>) -> bool {
         let Some(mut replica) = self.replica.take() else { return false };
         let (mut batch, mut bytes, mut next) = (Vec::new(), 0, Some(first));
@@ -479,7 +479,7 @@ impl Log {
                     bytes += proposal.command.cost();
                     batch.push(proposal);
                 }
-                // Raft must not move before it has what it waits for.
+                // Raft must not be stepped while a `Ready` is still pending.
                 Message::Letters(_)
                 | Message::Transfer(_)
                 | Message::Unreachable(_)
@@ -503,14 +503,14 @@ impl Log {
                 Message::Transfer(to) => replica.node.transfer_leader(to),
                 Message::Unreachable(member) => replica.node.report_unreachable(member),
                 Message::SnapshotSent(member, arrived) => replica.snapshots_sent.push((member, arrived)),
-                // One at a time.
+                // Only one snapshot at a time.
                 Message::Received(received) if replica.received.is_some() => self.discard(*received),
                 Message::Received(received) => {
                     let letter = received.letter.clone();
                     replica.received = Some(received);
                     let _ = replica.node.step(letter);
                     if replica.node.snap().is_none() {
-                        // The member has caught up otherwise.
+                        // The member has caught up without the snapshot.
                         replica.received.take().into_iter().for_each(|received| self.discard(*received));
                     }
                 }
@@ -558,7 +558,7 @@ impl Log {
         refusal.unwrap_or_else(|| Error::Unavailable("the disk refuses writes".into()))
     }
 
-    /// Does what Raft wants done until it wants nothing more.
+    /// Processes Raft's `Ready` batches until none is left.
     fn drive(&mut self, replica: &mut Replica) -> bool {
         loop {
             let mut changed = false;
@@ -613,8 +613,8 @@ impl Log {
         replica.retry_read_index();
     }
 
-    /// Leases run out at the leader only; a new one gives them what was left when that was last noted. It knows that once it has applied
-    /// its own first entry: what comes before may hold renewals.
+    /// Leases expire only at the leader; a new leader resumes from their checkpointed TTLs. It must first apply its own
+    /// first entry, because earlier entries may contain renewals.
     fn start_timers(&self, replica: &Replica) {
         let (state, mut timers, now) = (self.shared.state.read(), self.shared.timers.lock(), Instant::now());
         for (id, lease) in state.leases() {
@@ -627,7 +627,7 @@ impl Log {
         self.shared.timers_changed.notify_one();
     }
 
-    /// Gives back what could not be written for lack of space.
+    /// Processes a `Ready`, and returns it if it could not be persisted for lack of space.
     fn carry_out(&mut self, replica: &mut Replica, mut ready: Ready) -> Result<Option<Ready>, Error> {
         self.send(replica, ready.take_messages());
         replica.confirmed(ready.take_read_states());
@@ -752,7 +752,7 @@ impl Log {
             if !members.voters.contains(&id) && !members.learners.contains(&id) {
                 self.shared.removed.send_replace(true);
                 if replica.leads() {
-                    // It got the lead while its removal was under way. Raft expects a leader to be a member.
+                    // This member became leader while its removal was under way. Raft expects a leader to be a member.
                     let term = replica.node.raft.term;
                     replica.node.raft.become_follower(term, raft::INVALID_ID);
                 }
@@ -773,7 +773,7 @@ impl Log {
                 plain.push(letter);
                 continue;
             }
-            // The state as it is now, which may be newer than what Raft had in mind.
+            // Send the current state, which may be newer than the snapshot that Raft requested.
             let store = replica.node.store();
             let metadata = letter.mut_snapshot().mut_metadata();
             metadata.index = self.index;
@@ -784,7 +784,7 @@ impl Log {
         replica.network.send(plain);
     }
 
-    /// Replaces the state by the one that was received; false when there is no room.
+    /// Installs the received snapshot; returns false if the disk is full.
     fn install(&mut self, replica: &mut Replica, ready: &Ready) -> Result<bool, Error> {
         let metadata = ready.snapshot().get_metadata();
         let Some(received) = replica.received.take() else {
@@ -832,7 +832,7 @@ impl Log {
         self.files.extend(received.files.into_iter().map(|(name, len)| (name.file(), (name, len))));
     }
 
-    /// Where the entries begin that are not applied, and what a checkpoint here has to know.
+    /// The file and offset of the first unapplied entry, and the Raft state for a checkpoint there.
     pub(super) fn replay_from(&mut self) -> (u32, u64, Option<Mark>) {
         let here = (self.file_number, self.file_len, None);
         let index = self.index;
@@ -859,7 +859,7 @@ impl Log {
         }
     }
 
-    /// Proposes what the log itself wants; only the leader's does.
+    /// Proposes one of the log's own commands, if this member is the leader.
     pub(super) fn propose_own(&mut self, command: Command) {
         let max = self.shared.options.frame_bytes_max;
         if let Some(replica) = &mut self.replica
@@ -870,7 +870,7 @@ impl Log {
     }
 }
 
-/// A change of the members that Raft understands.
+/// Builds a Raft configuration change.
 pub(crate) fn change(kind: raft::eraftpb::ConfChangeType, member: u64) -> ConfChange {
     let mut change = ConfChange { node_id: member, ..ConfChange::default() };
     change.set_change_type(kind);

@@ -16,16 +16,16 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-/// Between two attempts to reach a member, growing from the one to the other.
+/// The initial and maximum reconnect delay.
 const RETRY_FIRST: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(2);
 
 /// A call's side effect, which determines when it may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// Making it twice is as good as once.
+    /// Idempotent.
     Repeatable,
-    /// It may be made again only where it surely was not made.
+    /// May be retried only if it certainly was not executed.
     Once,
 }
 
@@ -39,7 +39,7 @@ pub struct Connected {
 
 struct Member {
     address: String,
-    /// With a number of its own.
+    /// The channel and its connection number.
     channel: Mutex<Option<(usize, Channel)>>,
     lost: Notify,
 }
@@ -76,7 +76,7 @@ impl Members {
         })
     }
 
-    /// The same; waits for one until `deadline`.
+    /// The next connected member, waiting for one until `deadline`.
     pub async fn connected(&self, deadline: Instant) -> Result<Connected, Status> {
         let mut made = self.made.clone();
         loop {
@@ -97,7 +97,7 @@ impl Members {
 }
 
 impl Connected {
-    /// Takes the member out until there is a new connection to it.
+    /// Excludes the member until it is reconnected.
     pub fn give_up(&self) {
         let mut channel = self.member.channel.lock();
         if channel.as_ref().is_some_and(|(number, _)| *number == self.number) {
@@ -139,14 +139,14 @@ async fn keep(member: Arc<Member>, endpoint: Endpoint, made: Arc<watch::Sender<u
 /// How to handle a failed call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Verdict {
-    /// The connection is of no more use.
+    /// The connection is broken.
     pub is_lost: bool,
     /// Another member may be tried.
     pub again: bool,
 }
 
 pub fn classify_failure(status: &Status, effect: Effect) -> Verdict {
-    // What a server answers has no cause of its own here.
+    // Only transport errors have a source; a status from the server has none.
     let is_lost = status.source().is_some();
     let was_not_made = is_lost && never_sent(status) || status.message().contains("etcdserver: no leader");
     let passes = is_lost || status.code() == Code::Unavailable;

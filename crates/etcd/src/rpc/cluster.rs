@@ -14,7 +14,7 @@ use crate::cluster::{Change, Owner};
 /// Learners that a cluster may have at a time, as in etcd.
 const LEARNERS_MAX: usize = 1;
 
-/// Looks at the members until a change is here, 10 ms apart.
+/// How many times to poll for a membership change, 10 ms apart.
 const SETTLING: usize = 100;
 
 /// A member's identity and URLs.
@@ -32,7 +32,7 @@ fn first_eight(data: &[u8]) -> u64 {
     hash.as_ref().first_chunk::<8>().map_or(0, |first| u64::from_be_bytes(*first))
 }
 
-/// A cluster's id follows from those of its first members.
+/// A cluster's id is derived from those of its first members.
 pub fn cluster_id(members: impl Iterator<Item = u64>) -> u64 {
     let mut members: Vec<u64> = members.collect();
     members.sort_unstable();
@@ -40,7 +40,7 @@ pub fn cluster_id(members: impl Iterator<Item = u64>) -> u64 {
 }
 
 impl Identity {
-    /// A member's id follows from its peer URLs and the cluster's token, the cluster's from its members, as in etcd.
+    /// A member's id is derived from its peer URLs and the cluster's token, the cluster's from its members, as in etcd.
     pub fn new(name: &str, token: &str, mut peer_urls: Vec<String>, client_urls: Vec<String>) -> Identity {
         peer_urls.sort();
         let member_id = first_eight([&peer_urls.concat(), token].concat().as_bytes());
@@ -48,7 +48,7 @@ impl Identity {
         Identity { cluster_id, member_id, name: name.to_owned(), peer_urls, client_urls }
     }
 
-    /// The member that the data directory of a member alone belongs to.
+    /// Reads the identity stored in a standalone member's data directory.
     pub fn read(engine: &crate::Engine) -> Option<Identity> {
         let Record { id, name, peer_urls, client_urls, .. } = engine.members().into_iter().next()?;
         let cluster_id = cluster_id(std::iter::once(id));
@@ -81,7 +81,7 @@ fn message(record: &Record) -> api::Member {
     api::Member { id, name, peer_urls, client_urls, is_learner: learner }
 }
 
-/// URLs that etcd takes for peers: a scheme it knows, a host with a port, and no path.
+/// Whether etcd accepts these peer URLs: a known scheme, a host with a port, and no path.
 fn valid_urls(urls: &[String]) -> bool {
     let valid = |url: &String| {
         let Some((scheme, rest)) = url.split_once("://") else { return false };
@@ -102,11 +102,11 @@ fn valid_urls(urls: &[String]) -> bool {
 fn enough_started(members: &[&Record], new: bool) -> bool {
     let started = members.iter().filter(|record| record.started()).count();
     let count = members.len() + usize::from(new);
-    // One member may become two, though that needs both from then on.
+    // Growing from one member to two is allowed, although the quorum then needs both.
     (new && started == 1 && count == 2) || started > count / 2
 }
 
-/// What the leader refuses, with etcd's code.
+/// Converts the leader's rejection to etcd's status code.
 fn refused(error: Error) -> Status {
     match &error {
         Error::Unavailable(why) if why == crate::cluster::NOT_IN_SYNC => failure::LEARNER_NOT_READY.into(),
@@ -115,7 +115,7 @@ fn refused(error: Error) -> Status {
 }
 
 impl Member {
-    /// Members' answers carry no revision.
+    /// Membership responses carry no revision.
     fn cluster_header(&self) -> Option<api::ResponseHeader> {
         self.header.message(0)
     }
@@ -141,7 +141,7 @@ impl Member {
         Ok(self.engine.members())
     }
 
-    /// Lets another member in. What it has to start with: the names and URLs of all members, for `Peering::initial`.
+    /// Adds a member. Returns the names and URLs of all members, for `Peering::initial`.
     pub async fn add_member(
         &self,
         peer_urls: Vec<String>,
@@ -185,7 +185,7 @@ impl Member {
         Ok(api::MemberAddResponse { header, member: Some(message(&record)), members })
     }
 
-    /// Makes a member that has been alone one of a cluster.
+    /// Starts replication on a standalone member.
     async fn replicate(&self, records: &[Record]) -> Result<(), Status> {
         if self.engine.is_replicated() {
             return Ok(());
@@ -200,7 +200,7 @@ impl Member {
         self.engine.linearize().await.map_err(failure::status)
     }
 
-    /// Waits a moment until what the leader has agreed to is here too. The cluster may be without a quorum now.
+    /// Waits briefly for a committed change to be applied locally. The cluster may now lack a quorum.
     async fn settled(&self, holds: impl Fn(&[Record]) -> bool) {
         for _ in 0..SETTLING {
             if holds(&self.engine.members()) {
@@ -269,7 +269,7 @@ mod tests {
 
     #[test]
     fn ids_match_etcds() {
-        // What etcd calls itself when it is started without flags.
+        // etcd's default peer URL.
         let urls = vec!["http://localhost:2380".to_owned()];
         let identity = Identity::new("default", "etcd-cluster", urls, Vec::new());
         assert_eq!(format!("{:x}", identity.member_id), "8e9e05c52164694d");

@@ -1,4 +1,4 @@
-//! From the API's messages to the engine's requests.
+//! Converts the API's messages to the engine's requests.
 
 use bytes::Bytes;
 
@@ -63,8 +63,8 @@ fn operation(request: Request) -> Op {
     }
 }
 
-/// A comparison of a kind that is not known holds always, as in etcd. A value of another kind than the target counts as
-/// that kind's zero.
+/// As in etcd, an unknown comparison is always true. A value whose type differs from the target's counts as
+/// zero.
 fn compare(request: api::Compare) -> Option<Compare> {
     let op = match CompareResult::try_from(request.result).ok()? {
         CompareResult::Equal => CompareOp::Equal,

@@ -106,7 +106,7 @@ impl Member {
         Ok(api::ResignResponse { header: self.header.message(outcome.revision) })
     }
 
-    /// The one who leads, and the store's revision.
+    /// The election's leader key, and the store's revision.
     async fn leading(&self, name: &[u8]) -> Result<(Option<Arc<KeyValue>>, Revision), Status> {
         let query = Query {
             limit: 1,
@@ -132,7 +132,7 @@ impl Member {
         Ok(self.auth.check(who, Access::Read, &KeyRange::prefix([name, b"/"].concat()))?)
     }
 
-    /// Sends the leader now, and every change of the leader or of what it proclaims.
+    /// Streams the current leader, then every change of leader or proclaimed value.
     pub fn observe(self: &Arc<Member>, name: Bytes) -> Frames {
         struct Observing {
             member: Arc<Member>,

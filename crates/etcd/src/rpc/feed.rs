@@ -1,8 +1,8 @@
 //! The newest events, read from the store once and encoded once for all watchers.
 //!
-//! One task follows the store and appends to a ring; a watch stream remembers its place in the ring and copies what it wants
-//! from there. A stream that the ring has left behind reads the store's history until it is back. Per event and watcher
-//! that is a comparison of the range and a copy of the encoded bytes into the frame.
+//! One task tails the store and appends to a ring buffer; each watch stream keeps its position in the ring and copies
+//! matching events. A stream that falls behind the ring reads the store's history until it catches up. Per event and
+//! watcher, the cost is one range comparison and one copy of the encoded bytes into the frame.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -21,14 +21,14 @@ const RING_EVENTS_MAX: usize = 8192;
 const RING_BYTES_MAX: usize = 8 << 20;
 /// The resolution of the runtime's timers.
 const TICK: Duration = Duration::from_millis(1);
-/// What it costs about to wake a stream and to write it a message.
+/// The approximate cost of waking a stream and writing one message.
 const STREAM_TURN: Duration = Duration::from_micros(8);
 const READ: EventsMax = EventsMax { events: 1024, bytes: 1 << 20 };
 
 /// An event and its encodings, computed on first use.
 pub struct Entry {
     pub event: Event,
-    /// Whether the event was read with what it replaced.
+    /// Whether the event was read with its previous value.
     has_previous: bool,
     plain: OnceLock<Bytes>,
     full: OnceLock<Bytes>,
@@ -39,7 +39,7 @@ impl Entry {
         Entry { event, has_previous, plain: OnceLock::new(), full: OnceLock::new() }
     }
 
-    /// As field 11 of a WatchResponse; `None` when what it replaced is wanted and was not read.
+    /// As field 11 of a WatchResponse; `None` if the previous value is requested but was not read.
     pub fn encoded(&self, with_previous: bool) -> Option<&Bytes> {
         if with_previous && !self.has_previous {
             return None;
@@ -60,7 +60,7 @@ impl Entry {
     }
 }
 
-/// Where a reader of the ring is: the next entry, and the revision that all before it reach.
+/// A reader's position in the ring: the next entry, and the revision that earlier entries cover.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Place {
     pub sequence: u64,
@@ -76,7 +76,7 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// The entries from `sequence` on; `None` when the ring has left that behind.
+    /// The entries from `sequence` on; `None` if they were evicted.
     pub fn from(&self, sequence: u64) -> Option<impl Iterator<Item = &Entry> + Clone> {
         let skip = sequence.checked_sub(self.first)? as usize;
         Some(self.entries.range(skip.min(self.entries.len())..))
@@ -97,7 +97,7 @@ impl Ring {
         }
     }
 
-    /// Goes on at `revision` with nothing in between, so that every reader sees that it was left behind.
+    /// Skips ahead to `revision`, so that every reader detects that it fell behind.
     fn skip_to(&mut self, revision: Revision) {
         self.first += self.entries.len() as u64 + 1;
         self.entries.clear();
@@ -111,7 +111,7 @@ pub struct Feed {
     ring: RwLock<Ring>,
     tip: watch::Sender<u64>,
     stopped: AtomicBool,
-    /// Watchers that want what an event replaced.
+    /// The number of watchers with `prev_kv`.
     wanting_previous: AtomicUsize,
 }
 
@@ -149,7 +149,7 @@ impl Feed {
         self.stopped.load(Ordering::Acquire)
     }
 
-    /// Follows the store until `shutdown`.
+    /// Tails the store until `shutdown`.
     pub async fn run(&self, shutdown: impl Future<Output = ()>) {
         self.follow(shutdown).await;
         self.stopped.store(true, Ordering::Release);

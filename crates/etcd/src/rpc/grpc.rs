@@ -29,7 +29,7 @@ const MESSAGE_ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 /// Bytes before each message: a flag for compression and the length.
 pub const PREFIX: usize = 5;
 
-/// Frames of a streamed answer: each item is one or more whole messages with their prefixes.
+/// Frames of a streamed response: each item is one or more whole messages with their prefixes.
 pub type Frames = Pin<Box<dyn Stream<Item = Result<Bytes, Status>> + Send>>;
 
 /// A response body.
@@ -113,7 +113,7 @@ fn write_status(status: &Status, headers: &mut HeaderMap) {
     }
 }
 
-/// The answer of a call.
+/// Builds a call's HTTP response.
 pub fn response(body: Result<Body, Status>) -> Response<Body> {
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = StatusCode::OK;
@@ -159,7 +159,7 @@ pub struct Requests {
     source: Source,
     buffer: Buffer,
     message_bytes_max: usize,
-    /// Whose metrics count what was received.
+    /// The member whose metrics count the received bytes.
     member: Option<Arc<Member>>,
 }
 
@@ -168,9 +168,9 @@ pub type Messages = Pin<Box<dyn Stream<Item = Result<Bytes, Status>> + Send>>;
 
 enum Source {
     Body(Inbound),
-    /// Messages that are all there, without prefix.
+    /// Fully buffered messages, without prefix.
     Given(VecDeque<Bytes>),
-    /// The same, as they come.
+    /// Streamed messages, without prefix.
     Streamed(Messages),
 }
 
@@ -297,7 +297,7 @@ impl Requests {
         }
     }
 
-    /// The only message of a call that has one.
+    /// The single request of a unary call.
     pub async fn one<M: Message + Default>(&mut self) -> Result<M, Status> {
         self.next().await?.ok_or_else(|| Status::internal("the call carried no message"))
     }

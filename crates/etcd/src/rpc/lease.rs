@@ -45,7 +45,7 @@ impl Member {
         self.check_lease_puts(who, lease)
     }
 
-    /// A lease that is gone has 0 seconds left; that is no error.
+    /// A missing lease reports a TTL of 0 rather than an error.
     pub async fn lease_renew(
         &self,
         who: &Option<Identity>,
@@ -101,7 +101,7 @@ impl Member {
         })
     }
 
-    /// All leases, those that run out first before the others; to users that may read all their keys.
+    /// Lists all leases by expiry. The user must be able to read all their keys.
     pub fn lease_leases(&self, who: &Option<Identity>) -> Result<api::LeaseLeasesResponse, Status> {
         self.auth.check_user(who)?;
         let leases = self.engine.leases_by_expiry();

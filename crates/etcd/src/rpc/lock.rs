@@ -15,7 +15,7 @@ use crate::auth::Identity;
 use crate::auth::permission::Access;
 use crate::{Compare, CompareOp, CompareTarget, EventsMax, Op, OpOutcome, Put, Query, Sort, SortTarget, Txn};
 
-/// Seconds of the lease that a caller without one gets.
+/// The TTL of the lease granted to a caller without one.
 const SESSION_SECONDS: i64 = 60;
 const EVENTS: EventsMax = EventsMax { events: 64, bytes: 1 << 20 };
 
@@ -26,12 +26,12 @@ pub struct Place {
     pub created: Revision,
     /// The store's revision then.
     pub revision: Revision,
-    /// Whether it was there before, and with which value.
+    /// The key's value, if it already existed.
     pub found: Option<Bytes>,
 }
 
 impl Member {
-    /// The caller's lease, or one of its own.
+    /// The caller's lease, or a newly granted one.
     pub async fn session(&self, lease: i64) -> Result<i64, Status> {
         if lease != 0 {
             return Ok(lease);
@@ -40,7 +40,7 @@ impl Member {
         Ok(granted.id)
     }
 
-    /// Takes a place in the queue `name`, or finds the one the lease has.
+    /// Enqueues a key under `name`, or finds the lease's existing key.
     pub async fn enqueue(
         &self,
         who: &Option<Identity>,
@@ -104,7 +104,7 @@ impl Member {
             match self.engine.events(std::slice::from_ref(&range), next, EVENTS, false).await {
                 Ok(batch) if batch.events.iter().any(|e| matches!(e, Event::Delete { .. })) => return Ok(()),
                 Ok(batch) => next = batch.revision + 1,
-                // What happened is forgotten; look again.
+                // The events were compacted; check again.
                 Err(storage::Error::Compacted { .. }) => return Ok(()),
                 Err(error) => return Err(failure::status(error)),
             }
@@ -163,7 +163,7 @@ impl Drop for Waiting {
     fn drop(&mut self) {
         if let Some(key) = self.key.take() {
             let engine = self.member.engine.clone();
-            // Short, and nobody is left to wait for it.
+            // Detached: the task is short, and the caller is gone.
             tokio::spawn(async move {
                 let delete = crate::DeleteRange { range: KeyRange::key(key), previous: false };
                 if let Err(error) = engine.delete_range(delete).await {

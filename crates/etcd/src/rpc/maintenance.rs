@@ -91,7 +91,7 @@ impl Member {
         let raised = match AlarmAction::try_from(request.action) {
             Ok(AlarmAction::Get) => {
                 alarms = self.engine.alarms();
-                // A full disk takes no alarm, so this one is only known here.
+                // An alarm cannot be persisted on a full disk, so this one is local.
                 let full = Alarm { member: self.header.member_id, kind: AlarmKind::NoSpace };
                 if self.engine.is_full() && !alarms.contains(&full) {
                     alarms.push(full);
@@ -106,7 +106,7 @@ impl Member {
         if let (Some(raised), Some(kind)) = (raised, wanted) {
             let alarm = Alarm { member: request.member_id, kind };
             let changed = self.engine.set_alarm(alarm, raised).await.map_err(status)?;
-            // Raising returns the alarm whether or not it was raised before; ending one that is not there returns nothing.
+            // Raising returns the alarm whether or not it was raised before; disarming an inactive one returns nothing.
             if changed || raised {
                 alarms.push(alarm);
             }
@@ -115,7 +115,7 @@ impl Member {
         Ok(api::AlarmResponse { header, alarms: alarms.iter().map(alarm_message).collect() })
     }
 
-    /// Raises an alarm of this member's own.
+    /// Raises an alarm for this member.
     pub async fn raise(&self, alarm: Alarm) -> Result<(), Status> {
         self.engine.set_alarm(alarm, true).await.map_err(status)?;
         Ok(())
@@ -142,7 +142,7 @@ impl Member {
         let begun = Instant::now();
         let found = self.engine.hash_kv(revision).await.map_err(status)?;
         self.metrics.revision_hashes.observe(begun.elapsed());
-        // A store that was never compacted says so with -1.
+        // A store that was never compacted reports -1.
         let compact_revision = if found.compacted == 0 { -1 } else { found.compacted };
         Ok(api::HashKvResponse {
             header: self.maintenance_header(),

@@ -46,13 +46,13 @@ pub struct Metrics {
     pub snapshots: Durations,
     pub hashes: Durations,
     pub revision_hashes: Durations,
-    /// Calls of the three hot methods that ended well.
+    /// Successful calls of the three hot methods.
     hot: [Counter; 3],
     calls: Mutex<BTreeMap<(String, &'static str), u64>>,
 }
 
 const HOT: [&str; 3] = ["/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range", "/etcdserverpb.KV/Txn"];
-/// Methods counted one by one; a client could ask for any number of others.
+/// Bounds the per-method counters, because clients can send arbitrary method names.
 const CALLS_MAX: usize = 1000;
 
 impl Metrics {
@@ -281,7 +281,7 @@ impl Member {
         ]
     }
 
-    /// What labels hold.
+    /// Writes the info metrics, whose values are in their labels.
     fn identity(&self, o: &mut String) {
         let id = format!("{:x}", self.header.member_id);
         for (name, help, label, value) in [
@@ -342,7 +342,7 @@ fn write_calls(writer: &mut FamilyWriter<'_>, path: &str, code: Option<&str>, co
     writer.sample(&labels, count);
 }
 
-/// What the process itself uses, under the names of Prometheus' own client.
+/// Process metrics, with the names that Prometheus' client uses.
 fn process(o: &mut String) {
     /// Clock ticks of /proc in a second (proc_pid_stat(5)).
     const TICKS: f64 = 100.0;

@@ -1,6 +1,6 @@
 //! etcd's v3 API over the engine: one file per service, and what they share.
 //!
-//! Sketch of a put: the connection's task decodes the request once (key and value get memory of their own, which the store
+//! The path of a put: the connection's task decodes the request once (key and value get their own allocations, which the store
 //! then keeps), hands it to the log and sleeps; woken with the outcome it writes one frame of some 30 bytes. A range copies
 //! each key-value once, from the store's shared memory into the frame. An event is encoded once for all watchers ([`feed`]).
 
@@ -37,9 +37,9 @@ use crate::cluster::{Replication, Role};
 use feed::Feed;
 use wire::Header;
 
-/// The version of etcd whose API this is.
+/// The etcd version whose API is implemented.
 pub const VERSION: &str = "3.6.14";
-/// The version that a cluster of such members has.
+/// The reported cluster version.
 pub const CLUSTER_VERSION: &str = "3.6.0";
 
 /// The limits of a member.
@@ -66,13 +66,13 @@ impl Default for Limits {
     }
 }
 
-/// How long a member that stops waits for another to lead.
+/// How long a stopping member waits for the leadership transfer.
 const HAND_OVER: Duration = Duration::from_millis(500);
 
 /// Bytes beyond the largest request that a message may have, as gRPC's own limit in etcd.
 const REQUEST_OVERHEAD: usize = 512 << 10;
 
-/// A member of a cluster, and be it the only one.
+/// A cluster member, possibly the only one.
 pub struct Member {
     pub engine: Engine,
     pub auth: Auth,
@@ -80,10 +80,10 @@ pub struct Member {
     pub header: Header,
     pub limits: Limits,
     pub metrics: metrics::Metrics,
-    /// Where there is room for a snapshot that is being sent.
+    /// The scratch directory for outgoing snapshots.
     pub directory: PathBuf,
     pub identity: Mutex<cluster::Identity>,
-    /// How this becomes one of several members.
+    /// Starts replication when this member gets peers.
     pub replication: OnceLock<Arc<Replication>>,
     pub defragmenting: AtomicBool,
     pub shutdown: CancellationToken,
@@ -93,7 +93,7 @@ pub struct Member {
 #[derive(Clone, Debug, Default)]
 pub struct Call {
     pub token: Option<String>,
-    /// Of a verified client certificate.
+    /// The common name of a verified client certificate.
     pub common_name: Option<Arc<str>>,
 }
 
@@ -159,7 +159,7 @@ impl Member {
         }
     }
 
-    /// Hands the lead to another member, if there is one that takes it.
+    /// Transfers leadership to another member, if possible.
     pub async fn hand_over(&self) {
         let others =
             self.engine.members().into_iter().filter(|r| !r.learner && r.id != self.header.member_id);
@@ -176,7 +176,7 @@ impl Member {
         self.engine.is_replicated() && self.engine.lead().role == Role::Learner
     }
 
-    /// Asks the other members whose a token is that one of them may have handed out.
+    /// Looks up an unknown token at the other members, one of which may have issued it.
     async fn learn_token(&self, call: &Call) {
         let Some(token) = call.token.as_deref() else { return };
         if !self.engine.is_replicated() || !self.auth.enabled() || !self.auth.tokens().is_strange(token) {
@@ -194,7 +194,7 @@ impl Member {
         Ok(self.auth.identify(call.token.as_deref(), common_name)?)
     }
 
-    /// Damaged data is not written.
+    /// Rejects writes while the data is corrupt.
     fn check_intact(&self) -> Result<(), Status> {
         if self.engine.is_corrupt() { Err(failure::CORRUPT.into()) } else { Ok(()) }
     }

@@ -1,4 +1,4 @@
-//! From a gRPC path to the method that answers it.
+//! Routes gRPC paths to their handlers.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::grpc::{self, Body, Requests, decode, frame};
 use super::{Call, Member};
 use crate::api;
 
-/// Keys that a range on the connection's own task has at most.
+/// The maximum number of keys in a range read that runs on the connection's task.
 const SHORT_RANGE_KEYS_MAX: i64 = 256;
 
 /// Whether a range may read any amount.
@@ -45,7 +45,7 @@ impl Member {
         let requests = Requests::new(body, self.message_bytes_max()).counted(self.clone());
         let answer = match path {
             "/etcdserverpb.KV/Put" | "/etcdserverpb.KV/Range" | "/etcdserverpb.KV/Txn" => {
-                // Nobody asks who calls while access control is off.
+                // The caller's credentials are not needed while authentication is disabled.
                 let known = self.auth.enabled().then(|| Call::new(&parts.headers, common_name));
                 if let Some(call) = &known {
                     self.learn_token(call).await;
@@ -96,7 +96,7 @@ impl Member {
         }))
     }
 
-    /// The calls that must be quick: they are not boxed.
+    /// The hot-path calls, whose futures are not boxed.
     async fn key_value_call(
         self: &Arc<Member>,
         path: &str,
@@ -172,7 +172,7 @@ impl Member {
         }
     }
 
-    /// Answers a call of one message with one frame. The JSON gateway comes here too.
+    /// Handles a unary call. The JSON gateway uses this too.
     pub async fn unary(
         self: &Arc<Member>,
         service: &str,

@@ -45,7 +45,7 @@ pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A nested transaction has what its parents leave of the operations.
+/// A nested transaction gets the operation budget that its parents leave.
 fn operations(request: &TxnRequest, ops_max: usize) -> Result<(), Failure> {
     let count = request.compare.len().max(request.success.len()).max(request.failure.len());
     let left = ops_max.checked_sub(count).ok_or(failure::TOO_MANY_OPS)?;

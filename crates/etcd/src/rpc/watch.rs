@@ -23,9 +23,9 @@ use crate::api::{FilterType, WatchCreateRequest, WatchRequest, watch_request::Re
 use crate::auth::permission::Access;
 use crate::{EventsMax, Query};
 
-/// The id of an answer that is about no watcher in particular.
+/// The watch ID of a response that is not for a specific watcher.
 const NO_WATCHER: i64 = -1;
-/// Events and bytes that go out at once.
+/// The event and byte limits of one batch.
 const BATCH: EventsMax = EventsMax { events: 1000, bytes: 1 << 20 };
 
 struct Watcher {
@@ -40,7 +40,7 @@ struct Watcher {
     /// Whether the next tick notifies of progress: nothing was sent since the last.
     quiet: bool,
     synced: bool,
-    /// What the feed has for it in this round, by place among what is new there.
+    /// Indexes of the new feed entries that match this watcher in this round.
     pending: Vec<usize>,
 }
 
@@ -53,7 +53,7 @@ impl Watcher {
             }
     }
 
-    /// Writes encoded events; `revision` is what all of them reach.
+    /// Writes encoded events, which are complete up to `revision`.
     fn send(&mut self, id: i64, revision: Revision, events: &[&[u8]], member: &Member, out: &mut BytesMut) {
         if events.is_empty() {
             return;
@@ -85,7 +85,7 @@ struct Stream {
     member: Arc<Member>,
     call: Call,
     requests: Requests,
-    /// The client will ask nothing more; its watchers stay.
+    /// The client has closed its request stream; its watchers stay active.
     requests_closed: bool,
     watchers: BTreeMap<i64, Watcher>,
     next_id: i64,
@@ -95,7 +95,7 @@ struct Stream {
     catching_up: VecDeque<i64>,
     place: Place,
     tip: watch::Receiver<u64>,
-    /// The revision that a progress report which was requested must reach.
+    /// The revision that a requested progress notification must reach.
     progress_requested: Option<Revision>,
     /// Watchers with progress notifications.
     reported: usize,
@@ -152,7 +152,7 @@ impl Drop for Stream {
     }
 }
 
-/// Spread, so that streams that began together do not report together.
+/// Jittered, so that streams that began together do not report together.
 fn next_tick(member: &Member) -> Instant {
     let interval = member.limits.progress_interval;
     Instant::now() + interval + interval.mul_f64(rand::rng().random_range(0.0..0.1))
@@ -167,7 +167,7 @@ impl Stream {
                 return Err(failure::STOPPED.into());
             }
             let woken = if behind {
-                // Only what has arrived already.
+                // Take only the requests that have already arrived.
                 std::future::poll_fn(|cx| match self.requests.poll_next(cx) {
                     Poll::Ready(request) if !self.requests_closed => {
                         Poll::Ready(Some(Woken::Request(decoded(request))))
@@ -303,7 +303,7 @@ impl Stream {
         }
     }
 
-    /// The feed serves the watcher no more.
+    /// Removes the watcher from the feed.
     fn leave(&mut self, id: i64) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         if !std::mem::take(&mut watcher.synced) {
@@ -334,14 +334,14 @@ impl Stream {
         true
     }
 
-    /// Sends a watcher the next of what it missed.
+    /// Sends a watcher the next batch of missed events.
     async fn catch_up(&mut self, id: i64) -> Result<(), Status> {
         let Some(watcher) = self.watchers.get(&id) else { return Ok(()) };
         let (range, from, previous) = (watcher.range.clone(), watcher.next, watcher.previous);
         let engine = self.member.engine.clone();
         let batch = match engine.events(std::slice::from_ref(&range), from, BATCH, previous).await {
             Ok(batch) => batch,
-            // What the compacted revision itself wrote is still there, where nothing has replaced it.
+            // Values written at the compacted revision itself are still available, unless they were superseded.
             Err(Error::Compacted { compacted }) if compacted == from => {
                 let query = Query {
                     revision: Some(compacted),
@@ -387,7 +387,7 @@ impl Stream {
         self.respond(self.member.engine.current_revision(), fields);
     }
 
-    /// Sends what is new to the watchers that want it.
+    /// Sends new events to the matching watchers.
     fn read_feed(&mut self) {
         let ring = self.member.feed.ring();
         let Some(entries) = ring.from(self.place.sequence) else {
@@ -437,7 +437,7 @@ impl Stream {
                     watcher.pending = pending;
                     watcher.pending.clear();
                 }
-                // The feed was read before this watcher requested what events replace.
+                // The feed was read before this watcher requested previous values.
                 None => unread.push((id, new[pending[0]].event.revision())),
             }
         }
@@ -451,7 +451,7 @@ impl Stream {
         }
     }
 
-    /// The ring has gone on without this stream: its watchers read the history from where they were.
+    /// The stream fell behind the ring: its watchers resume from the store's history.
     fn fall_behind(&mut self, seen: Revision, end: Place) {
         self.place = end;
         let synced: Vec<i64> = self.watchers.iter().filter(|(_, w)| w.synced).map(|(id, _)| *id).collect();
@@ -459,7 +459,7 @@ impl Stream {
             self.leave(id);
             if let Some(watcher) = self.watchers.get_mut(&id) {
                 if watcher.next > end.revision {
-                    // It begins in the future.
+                    // The watcher starts at a future revision.
                     self.join(id);
                     continue;
                 }
@@ -485,7 +485,7 @@ impl Stream {
         }
     }
 
-    /// Answers a request for progress once all watchers have come so far.
+    /// Responds to a progress request once all watchers have reached its revision.
     fn answer_progress(&mut self) {
         let Some(wanted) = self.progress_requested else { return };
         if self.watchers.is_empty() {
@@ -501,7 +501,7 @@ fn decoded(request: Result<Option<Bytes>, Status>) -> Result<Option<WatchRequest
     request?.map(|bytes| grpc::decode(&bytes)).transpose()
 }
 
-/// The key of a range that holds just that.
+/// The key of a single-key range.
 fn single_key(range: &KeyRange) -> Option<Bytes> {
     let end = range.end.as_ref()?;
     let one = end.len() == range.start.len() + 1 && end.last() == Some(&0) && end.starts_with(&range.start);

@@ -1,4 +1,4 @@
-//! Answers that are written straight from the store's shared key-values into the frame that is sent: no message is built.
+//! Encodes responses directly from the store's shared key-values into the outgoing frame, without building messages.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -126,7 +126,7 @@ pub fn put_range_body(response: &RangeResponse, out: &mut BytesMut) {
     put_number(4, response.count as u64, out);
 }
 
-/// Fields 2 and 3 of a TxnResponse. Headers within carry a revision alone: what the store was at after that operation.
+/// Fields 2 and 3 of a TxnResponse. Nested headers carry only the store's revision after that operation.
 pub fn put_txn_body(outcome: &TxnOutcome, out: &mut BytesMut) {
     let mut at = outcome.revision - i64::from(writes(outcome));
     put_txn_fields(outcome, outcome.revision, &mut at, out);

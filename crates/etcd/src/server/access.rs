@@ -1,4 +1,4 @@
-//! From where plain HTTP may be used: pages in a browser (CORS), and names that requests are addressed to.
+//! Access control for plain HTTP: CORS and the host allowlist.
 
 use std::path::PathBuf;
 
@@ -10,16 +10,16 @@ use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri};
 use super::http::text;
 use crate::rpc::grpc::Body;
 
-/// Which connections and requests are served, beside what certificates decide.
+/// Connection and request restrictions other than certificate verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Access {
-    /// Serial numbers of client certificates that are refused.
+    /// The revocation list for client certificates.
     pub revoked: Option<PathBuf>,
-    /// Of TLS 1.2; none is all.
+    /// TLS 1.2 cipher suites; empty means all.
     pub cipher_suites: Vec<String>,
-    /// The first and the last version of TLS, by etcd's names; empty is no bound.
+    /// The minimum and maximum TLS version, by etcd's names; empty means unbounded.
     pub versions: (String, String),
-    /// Origins whose pages may use plain HTTP, and names that it may be addressed to without TLS; none, or `*`, is any.
+    /// Allowed CORS origins, and allowed host names for requests without TLS; empty or `*` allows any.
     pub origins: Vec<String>,
     pub hosts: Vec<String>,
 }
@@ -28,7 +28,7 @@ fn allows(list: &[String], one: &str) -> bool {
     list.is_empty() || list.iter().any(|allowed| allowed.is_empty() || allowed == "*" || allowed == one)
 }
 
-/// Refuses a request without TLS that is addressed to a name which is not ours: a page may have its own name point here.
+/// Rejects non-TLS requests for a host that is not allowed, to prevent DNS rebinding.
 pub fn refuse(access: &Access, uri: &Uri, headers: &HeaderMap) -> Option<Response<Body>> {
     let authority =
         headers.get(HOST).and_then(|host| host.to_str().ok()).or(uri.authority().map(|a| a.as_str()));
@@ -46,7 +46,7 @@ pub fn refuse(access: &Access, uri: &Uri, headers: &HeaderMap) -> Option<Respons
     Some(text(StatusCode::MISDIRECTED_REQUEST, "text/plain; charset=utf-8", body))
 }
 
-/// Lets pages of allowed origins read the answer.
+/// Adds CORS headers for allowed origins.
 pub fn open(access: &Access, headers: &HeaderMap, response: &mut Response<Body>) {
     let any = allows(&access.origins, "*");
     let origin = match headers.get(ORIGIN) {

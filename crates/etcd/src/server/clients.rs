@@ -1,4 +1,4 @@
-//! Whose client certificates are accepted.
+//! Client certificate verification.
 //!
 //! As in etcd, a CA certificate may also be a client's: `openssl req -x509` creates one, which serves small setups as
 //! server, client and authority in one. And serial numbers on a revocation list are refused, regardless of issuer.

@@ -12,7 +12,7 @@ use crate::flags::Retention;
 const HOUR: Duration = Duration::from_secs(3600);
 /// How often revisions are counted.
 const REVISIONS_INTERVAL: Duration = Duration::from_secs(300);
-/// Looks at the revision within one interval.
+/// The number of revision samples per interval.
 const SAMPLES: u32 = 10;
 
 /// Compacts until the task is dropped.
@@ -24,7 +24,7 @@ pub async fn run(engine: Engine, retention: Retention) {
             compact(&engine, engine.current_revision() - keep).await;
         },
         Retention::Time(period) => {
-            // At most every hour; shorter periods compact as often as they are long.
+            // Compact once per period, but at least hourly.
             let pause = period.min(HOUR) / SAMPLES;
             let mut samples = Samples::default();
             let mut since = 0;
@@ -41,7 +41,7 @@ pub async fn run(engine: Engine, retention: Retention) {
     }
 }
 
-/// Where the store stood when.
+/// Timestamped revision samples.
 #[derive(Default)]
 struct Samples(VecDeque<(Instant, Revision)>);
 

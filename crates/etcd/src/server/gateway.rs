@@ -18,7 +18,7 @@ use crate::api::{self, json::Json};
 use crate::rpc::grpc::{Body, Frames, PREFIX, Requests, decode};
 use crate::rpc::{Call, Member};
 
-/// A call of one message and one answer.
+/// A unary call.
 struct Route {
     path: &'static str,
     service: &'static str,
@@ -142,7 +142,7 @@ pub async fn answer(
     if *method != Method::POST {
         return failed(&Status::unimplemented("Method Not Allowed"));
     }
-    // The gateway is not the holder of a client's certificate.
+    // Client certificates do not authenticate gateway calls.
     let call = Call::new(headers, None);
     let limited = Limited::new(body, member.message_bytes_max() * 2);
     let body = match limited.collect().await {
@@ -154,9 +154,9 @@ pub async fn answer(
 
 /// The client's input.
 pub enum Input {
-    /// All of it: JSON values one after the other.
+    /// The whole body: concatenated JSON values.
     Body(Bytes),
-    /// A value a message, for as long as the client stays.
+    /// One JSON value per message, until the client disconnects.
     Messages(mpsc::Receiver<Bytes>),
 }
 
@@ -178,7 +178,7 @@ impl Input {
         }
     }
 
-    /// The one message of a call that has no more.
+    /// The single request of a unary call.
     async fn whole(self) -> Bytes {
         match self {
             Input::Body(body) => body,

@@ -23,7 +23,7 @@ pub fn text(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> R
 const PLAIN: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 
-/// Answers `GET path`; `None` when there is nothing of that name.
+/// Serves `GET path`; `None` for an unknown path.
 pub async fn answer(
     member: &Arc<Member>,
     method: &Method,
@@ -106,7 +106,7 @@ async fn checks(member: &Member, path: &str, query: &str) -> Response<Body> {
         None => (&path[1..], None),
     };
     let mut checks = vec![("serializable_read", readable(member, true).await)];
-    // A restart may help where nothing can be written any more, but not against a full disk.
+    // A restart may fix a fatal write error, but not a full disk.
     let failure = if probe == "readyz" { member.engine.write_failure().await } else { member.engine.lost() };
     if let Some(error) = failure {
         checks.push(("writable", Err(error.to_string())));

@@ -52,14 +52,14 @@ const CONNECTIONS_MAX: usize = 50_000;
 const H2_STREAM_WINDOW: u32 = 1 << 20;
 const H2_CONNECTION_WINDOW: u32 = 4 << 20;
 const H2_SEND_BUFFER: usize = 1 << 20;
-/// Requests given up before they were looked at. A client may give up all it has under way at once; beyond this the
-/// connection ends.
+/// The limit on streams reset before they are accepted. A client may cancel all its requests at once; beyond this the
+/// connection is closed.
 const H2_GIVEN_UP_MAX: usize = 1 << 16;
 /// The default of `--grpc-keepalive-interval`: too long to be worth the cost of HTTP/2's own pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
-/// After so long without a word TCP looks whether the client is still there, as etcd's does.
+/// The idle time before TCP keepalive probes start, as in etcd.
 const QUIET: Duration = Duration::from_secs(30);
-/// How long calls in flight may take to end on shutdown.
+/// How long calls in flight may take to finish on shutdown.
 const GRACE: Duration = Duration::from_secs(5);
 /// Shortest lease: one and a half election timeouts of one second, rounded up.
 const LEASE_SECONDS_MIN: i64 = 2;
@@ -83,13 +83,13 @@ pub struct Config {
     pub limits: Limits,
     pub retention: Retention,
     pub streams_max: u32,
-    /// HTTP/2 pings; without, TCP alone looks for peers that are gone.
+    /// The HTTP/2 ping interval; if `None`, only TCP keepalive detects dead peers.
     pub keepalive_interval: Option<Duration>,
     pub keepalive_timeout: Duration,
 }
 
 impl Config {
-    /// A member without others that serves no clients but those in its process.
+    /// A standalone member that serves only in-process clients.
     pub fn alone(data_dir: PathBuf) -> Config {
         Config {
             name: "default".into(),
@@ -187,7 +187,7 @@ impl Flags {
     }
 }
 
-/// The certificate in the data directory, made there when it is missing.
+/// The certificate in the data directory, generated if missing.
 pub(crate) fn self_signed(data_dir: &Path, whose: &str, urls: &[String]) -> Result<(PathBuf, PathBuf)> {
     let directory = data_dir.join("fixtures").join(whose);
     let (certificate, key) = (directory.join("cert.pem"), directory.join("key.pem"));
@@ -227,12 +227,12 @@ struct Listening {
     metrics_only: bool,
 }
 
-/// Opens the data and the sockets: what can fail for reasons of configuration fails here.
+/// Opens the data directory and the sockets. All configuration errors are reported here.
 pub async fn prepare(config: Config) -> Result<Prepared> {
     prepare_member(config, Peering::default()).await
 }
 
-/// [`prepare`] for a member that may have others beside it.
+/// [`prepare`] for a member that may have peers.
 pub async fn prepare_member(config: Config, peering: Peering) -> Result<Prepared> {
     let directory =
         Directory::open(&config.data_dir).with_context(|| format!("open {}", config.data_dir.display()))?;
@@ -249,7 +249,7 @@ pub async fn prepare_member(config: Config, peering: Peering) -> Result<Prepared
         member_id: given.member_id,
         lease_ttl_seconds_min: LEASE_SECONDS_MIN,
         history_events_max: peering.history_events_max,
-        // etcd's time for a request.
+        // etcd's request timeout.
         read_timeout: Duration::from_secs(5) + 2 * peering.election,
         ..Options::default()
     };
@@ -310,12 +310,12 @@ pub(crate) async fn listen(authority: &str) -> Result<TcpListener> {
 }
 
 impl Prepared {
-    /// Where clients are served, in the order of the URLs.
+    /// The client listen addresses, in the order of the URLs.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.listeners.iter().filter_map(|l| l.listener.local_addr().ok()).collect()
     }
 
-    /// Where other members are served, in the order of the URLs.
+    /// The peer listen addresses, in the order of the URLs.
     pub fn peer_addresses(&self) -> Vec<SocketAddr> {
         self.replication.addresses()
     }
@@ -324,7 +324,7 @@ impl Prepared {
         self.member.clone()
     }
 
-    /// Serves until `shutdown`, then lets calls in flight end.
+    /// Serves until `shutdown`, then drains in-flight calls.
     pub async fn run(self, shutdown: CancellationToken) -> Result<()> {
         let Prepared { member, config, access, listeners, replication, released } = self;
         tracing::info!(
@@ -407,7 +407,7 @@ impl Prepared {
             shutdown.cancel();
         }
         if member.engine.leads() && member.engine.is_replicated() {
-            // So that the others need not find out that the leader is gone.
+            // Transfer leadership, so that the peers need not wait for an election timeout.
             member.hand_over().await;
         }
         ending.cancel();
@@ -420,7 +420,7 @@ impl Prepared {
         replication.stop().await;
         drop(replication);
         drop(member);
-        // The next to open the data directory must not find it taken.
+        // Wait until the data directory is unlocked, so that it can be reopened.
         if tokio::time::timeout(GRACE, released.cancelled()).await.is_err() {
             tracing::warn!("the store is still in use");
         }
@@ -449,12 +449,12 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<()> {
     prepare(config).await?.run(shutdown).await
 }
 
-/// [`run`] for a member that may have others beside it.
+/// [`run`] for a member that may have peers.
 pub async fn run_member(config: Config, peering: Peering, shutdown: CancellationToken) -> Result<()> {
     prepare_member(config, peering).await?.run(shutdown).await
 }
 
-/// What encrypts the connections between members: for those that come, and for those that go.
+/// The TLS configurations of inbound and outbound peer connections.
 pub(crate) fn peer_tls(tls: &Tls, any: bool) -> Result<(rustls::ServerConfig, rustls::ClientConfig)> {
     let mut server = tls::config(tls, &Access::default())?;
     server.alpn_protocols.clear();
@@ -476,7 +476,7 @@ async fn accept(
             accepted = listening.listener.accept() => match accepted {
                 Ok((stream, _)) => stream,
                 Err(error) => {
-                    // Out of descriptors, most likely: others must end first.
+                    // Most likely out of file descriptors: other connections must close first.
                     tracing::warn!(%error, "accept failed");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
@@ -509,7 +509,7 @@ struct Front {
 #[derive(Clone, Debug, Default)]
 struct Caller {
     is_secure: bool,
-    /// Of its certificate.
+    /// The common name of its certificate.
     common_name: Option<Arc<str>>,
 }
 
@@ -635,7 +635,7 @@ impl hyper::service::Service<Request<Incoming>> for Service {
             .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
         if is_grpc && !self.front.metrics_only {
             let (member, common_name) = (self.front.member.clone(), self.caller.common_name.clone());
-            // Made within the box: it is large, and moving it costs.
+            // Build the future inside the box: it is large and expensive to move.
             return Box::pin(async move { Ok(member.call(request, common_name).await) });
         }
         let (front, caller) = (self.front.clone(), self.caller.clone());

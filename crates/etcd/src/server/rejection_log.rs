@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Lines written at once, and how long it takes until there may be one more.
+/// The burst size in lines, and the refill interval.
 const LINES_MAX: u32 = 10;
 const LINE_EVERY: Duration = Duration::from_secs(6);
 
@@ -21,7 +21,7 @@ struct State {
 }
 
 impl State {
-    /// Whether a line may be written at `now`, and how many were not since the last.
+    /// Whether a line may be written at `now`, and how many were suppressed since the last.
     fn admit(&mut self, now: Instant) -> Option<u64> {
         let since = *self.since.get_or_insert(now);
         let regained = (now - since).as_secs() / LINE_EVERY.as_secs();

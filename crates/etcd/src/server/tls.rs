@@ -25,11 +25,11 @@ use super::clients::Clients;
 pub struct Tls {
     pub certificate: PathBuf,
     pub key: PathBuf,
-    /// Clients must show a certificate that one of these has signed.
+    /// The CAs for client certificates, which are then required.
     pub client_ca: Option<PathBuf>,
 }
 
-/// How often the files are looked at, at most.
+/// The minimum interval between checks of the files.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The server's TLS configuration, with client certificate verification if required.
@@ -55,7 +55,7 @@ pub fn config(tls: &Tls, access: &Access) -> Result<rustls::ServerConfig> {
     Ok(config)
 }
 
-/// The versions from the one to the other, by etcd's names; an empty name is no bound.
+/// The TLS versions from `min` to `max`, by etcd's names; an empty name means unbounded.
 fn versions((min, max): &(String, String)) -> Result<Vec<&'static rustls::SupportedProtocolVersion>> {
     let all = [("TLS1.2", &rustls::version::TLS12), ("TLS1.3", &rustls::version::TLS13)];
     let within =
@@ -213,7 +213,7 @@ impl Reloaded {
                         held.modified = now;
                         tracing::info!(certificate = %self.certificate.display(), "serving a new certificate");
                     }
-                    // The two files change one after the other.
+                    // Certificate and key mismatch between their two writes.
                     Err(error) => {
                         tracing::warn!(error = format!("{error:#}"), "the new certificate cannot be used yet")
                     }

@@ -38,7 +38,7 @@ fn token(headers: &HeaderMap) -> Option<String> {
     protocols.next().filter(|first| *first == BEARER).and(protocols.next()).map(str::to_owned)
 }
 
-/// Answers the handshake; the call at `path` follows over the client's connection.
+/// Accepts the handshake, then runs the call at `path` over the connection.
 pub fn answer(
     member: &Arc<Member>,
     path: &str,
@@ -87,7 +87,7 @@ async fn serve(
     let (mut to_client, mut from_client) = socket.split();
     let (sender, receiver) = mpsc::channel::<Bytes>(MESSAGES_MAX);
     let reading = async {
-        // Reading also answers pings, and hears the client leave.
+        // Reading also answers pings, and detects a disconnect.
         while let Some(Ok(message)) = from_client.next().await {
             let bytes = match message {
                 Message::Text(text) => Bytes::copy_from_slice(text.as_bytes()),
@@ -96,7 +96,7 @@ async fn serve(
                 _ => continue,
             };
             if sender.send(bytes).await.is_err() {
-                // The call has all it needs.
+                // The call reads no more requests.
                 continue;
             }
         }

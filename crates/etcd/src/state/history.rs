@@ -46,7 +46,7 @@ impl History {
         (0..self.len()).filter_map(|i| self.version(i))
     }
 
-    /// How many versions from the oldest on are such, where those come first.
+    /// The number of leading (oldest) versions that satisfy `such`.
     fn first(&self, such: impl Fn(&Record) -> bool) -> usize {
         match self.0.borrow() {
             ArcUnionBorrow::First(only) => usize::from(such(&only)),

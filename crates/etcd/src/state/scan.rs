@@ -1,4 +1,4 @@
-//! Reading a range a part at a time.
+//! Incremental range reads.
 
 use bytes::Bytes;
 use storage::{KeyRange, Revision};
@@ -7,10 +7,10 @@ use super::{Found, State, Version};
 use crate::record::{Key, Record};
 use crate::request::{Query, Sort, SortTarget};
 
-/// A range that is read a part at a time, so that a long one does not keep writers waiting.
+/// A range that is read in steps, so that a long one does not keep writers waiting.
 pub struct Scan<'a> {
     query: &'a Query,
-    /// Where order or filters come between, everything has to be looked at before the limit.
+    /// With sorting or filters, all keys must be scanned before the limit applies.
     keep: usize,
     pub(super) found: Found,
     /// Where to continue, and the revision to read as of.
@@ -36,8 +36,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Looks at no more than `max` keys. While there are more, the revision read is pinned; it is unpinned with the
-    /// last step. Returns whether that was all.
+    /// Scans at most `max` keys. While there are more, the revision read is pinned; it is unpinned with the last step.
+    /// Returns whether the scan is complete.
     pub fn step(&mut self, state: &State, max: usize) -> bool {
         let query = self.query;
         let from = self.next.take();

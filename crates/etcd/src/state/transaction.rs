@@ -1,4 +1,4 @@
-//! Transactions: every compare is decided first, then what was chosen is checked, then done, all at one revision.
+//! Transactions: evaluates all compares, validates the chosen branches, then executes them, all at one revision.
 
 use std::collections::VecDeque;
 

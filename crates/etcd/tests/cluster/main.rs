@@ -102,7 +102,7 @@ async fn nothing_acknowledged_is_lost_when_leaders_fall() {
         let at = leader(&nodes).await;
         let fallen = nodes.remove(at);
         let id = fallen.id;
-        // What was not synced is lost with it.
+        // Unsynced writes are lost.
         let disk = fallen.stop().await.after_power_loss(|_| 0);
         write(&nodes[round % 2], "/after", &format!("{round}")).await;
         acknowledged.insert("/after".into(), format!("{round}"));
@@ -158,7 +158,7 @@ async fn a_new_member_gets_the_state_while_writes_go_on() {
     .await;
     second.engine.linearize().await.unwrap();
     assert_eq!(dump(&second.engine).await, dump(&first.engine).await);
-    // It is whole after a restart, too.
+    // The state is also complete after a restart.
     let disk = second.stop().await.after_power_loss(|_| 0);
     let second = Node::start(&hub, 2, disk, &[], &options()).await;
     write(&second, "/last", "1").await;

@@ -159,7 +159,7 @@ impl Node {
         Node { id, disk, engine, ticking }
     }
 
-    /// Ends the member as a crash does that leaves what was written.
+    /// Stops the member as a process crash would, keeping written data.
     pub async fn stop(self) -> FakeDisk {
         let (disk, mut applied) = (self.disk.clone(), self.engine.subscribe());
         drop(self);

@@ -133,7 +133,7 @@ async fn three_members_serve_etcdctl() {
     let moved = etcdctl_output(&all, &["move-leader", &next]).await;
     assert!(moved.contains("Leadership transferred"), "{moved}");
 
-    // Users hold for all members, whichever member created them.
+    // Users are valid on all members, whichever member created them.
     etcdctl_output(&clients[0], &["user", "add", "root:secret"]).await;
     etcdctl_output(&clients[1], &["user", "grant-role", "root", "root"]).await;
     etcdctl_output(&clients[2], &["auth", "enable"]).await;
@@ -186,7 +186,7 @@ async fn a_member_alone_grows_to_three_and_replaces_one() {
     })
     .await;
 
-    // The third learns first.
+    // The third member joins as a learner.
     let third_url = format!("--peer-urls={}", peers[2]);
     until("the cluster is well enough for a third", async || {
         etcdctl(at, &["member", "add", "c", "--learner", &third_url]).await.status.success()

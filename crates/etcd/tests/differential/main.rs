@@ -1,5 +1,5 @@
-//! The same requests to the distribution's etcd and to ours, and their answers compared field by field. Response headers are
-//! left aside except for the revision. What differs on purpose is listed in `INTENDED`, with the reason.
+//! The same requests to the distribution's etcd and to ours, and their answers compared field by field. Response
+//! headers are ignored except for the revision. Intended differences are listed in `INTENDED`, with the reason.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -12,7 +12,7 @@ use serde_json::Value;
 use table::Step;
 use tokio_util::sync::CancellationToken;
 
-/// Differences that are meant: a part of the step's name, whether only etcd 3.4 differs, and why.
+/// Intended differences: a part of the step's name, whether only etcd 3.4 differs, and why.
 const INTENDED: &[(&str, bool, &str)] = &[
     (
         r#""limit":"2","range_end":"czA=","sort_target""#,
@@ -37,7 +37,7 @@ const INTENDED: &[(&str, bool, &str)] = &[
 const HEADERS_APART: &[(&str, &str)] =
     &[("Alarm {", "etcd 3.4 answers without a header; later ones fill it in")];
 
-/// Leaves of headers the revision, of tokens nothing, of a lease's time whether it runs; a lease's keys have no order.
+/// Keeps only the revision of headers, masks tokens and remaining lease TTLs, and sorts a lease's keys.
 fn comparable(value: &mut Value) {
     match value {
         Value::Object(fields) => {

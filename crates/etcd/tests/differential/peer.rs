@@ -214,7 +214,7 @@ impl Peer {
             .map(|m| Bytes::from(m.encode_to_vec()));
         let mut client = tonic::client::Grpc::new(self.channel.clone());
         client.ready().await.unwrap();
-        // etcd sends its headers with its first answer, so a first question must be on its way.
+        // etcd sends headers only with its first response, so a request must already be queued.
         let path = PathAndQuery::from_static("/etcdserverpb.Watch/Watch");
         let request = self.request(requests, user);
         let answers = futures::stream::once(async move { client.streaming(request, path, Raw).await })

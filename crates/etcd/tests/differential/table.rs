@@ -414,7 +414,7 @@ fn wrong_requests(t: &mut Table) {
     t.range(range("", ""));
     t.range(range("", "z"));
     t.range(api::RangeRequest { sort_order: 7, ..range("a", "") });
-    // A sort target of 7 is not tried: it ends etcd 3.4.
+    // A sort target of 7 is not tried: it crashes etcd 3.4.
     t.put(put("", "x"));
     t.put(api::PutRequest { ignore_value: true, ..put("a", "x") });
     t.put(api::PutRequest { ignore_lease: true, lease: 5, ..put("a", "x") });
@@ -596,7 +596,7 @@ fn access_control(t: &mut Table) {
     auth!("RoleGet" AuthRoleGetRequest { role: "root".to_owned() } AuthRoleGetResponse);
     auth!("RoleDelete" AuthRoleDeleteRequest { role: "nothing".to_owned() } AuthRoleDeleteResponse);
     permit!("nothing", 0, "r/", "r0");
-    // A grant without a permission is not tried: it ends etcd 3.4.
+    // A grant without a permission is not tried: it crashes etcd 3.4.
     permit!("reader", 0, "r/", "r0");
     permit!("reader", 0, "r/", "r0");
     permit!("reader", 0, "one", "");

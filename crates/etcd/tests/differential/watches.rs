@@ -27,7 +27,7 @@ fn create(key: &str, end: &str) -> api::WatchCreateRequest {
     api::WatchCreateRequest { key: bytes(key), range_end: bytes(end), ..Default::default() }
 }
 
-/// Runs a scenario; what came is listed by watcher, events one by one, so that the batches they came in do not count.
+/// Runs a scenario and lists the received events individually by watcher, so that batching does not matter.
 async fn received(peer: &Peer, acts: &[Act]) -> BTreeMap<i64, Vec<Value>> {
     let (sender, mut answers) = peer.watch(None).await;
     let mut received: BTreeMap<i64, Vec<Value>> = BTreeMap::new();

@@ -12,7 +12,7 @@ use crate::cluster::{CALL_TIMEOUT, Cluster};
 use crate::history::{Action, History, Outcome};
 
 const KEYS: u64 = 4;
-/// What is left of the longer one gets into the log.
+/// The longer TTL is long enough to be checkpointed.
 const LEASE_SECONDS: [i64; 2] = [3, 8];
 
 /// Makes a call to some member; `None` when the outcome is unknown.
@@ -24,7 +24,7 @@ where
     let requested = async {
         life.wake().await?;
         let answer = call(engine).await.ok()?;
-        // A crash or a pause takes the answer with it.
+        // A crash loses the response, and a pause delays it.
         life.wake().await?;
         Some(answer)
     };
@@ -85,7 +85,7 @@ pub async fn work(id: u64, cluster: Cluster, history: Arc<History>) {
     }
 }
 
-/// Watches some member, and continues at another where one ends.
+/// Watches one member, and resumes on another when the watch ends.
 pub async fn watch(cluster: Cluster, history: Arc<History>) {
     let range = KeyRange::prefix("/k");
     let mut next = 2;
@@ -105,7 +105,7 @@ pub async fn watch(cluster: Cluster, history: Arc<History>) {
     }
 }
 
-/// Keeps leases alive for a while and looks whether their keys go too early.
+/// Keeps leases alive for a while and checks that their keys are not deleted early.
 pub async fn hold_leases(cluster: Cluster, history: Arc<History>) {
     let dice = cluster.dice().clone();
     for lease in 1.. {

@@ -22,7 +22,7 @@ const FIRST: [u64; 3] = [1, 2, 3];
 /// How long clients and changes of the members wait.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What goes wrong.
+/// An injected fault.
 #[derive(Clone, Copy, Debug)]
 pub enum Fault {
     /// Cuts a member off from all others.
@@ -104,7 +104,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a member on a disk. One without a past begins with `first` as all members, or with nothing to be added.
+    /// Starts a member on a disk. A new member bootstraps with the members in `first`, or starts empty to be added later.
     async fn begin(&self, id: u64, disk: FakeDisk, first: &[u64]) {
         let engine = Engine::open(Arc::new(disk.clone()), options()).expect("a disk opens after a crash");
         if engine.owner().is_none() && !first.is_empty() {
@@ -158,14 +158,14 @@ impl Cluster {
         self.members.lock().insert(id, member);
     }
 
-    /// Ends a member at once; what is left of its disk.
+    /// Crashes a member and returns the surviving disk content.
     fn crash(&self, id: u64) -> Option<FakeDisk> {
         let mut members = self.members.lock();
         let member = members.get_mut(&id)?;
         member.engine.take()?;
         member.life.alive.store(false, Ordering::Relaxed);
         member.tasks.iter().for_each(AbortHandle::abort);
-        // Who waits for it must not wait forever.
+        // Unblock tasks that are waiting for this member.
         member.life.gate.set_shut(false);
         let dice = self.dice.clone();
         let left = member.disk.after_power_loss(|unsynced| dice.below(unsynced as u64 + 1) as usize);
@@ -182,7 +182,7 @@ impl Cluster {
         self.members.lock().keys().copied().collect()
     }
 
-    /// A member that a client may ask, and the life that it is in.
+    /// A member for a client to call, and its current incarnation.
     pub fn any(&self) -> Option<(Engine, Life)> {
         let id = self.dice.pick(&self.running())?;
         let members = self.members.lock();
@@ -301,7 +301,7 @@ impl Cluster {
         }
     }
 
-    /// Starts what is down.
+    /// Restarts crashed members.
     async fn restart(&self) {
         let down: Vec<(u64, FakeDisk)> = {
             let members = self.members.lock();
@@ -324,7 +324,7 @@ impl Cluster {
         self.restart().await;
     }
 
-    /// All events there ever were, once every member has them.
+    /// The complete event history, once all members have it.
     pub async fn agreed(&self) -> Vec<Event> {
         let all = [KeyRange { start: Default::default(), end: None }];
         let max = EventsMax { events: usize::MAX, bytes: usize::MAX };
@@ -352,7 +352,7 @@ impl Cluster {
             let mut histories = Vec::new();
             for (id, engine) in &engines {
                 if !voting.iter().any(|record| record.id == *id) {
-                    // Removed without hearing of it.
+                    // The member was removed but never learned of it.
                     continue;
                 }
                 if engine.linearize().await.is_err() || engine.current_revision() != revision {
@@ -379,7 +379,7 @@ impl Cluster {
         }
     }
 
-    /// What each member is at, for whoever looks into a failure.
+    /// Describes each member's state, for debugging a failure.
     pub fn describe(&self) -> String {
         let members = self.members.lock();
         let lines = members.iter().map(|(id, member)| match &member.engine {

@@ -1,8 +1,8 @@
-//! What clients saw, held against what the cluster agreed on.
+//! Checks the clients' observations against the cluster's committed history.
 //!
-//! Every answer names a revision, so the cluster itself says in which order it put everything. It remains to check that this
-//! order looks to clients like that of a single store: each answer is right at its revision, and whatever began after
-//! something else had ended comes after it.
+//! Every response carries a revision, so the cluster itself reports the order of operations. It remains to check that
+//! this order is linearizable: each response is correct at its revision, and an operation that began after another one
+//! finished is ordered after it.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -46,7 +46,7 @@ struct Call {
 pub struct History {
     calls: Mutex<Vec<Call>>,
     batches: Mutex<Vec<EventBatch>>,
-    /// Counts what happens, which is finer than the clock.
+    /// A logical clock, finer than simulated time.
     steps: AtomicU64,
     ended: AtomicBool,
 }
@@ -82,7 +82,7 @@ impl History {
         self.calls.lock().iter().filter(|call| call.ended.is_some()).count() as u64
     }
 
-    /// The same for two runs that went alike.
+    /// A digest that is equal for identical runs.
     pub fn digest(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         format!("{:?}", self.calls.lock()).hash(&mut hasher);
@@ -151,7 +151,7 @@ fn is_met(expect: &Expect, before: &Seen) -> bool {
     }
 }
 
-/// An answer is what a store at its revision gives.
+/// A response must match the store's state at its revision.
 fn check_answer(call: &Call, store: &Store<'_>) {
     match (&call.action, call.ended.as_ref().map(|(_, outcome)| outcome)) {
         (Action::Read { key }, Some(Outcome::Found { value, revision })) => {
@@ -181,7 +181,7 @@ fn check_answer(call: &Call, store: &Store<'_>) {
     }
 }
 
-/// What began after something had ended comes after it.
+/// An operation that began after another one finished must be ordered after it.
 fn check_order(calls: &[Call], store: &Store<'_>) {
     let mut begun: Vec<&Call> = calls.iter().collect();
     begun.sort_by_key(|call| call.begun);
@@ -259,7 +259,7 @@ mod tests {
         history.finish(history.begin(Action::Read { key: "/k".into() }), found);
     }
 
-    /// What the checks are for: each of these histories has one thing wrong.
+    /// Tests the checks themselves: each of these histories has one thing wrong.
     #[test]
     fn non_linearizable_histories_are_detected() {
         let agreed = [put("a", 2), put("b", 3)];

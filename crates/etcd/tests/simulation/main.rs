@@ -1,9 +1,9 @@
 //! A whole cluster in one thread, from a seed: members, clients, disks, network and clocks.
 //!
-//! Everything runs as tasks of one runtime whose clock stands still while anybody has something to do, and every choice is
-//! drawn from the seed, so that a seed always gives the same run. Meanwhile connections are cut (also in one direction only),
-//! members pause, crash and lose what their disks had not synced, disks run full, clocks go wrong, and members come and go.
-//! At the end everything that clients saw is held against the history that the cluster agreed on ([`history`]).
+//! Everything runs as tasks of one runtime whose clock advances only when all tasks are idle, and every choice is drawn
+//! from the seed, so that a seed always gives the same run. Meanwhile connections are cut (also in one direction only),
+//! members pause, crash and lose what their disks had not synced, disks run full, clocks go wrong, and members come and
+//! go. At the end everything that clients saw is checked against the history that the cluster agreed on ([`history`]).
 //!
 //! `cargo test` runs a few seeds. More of them, from FIRST on:
 //!
@@ -29,7 +29,7 @@ use cluster::{Cluster, Fault};
 use history::History;
 use network::{Dice, Wires};
 
-/// How long clients work and things go wrong, by the clock of the simulation.
+/// The simulated duration of client load and fault injection.
 const FAULT_PERIOD: Duration = Duration::from_secs(20);
 /// Within this a cluster without faults must answer again.
 const RECOVERY: Duration = Duration::from_secs(60);
@@ -41,7 +41,7 @@ fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
-/// Runs a seed; what clients saw, as a number that two equal runs share.
+/// Runs a seed and returns a digest of the clients' observations.
 fn run(seed: u64) -> u64 {
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();

@@ -1,4 +1,4 @@
-//! The network of a simulated cluster: letters take their time, overtake each other, and get lost.
+//! The network of a simulated cluster: messages are delayed, reordered and dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::sync::Notify;
 
 use crate::support::Random;
 
-/// All choices of a run.
+/// The run's source of randomness.
 #[derive(Clone)]
 pub struct Dice(Arc<Mutex<Random>>);
 
@@ -44,8 +44,8 @@ impl Dice {
     }
 }
 
-/// Holds up whoever comes while a member pauses. They continue in the order in which they came, which a channel of tokio's would
-/// draw.
+/// Blocks tasks while a member is paused. They resume in arrival order, which a tokio channel would
+/// randomize.
 #[derive(Default)]
 pub struct Gate {
     is_shut: AtomicBool,
@@ -74,11 +74,11 @@ impl Gate {
 #[derive(Clone)]
 pub struct Life {
     pub engine: WeakEngine,
-    /// Cleared by a crash: what the process still does then reaches nobody.
+    /// Cleared by a crash, after which the member's output is discarded.
     pub alive: Arc<AtomicBool>,
-    /// What is meant for a member that pauses waits.
+    /// Blocks deliveries while the member is paused.
     pub gate: Arc<Gate>,
-    /// What the disk adds to everything.
+    /// The added disk latency.
     pub slow: Arc<Mutex<Duration>>,
 }
 
@@ -86,7 +86,7 @@ pub struct Life {
 struct State {
     lives: BTreeMap<u64, Life>,
     cut: BTreeSet<(u64, u64)>,
-    /// One letter in so many gets lost; 0 is none.
+    /// One in this many messages is dropped; 0 drops none.
     losing: u64,
 }
 
@@ -119,7 +119,7 @@ impl Wires {
         state.losing = 0;
     }
 
-    /// Waits as long as it takes to get there; `None` where nothing arrives.
+    /// Waits for the network delay; `None` if the message is lost.
     async fn travel(&self, from: u64, to: u64) -> Option<Engine> {
         let millis = if self.dice.one_in(50) { self.dice.below(300) } else { self.dice.below(5) };
         tokio::time::sleep(Duration::from_micros(millis * 1000 + 50)).await;
@@ -146,7 +146,7 @@ impl Life {
     }
 }
 
-/// A member's way to the others.
+/// A member's network endpoint.
 pub struct Port {
     pub wires: Wires,
     pub from: u64,

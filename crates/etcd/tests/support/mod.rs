@@ -50,8 +50,8 @@ impl Files {
 }
 
 impl FakeDisk {
-    /// What a power loss leaves: synced bytes, and of what came after as many as `torn` says, of what the directory was
-    /// not synced for as much as it likes.
+    /// The disk after a power loss: synced bytes, as many unsynced bytes as `torn` returns, and an arbitrary subset of
+    /// the unsynced directory changes.
     pub fn after_power_loss(&self, mut torn: impl FnMut(usize) -> usize) -> FakeDisk {
         let files = self.0.lock();
         let mut kept = BTreeMap::new();
@@ -69,7 +69,7 @@ impl FakeDisk {
         FakeDisk(Arc::new(Mutex::new(Files { files: kept, ..Files::default() })))
     }
 
-    /// What the end of the process leaves: everything.
+    /// The disk after a process crash: nothing is lost.
     pub fn after_kill(&self) -> FakeDisk {
         self.after_power_loss(|unsynced| unsynced)
     }
@@ -205,7 +205,7 @@ pub async fn dump(engine: &Engine) -> Vec<(String, String, i64)> {
     all.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value), kv.mod_revision)).collect()
 }
 
-/// Numbers from a seed.
+/// A seeded pseudo-random generator.
 pub struct Random(pub u64);
 
 impl Random {
@@ -217,7 +217,7 @@ impl Random {
     }
 }
 
-/// How many points of failure to try: `ISOPOD_FAULT_POINTS`, or what CI can bear.
+/// How many points of failure to try: `ISOPOD_FAULT_POINTS`, or a default suited to CI.
 pub fn fault_points(default: u64) -> u64 {
     std::env::var("ISOPOD_FAULT_POINTS").ok().and_then(|n| n.parse().ok()).unwrap_or(default)
 }
