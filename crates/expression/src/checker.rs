@@ -173,7 +173,7 @@ impl Checker<'_> {
         }
     }
 
-    /// The type of an element or value; of one marked optional, what is inside.
+    /// The type of an element or value; the inner type if it is marked optional.
     fn unwrapped(&mut self, expr: &Expr, optional: bool) -> Type {
         let ty = self.of(expr);
         if !optional {

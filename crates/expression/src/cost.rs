@@ -1,7 +1,7 @@
 //! CEL cost: estimated statically from size bounds, and tracked at run time.
 //!
-//! The unit is a simple operation. Both ways must agree with cel-go's and Kubernetes' figures, since limits on them decide
-//! which expressions are accepted and when evaluation is cut off.
+//! The unit is a simple operation. Estimated and actual costs must agree with cel-go's and Kubernetes' figures, since
+//! limits on them decide which expressions are accepted and when evaluation is cut off.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ impl Range {
     }
 }
 
-/// The sizes of what a container holds.
+/// The sizes of a container's entries.
 #[derive(Clone, Copy)]
 struct EntrySize {
     list: bool,
@@ -125,8 +125,8 @@ impl Estimator<'_> {
 
     fn below(&self, expr: &Expr, step: impl FnOnce(&Decl) -> Option<Arc<Decl>>) -> Place {
         match self.place(expr) {
-            // Upstream drops a path's first step, which is `self` for all that begins in the data. A computed
-            // value has no path, so that one step below it leads to the root.
+            // Upstream drops a path's first step, which is `self` for every path into the data. A computed value has no
+            // path, so that one step below it leads to the root.
             Place::Nowhere => Place::At(self.data.cloned()),
             Place::At(None) => Place::At(None),
             Place::At(Some(decl)) => Place::At(step(&decl)),

@@ -206,7 +206,7 @@ impl<'a, 'v> Evaluation<'a, 'v> {
             Some([only]) => only.id,
             _ => "",
         };
-        // A call that fails costs as well; what it would have yielded is unknown.
+        // A failed call has a cost too, but no result to measure.
         let cost = cost::of_call(function, overload, &values, result.as_ref().unwrap_or(&Value::Null));
         self.charge(cost)?;
         result

@@ -8,7 +8,7 @@ use crate::syntax::{Literal, Offset, Problem};
 pub enum Token {
     Literal(Literal),
     Ident(String),
-    /// Spelled between backticks; only a field may be.
+    /// An identifier in backticks, allowed only as a field name.
     Quoted(String),
     /// Operators, punctuation and the keyword `in`.
     Sign(&'static str),
@@ -189,7 +189,7 @@ impl Lexer<'_> {
                 u64::from_str_radix(text, radix).map_err(|_| Some("invalid uint literal".to_owned()))?;
             return Ok(Token::Literal(Literal::Uint(value)));
         }
-        // The smallest integer is spelled with a sign, which the parser sees: it is kept as its bits.
+        // The minimum integer is valid only with its sign, which the parser handles, so keep the raw bits.
         let value = u64::from_str_radix(text, radix).map_err(|_| Some("invalid int literal".to_owned()))?;
         match i64::try_from(value) {
             Ok(value) => Ok(Token::Literal(Literal::Int(value))),

@@ -307,7 +307,7 @@ impl Parser {
         match next.token {
             Token::Ident(name) => Some((name, false)),
             Token::Quoted(name) => Some((name, true)),
-            // Keywords are names where only a name can stand.
+            // Keywords count as names where only a name is allowed.
             Token::Sign("in") => Some(("in".into(), false)),
             _ => {
                 self.problem(

@@ -19,7 +19,7 @@ use crate::types::Decl;
 use crate::value::{Error, Value};
 use crate::{CALL_COST_MAX, Environment, Program, TOTAL_COST_MAX, Type, Variables};
 
-/// The longest message an expression may make.
+/// The maximum length of a `messageExpression` result.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 const SELF: &str = "self";
 const OLD_SELF: &str = "oldSelf";

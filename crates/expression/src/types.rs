@@ -184,7 +184,7 @@ pub enum DeclKind {
     List(Arc<Decl>, ListType),
     Map(Arc<Decl>),
     Object(Arc<Object>),
-    /// Something that is no data, such as a variable computed by an expression.
+    /// A value that no schema describes, such as a variable computed by an expression.
     Other(Type),
 }
 

@@ -55,7 +55,7 @@ impl std::ops::Deref for Text<'_> {
     }
 }
 
-/// A value that only its own functions know, such as the authorizer.
+/// A value that only its own functions can inspect, such as the authorizer.
 pub trait Opaque: std::fmt::Debug + Send + Sync {
     fn type_name(&self) -> &'static str;
     /// Calls a function on it; `args` are without the receiver.

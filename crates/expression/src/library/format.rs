@@ -230,7 +230,7 @@ fn shown_map(map: &Map<'_>) -> Result<String, Error> {
     Ok(std::format!("{{{}}}", pairs.join(", ")))
 }
 
-/// As an element of a list: text in quotes, times and durations as the calls that make them.
+/// Formats a list element: strings quoted, timestamps and durations as constructor calls.
 fn quoted(value: &Value<'_>) -> Result<String, Error> {
     let text = shown(value)?;
     Ok(match value {

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use crate::value::{Error, List, Value, fail, no_overload};
 
-/// The most elements `lists.range` makes.
+/// The maximum length of a `lists.range` result.
 const RANGE_MAX: i64 = 1 << 20;
 
 pub fn call<'a>(function: &str, args: &[Value<'a>]) -> Option<Result<Value<'a>, Error>> {

@@ -168,7 +168,7 @@ fn insert<'a>(args: &[Value<'a>]) -> Result<Value<'a>, Error> {
     Ok(Value::Map(Map::Owned(entries.into())))
 }
 
-/// Adds an entry, or those of a map, to entries; a key that is there is an error.
+/// Inserts one entry, or all of a map's entries; a duplicate key is an error.
 pub(crate) fn insert_into<'a>(
     entries: &mut Vec<(Value<'a>, Value<'a>)>,
     added: &[Value<'a>],
