@@ -52,7 +52,7 @@ pub fn find_external(
             Some(ip) if Family::of(ip) == family => {
                 (carrier(ip).with_context(|| format!("no interface has the address {ip}"))?, Some(ip))
             }
-            // It names the interface of the other family, which is this one's too unless the node has its address elsewhere.
+            // The configured address is of the other IP family. Use its interface, unless the node's address is on another one.
             Some(ip) => {
                 let index = by_node().or_else(|| carrier(ip));
                 (index.with_context(|| format!("no interface has the address {ip}"))?, None)
@@ -390,7 +390,7 @@ fn ensure_vxlan(
     Ok(link)
 }
 
-/// The tunnel's end has the first address of the lease, alone in its family; link-local ones are the kernel's.
+/// Gives the tunnel the lease's first address as its only one in that family, except the kernel's link-local ones.
 fn give_address(netlink: &mut Netlink, device: u32, lease: IpNet) -> anyhow::Result<()> {
     let wanted = IpNet::from(lease.network());
     for have in netlink.addresses(device).context("listing the tunnel's addresses")? {

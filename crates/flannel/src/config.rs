@@ -65,10 +65,10 @@ pub struct Config {
     /// The address other nodes reach this one at; by default the interface's first.
     pub public_ip: Option<Ipv4Addr>,
     pub public_ipv6: Option<Ipv6Addr>,
-    /// Masquerade what leaves the pod network.
+    /// Masquerade traffic that leaves the pod network.
     pub ip_masq: bool,
     pub cni_conf_dir: PathBuf,
-    /// Where links from the plugins' names to this binary are made.
+    /// The directory for the plugins' symlinks to this binary.
     pub cni_bin_dir: PathBuf,
     pub subnet_env: PathBuf,
     /// Where the plugins keep `networks/` and `flannel/`.
@@ -174,7 +174,7 @@ impl Flags {
     }
 }
 
-/// A member by its name in any letter case, as flannel reads them; the exact one first.
+/// Looks up a field case-insensitively, as flannel does; an exact match wins.
 fn member<'a>(value: &'a Value, name: &str) -> &'a Value {
     let members = value.as_object();
     let same = |members: &'a Map<String, Value>| {

@@ -1,4 +1,4 @@
-//! The daemon: takes the node's pod CIDR as its lease, announces it, prepares the node, follows the other nodes.
+//! The daemon: takes the node's pod CIDR as its lease, announces it, prepares the node, watches the other nodes.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     loop {
         let matters = |event: &Event| match &daemon.pod_network {
             Some(pod_network) => pod_network.is_affected_by(event),
-            // What was missing may be there now.
+            // A new address may let the network start.
             None => matches!(event, Event::Address(_)),
         };
         let key = tokio::select! {

@@ -116,7 +116,7 @@ pub fn remove_all(config: &Config) -> anyhow::Result<()> {
         }
         _ => Ok(()),
     };
-    // Where other programs have their configuration, too, one of this name may be that of another flannel.
+    // In a shared configuration directory, a file of this name may belong to another flannel.
     let conflist = conflist_path(config);
     let subnet_env = config.subnet_env.display().to_string();
     if fs::read_to_string(&conflist).is_ok_and(|text| text.contains(&subnet_env)) {

@@ -36,7 +36,7 @@ pub fn is_ours(table: &str) -> bool {
     table.starts_with("isopod") || table.starts_with("kube-")
 }
 
-/// Puts the rules where they are needed and missing.
+/// Inserts the rules that are needed and missing.
 pub fn apply(cluster: &[IpNet]) -> io::Result<()> {
     each_chain(|chain, rules| {
         let missing = missing(chain, rules, cluster);

@@ -429,7 +429,7 @@ impl Netlink {
         Ok(out)
     }
 
-    /// Adds an address; one that is there already is fine.
+    /// Adds an address; succeeds if it already exists.
     pub fn add_address(&mut self, index: u32, net: IpNet) -> io::Result<()> {
         let mut m = Payload::default();
         m.raw(&[family(net.addr()), net.prefix_len(), 0, 0]);
@@ -477,7 +477,7 @@ impl Netlink {
         m
     }
 
-    /// Adds a route; the same one being there already is fine.
+    /// Adds a route; succeeds if it already exists.
     pub fn add_route(&mut self, route: &Route) -> io::Result<()> {
         match self.socket.request(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL, &Self::route_message(route)) {
             Err(e) if e.raw_os_error() == Some(libc::EEXIST) => Ok(()),
@@ -489,7 +489,7 @@ impl Netlink {
         self.socket.request(RTM_NEWROUTE, NLM_F_CREATE | NLM_F_REPLACE, &Self::route_message(route))
     }
 
-    /// Removes a route; none being there is fine.
+    /// Removes a route; succeeds if it does not exist.
     pub fn delete_route(&mut self, route: &Route) -> io::Result<()> {
         match self.socket.request(RTM_DELROUTE, 0, &Self::route_message(route)) {
             Err(e) if matches!(e.raw_os_error(), Some(libc::ESRCH | libc::ENOENT | libc::ENODEV)) => Ok(()),
@@ -542,7 +542,7 @@ impl Netlink {
         m.raw(&[family, 0, 0, 0]);
         m.raw(&[0; 8]);
         if of == Entries::Forwarding {
-            // The bridge family wants an ifinfomsg here on older kernels; zeros are both.
+            // Older kernels expect an ifinfomsg here for the bridge family; zeros satisfy both layouts.
             m.raw(&[0; 4]);
         }
         let mut out = vec![];

@@ -45,7 +45,7 @@ pub fn text(family: &str, name: &str) -> io::Result<Option<String>> {
     Ok(output.map(|text| String::from_utf8_lossy(&text).into_owned()))
 }
 
-/// The answer to a command that lists something that exists.
+/// Runs a list command for an existing object and returns its JSON output.
 pub fn json(arguments: &[&str]) -> io::Result<Value> {
     let output = list(&[&["-j"][..], arguments].concat())?;
     Ok(serde_json::from_slice(&output.ok_or(io::ErrorKind::NotFound)?)?)

@@ -1,5 +1,5 @@
-//! Keeps this node's firewall rules in place: our own tables, the ones the plugins fill, and the accept rules in the
-//! chains of others.
+//! Keeps this node's firewall rules in place: our own tables, the ones the plugins fill, and the accept rules in other
+//! programs' chains.
 
 use std::io;
 use std::time::{Duration, Instant};

@@ -9,10 +9,10 @@ use anyhow::Context;
 use crate::lease::{End, Family, Peer};
 use crate::netlink::{Key, Netlink, Wireguard, WireguardPeer};
 
-/// What WireGuard adds to a packet in the worst case: headers of IPv6 and UDP, its own, and the authentication tag.
+/// WireGuard's worst-case overhead per packet: headers of IPv6 and UDP, its own, and the authentication tag.
 const OVERHEAD: u32 = 80;
 
-/// The members of net-conf.json that are about WireGuard.
+/// The WireGuard fields of net-conf.json.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
     pub port: u16,

@@ -17,7 +17,7 @@ struct Limit {
     burst: u32,
 }
 
-/// The least burst that lets big packets pass.
+/// The minimum burst that lets large packets pass.
 const BURST_MIN: u64 = 32 * 1024;
 
 fn limit(config: &Value, direction: &str) -> Result<Option<Limit>, Error> {

@@ -117,8 +117,8 @@ fn ensure_bridge(netlink: &mut Netlink, conf: &Conf, gateway: Option<IpAddr>) ->
     let link = match find(netlink)? {
         Some(link) => link,
         None => {
-            // With an address of its own the bridge does not take the lowest of its ports', which would change as
-            // pods come and go.
+            // Set an explicit MAC address. Otherwise the bridge takes the lowest of its ports', which changes as pods
+            // come and go.
             let mac = gateway.map_or_else(Mac::random, Mac::from_ip);
             match netlink.create_bridge(name, conf.mtu, Some(mac)) {
                 Err(e) if e.raw_os_error() != Some(libc::EEXIST) => {

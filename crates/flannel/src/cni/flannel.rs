@@ -83,7 +83,7 @@ fn delegate(config: &Value, lease: &Lease) -> Result<Value, Error> {
     }
     out.insert("name".into(), config["name"].clone());
     let kind = out.entry("type").or_insert_with(|| json!("bridge")).clone();
-    // The node masquerades already, or nobody does.
+    // The delegate masquerades only if the node does not already.
     out.entry("ipMasq").or_insert_with(|| json!(!lease.masquerade));
     out.entry("mtu").or_insert_with(|| json!(lease.mtu));
     if kind == "bridge" {

@@ -252,7 +252,7 @@ impl Store {
             Some((at, ip)) => (at, to_u128(ip) - to_u128(set[at].start) + 1),
             None => (0, 0),
         };
-        // The range of the last one is visited twice: its rest first, its beginning at the end.
+        // The range of the last allocation is visited twice: first its remainder, finally its start.
         for step in 0..=set.len() {
             let range = &set[(first + step) % set.len()];
             let span = match step {
@@ -440,7 +440,7 @@ mod tests {
         del(&request(dir.path(), "a", ipam.clone())).unwrap();
         del(&request(dir.path(), "a", ipam.clone())).unwrap();
         assert!(check(&request(dir.path(), "a", ipam.clone())).is_err());
-        // A released address is the last to come back.
+        // A released address is reused last.
         assert_eq!(
             ["c", "d", "e", "f"].map(ip),
             ["10.1.2.4/29", "10.1.2.5/29", "10.1.2.6/29", "10.1.2.2/29"]

@@ -39,7 +39,7 @@ pub(crate) struct Request {
     pub netns: String,
     pub ifname: String,
     pub args: BTreeMap<String, String>,
-    /// `CNI_ARGS` as it came, for plugins we execute.
+    /// The raw `CNI_ARGS`, passed on to external plugins.
     pub raw_args: String,
     pub path: Vec<PathBuf>,
     pub config: Value,

@@ -47,8 +47,8 @@ fn mappings(request: &Request) -> Result<Vec<PortMapping>, Error> {
     Ok(mappings)
 }
 
-/// The transaction that publishes `mappings` of the pod at `pod`. `masquerade` is `snat` of the configuration:
-/// whether answers to this host's own loopback and to the pod itself find their way back.
+/// The transaction that publishes `mappings` of the pod at `pod`. `masquerade` is `snat` of the configuration: whether
+/// replies to this host's own loopback and to the pod itself find their way back.
 fn script(mappings: &[PortMapping], pod: IpAddr, owner: &str, masquerade: bool) -> String {
     let (family, kind, loopback) = match pod {
         IpAddr::V4(_) => ("ip", "ipv4_addr", "127.0.0.0/8"),

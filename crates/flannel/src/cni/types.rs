@@ -142,7 +142,7 @@ pub struct PortMapping {
 }
 
 /// The same value with the keys of its objects in lower case. Runtimes disagree on the case of what they pass at run
-/// time (containerd says `HostPort`), and the reference plugins, written in Go, do not care.
+/// time (containerd sends `HostPort`), and the reference plugins, written in Go, ignore case.
 pub fn lower_keys(value: &Value) -> Value {
     match value {
         Value::Object(map) => {

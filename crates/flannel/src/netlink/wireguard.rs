@@ -69,7 +69,7 @@ pub struct WireguardPeer {
 /// The device attributes that flannel uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WireguardDevice {
-    /// The one that belongs to its private key; `None` while it has no key.
+    /// Derived from the device's private key; `None` while it has no key.
     pub public_key: Option<Key>,
     pub port: u16,
     pub peers: Vec<Key>,
