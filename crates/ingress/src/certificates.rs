@@ -1,4 +1,4 @@
-//! Certificates by the names that clients ask for.
+//! TLS certificates, selected by SNI.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
 pub struct Certificates(HashMap<String, Arc<CertifiedKey>>);
 
 impl Certificates {
-    /// For the hosts given, or those the certificate itself names. The first for a host counts.
+    /// Adds a certificate for `hosts`, or else for its own names. The first certificate for a host wins.
     pub fn add(&mut self, hosts: &[String], certificate: &Certificate) {
         let hosts = if hosts.is_empty() { &certificate.names } else { hosts };
         for host in hosts {
@@ -63,7 +63,7 @@ impl Certificates {
         }
     }
 
-    /// Takes in others, whose hosts count where these have none.
+    /// Merges `others`, for the hosts that have no certificate yet.
     pub fn extend(&mut self, others: Certificates) {
         for (host, key) in others.0 {
             self.0.entry(host).or_insert(key);
@@ -76,11 +76,11 @@ impl Certificates {
     }
 }
 
-/// Answers TLS handshakes; its certificates are replaced while connections go on.
+/// Selects the certificate for TLS handshakes. Certificates can be replaced without closing connections.
 #[derive(Debug)]
 pub struct Resolver {
     pub certificates: ArcSwap<Certificates>,
-    /// For names nobody has a certificate for: signed by itself.
+    /// A self-signed certificate for names that have none.
     fallback: Arc<CertifiedKey>,
 }
 

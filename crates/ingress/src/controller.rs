@@ -1,4 +1,4 @@
-//! Listens, watches, and replaces routes and certificates under running connections.
+//! Runs the listeners, watches the API, and replaces routes and certificates without closing connections.
 
 use std::collections::{BTreeMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
@@ -27,7 +27,7 @@ use crate::workers::Workers;
 use crate::{NAMESPACE, PROXY_LABEL, server};
 
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
-/// Changes come in crowds, such as the endpoints of a deployment that is updated.
+/// Debounce delay: changes come in bursts, as endpoints do during a rollout.
 const GATHER: Duration = Duration::from_millis(20);
 const TIDY: Duration = Duration::from_secs(60);
 const PUBLISH_AGAIN: Duration = Duration::from_secs(1);
@@ -77,7 +77,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     let workers = Arc::new(Workers::new(tables.clone()));
 
     let changed = Arc::new(Notify::new());
-    // The services whose endpoints are in the table; those of others come and go unnoticed.
+    // The Services whose endpoints are in the table; endpoint changes of other Services are ignored.
     let used: Arc<Mutex<HashSet<String>>> = Arc::default();
     let informers = watch(&config, &client, &changed, &used);
     tokio::select! {
@@ -96,7 +96,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     loop {
         tokio::select! {
             () = shutdown.cancelled() => break,
-            // The node registers at the same time as this begins.
+            // Retry, because the Node may not be registered yet.
             () = tokio::time::sleep(PUBLISH_AGAIN), if !published => published = publish(&config, &client).await,
             () = changed.notified() => {
                 tokio::time::sleep(GATHER).await;
@@ -127,7 +127,7 @@ fn watch(
         classes: client.informer(),
         services: client.informer(),
         slices: client.informer(),
-        // Of all secrets only those that are made for this.
+        // Watch only TLS Secrets.
         secrets: client.informer_selected(Selection::all().with_fields("type=kubernetes.io/tls")),
         gateways: Watched::new(client, changed),
         ports: [config.http_port, config.https_port],
@@ -192,7 +192,7 @@ impl Informers {
         let classes = self.classes.list_typed(None);
         let mut ingresses = self.ingresses.list_typed(None);
         ingresses.retain(|ingress| is_ours(ingress, &classes));
-        // Noted before they are read, so that no change falls between.
+        // Register the Services before reading them, so that no change is missed.
         let services = ingresses.iter().flat_map(crate::table::services);
         used.lock().extend(services);
         let mut table = make(ingresses.clone(), self);
@@ -202,7 +202,7 @@ impl Informers {
         let mut attached = read();
         used.lock().extend(attached.services.iter().cloned());
         if !attached.services.is_empty() {
-            // Once more, now that changes of these services are noted.
+            // Read again, now that changes of these Services are tracked.
             attached = read();
         }
         table.services.extend(attached.services);
@@ -223,7 +223,7 @@ impl Informers {
     }
 }
 
-/// Makes this node's proxy known. The entry goes with the node.
+/// Publishes this node's proxy in an EndpointSlice, which is deleted with the Node.
 async fn publish(config: &Config, client: &Client) -> bool {
     let outcome = try_publish(config, client).await;
     if let Err(error) = &outcome {

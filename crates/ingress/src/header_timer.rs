@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use hyper::rt::{Sleep, Timer};
 use parking_lot::Mutex;
 
-/// hyper starts a timeout for each request and drops it before the next. Here they all share one timer of the runtime: to move
-/// its deadline forward is one atomic write, where a new one is locked into the timer wheel and out again.
+/// hyper starts a timeout for each request and drops it before the next. Here they all share one timer of the runtime:
+/// moving its deadline forward is one atomic write, whereas a new timer locks the timer wheel to be inserted and removed.
 #[derive(Clone)]
 pub struct HeaderTimer(Arc<Mutex<Pin<Box<tokio::time::Sleep>>>>);
 

@@ -1,8 +1,8 @@
-//! Ingress: requests from outside reach services by host and path.
+//! Ingress: routes external requests to Services by host and path.
 //!
-//! [`routes`] is where a request goes, as a table made from the API's objects (both pure); [`proxy`] takes requests
-//! there; [`controller`] watches and replaces the table under running connections; [`status`] writes where the
-//! proxies are reached into the Ingresses.
+//! [`routes`] finds a request's backend in a table built from API objects (both pure); [`proxy`] forwards the request;
+//! [`controller`] watches the API and replaces the table without closing connections; [`status`] writes the proxies'
+//! addresses into the Ingresses.
 
 mod certificates;
 mod controller;
@@ -24,7 +24,7 @@ pub use status::{run as run_status, run_with as run_status_with};
 /// The class of Ingresses served here, and the name of its controller.
 pub const CLASS: &str = "isopod";
 pub const CONTROLLER: &str = "isopod.local/ingress";
-/// Marks the endpoint slices, one a node, that name the proxies.
+/// Marks the per-node EndpointSlices that list the proxies.
 const PROXY_LABEL: &str = "isopod.local/ingress-proxy";
-/// Where those slices are.
+/// The namespace of those slices.
 const NAMESPACE: &str = "kube-system";

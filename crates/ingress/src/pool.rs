@@ -1,4 +1,4 @@
-//! Connections to endpoints, kept for the next request.
+//! A pool of idle connections to endpoints.
 
 use std::collections::HashMap;
 use std::io;
@@ -22,11 +22,11 @@ use tokio_util::task::TaskTracker;
 
 /// Idle connections kept to one endpoint.
 const IDLE_MAX: usize = 128;
-/// Longer than this, many servers close them on their side.
+/// The idle timeout; many servers close connections that are idle for longer.
 const IDLE_FOR: Duration = Duration::from_secs(30);
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 
-/// What is sent: what is known already, or what the client sends.
+/// A request body: buffered, or streamed from the client.
 pub type Outgoing = Either<Full<Bytes>, Incoming>;
 type Sender1 = http1::SendRequest<Outgoing>;
 type Sender2 = http2::SendRequest<Outgoing>;
@@ -46,7 +46,7 @@ pub enum Failure {
 }
 
 impl Pool {
-    /// Forgets connections to endpoints that are gone, and old ones.
+    /// Drops expired connections, and those to removed endpoints.
     pub fn prune(&self, wanted: impl Fn(&SocketAddr) -> bool) {
         self.idle.lock().retain(|address, idle| {
             idle.retain(|(sender, since)| !sender.is_closed() && since.elapsed() < IDLE_FOR);

@@ -1,4 +1,4 @@
-//! One request: find its rule, send it to an endpoint, bring the response back.
+//! Proxies one request: finds its rule, forwards it to an endpoint, and returns the response.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -26,10 +26,10 @@ use crate::routes::{Backend, Routes};
 
 pub type Body = Either<Full<Bytes>, Returning>;
 
-/// Bodies up to this length are kept where a route may send them more than once. Longer ones, and those of unknown length,
-/// are sent once.
+/// Bodies up to this length are buffered if a route may send them more than once. Longer ones, and those of unknown
+/// length, are sent once.
 const KEPT_MAX: u64 = 1 << 20;
-/// Copies of requests that are under way at a time; no more are made meanwhile.
+/// Limits in-flight mirror requests; further copies are dropped.
 static MIRRORED: Semaphore = Semaphore::const_new(1000);
 const MIRROR_WITHIN: Duration = Duration::from_secs(30);
 
@@ -39,17 +39,17 @@ const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 
-/// Where a request came in.
+/// The connection on which a request arrived.
 #[derive(Debug)]
 pub struct Entry {
     pub secure: bool,
-    /// The proxy's own.
+    /// The proxy's listening port.
     pub port: u16,
-    /// Where the client connected to, if that is known to be somewhere else.
+    /// The destination before DNAT, if it is known and differs.
     pub original_destination: Option<SocketAddr>,
     /// The port that HTTPS is served on, for redirects.
     pub https_port: u16,
-    /// Client and port, for endpoints.
+    /// The client's address and the port that it connected to, as header values for endpoints.
     client: HeaderValue,
     client_port: HeaderValue,
 }
@@ -82,11 +82,11 @@ struct Host {
     name: String,
 }
 
-/// Where requests go. Replaced under running connections.
+/// The routing tables, replaced without closing connections.
 #[derive(Default)]
 pub struct Tables {
     pub routes: ArcSwap<Routes>,
-    /// Those of HTTPRoutes.
+    /// The HTTPRoute rules.
     pub rules: ArcSwap<RuleTable>,
 }
 
@@ -117,8 +117,8 @@ fn host_of(request: &Request<Incoming>) -> Option<Host> {
     Some(Host { written, name })
 }
 
-/// Whether a path has `.` or `..` as an element. Where it leads is then the server's to say, and may be past the rule
-/// it was matched by.
+/// Whether a path has a `.` or `..` segment. The backend might resolve it to a path outside the
+/// matched rule.
 fn has_dot_segment(path: &str) -> bool {
     if !path.contains('.') && !path.contains('%') {
         return false;
@@ -137,7 +137,7 @@ impl Proxy {
         }
         let routes = self.tables.routes.load();
         let table = self.tables.rules.load();
-        // A gateway's own address is for its routes alone.
+        // A Gateway's dedicated address serves only its own routes.
         let own =
             entry.original_destination.and_then(|to| Some((table.at(to.ip().to_canonical())?, to.port())));
         let (rules, port) = own.unwrap_or((&table.shared, entry.port));
@@ -150,7 +150,7 @@ impl Proxy {
             method: request.method(),
             headers: request.headers(),
         };
-        // An Ingress for this very host goes before routes for any.
+        // An Ingress for this specific host takes precedence over catch-all routes.
         if let Some(rule) = rules.find(&view, own.is_none() && routes.names(view.host)) {
             if let Some(cors) =
                 rule.action.filters.cors.as_ref().filter(|_| is_preflight(view.method, view.headers))
@@ -166,7 +166,7 @@ impl Proxy {
                 return redirect_to(redirect.status, &redirect.location(&view, &rule.conditions));
             }
             drop(routes);
-            // What is rare is boxed: every request's future would be as large as the largest.
+            // Box the rare path; otherwise every request's future would be as large as the largest.
             return Box::pin(self.follow(request, host, rule, target, &entry)).await;
         }
         if own.is_some() {
@@ -186,7 +186,7 @@ impl Proxy {
         self.send(request, client_side, &backend, true).await.unwrap_or_else(Problem::response)
     }
 
-    /// Does with a request what its HTTPRoute says.
+    /// Applies an HTTPRoute rule to a request.
     async fn follow(
         &self,
         mut request: Request<Incoming>,
@@ -201,7 +201,7 @@ impl Proxy {
             return answer(StatusCode::INTERNAL_SERVER_ERROR, "the route's backend does not exist");
         };
         let cors = action.filters.cors.as_ref().map(|cors| (cors, request.headers().clone()));
-        // What concerns one backend comes after what concerns all.
+        // Backend filters run after the rule's filters.
         let filters = [&action.filters, &target.filters];
         if let Some(path) = filters.iter().rev().find_map(|filters| filters.rewrite.path.as_ref()) {
             let mut uri = path.of(request.uri().path(), &rule.conditions);
@@ -252,7 +252,7 @@ impl Proxy {
         response
     }
 
-    /// Sends a request, and again as its route says.
+    /// Sends a request, retrying according to its route's policy.
     async fn send_repeatedly(
         &self,
         mut request: Request<Outgoing>,
@@ -308,8 +308,8 @@ impl Proxy {
         });
     }
 
-    /// Sends a request to an endpoint that takes it. With `repeat`, once more where a connection broke before anything came
-    /// back, if that does no harm.
+    /// Sends a request to a reachable endpoint. With `repeat`, retries once if the connection broke before any response
+    /// and the request is safe to repeat.
     async fn send(
         &self,
         mut request: Request<Outgoing>,
@@ -381,7 +381,7 @@ fn redirect_to(status: StatusCode, location: &str) -> Response<Body> {
     response
 }
 
-/// The protocol a client of HTTP/1.1 wants to go on in, such as WebSocket.
+/// The protocol that an HTTP/1.1 client wants to upgrade to, such as WebSocket.
 fn upgrade_wanted(request: &Request<Incoming>) -> Option<HeaderValue> {
     let mut connection = request.headers().get_all(header::CONNECTION).iter().filter_map(|v| v.to_str().ok());
     let requested = connection.any(|v| v.split(',').any(|t| t.trim().eq_ignore_ascii_case("upgrade")));
@@ -414,7 +414,7 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
         .iter()
         .filter_map(|v| v.to_str().ok())
         .flat_map(|v| v.split(',').map(str::trim))
-        // By far the most frequent, and no header's names.
+        // These are by far the most common values, and name no further header to remove.
         .filter(|name| !name.eq_ignore_ascii_case("keep-alive") && !name.eq_ignore_ascii_case("close"))
         .filter_map(|name| name.parse().ok())
         .collect();
@@ -432,7 +432,7 @@ fn remove_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// The request as an endpoint gets it that speaks HTTP/1.1, and the client's side of a switch of protocols.
+/// Builds the HTTP/1.1 request for the endpoint, and the client's side of a protocol upgrade.
 fn outgoing(
     mut request: Request<Incoming>,
     host: Option<Host>,
@@ -443,9 +443,9 @@ fn outgoing(
     let (mut parts, body) = request.into_parts();
     let headers = &mut parts.headers;
     remove_hop_by_hop(headers);
-    // Answered on the way in.
+    // `Expect` was already handled on the client's connection.
     headers.remove(header::EXPECT);
-    // HTTP/2 may cut cookies into pieces.
+    // HTTP/2 may split cookies across several headers.
     let cookies: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1
         && let Ok(whole) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
@@ -454,7 +454,7 @@ fn outgoing(
     }
     let scheme = HeaderValue::from_static(if entry.secure { "https" } else { "http" });
     headers.reserve(5);
-    // What the client itself claims of these is not passed on.
+    // Overwrite any client-supplied values of these headers.
     headers.insert(FORWARDED_FOR, entry.client.clone());
     headers.insert(REAL_IP, entry.client.clone());
     headers.insert(FORWARDED_PROTO, scheme);
@@ -500,7 +500,7 @@ fn is_harmless(request: &Request<Outgoing>) -> bool {
     matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS)
 }
 
-/// Reads a body that is not too long, so that the request can be copied.
+/// Buffers a body within the size limit, so that the request can be copied.
 async fn keep_body(request: Request<Outgoing>) -> hyper::Result<Request<Outgoing>> {
     let (parts, body) = request.into_parts();
     let body = match body {
@@ -512,7 +512,7 @@ async fn keep_body(request: Request<Outgoing>) -> hyper::Result<Request<Outgoing
     Ok(Request::from_parts(parts, body))
 }
 
-/// A copy of a request whose body is known, and that does not switch protocols.
+/// Copies a request if its body is buffered and it is not an upgrade.
 fn copy(request: &Request<Outgoing>) -> Option<Request<Outgoing>> {
     let Either::Left(body) = request.body() else { return None };
     if request.headers().contains_key(header::UPGRADE) {
@@ -526,7 +526,7 @@ fn copy(request: &Request<Outgoing>) -> Option<Request<Outgoing>> {
     Some(copy)
 }
 
-/// The response as the client gets it; after a switch of protocols the two sides are joined.
+/// Builds the client's response; after a protocol upgrade, splices the two connections.
 fn incoming(
     mut response: Response<Returning>,
     client_side: Option<OnUpgrade>,
@@ -548,7 +548,7 @@ fn incoming(
     response.map(Either::Right)
 }
 
-/// The address as people write it: that of an IPv4 client is one, whatever the socket.
+/// The client's address, with IPv4-mapped addresses converted to IPv4.
 pub fn client_ip(peer: SocketAddr) -> IpAddr {
     peer.ip().to_canonical()
 }

@@ -1,11 +1,11 @@
-//! Which rule a request belongs to. Pure.
+//! Matches a request to an Ingress rule. Pure.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Where requests go in the end.
+/// A Service port and its endpoints.
 #[derive(Debug, Default)]
 pub struct Backend {
     /// `namespace/service:port`, for messages.
@@ -21,7 +21,7 @@ impl Backend {
         Backend { name, endpoints, http2, next: AtomicUsize::new(0) }
     }
 
-    /// All endpoints, beginning with the one whose turn it is.
+    /// All endpoints, in round-robin order.
     pub fn in_turn(&self) -> impl Iterator<Item = SocketAddr> {
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         let n = self.endpoints.len();
@@ -32,9 +32,9 @@ impl Backend {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Path {
     Exact(String),
-    /// Elements, not characters: `/a` is a prefix of `/a/b`, not of `/ab`. Without a slash at its end.
+    /// Matches whole segments: `/a` is a prefix of `/a/b`, not of `/ab`. Has no trailing slash.
     Prefix(String),
-    /// The last element, whatever is before it.
+    /// Matches only the last path segment.
     Last(String),
 }
 
@@ -65,7 +65,7 @@ impl Path {
 #[derive(Clone, Debug)]
 pub struct Rule {
     pub path: Path,
-    /// Plain requests are sent to HTTPS.
+    /// Redirect plain HTTP requests to HTTPS.
     pub secure: bool,
     /// `None`: the rule names something that is not served.
     pub backend: Option<Arc<Backend>>,
@@ -78,12 +78,12 @@ pub struct Routes {
     /// `*.example.com` under `example.com`; it stands for one label.
     wildcard: HashMap<String, Vec<Rule>>,
     any: Vec<Rule>,
-    /// Takes what no rule does.
+    /// Handles requests that match no rule.
     pub default: Option<Rule>,
 }
 
 impl Routes {
-    /// Adds a rule. Among equal ones the first added counts.
+    /// Adds a rule. Ties go to the rule added first.
     pub fn add(&mut self, host: &str, rule: Rule) {
         let host = host.to_ascii_lowercase();
         let rules = match host.strip_prefix("*.") {
@@ -108,7 +108,7 @@ impl Routes {
         self.exact.contains_key(host) || parent.is_some_and(|parent| self.wildcard.contains_key(parent))
     }
 
-    /// The rule of a request: that of the most specific host, there the longest path. `host` is in lower case and
+    /// Finds a request's rule: the most specific host, then the longest path. `host` is in lower case and
     /// without port.
     pub fn find(&self, host: &str, path: &str) -> Option<&Rule> {
         let parent = host.split_once('.').map(|(_, parent)| parent);

@@ -1,4 +1,4 @@
-//! The two listeners.
+//! The HTTP and HTTPS listeners.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -25,7 +25,7 @@ const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
 const HEADERS_WITHIN: Duration = Duration::from_secs(30);
 /// How long a peer may be silent before a keepalive ping is sent.
 const QUIET: Duration = Duration::from_secs(60);
-/// How long requests may take to end on shutdown.
+/// How long requests may take to finish on shutdown.
 const DRAIN: Duration = Duration::from_secs(10);
 
 /// Listens on all addresses, of both families where the machine has them.
@@ -38,7 +38,7 @@ pub async fn bind(port: u16) -> io::Result<TcpListener> {
     }
 }
 
-/// Serves until `shutdown`, then lets requests end.
+/// Serves until `shutdown`, then drains in-flight requests.
 pub async fn serve(
     listener: TcpListener,
     tls: Option<TlsAcceptor>,
@@ -57,7 +57,7 @@ pub async fn serve(
                     io::Result::Ok((stream.into_std()?, peer, workers.least_busy().await?))
                 };
                 let Ok((stream, peer, worker)) = started().await else {
-                    // Out of descriptors, most likely: give others time to close theirs.
+                    // Most likely out of file descriptors: wait for some to be closed.
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
                 };
@@ -100,7 +100,7 @@ async fn connection(
     }
 }
 
-/// Where the client connected to, before kube-proxy sent it here.
+/// The connection's original destination, before kube-proxy's DNAT.
 fn original_destination(stream: &TcpStream, client: IpAddr) -> Option<SocketAddr> {
     let socket = SockRef::from(stream);
     let original = if client.is_ipv4() { socket.original_dst_v4() } else { socket.original_dst_v6() };

@@ -26,7 +26,7 @@ pub async fn run(client: Client, shutdown: CancellationToken) -> anyhow::Result<
     run_with(client, false, shutdown).await
 }
 
-/// The same; with `own_addresses` each gateway gets some by a service of type LoadBalancer.
+/// Like [`run`]; with `own_addresses`, each Gateway gets dedicated addresses from a LoadBalancer Service.
 pub async fn run_with(
     client: Client,
     own_addresses: bool,

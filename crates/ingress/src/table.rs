@@ -1,4 +1,4 @@
-//! Routes and certificates out of the API's objects. Pure.
+//! Builds routes and certificates from API objects. Pure.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use crate::{CLASS, CONTROLLER};
 
 const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const DEFAULT_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
-/// `false`: plain requests are served, not sent to HTTPS. The second is what nginx's controller calls it.
+/// `false` disables the redirect to HTTPS. The second annotation is ingress-nginx's.
 const REDIRECT_ANNOTATIONS: [&str; 2] =
     ["ingress.isopod.local/ssl-redirect", "nginx.ingress.kubernetes.io/ssl-redirect"];
 
@@ -27,7 +27,7 @@ pub fn is_ours(ingress: &Ingress, classes: &[IngressClass]) -> bool {
     match (class, annotation) {
         (Some(name), _) => classes.iter().any(|c| controller(c) && c.metadata.name.as_deref() == Some(name)),
         (None, Some(name)) => name == CLASS,
-        // Made before there was a default class.
+        // The Ingress was created before a default class existed.
         (None, None) => classes.iter().any(|c| {
             let annotations = c.metadata.annotations.as_ref();
             controller(c) && annotations.and_then(|a| a.get(DEFAULT_ANNOTATION)).is_some_and(|v| v == "true")
@@ -35,7 +35,7 @@ pub fn is_ours(ingress: &Ingress, classes: &[IngressClass]) -> bool {
     }
 }
 
-/// What the table is made from, by `namespace/name`.
+/// Looks up the table's input objects by `namespace/name`.
 pub trait Objects {
     fn service(&self, key: &str) -> Option<Service>;
     fn slices(&self, service: &str) -> Vec<EndpointSlice>;
@@ -46,9 +46,9 @@ pub trait Objects {
 pub struct Table {
     pub routes: Routes,
     pub certificates: Certificates,
-    /// The services it depends on, there or not.
+    /// The services it depends on, whether or not they exist.
     pub services: Vec<String>,
-    /// What is wrong with an Ingress, by its key.
+    /// Configuration problems, by Ingress key.
     pub complaints: BTreeMap<String, String>,
 }
 
@@ -69,7 +69,7 @@ struct Maker<'a, O> {
     certificates: HashMap<String, Option<Arc<Certificate>>>,
 }
 
-/// Makes the table of `ingresses`, which are all ours. Older ones come first where two want the same.
+/// Builds the table from `ingresses`, which are all ours. On a conflict, the older one wins.
 pub fn make(mut ingresses: Vec<Ingress>, objects: &impl Objects) -> Table {
     ingresses.sort_by_cached_key(|i| (i.metadata.creation_timestamp.as_ref().map(|t| t.0), key(i)));
     let mut maker =
@@ -113,7 +113,7 @@ impl<O: Objects> Maker<'_, O> {
                 };
                 self.table.routes.add(host, Rule { path, secure, backend });
             }
-            // A host without paths belongs to the Ingress's own default.
+            // A host without paths uses the Ingress's default backend.
             if rule.http.is_none()
                 && let Some(backend) = &spec.default_backend
             {
@@ -130,7 +130,7 @@ impl<O: Objects> Maker<'_, O> {
         }
     }
 
-    /// Takes in an Ingress's certificates. Returns the hosts that have one; an empty one is every host.
+    /// Adds an Ingress's certificates. Returns the hosts that have one; an empty one is every host.
     fn add_certificates(&mut self, ingress: &Ingress, namespace: &str) -> Vec<String> {
         let mut secured = vec![];
         for tls in ingress.spec.iter().flat_map(|s| s.tls.iter().flatten()) {
@@ -172,7 +172,7 @@ impl<O: Objects> Maker<'_, O> {
     }
 }
 
-/// The endpoints of the port that `service` (`namespace/name`) has by a name or number. `None`: there is no such.
+/// The endpoints of a port of `service` (`namespace/name`), by port name or number. `None` if it does not exist.
 pub fn backend(
     objects: &impl Objects,
     service: &str,
@@ -190,7 +190,7 @@ pub fn backend(
     Some(Backend::new(id.to_owned(), endpoints(&slices, port.name.as_deref().unwrap_or_default()), http2))
 }
 
-/// The ready endpoints of a service's port, else those that still serve while they end.
+/// The ready endpoints of a service's port, else the terminating ones that still serve.
 fn endpoints(slices: &[EndpointSlice], port: &str) -> Vec<SocketAddr> {
     let (mut ready, mut fading) = (vec![], vec![]);
     for slice in slices {

@@ -77,7 +77,7 @@ fn path(path: &str, service: &str) -> Value {
     json!({"path": path, "pathType": "Prefix", "backend": {"service": {"name": service, "port": {"number": 80}}}})
 }
 
-/// Answers with what it got; `/switch` goes on as an echo.
+/// Responds with the request it received; `/switch` upgrades to an echo protocol.
 async fn backend(name: &'static str) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -171,7 +171,7 @@ fn status(response: &str) -> &str {
 async fn requests_reach_the_service_of_their_host_and_path() {
     let (one, two) = (backend("one").await, backend("two").await);
     let mut api = Api::default();
-    // An endpoint where nobody listens costs nobody a request.
+    // An endpoint that refuses connections causes no failed requests.
     let gone = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     api.serve("one", Value::Null, &[one, gone]);
     api.serve("two", Value::Null, &[two]);
@@ -205,7 +205,7 @@ async fn requests_reach_the_service_of_their_host_and_path() {
         }
         assert!(!response.contains("203.0.113.1") && !response.contains("keep-alive: 1"), "{response}");
     }
-    // Another table takes effect under an open connection.
+    // A new table takes effect on an open connection.
     let mut open = TcpStream::connect(running.http).await.unwrap();
     let mut ask = async || {
         open.write_all(b"GET /two HTTP/1.1\r\nHost: a.test\r\n\r\n").await.unwrap();
@@ -297,7 +297,7 @@ async fn tls_picks_certificates_by_name_and_speaks_http2() {
         assert!(body.starts_with(want) && body.contains("x-forwarded-proto: https\n"), "{body}");
         assert!(body.contains("cookie: a=1; b=2\n"), "{body}");
     }
-    // For a name without certificate there is one that nobody trusts.
+    // A name without a certificate gets the untrusted fallback.
     assert!(connect("c.test").await.is_err());
 }
 

@@ -16,7 +16,7 @@ use crate::proxy::{Proxy, Tables};
 pub struct Workers {
     tables: Arc<Tables>,
     threads: OnceCell<Vec<Worker>>,
-    /// Ends the threads when this goes.
+    /// Stops the threads on drop.
     _stop: DropGuard,
     stopped: CancellationToken,
 }

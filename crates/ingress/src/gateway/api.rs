@@ -1,4 +1,4 @@
-//! What is read of the Gateway API's objects, whose resources the cluster's administrator installs.
+//! The Gateway API fields that Isopod reads. The cluster's administrator installs the CRDs.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +53,7 @@ pub struct GatewaySpec {
 }
 
 impl GatewaySpec {
-    /// The addresses that the gateway is to have.
+    /// The Gateway's requested addresses.
     pub fn wanted_addresses(&self) -> impl Iterator<Item = &str> {
         let addresses = self.addresses.iter().filter(|address| address.is_ip());
         addresses.filter_map(|address| address.value.as_deref()).filter(|value| !value.is_empty())
@@ -66,7 +66,7 @@ pub struct Address {
     /// `IPAddress` by default.
     #[serde(rename = "type")]
     pub kind: Option<String>,
-    /// Without one, any address will do.
+    /// If unset, any address may be assigned.
     pub value: Option<String>,
 }
 
@@ -81,7 +81,7 @@ impl Address {
 pub struct Infrastructure {
     /// An object of a kind that the controller chooses.
     pub parameters_ref: Option<serde_json::Value>,
-    /// For what is made for the gateway.
+    /// Applied to the objects created for the Gateway.
     pub labels: BTreeMap<String, String>,
     pub annotations: BTreeMap<String, String>,
 }
@@ -142,7 +142,7 @@ pub struct ObjectReference {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct RouteSpec {
-    /// Whether it was made of a GRPCRoute.
+    /// Whether it was converted from a GRPCRoute.
     #[serde(skip)]
     pub is_grpc: bool,
     pub parent_refs: Vec<ParentReference>,
@@ -276,7 +276,7 @@ pub struct Filter {
 #[serde(default, rename_all = "camelCase")]
 pub struct RequestMirror {
     pub backend_ref: ObjectReference,
-    /// All requests without this and `fraction`.
+    /// If neither this nor `fraction` is set, all requests are mirrored.
     pub percent: Option<u64>,
     pub fraction: Option<Fraction>,
 }
@@ -340,7 +340,7 @@ pub struct PathChange {
     pub replace_prefix_match: Option<String>,
 }
 
-/// Lets references of `from` lead to objects of `to` in the grant's namespace.
+/// Allows objects in `from` to reference objects in `to`, in the grant's namespace.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct GrantSpec {

@@ -1,4 +1,4 @@
-//! Which routes belong to which listeners, what the status of each object says, and the rules that follow. Pure.
+//! Attaches routes to listeners, and computes each object's status and the routing rules. Pure.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ const KINDS: [&str; 2] = ["HTTPRoute", "GRPCRoute"];
 
 type Unresolved = Option<(&'static str, String)>;
 
-/// The objects of the Gateway API as they are, and where requests come in.
+/// The current Gateway API objects, and the proxies' addresses and ports.
 #[derive(Clone, Debug, Default)]
 pub struct Input {
     pub classes: Vec<GatewayClass>,
@@ -34,7 +34,7 @@ pub struct Input {
     pub grants: Vec<ReferenceGrant>,
     /// Labels of namespaces, by name.
     pub namespaces: HashMap<String, HashMap<String, String>>,
-    /// Where the proxies are reached.
+    /// The proxies' addresses.
     pub addresses: Vec<String>,
     pub http_port: u16,
     pub https_port: u16,
@@ -54,7 +54,7 @@ impl Input {
         })
     }
 
-    /// The status that an object has, and the version it is of.
+    /// An object's current status and resource version.
     pub fn status(&self, resource: &str, namespace: &str, name: &str) -> Option<(&Value, &str)> {
         fn find<'a, S: 'a>(
             all: impl IntoIterator<Item = &'a api::Object<S>>,
@@ -73,7 +73,7 @@ impl Input {
     }
 }
 
-/// What an object's status is to say. Times of conditions are added where it is written.
+/// An object's desired status. Condition timestamps are added when it is written.
 #[derive(Debug, PartialEq)]
 pub struct Status {
     pub resource: &'static str,
@@ -86,7 +86,7 @@ pub struct Status {
 pub struct Attached {
     pub rules: RuleTable,
     pub certificates: Certificates,
-    /// The services that the rules depend on, there or not.
+    /// The services that the rules depend on, whether or not they exist.
     pub services: Vec<String>,
     pub statuses: Vec<Status>,
 }
@@ -96,11 +96,11 @@ pub fn condition(kind: &str, is: bool, reason: &str, message: &str, generation: 
         "observedGeneration": generation})
 }
 
-/// A listener, and what is wrong with it.
+/// A listener and its validation result.
 struct Place<'a> {
     gateway: &'a Gateway,
     listener: &'a Listener,
-    /// Where the rules of a gateway with addresses of its own are.
+    /// The index of the Gateway's rules, if it has dedicated addresses.
     own: Option<usize>,
     /// Whether its port is that of the nodes' proxies.
     shared: bool,
@@ -110,7 +110,7 @@ struct Place<'a> {
     refused: Option<(&'static str, String)>,
     conflict: Unresolved,
     unresolved: Unresolved,
-    /// Kinds of routes that it takes.
+    /// The route kinds that it accepts.
     kinds: Vec<&'static str>,
     attached: usize,
 }
@@ -151,7 +151,7 @@ impl Place<'_> {
     }
 }
 
-/// Makes everything of the objects. Older routes come first where two want the same.
+/// Computes the rules and statuses. On a conflict, the older route wins.
 pub fn attach(input: &Input, objects: &impl Objects) -> Attached {
     let mut out = Attached::default();
     let ours = |class: &&GatewayClass| class.spec.controller_name == CONTROLLER;
@@ -188,7 +188,7 @@ pub fn attach(input: &Input, objects: &impl Objects) -> Attached {
         let known = route.status["parents"].as_array().into_iter().flatten();
         let others: Vec<Value> =
             known.clone().filter(|p| p["controllerName"] != CONTROLLER).cloned().collect();
-        // One that left its gateways loses what was written before.
+        // A route that no longer references our Gateways has its old parent statuses removed.
         if !parents.is_empty() || others.len() < known.count() {
             out.statuses.push(Status {
                 resource: route.spec.resource(),
@@ -207,7 +207,7 @@ pub fn attach(input: &Input, objects: &impl Objects) -> Attached {
     out
 }
 
-/// Where a gateway is reached, or why it is not.
+/// A Gateway's usable addresses, or why it has none.
 fn usable_addresses(
     input: &Input,
     gateway: &Gateway,
@@ -387,7 +387,7 @@ fn is_granted(
         })
 }
 
-/// The host names that both a listener and a route are for.
+/// The intersection of a listener's and a route's host names.
 fn common_hosts(listener: &str, route: &[String]) -> Vec<String> {
     if route.is_empty() {
         return vec![listener.to_owned()];
@@ -408,7 +408,7 @@ struct Made<'a, O> {
 }
 
 impl<O: Objects> Made<'_, O> {
-    /// Joins a route to the listeners of one of its parents. Returns what the route's status says of it; `None` where the
+    /// Attaches a route to the listeners of one parent. Returns the route's status for that parent; `None` if the
     /// parent is not ours.
     fn join(
         &mut self,
@@ -435,7 +435,7 @@ impl<O: Objects> Made<'_, O> {
         let mut refused = Some(("NoMatchingParent", "the gateway has no such listener"));
         for place in places.iter_mut().filter(|p| is_parent(p) && named(p)) {
             if !place.kinds.contains(&route.spec.kind()) || !self.allows(place, &route.metadata.namespace) {
-                // Another listener's reason is closer to what the route lacks.
+                // Keep a more specific reason from another listener.
                 if refused.is_some_and(|(reason, _)| reason == "NoMatchingParent") {
                     refused = Some((
                         "NotAllowedByListeners",
@@ -495,7 +495,7 @@ impl<O: Objects> Made<'_, O> {
         }
     }
 
-    /// A route's rules, the first reference that leads nowhere, and what is not supported.
+    /// A route's rules, its first unresolved reference, and any unsupported feature.
     fn actions(&mut self, route: &HttpRoute) -> (Vec<Rule>, Unresolved, Option<String>) {
         let (mut rules, mut unresolved, mut unsupported) = (vec![], None, None);
         let own = (route.spec.kind(), &route.metadata.namespace);
@@ -552,7 +552,7 @@ impl<O: Objects> Made<'_, O> {
         made.collect()
     }
 
-    /// What a reference leads to; if nowhere, `unresolved` says why, unless it has a reason already.
+    /// Resolves a backend reference. On failure, sets `unresolved` unless it already has a reason.
     fn backend(
         &mut self,
         own: (&str, &String),

@@ -1,5 +1,5 @@
-//! Addresses for single gateways: each has a service of type LoadBalancer, whose endpoints are the nodes' proxies. A proxy
-//! identifies the gateway by the address that the client connected to.
+//! Dedicated Gateway addresses: each has a service of type LoadBalancer, whose endpoints are the nodes' proxies. A
+//! proxy identifies the gateway by the address that the client connected to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,15 +16,15 @@ use super::attach::Input;
 use super::status::{HTTP_PORT, HTTPS_PORT};
 use crate::table::Objects;
 
-/// On all that is made for a gateway.
+/// Set on all objects created for a Gateway.
 pub const GATEWAY_LABEL: &str = "gateway.networking.k8s.io/gateway-name";
 const MANAGER_LABEL: &str = "app.kubernetes.io/managed-by";
 const MANAGER: &str = "isopod";
-/// What a name or a value of a label may have.
+/// The maximum length of a name or label value.
 const NAME_MAX: usize = 63;
 const ENDPOINTS_MAX: usize = 1000;
 
-/// A name as a service may have one: shorter ones stay as they are.
+/// Converts a name into a valid Service name; valid ones are unchanged.
 fn fitting(name: &str) -> String {
     if name.len() <= NAME_MAX && !name.contains('.') && name.starts_with(|c: char| c.is_ascii_lowercase()) {
         return name.to_owned();
@@ -50,7 +50,7 @@ pub fn key(gateway: &Gateway) -> String {
     format!("{}/{}", gateway.metadata.namespace, name(gateway))
 }
 
-/// The addresses that a gateway has for itself.
+/// A Gateway's dedicated addresses.
 pub fn addresses(gateway: &Gateway, objects: &impl Objects) -> Vec<IpAddr> {
     let Some(service) = objects.service(&key(gateway)) else { return vec![] };
     let labels = service.metadata.labels.unwrap_or_default();
@@ -63,7 +63,7 @@ pub fn addresses(gateway: &Gateway, objects: &impl Objects) -> Vec<IpAddr> {
     ingress.iter().filter_map(|i| i.ip.as_deref()?.parse().ok()).collect()
 }
 
-/// What all objects made for a gateway have. They go with it.
+/// The metadata of objects created for a Gateway, which are deleted with it.
 fn metadata(gateway: &Gateway, name: &str) -> Value {
     let infrastructure = gateway.spec.infrastructure.clone().unwrap_or_default();
     let mut labels = infrastructure.labels;
@@ -92,7 +92,7 @@ fn ports(gateway: &Gateway) -> Vec<(String, u16, u16)> {
 
 fn service(gateway: &Gateway, ports: &[(String, u16, u16)]) -> Value {
     let port = |(name, port, target): &(String, u16, u16)| json!({"name": name, "port": port, "targetPort": target, "protocol": "TCP"});
-    // Only a proxy on the node that the client reached sees which address that was.
+    // Only a proxy on the node that received the connection can see its original destination.
     let mut spec = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "trafficDistribution": "PreferSameNode",
         "allocateLoadBalancerNodePorts": false, "ipFamilyPolicy": "PreferDualStack",
         "ports": ports.iter().map(port).collect::<Vec<_>>()});
@@ -132,7 +132,7 @@ fn slices(gateway: &Gateway, ports: &[(String, u16, u16)], proxies: &BTreeMap<Ip
     out
 }
 
-/// Whether `object` has all that is `wanted` of it.
+/// Whether `object` contains all the fields in `wanted`.
 fn has(object: &Value, wanted: &Value) -> bool {
     match (object, wanted) {
         (Value::Object(object), Value::Object(wanted)) => {
@@ -153,7 +153,7 @@ fn has(object: &Value, wanted: &Value) -> bool {
 /// An object by its resource and `namespace/name`.
 type Id = (&'static str, String);
 
-/// Makes the services of gateways as they are to be, and removes those of gateways that are gone or need none.
+/// Reconciles the Gateways' Services, and deletes those whose Gateway is gone or needs none.
 pub async fn sync(
     client: &Client,
     input: &Input,
@@ -164,7 +164,7 @@ pub async fn sync(
     let mut wanted: BTreeMap<Id, Value> = BTreeMap::new();
     for gateway in input.gateways().filter(|_| input.own_addresses) {
         let ports = ports(gateway);
-        // Another's service of this name stays as it is; the gateway's status says that it has no address.
+        // An unrelated Service of this name is left alone; the Gateway's status then reports no address.
         let is_free = services
             .raw()
             .get_key(&key(gateway))

@@ -1,4 +1,4 @@
-//! Which pages of other origins may use a route. Pure.
+//! The CORS filter. Pure.
 
 use http::Method;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -11,11 +11,11 @@ pub struct Cors {
     pub headers: Vec<String>,
     pub exposed: Vec<String>,
     pub credentials: bool,
-    /// For how many seconds a browser may keep the answer to a preflight request.
+    /// How long a browser may cache a preflight response, in seconds.
     pub max_age: u32,
 }
 
-/// Those that only this filter sets.
+/// The response headers that only this filter may set.
 const ANSWERS: [HeaderName; 6] = [
     header::ACCESS_CONTROL_ALLOW_ORIGIN,
     header::ACCESS_CONTROL_ALLOW_METHODS,
@@ -25,7 +25,7 @@ const ANSWERS: [HeaderName; 6] = [
     header::ACCESS_CONTROL_MAX_AGE,
 ];
 
-/// Whether a browser asks what it may do, before it does it.
+/// Whether this is a CORS preflight request.
 pub fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
     *method == Method::OPTIONS
         && headers.contains_key(header::ORIGIN)
@@ -45,8 +45,7 @@ impl Cors {
         self.origins.iter().any(matches)
     }
 
-    /// Puts into the headers of a response what a page of the request's origin may do with it, instead of what the
-    /// backend says.
+    /// Sets the CORS response headers for the request's origin, replacing the backend's.
     pub fn answer(&self, request: &HeaderMap, response: &mut HeaderMap) {
         for name in &ANSWERS {
             response.remove(name);
@@ -63,7 +62,7 @@ impl Cors {
         set(response, header::ACCESS_CONTROL_EXPOSE_HEADERS, &self.exposed, None);
     }
 
-    /// The headers of the answer to a preflight request.
+    /// The headers of a preflight response.
     pub fn answer_preflight(&self, request: &HeaderMap) -> HeaderMap {
         let mut response = HeaderMap::new();
         self.answer(request, &mut response);
@@ -79,7 +78,7 @@ impl Cors {
     }
 }
 
-/// A list as a header. `*` becomes what the browser wants, as it does not stand for anything with credentials.
+/// Sets a list-valued header. `*` echoes the requested values, because it is not a wildcard with credentials.
 fn set(response: &mut HeaderMap, name: HeaderName, values: &[String], wanted: Option<&HeaderValue>) {
     let any = values.iter().any(|v| v == "*");
     let value = match wanted {
@@ -141,7 +140,7 @@ mod tests {
                 header::ACCESS_CONTROL_ALLOW_CREDENTIALS,
             ];
             assert_eq!(names.map(text), want, "{origin}");
-            // The backend has no say.
+            // The backend's CORS headers are overridden.
             let mut response = HeaderMap::new();
             response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
             cors.answer(&request, &mut response);

@@ -1,4 +1,4 @@
-//! What a GatewayClass says that its gateways can do.
+//! The supported features in a GatewayClass's status.
 
 use serde_json::{Value, json};
 
@@ -42,7 +42,7 @@ const FEATURES: [&str; 38] = [
     "HTTPRouteSchemeRedirect",
     "ReferenceGrant",
 ];
-/// At addresses that all gateways share there are only the proxies' ports, and nothing is made for a gateway.
+/// Features that need dedicated addresses: shared ones have only the proxies' ports, and no per-Gateway objects.
 const OF_OWN_ADDRESSES: [&str; 6] = [
     "GatewayInfrastructurePropagation",
     "GatewayPort8080",
@@ -52,7 +52,7 @@ const OF_OWN_ADDRESSES: [&str; 6] = [
     "HTTPRouteParentRefPort",
 ];
 
-/// In alphabetical order, as the API wants them. Without `retries`, routes as they are installed have no field for those.
+/// Sorted alphabetically, as the API requires. `retries` is false if the installed route CRD lacks that field.
 pub fn names(own_addresses: bool, retries: bool) -> Value {
     let names = FEATURES.iter().filter(|name| own_addresses || !OF_OWN_ADDRESSES.contains(name));
     let names = names.filter(|name| retries || !name.starts_with("HTTPRouteRetry"));

@@ -1,4 +1,4 @@
-//! What a route changes of requests and responses. Pure.
+//! Route filters that modify requests and responses. Pure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,7 +10,7 @@ use super::cors::Cors;
 use super::rules::{Conditions, RequestView};
 use crate::routes::{Backend, Path};
 
-/// Of a rule, or of one of its backends.
+/// The filters of a rule, or of one of its backends.
 #[derive(Clone, Debug, Default)]
 pub struct Filters {
     pub redirect: Option<Redirect>,
@@ -45,12 +45,12 @@ impl HeaderChanges {
 #[derive(Clone, Debug)]
 pub enum NewPath {
     Whole(String),
-    /// In the place of the prefix that the rule matched.
+    /// Replaces the prefix that the rule matched.
     Prefix(String),
 }
 
 impl NewPath {
-    /// The path of a request that `conditions` matched.
+    /// Rewrites the path of a request that `conditions` matched.
     pub fn of(&self, path: &str, conditions: &Conditions) -> String {
         match (self, &conditions.path) {
             (NewPath::Whole(new), _) => new.clone(),
@@ -59,7 +59,7 @@ impl NewPath {
                 let rest = path.strip_prefix(matched.as_str()).unwrap_or_default().trim_start_matches('/');
                 let new = new.trim_end_matches('/');
                 match rest.is_empty() {
-                    // A prefix by itself keeps the slash that the request had behind it, or needs one to be a path.
+                    // With nothing after the prefix, keep the request's trailing slash, or add one if the path would be empty.
                     true if new.is_empty() || path.len() > matched.len() => format!("{new}/"),
                     true => new.to_owned(),
                     false => format!("{new}/{rest}"),
@@ -79,7 +79,7 @@ pub struct Redirect {
 }
 
 impl Redirect {
-    /// Where the client is sent. Without a port that is the scheme's own if the scheme is given, else the listener's.
+    /// The redirect location. The port defaults to the scheme's if a scheme is set, otherwise to the listener's.
     pub fn location(&self, request: &RequestView<'_>, conditions: &Conditions) -> String {
         let given = if request.secure { "https" } else { "http" };
         let scheme = self.scheme.as_deref().unwrap_or(given);
@@ -103,11 +103,11 @@ pub struct Rewrite {
     pub path: Option<NewPath>,
 }
 
-/// A backend that gets copies of requests; nobody waits for what it answers.
+/// A backend that gets copies of requests; its responses are ignored.
 #[derive(Debug)]
 pub struct Mirror {
     pub backend: Arc<Backend>,
-    /// So many of so many requests.
+    /// The mirrored fraction: numerator and denominator.
     share: (u64, u64),
     turn: AtomicU64,
 }

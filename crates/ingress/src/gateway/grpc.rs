@@ -2,7 +2,7 @@
 
 use super::api::{GrpcMatch, GrpcRoute, HttpRoute, Match, PathMatch, RouteRule, RouteSpec};
 
-/// The type of a path that any service's method has. The API has none for it.
+/// An internal path match type for a method of any service; the API has no equivalent.
 pub const METHOD: &str = "Method";
 
 pub fn as_http(route: GrpcRoute) -> HttpRoute {

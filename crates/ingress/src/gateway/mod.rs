@@ -1,8 +1,8 @@
 //! Gateway API: Gateways of the class `isopod` and their HTTPRoutes and GRPCRoutes, served by the same proxy as Ingresses.
 //!
-//! [`attach`] turns the objects into [`rules`] and statuses (both pure); [`watch`] follows the objects once somebody has
-//! installed their resources; [`status`] writes what the objects are to say, and [`balancers`] the services that give
-//! gateways addresses of their own.
+//! [`attach`] turns the objects into [`rules`] and statuses (both pure); [`watch`] watches the objects once their CRDs
+//! are installed; [`status`] writes the statuses, and [`balancers`] the services that give gateways dedicated
+//! addresses.
 
 mod api;
 pub mod attach;

@@ -1,4 +1,4 @@
-//! What rules of HTTPRoutes ask for, as the proxy does it. Pure.
+//! Converts HTTPRoute rules into proxy actions. Pure.
 
 use std::time::Duration;
 
@@ -12,9 +12,9 @@ use super::grpc::METHOD;
 use super::rules::{Action, Conditions, Retry};
 use crate::routes::Path;
 
-/// Between two times that a request is sent, where the route does not say.
+/// The default delay between retries.
 const BACKOFF: Duration = Duration::from_millis(25);
-/// What browsers assume.
+/// The browsers' default.
 const CORS_MAX_AGE: u32 = 5;
 
 pub fn conditions(one: &api::Match) -> Result<Conditions, String> {
@@ -43,7 +43,7 @@ pub fn conditions(one: &api::Match) -> Result<Conditions, String> {
     })
 }
 
-/// What a rule does, without its backends and mirrors.
+/// A rule's action, without its backends and mirrors.
 pub fn action(rule: &RouteRule) -> Result<Action, String> {
     let time = |text: &Option<String>| match text {
         None => Ok(None),
@@ -67,7 +67,7 @@ pub fn action(rule: &RouteRule) -> Result<Action, String> {
     })
 }
 
-/// All but mirrors, which have backends.
+/// Converts all filters except mirrors, which need backends.
 pub fn filters(all: &[api::Filter]) -> Result<Filters, String> {
     let mut filters = Filters::default();
     for filter in all {
@@ -107,7 +107,7 @@ pub fn filters(all: &[api::Filter]) -> Result<Filters, String> {
     Ok(filters)
 }
 
-/// How many of how many requests a mirror gets.
+/// The fraction of requests that a mirror gets.
 pub fn share(mirror: &RequestMirror) -> (u64, u64) {
     match (&mirror.fraction, mirror.percent) {
         (Some(fraction), _) => (fraction.numerator, fraction.denominator.unwrap_or(100)),

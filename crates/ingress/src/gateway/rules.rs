@@ -1,4 +1,4 @@
-//! Which rule of which HTTPRoute takes a request, and what it does with it. Pure.
+//! Matches a request to an HTTPRoute rule and its action. Pure.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -14,7 +14,7 @@ use percent_encoding::percent_decode_str;
 use super::filters::Filters;
 use crate::routes::{Backend, Path};
 
-/// What a request has to have beside its host.
+/// A rule's match conditions other than the host.
 #[derive(Clone, Debug)]
 pub struct Conditions {
     pub path: Path,
@@ -28,7 +28,7 @@ impl Conditions {
         let header = |(name, want): &(HeaderName, String)| {
             let mut values = request.headers.get_all(name).iter();
             let first = values.next().map(HeaderValue::as_bytes);
-            // Several lines of one header are one with commas.
+            // Repeated headers are joined with commas.
             match values.next() {
                 None => first == Some(want.as_bytes()),
                 Some(_) => {
@@ -53,10 +53,10 @@ fn decoded(text: &str) -> String {
     percent_decode_str(&text.replace('+', " ")).decode_utf8_lossy().into_owned()
 }
 
-/// What is looked at of a request.
+/// The request attributes that rules match.
 pub struct RequestView<'a> {
     pub secure: bool,
-    /// The one that the client connected to.
+    /// The port that the client connected to.
     pub port: u16,
     /// In lower case, without port.
     pub host: &'a str,
@@ -66,17 +66,17 @@ pub struct RequestView<'a> {
     pub headers: &'a HeaderMap,
 }
 
-/// When a request is sent again.
+/// A retry policy.
 #[derive(Clone, Debug)]
 pub struct Retry {
-    /// How often, after the first time.
+    /// The number of retries after the first attempt.
     pub attempts: u32,
-    /// Statuses of responses that are as bad as none.
+    /// The response status codes that trigger a retry.
     pub codes: Vec<u16>,
     pub backoff: Duration,
 }
 
-/// Where some of a rule's requests go.
+/// A weighted backend of a rule.
 #[derive(Debug)]
 pub struct Target {
     /// `None` is a backend that cannot be used: its share of requests fails.
@@ -85,13 +85,13 @@ pub struct Target {
     pub filters: Filters,
 }
 
-/// What a rule does with the requests that it takes.
+/// A rule's action for matching requests.
 #[derive(Debug, Default)]
 pub struct Action {
     pub filters: Filters,
-    /// Time for the whole request.
+    /// The timeout of the whole request.
     pub timeout: Option<Duration>,
-    /// Time for each time that it is sent.
+    /// The timeout of each attempt.
     pub backend_timeout: Option<Duration>,
     pub retry: Option<Retry>,
     pub targets: Vec<Target>,
@@ -99,13 +99,13 @@ pub struct Action {
 }
 
 impl Action {
-    /// The target whose turn it is. `None`: there is none.
+    /// The next target in weighted rotation; `None` if there is none.
     pub fn target(&self) -> Option<&Target> {
         let total: usize = self.targets.iter().map(|target| target.weight as usize).sum();
         if total == 0 {
             return None;
         }
-        // Steps of about the golden ratio spread the turns of each backend over all of them.
+        // A stride near the golden ratio interleaves the backends evenly.
         let step = ((total as f64 * 0.618_033_988_7) as usize).max(1);
         let step = (step..=total).find(|step| greatest_common_divisor(*step, total) == 1).unwrap_or(1);
         let turn = self.turn.fetch_add(1, Ordering::Relaxed) % total;
@@ -130,7 +130,7 @@ fn greatest_common_divisor(a: usize, b: usize) -> usize {
     if b == 0 { a } else { greatest_common_divisor(b, a % b) }
 }
 
-/// Whether a host is one of those that a wildcard such as `*.example.com` stands for.
+/// Whether a host matches a wildcard such as `*.example.com`.
 pub fn is_within(host: &str, wildcard: &str) -> bool {
     wildcard.strip_prefix('*').is_some_and(|end| host.len() > end.len() && host.ends_with(end))
 }
@@ -139,7 +139,7 @@ pub fn is_within(host: &str, wildcard: &str) -> bool {
 pub struct Rule {
     pub conditions: Conditions,
     pub action: Arc<Action>,
-    /// Hosts, wildcards among them, of listeners that are more specific than the rule's: their requests are not for it.
+    /// Host names, possibly wildcards, of more specific listeners. Requests for them do not match this rule.
     pub more_specific: Arc<[String]>,
 }
 
@@ -149,7 +149,7 @@ impl Rule {
         self.conditions.are_met(request) && !self.more_specific.iter().any(is_others)
     }
 
-    /// The specification's order between rules of one host; the first added goes before equal ones.
+    /// The specification's precedence among one host's rules; ties go to the rule added first.
     fn rank(&self) -> impl Ord + use<> {
         let Conditions { path, method, headers, query } = &self.conditions;
         let (length, exact) = path.rank();
@@ -188,7 +188,7 @@ impl Rules {
         rules.insert(at, rule);
     }
 
-    /// The rule of a request: that of the most specific host first. With `by_name`, rules for any host do not count.
+    /// Finds a request's rule, trying the most specific host first. With `by_name`, catch-all rules are skipped.
     pub fn find(&self, request: &RequestView<'_>, by_name: bool) -> Option<&Rule> {
         let hosts = self.0.get(&request.port)?;
         let parents = std::iter::successors(Some(request.host), parent_domain).skip(1);
@@ -207,15 +207,15 @@ impl Rules {
 /// The rules of all gateways.
 #[derive(Debug, Default)]
 pub struct RuleTable {
-    /// Those at the nodes' addresses, which all gateways share.
+    /// The rules for the nodes' addresses, which all gateways share.
     pub shared: Rules,
-    /// Those of gateways with addresses of their own.
+    /// The rules of Gateways with dedicated addresses.
     own: Vec<Rules>,
     by_address: HashMap<IpAddr, usize>,
 }
 
 impl RuleTable {
-    /// Makes room for a gateway with addresses of its own. Returns what [`RuleTable::own`] takes.
+    /// Adds a Gateway with dedicated addresses. Returns its index for [`RuleTable::own`].
     pub fn add_gateway(&mut self, addresses: &[IpAddr]) -> usize {
         self.own.push(Rules::default());
         self.by_address.extend(addresses.iter().map(|address| (*address, self.own.len() - 1)));
@@ -226,7 +226,7 @@ impl RuleTable {
         &mut self.own[gateway]
     }
 
-    /// The rules of the gateway that has an address for itself.
+    /// The rules of the Gateway with this dedicated address.
     pub fn at(&self, address: IpAddr) -> Option<&Rules> {
         self.by_address.get(&address).map(|gateway| &self.own[*gateway])
     }

@@ -18,16 +18,16 @@ use super::watch::Watched;
 use crate::table::Objects;
 use crate::{CLASS, CONTROLLER};
 
-/// Those of the proxies, which listeners must have.
+/// The proxies' ports, which listeners must use.
 pub const HTTP_PORT: u16 = 80;
 pub const HTTPS_PORT: u16 = 443;
 
-/// What statuses are made from.
+/// The inputs for computing statuses.
 pub struct Gateways {
     pub watched: Watched,
     services: Informer<Service>,
     secrets: Informer<Secret>,
-    /// Those that are made for gateways.
+    /// The EndpointSlices created for Gateways.
     endpoints: Informer<EndpointSlice>,
     /// Whether each gateway gets addresses of its own.
     own_addresses: bool,
@@ -65,12 +65,12 @@ impl Gateways {
         Gateways { watched, services, secrets, endpoints, own_addresses }
     }
 
-    /// Writes what differs, where `proxies` are reached at these addresses on these nodes. `false`: something is to be
-    /// tried again.
+    /// Writes the changes; `proxies` maps the proxies' addresses to their nodes. Returns `false` if a retry
+    /// is needed.
     pub async fn write(&self, client: &Client, proxies: &BTreeMap<IpAddr, String>) -> bool {
         self.watched.synced().await;
         let Some(input) = self.watched.read() else { return true };
-        // What is not known yet would be made again, or be missing in statuses.
+        // With unsynced caches, objects would be created again or be missing from statuses.
         tokio::join!(self.services.synced(), self.secrets.synced(), self.endpoints.synced());
         let addresses = proxies.keys().map(ToString::to_string).collect();
         let own_addresses = self.own_addresses;
@@ -92,7 +92,7 @@ impl Gateways {
     }
 }
 
-/// Makes the class of gateways served here, unless there is one.
+/// Creates Isopod's GatewayClass unless one exists.
 async fn ensure_class(client: &Client, input: &Input) -> kube::Result<()> {
     if input.classes.iter().any(|class| class.spec.controller_name == CONTROLLER) {
         return Ok(());
@@ -107,7 +107,7 @@ async fn ensure_class(client: &Client, input: &Input) -> kube::Result<()> {
     }
 }
 
-/// Writes a status unless the object has it. `current` is the object's status now, with the version it is of.
+/// Writes a status if it changed. `current` is the object's status at resource version `version`.
 async fn write(client: &Client, wanted: &Status, current: &Value, version: &str) -> kube::Result<()> {
     let status = with_times(&wanted.status, current, &now());
     let differs = |(member, value): (&String, &Value)| current.get(member) != Some(value);
@@ -117,7 +117,7 @@ async fn write(client: &Client, wanted: &Status, current: &Value, version: &str)
     let namespace = Some(wanted.namespace.as_str()).filter(|namespace| !namespace.is_empty());
     let collection = Resource::new(GROUP, "v1", wanted.resource).path(namespace);
     let path = format!("{collection}/{}/status", wanted.name);
-    // Others write into the list of a route's parents too.
+    // Other controllers also write a route's parent statuses, so the patch is conditional.
     let mut patch = json!({"metadata": {"resourceVersion": version}, "status": status});
     let mut outcome = send(client, Method::PATCH, &path, "application/merge-patch+json", &patch).await;
     // Early releases of the Gateway API had another list of features.
@@ -143,7 +143,7 @@ fn now() -> String {
     k8s_openapi::jiff::Timestamp::from_second(now.as_second()).unwrap_or(now).to_string()
 }
 
-/// `new` with the times of its conditions: since when they have their status.
+/// `new` with the `lastTransitionTime` of its conditions filled in.
 fn with_times(new: &Value, old: &Value, now: &str) -> Value {
     match new {
         Value::Array(items) => {

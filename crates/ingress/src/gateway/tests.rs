@@ -1,4 +1,4 @@
-//! Routes, listeners and their statuses, as Gateway API's conformance tests of the profile GATEWAY-HTTP want them.
+//! Routes, listeners and their statuses, as Gateway API's conformance tests of the profile GATEWAY-HTTP expect them.
 
 use std::collections::HashMap;
 
@@ -69,7 +69,7 @@ fn route(spec: Value) -> Value {
     route
 }
 
-/// `Accepted=Reason ResolvedRefs=Reason …`, with `!` before what is not so.
+/// `Accepted=Reason ResolvedRefs=Reason …`, with `!` before false conditions.
 fn shown(conditions: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let one = |c: &Value| {
@@ -156,7 +156,7 @@ fn routes_that_cannot_be_served_say_why() {
         let parents = &status(&attached, "httproutes")["parents"];
         assert_eq!(shown(&parents[0]["conditions"]), want, "{spec}");
     }
-    // A parent of another controller's is not ours to speak of, and what that wrote stays.
+    // A parent of another controller gets no status from us, and its existing status is kept.
     let mut other = route(json!({"parentRefs": [{"name": "other"}]}));
     other["status"] = json!({"parents": [{"controllerName": "example.com/other"}]});
     assert!(

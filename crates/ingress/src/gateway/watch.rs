@@ -1,4 +1,4 @@
-//! The Gateway API's objects, from when their resources are installed on.
+//! Watches the Gateway API's objects once their CRDs are installed.
 
 use std::sync::Arc;
 
@@ -13,9 +13,9 @@ use super::api::{GROUP, HttpRoute};
 use super::attach::Input;
 use super::grpc;
 
-/// The last of the resources that are installed together.
+/// The last of the CRDs that are installed together.
 const INSTALLED: &str = "httproutes.gateway.networking.k8s.io";
-/// In the definition of HTTPRoutes that can have retries.
+/// Appears in the HTTPRoute CRD if it supports retries.
 const RETRY: &[u8] = b"\"retry\"";
 /// Early releases had it in an experimental version only.
 const GRPC_INSTALLED: &str = "grpcroutes.gateway.networking.k8s.io";
@@ -33,7 +33,7 @@ struct Informers {
 pub struct Watched {
     client: Client,
     changed: Arc<Notify>,
-    /// There while the resources are installed.
+    /// Has an object while the CRDs are installed.
     pub definition: RawInformer,
     grpc_definition: RawInformer,
     informers: Mutex<Option<Informers>>,
@@ -59,7 +59,7 @@ impl Watched {
         }
     }
 
-    /// Waits until what [`Watched::read`] returns is complete, where the resources are installed.
+    /// Waits until the informers behind [`Watched::read`] have synced, if the CRDs are installed.
     pub async fn synced(&self) {
         tokio::join!(self.definition.synced(), self.grpc_definition.synced());
         let Some(informers) = self.informers() else { return };
@@ -106,7 +106,7 @@ impl Watched {
         }
     }
 
-    /// The objects as they are; `None` without the resources. The ports and addresses are the caller's to add.
+    /// The current objects; `None` if the CRDs are missing. The caller adds ports and addresses.
     pub fn read(&self) -> Option<Input> {
         let informers = self.informers()?;
         let labels = |namespace: &Arc<Encoded>| {
