@@ -1,7 +1,7 @@
 //! Approves or denies node CSRs: a bootstrap token can add a new node but never impersonate another, and a node gets
 //! certificates only for itself.
 //!
-//! Renewals of a node's own client certificate are approved by the controller that upstream has for them.
+//! Renewals of a node's own client certificate are approved by upstream's standard CSR approver.
 
 use std::net::IpAddr;
 

@@ -47,7 +47,7 @@ fn equip_flag(mut flag: Arg) -> Arg {
         return flag;
     }
     if flag.get_env().is_none() {
-        // A few hundred bytes, once in a process.
+        // Leaks a few hundred bytes, once per process.
         let variable: &'static str = Box::leak(variable(&name).into_boxed_str());
         flag = flag.env(variable).hide_env(true);
     }

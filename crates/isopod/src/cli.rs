@@ -1,4 +1,4 @@
-//! The command line: one binary, a command for the whole and one for each component.
+//! The command line: one binary, a command for the whole cluster and one for each component.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -158,7 +158,7 @@ pub fn definition() -> clap::Command {
     for name in ["up", "server", "agent", "kube-apiserver", "etcd"] {
         definition = definition.mut_subcommand(name, |command| command.next_line_help(true));
     }
-    // They are to be addressed as the server was, whatever else the server's own flags say.
+    // These commands only select a cluster, so their help hides the server's other flags.
     for name in ["down", "status", "images", "snapshot"] {
         let hidden = |flag: clap::Arg| match flag.get_help_heading() {
             Some(_) => flag.hide(true),

@@ -45,7 +45,7 @@ enum VersionRequest {
 fn parse_request(component: &str, value: &str) -> Result<VersionRequest> {
     match value {
         "raw" => Ok(VersionRequest::Raw),
-        // As Go reads booleans.
+        // The spellings that Go accepts for booleans.
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(VersionRequest::Short),
         "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(VersionRequest::Nothing),
         version if version.starts_with('v') && component == "kube-apiserver" => {

@@ -51,7 +51,7 @@ pub enum Component {
     ClusterDns(Box<cluster_dns::Flags>),
 }
 
-/// Runs a component until a signal ends it. `flag_values` are those of its command line.
+/// Runs a component until it gets a termination signal. `flag_values` are those of its command line.
 pub async fn run(component: Component, flag_values: FlagValues) -> Result<()> {
     let shutdown = shutdown_on_signal()?;
     tokio::spawn(residency::release_when_idle(shutdown.clone()));

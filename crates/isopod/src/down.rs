@@ -93,7 +93,7 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path) -> Result<
         }
         Some(endpoint) => {
             print_line!("stopping pods");
-            // The runtime may have others, too.
+            // The runtime may also run pods that are not this node's.
             let own = config.root_dir.join("pods");
             let is_own = |uid: &str| !uid.is_empty() && own.join(uid).exists();
             if let Err(error) = kubelet::runtime::end_pods(endpoint, is_own).await {

@@ -92,7 +92,7 @@ fn parse(text: &[u8]) -> Result<Value> {
     Ok(serde_json::from_slice(&json)?)
 }
 
-/// `existing` with the cluster of `new` under `name`, in the place of what an earlier merge added.
+/// Merges the cluster of `new` into `existing` under `name`, replacing the entries of an earlier merge.
 fn merged(existing: Value, new: &Value, name: &str) -> Result<Value> {
     let mut config = match existing {
         Value::Null => json!({"apiVersion": "v1", "kind": "Config", "preferences": {}}),

@@ -13,7 +13,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use kube_apiserver::{Body, Handle, SourceEvent as ServerEvent, Wanted};
 
-/// Makes clients for components of this process.
+/// Creates clients for components of this process.
 #[derive(Clone)]
 pub struct Local {
     handle: Handle,

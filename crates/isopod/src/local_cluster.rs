@@ -155,7 +155,7 @@ impl Plan {
         self.families.iter().map(address).collect()
     }
 
-    /// Where the API server is.
+    /// The API server's address.
     fn server_address(&self) -> IpAddr {
         self.addresses(1).first().copied().unwrap_or(IpAddr::V4(self.address(1)))
     }
@@ -308,7 +308,7 @@ pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
     while plan.nodes > 1 && !token.exists() && started.elapsed() < READY_WITHIN {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // It may have been there before, and this command has just added nodes.
+    // The cluster may already have existed, with this command only adding nodes.
     start_agents(&plan, flags, &program, &token)?;
     wait_ready(&plan, flags, &progress).await?;
     print_line!(
@@ -527,7 +527,7 @@ fn overlays(plan: &Plan, flags: &ServerFlags, number: u8) -> Result<Vec<Overlay>
     Ok(overlays)
 }
 
-/// Ends the cluster and removes its machines and their network; with `purge` its state too.
+/// Stops the cluster and removes its machines and their network; with `purge` its state too.
 pub async fn down(plan: &Plan, kubeconfig: &Path, purge: bool) -> Result<()> {
     let program = std::env::current_exe().context("find the isopod executable")?;
     let mut ending = Vec::new();

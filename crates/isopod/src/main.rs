@@ -126,7 +126,7 @@ fn prepare_environment() {
     }
 }
 
-/// Adds the system's directories to PATH, which lacks them after `su` on Debian: nft, modprobe and runc lie there.
+/// Adds the system's directories to PATH, which lacks them after `su` on Debian: nft, modprobe and runc are installed there.
 fn complete_path() {
     let mut path = std::env::var("PATH").unwrap_or_default();
     for directory in ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"] {

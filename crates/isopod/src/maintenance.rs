@@ -14,7 +14,7 @@ use crate::settings::{ServerFlags, join};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs until `shutdown`. `addresses` are what the server found at its start.
+/// Runs until `shutdown`. `addresses` are the machine's addresses at startup.
 pub async fn run(
     flags: ServerFlags,
     api: Handle,

@@ -97,7 +97,7 @@ pub fn report_ready(flags: &ServerFlags, mut ready: watch::Receiver<bool>, name:
         return;
     }
     tokio::spawn(async move {
-        // Ends without it only when the kubelet's configuration is gone, and so the process.
+        // Fails only when the kubelet's configuration is dropped, which means that the process is exiting.
         if ready.wait_for(|ready| *ready).await.is_ok() {
             progress::step(format!("node {name} is Ready"));
             progress::ready();

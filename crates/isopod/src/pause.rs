@@ -132,7 +132,7 @@ mod tests {
         std::fs::write(&path, super::program().unwrap()).unwrap();
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
         let mut child = std::process::Command::new(&path).spawn().unwrap();
-        // It has begun to wait when the kernel reports it asleep in the call that it ends with.
+        // The program is waiting once the kernel reports it blocked in its final system call.
         let call = if cfg!(target_arch = "aarch64") { "73 " } else { "34 " };
         let syscall = format!("/proc/{}/syscall", child.id());
         let waits = (0..500).any(|_| {

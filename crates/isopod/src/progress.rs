@@ -27,7 +27,7 @@ struct Start {
 
 impl Start {
     fn write(&self) {
-        // Nothing but `isopod up` depends on it, and that has a time limit.
+        // Errors are ignored: only `isopod up` reads the progress, and it has a timeout.
         let _ = self.progress.write(&self.run_dir);
     }
 }

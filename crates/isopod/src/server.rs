@@ -1,4 +1,4 @@
-//! `isopod server`: every component in one process, wired.
+//! `isopod server`: starts and connects all components in one process.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -221,7 +221,7 @@ async fn serve(
         Some(ended) => ended,
         None => apiserver.await,
     };
-    // They hold the store.
+    // These hold references to the store.
     drop((local, informers, handle));
     opened.close().await;
     ended.context("the API server crashed")??;

@@ -76,7 +76,7 @@ impl Supervisor {
         });
     }
 
-    /// Ends all components and waits for them, for a bounded time.
+    /// Stops all components and waits for them, for a bounded time.
     pub async fn stop(mut self) {
         self.shutdown.cancel();
         let deadline = tokio::time::sleep(STOP_WITHIN);

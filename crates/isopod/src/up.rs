@@ -44,7 +44,7 @@ pub async fn run(
         print_line!("starting isopod ({}, process {pid}, log: isopod logs)", unit::SERVER);
         if let Err(error) = follow(flags, pid, Log::Journal).await {
             if !process::alive(pid) {
-                // Else systemd would start it again for ever.
+                // Otherwise systemd would keep restarting it.
                 unit::stop(&flags.run_dir, None).await?;
             }
             return Err(error);
@@ -148,7 +148,7 @@ async fn answers(flags: &ServerFlags, pid: i32) -> Result<()> {
     Ok(())
 }
 
-/// What is not ready.
+/// Describes what is not ready yet, if anything.
 async fn ready(flags: &ServerFlags) -> Result<Option<String>> {
     let client = status::client(flags).await?;
     client.apiserver_version().await?;

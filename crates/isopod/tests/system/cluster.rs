@@ -22,7 +22,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts one with the images of the example.
+    /// Starts a cluster with the images of the example.
     pub fn start() -> Cluster {
         for program in ["containerd", "runc", "nft", "ip", "kubectl", "curl"] {
             let found = Command::new("sh")
@@ -199,7 +199,7 @@ fn directory_of(run: u32) -> PathBuf {
     std::env::temp_dir().join(format!("{PREFIX}{run}"))
 }
 
-/// Ends the clusters of test runs that were killed.
+/// Tears down the clusters of test runs that were killed.
 fn sweep() {
     for entry in std::fs::read_dir(std::env::temp_dir()).into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -208,7 +208,7 @@ fn sweep() {
             && let network = Network::left_by(run)
             && let Some(machine) = network.find(1)
         {
-            // Dropping it ends it.
+            // Dropping the cluster tears it down.
             drop(Cluster {
                 machine,
                 network,

@@ -1,4 +1,4 @@
-//! What the commands do beside starting a cluster, and what they must leave alone.
+//! The commands other than starting a cluster, and the state that they must leave alone.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -178,7 +178,7 @@ pub fn print_to_whom_listens(cluster: &Cluster) {
     let version = shell("$ISOPOD version");
     assert!(version.contains("v1.36") && version.contains("commit"), "{version}");
     assert!(shell("$ISOPOD help").contains("Usage") && shell("$ISOPOD help up").contains("--data-dir"));
-    // head is gone before all is written.
+    // `head` exits before all output is written.
     assert!(!shell("$ISOPOD completions bash | head -1").is_empty());
     let pages = cluster.directory.join("pages");
     output(cluster.machine.command(isopod).arg("manual").arg(&pages));

@@ -30,7 +30,7 @@ fn words(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()
 }
 
-/// The addresses as they stand in a URL, after a check that there is one of each family, IPv4 first.
+/// The addresses in URL form, after a check that there is one of each family, IPv4 first.
 fn both(addresses: &[String]) -> Vec<String> {
     let parsed: Vec<IpAddr> = addresses.iter().map(|a| a.parse().expect("an address")).collect();
     assert!(matches!(parsed[..], [IpAddr::V4(_), IpAddr::V6(_)]), "{addresses:?}");

@@ -188,7 +188,7 @@ impl Faults<'_> {
     }
 }
 
-/// It stays on a node that is out of reach.
+/// A pod that is not evicted from an unreachable node.
 fn pod(name: &str, node: &str) -> String {
     format!(
         "
@@ -260,7 +260,7 @@ pub fn nodes_recover_from_faults(cluster: &Cluster) {
         f.while_cut_off(&fault, seconds, &[&by_name("near")], |f| f.cluster.network.cut(2, false));
     }
 
-    // The API server out of reach, all else as it was.
+    // Only the API server is unreachable.
     let address = cluster.machine.address;
     f.nft(&format!(
         "table ip fault {{ chain out {{ type filter hook output priority 300; ip daddr {address} tcp dport 6443 drop; }}; \

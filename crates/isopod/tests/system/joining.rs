@@ -143,7 +143,7 @@ pub fn a_machine_joins_with_a_token(cluster: &Cluster) {
 pub fn machines_that_may_not_join_log_why(cluster: &Cluster) {
     let joiner = Joiner::new(cluster);
     let expired = token(cluster, &["create", "--ttl", "1s"]);
-    // A server of somebody else's cluster.
+    // A server of a different cluster.
     let impostor = |command: &str| {
         let mut isopod = joiner.machine.command(env!("CARGO_BIN_EXE_isopod"));
         let directory = joiner.directory.join("impostor");
@@ -169,7 +169,7 @@ fn refuse(joiner: &Joiner<'_>, cluster: &Cluster, expired: &str) {
     let own = own.trim();
     let last = if own.ends_with('a') { "b" } else { "a" };
     let wrong = format!("{}{last}", &own[..own.len() - 1]);
-    // Its id stands in the list until the token is deleted, which is soon after it has expired.
+    // Its ID is listed until the token is deleted, which is soon after it has expired.
     until("the end of the token", || (!token(cluster, &["list"]).contains(token_id(expired))).then_some(()));
 
     let (server, other) = (joiner.server.clone(), format!("https://{}:6443", joiner.machine.address));

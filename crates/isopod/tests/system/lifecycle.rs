@@ -1,4 +1,4 @@
-//! Starting, crashing and ending a cluster.
+//! Starting, crashing and stopping a cluster.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

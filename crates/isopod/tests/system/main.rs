@@ -37,7 +37,7 @@ use cluster::Cluster;
 
 type Scenario = (&'static str, fn(&Cluster));
 
-/// In the order in which they run. The last ones end the server and then the cluster.
+/// In the order in which they run. The last ones stop the server and then the cluster.
 const SCENARIOS: &[Scenario] = &[
     (
         "up_leaves_a_ready_node_and_a_private_kubeconfig",

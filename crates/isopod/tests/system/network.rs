@@ -70,7 +70,7 @@ spec:
     assert!(curl(&["--resolve", &plain, "http://plain.test/"]).contains("Welcome to nginx"));
     assert!(curl(&[&format!("http://{address}/")]).contains("404"));
 
-    // It takes its address back, and goes.
+    // The load balancer's address is withdrawn.
     n.kubectl("patch service web -p {\"spec\":{\"type\":\"ClusterIP\"}}");
     until("the address's end", || given("service/web").is_empty().then_some(()));
     n.kubectl("delete service web --timeout=60s");

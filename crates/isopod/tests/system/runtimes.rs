@@ -92,7 +92,7 @@ pub fn down_ends_the_pods_in_a_runtime_that_was_there_before(cluster: &Cluster) 
     kubectl("run web --image=isopod.local/examples/busybox:1 -- sleep 1000");
     kubectl("wait --timeout=60s --for=condition=Ready pod/web");
     let containers = || output(runtime.ctr().args(["containers", "list", "--quiet"])).lines().count();
-    // Its sandbox is one, too.
+    // The sandbox counts as a container too.
     assert_eq!(containers(), 2);
 
     output(isopod("down").arg("--purge"));

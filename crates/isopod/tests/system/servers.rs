@@ -168,7 +168,7 @@ fn all_follow(server: &Server<'_>, count: usize) -> Option<()> {
 }
 
 pub fn three_servers_outlive_each_of_them(cluster: &Cluster) {
-    // One that was started alone, as every server of earlier releases.
+    // A server started standalone, like every server of earlier releases.
     let first = Server::new(cluster, 2);
     first.up(&[]);
     first.kubectl("create configmap from-before --from-literal=a=b");
@@ -218,7 +218,7 @@ pub fn three_servers_outlive_each_of_them(cluster: &Cluster) {
     first.kubectl(&format!("uncordon {}", first.name));
     assert_eq!(containers(&first), before, "pods were restarted");
 
-    // A lost one is removed, and another takes its place.
+    // A lost server is removed and replaced.
     let lost = &others[1];
     output(lost.isopod("down").arg("--purge"));
     output(first.isopod("server").args(["remove", &lost.name]));

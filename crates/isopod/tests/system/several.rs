@@ -53,7 +53,7 @@ impl Several {
         isopod
     }
 
-    /// Ends the cluster and starts it with other flags.
+    /// Restarts the cluster with other flags.
     pub fn restart(&self, nodes: &str, flags: &[&str]) {
         output(&mut self.isopod("down"));
         output(self.isopod("up").args(["--nodes", nodes]).args(flags));
