@@ -1,6 +1,6 @@
-//! How the API server takes the custom resource definitions of a directory, a manifest each:
-//! `cargo run -p kube-apiserver --example definitions -- DIR` creates them and reports memory and times;
-//! `… -- --dry-run DIR` prints the answer to each as a line of JSON, to compare with those of another API server.
+//! Loads a directory of CRDs, one per manifest, into the API server: `cargo run -p kube-apiserver --example definitions
+//! -- DIR` creates them and reports memory and times; `… -- --dry-run DIR` prints each response as a line of JSON, to
+//! compare with those of another API server.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -78,7 +78,7 @@ impl Server {
         Ok((code, response.into_body().collect(usize::MAX).await.map_err(|e| anyhow::anyhow!("{e}"))?.len()))
     }
 
-    /// Creates the definition of a file. Returns the answer and the texts of its warnings.
+    /// Creates the CRD in a file. Returns the response and its warnings.
     async fn create(&self, file: &Path, query: &str) -> anyhow::Result<(Value, Vec<String>)> {
         let json = file.extension().is_some_and(|e| e == "json");
         let request = Request::builder()

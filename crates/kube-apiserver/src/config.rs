@@ -24,35 +24,35 @@ pub struct Config {
     /// Serving certificate chain and key.
     pub tls_certificate: Vec<u8>,
     pub tls_key: Vec<u8>,
-    /// Certificates for clients that ask for certain names.
+    /// Certificates selected by SNI.
     pub named_certificates: Vec<NamedCertificate>,
-    /// The share of requests after which a client of HTTP/2 has to reconnect.
+    /// The probability that a request triggers an HTTP/2 GOAWAY.
     pub goaway_chance: f64,
     pub browsers: Browsers,
     pub tls_min_version: tls::Version,
-    /// Of TLS 1.2, by Go's names; empty for all that are safe.
+    /// TLS 1.2 cipher suites by their Go names; empty for all secure ones.
     pub tls_cipher_suites: Vec<String>,
     pub store: Arc<dyn Store>,
     /// Identity, policy, service addresses.
     pub security: security::Config,
-    /// `group/version` → served or not, over the default of serving what is generally available.
+    /// Enables or disables each `group/version`; by default only GA versions are served.
     pub runtime_config: Vec<(String, bool)>,
     pub kubelet: KubeletClient,
     pub flow_control: flow_control::Config,
     pub audit: Option<audit::Config>,
-    /// Which resources are kept encrypted.
+    /// The configuration of encryption at rest.
     pub encryption: Option<encryption::Config>,
     /// The other parts of the control plane, by name.
     pub components: Vec<(&'static str, Component)>,
-    /// What `/flagz` shows: how the server was started, by the names of its flags.
+    /// Flag values by name, for `/flagz`.
     pub flags: BTreeMap<String, String>,
-    /// How long a request may take that is not a watch or stream.
+    /// The timeout of requests other than watches and streams.
     pub request_timeout: Duration,
     pub event_ttl: Duration,
     pub clock: Clock,
     /// How long requests are still served after the beginning of a shutdown, while the server is not ready.
     pub shutdown_delay: Duration,
-    /// How long requests in flight may take to end on shutdown.
+    /// The time that in-flight requests get to finish on shutdown.
     pub shutdown_grace: Duration,
 }
 

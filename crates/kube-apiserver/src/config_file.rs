@@ -11,7 +11,7 @@ use crate::metrics::{Families, Family, hash};
 
 pub const GROUP: &str = "apiserver.config.k8s.io";
 
-/// Reads a YAML or JSON document of `kind` in one of `versions` of [`GROUP`]. What it does not know is an error.
+/// Reads a YAML or JSON document of `kind` in one of `versions` of [`GROUP`]. Unknown fields are errors.
 pub fn decode<T: DeserializeOwned>(text: &[u8], kind: &str, versions: &[&str]) -> Result<T> {
     let file = config_file::read(text)?;
     ensure!(!file.value.is_null(), "empty config data");
@@ -33,7 +33,7 @@ pub fn decode<T: DeserializeOwned>(text: &[u8], kind: &str, versions: &[&str]) -
     Ok(decoded.value)
 }
 
-/// Several errors joined into one message in upstream's format; nothing where there is none.
+/// Joins errors into one message in upstream's format; `Ok` if there are none.
 pub fn aggregate(errors: &[FieldError]) -> Result<()> {
     let mut texts: Vec<String> = Vec::new();
     for error in errors {
@@ -57,7 +57,7 @@ pub struct Reloads {
 }
 
 impl Reloads {
-    /// The names of the counter of reloads, of the time of the last one, and of what is in force, which is `text`.
+    /// `names` are the metrics for the reload count, the last reload time and the active configuration, which is `text`.
     pub fn new(families: &Families, names: [&'static str; 3], text: &[u8]) -> Reloads {
         let [total, last, info] = names;
         let reloads = Reloads {

@@ -185,7 +185,7 @@ ignored_flags! {
 }
 
 accepted_flags! {
-    /// About features that are off, or about how upstream's servers know of each other.
+    /// Flags for disabled features, and for coordination between upstream's API servers.
     AcceptedByServer:
     "aggregator-reject-forwarding-redirect", "coordinated-leadership-lease-duration",
     "coordinated-leadership-renew-deadline", "coordinated-leadership-retry-period", "emulation-forward-compatible",
@@ -281,7 +281,7 @@ impl Flags {
             wrong.push("--service-account-signing-key-file and --service-account-issuer are required flags");
         }
         wrong.extend(self.authentication.problem());
-        // Upstream turns something off with these; taking them in silence would say that it is off.
+        // These flags disable a feature upstream; silently accepting them would suggest that it is disabled here.
         for (given, flag) in [
             (self.accepted.allow_privileged, "--allow-privileged=false is not supported"),
             (self.accepted.service_account_lookup, "--service-account-lookup=false is not supported"),
@@ -307,7 +307,7 @@ fn read_file(path: &Path) -> anyhow::Result<Vec<u8>> {
     std::fs::read(path).with_context(|| format!("read {}", path.display()))
 }
 
-/// A file of text in whatever encoding editors and spreadsheets save it.
+/// Reads a text file in any encoding that common editors and spreadsheets write.
 fn read_text(path: &Path) -> anyhow::Result<String> {
     let bytes = read_file(path)?;
     let text = apimachinery::text::decode(&bytes).with_context(|| format!("read {}", path.display()))?;

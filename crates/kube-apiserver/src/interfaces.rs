@@ -1,4 +1,4 @@
-//! Where request handling meets identity and policy. Handlers know only these traits; authentication,
+//! The interfaces between request handling and the security modules. Handlers know only these traits; authentication,
 //! authorization, admission and the allocators know only these views of the registry.
 
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ pub struct Credentials<'a> {
     pub headers: &'a http::HeaderMap,
     /// DER certificates the client presented, leaf first; empty without TLS client authentication.
     pub peer_certificates: &'a [Vec<u8>],
-    /// What is requested.
+    /// The request path.
     pub path: &'a str,
 }
 
@@ -49,12 +49,12 @@ pub struct Notes {
     pub warnings: Vec<String>,
     /// For the audit log.
     pub annotations: BTreeMap<String, String>,
-    /// How long the request waited for its turn, and for webhooks.
+    /// Time spent in queues and waiting for webhooks.
     pub waited: Duration,
 }
 
 impl Notes {
-    /// Adds those of a part of the request.
+    /// Appends the notes from one part of the request.
     pub fn append(&mut self, part: &mut Notes) {
         self.warnings.append(&mut part.warnings);
         self.annotations.append(&mut part.annotations);
@@ -64,7 +64,7 @@ impl Notes {
 
 #[async_trait]
 pub trait Authenticator: Send + Sync + 'static {
-    /// `Err` is the 401 to answer. Without credentials the answer is the anonymous user. The caller handles
+    /// `Err` is the 401 response. A request without credentials gets the anonymous user. The caller handles
     /// impersonation headers through [`Authorizer`].
     async fn authenticate(&self, credentials: Credentials<'_>, notes: &mut Notes)
     -> Result<UserInfo, Status>;
@@ -73,9 +73,9 @@ pub trait Authenticator: Send + Sync + 'static {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     Allow,
-    /// Why not, for the Status message; may be empty.
+    /// The reason, for the Status message; may be empty.
     Deny(String),
-    /// Nobody allowed it, and an authorizer failed.
+    /// No authorizer allowed the request, and one failed.
     Failed(String),
 }
 
@@ -101,13 +101,13 @@ pub struct Presented {
     pub kind: String,
 }
 
-/// The versions of the resource that a write is about.
+/// The versions of the resource being written.
 pub trait Versions: std::fmt::Debug + Send + Sync {
     /// Group and version of the other served forms of a resource.
     fn others(&self, group: &str, version: &str, resource: &str) -> Vec<(String, String)>;
-    /// The object as one of the presented version.
+    /// Converts the object to the presented version.
     fn present(&self, object: &Value, presented: &Presented) -> Result<Value, Status>;
-    /// What became of `object`, which was presented in another version, in the version that `original` has.
+    /// Converts `object` from the presented version back to the version of `original`.
     fn restore(&self, object: &Value, original: &Value) -> Result<Value, Status>;
 }
 
@@ -142,7 +142,7 @@ pub trait Admission: Send + Sync + 'static {
     async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status>;
     /// Validating plugins, policies and webhooks.
     async fn validate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status>;
-    /// Whether anybody from outside (a webhook, a policy) may see objects now, and so must see all of them.
+    /// Whether a webhook or policy may currently inspect objects, which must then be complete.
     fn shows_objects(&self) -> bool {
         true
     }
@@ -157,7 +157,7 @@ pub trait Allocators: Send + Sync + 'static {
     /// Fills `clusterIP(s)`, `nodePort`s, `healthCheckNodePort` of `service` and reserves them.
     async fn reserve(&self, service: &mut Value, old: Option<&Value>) -> Result<Reservation, Status>;
     async fn release(&self, reservation: Reservation);
-    /// The service is gone (or gave these values up).
+    /// Releases the values of a deleted Service, or those that it no longer uses.
     async fn service_deleted(&self, service: &Value);
 }
 
@@ -172,9 +172,9 @@ pub trait Objects: Send + Sync + 'static {
     fn get(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Arc<Encoded>>;
     /// All objects of a resource, in one namespace or (`None`) everywhere.
     fn list(&self, group: &str, resource: &str, namespace: Option<&str>) -> Vec<Arc<Encoded>>;
-    /// The resource of a custom kind and whether it has namespaces.
+    /// The resource of a custom kind and whether it is namespaced.
     fn custom_kind(&self, group: &str, version: &str, kind: &str) -> Option<(String, bool)>;
-    /// What [`Objects::changes`] would begin with.
+    /// The current revision: the initial value of [`Objects::changes`].
     fn revision(&self, group: &str, resource: &str) -> u64 {
         *self.changes(group, resource).borrow()
     }
@@ -226,7 +226,7 @@ pub trait Writer: Send + Sync + 'static {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Impersonated {
     pub user: UserInfo,
-    /// The verb of the way that was allowed; empty for the one that asks nothing about the request.
+    /// The verb of the constrained impersonation mode that was authorized; empty for the legacy mode.
     pub constraint: String,
 }
 
@@ -268,7 +268,7 @@ pub trait Reviews: Send + Sync + 'static {
     ) -> Result<Option<Impersonated>, Status>;
 }
 
-/// All that identity and policy give the server; `security` assembles it from the configuration.
+/// The server's authentication, authorization and admission; `security` assembles it from the configuration.
 #[derive(Clone)]
 pub struct Policy {
     pub authenticator: Arc<dyn Authenticator>,

@@ -1,7 +1,7 @@
 //! The API server: HTTP, authentication, authorization, admission, registry, watch cache, discovery, OpenAPI.
 //!
-//! A request's path reads as the folder list: `http` (socket, filters), `authentication`, `authorization`, `registry`
-//! (with `admission` and `allocators` for writes), `resource`, `cache`, and the store beneath.
+//! A request passes through these modules in order: `http` (socket, filters), `authentication`, `authorization`,
+//! `registry` (with `admission` and `allocators` for writes), `resource`, `cache`, and the store beneath.
 
 pub mod admission;
 pub mod aggregation;
@@ -48,13 +48,13 @@ use storage::Store;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// The earlier name of [`interfaces`], for programs that use it.
+/// The former name of [`interfaces`], kept for compatibility.
 #[doc(hidden)]
 pub use crate::interfaces as seams;
-/// The earlier place of [`resource::custom`], for programs that use it.
+/// The former path of [`resource::custom`], kept for compatibility.
 #[doc(hidden)]
 pub use crate::resource::custom;
-/// The earlier name of [`encode`], for programs that use it.
+/// The former name of [`encode`], kept for compatibility.
 #[doc(hidden)]
 pub mod wire {
     pub use crate::encode::{decoding::*, patching::*, *};
@@ -78,7 +78,7 @@ use crate::renewable::{ByName, Renewable};
 use crate::server::Server;
 use crate::tasks::Tasks;
 
-/// The server as other parts of the process reach it: no TLS, no HTTP framing.
+/// In-process access to the server: no TLS, no HTTP framing.
 #[derive(Clone)]
 pub struct Handle {
     server: Arc<Server>,
@@ -87,12 +87,12 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Answers a request of an authenticated component.
+    /// Handles a request from an authenticated component.
     pub async fn call(&self, request: Request<Body>, user: UserInfo) -> Response<Body> {
         filters::handle(&self.server, request, Caller::Known(user)).await
     }
 
-    /// The objects `wanted` selects and their changes, for ever; without authorization.
+    /// Lists and then watches the objects that `wanted` selects, indefinitely and without authorization.
     pub fn list_watch(&self, wanted: Wanted) -> impl Stream<Item = SourceEvent> + Send + 'static + use<> {
         self.server.registry.list_watch(wanted)
     }
@@ -110,12 +110,12 @@ impl Handle {
         self.server.registry.cache.wait_for(1, Duration::MAX).await;
     }
 
-    /// Notified each time much memory has been freed, which the allocator then may give back.
+    /// Notified after large deallocations, so that the allocator can return memory to the kernel.
     pub fn freed(&self) -> Arc<tokio::sync::Notify> {
         self.server.registry.cache.freed()
     }
 
-    /// Replaces one of the server's certificates, PEM with its key, for the connections to come.
+    /// Replaces one of the server's certificates, PEM with its key, for new connections.
     pub fn renew(&self, certificate: Certificate, chain: &[u8], key: &[u8]) -> anyhow::Result<()> {
         let renewable = match certificate {
             Certificate::Serving => Some(&self.serving),
@@ -152,7 +152,7 @@ pub struct Prepared {
     delay: Duration,
 }
 
-/// Sets a server up: everything that can fail for reasons of configuration fails here.
+/// Sets up a server. All configuration errors are reported here.
 pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     let serving = Renewable::new(&config.tls_certificate, &config.tls_key)
         .context("the serving certificate and key")?;
@@ -238,7 +238,7 @@ impl Prepared {
         let starting = {
             let (registry, ending, server) = (registry.clone(), ending.clone(), server.clone());
             tokio::spawn(async move {
-                // Nothing is written before the caches are filled: bootstrap decides by what is there.
+                // Wait for the caches to sync before writing: bootstrap reads the existing objects from them.
                 tokio::select! {
                     () = ending.cancelled() => return,
                     _ = registry.cache.wait_for(1, Duration::MAX) => {}
@@ -272,7 +272,7 @@ impl Prepared {
             })
         };
         shutdown.cancelled().await;
-        // Load balancers see that it is not ready any more, and send requests to others.
+        // Fail readiness first, so that load balancers send requests to other servers.
         registry_after.begin_to_end();
         tokio::time::sleep(delay).await;
         ending.cancel();

@@ -70,7 +70,7 @@ impl Metrics {
         AtWork(count)
     }
 
-    /// One more, or one fewer, of the requests that last.
+    /// Adjusts the gauge of long-running requests.
     pub fn lasting(&self, request_labels: &RequestLabels<'_>, more: f64) {
         self.long.add(&request_labels.values(), more);
     }
@@ -86,7 +86,7 @@ impl Metrics {
         self.deprecated.set(&[group, version, resource, subresource, ""], 1.0);
     }
 
-    /// Forgets what was counted.
+    /// Resets the metrics.
     pub fn reset(&self) {
         self.families.reset();
         self.requests.reset();

@@ -10,21 +10,21 @@ use kube::client::Body;
 use kube::config::KubeConfigOptions;
 use serde_json::Value;
 
-/// The most that one request may last.
+/// The timeout of one request.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 const ERROR_BYTES_MAX: usize = 2048;
 
-/// Why a request had no answer, or none that helps.
+/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The other side answered with this code.
+    /// The service responded with an error status.
     Refused {
         code: u16,
         message: String,
         retry_after: bool,
     },
-    /// The connection failed, or the answer is no answer.
+    /// The connection failed, or the response is malformed.
     Broken {
         message: String,
         reset: bool,
@@ -35,7 +35,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Whether trying again may help, as upstream sees it.
+    /// Whether the failure is retriable, by upstream's rules.
     pub fn is_transient(&self) -> bool {
         match self {
             Failure::Refused { code, retry_after, .. } => *retry_after || matches!(code, 429 | 500 | 504),
@@ -56,7 +56,7 @@ impl std::fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
-/// A service, and how it is reached.
+/// A client for one external service.
 #[derive(Clone)]
 pub struct Service {
     client: kube::Client,
@@ -66,7 +66,7 @@ pub struct Service {
     path: String,
 }
 
-/// An answer with a code of success.
+/// A successful response.
 pub struct Answer {
     pub headers: HeaderMap,
     pub body: Bytes,
@@ -80,7 +80,7 @@ impl Service {
         Service::new(config)
     }
 
-    /// Whatever listens at an HTTPS URL, with the machine's own authorities or those given (DER).
+    /// A client for an HTTPS URL, trusting the given CAs (DER) or else the system's.
     pub fn at(url: &Uri, authorities: Option<Vec<Vec<u8>>>) -> anyhow::Result<Service> {
         let mut config = kube::Config::new(url.clone());
         config.root_cert = authorities;
@@ -100,7 +100,7 @@ impl Service {
         Ok(Service { client: kube::Client::try_from(config)?, origin, path })
     }
 
-    /// Posts an object to the configured path and returns the object of the answer.
+    /// Posts an object to the configured path and returns the response object.
     pub async fn post(&self, object: &Value, timeout: Duration) -> Result<Value, Failure> {
         let body = serde_json::to_vec(object).map_err(|e| broken(e.to_string(), false))?.into();
         let target = format!("{}?timeout={}", self.path, apimachinery::duration::format(timeout));
@@ -109,13 +109,13 @@ impl Service {
             .map_err(|e| broken(format!("couldn't get version/kind; json parse error: {e}"), false))
     }
 
-    /// Posts what wants no answer but that it was taken.
+    /// Posts a body and checks only that the request succeeded.
     pub async fn deliver(&self, body: Bytes) -> Result<(), Failure> {
         let target = format!("{}?timeout={}", self.path, apimachinery::duration::format(TIMEOUT));
         self.exchange(Method::POST, &target, Some(body), None, TIMEOUT).await.map(|_| ())
     }
 
-    /// Fetches what is at a path and query of the service.
+    /// Sends a GET request for a path and query.
     pub async fn get(&self, target: &str, bearer: Option<&str>) -> Result<Answer, Failure> {
         self.exchange(Method::GET, target, None, bearer, TIMEOUT).await
     }
@@ -171,13 +171,13 @@ fn broken(message: String, reset: bool) -> Failure {
     Failure::Broken { message, reset }
 }
 
-/// The innermost reason of an error, and whether it is that the connection was reset.
+/// An error's root cause, and whether it is a connection reset.
 fn describe(error: &(dyn std::error::Error + 'static)) -> (String, bool) {
     let (mut at, mut reset) = (error, false);
     loop {
         if let Some(io) = at.downcast_ref::<std::io::Error>() {
             reset |= io.kind() == std::io::ErrorKind::ConnectionReset;
-            // Errors within errors of this kind are not among their sources.
+            // An `io::Error` does not list its inner error as a source.
             if let Some(inner) = io.get_ref() {
                 at = inner;
                 continue;
@@ -199,7 +199,7 @@ fn status_line(status: StatusCode) -> String {
     format!("{} {}", status.as_u16(), status.canonical_reason().unwrap_or_default())
 }
 
-/// What is made of an answer to a review that is no success.
+/// The error message for an unsuccessful response to a review.
 fn refusal(status: StatusCode, body: &[u8]) -> String {
     let answer: Option<Value> = serde_json::from_slice(body).ok();
     if let Some(message) =

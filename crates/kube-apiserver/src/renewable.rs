@@ -13,14 +13,14 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// A certificate that the server shows to others.
+/// A certificate that the server presents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Certificate {
-    /// To its clients.
+    /// The serving certificate.
     Serving,
-    /// To kubelets.
+    /// The client certificate for kubelets.
     KubeletClient,
-    /// To extension servers, in front of which it is.
+    /// The front-proxy client certificate for extension servers.
     ProxyClient,
 }
 
@@ -58,7 +58,7 @@ pub struct NamedCertificate {
 }
 
 impl NamedCertificate {
-    /// Without names, those that the certificate is for.
+    /// If `names` is `None`, the certificate's own names are used.
     pub fn new(chain: &[u8], key: &[u8], names: Option<Vec<String>>) -> anyhow::Result<NamedCertificate> {
         let certificate = read(chain, key)?;
         let names = match names {

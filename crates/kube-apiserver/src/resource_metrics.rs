@@ -1,4 +1,4 @@
-//! metrics.k8s.io/v1beta1: what nodes and pods use, from the metrics of their kubelets, for `kubectl top` and autoscalers.
+//! metrics.k8s.io/v1beta1: resource usage of nodes and pods, from the metrics of their kubelets, for `kubectl top` and autoscalers.
 //!
 //! Kubelets are scraped only on demand. A request compares each kubelet's counters with those of an earlier one; where
 //! there are none yet, it takes two samples a second apart.
@@ -26,7 +26,7 @@ use crate::registry::access::Access;
 pub const GROUP: &str = "metrics.k8s.io";
 pub const VERSION: &str = "v1beta1";
 const API_VERSION: &str = "metrics.k8s.io/v1beta1";
-/// Metrics this young are served again.
+/// Metrics newer than this are served from the cache.
 const FRESH: SignedDuration = SignedDuration::from_secs(10);
 /// Counters older than this say too little about current usage.
 const STALE: SignedDuration = SignedDuration::from_secs(120);
@@ -35,7 +35,7 @@ const KUBELET_TIMEOUT: Duration = Duration::from_secs(10);
 const KUBELETS_AT_ONCE: usize = 16;
 const SUMMARY_BYTES_MAX: usize = 16 << 20;
 
-/// A counter of processor time and the memory held at a moment.
+/// Cumulative CPU time and memory usage at one instant.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Reading {
     at: Timestamp,
@@ -52,7 +52,7 @@ struct Sample {
     containers: BTreeMap<(String, String, String), Reading>,
 }
 
-/// Use between two readings.
+/// Usage between two readings.
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Usage {
     at: Timestamp,
@@ -61,7 +61,7 @@ struct Usage {
     memory_bytes: u64,
 }
 
-/// The use of a node and its pods.
+/// The usage of a node and its pods.
 #[derive(Clone, Debug, Default)]
 struct Measured {
     node: Option<Usage>,
@@ -112,7 +112,7 @@ fn usage(before: &Reading, now: &Reading) -> Option<Usage> {
     Some(Usage { at: now.at, window, nano_cores, memory_bytes: now.memory_bytes })
 }
 
-/// The use between two samples. A pod counts when all its containers have been seen twice.
+/// The usage between two samples. A pod is included only if all its containers are in both.
 fn measure(before: &Sample, now: &Sample) -> Measured {
     let node = before.node.as_ref().zip(now.node.as_ref()).and_then(|(b, n)| usage(b, n));
     let mut pods: BTreeMap<(String, String), Option<Vec<(String, Usage)>>> = BTreeMap::new();
@@ -160,7 +160,7 @@ async fn scrape_all(registry: &Registry, kubelets: &Kubelets, nodes: Vec<String>
 }
 
 impl ResourceMetrics {
-    /// What these nodes use now.
+    /// The current usage of these nodes.
     async fn measured(
         &self,
         registry: &Arc<Registry>,
@@ -169,7 +169,7 @@ impl ResourceMetrics {
     ) -> HashMap<String, Arc<Measured>> {
         let known: Vec<String> =
             Access(registry.clone()).list("", "nodes", None).iter().map(|n| n.name().to_owned()).collect();
-        // One at a time: those who wait find fresh metrics.
+        // Serialized, so that waiting requests reuse the fresh metrics.
         let mut nodes = self.nodes.lock().await;
         nodes.retain(|name, _| known.contains(name));
         let now = registry.clock.now();
@@ -252,7 +252,7 @@ pub fn resources() -> Vec<Value> {
 }
 
 impl ResourceMetrics {
-    /// Answers a request below `/apis/metrics.k8s.io/v1beta1`, which is authorized.
+    /// Serves an already authorized request below `/apis/metrics.k8s.io/v1beta1`.
     pub async fn serve(
         &self,
         registry: &Arc<Registry>,

@@ -1,4 +1,4 @@
-//! Assembles identity and policy for the server.
+//! Builds the server's authentication, authorization and admission.
 
 pub mod failure;
 #[cfg(test)]
@@ -38,25 +38,25 @@ const JWT_CACHE_TTL: Duration = Duration::from_secs(10);
 /// The configuration of JWT issuers and anonymous access.
 #[derive(Clone, Debug)]
 pub enum Authentication {
-    /// A file that was read, and is followed from then on.
+    /// A configuration file, reloaded when it changes.
     File { path: PathBuf, text: Vec<u8>, config: AuthenticationConfiguration },
-    /// What flags say, and the algorithms that tokens may be signed by.
+    /// A configuration from flags, and the accepted signing algorithms.
     Fixed { config: AuthenticationConfiguration, algorithms: Vec<String> },
 }
 
-/// Everything identity and policy can be configured with. PEM is given as content, not as paths.
+/// The configuration of authentication, authorization and admission. PEM is given as content, not as paths.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub client_ca: Option<Vec<u8>>,
     pub request_header_ca: Option<Vec<u8>>,
     pub request_header: request_header::Options,
-    /// What this server proves itself to extension servers with.
+    /// The client certificate presented to extension servers.
     pub proxy_client_certificate: Option<Vec<u8>>,
     pub proxy_client_key: Option<Vec<u8>>,
     /// Content of the static token file.
     pub tokens: Option<String>,
     pub bootstrap_tokens: bool,
-    /// Whether requests without credentials are taken, where `authentication` does not say it.
+    /// Whether anonymous requests are accepted, unless `authentication` configures that.
     pub anonymous: bool,
     pub authentication: Option<Authentication>,
     pub token_webhook: Option<webhook::Config>,
@@ -66,21 +66,21 @@ pub struct Config {
     pub service_account_keys: Vec<Vec<u8>>,
     /// The first one issues; all are accepted.
     pub service_account_issuers: Vec<String>,
-    /// Empty: the issuers.
+    /// Defaults to the issuers if empty.
     pub api_audiences: Vec<String>,
     pub service_account_jwks_uri: Option<String>,
     pub service_account_max_token_expiration_seconds: Option<i64>,
     pub service_account_extend_token_expiration: bool,
     pub authorization: AuthorizationConfiguration,
-    /// Where that was read from, to be followed.
+    /// The path and content of the authorization configuration, for reloading.
     pub authorization_file: Option<(PathBuf, Vec<u8>)>,
-    /// The ABAC policy file: its path and what it says.
+    /// The ABAC policy file: its path and content.
     pub abac_policies: Option<(String, String)>,
     pub enable_admission_plugins: Vec<String>,
     pub disable_admission_plugins: Vec<String>,
     pub toleration_seconds: TolerationSeconds,
     pub plugins: PluginSettings,
-    /// What PodGroups can do, where they are served.
+    /// The enabled PodGroup features, if PodGroups are served.
     pub group_features: Features,
     pub service_cidrs: Vec<IpNet>,
     pub node_ports: RangeInclusive<u16>,
@@ -129,7 +129,7 @@ impl Default for Config {
     }
 }
 
-/// Builds all of it. `objects` must be filled (or filling) caches; nothing is read from them before the first request.
+/// Builds the policy. `objects` must be filled (or filling) caches; nothing is read from them before the first request.
 pub async fn build(
     config: Config,
     objects: Arc<dyn Objects>,

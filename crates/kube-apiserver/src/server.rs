@@ -26,32 +26,32 @@ use crate::registry::access::Access;
 use crate::registry::component_status::{Component, ControlPlane};
 use crate::resource_metrics::ResourceMetrics;
 
-/// Answers requests at a path that is not Kubernetes': method and body in, JSON out.
+/// A handler for a non-Kubernetes path: method and body in, JSON out.
 pub type Extension = Box<dyn Fn(Method, Bytes) -> BoxFuture<'static, Result<Value, Status>> + Send + Sync>;
 
 pub struct Server {
     pub registry: Arc<Registry>,
     pub metrics: Metrics,
-    /// Limits where priority and fairness is off.
+    /// In-flight limits, used if API Priority and Fairness is disabled.
     pub reading: Arc<Semaphore>,
     pub writing: Arc<Semaphore>,
     pub flow_control: Arc<FlowControl>,
-    /// How long a request may take that is not a watch or stream.
+    /// The timeout of requests other than watches and streams.
     pub request_timeout: Duration,
     pub audit: Option<Arc<Audit>>,
-    /// The store, where it keeps values encrypted.
+    /// The encrypting store, if encryption at rest is configured.
     pub encrypted: Option<Arc<Encrypted>>,
     pub documents: Documents,
     pub kubelets: Kubelets,
     pub aggregator: Aggregator,
     pub resource_metrics: ResourceMetrics,
     pub components: Vec<(&'static str, Component)>,
-    /// How the server was started, by the names of its flags.
+    /// Flag values by name, for `/flagz`.
     pub flags: BTreeMap<String, String>,
     pub browsers: Browsers,
-    /// The share of requests after which a client of HTTP/2 has to reconnect.
+    /// The probability that a request triggers an HTTP/2 GOAWAY.
     pub goaway_chance: f64,
-    /// What the program around this server serves through it, by path.
+    /// Handlers that the embedding program added, by path.
     pub extensions: RwLock<BTreeMap<&'static str, Arc<Extension>>>,
 }
 

@@ -39,7 +39,7 @@ pub fn checked_by(bundle: Option<&[u8]>) -> anyhow::Result<ConfigBuilder<ClientC
 
 #[derive(Debug)]
 struct Verifier {
-    /// What the bundle holds; none where there is no bundle.
+    /// The bundle's certificates; `None` without a bundle.
     listed: Option<Vec<CertificateDer<'static>>>,
     authorities: Option<Arc<WebPkiServerVerifier>>,
     provider: Arc<CryptoProvider>,
@@ -59,8 +59,8 @@ impl ServerCertVerifier for Verifier {
             return Err(CertificateError::UnknownIssuer.into());
         };
         match authorities.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now) {
-            // A certificate that is in the bundle itself may be one for authorities, as `openssl req -x509` makes them: Go asks no
-            // more of it than to be in time and for that name.
+            // A serving certificate listed in the bundle may be a CA certificate, as `openssl req -x509` creates them:
+            // Go checks only its validity period and name.
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
                 if listed.iter().any(|listed| listed == end_entity) =>
             {
@@ -113,7 +113,7 @@ mod tests {
     use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
     use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-    /// A certificate of its own for `server.test`, for an authority or not, and its key.
+    /// A self-signed certificate for `server.test`, optionally a CA, and its key.
     fn certificate(authority: bool, name: &str, expired: bool) -> (rcgen::Certificate, KeyPair) {
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         if authority {

@@ -3,7 +3,7 @@
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Where such work is started: the server waits for it when it ends.
+/// Spawns background tasks, which the server awaits at shutdown.
 #[derive(Clone, Default)]
 pub struct Tasks {
     tracker: TaskTracker,
@@ -15,12 +15,12 @@ impl Tasks {
         Tasks { tracker, ending }
     }
 
-    /// As these, for work that may also be ended before the server is.
+    /// A child set, whose tasks can be stopped before the server shuts down.
     pub fn child(&self) -> Tasks {
         Tasks { tracker: self.tracker.clone(), ending: self.ending.child_token() }
     }
 
-    /// Ends what was started here.
+    /// Cancels the tasks of this set.
     pub fn end(&self) {
         self.ending.cancel();
     }
@@ -29,7 +29,7 @@ impl Tasks {
         &self.ending
     }
 
-    /// Starts something that is dropped when its time has come.
+    /// Spawns a task that is dropped on cancellation.
     pub fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
         let ending = self.ending.clone();
         self.tracker.spawn(async move {

@@ -8,7 +8,7 @@ use apimachinery::clock::Clock;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 
-/// At most so many answers, each until its end. When there is no more room, those that ended are forgotten, then all.
+/// A bounded cache of expiring entries. When it is full, expired entries are evicted first, then all entries.
 pub struct TtlCache<K, V> {
     max: usize,
     clock: Clock,
@@ -25,7 +25,7 @@ impl<K: Eq + Hash, V: Clone> TtlCache<K, V> {
         known.get(key).filter(|(_, until)| self.clock.now() < *until).map(|(value, _)| value.clone())
     }
 
-    /// Nothing is kept for a time of zero.
+    /// A TTL of zero caches nothing.
     pub fn keep(&self, key: K, value: V, time: Duration) {
         if time.is_zero() {
             return;

@@ -1,10 +1,10 @@
-//! Requests that a server has to refuse, and some it has to complete, with the answers upstream v1.36.2 gave to them.
+//! Invalid and valid requests, with the responses recorded from upstream v1.36.2.
 //!
-//! `answers/*.jsonl` hold a request and its answer a line, in groups that build on one another: the groups, and the
-//! lines of each, are sent in order to one server. Names such as `${sa.uid}` stand for what an earlier answer, marked
-//! `save`, had there. An answer is its code, its reason, the fields its causes blame and why, and the message where
-//! that does not print upstream's own data structures; `object` is the whole object, without what differs from run to
-//! run.
+//! Each line of `answers/*.jsonl` has a request and its response. Groups depend on earlier ones, so all groups and
+//! lines are sent in order to one server. Placeholders such as `${sa.uid}` take their value from an earlier response
+//! marked `save`. A response consists of its code, its reason, the field and reason of each cause, and the message
+//! unless that prints upstream's internal data structures; `object` is the whole object, without values that vary
+//! between runs.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -40,7 +40,7 @@ const GROUPS: [(&str, &str); 17] = [
     ("updates", include_str!("answers/updates.jsonl")),
 ];
 
-/// After which an answer is held to have no end.
+/// The timeout after which a response counts as never ending.
 const ENDLESS: Duration = Duration::from_secs(10);
 
 #[derive(Deserialize)]
@@ -59,9 +59,9 @@ struct Case {
     token: Option<String>,
     #[serde(default)]
     headers: BTreeMap<String, String>,
-    /// Under what name to keep identity and version of the answer.
+    /// The name under which the response's UID and resource version are saved.
     save: Option<String>,
-    /// Whether to try until it works, for what takes effect a little later.
+    /// Whether to retry until success, for changes that take effect asynchronously.
     #[serde(default)]
     wait: bool,
     answer: Answer,
@@ -85,7 +85,7 @@ struct Answer {
     warnings: Option<Vec<String>>,
 }
 
-/// Puts fixed text in place of what differs from run to run.
+/// Replaces values that vary between runs with fixed text.
 fn settled(text: &str) -> String {
     let is_uid = |t: &str| {
         t.len() == 36
@@ -218,7 +218,7 @@ async fn exchanges(url: &str) -> Vec<Exchange> {
                         warnings.filter_map(|w| w.to_str().ok()).map(str::to_owned).collect();
                     (code, warnings, response.into_body().collect().await.unwrap().to_bytes())
                 };
-                // One that never ends is a wrong answer too.
+                // A response that times out is a mismatch too.
                 let (code, warnings, bytes) = timeout(ENDLESS, exchange).await.unwrap_or_default();
                 attempts -= 1;
                 if attempts == 0 || code < 300 {
@@ -241,7 +241,7 @@ async fn exchanges(url: &str) -> Vec<Exchange> {
             if case.answer.message.is_none() {
                 got.message = None;
             }
-            // How the file is called that made a scheme depends on how the server was built.
+            // The source path in a scheme's name depends on how the server was built.
             got.message = got.message.map(|m| m.replace("\"k8s.io/kubernetes/pkg/", "\"pkg/"));
             got.warnings = case.answer.warnings.is_some().then_some(warnings);
             exchanges.push(Exchange { group, line, case, got });
@@ -262,7 +262,7 @@ async fn answers_as_upstream_does() {
     assert!(wrong.is_empty(), "{} of {} answers are wrong:\n{}", wrong.len(), all.len(), wrong.join("\n"));
 }
 
-/// The line with another answer, and all else as it was.
+/// The line with only its response replaced.
 fn with_answer(line: &str, answer: &Answer) -> String {
     #[derive(Deserialize)]
     struct Recorded<'a> {

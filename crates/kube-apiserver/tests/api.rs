@@ -34,7 +34,7 @@ async fn objects_are_created_updated_and_deleted() {
     let again = maps.create(&post, &config_map("a", json!({}), json!({}))).await.unwrap_err();
     assert_eq!(code(again), (409, "AlreadyExists".into()));
 
-    // What says nothing new moves nothing.
+    // A no-op patch changes nothing.
     let same = maps.patch("a", &patch, &Patch::Merge(json!({"data": {"k": "v"}}))).await.unwrap();
     assert_eq!(same.metadata.resource_version, made.metadata.resource_version);
     let changed = maps.patch("a", &patch, &Patch::Merge(json!({"data": {"k": "w"}}))).await.unwrap();
@@ -47,7 +47,7 @@ async fn objects_are_created_updated_and_deleted() {
     maps.create(&dry, &config_map("b", json!({}), json!({}))).await.unwrap();
     assert_eq!(code(maps.get("b").await.unwrap_err()), (404, "NotFound".into()));
 
-    // A finalizer holds an object until it is taken off.
+    // A finalizer blocks deletion until it is removed.
     maps.patch("a", &patch, &Patch::Merge(json!({"metadata": {"finalizers": ["example.com/hold"]}})))
         .await
         .unwrap();
@@ -79,7 +79,7 @@ async fn lists_support_pagination_and_selectors() {
         let page = maps.list(&params).await.unwrap();
         names.extend(page.items.iter().map(|m| m.metadata.name.clone().unwrap()));
         versions.push(page.metadata.resource_version.clone());
-        // What is written between pages is not seen by them.
+        // Objects written between pages do not appear in later pages.
         let name = format!("later{}", names.len());
         maps.create(&PostParams::default(), &config_map(&name, json!({}), json!({}))).await.unwrap();
         match page.metadata.continue_.filter(|c| !c.is_empty()) {
@@ -114,7 +114,7 @@ async fn answers_are_written_as_upstreams() {
     let one = get(&format!("{MAPS}/a"), "x").await;
     assert!(one.starts_with(r#"{"kind":"ConfigMap","apiVersion":"v1","metadata":{"#), "{one}");
     assert!(one.ends_with("\"data\":{\"k\":\"v\"}}\n"), "{one}");
-    // The list says what its items are.
+    // The list's kind implies that of its items.
     for list in [MAPS.to_owned(), format!("{MAPS}?limit=5")] {
         let list = get(&list, "x").await;
         assert!(list.starts_with(r#"{"kind":"ConfigMapList","apiVersion":"v1","metadata":{"#), "{list}");
@@ -141,7 +141,7 @@ async fn answers_are_written_as_upstreams() {
         r#"{"name":"configmaps","singularName":"configmap","namespaced":true,"kind":"ConfigMap","verbs":["#;
     assert!(resources.contains(row), "{resources}");
 
-    // Programs that people look at answers with get them laid out.
+    // Interactive clients get pretty-printed responses.
     let plain = format!("{MAPS}/a?pretty=false");
     for (path, agent, pretty) in [
         (&*format!("{MAPS}/a"), "curl/8.0", true),
@@ -162,7 +162,7 @@ async fn answers_are_written_as_upstreams() {
 async fn component_statuses_report_probe_results() {
     let store = tempfile::tempdir().unwrap();
     let cluster = cluster_on(engine(&store), |config| {
-        // Nobody serves at port 1.
+        // Nothing listens on port 1.
         config.components =
             vec![("scheduler", Component::Within), ("controller-manager", Component::Port(1))];
     })
@@ -327,7 +327,7 @@ async fn yaml_bodies_are_read_as_upstream_reads_them() {
         let (code, made) = post(MAPS, body).await;
         assert_eq!((code, &made["data"]), (201, &json!({"city": "Zürich", "count": "42"})), "{name}: {made}");
     }
-    // In the encoding of old editors.
+    // Encoded as Latin-1.
     let old: Vec<u8> = map("old").chars().map(|c| c as u8).collect();
     let (code, refusal) = post(MAPS, old).await;
     assert_eq!(code, 400);

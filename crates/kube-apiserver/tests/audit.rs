@@ -1,4 +1,4 @@
-//! Audit events on their way to a webhook.
+//! Delivery of audit events to a webhook.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -62,7 +62,7 @@ async fn events_come_in_batches() {
         Options { batching, truncation: Some(Truncation { event_max: 2000 }), ..Options::webhook() };
     let audit = config(&hook, data.path(), POLICY, options);
     let cluster = cluster_on(engine(&data), |c| c.audit = audit).await;
-    // The first try of a batch fails, and that is made good.
+    // The first attempt of a batch fails, and is retried.
     hook.broken.store(true, Ordering::SeqCst);
     for name in ["a", "b", "c"] {
         create(&cluster.client, name, if name == "b" { 5000 } else { 10 }).await.unwrap();

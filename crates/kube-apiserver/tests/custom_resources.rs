@@ -1,4 +1,4 @@
-//! Custom resources: rules in their schema, webhooks on their way, fields to select by.
+//! Custom resources: validation rules, webhooks and selectable fields.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -70,7 +70,7 @@ fn message(error: kube::Error) -> String {
     }
 }
 
-/// A webhook server: `answer` makes the response of a review from its path and request. Answers URL and certificate.
+/// A webhook server: `answer` builds the response of a review from its path and request. Returns the URL and certificate.
 async fn webhook(answer: fn(&str, &Value) -> Value) -> (String, String) {
     let key = rcgen::KeyPair::generate().unwrap();
     let certificate =
@@ -142,7 +142,7 @@ async fn validation_rules_are_enforced() {
         "Thing.stable.example.com \"good\" is invalid: spec.name: Invalid value: name is immutable"
     );
 
-    // A stricter rule lets stand what stood.
+    // Ratcheting: a stricter rule accepts unchanged values.
     let definitions: Api<DynamicObject> = Api::all_with(
         cluster.client.clone(),
         &of_kind("apiextensions.k8s.io", "v1", "CustomResourceDefinition"),
@@ -292,7 +292,7 @@ async fn field_selectors_work_in_every_version() {
     assert!(message(wrong).contains("field label not supported: host"));
 }
 
-/// A rule on v2 is about requests in v1 too: the webhook gets v2, and what it changes comes back as v1.
+/// A rule on v2 matches requests in v1 too: the webhook gets v2, and what it changes comes back as v1.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rules_match_versions_that_a_webhook_converts() {
     let cluster = cluster().await;
@@ -344,7 +344,7 @@ async fn rules_match_versions_that_a_webhook_converts() {
     assert!(message(denied).contains("failed expression: object.host != 'forbidden'"));
 }
 
-/// Two versions without a conversion: each is judged by its own schema, and keeps of what is stored what it knows.
+/// Two versions without a conversion: each validates with its own schema, and prunes stored fields that it does not define.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versions_have_schemas_of_their_own() {
     let cluster = cluster().await;
@@ -377,7 +377,7 @@ async fn versions_have_schemas_of_their_own() {
     assert_eq!(spec(v1.get("a").await.unwrap()), said("v1", json!({"name": "a", "old": 5})));
     // Defaults are those of the version that is stored.
     assert_eq!(spec(v2.get("a").await.unwrap()), said("v2", json!({"name": "a"})));
-    // What v1 does not know is not stored.
+    // Fields unknown to v1 are not stored.
     let made = v2.create(&post, &thing("v2", "b", json!({"spec": {"name": "b", "new": "y"}}))).await.unwrap();
     assert_eq!(spec(made), said("v2", json!({"name": "b"})));
     let strict = |kind: &str, value: Value| {
@@ -389,11 +389,11 @@ async fn versions_have_schemas_of_their_own() {
             .unwrap();
         cluster.client.request::<DynamicObject>(request)
     };
-    // What v2 does not know is not what the client wrote.
+    // Stored fields unknown to v2 are not the client's, so strict validation passes.
     let labelled = strict("v2", json!({"metadata": {"labels": {"a": "b"}}})).await.unwrap();
-    // The default of v2 is no field of v1, whose owner's fields are forgotten with all others.
+    // The field that v2 defaults is unknown to v1, so all managed fields are dropped.
     assert_eq!(labelled.metadata.managed_fields, None);
-    // Which takes it away.
+    // That write pruned the field.
     assert_eq!(spec(v1.get("a").await.unwrap()), said("v1", json!({"name": "a"})));
 
     let definitions: Api<DynamicObject> = Api::all_with(
@@ -433,7 +433,7 @@ async fn versions_have_schemas_of_their_own() {
     assert_ne!(rewritten.metadata.resource_version, before);
     let same = v2.patch("a", &PatchParams::default(), &nothing).await.unwrap();
     assert_eq!(same.metadata.resource_version, rewritten.metadata.resource_version);
-    // Required of v1 only: there when v1 is judged, although v2 is stored.
+    // Required only in v1: present during v1 validation, although the object is stored as v2.
     let made = v1.create(&post, &thing("v1", "c", json!({"spec": {"name": "c", "old": 1}}))).await.unwrap();
     assert_eq!(spec(made), said("v1", json!({"name": "c"})));
     let apply = PatchParams::apply("test").force();
@@ -450,7 +450,7 @@ async fn versions_have_schemas_of_their_own() {
     v1.delete("c", &Default::default()).await.unwrap();
 }
 
-/// What clients sent, as upstream reads and answers it: nulls, numbers, members that come twice, other kinds.
+/// Request bodies are decoded as upstream does: nulls, numbers, duplicate fields, mismatched kinds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bodies_are_read_without_types() {
     let cluster = cluster().await;
@@ -586,7 +586,7 @@ async fn bodies_are_read_without_types() {
         let error = message(send(method, &path, content, sent.clone()).await.unwrap_err());
         assert!(error.contains(want), "{sent}: {error}");
     }
-    // A status is judged by itself.
+    // A status update validates only the status.
     let status = r#"{"status":{"n":1.5}}"#.to_owned();
     let error = message(send("PATCH", "/a0/status", merge, status).await.unwrap_err());
     assert_eq!(
@@ -641,7 +641,7 @@ async fn policies_report_type_checking_warnings() {
     );
 }
 
-/// A definition goes once its objects are gone, and what it served with it.
+/// A CRD and its endpoints are removed once its objects are deleted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_crds_are_removed() {
     let cluster = cluster().await;

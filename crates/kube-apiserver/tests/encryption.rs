@@ -66,7 +66,7 @@ async fn secrets_are_kept_encrypted() {
             .await
             .unwrap()
             .boxed();
-        // Writing the same again is how what is kept is brought up to date.
+        // A no-op update re-encrypts a stale value.
         let after = secrets.replace("a", &PostParams::default(), &before).await.unwrap();
         assert!(raw(&engine, key).await.starts_with(prefix.as_bytes()), "{providers}");
         assert_ne!(before.metadata.resource_version, after.metadata.resource_version);
@@ -74,7 +74,7 @@ async fn secrets_are_kept_encrypted() {
             Some(WatchEvent::Modified(seen)) => assert_eq!(seen.data, before.data),
             other => panic!("{other:?}"),
         }
-        // Once it is, nothing is written.
+        // Once the value is current, a no-op update writes nothing.
         let again = secrets.replace("a", &PostParams::default(), &after).await.unwrap();
         assert_eq!(again.metadata.resource_version, after.metadata.resource_version);
         let maps: Api<ConfigMap> = Api::namespaced(cluster.client.clone(), "default");

@@ -44,7 +44,7 @@ struct EncryptResponse {
     annotations: BTreeMap<String, Vec<u8>>,
 }
 
-/// Both requests begin with the bytes; that of decryption names the key third.
+/// Both requests have the data as field 1; a decrypt request has the key ID as field 3.
 #[derive(Clone, PartialEq, ::prost::Message)]
 struct Request {
     #[prost(bytes = "vec", tag = "1")]
@@ -55,7 +55,7 @@ struct Request {
     key_id: String,
 }
 
-/// A plugin that turns bits over.
+/// A plugin that encrypts by flipping bits.
 struct Plugin {
     key_id: Mutex<String>,
     healthz: Mutex<String>,
@@ -180,7 +180,7 @@ async fn values_are_encrypted_through_a_kms_plugin() {
         assert_eq!(*one.calls.lock(), ["Status", "Encrypt"], "one seed is enough");
         assert_eq!(health(&cluster.client, "/healthz/kms-providers").await.as_deref(), Ok("ok"));
         assert!(health(&cluster.client, "/readyz?verbose").await.unwrap().contains("[+]kms-providers ok"));
-        // Custom resources are kept so as well.
+        // Custom resources are encrypted too.
         let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
             "metadata": {"name": "pandas.example.com"}, "spec": {"group": "example.com", "scope": "Namespaced",
             "names": {"plural": "pandas", "kind": "Panda"}, "versions": [{"name": "v1", "served": true, "storage": true,
@@ -260,7 +260,7 @@ async fn values_are_encrypted_through_a_kms_plugin() {
     *two.healthz.lock() = "ok".to_owned();
     std::fs::write(&path, format!("{fresh}\n")).unwrap();
     reloads("success").await;
-    // What was kept as it should be is not any more.
+    // The previously current value is now stale.
     let changed = secrets.replace("a", &PostParams::default(), &again).await.unwrap();
     assert_ne!(changed.metadata.resource_version, again.metadata.resource_version);
     assert!(raw(&engine, "/registry/secrets/default/a").await.starts_with(b"k8s:enc:kms:v2:two:"));

@@ -1,4 +1,4 @@
-//! Tokens of issuers and of webhooks, from the configuration to who the API server takes the client for.
+//! JWT and webhook token authentication, from the configuration to the authenticated user.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -75,7 +75,7 @@ fn file(path: &Path, text: &str) -> Option<Authentication> {
     Some(Authentication::File { path: path.to_owned(), text: text.as_bytes().to_vec(), config })
 }
 
-/// Whom the server takes a client for; the code of its refusal otherwise.
+/// The user that the server authenticates a client as, or the error code.
 async fn who(handle: &Handle, token: Option<&str>) -> Result<UserInfo, u16> {
     let reviews: Api<SelfSubjectReview> = Api::all(client(handle, token));
     match reviews.create(&PostParams::default(), &SelfSubjectReview::default()).await {
@@ -84,7 +84,7 @@ async fn who(handle: &Handle, token: Option<&str>) -> Result<UserInfo, u16> {
     }
 }
 
-/// Asks until the answer is what is waited for.
+/// Polls until the result satisfies `good`.
 async fn until<T, F: Future<Output = T>>(mut ask: impl FnMut() -> F, good: impl Fn(&T) -> bool) -> T {
     for _ in 0..400 {
         let answer = ask().await;
@@ -122,7 +122,7 @@ async fn tokens_of_configured_issuers_authenticate() {
     assert_eq!(jane.username.as_deref(), Some("i:jane"));
     assert_eq!(jane.groups.unwrap(), ["dev", "system:authenticated"]);
     assert_eq!(jane.extra.unwrap()["authentication.kubernetes.io/credential-id"], ["JTI=7"]);
-    // Others of the same issuer.
+    // Invalid tokens from the same issuer.
     let mut expired = issuer.claims("jane");
     expired["exp"] = json!(1);
     let mut foreign = issuer.claims("jane");
@@ -156,11 +156,11 @@ async fn tokens_of_configured_issuers_authenticate() {
         "i:joe"
     );
     assert_eq!(issuer.fetched.load(Ordering::SeqCst), before + 1);
-    // Without a token, only where the file says.
+    // Anonymous requests are allowed only on the configured paths.
     assert_eq!(who(handle, None).await, Err(401));
     let livez = http::Request::get("/livez").body(Vec::new()).unwrap();
     assert_eq!(client(handle, None).request_text(livez).await.unwrap(), "ok");
-    // The file changes: bad is not taken, good is.
+    // On reload, an invalid file is rejected and a valid one applied.
     let reloads = |status: &'static str| async move {
         let metrics = http::Request::get("/metrics").body(Vec::new()).unwrap();
         let text = cluster.client.request_text(metrics).await.unwrap();
@@ -202,7 +202,7 @@ async fn an_issuer_may_start_late_and_use_a_discovery_url() {
     let token = signer.sign(&issuer.claims("jane"));
     let jane = until(|| who(&cluster.handle, Some(&token)), Result::is_ok).await.unwrap();
     assert_eq!(jane.username.unwrap(), "i:jane");
-    // Own tokens are still known.
+    // Static tokens still work.
     assert_eq!(who(&cluster.handle, Some("alice-token")).await.unwrap().username.unwrap(), "alice");
 }
 
@@ -256,7 +256,7 @@ async fn webhooks_authenticate_tokens() {
         assert_eq!(requested.lock().len(), 2, "both are cached");
         assert_eq!(requested.lock()[0]["spec"]["audiences"], json!(["api"]));
         assert_eq!(requested.lock()[0]["apiVersion"], format!("authentication.k8s.io/{version}"));
-        // What is known here is not looked up there.
+        // Locally known tokens are not sent to the webhook.
         assert_eq!(who(handle, Some("alice-token")).await.unwrap().username.unwrap(), "alice");
         assert_eq!(requested.lock().len(), 2);
         assert_eq!(who(handle, Some("flaky")).await.unwrap().username.unwrap(), "web");

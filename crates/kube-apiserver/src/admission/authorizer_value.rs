@@ -1,4 +1,4 @@
-//! The authorizer as expressions see it: checks are built step by step and run at the end.
+//! The CEL `authorizer` value: checks are built step by step and evaluated at the end.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ pub struct Check {
     step: Step,
 }
 
-// One lives while an expression is evaluated, so its size costs nothing.
+// Values live only during one evaluation, so their size does not matter.
 #[allow(clippy::large_enum_variant)]
 #[derive(Clone, Debug)]
 enum Step {
@@ -38,7 +38,7 @@ impl Check {
         Check { chain: chain.clone(), user: user.clone(), step: Step::Authorizer }
     }
 
-    /// `authorizer.requestResource`: a check of what the request is about.
+    /// `authorizer.requestResource`: a check for the request's resource.
     pub fn of_request(chain: &Arc<Chain>, request: &AdmissionRequest<'_>) -> Check {
         let info = RequestInfo {
             is_resource: true,

@@ -1,4 +1,4 @@
-//! CEL in admission: what expressions may refer to, and match conditions.
+//! CEL in admission: the variables available to expressions, and match conditions.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -19,7 +19,7 @@ use crate::interfaces::{AdmissionRequest, Presented};
 
 const COMPILED_MAX: usize = 4096;
 
-/// What the request looks like to expressions.
+/// The CEL type of `request`.
 static REQUEST: LazyLock<Type> = LazyLock::new(|| {
     let text = json!({"type": "string"});
     let object = |properties: Value| json!({"type": "object", "properties": properties});
@@ -36,7 +36,7 @@ static REQUEST: LazyLock<Type> = LazyLock::new(|| {
     expression::schema::declare_plain(&request, "kubernetes.AdmissionRequest").map_or(Type::Dyn, |d| d.ty())
 });
 
-/// What its namespace looks like.
+/// The CEL type of `namespaceObject`.
 static NAMESPACE: LazyLock<Type> = LazyLock::new(|| {
     let text = json!({"type": "string"});
     let texts = json!({"type": "array", "items": text});
@@ -56,7 +56,7 @@ static NAMESPACE: LazyLock<Type> = LazyLock::new(|| {
     expression::schema::declare_plain(&namespace, "kubernetes.Namespace").map_or(Type::Dyn, |d| d.ty())
 });
 
-/// What expressions that decide whether a webhook is called may use.
+/// The CEL environment of webhook match conditions.
 pub(super) static CONDITIONS: LazyLock<Environment> = LazyLock::new(|| {
     Environment::default()
         .variable("object", Type::Dyn)
@@ -67,7 +67,7 @@ pub(super) static CONDITIONS: LazyLock<Environment> = LazyLock::new(|| {
         .variable("authorizer.requestResource", Type::Opaque(RESOURCE_CHECK))
 });
 
-/// A compiled expression or why it is none, starting with "compilation failed".
+/// A compiled expression or an error starting with "compilation failed".
 pub(super) type Compiled = Result<Arc<Program>, String>;
 
 static COMPILED: LazyLock<Mutex<HashMap<String, Compiled>>> = LazyLock::new(Mutex::default);
@@ -93,7 +93,7 @@ pub(super) fn compile_to(source: &str, environment: &Environment, wanted: &[Type
     }
 }
 
-/// A webhook's condition, compiled, from memory where possible.
+/// Compiles a webhook's match condition, or returns it from the cache.
 pub fn condition(source: &str) -> Compiled {
     if let Some(known) = COMPILED.lock().get(source) {
         return known.clone();
@@ -183,7 +183,7 @@ pub(super) fn failure(source: &str, error: &Error) -> String {
     }
 }
 
-/// Whether every condition is true; the first that is false decides, errors count only when none is.
+/// Whether all conditions are true. A false condition takes precedence over evaluation errors.
 pub(super) fn hold<'c>(
     conditions: impl Iterator<Item = (&'c str, Compiled)>,
     variables: &Variables<'_>,

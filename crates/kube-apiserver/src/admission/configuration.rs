@@ -1,4 +1,4 @@
-//! The objects that configure admission: whether their expressions compile.
+//! Checks that the CEL expressions in admission configuration objects compile.
 
 use apimachinery::field_path::Path;
 use apimachinery::status::FieldError;

@@ -1,4 +1,4 @@
-//! `--admission-control-config-file`: an AdmissionConfiguration with what is configured of single plugins.
+//! `--admission-control-config-file`: an AdmissionConfiguration with per-plugin settings.
 
 use std::path::{Path, PathBuf};
 
@@ -20,7 +20,7 @@ struct File {
 #[serde(deny_unknown_fields)]
 struct Plugin {
     name: String,
-    /// A file with the configuration, by itself relative to this one.
+    /// The plugin's configuration file; a relative path is resolved against this file.
     path: Option<PathBuf>,
     configuration: Option<Value>,
 }

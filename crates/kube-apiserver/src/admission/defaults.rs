@@ -1,5 +1,5 @@
-//! Small plugins that fill something in: taints of new nodes, tolerations, default classes, protection finalizers,
-//! the overhead and placement of a runtime class, topology labels.
+//! Small defaulting plugins: taints of new nodes, tolerations, default classes, protection finalizers, the overhead and
+//! placement of a runtime class, topology labels.
 
 use apimachinery::object::Encoded;
 use apimachinery::status::Status;
@@ -13,7 +13,7 @@ const STORAGE: &str = "storage.k8s.io";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
-/// A new node is not ready until the node controller has seen it ready.
+/// Taints a new node as not ready; the node lifecycle controller removes the taint.
 pub(super) fn taint_new_nodes(_: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     if !creates(request, "", "nodes") {
         return Ok(());
@@ -26,7 +26,7 @@ pub(super) fn taint_new_nodes(_: &Context, request: &mut AdmissionRequest<'_>) -
     Ok(())
 }
 
-/// Pods stay for a while on a node that is not ready or stopped answering.
+/// Adds the default tolerations for not-ready and unreachable nodes.
 pub(super) fn toleration_seconds(
     context: &Context,
     request: &mut AdmissionRequest<'_>,
@@ -99,7 +99,7 @@ pub(super) fn ingress_class(context: &Context, request: &mut AdmissionRequest<'_
     Ok(())
 }
 
-/// What is in use is deleted only when its users are gone.
+/// Adds the finalizers that protect objects from deletion while they are in use.
 pub(super) fn protection_finalizers(_: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     let finalizer = match (request.group, request.resource) {
         ("", "persistentvolumeclaims") => "kubernetes.io/pvc-protection",
@@ -118,7 +118,7 @@ pub(super) fn protection_finalizers(_: &Context, request: &mut AdmissionRequest<
     Ok(())
 }
 
-/// Claims grow only when they are bound and their class allows it.
+/// Claims can be expanded only when they are bound and their class allows it.
 pub(super) fn claim_resize(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     let Some(old) = request.old_object else { return Ok(()) };
     if !writes(request, "", "persistentvolumeclaims") {
@@ -157,7 +157,7 @@ fn class_of(context: &Context, request: &AdmissionRequest<'_>) -> Result<Option<
     }
 }
 
-/// A pod's overhead is what its class says, and nothing where that says nothing.
+/// A pod's overhead must match its RuntimeClass, and be unset if the class defines none.
 pub(super) fn runtime_overhead(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     if !creates(request, "", "pods") {
         return Ok(());

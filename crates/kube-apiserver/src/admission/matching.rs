@@ -15,7 +15,7 @@ pub fn operation_name(operation: Operation) -> &'static str {
     }
 }
 
-/// Objects that configure admission itself are never sent to it; else a mistake could not be repaired.
+/// Admission configuration objects are exempt; otherwise a broken configuration could not be repaired.
 pub fn is_exempt(request: &AdmissionRequest<'_>) -> bool {
     request.group == "admissionregistration.k8s.io"
         && matches!(
@@ -33,7 +33,7 @@ fn lists(rule: &Value, field: &str, item: &str) -> bool {
     items(rule, field).any(|v| v == "*" || v == item)
 }
 
-/// Whether a rule (a `RuleWithOperations`) is about the request in this version.
+/// Whether a rule (a `RuleWithOperations`) matches the request in this version.
 pub fn rule_matches(rule: &Value, request: &AdmissionRequest<'_>, group: &str, version: &str) -> bool {
     let of_namespace = request.group.is_empty() && request.resource == "namespaces";
     let scope = match rule["scope"].as_str() {
@@ -55,8 +55,8 @@ pub fn rule_matches(rule: &Value, request: &AdmissionRequest<'_>, group: &str, v
         && lists(rule, "apiVersions", version)
 }
 
-/// The form in which the first matching rule wants the request. With the policy `Equivalent` (the default) a rule on
-/// another served version of the resource matches too.
+/// The version in which the first matching rule expects the request. With the policy `Equivalent` (the default) a rule
+/// on another served version of the resource matches too.
 pub fn presented(rules: &Value, match_policy: &Value, request: &AdmissionRequest<'_>) -> Option<Presented> {
     let rules: Vec<&Value> = rules.as_array().map(|r| r.iter().collect()).unwrap_or_default();
     let as_of = |group: &str, version: &str| Presented {
@@ -78,7 +78,7 @@ pub fn presented(rules: &Value, match_policy: &Value, request: &AdmissionRequest
     })
 }
 
-/// Whether the namespace selector lets the request through; `Err` is what is wrong with the selector.
+/// Whether the namespace selector matches the request; `Err` describes an invalid selector.
 pub fn namespace_matches(
     context: &Context,
     selector: &Value,

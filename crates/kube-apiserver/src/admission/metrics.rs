@@ -10,7 +10,7 @@ use super::matching::operation_name;
 use crate::interfaces::Operation;
 use crate::metrics::{Families, Family, Timer};
 
-/// What stands for all plugins together.
+/// The name that stands for the whole plugin chain.
 const ALL: &str = "";
 const BOUNDS: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5];
 const WEBHOOK_BOUNDS: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0];
@@ -32,7 +32,7 @@ impl Step {
         }
     }
 
-    /// As upstream's webhooks call it.
+    /// The phase's label in upstream's webhook metrics.
     fn of_webhooks(self) -> &'static str {
         match self {
             Step::Admit => "admit",
@@ -45,13 +45,13 @@ impl Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallOutcome {
     Allowed,
-    /// With the code it said.
+    /// Denied with this status code.
     Denied(u16),
-    /// It failed and is needed.
+    /// The webhook failed closed.
     Failed,
     /// The webhook failed open.
     Ignored,
-    /// What the server itself could not do.
+    /// An internal error of the API server.
     Broken,
 }
 
@@ -66,7 +66,7 @@ fn place(step: Step, operation: Operation, rejected: bool) -> usize {
 pub struct AdmissionMetrics {
     plugins: Arc<Family>,
     steps: Arc<Family>,
-    /// By plugin, those that run by default; those of all of them together are under no name.
+    /// The timers of the default plugins, by name; the empty name is the whole chain.
     known: HashMap<&'static str, Timers>,
     webhooks: Arc<Family>,
     webhook_requests: Arc<Family>,

@@ -1,7 +1,7 @@
-//! Admission: what may be written, and what is filled in before it is.
+//! Admission control: mutates and validates objects before they are written.
 //!
-//! Plugins run in upstream's order. Most are plain functions over the request and the caches; the few that wait for
-//! something are called by name in [`Chain`].
+//! Plugins run in upstream's order. Most are plain functions over the request and the caches; the few asynchronous ones
+//! are called by name in [`Chain`].
 
 mod authorizer_value;
 mod certificates;
@@ -42,7 +42,7 @@ use crate::interfaces::{Admission, AdmissionRequest, Objects, Operation, Writer}
 use metrics::Step;
 
 pub use metrics::AdmissionMetrics;
-/// Its earlier name, for programs that use it.
+/// The former name, kept for compatibility.
 #[doc(hidden)]
 pub use metrics::AdmissionMetrics as Figures;
 
@@ -180,7 +180,7 @@ impl Chain {
         outcome
     }
 
-    /// The plugins that change objects by themselves.
+    /// Runs the built-in mutating plugins.
     async fn fill_in(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
         self.run(Step::Admit, &[("LimitRanger", WRITES, limit_ranger::admit)], request)?;
         if self.on("ServiceAccount") && WRITES.contains(&request.operation) {
@@ -205,7 +205,7 @@ impl Chain {
                 continue;
             }
             let outcome = plugin(&self.context, request);
-            // The next begins where this one ends: reading the clock takes as long as most of them.
+            // Reuse this end time as the next start: reading the clock costs as much as most plugins.
             began = self.took(name, step, operation, &outcome, began);
             outcome?;
         }
@@ -256,8 +256,8 @@ impl Chain {
         if !by_policy && !round.changed {
             return Ok(());
         }
-        // What was added from outside may need filling in, and what that changes may concern webhooks and policies: once
-        // more, no further.
+        // Reinvocation: external mutations may need the built-in plugins again, whose changes may in turn affect
+        // webhooks and policies. This happens at most once.
         let before = request.object.clone();
         self.fill_in(request).await?;
         self.mutating_policies(request, true)?;
@@ -338,12 +338,12 @@ pub(crate) fn name<'a>(request: &'a AdmissionRequest<'_>) -> &'a str {
     text("name").or_else(|| text("generateName")).unwrap_or_default()
 }
 
-/// A refusal of this request.
+/// The error that rejects this request.
 pub(crate) fn refuse(request: &AdmissionRequest<'_>, message: impl std::fmt::Display) -> Status {
     Status::forbidden(request.resource, request.group, name(request), message)
 }
 
-/// The member as an object, made empty where it is missing or of another kind.
+/// The field as an object; reset to empty if it is missing or has another type.
 pub(crate) fn object<'a>(value: &'a mut Value, field: &str) -> &'a mut Map<String, Value> {
     let member = &mut value[field];
     if !member.is_object() {
@@ -355,7 +355,7 @@ pub(crate) fn object<'a>(value: &'a mut Value, field: &str) -> &'a mut Map<Strin
     }
 }
 
-/// The member as an array, made empty where it is missing or of another kind.
+/// The field as an array; reset to empty if it is missing or has another type.
 pub(crate) fn array<'a>(value: &'a mut Value, field: &str) -> &'a mut Vec<Value> {
     let member = &mut value[field];
     if !member.is_array() {
@@ -367,7 +367,7 @@ pub(crate) fn array<'a>(value: &'a mut Value, field: &str) -> &'a mut Vec<Value>
     }
 }
 
-/// The items of an array member; none where there is no array.
+/// The items of an array field; empty if it is not an array.
 pub(crate) fn items<'a>(value: &'a Value, field: &str) -> std::slice::Iter<'a, Value> {
     value[field].as_array().map(Vec::as_slice).unwrap_or_default().iter()
 }
@@ -401,7 +401,7 @@ pub(crate) mod testing {
         }
     }
 
-    /// A request as its parts, to be borrowed.
+    /// Owned data from which an admission request is borrowed.
     pub struct Request {
         pub operation: Operation,
         pub group: &'static str,

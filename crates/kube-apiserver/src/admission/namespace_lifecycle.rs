@@ -16,13 +16,13 @@ pub(super) async fn admit(context: &Context, request: &mut AdmissionRequest<'_>)
         }
         return Ok(());
     }
-    // Access reviews ask about namespaces that need not exist.
+    // Access reviews may refer to namespaces that do not exist.
     if of_namespace || request.namespace.is_empty() || request.group == "authorization.k8s.io" {
         return Ok(());
     }
     let namespace = match context.objects.get("", "namespaces", "", request.namespace) {
         Some(namespace) => namespace,
-        // It may have been created just now; the store knows.
+        // The namespace may be too new for the cache, so read it from the store.
         None => context.writer.read("", "namespaces", "", request.namespace).await?,
     };
     if request.operation != Operation::Create || !namespace.attributes.deleting {

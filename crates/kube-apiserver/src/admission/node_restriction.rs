@@ -307,7 +307,7 @@ fn token(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Resul
     ))
 }
 
-/// Whether a volume of the pod wants tokens for the audience.
+/// Whether a volume of the pod requests tokens for the audience.
 fn refers_to_audience(context: &Context, pod: &Value, audience: &str) -> bool {
     let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
     let pod_name = pod["metadata"]["name"].as_str().unwrap_or_default();
@@ -345,7 +345,7 @@ fn driver_wants(context: &Context, driver: &str, audience: &str) -> bool {
     items(&driver["spec"], "tokenRequests").any(|t| t["audience"].as_str().unwrap_or_default() == audience)
 }
 
-/// A kubelet asks for certificates in its own name only.
+/// A kubelet may request certificates only for its own identity.
 fn certificate_request(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {
     let signer = request.object["spec"]["signerName"].as_str().unwrap_or_default();
     if !matches!(signer, "kubernetes.io/kubelet-serving" | "kubernetes.io/kube-apiserver-client-kubelet") {

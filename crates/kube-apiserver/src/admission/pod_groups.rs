@@ -11,7 +11,7 @@ use crate::interfaces::AdmissionRequest;
 const GROUP: &str = "scheduling.k8s.io";
 const FINALIZER: &str = "scheduling.k8s.io/podgroup-protection";
 
-/// A controller takes the finalizer away once no pod names the group any more.
+/// A controller removes the finalizer once no pod references the group.
 pub(super) fn protection_finalizer(_: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     if !creates(request, GROUP, "podgroups") {
         return Ok(());
@@ -24,7 +24,7 @@ pub(super) fn protection_finalizer(_: &Context, request: &mut AdmissionRequest<'
     Ok(())
 }
 
-/// The template that a group names must be there.
+/// The template that a group references must exist.
 pub(super) fn workload_exists(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     if !creates(request, GROUP, "podgroups") {
         return Ok(());
@@ -49,7 +49,7 @@ pub(super) fn workload_exists(context: &Context, request: &mut AdmissionRequest<
     Ok(())
 }
 
-/// A gang needs as many pods as its job had when the group was made.
+/// A gang's size is fixed when its PodGroup is created, so the Job cannot be resized.
 pub(super) fn job_size(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     let Some(old) = request.old_object.filter(|_| writes(request, "batch", "jobs")) else { return Ok(()) };
     if request.object["spec"]["parallelism"] == old["spec"]["parallelism"] {

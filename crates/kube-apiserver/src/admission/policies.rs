@@ -18,7 +18,7 @@ use super::{Context, items, refuse};
 use crate::interfaces::{AdmissionRequest, Presented};
 
 const GROUP: &str = "admissionregistration.k8s.io";
-/// The longest message an expression may make.
+/// The maximum length of a `messageExpression` result.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 const ANNOTATION_BYTES_MAX: usize = 10 << 10;
 
@@ -84,7 +84,7 @@ impl Source {
     }
 }
 
-/// What is wrong with the expressions of a policy that is written.
+/// Validates a policy's expressions on write.
 pub(super) fn check(spec: &Value, _resource: &str) -> Vec<FieldError> {
     Expressions::new(spec, &Known::default()).errors()
 }
@@ -123,7 +123,7 @@ fn own(request: &AdmissionRequest<'_>) -> Presented {
     }
 }
 
-/// Why a policy refuses.
+/// Why a policy denies a request.
 #[derive(Debug, PartialEq)]
 struct Finding {
     message: String,
@@ -150,7 +150,7 @@ fn message(validation: &Validation, evaluation: &Evaluation<'_>, computed: Optio
         .unwrap_or_else(|| format!("failed expression: {}", validation.rule.source.trim()))
 }
 
-/// What one use of a policy finds.
+/// Evaluates a policy's validations for one binding and parameter.
 fn validations<'a>(
     policy: &'a Policy,
     evaluation: &Evaluation<'a>,
@@ -218,14 +218,14 @@ fn denied(request: &AdmissionRequest<'_>, policy: &str, binding: Option<&str>, f
     status
 }
 
-/// A binding of a policy that is about the request, with its parameters.
+/// A policy binding that matches the request, with its parameters.
 struct Use<'a> {
     binding: &'a str,
     spec: &'a Value,
     params: Result<Vec<Value>, String>,
 }
 
-/// The uses of a policy for a request; `Err` is what is wrong with the policy's own selectors.
+/// The policy's bindings that match a request; `Err` describes an invalid selector in the policy itself.
 fn uses<'a>(
     context: &Context,
     policy: &'a Policy,
@@ -412,7 +412,7 @@ impl Policies {
     }
 }
 
-/// Applies a policy's mutations one after the other, each seeing the object the one before made.
+/// Applies a policy's mutations in order, each to the result of the previous one.
 fn apply(
     context: &Context,
     policy: &Policy,
@@ -444,7 +444,7 @@ fn apply(
     Ok(*request.object != before)
 }
 
-/// An apply configuration laid over the object, as server-side apply would, with no one owning the result.
+/// Merges an apply configuration into the object like server-side apply, but without a field manager.
 fn merged(object: &Value, mut configuration: Value, presented: &Presented) -> Result<Value, String> {
     let Some(schema) = schema::for_kind(&presented.group, &presented.version, &presented.kind) else {
         let bytes = serde_json::to_vec(&configuration).map_err(|e| e.to_string())?;
@@ -466,7 +466,7 @@ fn merged(object: &Value, mut configuration: Value, presented: &Presented) -> Re
     Ok(managed_fields::merge(object, &configuration, schema))
 }
 
-/// The paths of atomic values in a configuration: laying one over an object would remove what it leaves out.
+/// The paths of atomic values in a configuration: merging one would remove the fields that it omits.
 fn atomics(value: &Value, schema: &schema::Schema, path: &str, out: &mut Vec<String>) {
     match value {
         Value::Object(members) => {

@@ -1,4 +1,4 @@
-//! Priority: the class of a pod or of a group of pods becomes its number; at most one class is the default.
+//! Priority: resolves the PriorityClass of a pod or PodGroup to its value, and allows at most one default class.
 
 use apimachinery::status::Status;
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ const MARK: &[u8] = b"\"globalDefault\":true";
 
 fn default_class(context: &Context) -> Option<Value> {
     let classes = context.objects.list(GROUP, "priorityclasses", None);
-    // Stored objects have no blanks; most classes are passed over without decoding them.
+    // Stored JSON is compact, so a byte search skips most classes without decoding them.
     let marked = |body: &[u8]| memchr::memmem::find(body, MARK).is_some();
     let mut defaults: Vec<Value> = classes
         .iter()
@@ -86,7 +86,7 @@ pub(super) fn admit(context: &Context, request: &mut AdmissionRequest<'_>) -> Re
     Ok(())
 }
 
-/// Enters the name of the default class where the spec names none.
+/// Sets the default class name if the spec has none.
 fn name_class(spec: &mut Value, class: &Value) {
     if spec["priorityClassName"].as_str().unwrap_or_default().is_empty()
         && let Some(name) = class["metadata"]["name"].as_str()

@@ -46,7 +46,7 @@ pub(super) async fn admit(context: &Context, request: &mut AdmissionRequest<'_>)
     Ok(())
 }
 
-/// Mirror pods show what runs already; they must not give the node anything new.
+/// Mirror pods only reflect static pods; they must not grant the node additional access.
 pub(super) fn validate(request: &AdmissionRequest<'_>) -> Result<(), Status> {
     if !creates(request, "", "pods") || !is_mirror_pod(request.object) {
         return Ok(());

@@ -1,4 +1,4 @@
-//! A resource's other versions: what rules on them match, and objects converted for webhooks and policies that want them.
+//! Equivalent versions of a resource: rule matching, and object conversion for webhooks and policies.
 
 use apimachinery::resources::api_version;
 use apimachinery::status::Status;
@@ -8,7 +8,7 @@ use serde_json::Value;
 use crate::interfaces::{Presented, Versions};
 use crate::resource::{Entry, builtin};
 
-/// How many converted objects of one request are kept: each costs a call where a webhook converts.
+/// The number of converted objects cached per request: each may cost a conversion webhook call.
 const KEPT: usize = 8;
 
 struct Converted {

@@ -1,6 +1,6 @@
-//! Extension API servers: groups that an APIService hands to a server in the cluster. Requests are passed on with the
-//! client's identity in front-proxy headers; what such servers serve is read for discovery and for the `Available`
-//! condition.
+//! API aggregation: groups that an APIService delegates to an extension API server. Requests are proxied with the
+//! client's identity in front-proxy headers; the servers' resource lists are fetched for discovery and for the
+//! `Available` condition.
 
 mod transport;
 
@@ -27,7 +27,7 @@ use crate::resource_metrics::{self, ResourceMetrics};
 use transport::Transport;
 
 pub const GROUP: &str = "apiregistration.k8s.io";
-/// Extension servers are looked at this often, and whenever what leads to them changes.
+/// Extension servers are probed at this interval, and whenever the objects that route to them change.
 const SYNC_INTERVAL: Duration = Duration::from_secs(30);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const REST: Duration = Duration::from_millis(500);
@@ -43,11 +43,11 @@ pub struct Version {
     /// The rows of its APIResourceList.
     resources: Vec<Value>,
     available: bool,
-    /// This server has it after all, outside its table.
+    /// Served by this server, but outside its resource table.
     local: bool,
 }
 
-/// Passes requests on, and keeps what is known of the servers behind.
+/// Proxies requests to extension servers, and caches their discovery data.
 pub struct Aggregator {
     transport: Transport,
     known: ArcSwap<Vec<Version>>,
@@ -56,7 +56,7 @@ pub struct Aggregator {
 }
 
 impl Aggregator {
-    /// The certificate that extension servers are shown.
+    /// The client certificate presented to extension servers.
     pub fn identity(&self) -> Option<&Arc<crate::renewable::Renewable>> {
         self.transport.identity.as_ref()
     }
@@ -88,7 +88,7 @@ impl Aggregator {
         self.known.load_full()
     }
 
-    /// Answers a request whose group version is not served here, if an extension server has it.
+    /// Proxies a request for a non-local group version, if an extension server serves it.
     pub async fn answer(
         &self,
         registry: &Arc<Registry>,
@@ -169,8 +169,8 @@ impl Aggregator {
         Ok(response)
     }
 
-    /// Looks at the extension servers whenever something changes, until the server ends. `local` are the group versions
-    /// of this server.
+    /// Syncs the extension servers on every change, until shutdown. `local` are the group versions of this
+    /// server.
     pub async fn keep(
         &self,
         objects: Arc<dyn Objects>,
@@ -205,7 +205,7 @@ impl Aggregator {
         }
     }
 
-    /// Reads what every extension server serves and writes the conditions. Whether there are any.
+    /// Fetches each extension server's resources and writes its conditions. Returns whether any exist.
     async fn sync_services(&self, objects: &dyn Objects, writer: &dyn Writer, clock: &Clock) -> bool {
         let mut found: Vec<Version> = Vec::new();
         let before = self.known();
@@ -238,7 +238,7 @@ impl Aggregator {
                         ("True", "Passed", "all checks passed".to_owned())
                     }
                     Err((reason, why)) => {
-                        // What was known stays listed, as stale.
+                        // The previous resources stay listed, marked as stale.
                         let known =
                             before.iter().find(|v| v.group == version.group && v.version == version.version);
                         version.resources = known.map(|v| v.resources.clone()).unwrap_or_default();
@@ -313,7 +313,6 @@ impl Aggregator {
     }
 }
 
-/// Makes the APIServices of the groups this server serves itself.
 /// Why the service of an extension server is unusable, which makes probing it unnecessary.
 fn absence(objects: &dyn Objects, reference: &Value) -> Option<(&'static str, String)> {
     let text = |field: &str| reference[field].as_str().unwrap_or_default();
@@ -473,7 +472,7 @@ fn group_value(known: &[Version], group: &str) -> Option<Value> {
     Some(value)
 }
 
-/// Group versions whose server answers.
+/// Group versions whose server is available.
 pub fn available(known: &[Version]) -> Vec<(String, String)> {
     known.iter().filter(|v| v.available && !v.local).map(|v| (v.group.clone(), v.version.clone())).collect()
 }

@@ -58,7 +58,7 @@ impl Transport {
         Ok(config)
     }
 
-    /// Sends a request to the service of an APIService's spec and returns the head of the answer.
+    /// Sends a request to the service of an APIService's spec and returns the response head.
     pub async fn send(
         &self,
         objects: &dyn Objects,

@@ -1,4 +1,4 @@
-//! The IP families of a service: those it names, else what its policy and the cluster make of them.
+//! Selects a Service's IP families: from its spec, or else from its policy and the cluster's ranges.
 
 use std::net::IpAddr;
 
@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use super::Range;
 use super::fields::{invalid, is_headless, kind, texts};
 
-/// Whether an update leaves the addresses of a service alone that prefers two: it then keeps what it has, though the
-/// cluster may have got or lost a family since.
+/// Whether an update leaves a `PreferDualStack` Service's addresses unchanged. It then keeps them, even if the cluster
+/// has since gained or lost a family.
 fn stays_as_it_is(service: &Value, old: &Value) -> bool {
     let prefers = |s: &Value| s["spec"]["ipFamilyPolicy"].as_str().is_none_or(|p| p == "PreferDualStack");
     service["spec"]["ipFamilyPolicy"] == "PreferDualStack"
@@ -182,7 +182,7 @@ mod tests {
         for (old, new, want) in [
             (with(&single, "SingleStack"), with(&single, "PreferDualStack"), "IPv4,IPv6 PreferDualStack"),
             (with(&dual, "PreferDualStack"), with(&dual, "SingleStack"), "IPv4 SingleStack"),
-            // One that got a single address when the cluster had one family keeps it.
+            // A Service created while the cluster was single-stack keeps its single address.
             (with(&single, "PreferDualStack"), with(&single, "PreferDualStack"), "IPv4 PreferDualStack"),
             (
                 with(&dual, "RequireDualStack"),

@@ -1,4 +1,4 @@
-//! Fields of a service that decide about its addresses.
+//! The Service fields that determine its addresses.
 
 use apimachinery::status::Status;
 use serde_json::Value;

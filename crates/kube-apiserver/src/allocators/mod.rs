@@ -1,4 +1,4 @@
-//! Values reserved outside objects: cluster IPs and node ports.
+//! Allocation of cluster IPs and node ports.
 //!
 //! Allocations are held in memory and synced from the Services, which other API servers also write. Every allocated
 //! cluster IP also has an IPAddress object: if servers race for an address, the one that creates the object wins. A
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::interfaces::{Allocators, Objects, Reservation, Writer};
-/// The earlier name of [`number_range`], for programs that use it.
+/// The former name of [`number_range`], kept for compatibility.
 #[doc(hidden)]
 pub use number_range as band;
 use number_range::{NumberRange, Taken};
@@ -82,15 +82,15 @@ fn port_range(ports: &RangeInclusive<u16>) -> NumberRange {
 pub(crate) struct State {
     pub addresses: Taken<IpAddr>,
     pub ports: Taken<u16>,
-    /// What each service held when it was last looked at, and in which revision.
+    /// Each Service's revision and allocated values at the last sync.
     services: HashMap<String, (u64, service::Values)>,
-    /// That of the services when they were.
+    /// The revision of the Service cache at the last sync.
     revision: Option<u64>,
 }
 
-/// No request that writes a service lasts longer.
+/// The upper bound on the duration of a Service write.
 const STORED_WITHIN: SignedDuration = SignedDuration::from_secs(60);
-/// Addresses that other servers may be faster to take, before a request fails.
+/// How many address races a request may lose to other servers before it fails.
 const ATTEMPTS_MAX: usize = 20;
 
 impl State {
@@ -148,7 +148,7 @@ impl ServiceAllocators {
         self.objects.get("", "services", namespace, name)?.to_value().ok()
     }
 
-    /// Takes in what services have taken and left since the last time, through whichever server.
+    /// Syncs the allocations with the Service changes since the last call, from any API server.
     fn follow(&self, state: &mut State) {
         let revision = self.objects.revision("", "services");
         if state.revision.replace(revision) == Some(revision) {
@@ -176,7 +176,7 @@ impl ServiceAllocators {
         }
     }
 
-    /// Frees what services gave up and are seen without.
+    /// Frees released values that the stored Services no longer have.
     fn sweep(&self, state: &mut State) {
         for (ip, key) in state.addresses.given_up() {
             if !self.stored(&key).is_some_and(|s| service::values(&s).addresses.contains(&ip)) {
@@ -190,7 +190,7 @@ impl ServiceAllocators {
         }
     }
 
-    /// Makes the IPAddress object of a cluster IP. The service that has the address already, where that is another one.
+    /// Creates the IPAddress object of a cluster IP. Returns the owner if another Service already has the address.
     async fn create_address(&self, ip: IpAddr, namespace: &str, name: &str) -> Option<String> {
         let family = if ip.is_ipv4() { "IPv4" } else { "IPv6" };
         let object = json!({
@@ -213,7 +213,7 @@ impl ServiceAllocators {
                 }
                 let (owner_namespace, owner_name) = owner.split_once('/')?;
                 match self.writer.read("", "services", owner_namespace, owner_name).await {
-                    // Left by a server that ended between two writes.
+                    // Left by a server that stopped between two writes.
                     Err(status) if status.code == 404 && !is_new => {
                         self.delete_address(ip).await;
                         let _ = self.writer.create(NETWORKING, "v1", "ipaddresses", object).await;
@@ -230,7 +230,7 @@ impl ServiceAllocators {
         }
     }
 
-    /// The service that the IPAddress object belongs to, and whether that may still be on its way to the store.
+    /// The service that the IPAddress object belongs to, and whether its write may still be in flight.
     async fn owner(&self, ip: IpAddr) -> Option<(String, bool)> {
         let object = self.writer.read(NETWORKING, "ipaddresses", "", &ip.to_string()).await.ok()?;
         let value = object.to_value().ok()?;
@@ -252,7 +252,7 @@ impl ServiceAllocators {
         }
     }
 
-    /// Reserves until no other server was faster. Addresses that others have taken meanwhile, and for which services, go to `lost`.
+    /// Retries the reservation until no other server wins the race. Lost addresses and their Services are added to `lost`.
     async fn reserve_unclaimed(
         &self,
         service: &mut Value,
@@ -277,7 +277,7 @@ impl ServiceAllocators {
                 }
             }
             let Some((ip, owner)) = taken else { return Ok(reservation) };
-            // Its object is the other service's.
+            // The IPAddress object belongs to the other Service.
             reservation.addresses.retain(|reserved| *reserved != ip);
             self.release(reservation).await;
             self.state.lock().addresses.take(ip, &owner);
@@ -288,7 +288,7 @@ impl ServiceAllocators {
         ))
     }
 
-    /// Makes the IPAddress objects that services lack.
+    /// Creates missing IPAddress objects.
     pub async fn repair(&self) {
         for object in self.objects.list("", "services", None) {
             let Ok(service) = object.to_value() else { continue };
@@ -309,13 +309,13 @@ impl Allocators for ServiceAllocators {
         let mut lost = Vec::new();
         let reserved = self.reserve_unclaimed(service, old, (&namespace, &name), &mut lost).await;
         {
-            // Free again unless the services that were faster are stored with them.
+            // The lost addresses become free again, unless the winning Services are stored with them.
             let mut state = self.state.lock();
             lost.iter().for_each(|(ip, owner)| state.addresses.give_up(*ip, owner));
         }
         let reservation = reserved?;
         if let Some(old) = old {
-            // An address given up has no object any more, though its number is still held until the update is stored.
+            // A released address loses its IPAddress object, but stays allocated until the update is stored.
             let kept = service::values(service).addresses;
             for ip in service::values(old).addresses {
                 if !kept.contains(&ip) {
@@ -346,7 +346,7 @@ impl Allocators for ServiceAllocators {
             let mut state = self.state.lock();
             self.follow(&mut state);
             state.free_from(&values, &key);
-            // Where the cache still has it, it is not to take them again.
+            // A stale cached copy of the Service must not allocate its values again.
             if let Some((_, values)) = state.services.get_mut(&key) {
                 *values = service::Values::default();
             }
@@ -422,7 +422,7 @@ mod tests {
         let server = || ServiceAllocators::new(objects.clone(), objects.clone(), &cidr, &(30000..=30003));
         let (one, two) = (server(), server());
         let node_port = || json!({"type": "NodePort", "ports": [{"port": 80}]});
-        // 14 addresses, each given out once, before the services of the other server are seen.
+        // 14 addresses, each allocated once, before the services of the other server are seen.
         let mut given = Vec::new();
         for i in 0..14 {
             let mut new = service(&format!("s{i}"), json!({}));
@@ -441,7 +441,7 @@ mod tests {
         let error = two.reserve(&mut same, None).await.unwrap_err();
         assert!(error.message.contains("provided IP is already allocated"), "{error:?}");
 
-        // What one server gives up, the other gives out again.
+        // An address that one server releases can be allocated by the other.
         for gone in &given {
             let name = gone["metadata"]["name"].as_str().unwrap();
             objects.delete("", "services", "a", name).await.unwrap();

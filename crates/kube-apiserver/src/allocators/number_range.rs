@@ -6,7 +6,7 @@ use std::hash::Hash;
 
 use rand::Rng as _;
 
-/// Numbers at random tried before the range is walked.
+/// The number of random attempts before a linear scan.
 const GUESSES: u32 = 16;
 
 /// Numbers `first..=last`, of which those below `first + static_part` are left for static requests while others remain.
@@ -57,7 +57,7 @@ pub struct Taken<N> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
     pub service: String,
-    /// The service no longer wants it; free as soon as the stored service agrees.
+    /// Released by an update; freed once the stored Service no longer has it.
     pub given_up: bool,
 }
 
@@ -97,7 +97,7 @@ impl<N: Eq + Hash + Copy> Taken<N> {
         }
     }
 
-    /// Numbers that were given up.
+    /// Numbers that are pending release.
     pub fn given_up(&self) -> Vec<(N, String)> {
         self.owners.iter().filter(|(_, o)| o.given_up).map(|(n, o)| (*n, o.service.clone())).collect()
     }

@@ -66,7 +66,7 @@ pub fn values(service: &Value) -> Values {
     out
 }
 
-/// Fills in what an update left out but the service has, so that sending the original manifest again works.
+/// Copies allocated values that an update omits, so that resubmitting the original manifest works.
 fn adopt(service: &mut Value, old: &Value) {
     let ips = |s: &Value| kind(s) != "ExternalName";
     if ips(service) && ips(old) {
@@ -106,7 +106,7 @@ fn adopt(service: &mut Value, old: &Value) {
     }
 }
 
-/// Clears what the new type of an updated service cannot have, where the update just carried it along.
+/// Clears fields that the Service's new type does not allow, if the update left them unchanged.
 fn drop_dependent(service: &mut Value, old: &Value) {
     let same_ip = service["spec"]["clusterIP"] == old["spec"]["clusterIP"]
         && service["spec"]["clusterIPs"] == old["spec"]["clusterIPs"];

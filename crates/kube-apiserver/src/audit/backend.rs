@@ -56,7 +56,7 @@ pub struct Backend {
     sink: Arc<Sink>,
     options: Options,
     errors: Errors,
-    /// Of mode batch: where events wait, and who sends them. Both are gone once the backend has ended.
+    /// In batch mode, the event queue and its sender task. Both are `None` after shutdown.
     queue: Mutex<Option<mpsc::Sender<Event>>>,
     worker: Mutex<Option<JoinHandle<()>>>,
 }
@@ -74,7 +74,7 @@ impl Backend {
         Backend { sink, options, errors, queue: Mutex::new(queue), worker: Mutex::new(worker) }
     }
 
-    /// Whether handing an event over may take long.
+    /// Whether submitting an event may block.
     pub fn waits(&self) -> bool {
         self.options.mode != Mode::Batch && matches!(*self.sink, Sink::Webhook(_))
     }
@@ -101,7 +101,7 @@ impl Backend {
         }
     }
 
-    /// The event, or what may be sent of it.
+    /// The event, truncated if necessary; `None` if it is still too large.
     fn fitting(&self, event: &Event) -> Option<Event> {
         let Some(truncation) = self.options.truncation else { return Some(event.clone()) };
         if event.bytes() <= truncation.event_max {
@@ -115,7 +115,7 @@ impl Backend {
         fits
     }
 
-    /// Sends what waits, and then no more.
+    /// Flushes queued events and shuts down.
     pub async fn end(&self) {
         self.queue.lock().take();
         let worker = self.worker.lock().take();
@@ -132,7 +132,7 @@ async fn send_batches(mut queue: mpsc::Receiver<Event>, sink: Arc<Sink>, batchin
     let mut throttle = batching.throttle.map(|(rate, burst)| Throttle::new(rate, burst, Instant::now()));
     loop {
         let mut batch = Vec::new();
-        // Nothing is to be done until there is an event.
+        // Wait for the first event of a batch.
         let Some(first) = queue.recv().await else { break };
         batch.push(first);
         let full = async {
@@ -155,7 +155,7 @@ async fn send_batches(mut queue: mpsc::Receiver<Event>, sink: Arc<Sink>, batchin
         };
         match *sink {
             Sink::Log(_) => send.await,
-            // One slow answer does not hold up the rest.
+            // A slow response must not delay later batches.
             Sink::Webhook(_) => {
                 while sending.try_join_next().is_some() {}
                 sending.spawn(send);
@@ -165,7 +165,7 @@ async fn send_batches(mut queue: mpsc::Receiver<Event>, sink: Arc<Sink>, batchin
     sending.join_all().await;
 }
 
-/// A bucket of tokens, one a batch.
+/// A token bucket; each batch takes one token.
 struct Throttle {
     rate: f64,
     burst: f64,
@@ -221,7 +221,7 @@ mod tests {
         assert!(backend.take(&event(9, 1)).await);
         let errors = families.counter("apiserver_audit_error_total", "", &["plugin"]);
         assert_eq!(errors.get(&["buffered"]), 1.0);
-        // What is too large even so.
+        // An event that is too large even after truncation.
         let log = Log::open(LogConfig { path, ..LogConfig::default() }).unwrap();
         let options =
             Options { mode: Mode::BlockingStrict, truncation: Some(Truncation { event_max: 5 }), ..options };

@@ -1,4 +1,4 @@
-//! One event, as it is sent. Pure.
+//! The wire format of an audit event. Pure.
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
@@ -19,7 +19,7 @@ pub enum Format {
 pub struct Event {
     pub level: Level,
     pub value: Map<String, Value>,
-    /// As JSON, without a line's end.
+    /// JSON, without a trailing newline.
     pub json: Bytes,
 }
 
@@ -29,7 +29,7 @@ impl Event {
         Event { level, value, json }
     }
 
-    /// The event without what the request and the answer held, marked so.
+    /// The event without its request and response objects, marked as truncated.
     pub fn truncated(&self) -> Event {
         let mut value = self.value.clone();
         value.remove("requestObject");

@@ -18,7 +18,7 @@ pub struct LogConfig {
     pub path: PathBuf,
     /// Days to keep rotated files; 0 means no limit.
     pub age_days_max: u64,
-    /// How many of them are kept; 0 means all.
+    /// The number of rotated files to keep; 0 means no limit.
     pub backups_max: usize,
     /// Megabytes after which a file is rotated; 0 means never.
     pub megabytes_max: u64,
@@ -126,7 +126,7 @@ impl Log {
     }
 }
 
-/// Puts a compressed file in the place of a file.
+/// Replaces a file with its compressed form.
 fn compress(path: &Path) -> anyhow::Result<()> {
     let mut name = path.as_os_str().to_owned();
     name.push(".gz");

@@ -35,7 +35,7 @@ use crate::http::Body;
 use crate::interfaces::RequestInfo;
 use crate::metrics::{Families, Family};
 
-/// Reads a policy file for [`Config`]. What is wrong with it but stops nothing is logged.
+/// Reads a policy file for [`Config`]. Warnings are logged.
 pub fn read_policy(path: &Path) -> anyhow::Result<Vec<u8>> {
     let text = std::fs::read(path).with_context(|| format!("read {}", path.display()))?;
     let checked = Policy::read(&text).with_context(|| format!("audit policy file {}", path.display()));
@@ -134,7 +134,7 @@ impl Audit {
         good
     }
 
-    /// Sends what waits, and then no more.
+    /// Flushes queued events and shuts down.
     pub async fn end(&self) {
         futures::future::join_all(self.backends.iter().map(Backend::end)).await;
     }
@@ -206,7 +206,7 @@ impl Audit {
     }
 }
 
-/// The audit log could not be kept, and the request is not to be answered without.
+/// The audit event could not be recorded, so the request must fail.
 #[derive(Debug)]
 pub struct NotKept;
 
@@ -215,7 +215,7 @@ impl Record {
         self.decision.level >= Level::Request
     }
 
-    /// The event of a stage, unless the policy wants it left out.
+    /// The event of a stage, unless the policy omits that stage.
     fn event(&self, stage: &str, at: Timestamp) -> Option<Event> {
         if self.decision.omit_stages.iter().any(|s| s == stage) {
             return None;
@@ -319,7 +319,7 @@ impl Drop for Ending {
         let Some(record) = self.0.take() else { return };
         if record.audit.backends.iter().any(Backend::waits) {
             if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-                // Bounded by the webhook's time to answer.
+                // Bounded by the webhook's timeout.
                 runtime.spawn(async move { record.emit("ResponseComplete").await });
             }
             return;

@@ -1,15 +1,15 @@
-//! When events are written, and how many at once.
+//! Audit backend options: mode, batching and truncation.
 
 use std::time::Duration;
 
 /// Whether requests wait for their events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// No; events are gathered and sent together.
+    /// Events are buffered and sent asynchronously in batches.
     Batch,
-    /// Yes.
+    /// Requests block until their events are written.
     Blocking,
-    /// Yes, and they fail when the event of their arrival cannot be kept.
+    /// Like `Blocking`, but a request fails if its RequestReceived event cannot be recorded.
     BlockingStrict,
 }
 
@@ -31,11 +31,11 @@ impl std::str::FromStr for Mode {
 /// Batching options of a backend.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Batching {
-    /// Events that may wait; more are dropped.
+    /// The queue capacity; further events are dropped.
     pub buffer_size: usize,
     pub size_max: usize,
     pub wait_max: Duration,
-    /// Batches per second, and how many at once.
+    /// Batches per second, and the burst size.
     pub throttle: Option<(f32, u32)>,
 }
 
@@ -54,14 +54,14 @@ pub struct Options {
 }
 
 impl Options {
-    /// Upstream's for the log.
+    /// Upstream's defaults for the log backend.
     pub fn log() -> Options {
         let wait_max = Duration::ZERO;
         let batching = Batching { buffer_size: 10_000, size_max: 1, wait_max, throttle: None };
         Options { mode: Mode::Blocking, batching, truncation: None }
     }
 
-    /// Upstream's for a webhook.
+    /// Upstream's defaults for the webhook backend.
     pub fn webhook() -> Options {
         let wait_max = Duration::from_secs(30);
         let batching = Batching { buffer_size: 10_000, size_max: 400, wait_max, throttle: Some((10.0, 15)) };

@@ -143,7 +143,7 @@ fn validate_stages(stages: &[String], path: &Path, errors: &mut Vec<FieldError>)
 }
 
 impl Policy {
-    /// Reads a policy, and what is wrong with it but stops nothing: fields that are unknown or come twice.
+    /// Parses a policy. Also returns warnings for unknown and duplicate fields.
     pub fn read(text: &[u8]) -> anyhow::Result<(Policy, Vec<Problem>)> {
         let mut file = config_file::read(text)?;
         let (version, kind) = (file.text("apiVersion"), file.text("kind"));
@@ -333,7 +333,7 @@ rules:
         }
     }
 
-    /// Such a rule would be about every request, and auditing would stop.
+    /// Such a rule would match every request, and auditing would stop.
     #[test]
     fn refuses_text_for_lists() {
         for (rule, why) in [

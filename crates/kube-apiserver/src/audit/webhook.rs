@@ -14,7 +14,7 @@ use crate::outbound::{Backoff, Service};
 pub struct WebhookConfig {
     /// A kubeconfig.
     pub file: PathBuf,
-    /// The pause before a batch is sent a second time.
+    /// The delay before a batch's first retry.
     pub initial_backoff: Duration,
     pub options: Options,
 }

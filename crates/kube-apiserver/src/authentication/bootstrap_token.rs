@@ -68,7 +68,7 @@ fn user(stored: &Value, id: &str, secret: &str, clock: &Clock) -> Option<UserInf
     Some(UserInfo { name: format!("system:bootstrap:{id}"), groups, ..UserInfo::default() })
 }
 
-/// Compares in a time that does not depend on where the difference is.
+/// Compares in constant time.
 pub(super) fn same(a: &[u8], b: &[u8]) -> bool {
     a.len() == b.len() && a.iter().zip(b).fold(0, |acc, (x, y)| acc | (x ^ y)) == 0
 }

@@ -17,7 +17,7 @@ use crate::config_file;
 
 const ISSUERS_MAX: usize = 64;
 
-/// The versions that are read; all of one shape.
+/// The accepted versions, which share one schema.
 const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -41,12 +41,12 @@ where
 #[serde(default)]
 pub struct Anonymous {
     pub enabled: bool,
-    /// Where they may go; empty is everywhere.
+    /// The paths that allow anonymous requests; empty means all.
     pub conditions: Vec<AnonymousCondition>,
 }
 
 impl Anonymous {
-    /// Whether a request for a path may come without credentials.
+    /// Whether a path allows anonymous requests.
     pub fn admits(&self, path: &str) -> bool {
         self.enabled && (self.conditions.is_empty() || self.conditions.iter().any(|c| c.path == path))
     }
@@ -73,7 +73,7 @@ pub struct Issuer {
     pub url: String,
     #[serde(rename = "discoveryURL")]
     pub discovery_url: Option<String>,
-    /// PEM; empty means the machine's own.
+    /// PEM; empty means the system's trust store.
     pub certificate_authority: String,
     pub audiences: Vec<String>,
     pub audience_match_policy: String,

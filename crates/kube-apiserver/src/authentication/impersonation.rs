@@ -17,9 +17,9 @@ use crate::security::failure;
 
 const AUTHENTICATION: &str = "authentication.k8s.io";
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
-/// What the user of a check bears instead of its own extra, where that the check is made for all nodes alike.
+/// The extra key that replaces the user's own extras when one check covers all nodes.
 const NODE_KEYS: &str = "authentication.kubernetes.io/associated-node-keys";
-/// From so many on, one check for all comes first.
+/// With this many values or more, a wildcard check is tried first.
 const MANY: usize = 4;
 const BOUNDS: &[f64] = &[
     0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192, 16.384,
@@ -28,12 +28,12 @@ const BOUNDS: &[f64] = &[
 /// Impersonation modes, in the order they are tried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
-    /// A service account of a pod as the node the pod runs on.
+    /// A pod's service account impersonates the pod's node.
     AssociatedNode,
     ArbitraryNode,
     ServiceAccount,
     UserInfo,
-    /// Without the requested object.
+    /// Authorizes only the identity, not the requested action.
     Legacy,
 }
 
@@ -59,7 +59,7 @@ impl Mode {
         if self.is_constrained() { format!("impersonate:{}", self.name()) } else { "impersonate".to_owned() }
     }
 
-    /// Whether it is about such users at all.
+    /// Whether the mode applies to this target and requestor.
     fn is_about(self, target: &UserInfo, requestor: &UserInfo) -> bool {
         let name_only = target.uid.is_empty() && target.groups.is_empty() && target.extra.is_empty();
         let node = node_name(&target.name);
@@ -173,7 +173,7 @@ impl AccessCheck<'_> {
         }
     }
 
-    /// Whether the requestor may be `target`, part by part; the groups it gets with the name.
+    /// Authorizes each attribute of `target`. Returns the groups that its name implies.
     async fn become_user(&self, target: &UserInfo) -> Result<Option<Vec<String>>, Status> {
         let constrained = self.mode.is_constrained();
         let mut name = self.part(true, "users", &target.name);
@@ -181,7 +181,7 @@ impl AccessCheck<'_> {
         if let Some(node) = node_name(&target.name).filter(|_| constrained) {
             (name.resource, name.name) = ("nodes".into(), node.into());
             if self.mode == Mode::AssociatedNode {
-                // What is allowed is allowed for every node.
+                // The permission covers every node name.
                 name.name = "*".into();
             }
             groups = Some(vec!["system:nodes".to_owned()]);
@@ -279,7 +279,7 @@ pub async fn impersonate(
                 outcome = Ok((mode, found));
                 break;
             }
-            // The first way that is of any use says why not.
+            // Report the error of the first applicable mode.
             Err(why) => outcome = Err(outcome.err().flatten().or(Some(why))),
         }
     }

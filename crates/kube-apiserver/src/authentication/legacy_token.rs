@@ -1,5 +1,5 @@
-//! Service account tokens that are kept in secrets: they are good while the secret holds them, and the secret is marked with
-//! the day of their last use.
+//! Legacy service account tokens, stored in Secrets. A token is valid while its Secret contains it; the Secret is
+//! labelled with the date of its last use.
 
 use std::sync::Arc;
 
@@ -74,7 +74,7 @@ impl LegacyTokens {
     pub fn authenticate(&self, token: &str, audiences: &[String], notes: &mut Notes) -> Outcome {
         let Some(claims) = LegacyClaims::verify(token, &self.keys)? else { return Ok(None) };
         self.used.inc(&[]);
-        // They name no audience, and are good for this server alone.
+        // Legacy tokens have no audience, and are valid only for this server.
         let own: Vec<String> = audiences.iter().filter(|a| self.audiences.contains(a)).cloned().collect();
         if own.is_empty() && !self.audiences.is_empty() {
             return Err(format!(
@@ -139,7 +139,7 @@ impl LegacyTokens {
         Ok(())
     }
 
-    /// Notes the day in the secret, once a day.
+    /// Records the last-used date in the Secret, at most once a day.
     fn mark(&self, secret: &Value) {
         let day = |days: i64| {
             let at = self.clock.now() + jiff::SignedDuration::from_hours(24 * days);

@@ -39,7 +39,7 @@ pub struct Chain {
     pub jwt: Option<(Arc<jwt::Reloading>, TokenCache)>,
     pub webhook: Option<webhook::TokenWebhook>,
     pub anonymous: configuration::Anonymous,
-    /// What this server answers to.
+    /// This API server's audiences.
     pub audiences: Vec<String>,
 }
 
@@ -51,7 +51,7 @@ impl Chain {
         audiences: &[String],
         notes: &mut Notes,
     ) -> Result<(UserInfo, Vec<String>), String> {
-        // Tokens that know no audience are good for this server alone.
+        // Tokens without audiences are valid only for this server.
         let own: Vec<String> = audiences.iter().filter(|a| self.audiences.contains(a)).cloned().collect();
         if let Some(user) = self.token_file.as_ref().and_then(|t| t.user(token))
             && !own.is_empty()
@@ -83,7 +83,7 @@ impl Chain {
         {
             return Ok((user, own));
         }
-        // Those that may have to ask others come last.
+        // Authenticators that may call external services come last.
         if let Some((issuers, cache)) = &self.jwt
             && !own.is_empty()
         {

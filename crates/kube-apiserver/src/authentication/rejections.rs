@@ -1,4 +1,4 @@
-//! The log of credentials that were not accepted. Clients try again for ever, so it is limited.
+//! Logs rejected credentials. Rate-limited, because clients retry indefinitely.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -47,7 +47,7 @@ impl RequestHeader {
         Ok(RequestHeader { verifier: Verifier::new(ca_pem)?, clock, options })
     }
 
-    /// `Ok(None)` when this is no front proxy; `Err` when it claims to be one and may not.
+    /// `Ok(None)` if the client is not a front proxy; `Err` if its name is not allowed.
     pub fn user(&self, credentials: &Credentials<'_>) -> Result<Option<UserInfo>, NotAllowed> {
         let Some(leaf) = credentials.peer_certificates.first() else { return Ok(None) };
         let first = |names: &[String]| {

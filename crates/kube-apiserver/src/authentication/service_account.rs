@@ -1,4 +1,4 @@
-//! Service account tokens: the signature is checked once, what the token is bound to on every request.
+//! Service account tokens: the signature is checked once, the bound objects on every request.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::tokens::{Claims, KeySet};
 
 /// How many verified tokens are cached; the cache is cleared when it is full.
 const CACHE_ENTRIES_MAX: usize = 10_000;
-/// Clocks may differ by this much, and what is being deleted keeps its tokens this long.
+/// The allowed clock skew, and how long tokens stay valid after their bound object's deletion timestamp.
 const LEEWAY_SECONDS: i64 = 60;
 
 pub struct ServiceAccounts {
@@ -56,7 +56,7 @@ impl ServiceAccounts {
         }
     }
 
-    /// The account a token is for and those of `audiences` it is good for; `None` for tokens of other issuers.
+    /// The account a token is for and those of `audiences` it is valid for; `None` for tokens of other issuers.
     pub fn authenticate(&self, token: &str, audiences: &[String], notes: &mut Notes) -> Outcome {
         let digest: [u8; 32] = sha2::Sha256::digest(token.as_bytes()).into();
         let known = self.verified.lock().get(&digest).cloned();
@@ -110,7 +110,7 @@ impl ServiceAccounts {
         notes.annotations.insert("authentication.k8s.io/stale-token".to_owned(), said);
     }
 
-    /// The account, if it and all that the token is bound to are there still.
+    /// The service account's user, if the account and all bound objects still exist.
     fn account(&self, claims: &Claims, now: i64) -> Option<UserInfo> {
         let private = &claims.kubernetes;
         let namespace = private.namespace.as_str();
@@ -152,7 +152,7 @@ impl ServiceAccounts {
         })
     }
 
-    /// Whether the object exists, is the one meant, and was not deleted long ago.
+    /// Whether the object exists, has the expected UID, and was not deleted longer ago than the leeway.
     fn alive(&self, resource: &str, namespace: &str, meant: &Reference, now: i64) -> Option<()> {
         let object = self.objects.get("", resource, namespace, &meant.name)?;
         if object.uid() != meant.uid {
@@ -169,7 +169,7 @@ impl ServiceAccounts {
     }
 }
 
-/// Texts as Go quotes a list of them.
+/// Formats a list of strings as Go's `%q` does.
 fn quoted(texts: &[String]) -> String {
     let quoted: Vec<String> = texts.iter().map(|t| format!("{t:?}")).collect();
     format!("[{}]", quoted.join(" "))

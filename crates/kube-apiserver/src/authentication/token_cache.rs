@@ -18,7 +18,7 @@ use crate::ttl_cache::TtlCache;
 /// failed.
 pub type Outcome = Result<Option<(UserInfo, Vec<String>)>, String>;
 
-/// Tokens that are cached.
+/// The maximum number of cached tokens.
 const CACHE_ENTRIES_MAX: usize = 32_768;
 /// How long a look-up may take.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -29,7 +29,7 @@ type Lookup = Shared<BoxFuture<'static, Outcome>>;
 pub struct TokenCache {
     success_ttl: Duration,
     failure_ttl: Duration,
-    /// Keeps tokens out of memory, and what clients send from choosing where it is kept.
+    /// Cache keys are HMACs, so that tokens are not kept in memory and clients cannot choose their keys.
     key: hmac::Key,
     known: TtlCache<Digest, Outcome>,
     in_flight: Mutex<HashMap<Digest, Lookup>>,
@@ -130,7 +130,7 @@ struct Forget<'a> {
 }
 
 impl Forget<'_> {
-    /// Takes it out; whether it was still there.
+    /// Removes the lookup; returns whether it was still registered.
     fn is_first(&self) -> bool {
         let mut in_flight = self.cache.in_flight.lock();
         let ours = in_flight.get(&self.digest).is_some_and(|l| l.ptr_eq(&self.lookup));

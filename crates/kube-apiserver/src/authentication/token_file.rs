@@ -6,7 +6,7 @@ use apimachinery::user::UserInfo;
 
 pub struct TokenFile(HashMap<String, UserInfo>);
 
-/// What spreadsheets put between columns, by the country they are used in.
+/// The column delimiters that spreadsheets use, depending on the locale.
 const DELIMITERS: [u8; 3] = [b',', b';', b'\t'];
 /// Begins a first line that names the delimiter, for Excel.
 const SEPARATOR: &str = "sep=";
@@ -60,7 +60,7 @@ fn records(text: &str, delimiter: u8) -> csv::StringRecordsIntoIter<&[u8]> {
     reader.has_headers(false).flexible(true).delimiter(delimiter).from_reader(text.as_bytes()).into_records()
 }
 
-/// The one that parts the first line into enough columns, of which the first has none of the others.
+/// Detects the delimiter: it splits the first line into enough columns, and the first column contains no other delimiter.
 fn delimiter(text: &str) -> u8 {
     let named = text.strip_prefix(SEPARATOR).and_then(|rest| rest.bytes().next());
     if let Some(named) = named.filter(|byte| DELIMITERS.contains(byte)) {
@@ -76,7 +76,7 @@ fn delimiter(text: &str) -> u8 {
     DELIMITERS.into_iter().find(is_it).unwrap_or(b',')
 }
 
-/// Whether a line is the head of a table. As a token, `token` would let everybody in.
+/// Whether a line is a header row. Otherwise the word `token` would become a valid token.
 fn is_heading(columns: &[&str]) -> bool {
     columns[0].eq_ignore_ascii_case("token")
         && ["user", "username", "user name", "name"].iter().any(|name| columns[1].eq_ignore_ascii_case(name))

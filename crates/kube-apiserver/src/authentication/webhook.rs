@@ -1,4 +1,4 @@
-//! Tokens a webhook knows: each is sent to it as a TokenReview.
+//! Webhook token authentication: each token is sent to the webhook in a TokenReview.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::outbound::{Backoff, Service, TIMEOUT};
 pub struct Config {
     /// A kubeconfig.
     pub file: PathBuf,
-    /// Of TokenReview: `v1` or `v1beta1`.
+    /// The TokenReview version: `v1` or `v1beta1`.
     pub version: String,
     pub cache_ttl: Duration,
 }
@@ -86,7 +86,7 @@ impl Client {
     }
 }
 
-/// What an answer says of a token for `audiences`.
+/// Interprets a TokenReview response for `audiences`.
 fn read(answer: &Value, api_version: &str, audiences: &[String], implicit: &[String]) -> Outcome {
     if answer["kind"] != "TokenReview" || answer["apiVersion"] != api_version {
         let text_field = |name: &str| answer[name].as_str().unwrap_or_default().to_owned();

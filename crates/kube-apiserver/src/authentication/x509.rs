@@ -22,7 +22,7 @@ const UID_OID: &str = "1.3.6.1.4.1.57683.2";
 /// The subjects of the certificates in CA bundles.
 pub fn subjects<'a>(bundles: impl Iterator<Item = &'a [u8]>) -> Vec<DistinguishedName> {
     let mut roots = RootCertStore::empty();
-    // What is no certificate is reported where the bundle is used.
+    // Invalid certificates are reported where the bundle is used for verification.
     roots.add_parsable_certificates(bundles.flat_map(CertificateDer::pem_slice_iter).flatten());
     roots.subjects()
 }
@@ -118,7 +118,7 @@ fn fingerprint(der: &[u8]) -> [u8; 32] {
     sha2::Sha256::digest(der).into()
 }
 
-/// The user a certificate names, and when it ends (Unix seconds).
+/// The user a certificate names, and its expiry (Unix seconds).
 fn read(leaf: &[u8], fingerprint: &[u8; 32]) -> Result<(UserInfo, i64), String> {
     let (_, certificate) = X509Certificate::from_der(leaf).map_err(|e| e.to_string())?;
     let subject = certificate.subject();

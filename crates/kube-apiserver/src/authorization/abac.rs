@@ -1,4 +1,4 @@
-//! Policies in a file, a JSON object a line (`abac.authorization.kubernetes.io/v1beta1`). Pure.
+//! ABAC: a policy file with one JSON object per line (`abac.authorization.kubernetes.io/v1beta1`). Pure.
 
 use anyhow::anyhow;
 use apimachinery::config_file::{self, Problem};
@@ -9,7 +9,7 @@ use super::rule::PolicyRule;
 use crate::interfaces::RequestInfo;
 
 const API_VERSION: &str = "abac.authorization.kubernetes.io/v1beta1";
-/// Whom policies without a version are about, where they do not say it.
+/// The default subject of unversioned policies.
 const ALL_AUTHENTICATED: &str = "system:authenticated";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -45,7 +45,7 @@ impl Policies {
             let wrong = |why: &dyn std::fmt::Display| {
                 anyhow!("error reading policy file {path}, line {}: {line}: {why}", i + 1)
             };
-            // Within the line, its number says nothing.
+            // Each line is parsed separately, so the parser's line number is meaningless.
             let placed = |problem: Problem| wrong(&Problem { line: 0, ..problem });
             let file = config_file::read(line.as_bytes()).map_err(placed)?;
             let unknown = match (file.text("apiVersion"), file.text("kind")) {

@@ -20,7 +20,7 @@ use crate::config_file;
 const VERSIONS: [&str; 3] = ["v1", "v1beta1", "v1alpha1"];
 const CONDITIONS_MAX: usize = 64;
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
-/// What the webhook that flags name is called.
+/// The name of the webhook that flags configure.
 const FLAGS_WEBHOOK: &str = "default";
 
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
@@ -41,7 +41,7 @@ pub struct AuthorizerConfiguration {
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct WebhookConfiguration {
-    /// In nanoseconds, since what is negative is complained of.
+    /// Signed nanoseconds, so that validation can report negative values.
     #[serde(rename = "authorizedTTL", deserialize_with = "nanos")]
     pub authorized_ttl: i64,
     pub cache_authorized_requests: bool,
@@ -119,7 +119,7 @@ pub struct WebhookFlags {
     pub unauthorized_ttl: Duration,
 }
 
-/// What a request looks like to match conditions.
+/// The CEL environment of match conditions.
 static CONDITIONS: LazyLock<Environment> = LazyLock::new(|| {
     let text = json!({"type": "string"});
     let texts = json!({"type": "array", "items": text});
@@ -235,7 +235,7 @@ impl AuthorizationConfiguration {
                 (None, "Webhook") => {
                     errors.push(FieldError::required(&webhook_path, "required when type=Webhook"));
                 }
-                // As upstream has it, without the name of the field in between.
+                // As upstream, the error path omits the `webhook` field.
                 (Some(webhook), "Webhook") => validate_webhook(webhook, &path, &mut errors),
                 (Some(_), _) => {
                     let why = "may only be specified when type=Webhook";
@@ -301,7 +301,7 @@ fn validate_webhook(config: &WebhookConfiguration, path: &Path, errors: &mut Vec
                 let why = "can only be set when type=KubeConfigFile";
                 errors.push(FieldError::invalid(&file_path, file.display().to_string(), why));
             }
-            // It is for servers that run as pods of the cluster they ask.
+            // This connection type is only for API servers that run as pods of the cluster they call.
             errors.push(FieldError::invalid(
                 &kind_path,
                 "InClusterConfig",

@@ -40,7 +40,7 @@ fn access_request(verb: &str, resource: &str, name: &str, namespace: &str) -> Re
     }
 }
 
-/// Only fields changed that garbage collection needs to change.
+/// Whether the update changes only fields that the garbage collector manages.
 fn only_collects(object: &Value, old: &Value) -> bool {
     let without = |v: &Value| {
         let mut v = v.clone();
@@ -54,7 +54,7 @@ fn only_collects(object: &Value, old: &Value) -> bool {
     without(object) == without(old)
 }
 
-/// Refuses roles and bindings that give more than the user has.
+/// Rejects roles and bindings that grant permissions the user does not hold.
 pub fn check(chain: &Chain, request: &AdmissionRequest<'_>) -> Result<(), Status> {
     let writes = matches!(request.operation, Operation::Create | Operation::Update);
     if request.group != GROUP || !writes || chain.rbac_is_off() || request.user.in_group(SYSTEM_MASTERS) {

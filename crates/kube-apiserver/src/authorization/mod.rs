@@ -68,7 +68,7 @@ impl std::str::FromStr for Mode {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verdict {
     Allow,
-    /// No, whatever others say.
+    /// Denies the request, regardless of later authorizers.
     Deny,
     #[default]
     NoOpinion,
@@ -79,7 +79,7 @@ pub enum Verdict {
 pub struct Opinion {
     pub verdict: Verdict,
     pub reason: String,
-    /// What went wrong on the way there.
+    /// The evaluation error, if any.
     pub error: Option<String>,
 }
 
@@ -112,7 +112,7 @@ struct Step {
 /// The configured authorizers in their order.
 struct Steps {
     steps: Vec<Step>,
-    /// The step of RBAC, where it can come first: nothing before it can deny.
+    /// The index of RBAC, if it can be evaluated first because no earlier authorizer can deny.
     rbac: Option<usize>,
 }
 
@@ -155,7 +155,7 @@ impl Chain {
         Chain { steps: ArcSwap::from_pointee(steps), node, rbac, abac: None, modes: modes.to_vec() }
     }
 
-    /// Follows the file that `config` was read from.
+    /// Reloads the configuration when its file changes.
     pub fn follow(self: &Arc<Self>, path: PathBuf, text: Vec<u8>, context: Context) {
         let reloads = Reloads::new(
             &context.families,
@@ -220,7 +220,7 @@ impl Chain {
         !self.modes.contains(&Mode::Rbac)
     }
 
-    /// The rules of a user in a namespace, and what is not known of them.
+    /// A user's rules in a namespace, and the reasons why the list may be incomplete.
     pub fn rules(&self, user: &UserInfo, namespace: &str) -> (Vec<PolicyRule>, Vec<String>) {
         let all = || {
             let all = || vec!["*".to_owned()];
@@ -254,7 +254,7 @@ impl Chain {
         (rules, unknown)
     }
 
-    /// The opinion of the first that has one, and the reasons of those before.
+    /// The decision of the first authorizer with an opinion, and the reasons of the earlier ones.
     pub async fn decide(&self, user: &UserInfo, request: &RequestInfo) -> Opinion {
         if user.in_group(SYSTEM_MASTERS) {
             return Opinion::new(Verdict::Allow, "");
@@ -288,7 +288,7 @@ impl Chain {
     /// Synchronous [`Chain::decide`], for callers that cannot await: CEL expressions and some admission plugins.
     pub fn decide_now(&self, user: &UserInfo, request: &RequestInfo) -> Opinion {
         let pending = self.decide(user, request);
-        // Only webhooks take time.
+        // Only webhooks can block.
         if self.steps.load().steps.iter().any(|s| matches!(s.kind, Kind::Webhook(_))) {
             return tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(pending));
         }

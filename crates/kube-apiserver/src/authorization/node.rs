@@ -300,7 +300,7 @@ fn references(pod: &Value) -> impl Iterator<Item = (Kind, String)> {
     let mut out: Vec<(Kind, String)> = Vec::new();
     let spec = &pod["spec"];
     let meta = &pod["metadata"];
-    // Mirror pods are made by the kubelet itself; they must not widen what it may read.
+    // Mirror pods are created by the kubelet itself; they must not widen what it may read.
     if !meta["annotations"][MIRROR_ANNOTATION].is_null() {
         return out.into_iter();
     }

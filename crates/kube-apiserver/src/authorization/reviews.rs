@@ -1,4 +1,4 @@
-//! Review objects: questions about identity and access, answered in their status.
+//! Serves review objects: identity and access queries, with the result in their status.
 
 use std::sync::Arc;
 
@@ -102,7 +102,7 @@ fn shown_path(attributes: &Value) -> Value {
     json!({"Path": text(&attributes["path"]), "Verb": text(&attributes["verb"])})
 }
 
-/// What is wrong with the review; `namespace` is that of the request's path.
+/// Validates a review; `namespace` is that of the request's path.
 fn problems(resource: &str, object: &Value, namespace: &str) -> Vec<FieldError> {
     let spec = &object["spec"];
     let local = resource == "localsubjectaccessreviews";
@@ -126,7 +126,7 @@ fn problems(resource: &str, object: &Value, namespace: &str) -> Vec<FieldError> 
         errors.push(FieldError::invalid(&path.child("user"), "", why));
     }
     errors.extend(selector_problems(&spec["resourceAttributes"]));
-    // What the server itself sets does not count, nor does what is empty.
+    // Ignore empty fields and those that the server sets.
     let said = |(name, value): (&String, &Value)| {
         const OWN: [&str; 7] = [
             "managedFields",
@@ -165,7 +165,7 @@ fn problems(resource: &str, object: &Value, namespace: &str) -> Vec<FieldError> 
     errors
 }
 
-/// What is wrong with the selectors of a spec.
+/// Validates the selectors of a spec.
 fn selector_problems(attributes: &Value) -> Vec<FieldError> {
     let mut errors = Vec::new();
     for name in ["fieldSelector", "labelSelector"] {
@@ -218,7 +218,7 @@ fn selector_problems(attributes: &Value) -> Vec<FieldError> {
     errors
 }
 
-/// What of the selectors could not be taken into account.
+/// Messages for the selectors that had to be ignored.
 fn ignored(attributes: &Value, request: &RequestInfo) -> Vec<String> {
     let unread = |name: &str, selector: &Option<String>, reads: &dyn Fn(&str) -> bool| {
         let text = selector.as_deref()?;
@@ -250,7 +250,7 @@ impl Answers {
     ) -> Result<(), Status> {
         let errors = problems(resource, object, ns);
         if !errors.is_empty() {
-            // Upstream does not say of what kind.
+            // Upstream's error omits the kind.
             return Err(Status::invalid("", AUTHORIZATION, "", errors));
         }
         if resource == "localsubjectaccessreviews" {
@@ -311,7 +311,7 @@ impl Answers {
         if !unknown.is_empty() {
             status["evaluationError"] = json!(unknown.join(", "));
         }
-        // The answer is of its own and repeats nothing of the question.
+        // The response does not echo the request's metadata.
         object["metadata"] = json!({});
         object["spec"] = json!({});
         object["status"] = status;

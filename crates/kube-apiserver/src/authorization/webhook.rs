@@ -165,7 +165,7 @@ impl Webhook {
         answer
     }
 
-    /// A spec as this webhook's version names its members.
+    /// Converts a spec to the field names of this webhook's version.
     fn in_version(&self, mut spec: Value) -> Value {
         if self.api_version.ends_with("v1beta1")
             && let Some(members) = spec.as_object_mut()
@@ -228,7 +228,7 @@ fn names_bytes(request: &RequestInfo) -> usize {
     [namespace, verb, group, version, resource, subresource, name, path].iter().map(|s| s.len()).sum()
 }
 
-/// All conditions true; the first that is false decides, errors count only when none is.
+/// Whether all conditions are true. A false condition takes precedence over evaluation errors.
 fn hold(conditions: &configuration::Compiled, request: &Value) -> Result<bool, String> {
     let mut variables = Variables::default();
     variables.set("request", Cel::from_json(request, None));
@@ -256,7 +256,7 @@ fn hold(conditions: &configuration::Compiled, request: &Value) -> Result<bool, S
     }
 }
 
-/// What match conditions see: every member, even those that say nothing.
+/// The input of match conditions, with all fields present even if empty.
 fn activation(user: &UserInfo, request: &RequestInfo) -> Value {
     let mut out = json!({"user": user.name, "groups": user.groups, "uid": user.uid, "extra": user.extra});
     if request.is_resource {
@@ -313,7 +313,7 @@ pub fn spec(user: &UserInfo, request: &RequestInfo) -> Value {
     Value::Object(out)
 }
 
-/// The request's selectors as requirements. Those that cannot be read are left out: that asks for more, not for less.
+/// The request's selectors as requirements. Invalid ones are omitted, which can only broaden the access being checked.
 fn selectors(request: &RequestInfo) -> Vec<(&'static str, Vec<Value>)> {
     let mut out = Vec::new();
     let requirement = |key: &str, operator: &str, values: &[String]| {

@@ -1,4 +1,4 @@
-//! The service `default/kubernetes` and the endpoints behind it: the API servers that are alive.
+//! The `default/kubernetes` Service and its endpoints: the live API servers.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,7 @@ const NAMESPACE: &str = "default";
 /// The address of the service: the first of the service range.
 pub fn cluster_ip(options: &Options) -> Option<IpAddr> {
     let cidr = options.service_cidrs.first()?;
-    // The range's own address is none for hosts, though the crate counts it for IPv6.
+    // Skip the network address, which the `ipnet` crate includes for IPv6.
     cidr.hosts().find(|ip| *ip != cidr.network())
 }
 
@@ -79,7 +79,7 @@ fn endpoint_slice(options: &Options, servers: &[IpAddr]) -> Value {
     })
 }
 
-/// The stored object with the wanted members, or `None` when it has them.
+/// The stored object with the desired fields applied; `None` if it is up to date.
 fn changed(stored: &Value, wanted: &Value, members: &[&str]) -> Option<Value> {
     let mut object = stored.clone();
     for member in members {
@@ -117,7 +117,7 @@ impl Bootstrap {
         // A slice has addresses of one family.
         servers.retain(|server| server.is_ipv4() == own.is_ipv4());
         if servers.is_empty() {
-            // Before the others are known, they are not to be taken out.
+            // Do not remove other servers' endpoints before the server list is known.
             return Ok(());
         }
         type Wanted<'a> = (&'a str, &'a str, Value, &'a [&'a str], &'a str);
@@ -135,7 +135,7 @@ impl Bootstrap {
             match self.objects.get(group, resource, NAMESPACE, NAME).and_then(|o| o.to_value().ok()) {
                 None => ignore_existing(self.writer.create(group, "v1", resource, wanted).await)?,
                 Some(stored) => {
-                    // Servers with different ports would keep changing them for ever.
+                    // Servers with different ports would otherwise keep overwriting each other.
                     if let Some(kept) =
                         stored.pointer(ports).filter(|kept| servers.len() > 1 && kept.is_array())
                         && let Some(place) = wanted.pointer_mut(ports)

@@ -1,5 +1,5 @@
-//! The API servers of the cluster that are alive. Each keeps a key with a lease, where upstream's keep theirs; the endpoints of the
-//! `kubernetes` service follow from the keys.
+//! Tracks the cluster's live API servers. Each holds a leased key under the same prefix as upstream; the endpoints of
+//! the `kubernetes` Service are derived from these keys.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ const KEYS: &str = "/registry/masterleases/";
 /// A server that has not renewed its lease for so long is dead, as with upstream.
 const LEASE_SECONDS: i64 = 15;
 const RENEW_EVERY: Duration = Duration::from_secs(10);
-/// Tried again sooner, so that one failure does not cost the lease.
+/// A failed renewal is retried early, so that one failure does not lose the lease.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
@@ -35,7 +35,7 @@ impl LiveServers {
         self.live.subscribe()
     }
 
-    /// Keeps the own key and follows all of them until `shutdown`, then gives the own one up.
+    /// Renews this server's key and watches all keys until `shutdown`, then revokes the lease.
     pub async fn run(self, shutdown: CancellationToken) {
         let mut lease = None;
         loop {
@@ -55,7 +55,7 @@ impl LiveServers {
             }
         }
         if let Some(lease) = lease {
-            // The others then stop sending clients here at once.
+            // The other servers then remove this endpoint immediately.
             let _ = tokio::time::timeout(ANSWER_WITHIN, self.store.lease_revoke(lease)).await;
         }
     }
@@ -73,7 +73,7 @@ impl LiveServers {
                 }
             }
             let id = self.store.lease_grant(LEASE_SECONDS).await?;
-            // What upstream's server stores there; it reads no more of it than the address.
+            // The same value that upstream stores; upstream reads only the address.
             let value = json!({"kind": "Endpoints", "apiVersion": "v1", "metadata": {"generation": 1},
                 "subsets": [{"addresses": [{"ip": self.own.to_string()}]}]});
             let change = Change::Put { value: value.to_string().into(), lease: id };
@@ -87,7 +87,7 @@ impl LiveServers {
         tokio::time::timeout(ANSWER_WITHIN, renewal).await.map_err(late)?
     }
 
-    /// Follows the keys until the lease is to be renewed.
+    /// Watches the keys until the next lease renewal.
     async fn follow(&self) -> Result<(), Error> {
         let renew = tokio::time::sleep(RENEW_EVERY);
         tokio::pin!(renew);
@@ -98,7 +98,7 @@ impl LiveServers {
         self.publish(response.kvs.iter().map(|kv| &kv.key[..]));
         tokio::select! {
             () = &mut renew => Ok(()),
-            // Looked at again as a whole: this is rare.
+            // Changes are rare, so any change causes a full relist.
             change = changes.next() => change.transpose().map(drop),
         }
     }

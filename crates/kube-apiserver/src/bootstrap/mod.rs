@@ -1,7 +1,7 @@
 //! Objects the API server creates at bootstrap: roles, namespaces, priorities, flow control, the `kubernetes` service.
 //!
-//! Everything missing is written at once; the writes of an empty store share the store's group commits. Later only
-//! changes wake this up.
+//! Missing objects are written concurrently, so on an empty store they share group commits. After that, reconciliation
+//! runs only on changes.
 
 pub mod flow_control;
 pub mod kubernetes_service;
@@ -28,12 +28,12 @@ use rbac::OptionalKinds;
 const NAMESPACES: [&str; 4] = ["kube-system", "kube-public", "kube-node-lease", "default"];
 const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
 const ATTEMPTS_MAX: u32 = 10;
-/// The least time between two looks at objects that are kept up.
+/// The minimum interval between reconciliations.
 const REST: Duration = Duration::from_secs(1);
 
 const SERVERS_KNOWN_WITHIN: Duration = Duration::from_secs(5);
 
-/// Names of the checks `/readyz` lists for what this does at start.
+/// The `/readyz` checks that cover bootstrapping.
 pub const READY_CHECKS: [&str; 5] = [
     "poststarthook/start-system-namespaces-controller",
     "poststarthook/rbac/bootstrap-roles",
@@ -61,7 +61,7 @@ pub struct Bootstrap {
     pub(crate) options: Options,
     pub(crate) clock: Clock,
     pub(crate) allocators: Option<Arc<ServiceAllocators>>,
-    /// What else default roles are about.
+    /// The optional kinds that the default roles cover.
     pub(crate) kinds: OptionalKinds,
     /// Addresses of the API servers that are alive.
     pub(crate) servers: watch::Receiver<Vec<IpAddr>>,
@@ -96,19 +96,19 @@ impl Bootstrap {
         }
     }
 
-    /// The servers that the `kubernetes` service leads to.
+    /// Sets the source of the `kubernetes` Service's endpoints.
     pub fn with_servers(mut self, servers: watch::Receiver<Vec<IpAddr>>) -> Bootstrap {
         self.servers = servers;
         self
     }
 
-    /// Whose IPAddress objects are repaired at start.
+    /// Sets the allocators whose IPAddress objects are repaired at startup.
     pub fn with_allocators(mut self, allocators: Arc<ServiceAllocators>) -> Bootstrap {
         self.allocators = Some(allocators);
         self
     }
 
-    /// Makes the default roles for PodGroups as well.
+    /// Includes PodGroups in the default roles.
     pub fn with_pod_groups(mut self, served: bool) -> Bootstrap {
         self.kinds.pod_groups = served;
         self
@@ -125,7 +125,7 @@ impl Bootstrap {
         self.done.subscribe()
     }
 
-    /// Makes what is missing, then keeps it. Returns at shutdown.
+    /// Creates missing objects, then reconciles them until shutdown.
     pub async fn run(self, shutdown: CancellationToken) {
         let started = std::time::Instant::now();
         tokio::select! {
@@ -166,7 +166,7 @@ impl Bootstrap {
         if let Some(allocators) = &self.allocators {
             allocators.repair().await;
         }
-        // The service leads somewhere before this server is ready.
+        // The Service should have endpoints before this server reports ready.
         let known = tokio::time::timeout(SERVERS_KNOWN_WITHIN, async {
             self.servers.clone().wait_for(|servers| !servers.is_empty()).await.is_ok()
         });
@@ -222,7 +222,7 @@ impl Bootstrap {
         Item { group: "", version: "v1", resource: "configmaps", object }
     }
 
-    /// Since when uses of tokens in secrets are noted; a day that is there already stays.
+    /// Records when legacy token tracking began; an existing date is kept.
     fn legacy_token_tracking(&self) -> Item {
         const NAME: &str = "kube-apiserver-legacy-service-account-token-tracking";
         let stored = self.objects.get("", "configmaps", "kube-system", NAME).and_then(|o| o.to_value().ok());
@@ -290,7 +290,7 @@ impl Bootstrap {
         }
     }
 
-    /// Puts back what is deleted, keeps aggregated roles and the `kubernetes` service up to date.
+    /// Recreates deleted objects, and keeps aggregated roles and the `kubernetes` service up to date.
     async fn keep(&self) {
         let mut namespaces = self.objects.changes("", "namespaces");
         let mut roles = self.objects.changes(RBAC, "clusterroles");

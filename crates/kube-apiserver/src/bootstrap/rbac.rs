@@ -112,7 +112,7 @@ fn binding(kind: &str, name: &str, words: &[&str]) -> Value {
     object
 }
 
-/// Kinds that only an option turns on. As in upstream, the default rules about them are there only with them.
+/// Kinds that are off by default. As upstream, their default rules exist only if they are enabled.
 #[derive(Clone, Copy, Debug)]
 pub struct OptionalKinds {
     pub pod_groups: bool,
@@ -124,7 +124,7 @@ pub fn defaults(pod_groups: bool) -> Vec<Default> {
     defaults_with(OptionalKinds { pod_groups, device_taint_rules: false })
 }
 
-/// [`defaults`] where other kinds may be turned on, too.
+/// Like [`defaults`], with a choice of all optional kinds.
 pub fn defaults_with(kinds: OptionalKinds) -> Vec<Default> {
     let is_wanted = |line: &str| {
         (kinds.pod_groups || !line.contains("podgroup"))

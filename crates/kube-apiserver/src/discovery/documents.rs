@@ -1,4 +1,4 @@
-//! Documents about what is served, kept until that changes.
+//! Caches the documents that describe the served resources, until those change.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -34,8 +34,8 @@ pub struct Document {
 #[derive(Default)]
 pub struct OpenApi {
     made: Mutex<HashMap<String, Document>>,
-    /// Held while a document is made. With many custom resources that takes seconds and memory, both of which clients that come
-    /// together would multiply. Those about a single group have one of their own: they are small, and need not wait.
+    /// Held while a document is generated. With many CRDs that takes seconds and much memory, which concurrent clients
+    /// would multiply. Single-group documents have their own lock: they are small and need not wait.
     making: [tokio::sync::Mutex<()>; 2],
 }
 
@@ -44,7 +44,8 @@ impl OpenApi {
         self.made.lock().get(path).filter(|d| d.fingerprint == fingerprint).cloned()
     }
 
-    /// The document at `path`, of all groups or of one, which `write` writes unless it is kept; `None` if that returns false, as there is none.
+    /// Returns the cached document at `path`, for all groups or one, or generates it with `write`. `None` if `write`
+    /// returns false because no such document exists.
     pub async fn document(
         &self,
         path: &str,

@@ -1,4 +1,4 @@
-//! Which groups, versions and resources there are: one list per group version, or all at once.
+//! Discovery of groups, versions and resources: per group version, or aggregated.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -65,7 +65,7 @@ fn ordered(table: &Table) -> Vec<(&str, Versions<'_>)> {
     groups
 }
 
-// Members in upstream's order: there are readers that look for pieces of the text.
+// Fields are in upstream's order, because some clients match substrings of the JSON.
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -101,7 +101,7 @@ impl<'a> ApiGroup<'a> {
 #[serde(rename_all = "camelCase")]
 struct ApiResourceList<'a> {
     kind: &'static str,
-    /// Left out of the core group's, which is older than it.
+    /// Omitted for the core group, whose list predates this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     api_version: Option<&'static str>,
     group_version: String,
@@ -142,7 +142,7 @@ fn text(accept: Accept, value: &impl Serialize) -> Result<Response<Body>, Status
     Ok(respond::value(StatusCode::OK, &value, accept))
 }
 
-/// `/api` and `/apis`: the groups, or everything when the client knows how to read that.
+/// `/api` and `/apis`: the groups, or aggregated discovery if the client accepts it.
 pub fn root(server: &Server, call: &Call, named_groups: bool) -> Result<Response<Body>, Status> {
     if let Some(version) = aggregated_version(call) {
         return Ok(aggregated(server, call, named_groups, version));

@@ -10,10 +10,10 @@ use crate::http::call::Call;
 use crate::http::respond;
 use crate::server::Server;
 
-/// One part of the server's health: its name and, when something is wrong, what.
+/// A health check's name and result.
 type Check = (&'static str, Result<(), String>);
 
-/// What is started with the server, under the names upstream has for it: before and after the store is waited for.
+/// Upstream's names of the post-start hooks, both before and after the wait for the store.
 const HOOKS: [&str; 31] = [
     "poststarthook/start-apiserver-admission-initializer",
     "poststarthook/generic-apiserver-start-informers",
@@ -57,7 +57,7 @@ fn names(endpoint: &str) -> impl Iterator<Item = &'static str> {
     first.iter().chain(&HOOKS).chain(last).copied()
 }
 
-/// Where the checks are found, for `/`.
+/// The health check paths that `/` lists.
 pub fn paths() -> Vec<String> {
     let of = |endpoint: &'static str| names(endpoint).map(move |name| format!("/{endpoint}/{name}"));
     ["healthz", "livez", "readyz"].into_iter().flat_map(of).collect()
@@ -72,7 +72,7 @@ fn checks(server: &Server, endpoint: &str) -> Vec<Check> {
                 (synced, "the watch caches are not synced yet")
             }
             "shutdown" => (!server.registry.is_ending(), "process is shutting down"),
-            // A server that lives may still be starting.
+            // Liveness does not require startup to have finished.
             _ => (endpoint == "livez" || server.registry.is_started(), "not finished"),
         };
         (name, if well { Ok(()) } else { Err(why.to_owned()) })
@@ -85,7 +85,7 @@ pub fn ready(server: &Server) -> bool {
     checks(server, "readyz").iter().all(|(_, result)| result.is_ok())
 }
 
-/// `plugins` is how the KMS plugins are, where there are any.
+/// `plugins` is the health of the KMS plugins, if any.
 pub fn serve(
     server: &Server,
     call: &Call,
@@ -172,7 +172,7 @@ pub fn render(server: &Server, out: &mut String) {
         .filter_map(|e| Some((e.group.as_str(), e.resource.as_str(), e.cache.as_ref()?.len())))
         .collect();
     counted.sort_unstable();
-    // What is served in several versions is kept once.
+    // A resource served in several versions is stored, and counted, once.
     counted.dedup_by_key(|(group, resource, _)| (*group, *resource));
     let revision = server.registry.cache.revision() % 1_000_000_000_000_000;
     let families: [(&str, &str, &dyn Fn(usize) -> u64); 3] = [

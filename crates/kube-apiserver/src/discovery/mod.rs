@@ -18,7 +18,7 @@ use crate::http::negotiation::{self, Encoding};
 use crate::http::respond;
 use crate::server::Server;
 
-/// What `/` lists.
+/// The paths that `/` lists.
 fn paths(server: &Server) -> Vec<String> {
     let table = server.registry.table.load();
     let mut paths: Vec<String> = [
@@ -53,8 +53,7 @@ fn paths(server: &Server) -> Vec<String> {
     paths
 }
 
-/// Whether it does not matter to a path with which method it is requested, as upstream has it for all that is not routed
-/// by method.
+/// Whether a path accepts any HTTP method, as upstream's paths do unless they are routed by method.
 fn takes_any_method(server: &Server, call: &Call) -> bool {
     let parts: Vec<&str> = call.uri.path().split('/').filter(|p| !p.is_empty()).collect();
     match parts.as_slice() {
@@ -184,14 +183,14 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
 
 const KEY_SET: &str = "application/jwk-set+json";
 
-/// What changes so rarely that clients may keep it.
+/// Lets clients cache a rarely changing response for an hour.
 fn for_an_hour(mut response: Response<Body>) -> Response<Body> {
     let header = HeaderValue::from_static("public, max-age=3600");
     response.headers_mut().insert(http::header::CACHE_CONTROL, header);
     response
 }
 
-/// The answer for a path that no part of the server has claimed.
+/// The 404 response for an unknown path.
 pub fn no_such_page() -> Response<Body> {
     respond::text(StatusCode::NOT_FOUND, "404 page not found\n")
 }
@@ -207,10 +206,10 @@ fn architecture() -> &'static str {
 }
 
 const GIT_VERSION: &str = concat!("v1.36.2+isopod.", env!("CARGO_PKG_VERSION"));
-/// What this process calls its version, where that is not the above.
+/// An override of the reported version.
 static REPORTED_VERSION: OnceLock<String> = OnceLock::new();
 
-/// Another text for the version than the usual one, of the same release. To be called before the server starts.
+/// Overrides the reported version string within the same release. Call it before the server starts.
 pub fn report_version(version: &str) -> Result<(), String> {
     if !is_of_this_release(version) {
         return Err(format!(

@@ -32,7 +32,7 @@ fn path_of(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }
 
-/// What identifies the content of a group version's document without making it.
+/// Fingerprints a group version's document without generating it.
 fn fingerprint(table: &Table, group: &str, version: &str) -> String {
     let mut hash = Sha256::new();
     hash.update(env!("CARGO_PKG_VERSION"));
@@ -85,7 +85,7 @@ fn others_fingerprint(table: &Table) -> String {
     hex(&hash.finalize()).to_uppercase()
 }
 
-/// `/openapi/v3`: where the documents are.
+/// `/openapi/v3`: the index of documents.
 pub fn index(server: &Server) -> Response<Body> {
     let table = server.registry.table.load();
     let mut paths: BTreeMap<String, Value> = BTreeMap::new();

@@ -90,7 +90,7 @@ fn page(
     Ok(response)
 }
 
-/// The first parts of `paths` that are there for those who run the server, rather than for clients.
+/// The first segments of those `paths` that are meant for operators rather than API clients.
 fn debugging(paths: &[String]) -> Vec<String> {
     let first = |path: &String| path.split('/').nth(1).unwrap_or_default().to_owned();
     let mut all: Vec<String> = paths
@@ -104,7 +104,7 @@ fn debugging(paths: &[String]) -> Vec<String> {
     all
 }
 
-/// `paths` is all that the server answers.
+/// `paths` lists all served paths.
 pub fn statusz(server: &Server, call: &mut Call, paths: &[String]) -> Result<Response<Body>, Status> {
     let started = server.metrics.process.started();
     let up = Timestamp::now().duration_since(started).as_secs().max(0);

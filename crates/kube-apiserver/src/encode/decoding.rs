@@ -1,4 +1,4 @@
-//! Request bodies as the objects that they are. The codecs themselves are in `apimachinery`.
+//! Decodes request bodies into objects. The codecs themselves are in `apimachinery`.
 
 use apimachinery::codec::{self, MediaType};
 use apimachinery::field_path::Path;
@@ -17,7 +17,7 @@ pub struct Shape<'a> {
     pub group: &'a str,
     pub version: &'a str,
     pub kind: &'a str,
-    /// Absent for custom resources that keep whatever they are given.
+    /// `None` for custom resources that preserve all fields.
     pub schema: Option<&'a Schema>,
 }
 
@@ -40,7 +40,7 @@ fn media_type(encoding: Encoding) -> MediaType {
     }
 }
 
-/// What upstream says of an object that is of another kind than the resource's.
+/// Upstream's error for an object whose kind does not match the resource.
 fn other_kind(shape: Shape<'_>, declared_version: &str, declared_kind: &str) -> Status {
     let (group, version) = declared_version.split_once('/').unwrap_or(("", declared_version));
     let known = |kind: &str| apimachinery::schema::for_kind(group, version, kind).is_some();
@@ -68,7 +68,7 @@ pub(super) fn not_registered(shape: Shape<'_>, version: &str, kind: &str) -> Str
     format!("no kind {kind:?} is registered for version {version:?} in scheme {scheme:?}")
 }
 
-/// The beginning of a body, as upstream quotes what it cannot make out.
+/// The start of an unrecognized body, as upstream quotes it in errors.
 fn excerpt(body: &[u8]) -> String {
     const BYTES_MAX: usize = 30;
     let (head, more) = match body.get(..BYTES_MAX) {
@@ -85,7 +85,7 @@ fn excerpt(body: &[u8]) -> String {
     }
 }
 
-/// A body whose kind cannot be made out.
+/// The error for a body whose kind cannot be determined.
 fn unrecognized(body: &[u8], shape: Shape<'_>, why: &str) -> Status {
     Status::bad_request(format!(
         "the object provided is unrecognized (must be of type {}): {why} ({})",
@@ -126,7 +126,7 @@ pub fn check_kind(value: &mut Value, shape: Shape<'_>) -> Result<(), Status> {
     Ok(())
 }
 
-/// The kind and version of a custom resource that was sent, neither of which may be left out.
+/// Checks the `kind` and `apiVersion` of a submitted custom resource; both are required.
 fn check_sent_kind(value: &Value, body: &[u8], shape: Shape<'_>) -> Result<(), Status> {
     let text_field = |name: &str| value[name].as_str().unwrap_or_default();
     let wanted = api_version(shape.group, shape.version);
@@ -163,7 +163,7 @@ pub(super) fn check_same_kind(value: &Value, shape: Shape<'_>) -> Result<(), Sta
 
 pub type Read = (Value, Vec<String>);
 
-/// Reads an object; also returns what was dropped from it. In strict mode what would be dropped is an error.
+/// Decodes an object and reports the dropped fields. In strict mode they are errors.
 pub fn decode(
     body: &[u8],
     encoding: Encoding,
@@ -183,7 +183,7 @@ pub fn decode(
             };
             let (body, media) = if nothing { (&b"{}"[..], MediaType::Json) } else { (body, media) };
             let decoded = codec::decode(body, media, schema, strictness).map_err(|error| {
-                // Another kind is reported as such, whatever else is wrong with the object.
+                // A kind mismatch takes precedence over other decoding errors.
                 match codec::type_meta(body, media) {
                     Ok((version, _)) if version.matches('/').count() > 1 => {
                         unrecognized(body, shape, &format!("unexpected GroupVersion string: {version}"))

@@ -1,4 +1,4 @@
-//! Objects in and out of the bytes that clients send and get. Nothing here knows what is served.
+//! Encoding and decoding of request and response bodies, independent of the served resources.
 
 pub mod decoding;
 pub mod patching;

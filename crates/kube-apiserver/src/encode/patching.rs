@@ -1,4 +1,4 @@
-//! Patches, and what they make of an object.
+//! Applies patches to objects.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 
 use super::decoding::{Read, Shape, Strictness, check_kind, check_same_kind, not_registered};
 
-/// The kinds of patch there are.
+/// The supported patch types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PatchKind {
     Json,
@@ -21,7 +21,7 @@ pub enum PatchKind {
 }
 
 impl PatchKind {
-    /// As [`PatchKind::of`], of the types that routes of built-in resources take.
+    /// As [`PatchKind::of`], limited to the types that built-in resources accept.
     pub fn routed(content_type: &str) -> Option<PatchKind> {
         PatchKind::of(content_type).filter(|_| !content_type.ends_with("+cbor"))
     }
@@ -120,7 +120,7 @@ fn field_names(patch: &[u8]) -> Option<BTreeMap<&str, &RawValue>> {
     fields.keys().all(|name| !name.starts_with('$')).then_some(fields)
 }
 
-/// A patch whose outcome is no object of the kind.
+/// The error for a patch whose result is not a valid object of the kind.
 fn unpatchable(outcome: String, why: &str) -> Status {
     let error = FieldError::invalid(&Path::new("patch"), outcome, why);
     Status::invalid("", "", "", vec![error])
@@ -153,7 +153,7 @@ pub fn recheck(
             }
         }
         if version.is_empty() {
-            // Upstream reads it as of the version it keeps objects in, which has no metadata that JSON could name.
+            // Upstream decodes it as the internal version, which has no JSON `metadata` field.
             return Err(Status::bad_request(
                 "the name of the object (one based on URL) was undeterminable: name must be provided",
             ));
@@ -162,7 +162,7 @@ pub fn recheck(
     if kind == PatchKind::Strategic
         && let Some(members) = value.as_object_mut()
     {
-        // The patch is laid on an object that is known to be of this kind.
+        // The patch is applied to an object that is known to be of this kind.
         members.remove("apiVersion");
         members.remove("kind");
     }
@@ -200,7 +200,7 @@ pub fn recheck(
     Ok((decoded.value, doubled))
 }
 
-/// The kind and version that a patch left to a custom resource.
+/// Checks the kind and version of a patched custom resource.
 fn check_patched_kind(value: &Value, shape: Shape<'_>) -> Result<(), Status> {
     let invalid_patch = |why: &str| unpatchable(value.to_string(), why);
     let typed = json!({"apiVersion": value["apiVersion"], "kind": value["kind"]});

@@ -89,7 +89,7 @@ impl Key {
         Ok(Key { name: name.to_owned(), cipher })
     }
 
-    /// `context` is where the value is kept, which some ciphers bind it to.
+    /// `context` is the storage key, which some ciphers use as authenticated data.
     pub fn seal(&self, text: &[u8], context: &[u8]) -> Result<Vec<u8>> {
         let mut nonce = vec![0; self.cipher.nonce_len];
         let filled = ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut nonce);
@@ -123,7 +123,7 @@ mod tests {
                     assert_ne!(sealed, key.seal(text, b"/registry/secrets/a/b").unwrap(), "{provider}");
                     assert_eq!(key.open(&sealed, b"/registry/secrets/a/b").unwrap(), text);
                     assert_eq!(key.open(&sealed[..sealed.len() - 1], b"/registry/secrets/a/b"), None);
-                    // Only this one knows where it belongs.
+                    // Only AES-GCM authenticates the storage key.
                     assert_eq!(key.open(&sealed, b"/registry/secrets/a/c").is_none(), provider == "aesgcm");
                 }
                 assert_eq!(key.open(b"short", b""), None);

@@ -1,4 +1,4 @@
-//! EncryptionConfiguration: which resources are kept how.
+//! EncryptionConfiguration: which providers encrypt which resources.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::config_file;
 use crate::metrics::Families;
 use crate::tasks::Tasks;
 
-/// As Go reads it: bits beyond the last byte are of no matter.
+/// Like Go's base64 decoder, this ignores trailing bits.
 const LENIENT: GeneralPurpose =
     GeneralPurpose::new(&STANDARD, GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true));
 const KMS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -88,7 +88,7 @@ pub struct Context {
     pub clock: Clock,
     pub families: Families,
     pub tasks: Tasks,
-    /// Counts what makes values worth writing again.
+    /// Incremented whenever stored values become stale and should be re-encrypted.
     pub epoch: Arc<AtomicU64>,
 }
 
@@ -109,7 +109,7 @@ pub struct Rule {
     providers: Vec<Provider>,
 }
 
-/// A value as it was meant; `None` where it was kept so.
+/// A decrypted value; `None` if it was stored as plaintext.
 pub struct Opened {
     pub value: Option<Vec<u8>>,
     pub stale: bool,
@@ -119,9 +119,9 @@ pub struct Rules {
     rules: Vec<Rule>,
     /// Below [`ROOT`], the resources of a prefix: `pods/` is `pods`.
     builtin: HashMap<&'static str, Vec<(&'static str, &'static str)>>,
-    /// The KMS providers, in the order they are named in.
+    /// The KMS providers, in configuration order.
     pub plugins: Vec<Arc<Kms>>,
-    /// Ends what they do beside.
+    /// The providers' background tasks.
     tasks: Tasks,
 }
 
@@ -154,7 +154,7 @@ impl Rules {
         Ok(rules)
     }
 
-    /// The rule for what is kept under a key.
+    /// The rule for a storage key.
     pub fn of(&self, key: &[u8]) -> Option<&Rule> {
         let rest = std::str::from_utf8(key).ok()?.strip_prefix(ROOT)?;
         let first = rest.find('/')?;
@@ -188,7 +188,7 @@ fn group_resource(name: &str) -> (&str, &str) {
     name.split_once('.').unwrap_or((name, ""))
 }
 
-/// Rules that an earlier one for all resources of a group, or of all, would hide.
+/// Rejects rules that an earlier wildcard rule would mask.
 fn masked(rules: &[Rule], names: &[String]) -> Result<()> {
     let qualified = |(resource, group): (&str, &str)| match group {
         "" if resource != "*" => resource.to_owned(),
@@ -501,7 +501,7 @@ mod tests {
         let text = format!(
             "apiVersion: apiserver.config.k8s.io/v1\nkind: EncryptionConfiguration\nresources: {resources}"
         );
-        // Nothing here waits for anybody.
+        // The future completes immediately.
         futures::FutureExt::now_or_never(Rules::start(text.as_bytes(), &context)).unwrap()
     }
 

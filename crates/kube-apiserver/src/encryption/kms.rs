@@ -1,5 +1,5 @@
-//! A KMS v2 provider: values are encrypted with keys derived from a seed that only the plugin can read, and that is
-//! changed when the plugin's key is.
+//! A KMS v2 provider: values are encrypted with keys derived from a seed that only the plugin can decrypt. The seed is
+//! rotated when the plugin's key changes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,10 +26,10 @@ use crate::tasks::Tasks;
 /// How often the health of a healthy plugin is checked, and of an unhealthy one.
 const PROBE_INTERVAL_HEALTHY: Duration = Duration::from_secs(60);
 const PROBE_INTERVAL_UNHEALTHY: Duration = Duration::from_secs(10);
-/// How long its answer is good for those who ask after its health.
+/// How long health checks reuse the plugin's last status.
 const HEALTHY_TTL: Duration = Duration::from_secs(20);
 const UNHEALTHY_TTL: Duration = Duration::from_secs(3);
-/// How long values are written with a seed after the plugin last said that it is current.
+/// How long a seed is used for writes after the plugin last confirmed its key.
 const SEED_TTL: Duration = Duration::from_secs(180);
 const SEED_BYTES: usize = 32;
 const INFO_BYTES: usize = 32;
@@ -80,7 +80,7 @@ impl Source {
         gcm(&key)
     }
 
-    /// `context` is where the value is kept.
+    /// `context` is the storage key.
     fn seal(&self, text: &[u8], context: &[u8]) -> Result<Vec<u8>> {
         let Source::Seed(seed) = self else { bail!("legacy keys can only decrypt") };
         let mut head = [0; INFO_BYTES + aead::NONCE_LEN];
@@ -183,9 +183,9 @@ pub struct Kms {
     metrics: Metrics,
     current: ArcSwapOption<Current>,
     known: Mutex<HashMap<Vec<u8>, Arc<Source>>>,
-    /// The plugin's health, and when it was checked; one check serves all who wait.
+    /// The plugin's health, and when it was checked; concurrent callers share one check.
     health_check: tokio::sync::Mutex<HealthCheck>,
-    /// Counts changes of the seed, after which what was written before is worth writing again.
+    /// Incremented on seed rotation, which makes earlier values stale.
     epoch: Arc<AtomicU64>,
 }
 
@@ -311,7 +311,7 @@ impl Kms {
         }
     }
 
-    /// Keeps the seed while the plugin's key is the same, and makes a new one when it is not.
+    /// Rotates the seed if the plugin's key ID has changed.
     async fn follow_key(&self, key_id: &str) -> Result<()> {
         let expires = self.clock.now() + SEED_TTL;
         let current = self.current.load_full();

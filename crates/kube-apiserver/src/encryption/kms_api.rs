@@ -1,5 +1,5 @@
-//! The KMS v2 API (KEP-3299): its messages, the calls over a plugin's unix socket, and how values are stored that were
-//! encrypted with its help.
+//! The KMS v2 API (KEP-3299): its messages, the calls over a plugin's unix socket, and the storage format of encrypted
+//! values.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -95,7 +95,7 @@ pub fn key_id_problem(key_id: &str) -> Option<(&'static str, String)> {
 }
 
 impl EncryptedObject {
-    /// Checks all but the data.
+    /// Validates all fields except the encrypted data.
     pub fn check_source(&self) -> Result<()> {
         if !matches!(self.encrypted_dek_source_type, SOURCE_KEY | SOURCE_SEED) {
             bail!("unknown encryptedDEKSourceType: {}", self.encrypted_dek_source_type);
@@ -131,7 +131,7 @@ impl EncryptedObject {
         Ok(())
     }
 
-    /// Checks what was read from the store.
+    /// Validates an object read from the store.
     pub fn check(&self) -> Result<()> {
         self.check_source()?;
         if self.encrypted_data.is_empty() {

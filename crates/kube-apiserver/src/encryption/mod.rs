@@ -1,4 +1,4 @@
-//! Encryption at rest: a store that keeps the values of chosen resources encrypted in the store beneath.
+//! Encryption at rest: a store wrapper that encrypts the values of the configured resources.
 
 mod ciphers;
 mod config;
@@ -31,9 +31,9 @@ use crate::metrics::Families;
 use crate::tasks::Tasks;
 use config::{Context, Rules};
 
-/// What all encrypted values begin with.
+/// The prefix of all encrypted values.
 const ENCRYPTED: &[u8] = b"k8s:enc:";
-/// How long plugins that are new in a configuration have to be well.
+/// How long newly configured KMS plugins have to become healthy.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -41,16 +41,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct Config {
     pub text: Vec<u8>,
-    /// The file it was read from, where that is to be followed.
+    /// The file to watch, if automatic reload is enabled.
     pub follow: Option<PathBuf>,
 }
 
 /// Why a value could not be read.
 #[derive(Debug)]
 pub enum Unopened {
-    /// It cannot be, with what is configured.
+    /// Permanent: the configured providers cannot decrypt it.
     Wrong(String),
-    /// Somebody who is needed for it does not answer.
+    /// Transient: a required KMS plugin is unavailable.
     NotNow(String),
 }
 
@@ -67,13 +67,13 @@ pub struct Encrypted {
 
 struct Shared {
     rules: ArcSwap<Rules>,
-    /// Whether the configuration is followed.
+    /// Whether automatic reload is enabled.
     follows: bool,
-    /// Keys whose values are not kept as they would be now.
+    /// Keys whose values are not encrypted with the current provider and key.
     stale: Mutex<HashSet<Bytes>>,
-    /// Counts what made all values stale: another configuration, another key of a plugin.
+    /// Incremented when all values become stale: on a new configuration or a KMS key rotation.
     epoch: Arc<AtomicU64>,
-    /// Keys whose values were written, or found to be as they should, since the last of these.
+    /// Keys whose values were written, or found to be current, in this epoch.
     fresh: Mutex<(u64, HashSet<Bytes>)>,
     tasks: Tasks,
 }
@@ -112,7 +112,7 @@ impl Encrypted {
         Some(health(&rules).await)
     }
 
-    /// Ends what is done beside requests.
+    /// Stops the background tasks.
     pub fn end(&self) {
         self.shared.tasks.end();
     }
@@ -131,7 +131,7 @@ async fn health(rules: &Rules) -> Result<(), String> {
 }
 
 impl Shared {
-    /// Takes what the file says, whenever that is another thing.
+    /// Reloads the configuration whenever the file's content changes.
     async fn follow(self: Arc<Self>, watch: FileWatch, mut last_content: Vec<u8>, context: Context) {
         let reloads = Reloads::new(
             &context.families,
@@ -185,7 +185,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Notes whether the value of a key is kept as it would be now.
+    /// Records whether a key's value has stale encryption.
     fn note(&self, key: &Bytes, is_stale: bool) {
         let mut stale = self.stale.lock();
         if is_stale {
@@ -258,7 +258,7 @@ impl Shared {
         }
     }
 
-    /// What is not there any more is not stale either.
+    /// Decrypts a superseded value, without tracking its staleness.
     async fn open_old(&self, kv: Arc<KeyValue>) -> Result<Arc<KeyValue>, Error> {
         let rules = self.rules.load_full();
         let Some(rule) = rules.of(&kv.key) else { return Ok(kv) };
@@ -303,7 +303,7 @@ impl Store for Encrypted {
         let key = request.key.clone();
         Ok(match self.inner.write(request).await? {
             WriteOutcome::Written { revision } => {
-                // Written the old way, it is as stale as before.
+                // If the epoch changed during the write, the value is still stale.
                 if self.shared.epoch.load(Ordering::Acquire) == epoch {
                     self.shared.note(&key, false);
                 }

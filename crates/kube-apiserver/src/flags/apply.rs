@@ -1,4 +1,4 @@
-//! From flags to the configuration: all of them, or only those that a command line has, over a configuration that exists.
+//! Applies flags to a configuration: either all of them, or only those set on the command line, on top of an existing configuration.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ macro_rules! settings {
     };
 }
 
-/// Each flag that stands for itself, by its field, and what it sets.
+/// The independent flags, by field name, each with its setter.
 const SETTINGS: &[(&str, Set)] = settings! {
     bind_address => |f, c| c.bind_address = f.bind_address,
     advertise_address => |f, c| if let Some(address) = f.advertise_address { c.security.advertise_address = address },
@@ -92,7 +92,7 @@ const SETTINGS: &[(&str, Set)] = settings! {
     shutdown_delay_duration => |f, c| c.shutdown_delay = f.shutdown_delay_duration,
 };
 
-/// An empty list leaves upstream's headers.
+/// An empty list keeps upstream's default headers.
 fn replace(headers: &mut Vec<String>, given: &[String]) {
     if !given.is_empty() {
         *headers = given.to_vec();
@@ -114,7 +114,7 @@ fn belongs<A: Args>(field: &str) -> bool {
     A::augment_args(Command::new("")).get_arguments().any(|flag| flag.get_id() == field)
 }
 
-/// Whether a flag is one of several that say something together, or one that changes nothing.
+/// Whether a flag is applied as part of a group, or has no effect.
 fn applies_with_others(field: &str) -> bool {
     field == "anonymous_auth"
         || belongs::<Accepted>(field)
@@ -127,7 +127,7 @@ fn applies_with_others(field: &str) -> bool {
 }
 
 impl Flags {
-    /// Fills in `config`; its store and its serving certificate are the caller's business.
+    /// Fills in `config`; the caller sets the store and the serving certificate.
     pub fn apply(&self, config: &mut Config) -> anyhow::Result<()> {
         self.warn();
         for (_, set) in SETTINGS {
@@ -162,7 +162,7 @@ impl Flags {
         security.group_features = Features::from_gates(|name| self.feature_gates.is_on(name));
     }
 
-    /// Changes in `config` what the flags of a command line are about.
+    /// Applies only the flags that the command line sets.
     pub fn apply_given(matches: &ArgMatches, config: &mut Config) -> anyhow::Result<()> {
         let flags = Flags::from_arg_matches(matches)?;
         flags.warn();
@@ -217,7 +217,7 @@ mod tests {
 
     use super::*;
 
-    /// What `change` makes of the configuration with defaults.
+    /// The default configuration after applying `change`.
     fn changed(change: impl FnOnce(&mut Config) -> anyhow::Result<()>) -> anyhow::Result<Config> {
         let directory = tempfile::tempdir().unwrap();
         let disk = Arc::new(etcd::Directory::open(directory.path()).unwrap());

@@ -155,7 +155,7 @@ impl Common<'_> {
             wait_max: self.wait_max,
             throttle: self.throttle.map(|(rate, burst)| (rate, burst.max(0) as u32)),
         };
-        // What is sent together was weighed before: no batch of such events is too large for its own limit.
+        // The batch size limit is only validated, to be at least the event limit; truncation applies per event.
         let truncation = self.truncates.then_some(Truncation { event_max: event as usize });
         Ok(Options { mode, batching, truncation })
     }

@@ -1,4 +1,4 @@
-//! Flags about tokens of others.
+//! Flags for external token authentication.
 
 use std::path::PathBuf;
 use std::time::Duration;

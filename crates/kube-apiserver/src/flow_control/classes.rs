@@ -1,4 +1,4 @@
-//! Flow schemas and priority levels, read into what decides about requests. Pure.
+//! Parses FlowSchemas and priority levels, and classifies requests. Pure.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -34,7 +34,7 @@ pub struct LevelSpec {
     pub nominal: u32,
     pub lendable: u32,
     pub borrows_max: u32,
-    /// 0 where requests do not wait.
+    /// 0 if the level does not queue.
     pub queues: usize,
     pub hand_size: usize,
     pub queue_length_max: usize,
@@ -87,7 +87,7 @@ impl Classes {
                 exempt,
                 nominal: nominal as u32,
                 lendable: part("lendablePercent").unwrap_or(0),
-                // Without a limit a level borrows whatever is lent.
+                // Without a limit, a level may borrow all lendable seats.
                 borrows_max: if exempt { 0 } else { part("borrowingLimitPercent").unwrap_or(total) },
                 queues: if queued { count("queues", 64).min(10_000) } else { 0 },
                 hand_size: count("handSize", 8),
@@ -100,7 +100,7 @@ impl Classes {
             .filter_map(|schema| {
                 let spec = &schema["spec"];
                 let level = spec["priorityLevelConfiguration"]["name"].as_str()?.to_owned();
-                // A schema of a level that does not exist is as if it were not there.
+                // A FlowSchema whose priority level does not exist is ignored.
                 let level_uid = uids.get(&level)?.clone();
                 Some(Class {
                     name: name(schema),

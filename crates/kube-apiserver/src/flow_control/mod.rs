@@ -28,12 +28,12 @@ use level_metrics::{LevelMetrics, Rejection};
 use queues::{Entered, Queues};
 
 const GROUP: &str = "flowcontrol.apiserver.k8s.io";
-/// How long a request waits for its turn: a quarter of what it may last.
+/// The maximum queue wait: a quarter of the default request timeout.
 const WAIT_MAX: Duration = Duration::from_secs(15);
-/// Objects of a list that take a seat.
+/// The number of listed objects per seat.
 const OBJECTS_PER_SEAT: usize = 100;
 const SEATS_MAX: u32 = 10;
-/// The part of a level that one request may take.
+/// The maximum fraction of a level's seats for one request.
 const SEATS_FRACTION: f64 = 0.15;
 
 /// Concurrency limits, and whether flow schemas classify requests.
@@ -54,7 +54,7 @@ impl Default for Config {
 struct Level {
     name: String,
     queues: Mutex<Queues<oneshot::Sender<()>>>,
-    /// Seats in use; apart from the queues, so that other levels can look.
+    /// Seats in use; kept outside the queues so that other levels can read it.
     executing: AtomicU32,
     nominal: AtomicU32,
     lendable: AtomicU32,
@@ -81,17 +81,17 @@ impl Level {
     }
 }
 
-/// The classes of requests and the levels they are of.
+/// The flow schemas and their priority levels.
 struct State {
     revisions: [u64; 2],
     classes: Classes,
     levels: HashMap<String, Arc<Level>>,
-    /// What is counted of each schema, by its name.
+    /// Metrics by flow schema name.
     level_metrics: HashMap<String, Arc<LevelMetrics>>,
 }
 
 impl State {
-    /// The seats a level may use now: its own, and what others may lend and neither use nor lend already.
+    /// The level's current seat limit: its own seats, plus other levels' lendable seats that are neither used nor lent.
     fn limit(&self, level: &Level) -> u32 {
         let of = |n: &AtomicU32| n.load(Ordering::Relaxed);
         let (mut free, mut lent) = (0u32, 0u32);
@@ -120,7 +120,7 @@ pub struct Ids {
     pub level: HeaderValue,
 }
 
-/// A place among the running requests; given up when dropped.
+/// The seats of an executing request; released on drop.
 pub struct Permit {
     control: Arc<FlowControl>,
     level: Arc<Level>,
@@ -129,7 +129,7 @@ pub struct Permit {
     seats: u32,
     since: Instant,
     waited: Duration,
-    /// Whether nothing is limited, and there is nothing to give back.
+    /// Whether the request is exempt, and so holds no seats.
     exempt: bool,
 }
 
@@ -225,7 +225,7 @@ impl FlowControl {
     ) -> (Option<Ids>, Result<Option<Permit>, Status>) {
         let state = self.state();
         let Some(class) = state.classes.classify(user, info) else {
-            // Before the default schemas are there, nothing is known of any request.
+            // Requests cannot be classified until the default schemas exist.
             return (None, Ok(None));
         };
         let ids = Some(class.ids.clone());
@@ -280,7 +280,7 @@ impl FlowControl {
                 Entered::Waits(queue) => (receiver, queue),
                 Entered::Full => {
                     drop(queues);
-                    // Where nobody waits there is no queue that could be full.
+                    // A level without queues rejects for its concurrency limit, not for a full queue.
                     let none = state.classes.levels.get(&level.name).is_some_and(|l| l.queues == 0);
                     level_metrics.rejected(if none { Rejection::Limit } else { Rejection::Full }, None);
                     return Err(refusal());
@@ -288,7 +288,7 @@ impl FlowControl {
             }
         };
         level_metrics.waits(seats);
-        // Giving up drops the receiver; what was dispatched at the same moment is given back then.
+        // Cancellation drops the receiver, and releases any seats dispatched concurrently.
         let mut waiting = Waiting {
             control: self.clone(),
             level: level.clone(),
@@ -317,7 +317,7 @@ impl FlowControl {
         }
     }
 
-    /// Lets in what waits, as long as there are seats: first at `level`, then at those that borrow.
+    /// Dispatches queued requests while seats are free: first for `level`, then for levels that borrow.
     fn dispatch(&self, level: &Arc<Level>) {
         let state = self.state.load_full();
         self.dispatch_at(&state, level);
@@ -342,7 +342,7 @@ impl FlowControl {
         }
     }
 
-    /// The seats of the levels as they are now; what happens to requests is counted in the families.
+    /// Renders the levels' current seats; request outcomes are counted in the metric families.
     pub fn render(&self, out: &mut String) {
         let state = self.state.load_full();
         let mut levels: Vec<&Arc<Level>> = state.levels.values().collect();
@@ -368,7 +368,7 @@ fn refusal() -> Status {
     Status::too_many_requests("Too many requests, please try again later.", 1)
 }
 
-/// A request in a queue, which may leave it at any moment.
+/// A queued request, which may be cancelled at any time.
 struct Waiting {
     control: Arc<FlowControl>,
     level: Arc<Level>,
@@ -383,7 +383,7 @@ impl Drop for Waiting {
         self.level_metrics.waits_no_more(self.seats);
         let Some(mut receiver) = self.receiver.take() else { return };
         receiver.close();
-        // Let in and leaving at once: the seats are free again.
+        // Dispatched and cancelled concurrently: release the seats.
         if receiver.try_recv().is_ok() {
             self.level.executing.fetch_sub(self.seats, Ordering::AcqRel);
             self.level.queues.lock().done(self.queue, self.seats, Duration::ZERO);
@@ -459,7 +459,7 @@ mod tests {
         while level.queues.lock().waiting() == 0 {
             tokio::task::yield_now().await;
         }
-        // One flow has one queue of one here, which is taken.
+        // The flow's only queue has length one and is full.
         assert!(control.admit(&small, &info, 1).await.1.is_err());
         drop(held);
         assert!(waiting.await.unwrap());

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// What a request is taken to last before it is known (the figure only orders requests).
+/// The estimated duration of a request, used only for ordering.
 const EXPECTED_SECONDS: f64 = 0.06;
 
 struct Waiter<T> {
@@ -41,7 +41,7 @@ impl<T> Default for Queues<T> {
 }
 
 pub enum Entered {
-    /// It runs, on behalf of a queue where the level has queues.
+    /// The request executes, accounted to a queue if the level has any.
     Runs(Option<usize>),
     Waits(usize),
     Full,
@@ -68,7 +68,7 @@ impl<T> Queues<T> {
         self.waiting
     }
 
-    /// The least loaded queue of those the flow is dealt.
+    /// The least loaded queue in the flow's hand.
     fn choose(&self, flow: u64) -> Option<usize> {
         let dealt = deal(flow, self.queues.len(), self.hand_size);
         dealt.into_iter().min_by_key(|i| {
@@ -116,7 +116,7 @@ impl<T> Queues<T> {
             .enumerate()
             .filter_map(|(i, q)| Some((i, finish(q)?)))
             .min_by(|a, b| a.1.total_cmp(&b.1))?;
-        // A wide request holds up those behind it, or it would never find room.
+        // A wide request blocks those behind it; otherwise it would starve.
         if !fits(self.queues[i].waiting.front()?.seats) {
             return None;
         }
@@ -126,7 +126,7 @@ impl<T> Queues<T> {
         Some((i, waiter.seats, waiter.token))
     }
 
-    /// A request of a queue has ended.
+    /// Records the completion of a request from queue `i`.
     pub fn done(&mut self, i: usize, seats: u32, took: Duration) {
         let Some(queue) = self.queues.get_mut(i) else { return };
         queue.executing = queue.executing.saturating_sub(seats);
@@ -182,7 +182,7 @@ mod tests {
     fn flows_take_turns() {
         let mut queues = Queues::default();
         queues.set(8, 1, 50);
-        // One flow asks twenty times before another asks twice.
+        // One flow sends twenty requests before another sends two.
         for i in 0..20 {
             assert!(matches!(queues.enter(1, 1, false, ("greedy", i)), Entered::Waits(1)));
         }

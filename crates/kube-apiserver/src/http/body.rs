@@ -21,7 +21,7 @@ pub enum Body {
     Pieces(VecDeque<Bytes>),
     Stream(ByteStream),
     Incoming(hyper::body::Incoming),
-    /// As it comes from a client over HTTP/2.
+    /// A request body received over HTTP/2.
     Inbound(Inbound),
     Other(http_body_util::combinators::UnsyncBoxBody<Bytes, BoxError>),
 }

@@ -1,11 +1,11 @@
-//! Headers for browsers: whose pages may use the API (CORS), and that it is only to be reached over TLS (HSTS).
+//! CORS and HSTS response headers.
 
 use anyhow::{anyhow, ensure};
 use apimachinery::regexp;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use regex::Regex;
 
-/// What pages of other sites may do, and see of an answer.
+/// The CORS headers that grant access to allowed origins.
 const PERMISSIONS: [(HeaderName, HeaderValue); 4] = [
     (
         header::ACCESS_CONTROL_ALLOW_METHODS,
@@ -23,7 +23,7 @@ const PERMISSIONS: [(HeaderName, HeaderValue); 4] = [
 
 #[derive(Clone, Debug, Default)]
 pub struct Browsers {
-    /// Sites whose pages may use the API.
+    /// The allowed CORS origins.
     origins: Vec<Regex>,
     transport_security: Option<HeaderValue>,
 }
@@ -48,7 +48,7 @@ impl Browsers {
         Ok(Browsers { origins: origins.iter().map(pattern).collect::<Result<_, _>>()?, transport_security })
     }
 
-    /// The site whose page sent a request, if its pages may.
+    /// The request's origin, if it is allowed.
     pub fn origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         let origin = headers.get(header::ORIGIN).filter(|_| !self.origins.is_empty())?;
         let text = origin.to_str().ok()?;

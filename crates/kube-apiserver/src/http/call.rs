@@ -30,11 +30,11 @@ pub struct Call {
     pub upgrade: Option<hyper::upgrade::OnUpgrade>,
     pub notes: Notes,
     pub record: Option<Box<crate::audit::Record>>,
-    /// What priority and fairness took the request for.
+    /// The request's API Priority and Fairness classification.
     pub flow: Option<crate::flow_control::Ids>,
-    /// Whether it got as far as something that answers it; the others are counted without labels.
+    /// Whether the request reached a handler; other requests are counted without labels.
     pub routed: bool,
-    /// Whether what it asks for is going to be removed.
+    /// Whether the requested API is deprecated.
     pub deprecated: bool,
 }
 
@@ -44,7 +44,7 @@ impl Call {
         RequestLabels::new(&self.method, &self.headers, &self.query, &self.info)
     }
 
-    /// Counts it as one that there was no room for.
+    /// Counts the request as rejected because of overload.
     pub fn turned_away(&mut self, metrics: &Metrics) {
         self.routed = true;
         metrics.terminated(&self.request_labels(), 429);
@@ -73,7 +73,7 @@ impl Call {
         let agent = self.headers.get(header::USER_AGENT).map_or(&b""[..], |v| v.as_bytes());
         accept.pretty |= match self.query.non_empty("pretty") {
             Some(said) => matches!(said, "1" | "t" | "T" | "TRUE" | "true" | "True"),
-            // Programs that people look at answers with.
+            // Pretty-print by default for interactive clients.
             None => [&b"curl"[..], b"Wget", b"Mozilla/5.0"].iter().any(|a| agent.starts_with(a)),
         };
         accept.pretty &= self.info.verb != "watch";

@@ -1,4 +1,4 @@
-//! gzip for big answers.
+//! gzip compression of large responses.
 
 use std::io::{self, BufWriter, IntoInnerError, Read, Write};
 use std::pin::Pin;
@@ -13,9 +13,9 @@ use http::{HeaderValue, Response, header};
 
 use super::body::{Body, BoxError};
 
-/// Answers smaller than this are not worth the work.
+/// Smaller responses are not worth compressing.
 const COMPRESS_FROM: u64 = 128 << 10;
-/// In which documents are compressed and sent.
+/// The chunk size for compressing and sending documents.
 const PIECE_BYTES: usize = 64 << 10;
 
 /// Compresses the body when it is big, or streamed (lists that do not fit a chunk).

@@ -1,4 +1,4 @@
-//! TLS connections: accepting, serving HTTP/1.1 and HTTP/2 on them, ending them in order.
+//! TLS connections: accepting, serving HTTP/1.1 and HTTP/2 on them, and graceful shutdown.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -40,10 +40,10 @@ const H2_STREAMS_MAX: u32 = 250;
 const H2_STREAM_WINDOW: u32 = 256 << 10;
 const H2_CONNECTION_WINDOW: u32 = 1 << 20;
 const H2_SEND_BUFFER: usize = 128 << 10;
-/// After so long without a word TCP looks whether the client is still there, as upstream's does.
+/// The idle time before TCP keepalive probes start, as upstream.
 const QUIET: Duration = Duration::from_secs(180);
 
-/// Accepts until `shutdown`, then lets requests in flight end for at most `grace`.
+/// Accepts until `shutdown`, then waits up to `grace` for in-flight requests.
 pub async fn serve(
     listener: TcpListener,
     tls: Arc<rustls::ServerConfig>,
@@ -62,7 +62,7 @@ pub async fn serve(
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => stream,
                 Err(error) => {
-                    // Out of descriptors, most likely: others must end first.
+                    // Most likely out of file descriptors: other connections must close first.
                     tracing::warn!(%error, "accept failed");
                     tokio::time::sleep(Duration::from_millis(50)).await;
                     continue;
@@ -112,7 +112,7 @@ async fn connection(
         .map(|certs| certs.iter().map(|c| c.to_vec()).collect())
         .unwrap_or_default();
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-    // Ends with the server, or earlier where the client is to reconnect.
+    // Cancelled at shutdown, or earlier to make the client reconnect.
     let leaving = shutdown.child_token();
     let (goaway, chance) = (leaving.clone(), server.goaway_chance);
     let service = service_fn(move |request: Request<Incoming>| {
@@ -172,8 +172,8 @@ async fn connection(
     }
 }
 
-/// Whether an answer may be more work than the other calls of its connection should wait for: reading one object, watching and
-/// writing are not.
+/// Whether a request may be expensive enough to delay the others on its connection. Single-object reads, watches and
+/// writes are not.
 fn takes_long(method: &Method, uri: &Uri) -> bool {
     match *method {
         Method::GET => {}
@@ -205,7 +205,7 @@ fn http2(begun: Begun) -> http2::Builder<Begun> {
     builder
 }
 
-/// The TLS configuration: client certificates are requested, not required; whose they are, authentication decides.
+/// The TLS configuration: client certificates are requested, not required; the authenticators verify them.
 ///
 /// `authorities` are advertised to clients, which may have several certificates to choose from.
 pub fn tls_config(
@@ -229,7 +229,7 @@ pub fn tls_config(
     Ok(config)
 }
 
-/// Checks that the client holds the key of the certificate it shows; whether to trust that is not decided here.
+/// Checks that the client holds the key of the certificate it presents; the authenticators decide whether to trust it.
 #[derive(Debug)]
 struct AnyCertificate {
     provider: Arc<CryptoProvider>,

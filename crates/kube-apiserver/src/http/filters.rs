@@ -28,7 +28,7 @@ use crate::registry::handler;
 use crate::security::failure;
 use crate::server::Server;
 
-/// How long a request waits for its turn when the server is full.
+/// How long a request may queue when the server is at its concurrency limit.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(15);
 
 const EXTENSION_BODY_MAX: usize = 64 << 10;
@@ -42,11 +42,11 @@ static PRIORITY_LEVEL: HeaderName = HeaderName::from_static("x-kubernetes-pf-pri
 pub enum Caller {
     /// A component in this process.
     Known(UserInfo),
-    /// Somebody on a connection, to be authenticated.
+    /// A network client, not yet authenticated.
     Wire { certificates: Arc<[Vec<u8>]>, peer: Option<SocketAddr> },
 }
 
-/// Answers a request; never fails, and a panic while answering is a 500.
+/// Handles a request. Never fails: a panic becomes a 500.
 pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller) -> Response<Body> {
     let started = Instant::now();
     let (mut parts, body) = request.into_parts();
@@ -62,7 +62,7 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
         return response;
     }
     let audit_id = audit_id(&parts.headers);
-    // What others stream through this server must reach the client as it comes, and an encoder holds bytes back.
+    // Streamed responses must reach the client immediately, but a compressor buffers bytes.
     let live = info.verb == "watch"
         || matches!(info.subresource.as_str(), "log" | "proxy" | "exec" | "attach" | "portforward");
     let compress = negotiation::gzip(&parts.headers) && parts.method == Method::GET && !live;
@@ -125,7 +125,7 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
         headers.insert(PRIORITY_LEVEL.clone(), ids.level);
     }
     for (i, warning) in call.notes.warnings.iter().enumerate() {
-        // Each is said once.
+        // Skip duplicate warnings.
         if call.notes.warnings[..i].contains(warning) {
             continue;
         }
@@ -325,7 +325,7 @@ async fn answer(
     }
 }
 
-/// How long the request may take: what `timeout` says in its query, up to `max`.
+/// The request's timeout: its `timeout` query parameter, capped at `max`.
 fn time_limit(call: &Call, max: Duration) -> Result<Duration, Status> {
     let Some(text) = call.query.non_empty("timeout").filter(|_| !is_long(&call.info)) else {
         return Ok(max);
@@ -339,7 +339,7 @@ fn time_limit(call: &Call, max: Duration) -> Result<Duration, Status> {
     })
 }
 
-/// Begins the request's audit record, if there is to be one. An answer where it could not be kept.
+/// Starts the request's audit record, if it is audited. Returns an error response if recording fails.
 async fn record(
     server: &Server,
     call: &mut Call,
@@ -363,7 +363,7 @@ async fn record(
     }
 }
 
-/// The answer where something that has to work before a request is looked at does not.
+/// The response for an internal failure before the request reaches its handler.
 fn broken(call: &Call, why: &str) -> Response<Body> {
     let uri = call.uri.path_and_query().map_or("/", |p| p.as_str());
     let text = failure::for_browsers(&format!("Internal Server Error: {uri:?}: {why}\n"));
@@ -400,13 +400,13 @@ fn is_health(path: &str) -> bool {
     matches!(first, "healthz" | "livez" | "readyz")
 }
 
-/// Requests that last as long as the client likes: they hold no slot and have no deadline.
+/// Long-running requests: they hold no slot and have no deadline.
 fn is_long(info: &RequestInfo) -> bool {
     info.verb == "watch"
         || matches!(info.subresource.as_str(), "log" | "exec" | "attach" | "portforward" | "proxy")
 }
 
-/// How many objects a request may have to look at.
+/// How many objects a request may have to scan.
 fn objects_of(server: &Server, info: &RequestInfo) -> usize {
     if info.verb != "list" && info.verb != "deletecollection" {
         return 1;

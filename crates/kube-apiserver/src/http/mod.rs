@@ -1,4 +1,4 @@
-//! From the socket to a request that is understood, authenticated and authorized, and back.
+//! The HTTP layer: connections, request parsing, the authentication and authorization filters, and responses.
 
 pub mod body;
 pub mod browsers;

@@ -1,4 +1,4 @@
-//! Which form of an answer a client requested, and which form a body is in.
+//! Content negotiation: the requested response format, and the format of the request body.
 
 use http::{HeaderMap, header};
 
@@ -19,7 +19,7 @@ impl Encoding {
         }
     }
 
-    /// The media type's own name, parameters aside.
+    /// Looks up a media type, given without parameters.
     pub fn of(media_type: &str) -> Option<Encoding> {
         match media_type {
             "application/json" | "text/json" => Some(Encoding::Json),
@@ -136,8 +136,8 @@ pub fn choose(accept: &str, views: bool) -> Option<Accept> {
     })
 }
 
-/// Whether upstream's router finds anything in an Accept header that it could answer in: it knows names, and no
-/// wildcard within a type.
+/// Whether upstream's router would accept an Accept header: it matches media types by name, and has no subtype
+/// wildcards.
 pub fn is_routable(accept: &str, produced: &[&str]) -> bool {
     accept.is_empty()
         || accept.split(',').any(|clause| {
@@ -146,7 +146,7 @@ pub fn is_routable(accept: &str, produced: &[&str]) -> bool {
         })
 }
 
-/// Whether the client takes gzip.
+/// Whether the client accepts gzip.
 pub fn gzip(headers: &HeaderMap) -> bool {
     headers
         .get(header::ACCEPT_ENCODING)

@@ -1,4 +1,4 @@
-//! Answers that are not objects of the registry.
+//! Responses other than registry objects.
 
 use apimachinery::status::{Cause, Details, Status};
 use http::{Response, StatusCode, header};
@@ -17,7 +17,7 @@ pub fn too_large(limit: usize) -> Status {
     Status::request_entity_too_large(format!("limit is {limit}"))
 }
 
-/// A failure of the store, as clients see it.
+/// Converts a storage error into a Status.
 pub fn store_error(error: &storage::Error) -> Status {
     match error {
         storage::Error::Compacted { .. } => {
@@ -69,7 +69,7 @@ fn with_metadata(status: &Status) -> (Status, Value) {
     (status, metadata)
 }
 
-/// The answer that carries `status`.
+/// The response that carries `status`.
 pub fn status(status: &Status, accept: Accept) -> Response<Body> {
     let code = StatusCode::from_u16(status.code).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut response = if accept.encoding == Encoding::Json {
@@ -84,11 +84,11 @@ pub fn status(status: &Status, accept: Accept) -> Response<Body> {
     response
 }
 
-/// An answer with a generic object.
+/// A response with a generic object.
 pub fn value(code: StatusCode, value: &Value, accept: Accept) -> Response<Body> {
     let (bytes, encoding) = match encode::encode_value(value, accept) {
         Ok(bytes) => (bytes, accept.encoding),
-        // What has no schema has no protobuf form either; JSON is always understood.
+        // Objects without a schema have no protobuf encoding; all clients understand JSON.
         Err(_) => (serde_json::to_vec(value).unwrap_or_default(), Encoding::Json),
     };
     bytes_response(code, encoding.content_type(), bytes)

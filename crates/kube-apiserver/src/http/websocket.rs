@@ -33,7 +33,7 @@ pub fn asked_for(headers: &HeaderMap) -> bool {
 /// The payload format of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Framing {
-    /// Whatever bytes come together.
+    /// Arbitrary chunks of bytes.
     Binary,
     Base64,
     /// One line.
@@ -42,7 +42,7 @@ enum Framing {
     ProtobufEvent,
 }
 
-/// Lets `response` follow over the client's connection and returns the answer to the handshake.
+/// Streams `response` over the upgraded connection, and returns the handshake response.
 pub fn carry(
     headers: &HeaderMap,
     upgrade: hyper::upgrade::OnUpgrade,
@@ -90,7 +90,7 @@ pub fn carry(
         let Ok(upgraded) = upgrade.await else { return };
         let socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, None).await;
         let (mut to_client, mut from_client) = socket.split();
-        // The client says nothing of interest; reading answers its pings and hears it leave.
+        // Client messages are ignored; reading is needed to answer pings and detect a disconnect.
         let gone = async { while let Some(Ok(_)) = from_client.next().await {} };
         tokio::select! {
             () = ending.cancelled() => {}
@@ -107,7 +107,7 @@ async fn send(
     framing: Framing,
 ) -> Result<(), Error> {
     if matches!(framing, Framing::Binary | Framing::Base64) {
-        // An empty message first, so that the client knows the stream is there although there may be no words yet.
+        // An initial empty message signals that the stream is open, even if there is no output yet.
         to_client.send(message(Bytes::new(), framing)).await?;
     }
     let mut pending = BytesMut::new();

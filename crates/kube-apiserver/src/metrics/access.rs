@@ -31,7 +31,7 @@ pub struct Access {
     users: [Arc<AtomicU64>; 7],
 }
 
-/// Names that become labels; whatever else has an `@` counts as an address of mail, and all others together.
+/// User names kept as label values; other names are grouped into email addresses (with an `@`) and the rest.
 const USERS: [&str; 7] = [
     "admin",
     "client",

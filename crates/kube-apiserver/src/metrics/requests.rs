@@ -1,4 +1,4 @@
-//! Requests by their labels and how they ended.
+//! Request metrics, by labels and response code.
 
 use std::time::Duration;
 
@@ -15,11 +15,11 @@ const BOUNDS: [f64; 23] = [
     0.005, 0.025, 0.05, 0.1, 0.2, 0.4, 0.6, 0.8, 1.0, 1.25, 1.5, 2.0, 3.0, 4.0, 5.0, 6.0, 8.0, 10.0, 15.0,
     20.0, 30.0, 45.0, 60.0,
 ];
-/// Of durations that levels of service are measured by: the same without the two shortest.
+/// Buckets of the SLI durations: the same, without the two shortest.
 const LEVEL_BOUNDS: &[f64] = BOUNDS.split_at(2).1;
-/// Of sizes, in bytes.
+/// Buckets of sizes, in bytes.
 const SIZES: [f64; 7] = [1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
-/// Distinct label sets kept; what comes beyond is counted as `other`.
+/// The maximum number of label sets; further ones are counted as `other`.
 const SERIES_MAX: usize = 4000;
 
 /// The labels of a request.
@@ -131,7 +131,7 @@ impl<'a> RequestLabels<'a> {
 /// The names of [`RequestLabels::values`].
 pub const LABELS: &[&str] = &["verb", "group", "version", "resource", "subresource", "scope", "component"];
 
-/// [`RequestLabels`] that are kept, and the code of the answer.
+/// Owned [`RequestLabels`], and the response code.
 #[derive(PartialEq, Eq, Hash)]
 struct Key {
     verb: &'static str,
@@ -221,9 +221,9 @@ struct Series {
 pub struct Answer {
     pub code: u16,
     pub took: Duration,
-    /// The part of that during which the request waited for its turn, or for webhooks.
+    /// The part of the duration spent in queues and waiting for webhooks.
     pub waited: Duration,
-    /// Bytes of the answer, where they are known.
+    /// The response size in bytes, if known.
     pub size: Option<u64>,
 }
 

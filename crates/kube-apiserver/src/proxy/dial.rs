@@ -43,7 +43,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
 /// TLS settings for kubelets (with the server's certificate) and for others (without).
 pub struct Dialer {
     kubelet: Arc<rustls::ClientConfig>,
-    /// What kubelets are shown.
+    /// The client certificate presented to kubelets.
     pub identity: Option<Arc<Renewable>>,
     plain: Arc<rustls::ClientConfig>,
     tasks: TaskTracker,
@@ -64,7 +64,7 @@ impl Dialer {
         Ok(Dialer { kubelet: Arc::new(kubelet), identity, plain: Arc::new(plain), tasks })
     }
 
-    /// Sends one request and returns the head of the answer; the connection lives as long as the answer does.
+    /// Sends one request and returns the response head; the connection lives as long as the response.
     pub async fn send(
         &self,
         target: &Target,

@@ -1,4 +1,4 @@
-//! Requests that end at a kubelet, a pod or a service: logs, exec, attach, port-forward, proxying.
+//! Requests that are proxied to a kubelet, a pod or a service: logs, exec, attach, port-forward, proxying.
 
 pub mod dial;
 mod rewrite;
@@ -30,7 +30,7 @@ const ERROR_TEXT_MAX: usize = 64 << 10;
 pub struct KubeletClient {
     pub certificate: Option<Vec<u8>>,
     pub key: Option<Vec<u8>>,
-    /// Whom kubelets' certificates must be signed by; without it they are not checked, as upstream's default.
+    /// The CA for kubelet serving certificates; without it they are not verified, which is upstream's default.
     pub ca: Option<Vec<u8>>,
     /// Which addresses of a node are tried, first to last; empty: internal address, host name, then external ones.
     pub address_types: Vec<String>,
@@ -58,7 +58,7 @@ impl Kubelets {
 }
 
 impl Kubelets {
-    /// The certificate that kubelets are shown.
+    /// The client certificate presented to kubelets.
     pub fn identity(&self) -> Option<&Arc<crate::renewable::Renewable>> {
         self.dialer.identity.as_ref()
     }
@@ -164,7 +164,7 @@ fn check_log_options(call: &Call) -> Result<(), Status> {
         errors.push(FieldError::forbidden(&Path::new("[]"), why));
     }
     if call.query.non_empty("stream").is_some() {
-        // Upstream has it behind a gate that is off.
+        // Upstream has this option behind a feature gate that is off by default.
         errors.push(FieldError::forbidden(&Path::new("stream"), "may not be specified"));
     }
     if errors.is_empty() {
@@ -173,7 +173,7 @@ fn check_log_options(call: &Call) -> Result<(), Status> {
     Err(Status::invalid("PodLogOptions", "", &call.info.name, errors))
 }
 
-/// `pods/log`: the kubelet's answer, as it comes.
+/// `pods/log`: streams the kubelet's response.
 pub async fn log(
     registry: &Registry,
     kubelets: &Kubelets,
@@ -236,7 +236,7 @@ async fn checked(answer: Response<Incoming>) -> Result<Response<Incoming>, Statu
     })
 }
 
-/// `pods/exec`, `pods/attach`, `pods/portforward`: the client's protocol is the kubelet's, bytes pass both ways.
+/// `pods/exec`, `pods/attach`, `pods/portforward`: proxies bytes both ways, without translating the protocol.
 pub async fn stream(
     registry: &Registry,
     kubelets: &Kubelets,
@@ -300,7 +300,7 @@ pub async fn stream(
     splice(registry, &kubelets.tasks, client, answer).await
 }
 
-/// Passes a 101 on and joins the two connections; any other answer is a failure.
+/// Forwards a 101 response and splices the two connections; any other response is an error.
 pub async fn splice(
     registry: &Registry,
     tasks: &TaskTracker,
@@ -317,7 +317,7 @@ pub async fn splice(
         let joined = async {
             let (client, backend) = tokio::try_join!(client, backend)?;
             let (mut client, mut backend) = (TokioIo::new(client), TokioIo::new(backend));
-            // Either side may end in its own way; what was sent has been passed on.
+            // Either side may close uncleanly; the data sent until then has been forwarded.
             let _ = tokio::io::copy_bidirectional(&mut client, &mut backend).await;
             Ok::<_, hyper::Error>(())
         };

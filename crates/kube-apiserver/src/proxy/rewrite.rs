@@ -1,4 +1,4 @@
-//! Links in proxied answers: what points at the root of the proxied server must point below the proxy's path.
+//! Rewrites links in proxied responses: paths from the backend's root must point below the proxy's path.
 
 use std::sync::OnceLock;
 
@@ -13,7 +13,7 @@ use crate::http::Body;
 /// Pages larger than this pass as they are.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
-/// The answer for the client; `base` is the path up to and with `/proxy`.
+/// Rewrites the response for the client; `base` is the path up to and including `/proxy`.
 pub async fn response(
     answer: Response<Incoming>,
     base: &str,
@@ -42,7 +42,7 @@ pub async fn response(
     Ok(Response::from_parts(parts, Body::full(rewritten)))
 }
 
-/// Where a link leads through the proxy; `None` where it leads elsewhere or is relative.
+/// Rewrites a link to go through the proxy; `None` if it is external or relative.
 fn link(url: &str, base: &str, target: &Target) -> Option<String> {
     let path = match url.split_once("://") {
         Some((_, rest)) => {

@@ -27,7 +27,7 @@ fn names<'a>(pod: &'a Value, list: &str) -> Vec<&'a str> {
     pod["spec"][list].as_array().into_iter().flatten().filter_map(|c| c["name"].as_str()).collect()
 }
 
-/// The container meant: the one named, or the only one.
+/// The target container: the one named, or the only one.
 pub fn container(pod: &Value, named: Option<&str>) -> Result<String, Status> {
     let name = pod["metadata"]["name"].as_str().unwrap_or_default();
     let (containers, inits, ephemeral) =

@@ -27,7 +27,7 @@ pub struct BuiltIn {
     storage_group: &'static str,
     storage_api_version: String,
     features: Features,
-    /// Whether there are PodGroups that pods may belong to.
+    /// Whether PodGroups are served.
     has_groups: bool,
 }
 

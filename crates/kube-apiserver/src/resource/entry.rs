@@ -1,4 +1,4 @@
-//! A served resource: a row of facts, its strategy, and the cache that holds its objects.
+//! A served resource: its metadata, its strategy, and the cache that holds its objects.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::encode::decoding::Shape;
 pub struct Subresource {
     pub name: String,
     pub kind: String,
-    /// Where the kind is of another group version than the resource.
+    /// Set if the kind's group version differs from the resource's.
     pub group_version: Option<(String, String)>,
     pub verbs: Vec<String>,
 }
@@ -52,7 +52,7 @@ impl Entry {
         api_version(&self.storage_group, &self.storage_version)
     }
 
-    /// Whether what is stored is what this version shows.
+    /// Whether this version is the storage version.
     pub fn is_storage_version(&self) -> bool {
         self.version == self.storage_version && self.group == self.storage_group
     }

@@ -1,4 +1,4 @@
-//! Small reads and changes of an object's metadata.
+//! Helpers to read and modify object metadata.
 
 use apimachinery::field_name;
 use serde_json::{Map, Value};
@@ -89,7 +89,7 @@ fn same_members(a: &Value, b: &Value, same: impl Fn(&str, Option<&Value>, Option
     }
 }
 
-/// Leaves out owners that are named twice, and returns their identities.
+/// Removes duplicate owner references, and returns their UIDs.
 pub fn distinct_owners(metadata: &mut Map<String, Value>) -> Option<String> {
     let owners = metadata.get_mut("ownerReferences")?.as_array_mut()?;
     let mut duplicates: Vec<String> = vec![];

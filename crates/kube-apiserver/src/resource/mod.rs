@@ -28,7 +28,7 @@ pub struct Findings {
     pub warnings: Vec<String>,
 }
 
-/// A resource in one version, beyond the facts in its [`Entry`] and [`api::strategy::Rules`].
+/// The strategy of a resource in one version: behaviour beyond its [`Entry`] and [`api::strategy::Rules`].
 ///
 /// An object has three forms: that in the store, that in the version of the request, and the one that writes work on,
 /// its *working form*. It is the stored form for built-in kinds, whose rules are written for one version, and the
@@ -38,7 +38,7 @@ pub trait Resource: Send + Sync + 'static {
 
     /// The schema of this version.
     fn schema(&self) -> Option<&Schema>;
-    /// Whether upstream handles objects without a type of their own: their members are stored by name, the items of a list
+    /// Whether upstream treats the objects as unstructured: their fields are stored sorted by name, the items of a list
     /// repeat kind and version, and there are no strategic merge patches.
     fn is_unstructured(&self) -> bool;
     /// The schema of this version's protobuf messages, where there are any.
@@ -58,7 +58,7 @@ pub trait Resource: Send + Sync + 'static {
     fn reads_verbatim(&self) -> bool {
         true
     }
-    /// Whether an object is stored in the storage version, and not in what that was when it was written.
+    /// Whether an object is stored in the current storage version rather than an earlier one.
     fn is_current(&self, _object: &Encoded) -> bool {
         true
     }
@@ -66,28 +66,28 @@ pub trait Resource: Send + Sync + 'static {
     fn convert(&self, object: &mut Value, to: &str) -> Result<(), Status>;
     /// Group and version of the other served forms.
     fn other_versions(&self) -> Vec<(String, String)>;
-    /// The schema of another version in which a manager owns fields, where objects must fit it for the owner of a field
-    /// to be determined.
+    /// The schema of another version in which a manager owns fields, if objects must conform to it for field ownership
+    /// to be computed.
     fn owner_schema(&self, _api_version: &str) -> Option<&Schema> {
         None
     }
 
     // Writes, in the working form
 
-    /// Fills in what was left out. Idempotent.
+    /// Applies defaults. Idempotent.
     fn defaults(&self, object: &mut Value);
-    /// Drops what the schema does not contain, such as webhooks may have added.
+    /// Prunes unknown fields, such as those that webhooks added.
     fn prune(&self, _object: &mut Value) {}
     /// Why no object can be created now, if so.
     fn refuses_new(&self) -> Option<&'static str> {
         None
     }
     fn prepare_for_create(&self, object: &mut Value);
-    /// Carries over what an update through the main resource or `subresource` cannot change, and counts the generation.
+    /// Restores the fields that an update of the main resource or `subresource` cannot change, and updates the generation.
     fn prepare_for_update(&self, subresource: &str, new: &mut Value, old: &Value, now: &dyn Fn() -> String);
     fn validate(&self, object: &Value) -> Errors;
     fn validate_update(&self, subresource: &str, new: &Value, old: &Value) -> Findings;
-    /// Advice for the client, sent as Warning headers. `old` is absent on create.
+    /// Warnings for the client, sent as Warning headers. `old` is absent on create.
     fn warnings(&self, subresource: &str, object: &Value, old: Option<&Value>) -> Vec<String>;
     /// The fields that a write through the main resource (or `status`) resets. Appliers do not own them.
     fn reset_fields(&self, status: bool) -> Fields;
@@ -95,14 +95,14 @@ pub trait Resource: Send + Sync + 'static {
 
     // Reads
 
-    /// The warning that comes with each answer in a deprecated version; empty for others.
+    /// The warning sent with every response in a deprecated version; otherwise empty.
     fn deprecation_warning(&self) -> &str;
     /// The values that field selectors can select by, beyond name and namespace.
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)>;
     /// The stored name of a field label, or why it cannot be selected by.
     fn field_label(&self, label: &str) -> Result<String, String>;
-    /// Whether a webhook makes objects of this version from the stored ones, so that [`Resource::selects_converted`]
-    /// decides on their fields.
+    /// Whether a webhook converts stored objects to this version, so that field selectors must use
+    /// [`Resource::selects_converted`].
     fn converts(&self) -> bool {
         false
     }
@@ -113,14 +113,14 @@ pub trait Resource: Send + Sync + 'static {
     fn columns(&self) -> Vec<Value>;
     /// The cells of an object in this version.
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value>;
-    /// The conditions of an object's row, such as that a pod has ended.
+    /// The conditions of an object's row, such as that a pod has completed.
     fn row_conditions(&self, _object: &Value) -> Option<Value> {
         None
     }
 
     // Discovery
 
-    /// The resource for OpenAPI documents, where these do not contain it anyway.
+    /// The resource's description for OpenAPI documents, unless it is built into them.
     fn open_api(&self, _entry: &Entry) -> Option<apimachinery::openapi::CustomResource> {
         None
     }
@@ -128,7 +128,7 @@ pub trait Resource: Send + Sync + 'static {
     fn open_api_schema(&self) -> Option<Value> {
         None
     }
-    /// Changes whenever what is published about the resource does.
+    /// Changes whenever the resource's published description changes.
     fn fingerprint(&self) -> &str {
         ""
     }

@@ -1,16 +1,16 @@
-//! Everything that is served now, by group, version and name.
+//! The currently served resources, by group, version and name.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Entry;
 
-/// Everything that is served now.
+/// The currently served resources.
 #[derive(Clone, Default)]
 pub struct Table {
     /// group → version → resource
     groups: BTreeMap<String, BTreeMap<String, BTreeMap<String, Arc<Entry>>>>,
-    /// What [`Table::find_any`] answers, by group and resource: it is called many times for every request.
+    /// Precomputed results of [`Table::find_any`], by group and resource: it is called many times for every request.
     any: hashbrown::HashMap<Name, Arc<Entry>>,
 }
 

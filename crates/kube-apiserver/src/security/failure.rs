@@ -1,4 +1,4 @@
-//! The failures identity and policy answer with, in upstream's words.
+//! Authentication, authorization and admission errors, with upstream's messages.
 
 use apimachinery::status::{Cause, Details, Status};
 use apimachinery::user::UserInfo;
@@ -13,7 +13,7 @@ pub fn internal(message: impl std::fmt::Display) -> Status {
     failure(500, "InternalError", format!("Internal error occurred: {message}"))
 }
 
-// These forward to `Status`, for programs that use them. They take the group before the resource.
+// These forward to `Status`, and are kept for compatibility. They take the group before the resource.
 
 #[doc(hidden)]
 pub fn unauthorized() -> Status {
@@ -107,7 +107,7 @@ fn access_message(user: &UserInfo, request: &RequestInfo) -> String {
     for_browsers(&text)
 }
 
-/// Names reach browsers in texts; they must not become markup.
+/// Escapes markup in names, because browsers may display the message.
 pub fn for_browsers(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

@@ -143,7 +143,7 @@ struct Issued {
     iss: String,
 }
 
-/// A token taken apart.
+/// A token split into its parts.
 struct Parts<'a> {
     header: Header,
     payload: Vec<u8>,

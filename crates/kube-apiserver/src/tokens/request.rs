@@ -15,8 +15,8 @@ use crate::security::failure;
 const EXPIRATION_DEFAULT_SECONDS: i64 = 3600;
 const EXPIRATION_MIN_SECONDS: i64 = 600;
 const EXPIRATION_MAX_SECONDS: i64 = 1 << 32;
-/// What the service account admission plugin asks for. Tokens of exactly this life are extended, because old clients
-/// read their token once.
+/// The lifetime that the ServiceAccount admission plugin requests. Tokens with exactly this lifetime are extended,
+/// because old clients read their token once.
 pub const PROJECTED_EXPIRATION_SECONDS: i64 = 3607;
 const EXTENDED_EXPIRATION_SECONDS: i64 = 365 * 24 * 3600;
 

@@ -1,4 +1,4 @@
-//! A small HTTPS server for what the server under test asks of others.
+//! A small HTTPS server for the outbound requests of the server under test.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -95,7 +95,7 @@ impl Https {
         Https { url, authority: certificate.pem(), _stop: stop.drop_guard() }
     }
 
-    /// A kubeconfig for what is at a path of it.
+    /// A kubeconfig for a path on this server.
     pub fn kubeconfig(&self, path: &str) -> String {
         use base64::Engine;
         let authority = base64::engine::general_purpose::STANDARD.encode(&self.authority);

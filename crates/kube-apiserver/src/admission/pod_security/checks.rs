@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::admission::items;
 
-/// Why a pod is above a level: a short reason and the fields at fault.
+/// Why a pod violates a level: a short reason and the fields at fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     pub reason: String,
@@ -146,7 +146,7 @@ fn named(list: &[&str]) -> String {
     format!("{} {}", plural("container", "containers", list.len()), quoted(list))
 }
 
-/// `pod and container "a"`: who set something bad.
+/// Formats the offenders, as in `pod and container "a"`.
 fn setters(pod: bool, bad: &[&str]) -> String {
     let mut parts: Vec<String> = Vec::new();
     if pod {

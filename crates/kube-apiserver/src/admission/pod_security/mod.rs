@@ -1,4 +1,4 @@
-//! PodSecurity: pods are held to the level their namespace's labels name; templates get warnings.
+//! PodSecurity: enforces the level in the namespace's labels on pods, and warns about pod templates.
 
 mod checks;
 mod settings;
@@ -17,7 +17,7 @@ const PODS_CHECKED_MAX: usize = 3000;
 /// Subresources through which a pod's spec does not change.
 const IGNORED: [&str; 8] = ["exec", "attach", "binding", "eviction", "log", "portforward", "proxy", "status"];
 
-/// A level and the version of the standards it is taken from. Every version is checked by the present standards.
+/// A level and its policy version. All versions are evaluated with the latest checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Wanted {
     level: Level,
@@ -63,10 +63,10 @@ fn version_is_known(text: &str) -> bool {
         || minor.is_some_and(|m| !m.is_empty() && m.len() < 6 && m.bytes().all(|b| b.is_ascii_digit()))
 }
 
-/// A label that cannot be read: its key, value and what is wrong.
+/// An invalid label: key, value and error.
 type Problem = (String, String, &'static str);
 
-/// What the labels of a namespace want, or else the `defaults`.
+/// The policy from a namespace's labels, falling back to `defaults`.
 fn policy<'a>(label: impl Fn(&str) -> Option<&'a str>, defaults: &Policy) -> (Policy, Vec<Problem>) {
     let mut problems: Vec<Problem> = Vec::new();
     let mut read = |mode: &str, default: &Wanted, otherwise: Level| -> (Wanted, bool, bool) {
@@ -108,7 +108,7 @@ fn of_object(object: &Value, defaults: &Policy) -> (Policy, Vec<Problem>) {
     policy(|key| object["metadata"]["labels"][key].as_str(), defaults)
 }
 
-/// Metadata and spec of the pod a workload makes.
+/// Metadata and spec of a workload's pod template.
 fn template<'a>(group: &str, resource: &str, object: &'a Value) -> Option<(&'a Value, &'a Value)> {
     let template = match (group, resource) {
         ("", "podtemplates") => &object["template"],
@@ -121,7 +121,7 @@ fn template<'a>(group: &str, resource: &str, object: &'a Value) -> Option<(&'a V
     template.is_object().then(|| (&template["metadata"], &template["spec"]))
 }
 
-/// Whether an update changes what the checks look at.
+/// Whether an update changes fields that the checks depend on.
 fn is_significant(pod: &Value, old: &Value) -> bool {
     let images = |v: &Value, field: &str| -> Vec<Value> {
         items(&v["spec"], field).map(|c| c["image"].clone()).collect()
@@ -210,7 +210,7 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
     Ok(())
 }
 
-/// Problems with labels, in one text.
+/// Joins label errors into one message.
 fn together(problems: &[Problem]) -> String {
     let one =
         |(key, value, what): &Problem| format!("metadata.labels[{key}]: Invalid value: {value:?}: {what}");
@@ -220,7 +220,7 @@ fn together(problems: &[Problem]) -> String {
     }
 }
 
-/// Labels must be readable; a warning names pods above a newly enforced level.
+/// Validates the labels, and warns about existing pods that violate a newly enforced level.
 fn namespace(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     if !request.subresource.is_empty() {
         return Ok(());

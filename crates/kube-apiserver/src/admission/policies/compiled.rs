@@ -15,7 +15,7 @@ use serde_json::Value;
 use crate::admission::conditions::{self, CONDITIONS, Compiled, compile, compile_to};
 use crate::admission::items;
 
-/// An expression and what became of it.
+/// An expression and its compilation result.
 pub struct Expression {
     pub source: String,
     pub program: Compiled,
@@ -50,7 +50,7 @@ pub struct Expressions {
     pub conditions: Vec<Expression>,
     pub variables: Vec<(String, Expression)>,
     pub validations: Vec<Validation>,
-    /// Of audit annotations, by key.
+    /// Audit annotation expressions, by key.
     pub annotations: Vec<(String, Expression)>,
     pub mutations: Vec<Mutation>,
 }
@@ -160,8 +160,8 @@ fn members(variables: &[(String, Expression)]) -> Type {
     Type::Object(Arc::new(Object { name: "kubernetes.variables".into(), fields }))
 }
 
-/// One use of a policy: what its expressions see, with the variables computed when they are requested, and how much
-/// evaluation may still cost.
+/// One evaluation of a policy: the inputs of its expressions, its lazily evaluated variables, and the remaining cost
+/// budget.
 pub struct Evaluation<'a> {
     expressions: &'a Expressions,
     activation: Variables<'a>,
@@ -213,7 +213,7 @@ impl<'a> Evaluation<'a> {
         evaluated.value
     }
 
-    /// As [`Evaluation::run`]; the error is as users see it.
+    /// As [`Evaluation::run`]; the error is formatted for users.
     pub fn value(&self, expression: &'a Expression) -> Result<expression::Value<'a>, String> {
         if let Err(why) = &expression.program {
             return Err(format!("compile error: {why}"));

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::admission::Context;
 use crate::interfaces::AdmissionRequest;
 
-/// The resource of a parameter kind and whether it has namespaces.
+/// The resource of a parameter kind and whether it is namespaced.
 fn param_resource(context: &Context, kind: &Value) -> Option<(String, String, bool)> {
     let api_version = kind["apiVersion"].as_str()?;
     let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));

@@ -27,13 +27,13 @@ fn decl(entry: &Entry) -> Option<Arc<Decl>> {
     }
 }
 
-/// The types a policy is about, as far as its rules name them.
+/// The kinds that a policy's rules name explicitly.
 fn kinds(spec: &Value, table: &Table) -> Vec<Arc<Entry>> {
     let mut found = BTreeSet::new();
     for rule in items(&spec["matchConstraints"], "resourceRules") {
         let named = |field: &str| -> Vec<&str> {
             let all: Vec<&str> = items(rule, field).filter_map(Value::as_str).collect();
-            // What stands for everything names nothing.
+            // Wildcards are not expanded.
             if all.iter().any(|v| v.contains('*')) { Vec::new() } else { all }
         };
         for group in named("apiGroups") {
@@ -88,7 +88,7 @@ pub fn warnings(spec: &Value, table: &Table) -> Vec<Value> {
     found.into_iter().map(|(path, texts)| json!({"fieldRef": path, "warning": texts.join("\n")})).collect()
 }
 
-/// Keeps the status of all policies, until `shutdown`.
+/// Reconciles the status of all policies, until `shutdown`.
 pub async fn run(registry: Arc<Registry>, shutdown: CancellationToken) {
     let access = Access(registry.clone());
     let mut changes = access.changes(super::GROUP, RESOURCE);
@@ -109,7 +109,7 @@ pub async fn run(registry: Arc<Registry>, shutdown: CancellationToken) {
                 access.update(super::GROUP, "v1", "validatingadmissionpolicies/status", policy).await;
             match written {
                 Ok(_) => {}
-                // The newer state brings another pass.
+                // The conflicting change triggers another pass.
                 Err(status) if matches!(status.code, 404 | 409) => {}
                 Err(status) => {
                     tracing::debug!(%status, "status of a validating admission policy");

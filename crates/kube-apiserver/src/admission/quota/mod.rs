@@ -1,7 +1,7 @@
 //! ResourceQuota: a write is admitted when every quota it falls under has room, and is charged at once.
 //!
-//! Charging is an optimistic update of the quota's status. Requests of one namespace take turns, and remember what they
-//! wrote until the cache shows it, so conflicts are rare.
+//! Charging is an optimistic update of the quota's status. Requests are serialized per namespace, and written quotas
+//! are remembered until the cache catches up, so conflicts are rare.
 
 use apimachinery::quota_usage::{self as usage, scopes_match};
 
@@ -20,7 +20,7 @@ use super::{Context, refuse};
 use crate::interfaces::{AdmissionRequest, Operation};
 
 const ATTEMPTS: u32 = 4;
-/// How many namespaces' turns are kept; those nobody waits for are dropped beyond it.
+/// The number of per-namespace locks to keep; beyond it, idle ones are dropped.
 const TURNS_MAX: usize = 256;
 const WRITTEN_MAX: usize = 1024;
 
@@ -59,7 +59,7 @@ fn mask(amounts: &Amounts, keep: impl Fn(&str) -> bool) -> Amounts {
     amounts.iter().filter(|(name, _)| keep(name)).map(|(k, v)| (k.clone(), *v)).collect()
 }
 
-/// A quota's new `status.used` if it admits the object: `Ok(None)` when it is not concerned, `Err` why it refuses.
+/// A quota's new `status.used` if it admits the object: `Ok(None)` if the quota does not apply, `Err` if it rejects the object.
 pub fn charge(
     group: &str,
     resource: &str,
@@ -131,7 +131,7 @@ impl Quotas {
         turns.entry(namespace.to_owned()).or_default().clone()
     }
 
-    /// The quotas of a namespace, newer than the cache where this server just wrote them.
+    /// A namespace's quotas, including this server's writes that the cache does not show yet.
     fn current(&self, context: &Context, namespace: &str) -> Vec<Arc<Encoded>> {
         let mut written = self.written.lock();
         let mut quotas = context.objects.list("", "resourcequotas", Some(namespace));
@@ -209,7 +209,7 @@ impl Quotas {
                     written.insert(stored.key(), stored);
                 }
                 Err(status) if status.reason == "Conflict" => {
-                    // Somebody else counted meanwhile; look again at what is stored.
+                    // Another writer updated the quota; reread it from the store.
                     if let Ok(stored) =
                         context.writer.read("", "resourcequotas", quota.namespace(), quota.name()).await
                     {

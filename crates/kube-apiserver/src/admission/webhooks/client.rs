@@ -30,7 +30,7 @@ struct Target {
     url: String,
     /// Sent as the Host header.
     authority: String,
-    /// Whom the certificate must be for.
+    /// The name that the server certificate must match.
     server_name: String,
     path: String,
     addresses: Addresses,
@@ -43,14 +43,14 @@ pub enum Addresses {
     Lookup(String, u16),
 }
 
-/// Calls webhooks; keeps what their certificates are checked with.
+/// Calls webhooks and caches their TLS configurations.
 #[derive(Default)]
 pub struct Client {
     configs: Mutex<HashMap<Vec<u8>, Arc<ClientConfig>>>,
 }
 
 impl Client {
-    /// Posts a review and returns the answer. The error says what failed, starting with the request as upstream
+    /// Posts a review and returns the response. The error says what failed, starting with the request as upstream
     /// prints it.
     pub async fn post(
         &self,
@@ -216,7 +216,7 @@ async fn exchange(target: &Target, tls: Arc<ClientConfig>, body: Vec<u8>) -> Res
         serde_json::from_slice(&body).map_err(|e| format!("the answer is not JSON: {e}"))
     };
     tokio::pin!(call);
-    // The connection lives as long as the call; nothing stays behind.
+    // The connection is closed when the call ends.
     tokio::select! {
         answer = &mut call => answer,
         ended = connection => match ended {

@@ -68,7 +68,7 @@ impl Conversion {
         converted(&object, to, &uid, &answer.map_err(fail)?).map_err(fail)
     }
 
-    /// [`Conversion::convert`] where the caller cannot wait; the thread's other tasks move elsewhere meanwhile.
+    /// [`Conversion::convert`] for callers that cannot await; the thread's other tasks move to other threads meanwhile.
     pub fn convert_blocking(&self, object: Value, to: &str) -> Result<Value, Status> {
         use tokio::runtime::{Handle, RuntimeFlavor};
         let handle = Handle::try_current().map_err(failure::internal)?;
@@ -79,7 +79,7 @@ impl Conversion {
     }
 }
 
-/// The converted object of a webhook's answer. What identifies the object may not change; its labels and annotations
+/// Extracts the converted object from a webhook's response. Its identity must not change; its labels and annotations
 /// may.
 fn converted(object: &Value, to: &str, uid: &str, answer: &Value) -> Result<Value, String> {
     let response = &answer["response"];

@@ -86,11 +86,11 @@ impl Source {
 
 /// Why a webhook call did not allow the request.
 enum CallError {
-    /// The webhook said no.
+    /// The webhook denied the request.
     Denied(Status),
-    /// It could not be called or did not answer properly; the failure policy decides.
+    /// The call failed or the response was invalid; the failure policy applies.
     Failed(String),
-    /// The request cannot be admitted, whatever the policy.
+    /// The request cannot be admitted, regardless of the failure policy.
     Fatal(Status),
 }
 
@@ -99,13 +99,13 @@ enum CallError {
 pub struct Round {
     /// Webhooks already called that must be reinvoked if the object is mutated after them.
     reinvocable: HashSet<String>,
-    /// Those of them after which the object was changed.
+    /// The reinvocable webhooks after whose call the object changed.
     again: HashSet<String>,
     pub changed: bool,
 }
 
 impl Round {
-    /// After the other plugins ran again: whether they changed the object since the webhooks saw it.
+    /// Records that the reinvoked built-in plugins changed the object after the webhooks saw it.
     pub fn plugins_changed(&mut self) {
         self.again.extend(self.reinvocable.drain());
     }
@@ -197,7 +197,7 @@ fn review(
     )
 }
 
-/// The denial a webhook's result stands for.
+/// Converts a webhook's result into a denial Status.
 fn denial(name: &str, result: &Value) -> Status {
     let mut status: Status = serde_json::from_value(result.clone()).unwrap_or_default();
     status.code = status.code.max(400);
@@ -213,7 +213,7 @@ fn denial(name: &str, result: &Value) -> Status {
     status
 }
 
-/// The response of a proper answer to our review.
+/// Validates the returned AdmissionReview and extracts its `response`.
 fn verified<'a>(uid: &str, version: &str, answer: &'a Value) -> Result<&'a Value, String> {
     let got =
         (answer["apiVersion"].as_str().unwrap_or_default(), answer["kind"].as_str().unwrap_or_default());
@@ -242,7 +242,7 @@ impl Webhooks {
         [&self.mutating, &self.validating].iter().any(|source| !source.hooks(context).1.is_empty())
     }
 
-    /// Whether, and in which version, a hook wants to be called.
+    /// Whether a webhook matches the request, and in which version.
     fn wants(
         context: &Context,
         hook: &Hook,
@@ -260,7 +260,7 @@ impl Webhooks {
         }
     }
 
-    /// Whether all match conditions hold. An error counts as the failure policy says.
+    /// Whether all match conditions hold. Errors are subject to the failure policy.
     fn conditions_hold(
         context: &Context,
         hook: &Hook,
@@ -332,7 +332,7 @@ impl Webhooks {
         outcome
     }
 
-    /// What a failed call means for the request.
+    /// Applies the failure policy to a failed call.
     fn settle(hook: &Hook, call_error: CallError) -> Result<(), Status> {
         match call_error {
             CallError::Denied(status) | CallError::Fatal(status) => Err(status),

@@ -6,11 +6,11 @@ use jsonwebtoken::{Algorithm, DecodingKey};
 use p521::ecdsa::signature::Verifier as _;
 use serde::Deserialize;
 
-/// The algorithms whose signatures are taken, in the order of the discovery document.
+/// The accepted signature algorithms, in the order of the discovery document.
 pub const ALGORITHMS: [&str; 9] =
     ["ES256", "ES384", "ES512", "PS256", "PS384", "PS512", "RS256", "RS384", "RS512"];
 
-/// Keys beyond this of one set are not looked at.
+/// Keys beyond this limit in one set are ignored.
 const KEYS_MAX: usize = 256;
 
 #[derive(Deserialize)]
@@ -51,7 +51,7 @@ pub struct Key {
 }
 
 impl Key {
-    /// `None` for keys of a kind that signs nothing that is taken here.
+    /// `None` for key types that no supported algorithm uses.
     fn parse(value: serde_json::Value) -> Option<Key> {
         let parts: Parts = serde_json::from_value(value).ok()?;
         let elliptic = || DecodingKey::from_ec_components(&parts.x, &parts.y).ok();
@@ -98,7 +98,7 @@ fn p521_key(parts: &Parts) -> Option<p521::ecdsa::VerifyingKey> {
     p521::ecdsa::VerifyingKey::from_sec1_bytes(&point).ok()
 }
 
-/// Reads a JWK set; keys that are of no use here are left out.
+/// Parses a JWK set, skipping unsupported keys.
 pub fn parse_set(json: &[u8]) -> Result<Vec<Key>, serde_json::Error> {
     let set: Set = serde_json::from_slice(json)?;
     Ok(set.keys.into_iter().take(KEYS_MAX).filter_map(Key::parse).collect())
@@ -111,12 +111,12 @@ struct Header {
     kid: String,
 }
 
-/// A token in its compact form (RFC 7515), taken apart; nothing of it is to be trusted yet.
+/// A parsed but unverified token in compact serialization (RFC 7515).
 #[derive(Debug)]
 pub struct Token<'a> {
     pub algorithm: String,
     pub key_id: String,
-    /// What is signed.
+    /// The signing input.
     message: &'a str,
     signature: &'a str,
     pub payload: Vec<u8>,
@@ -144,7 +144,7 @@ impl<'a> Token<'a> {
         })
     }
 
-    /// Whether one of the keys signed it; the one it names, if it names one.
+    /// Whether one of the keys signed the token; if it has a key ID, only that key counts.
     pub fn is_signed_by(&self, keys: &[Key]) -> bool {
         let named = |key: &&Key| self.key_id.is_empty() || key.id == self.key_id;
         keys.iter().filter(named).any(|key| key.verifies(&self.algorithm, self.message, self.signature))
@@ -170,7 +170,7 @@ mod tests {
             assert!(token.is_signed_by(&keys), "{algorithm}");
             assert!(token.is_signed_by(&keys[..1]));
             assert!(!token.is_signed_by(&keys[1..]), "the token names its key");
-            // A key that bears the name but did not sign.
+            // A different key with the same key ID.
             let forger = Signer::new(algorithm, "a");
             assert!(
                 !token.is_signed_by(&parse_set(&key_set(&[&forger])).unwrap())

@@ -1,4 +1,4 @@
-//! From the claims of a verified token to a user. Pure.
+//! Maps the claims of a verified token to a user. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ pub type Claims = Map<String, Json>;
 
 const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 
-/// The user that the claims speak of, or why there is none.
+/// Maps the claims to a user, or returns why that fails.
 pub fn user(config: &JwtAuthenticator, compiled: &Compiled, claims: &Claims) -> Result<UserInfo, String> {
     let data = Json::Object(claims.clone());
     let activation = Activation { name: "claims", data: &data };
@@ -70,7 +70,7 @@ impl Activation<'_> {
     }
 }
 
-/// A claim that has to be a string, with what Go says of others.
+/// Reads a string claim; other types get Go's error message.
 fn text(value: &Json) -> Result<String, String> {
     let kind = match value {
         Json::String(text) => return Ok(text.clone()),
@@ -134,7 +134,7 @@ fn groups(
     if !mapping.claim.is_empty()
         && let Some(value) = claims.get(&mapping.claim)
     {
-        // A role given as a string is as good as a list of one.
+        // A single string is treated as a one-element list.
         let groups = match value {
             Json::Array(items) => items.iter().map(text).collect::<Result<Vec<_>, _>>(),
             Json::Null => Ok(Vec::new()),

@@ -7,7 +7,7 @@ use crate::metrics::{Families, Family, hash};
 
 const BOUNDS: &[f64] = &[0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// The figures of one issuer.
+/// The metrics of one issuer.
 pub struct Metrics {
     latency: Arc<Family>,
     fetched_at: Arc<Family>,
@@ -56,7 +56,7 @@ impl Metrics {
         self.fetched_at.set_to_now(&["failure", &self.issuer, &self.server]);
     }
 
-    /// The issuer is not configured any more.
+    /// Removes the metrics of an issuer that is no longer configured.
     pub fn forget(&self) {
         self.key_set.forget(|labels| labels[0] == self.issuer);
         self.fetched_at.forget(|labels| labels[1] == self.issuer);

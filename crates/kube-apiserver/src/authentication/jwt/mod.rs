@@ -53,7 +53,7 @@ pub struct Context {
     pub families: crate::metrics::Families,
     /// Algorithms that tokens may be signed by.
     pub algorithms: Vec<String>,
-    /// Issuers of service account tokens, which no others may pose as.
+    /// The service account issuers, which external issuers must not duplicate.
     pub own_issuers: Vec<String>,
 }
 
@@ -65,9 +65,9 @@ struct Issuer {
     clock: Clock,
     algorithms: Vec<String>,
     metrics: Metrics,
-    /// Absent until the issuer was reached.
+    /// `None` until the issuer's discovery succeeds.
     keys: ArcSwapOption<RemoteKeys>,
-    /// Why it was not.
+    /// The discovery error, if any.
     health: watch::Sender<Option<String>>,
     /// Issuers of distributed claims.
     claim_issuers: Mutex<HashMap<String, Arc<RemoteKeys>>>,
@@ -85,7 +85,7 @@ struct Untrusted {
     iss: String,
 }
 
-/// Whom a token says it is from; not to be trusted.
+/// The token's unverified `iss` claim.
 fn untrusted_issuer(token: &str) -> Option<String> {
     let mut parts = token.split('.');
     let (_, payload, _, None) = (parts.next()?, parts.next()?, parts.next()?, parts.next()) else {
@@ -97,7 +97,7 @@ fn untrusted_issuer(token: &str) -> Option<String> {
 }
 
 impl Issuers {
-    /// Checks the configuration and begins to reach its issuers.
+    /// Validates the configuration and starts discovery for its issuers.
     pub fn start(config: &AuthenticationConfiguration, context: &Context) -> anyhow::Result<Issuers> {
         config_file::aggregate(&config.validate(&context.own_issuers))?;
         let tasks = context.tasks.child();
@@ -124,7 +124,7 @@ impl Issuers {
         Ok(Issuers { issuers, tasks })
     }
 
-    /// The user of a token of one of the issuers; `None` where it is of none.
+    /// Authenticates a token; `None` if it is not from a configured issuer.
     pub async fn authenticate(&self, token: &str) -> Result<Option<UserInfo>, String> {
         let Some(from) = untrusted_issuer(token) else { return Ok(None) };
         let Some(issuer) = self.issuers.iter().find(|i| i.config.issuer.url == from) else { return Ok(None) };
@@ -134,7 +134,7 @@ impl Issuers {
         outcome.map(Some)
     }
 
-    /// Waits until all issuers were reached; the error says which were not.
+    /// Waits until discovery has succeeded for all issuers; the error lists those that failed.
     async fn ready(&self, ready_timeout: Duration) -> Result<(), String> {
         let all = async {
             for issuer in &self.issuers {
@@ -197,7 +197,7 @@ impl Issuer {
         mapping::user(&self.config, &self.compiled, &claims)
     }
 
-    /// The claims of a token of `issuer` that one of `keys` signed, for an audience of this server, valid now.
+    /// Verifies a token's signature, issuer, audience and validity period, and returns its claims.
     async fn verify(&self, keys: &RemoteKeys, issuer: &str, text: &str) -> Result<Claims, String> {
         let token = Token::parse(text)?;
         if !self.algorithms.contains(&token.algorithm) {
@@ -214,7 +214,7 @@ impl Issuer {
         Ok(claims)
     }
 
-    /// Fetches a claim that the token only points at (OpenID Connect Core 1.0, section 5.6.2).
+    /// Fetches a distributed claim (OpenID Connect Core 1.0, section 5.6.2).
     async fn expand(&self, claim: &str, claims: &mut Claims) -> Result<(), String> {
         let Some((url, bearer)) = distributed(claim, claims)? else { return Ok(()) };
         let failure =
@@ -252,7 +252,7 @@ impl Issuer {
     }
 }
 
-/// Where a claim lies that is not among the claims, and what opens the door.
+/// The endpoint and access token of a distributed claim.
 fn distributed(claim: &str, claims: &Claims) -> Result<Option<(String, Option<String>)>, String> {
     if claims.contains_key(claim) {
         return Ok(None);
@@ -269,7 +269,7 @@ fn distributed(claim: &str, claims: &Claims) -> Result<Option<(String, Option<St
     Ok(text("endpoint").map(|url| (url, text("access_token"))))
 }
 
-/// Texts as Go quotes a list of them.
+/// Formats a list of strings as Go's `%q` does.
 fn list(texts: &[String]) -> String {
     let quoted: Vec<String> = texts.iter().map(|t| format!("{t:?}")).collect();
     format!("[{}]", quoted.join(" "))

@@ -1,5 +1,5 @@
-//! An issuer as it is reached: its discovery document (OpenID Connect Discovery 1.0) and its keys, fetched when they are
-//! needed and kept.
+//! The client for an issuer: fetches its discovery document (OpenID Connect Discovery 1.0) and its keys on demand, and
+//! caches them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use super::metrics::Metrics;
 use crate::authentication::configuration;
 use crate::outbound::Service;
 
-/// Keys are renewed this long before the issuer says they expire.
+/// Keys are refreshed this long before their advertised expiry.
 const RENEW_EARLY: Duration = Duration::from_secs(30);
 
 #[derive(Deserialize)]
@@ -26,14 +26,14 @@ struct Discovery {
     jwks_uri: String,
 }
 
-/// Reaches whatever an issuer points at, with the authorities configured for it.
+/// An HTTPS client for an issuer's URLs, using its configured CAs.
 #[derive(Clone)]
 pub struct Reach {
     authorities: Option<Vec<Vec<u8>>>,
 }
 
 impl Reach {
-    /// `authority` is PEM; empty means the machine's own.
+    /// `authority` is PEM; empty means the system's trust store.
     pub fn new(authority: &str) -> anyhow::Result<Reach> {
         let authorities = match authority {
             "" => None,
@@ -79,7 +79,7 @@ impl Reach {
     }
 }
 
-/// Keys as they were last fetched, and until when they need not be fetched again.
+/// The cached keys and their expiry.
 #[derive(Default)]
 struct Kept {
     keys: Vec<Key>,
@@ -111,7 +111,7 @@ impl RemoteKeys {
         if token.is_signed_by(&fresh.keys) { Ok(()) } else { failed() }
     }
 
-    /// Fetches the keys, once for all who wait.
+    /// Fetches the keys; concurrent callers share one request.
     async fn renew(&self, seen: u64, clock: &Clock, metrics: &Metrics) -> Result<Arc<Kept>, String> {
         let _fetching = self.fetching.lock().await;
         let kept = self.kept.load_full();
@@ -144,7 +144,7 @@ impl RemoteKeys {
     }
 }
 
-/// How long an answer may be kept (RFC 9111, section 5.2), by a cache that several share.
+/// A response's lifetime in a shared cache (RFC 9111, section 5.2).
 fn max_age(headers: &HeaderMap) -> Option<Duration> {
     let values = headers.get_all(header::CACHE_CONTROL).iter().filter_map(|v| v.to_str().ok());
     let directives: Vec<String> =

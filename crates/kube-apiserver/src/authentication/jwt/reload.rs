@@ -1,4 +1,4 @@
-//! Issuers that change when their configuration file does.
+//! Reloads the JWT issuers when their configuration file changes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use crate::authentication::configuration::AuthenticationConfiguration;
 use crate::config_file::{self, Reloads};
 use crate::file_watch::FileWatch;
 
-/// How long new issuers have to be reached before the old ones give way.
+/// How long a reload waits for the new issuers to become ready.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The issuers in force.
+/// The active issuers.
 pub struct Reloading {
     context: Context,
     current: ArcSwap<Issuers>,
@@ -47,7 +47,7 @@ impl Reloading {
             ],
             &text,
         );
-        // Watched from before the first change can be missed.
+        // Start watching now, so that no change is missed.
         let watch = FileWatch::new(&path);
         let anonymous = config.anonymous.clone();
         let this = Reloading::fixed(config, context)?;
@@ -77,7 +77,7 @@ impl Reloading {
                     Err(error) => {
                         tracing::error!(error = format!("{error:#}"), "failed to load authentication config");
                         reloads.failed();
-                        // It will not get better by trying again.
+                        // Retrying the same content would fail again.
                         last_content = text;
                     }
                     Ok(config) => match follower.replace(&config).await {
@@ -111,7 +111,7 @@ impl Reloading {
         Ok(())
     }
 
-    /// The user of a token of one of the issuers; `None` where it is of none.
+    /// Authenticates a token; `None` if it is not from a configured issuer.
     pub async fn authenticate(&self, token: &str) -> Result<Option<UserInfo>, String> {
         let issuers = self.current.load_full();
         issuers.authenticate(token).await

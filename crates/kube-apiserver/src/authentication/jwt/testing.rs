@@ -6,7 +6,7 @@ use ring::rand::SystemRandom;
 use ring::signature::{self, KeyPair as _};
 use serde_json::{Value, json};
 
-/// An RSA key made once for tests: making one takes long.
+/// A pregenerated RSA test key, because generation is slow.
 const RSA: &str = include_str!("testing_rsa.pem");
 
 enum Secret {

@@ -17,7 +17,7 @@ use crate::cache::{ResourceCache, ResourceKind};
 use crate::interfaces::Objects;
 use crate::resource::{Entry, Subresource, meta};
 
-/// A copy of `text` that lives on; equal texts share one, so that changes of definitions do not grow memory.
+/// Interns `text` for the life of the process, so that CRD updates do not grow memory.
 fn interned(text: &str) -> &'static str {
     static ALL: OnceLock<Mutex<HashSet<&'static str>>> = OnceLock::new();
     let mut all = ALL.get_or_init(Mutex::default).lock();
@@ -38,8 +38,8 @@ fn plain_path(path: &str) -> &str {
     path.trim_start_matches('.')
 }
 
-/// The warning that comes with each answer in `version`, where that is deprecated: its own words, or the newest better
-/// version that is served and not deprecated.
+/// The warning for a deprecated `version`: its custom text, or a default that recommends the newest higher version that
+/// is served and not deprecated.
 fn deprecation_warning(spec: &Value, version: &Value) -> String {
     if version["deprecated"] != true {
         return String::new();

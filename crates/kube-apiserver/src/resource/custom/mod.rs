@@ -23,12 +23,12 @@ use schemas::{Checks, Schemas};
 
 pub use entries::{cache_kind, entries, texts};
 
-/// What is the same for all custom resources.
+/// The rules shared by all custom resources.
 static NAMESPACED: Rules =
     Rules { namespaced: true, unconditional_update: false, warnings: warn_of_finalizers, ..DEFAULT };
 static CLUSTER: Rules = Rules { namespaced: false, ..NAMESPACED };
 
-/// Advice on names of finalizers that are new.
+/// Warnings about the names of newly added finalizers.
 fn warn_of_finalizers(new: &Value, old: Option<&Value>) -> Vec<String> {
     let before = old.map(meta::finalizers).unwrap_or_default();
     let mut added = meta::finalizers(new);
@@ -60,19 +60,19 @@ pub struct CustomResource {
     checks: OnceLock<Checks>,
     /// Names of the versions that are served.
     served: Arc<[String]>,
-    /// What the bytes of objects in the storage version begin with: members are stored by name, and that is the first.
+    /// The JSON prefix of objects in the storage version: fields are sorted by name, so `apiVersion` comes first.
     stored_prefix: String,
     table: CustomTable,
-    /// Of all versions, which share the cache.
+    /// The selectable fields of all versions, which share the cache.
     selectable: Arc<[&'static str]>,
-    /// Of this version.
+    /// The field labels of this version.
     labels: Vec<String>,
     selectable_fields: Value,
     has_status: bool,
     scale: Option<Scale>,
     preserve_unknown: bool,
     terminating: bool,
-    /// What clients of a deprecated version are warned with; empty for others.
+    /// The deprecation warning; empty unless the version is deprecated.
     deprecation_warning: String,
     has_defaults: bool,
     /// Set where objects of other versions are converted by a webhook.
@@ -92,7 +92,7 @@ fn field_text(object: &Value, name: &str) -> String {
     }
 }
 
-/// What is wrong with a number of replicas at `path`, which need not be there.
+/// Validates the optional replica count at `path`.
 fn replicas(object: &Value, path: &str) -> Option<FieldError> {
     let shown = Path::new(&format!(".{path}"));
     let other = |at: &str, value: &Value, wanted: &str| {
@@ -130,7 +130,7 @@ impl CustomResource {
     fn own_schema(&self) -> &Schema {
         static NONE: OnceLock<Arc<Schema>> = OnceLock::new();
         let own = self.schemas.find(&self.api_version).map(|v| &*v.schema);
-        // A served version is one of the definition that it was made from.
+        // A served version always exists in the CRD that it was built from.
         own.unwrap_or_else(|| NONE.get_or_init(|| Schema::custom(&Value::Null)))
     }
 
@@ -149,7 +149,7 @@ impl CustomResource {
         }
     }
 
-    /// Counts the generation when more than metadata and status changes.
+    /// Increments the generation if anything other than metadata and status changes.
     fn count_generation(&self, new: &mut Value, old: &Value) {
         let counted = |key: &str| key != "metadata" && !(self.has_status && key == "status");
         let (Some(a), Some(b)) = (new.as_object(), old.as_object()) else { return };
@@ -159,8 +159,8 @@ impl CustomResource {
         meta::set(new, "generation", generation);
     }
 
-    /// What is wrong with an object, or with its status alone, given what it was before. Also returns warnings about what was as
-    /// wrong before.
+    /// Validates an object, or only its status, against its previous state. Errors in unchanged values are ratcheted
+    /// and returned as warnings.
     fn check(&self, object: &Value, old: Option<&Value>, status: bool) -> Findings {
         let mut errors = match (old, status) {
             (Some(old), true) => self.check_status(object, old),
@@ -212,7 +212,7 @@ impl CustomResource {
         self.schemas.find(api_version).map(|v| &*v.schema)
     }
 
-    /// Leaves of an object what a schema knows.
+    /// Prunes the fields that the schema does not define.
     fn fit(&self, object: &mut Value, schema: &Schema) {
         if !self.preserve_unknown {
             apimachinery::prune::prune(object, schema);
@@ -230,7 +230,7 @@ impl CustomResource {
     }
 }
 
-/// Keeps all but the status, and whom its fields belong to.
+/// Restores everything from `old` except the status and the managed fields.
 fn keep_all_but_status(new: &mut Value, old: &Value) {
     let (status, managed) = (new.get("status").cloned(), new["metadata"]["managedFields"].clone());
     let version = meta::text(new, "resourceVersion").to_owned();
@@ -258,7 +258,7 @@ impl Resource for CustomResource {
         true
     }
 
-    /// What an object lacks gets the defaults of the version it is stored in, as upstream has it.
+    /// As upstream, missing fields get the defaults of the version that the object is stored in.
     fn read_stored(&self, object: &mut Value) -> Result<(), Status> {
         let stored_in = object["apiVersion"].as_str().unwrap_or_default();
         if let Some(version) = self.schemas.find(stored_in) {
@@ -308,7 +308,7 @@ impl Resource for CustomResource {
         others.map(|version| (group.to_owned(), version.clone())).collect()
     }
 
-    /// What webhooks convert is not looked at, as upstream has it.
+    /// As upstream, webhook-converted objects are not checked against a schema.
     fn owner_schema(&self, api_version: &str) -> Option<&Schema> {
         if self.conversion.is_some() { None } else { self.schema_of(api_version) }
     }
@@ -399,7 +399,7 @@ impl Resource for CustomResource {
         self.conversion.is_some() && self.api_version != self.storage_api_version
     }
 
-    /// What cannot be converted has no fields.
+    /// An object that cannot be converted has no selectable fields.
     fn selects_converted(&self, selector: &FieldSelector, object: &Encoded) -> bool {
         let Ok(mut value) = object.to_value() else { return false };
         if let Err(status) = self.read_stored(&mut value) {

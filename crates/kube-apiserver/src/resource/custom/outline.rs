@@ -54,8 +54,8 @@ struct Schema<'a> {
     open_api: Option<&'a RawValue>,
 }
 
-/// The members of a definition by their names, without schemas, annotations and managed fields. `hasDefaults` marks a
-/// version's schema that may have defaults.
+/// Decodes a CRD, without schemas, annotations and managed fields. `hasDefaults` marks a version's schema that may have
+/// defaults.
 pub fn read(definition: &[u8]) -> serde_json::Result<Value> {
     let Definition { metadata, spec, status } = serde_json::from_slice(definition)?;
     let version = |v: Version<'_>| {

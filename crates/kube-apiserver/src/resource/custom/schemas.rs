@@ -15,11 +15,11 @@ pub struct Version {
     pub api_version: String,
     pub schema: Arc<Schema>,
     pub has_defaults: bool,
-    /// Whether objects may hold others.
+    /// Whether the schema has embedded resources.
     pub has_embedded: bool,
 }
 
-/// All versions of a definition: what is stored may be in any of them.
+/// All versions of a CRD: stored objects may be in any of them.
 pub struct Schemas {
     definition: Arc<Encoded>,
     versions: OnceLock<Vec<Version>>,
@@ -28,7 +28,7 @@ pub struct Schemas {
 /// The validation of one version's objects.
 pub struct Checks {
     pub validator: Validator,
-    /// Of the status alone, which is all that counts where only that is written.
+    /// Validates only the status, for writes to the status subresource.
     pub status_validator: Option<Validator>,
     pub rules: Option<CelRules>,
 }
@@ -39,7 +39,7 @@ impl Schemas {
     }
 
     fn spec(&self) -> Value {
-        // What is in the cache was JSON when it came there.
+        // Cached objects are always valid JSON.
         self.definition.to_value().map(|mut v| v["spec"].take()).unwrap_or_default()
     }
 
@@ -84,7 +84,7 @@ impl Schemas {
     }
 }
 
-/// Whether a schema or one within it has that member.
+/// Whether a schema or any nested schema has this keyword.
 fn mentions(schema: &Value, member: &str) -> bool {
     match schema {
         Value::Object(members) => {
