@@ -26,7 +26,7 @@ const FLAGS: &[(&str, u16)] = &[
     ("mirroring-concurrent-service-endpoint-syncs", 5),
 ];
 
-/// The numbers by their flags' names; defaults are left out.
+/// Worker counts by flag name; defaults are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Concurrency(BTreeMap<&'static str, u16>);
 

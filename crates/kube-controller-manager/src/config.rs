@@ -34,7 +34,7 @@ ignored_flags! {
 /// Settings of the controller manager.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Names of controllers to run: `*` for all that are on by default, `name` for one, `-name` for one not.
+    /// Names of controllers to run: `*` for all that are on by default, `name` to enable one, `-name` to disable one.
     pub controllers: Vec<String>,
     pub cluster_cidrs: Vec<IpNet>,
     pub service_cidrs: Vec<IpNet>,
@@ -43,7 +43,7 @@ pub struct Config {
     pub node_cidr_mask_size: Option<u8>,
     pub node_cidr_mask_size_ipv6: Option<u8>,
     pub leader_elect: bool,
-    /// PEM of the CA that pods trust the API server by.
+    /// The PEM CA bundle with which pods verify the API server.
     pub root_ca: Option<String>,
     pub root_ca_file: Option<PathBuf>,
     pub service_account_private_key_file: Option<PathBuf>,
@@ -60,7 +60,7 @@ pub struct Config {
     pub concurrency: Concurrency,
     pub endpoints: EndpointSettings,
     pub volumes: VolumeSettings,
-    /// The lease that is contended for; its holder is `identity`.
+    /// The leader election lease, held as `identity`.
     pub election: LeaderElection,
     /// Where health and metrics are served.
     pub serving: Option<Serving>,
@@ -70,7 +70,7 @@ pub struct Config {
     pub legacy_token_clean_up_period: Duration,
     pub autoscaling: crate::AutoscalingSettings,
     pub feature_gates: FeatureGates,
-    /// Names this process among the candidates for leader.
+    /// This process's identity in leader election.
     pub identity: String,
     /// Gives each controller a client of its own service account, named here without its namespace (kube-system);
     /// `None` lets all act as the controller manager.

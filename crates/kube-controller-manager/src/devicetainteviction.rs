@@ -142,7 +142,7 @@ impl Controller {
         } else {
             let generation = |rule: &Arc<Encoded>| rule.decode::<DeviceTaintRule>().ok()?.metadata.generation;
             if delta.old().is_some_and(|old| old.uid() == rule.uid() && generation(old) == generation(rule)) {
-                // Only the status, which this controller writes.
+                // Only the status changed, and this controller writes it.
                 return;
             }
             self.queue.add(Work::Rule(rule.name().to_owned()));

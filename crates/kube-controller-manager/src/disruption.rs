@@ -275,7 +275,7 @@ impl Controller {
                 informer.get(namespace, name).filter(|o| o.uid() == uid)
             };
             let found = match find(&owner.kind, &owner.name, &owner.uid) {
-                // The deployment above a replica set is what holds the scale.
+                // If a Deployment owns the ReplicaSet, use the Deployment's scale.
                 Some(set) => match set.attributes.controller() {
                     Some(above) => find(&above.kind, &above.name, &above.uid)
                         .map(|d| (d.uid().to_owned(), scale(&d)))

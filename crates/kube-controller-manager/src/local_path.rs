@@ -1,5 +1,5 @@
 //! local-path-provisioner: volumes that are directories of the pod's node, for claims of classes whose provisioner is
-//! `rancher.io/local-path`, as k3s names it. The node's kubelet makes and deletes the directories, through the API
+//! `rancher.io/local-path`, as k3s names it. The node's kubelet creates and deletes the directories, through the API
 //! server's proxy; this controller writes the PersistentVolumes.
 
 use std::sync::Arc;
@@ -134,7 +134,7 @@ fn bytes(claim: &PersistentVolumeClaim) -> i64 {
     storage.map_or(0, |storage| storage.value())
 }
 
-/// The name of a volume's directory, as k3s names it; cut where a file system would not take it.
+/// The name of a volume's directory, as k3s names it; truncated to the file name length limit.
 fn directory_name(claim: &PersistentVolumeClaim) -> String {
     let meta = &claim.metadata;
     let (namespace, name) =

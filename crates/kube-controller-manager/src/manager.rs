@@ -28,7 +28,7 @@ pub(crate) struct Context {
 }
 
 impl Context {
-    /// A work queue that is measured under upstream's name for it.
+    /// A work queue whose metrics use upstream's queue name.
     pub(crate) fn queue<K: Clone + Eq + Hash + Send + Sync + 'static>(
         &self,
         name: &'static str,

@@ -17,9 +17,9 @@ use crate::support::discovery::{Discovered, discover};
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
 
 const FINALIZER: &str = "kubernetes";
-/// How long finalizers of the content are thought to take.
+/// The estimated time for the content's finalizers to finish.
 const FINALIZER_ESTIMATE_SECONDS: i64 = 15;
-/// Resources emptied at a time.
+/// The number of resource types deleted concurrently.
 const CONCURRENCY: usize = 8;
 const METADATA_LIST: &str =
     "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1,application/json";
@@ -51,7 +51,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What is left in a namespace.
+/// The remaining content of a namespace.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Remains {
     /// `resource.group` to objects left.

@@ -54,7 +54,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.quotas.subscribe(move |delta| {
         let spec = |o: &Encoded| c.quotas.decode(o).map(|q| q.spec);
         match delta {
-            // Charges change the status only, and are right already.
+            // Admission updates only the status, which needs no recalculation.
             Delta::Updated { old, new } if spec(old) == spec(new) => {}
             Delta::Deleted(_) => {}
             _ => c.queue.add(delta.key()),

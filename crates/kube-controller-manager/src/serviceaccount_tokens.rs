@@ -92,7 +92,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         if matches!(delta, Delta::Updated { .. }) {
             return;
         }
-        // Accounts come and go seldom, and few of their namespace's objects are such secrets.
+        // Service accounts change rarely, and a namespace has few token Secrets.
         for secret in all.list(Some(delta.object().namespace())) {
             q.add(secret.key());
         }
@@ -199,7 +199,7 @@ async fn sync(
     }
 }
 
-/// Takes a deleted secret out of the lists of the accounts that name it.
+/// Removes a deleted Secret from the service accounts that list it.
 async fn forget(
     ctx: &Context,
     accounts: &Informer<ServiceAccount>,
@@ -208,7 +208,7 @@ async fn forget(
     let Some((namespace, name)) = key.split_once('/') else { return Ok(None) };
     let api = ctx.client.namespaced::<ServiceAccount>(namespace);
     for encoded in accounts.list(Some(namespace)) {
-        // Nearly no account names secrets: those that cannot are not decoded.
+        // Few accounts list Secrets, so skip decoding those that do not contain the name.
         if memchr::memmem::find(&encoded.body, name.as_bytes()).is_none() {
             continue;
         }

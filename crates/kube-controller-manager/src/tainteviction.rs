@@ -24,7 +24,7 @@ struct Controller {
     queue: WorkQueue<String>,
     /// NoExecute taints of the nodes that have any.
     taints: Mutex<HashMap<String, Vec<Taint>>>,
-    /// Pods (by UID) on tainted nodes, since when.
+    /// When each pod (by UID) was first observed on a tainted node.
     since: Mutex<HashMap<String, Instant>>,
     recorder: EventRecorder,
     evictions: Evictions,

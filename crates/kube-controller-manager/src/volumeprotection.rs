@@ -117,7 +117,7 @@ pub(crate) async fn run_volumes(ctx: Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The attributes classes a claim has, had or is to have.
+/// A claim's requested, current and target VolumeAttributesClasses.
 fn classes_of_claim(claim: &PersistentVolumeClaim) -> Vec<String> {
     let status = claim.status.as_ref();
     let wanted = claim.spec.as_ref().and_then(|s| s.volume_attributes_class_name.clone());

@@ -21,7 +21,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     super::each(ctx, 5, |ctx, csr| async move { approve(&ctx, csr).await }).await
 }
 
-/// Which of the kinds a request is of.
+/// The entries of `KINDS` that match a request.
 fn kinds(csr: &CertificateSigningRequest) -> Vec<(&'static str, &'static str)> {
     let decided = is_issued(csr) || has_condition(csr, "Approved") || has_condition(csr, "Denied");
     if decided || csr.spec.signer_name != CLIENT_KUBELET {

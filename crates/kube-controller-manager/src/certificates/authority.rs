@@ -13,7 +13,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use super::der::{self, extension, oid, positive, sequence, tlv};
 use super::request::Request;
 
-/// Certificates begin to be valid so much before they are made, since clocks differ; unless they are short-lived.
+/// Certificates are backdated by this much to tolerate clock skew; short-lived ones still get their full duration.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
 const SHORT: Duration = Duration::from_secs(8 * 3600);
 const DURATION_MIN: Duration = Duration::from_secs(10 * 60);
@@ -134,7 +134,7 @@ fn pem(der: &[u8]) -> Vec<u8> {
 const EC_PUBLIC_KEY: &[u64] = &[1, 2, 840, 10045, 2, 1];
 const RSA_ENCRYPTION: &[u64] = &[1, 2, 840, 113549, 1, 1, 1];
 
-/// A key in any of the usual wrappings (PKCS #8, PKCS #1, SEC 1).
+/// Parses a key in any of the usual encodings (PKCS #8, PKCS #1, SEC 1).
 fn key_pair(pem: &[u8]) -> anyhow::Result<KeyPair> {
     let key = PrivateKeyDer::from_pem_slice(pem).context("the signing key is not PEM")?;
     let wrapped = |algorithm: Vec<u8>, der: &[u8]| {

@@ -57,7 +57,7 @@ pub fn positive(bytes: &[u8]) -> Vec<u8> {
     tlv(INTEGER, &content)
 }
 
-/// A moment, in whole seconds.
+/// A timestamp, in whole seconds.
 pub fn time(at: Timestamp) -> Vec<u8> {
     let at = at.to_zoned(jiff::tz::TimeZone::UTC);
     if at.year() < 2050 {

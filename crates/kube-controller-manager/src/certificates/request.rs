@@ -12,7 +12,7 @@ use super::{CLIENT, CLIENT_KUBELET, KUBELET_SERVING, LEGACY};
 pub struct Request {
     pub common_name: String,
     pub organizations: Vec<String>,
-    /// As they stand in the request.
+    /// Raw bytes, copied from the request.
     pub subject: Vec<u8>,
     pub public_key: Vec<u8>,
     /// The extension with alternative names: whether it is critical, and its value.

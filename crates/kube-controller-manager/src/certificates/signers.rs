@@ -104,7 +104,7 @@ async fn authority(
         (Some(_), None) => {
             anyhow::bail!("--cluster-signing-{stem}cert-file needs --cluster-signing-{stem}key-file")
         }
-        // Alone, the general key has always been accepted.
+        // For compatibility, the default signing key is accepted without a certificate.
         (None, Some(_)) if stem.is_empty() => return Ok(None),
         (None, Some(_)) => {
             anyhow::bail!("--cluster-signing-{stem}key-file needs --cluster-signing-{stem}cert-file")

@@ -154,7 +154,7 @@ impl Controller {
                     }
                 }
                 (None, None) => {
-                    // Ours, if a crash kept it out of the status.
+                    // Check the live CronJob: the job may only be missing from a stale cached status.
                     let live =
                         self.ctx.client.namespaced::<CronJob>(&owner.namespace).get_opt(&owner.name).await?;
                     let known = live

@@ -129,7 +129,7 @@ impl Controller {
         }
     }
 
-    /// Only what placement depends on matters: heartbeats do not.
+    /// Ignores changes that do not affect placement, such as heartbeats.
     fn node_changed(&self, delta: &Delta) {
         if let Delta::Updated { old, new } = delta {
             let placement = |o: &apimachinery::object::Encoded| {

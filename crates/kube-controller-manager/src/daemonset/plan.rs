@@ -60,7 +60,7 @@ pub(super) fn pin(spec: &mut PodSpec, node: &str) {
         Some(NodeSelector { node_selector_terms: vec![term] });
 }
 
-/// The node a daemon pod is on or meant for.
+/// The node that a daemon pod is bound or pinned to.
 pub(super) fn target(pod: &Pod) -> Option<String> {
     let spec = pod.spec.as_ref()?;
     if let Some(node) = spec.node_name.clone().filter(|n| !n.is_empty()) {
@@ -100,7 +100,7 @@ pub(super) struct Observed<'a> {
     pub(super) nodes: &'a [Node],
     /// All pods of the set by node.
     pub(super) pods: &'a BTreeMap<String, Vec<Pod>>,
-    /// Hash of the present template.
+    /// Hash of the current template.
     pub(super) hash: &'a str,
     pub(super) now: Timestamp,
 }
@@ -110,7 +110,7 @@ pub(super) struct Plan {
     /// Nodes to create pods for.
     pub(super) create: Vec<String>,
     pub(super) delete: Vec<Pod>,
-    /// Among `delete`: failed ones, which are replaced at a measured pace.
+    /// Failed pods to delete; their replacement is subject to backoff.
     pub(super) failed: Vec<Pod>,
     pub(super) succeeded: Vec<Pod>,
 }

@@ -98,7 +98,7 @@ impl Controller {
         }
     }
 
-    /// A recreating deployment waits for the last pod of its old sets.
+    /// A Deployment with the Recreate strategy waits for the last pod of its old ReplicaSets.
     fn pod_changed(&self, delta: &Delta) {
         let Delta::Deleted(pod) = delta else { return };
         let Some(owner) = pod.attributes.controller().filter(|o| *o.kind == *"ReplicaSet") else { return };
@@ -297,7 +297,7 @@ impl Controller {
         }
     }
 
-    /// Sizes sets for a deployment that is paused or was scaled in the middle of a rollout.
+    /// Scales the ReplicaSets of a Deployment that is paused or was scaled in the middle of a rollout.
     async fn scale(&self, deployment: &Deployment, sets: &mut Sets) -> anyhow::Result<()> {
         let targets = Targets::of(deployment);
         let active: Vec<&ReplicaSet> = sets.all().into_iter().filter(|s| replicas(s) > 0).collect();
@@ -327,7 +327,7 @@ impl Controller {
         Ok(())
     }
 
-    /// Sizes one set and notes the scale it was sized for. Returns whether its size changed.
+    /// Scales one ReplicaSet and annotates it with the Deployment's scale. Returns whether its size changed.
     async fn resize(&self, deployment: &Deployment, set: &mut ReplicaSet, size: i32) -> anyhow::Result<bool> {
         let before = replicas(set);
         let mut wanted = set.clone();
@@ -503,7 +503,7 @@ fn same_template(deployment: &Deployment, set: &ReplicaSet) -> bool {
     template::canonical(&ours.template) == template::canonical(theirs)
 }
 
-/// Of several sets with the deployment's template the oldest is the new one, for as long as it exists.
+/// If several ReplicaSets match the template, the oldest is the new one for as long as it exists.
 fn split_new_and_old(deployment: &Deployment, mut sets: Vec<ReplicaSet>) -> Sets {
     sets.sort_by(|a, b| created(a).cmp(&created(b)).then_with(|| name(a).cmp(name(b))));
     let new = sets.iter().position(|s| same_template(deployment, s)).map(|i| sets.remove(i));

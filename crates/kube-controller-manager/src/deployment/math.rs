@@ -14,7 +14,7 @@ pub(crate) struct Targets {
     pub(crate) max_unavailable: i32,
 }
 
-/// An absolute number, or a percentage of `total` rounded as requested. What does not parse counts as 0.
+/// An absolute number, or a percentage of `total` rounded as requested. An invalid value counts as 0.
 pub(crate) fn scaled(value: Option<&IntOrString>, total: i32, round_up: bool) -> i32 {
     match value {
         Some(IntOrString::Int(n)) => *n,
@@ -119,7 +119,7 @@ pub(crate) fn proportional(t: Targets, deployment_replicas: i32, active: &[Repli
     let allowed = if t.replicas > 0 { t.max_total() } else { 0 };
     let to_add = allowed - total;
     let mut order: Vec<usize> = (0..active.len()).collect();
-    // Largest first; of equals the newer grow first and the older shrink first.
+    // Largest first; on ties, the newer grow first and the older shrink first.
     order.sort_by(|&a, &b| {
         let by_age = created(&active[a])
             .cmp(&created(&active[b]))
@@ -155,7 +155,7 @@ fn share(t: Targets, deployment_replicas: i32, set: &ReplicaSet, to_add: i32, ad
     let fraction = if t.replicas == 0 {
         -current
     } else {
-        // The status stands in for sets that were never annotated.
+        // Fall back to the status for ReplicaSets without the annotation.
         let before = max_annotation(set).unwrap_or(deployment_replicas).max(1);
         (f64::from(current) * f64::from(t.max_total()) / f64::from(before)).round() as i32 - current
     };
@@ -250,7 +250,7 @@ mod tests {
         // 10 -> 5.
         assert_eq!(sizes(t(5, 0, 0), &[set("a", 8, 10, 1), set("b", 2, 10, 2)]), [4, 1]);
         assert_eq!(sizes(t(0, 0, 0), &[set("a", 8, 10, 1), set("b", 2, 10, 2)]), [0, 0]);
-        // What rounding leaves over goes to the largest.
+        // The rounding remainder goes to the largest ReplicaSet.
         assert_eq!(
             sizes(t(7, 0, 0), &[set("a", 3, 6, 1), set("b", 2, 6, 2), set("c", 1, 6, 3)]).iter().sum::<i32>(),
             7

@@ -36,7 +36,7 @@ pub(crate) fn new_condition(
     }
 }
 
-/// Puts a condition in unless one of the same status and reason is there.
+/// Sets a condition, unless one with the same status and reason exists.
 pub(crate) fn set_condition(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
     let conditions = status.conditions.get_or_insert_default();
     if let Some(old) = conditions.iter().find(|c| c.type_ == condition.type_) {
@@ -55,7 +55,7 @@ pub(crate) fn remove_condition(status: &mut DeploymentStatus, kind: &str) {
     status.conditions.get_or_insert_default().retain(|c| c.type_ != kind);
 }
 
-/// The deadline, where there is one.
+/// The progress deadline, if any.
 pub(crate) fn deadline(deployment: &Deployment) -> Option<Duration> {
     let seconds = deployment.spec.as_ref()?.progress_deadline_seconds?;
     (seconds != i32::MAX).then(|| Duration::from_secs(seconds.max(0) as u64))

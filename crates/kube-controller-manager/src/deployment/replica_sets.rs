@@ -57,7 +57,7 @@ fn insert(annotations: &mut BTreeMap<String, String>, key: &str, value: String) 
     true
 }
 
-/// Notes the scale a set was last sized for; returns whether that changed.
+/// Annotates a ReplicaSet with the Deployment's scale; returns whether that changed.
 pub(crate) fn annotate_scale(set: &mut ReplicaSet, t: Targets) -> bool {
     let annotations = set.metadata.annotations.get_or_insert_default();
     let desired = insert(annotations, DESIRED, t.replicas.to_string());

@@ -24,7 +24,7 @@ pub(super) fn results(claim: &ResourceClaim) -> &[DeviceRequestAllocationResult]
     allocation.and_then(|a| a.devices.as_ref()).and_then(|d| d.results.as_deref()).unwrap_or_default()
 }
 
-/// The slices that count: a driver replaces a pool by slices of a newer generation.
+/// Keeps the slices of a pool's newest generation, which supersede older ones.
 pub(super) fn newest(mut slices: Vec<ResourceSlice>) -> Vec<ResourceSlice> {
     let generation = slices.iter().map(|slice| slice.spec.pool.generation).max();
     slices.retain(|slice| Some(slice.spec.pool.generation) == generation);

@@ -182,7 +182,7 @@ impl Written {
         self.by_service.lock().remove(service);
     }
 
-    /// Whether `slices` include all our writes. Takes out those we deleted.
+    /// Whether `slices` include all our writes. Removes those we deleted.
     fn observed(&self, service: &str, slices: &mut Vec<EndpointSlice>) -> bool {
         let mut all = self.by_service.lock();
         let Some(writes) = all.get_mut(service) else { return true };

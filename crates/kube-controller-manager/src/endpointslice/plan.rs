@@ -96,7 +96,7 @@ fn families(spec: &ServiceSpec) -> Vec<&'static str> {
     }
 }
 
-/// The ports a pod offers for the service; `None` where it is no endpoint because it has none of them.
+/// The pod's ports for the Service; `None` if it has none of them and is therefore not an endpoint.
 fn ports(spec: &ServiceSpec, pod: &PodView) -> Option<Ports> {
     let service_ports = spec.ports.as_deref().unwrap_or_default();
     let mut ports: Ports = service_ports
@@ -213,7 +213,7 @@ fn is_placeholder(slice: &EndpointSlice) -> bool {
     slice.endpoints.as_ref().is_none_or(Vec::is_empty) && slice.ports.as_ref().is_none_or(Vec::is_empty)
 }
 
-/// Distributes the endpoints of one set of ports: what is in a slice stays there, new ones go into slices that
+/// Distributes the endpoints of one set of ports: existing ones stay in their slice, new ones go into slices that
 /// change anyway, then into those with room, then into new ones.
 fn fill(
     service: &Service,
@@ -402,7 +402,7 @@ mod tests {
         let step = plan(&s, &more, &slices, 100, no_zone);
         assert_eq!((step.create.len(), step.update.len(), step.delete.len()), (0, 1, 0));
         assert_eq!(sizes(&apply(slices.clone(), step)), [100, 100, 51]);
-        // Fewer pods empty slices rather than shuffle.
+        // Removing pods empties slices; endpoints are not rebalanced.
         let fewer = plan(&s, &pods[..10], &slices, 100, no_zone);
         assert_eq!(sizes(&apply(slices, fewer)).iter().sum::<usize>(), 10);
     }

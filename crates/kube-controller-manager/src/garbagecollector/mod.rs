@@ -425,7 +425,7 @@ impl Collector {
     }
 }
 
-/// Takes the reference to `owner` out of a dependent.
+/// Removes the owner reference to `owner` from a dependent.
 async fn release(
     kube: &kube::Client,
     resource: &Resource,

@@ -52,7 +52,7 @@ pub(super) fn plan(o: &Observed<'_>) -> Action {
         // The owner is in foreground deletion, which propagates to this object.
         return if o.cycle { Action::UnblockAndDelete } else { Action::Delete("Foreground") };
     }
-    // An earlier request to orphan or to wait still holds.
+    // An existing orphan or foreground deletion finalizer determines the policy.
     let has = |finalizer: &str| o.finalizers.iter().any(|f| f == finalizer);
     if has(ORPHAN) {
         Action::Delete("Orphan")

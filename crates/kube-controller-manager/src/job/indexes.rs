@@ -33,7 +33,7 @@ impl Indexes {
         if first > last {
             return;
         }
-        // Those that touch the new one from below, the last of them first, and from above.
+        // Merge the runs that overlap or adjoin the new one, highest first.
         while let Some((start, end)) =
             self.0.range(..=last.saturating_add(1)).next_back().map(|(s, e)| (*s, *e))
             && end >= first.saturating_sub(1)
@@ -63,7 +63,7 @@ impl Extend<i32> for Indexes {
     }
 }
 
-/// Indexes below `completions`; what does not parse is left out.
+/// Parses the indexes below `completions`, skipping invalid entries.
 pub(super) fn parse(text: &str, completions: i32) -> Indexes {
     let mut indexes = Indexes::default();
     for part in text.split(',').filter(|p| !p.is_empty()) {

@@ -17,7 +17,7 @@ pub(super) struct Metrics {
     external_controller: Arc<Family>,
 }
 
-/// How metrics label one sync of a job, in upstream's words.
+/// The metric labels of one job sync, with upstream's values.
 #[derive(Clone, Copy)]
 pub(super) struct SyncLabels {
     mode: &'static str,
@@ -92,7 +92,7 @@ impl Metrics {
         self.finished.inc(&[mode(job), if success { "succeeded" } else { "failed" }, reason]);
     }
 
-    /// Counts the pods by which a job's status grew.
+    /// Counts the finished pods added to a job's status since `before`.
     pub(super) fn pods_finished(&self, job: &Job, before: &JobStatus) {
         let Some(now) = &job.status else { return };
         for (result, now, before) in

@@ -470,7 +470,7 @@ impl Controller {
         }
         let written = release.is_empty().then_some(before);
         let status = job.status.get_or_insert_default();
-        // Pods still going would change the counters afterwards.
+        // Unfinished pods would change the counters afterwards.
         let mut event = None;
         if let Some(condition) = finished.filter(|_| plan.terminating <= 0) {
             if condition.type_ == "Complete" {

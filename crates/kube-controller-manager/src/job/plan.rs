@@ -350,7 +350,7 @@ fn manage(spec: &JobSpec, pods_all: &[Pod], active: &[Pod], succeeded: i32, now:
     }
 }
 
-/// Active pods to delete: those whose index is done, foreign or taken twice, then the least far along.
+/// Active pods to delete: those whose index is finished, out of range or duplicated, then those with the least progress.
 fn surplus(spec: &JobSpec, active: &[Pod], wanted: usize, plan: &Plan) -> Vec<Pod> {
     let mut order: Vec<&Pod> = active.iter().collect();
     let created = |p: &Pod| p.metadata.creation_timestamp.as_ref().map(|t| t.0);

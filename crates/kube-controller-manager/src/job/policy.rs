@@ -101,7 +101,7 @@ pub(super) fn has_failed(spec: &JobSpec, pod: &Pod) -> bool {
     match pods::phase(pod) {
         "Failed" => true,
         "Succeeded" => false,
-        // Pods that are deleted may never report how they ended.
+        // Deleted pods may never report a terminal phase.
         _ => !replaces_only_failed(spec) && pods::is_deleting(pod),
     }
 }

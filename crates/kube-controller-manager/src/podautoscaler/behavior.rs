@@ -3,14 +3,14 @@
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{HPAScalingPolicy, HPAScalingRules, HorizontalPodAutoscalerBehavior};
 
-/// Without a behavior, a workload at most doubles at a time, or grows to this.
+/// Without `spec.behavior`, one scale-up is limited to double the size or this count, whichever is larger.
 const UP_LEAST: i32 = 4;
 
 /// An autoscaler's recent recommendations and scale events.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     recommendations: Vec<(Timestamp, i32)>,
-    /// By how much the workload grew, and when.
+    /// Scale-up events: time and replicas added.
     grown: Vec<(Timestamp, i32)>,
     shrunk: Vec<(Timestamp, i32)>,
 }
@@ -93,7 +93,7 @@ impl Rules {
 }
 
 impl History {
-    /// A controller that just started takes the present size for the recommendation.
+    /// After a controller start, seeds the recommendations with the current replica count.
     pub fn begin(&mut self, current: i32, now: Timestamp) {
         if self.recommendations.is_empty() {
             self.recommendations.push((now, current));
@@ -185,7 +185,7 @@ impl History {
         (desired, WITHIN_RANGE)
     }
 
-    /// How far the policies let the workload go from `current`.
+    /// The replica limit that the scaling policies allow from `current`.
     fn limit(&self, current: i32, rules: &Rules, up: bool, now: Timestamp) -> i32 {
         if rules.select == "Disabled" {
             return current;

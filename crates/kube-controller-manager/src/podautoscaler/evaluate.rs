@@ -37,7 +37,7 @@ pub struct Evaluation {
 
 /// A metric that could not be fetched.
 pub struct Failure {
-    /// Of the event and of the condition.
+    /// The reason for both the event and the condition.
     pub reason: &'static str,
     pub error: String,
     /// The error as it is reported for all metrics together.
@@ -58,7 +58,7 @@ pub struct Evaluator<'a> {
     pub monitor: &'a Monitor,
 }
 
-/// Replicas, the metric's name for people, and its status.
+/// Replicas, the metric's display name, and its status.
 type Found = (i32, String, MetricStatus);
 
 impl Evaluator<'_> {
@@ -197,7 +197,7 @@ impl Evaluator<'_> {
         Err(Failure { reason: INVALID_TYPE, whole: error.clone(), error })
     }
 
-    /// The use of CPU, memory and the like by pods, or by one of their containers.
+    /// Evaluates a Resource or ContainerResource metric.
     async fn resource(
         &self,
         name: &str,
@@ -330,7 +330,7 @@ fn is_ready(pod: &PodState) -> bool {
     pod.phase == "Running" && pod.ready.is_some_and(|(ready, _)| ready)
 }
 
-/// What each pod (or one container of it) requests, in thousandths.
+/// The request of each pod (or of one of its containers), in milli-units.
 fn requests(pods: &[Pod], name: &str, container: Option<&str>) -> Result<BTreeMap<String, i64>, String> {
     pods.iter()
         .map(|pod| {

@@ -79,7 +79,7 @@ async fn get<T: DeserializeOwned>(
     kube.request(request).await.map_err(|e| message(&e))
 }
 
-/// As a part of a URL: every byte that could mean something there is escaped.
+/// Percent-encodes a URL component.
 fn escape(text: &str) -> String {
     let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._~".contains(&b);
     text.bytes().map(|b| if plain(b) { char::from(b).to_string() } else { format!("%{b:02X}") }).collect()
@@ -178,7 +178,7 @@ pub async fn object(
     let found: Result<List<MetricValue>, String> = async {
         let root = custom_root(kube).await?;
         let metric = escape(metric);
-        // A namespace's own metrics lie beside those of what is in it.
+        // Metrics of a namespace itself have a different path from those of objects in it.
         let path = match resource {
             "namespaces" => format!("{root}/namespaces/{namespace}/metrics/{metric}"),
             _ => format!("{root}/namespaces/{namespace}/{resource}/{}/{metric}", escape(name)),

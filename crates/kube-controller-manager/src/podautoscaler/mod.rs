@@ -168,7 +168,7 @@ fn returns_from_zero(taken_away: bool, spec: &HorizontalPodAutoscalerSpec) -> bo
 struct Report {
     status: HorizontalPodAutoscalerStatus,
     now: Time,
-    /// What was done to the workload, as metrics label it.
+    /// The scaling action, as a metric label.
     action: &'static str,
 }
 

@@ -10,7 +10,7 @@ const SECONDS: Bounds = &[
     0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192, 16.384,
 ];
 
-/// What was, or would be, done to a workload; the values of the label `action`.
+/// The `action` label for an actual or proposed scale change.
 pub(super) fn action(desired: i32, current: i32) -> &'static str {
     match desired.cmp(&current) {
         Ordering::Less => "scale_down",

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::{SignedDuration, Timestamp};
 
-/// One pod's use, over the window that ends `at`.
+/// One pod's usage, over the window that ends `at`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Sample {
     pub value: i64,
@@ -22,11 +22,11 @@ pub struct PodState {
     pub phase: String,
     pub deleting: bool,
     pub started: Option<Timestamp>,
-    /// Whether it is ready, and since when it is or is not.
+    /// Whether the pod is ready, and the last transition time.
     pub ready: Option<(bool, Option<Timestamp>)>,
 }
 
-/// How far use may be from its target before anything is done, as a share of the target.
+/// How far usage may deviate from the target without scaling, as a fraction of the target.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tolerance {
     pub down: f64,
@@ -46,10 +46,10 @@ pub struct Starting {
     pub readiness_delay: SignedDuration,
 }
 
-/// What each pod should use.
+/// The target usage per pod.
 pub enum Target {
     Average(i64),
-    /// Percent of what the pods request, by pod; or why that is not known.
+    /// A percentage of requests, with each pod's request or the error from computing it.
     Utilization {
         percent: i32,
         requests: Result<BTreeMap<String, i64>, String>,
@@ -59,9 +59,9 @@ pub enum Target {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Proposal {
     pub replicas: i32,
-    /// What a pod uses on average.
+    /// The average usage per pod.
     pub average: i64,
-    /// Percent of what the pods request.
+    /// Usage as a percentage of requests.
     pub utilization: Option<i32>,
 }
 
@@ -106,7 +106,7 @@ fn is_starting(pod: &PodState, sample: &Sample, starting: Starting, now: Timesta
     }
 }
 
-/// Use over target, a pod's average use, and its percentage of requests.
+/// Returns the ratio of usage to target, the average usage per pod, and the utilization in percent.
 fn measure(samples: &Samples, target: &Target) -> Result<(f64, i64, Option<i32>), String> {
     match target {
         Target::Average(target) => {
@@ -132,7 +132,7 @@ fn measure(samples: &Samples, target: &Target) -> Result<(f64, i64, Option<i32>)
     }
 }
 
-/// Replicas for a metric that each pod has; `starting` is for the use of CPU, which is high while pods start.
+/// Replicas for a per-pod metric; `starting` is set for CPU usage, which is high during pod startup.
 pub fn per_pod(
     pods: &[PodState],
     mut samples: Samples,

@@ -10,7 +10,7 @@ use super::ranking::choose;
 use crate::support::pods;
 use crate::support::selectors;
 
-/// Pods created or deleted in one go.
+/// Maximum number of pods created or deleted per sync.
 const BURST: usize = 500;
 const REPLICA_FAILURE: &str = "ReplicaFailure";
 

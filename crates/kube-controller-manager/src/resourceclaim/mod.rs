@@ -156,7 +156,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a pod will use its claims no more.
+/// Whether a pod no longer needs its claims.
 fn is_done(pod: &Pod) -> bool {
     pods::is_terminal(pod) || pods::is_deleting(pod) && pods::node_name(pod).is_empty()
 }
@@ -173,14 +173,14 @@ fn follow_groups(groups: &Informer<PodGroup>, queue: &WorkQueue<Key>, pods: &Inf
         } else if !entries.is_empty() {
             q.add(Key::Group(delta.key()));
         }
-        // They may have waited for the group itself or for its claims.
+        // These pods may be waiting for the group itself or for its claims.
         for pod in pods.by_index(NAMED_INDEX, &group_key(object.namespace(), object.name())) {
             q.add(Key::Pod(pod.key()));
         }
     });
 }
 
-/// The name of the claim behind an entry of a group, once it is there.
+/// The name of the ResourceClaim for a group's entry, once it exists.
 fn claim_of_group<'a>(group: &'a PodGroup, entry: &'a PodGroupResourceClaim) -> Option<&'a str> {
     let statuses = group.status.as_ref().and_then(|s| s.resource_claim_statuses.as_deref());
     let made = statuses.unwrap_or_default().iter().find(|status| status.name == entry.name);
@@ -188,7 +188,7 @@ fn claim_of_group<'a>(group: &'a PodGroup, entry: &'a PodGroupResourceClaim) -> 
     entry.resource_claim_name.as_deref().or(made)
 }
 
-/// What to apply where a status lists claims: those `made` now and what is `known` of others.
+/// The claim statuses to apply: the newly created (`made`) and the existing (`known`) ones.
 fn statuses(made: Vec<(&str, String)>, known: Vec<Value>) -> Vec<Value> {
     // Server-side apply removes entries that the list omits.
     let others = known.into_iter().filter(|status| !made.iter().any(|(entry, _)| status["name"] == *entry));
@@ -324,7 +324,7 @@ impl Controller {
         error
     }
 
-    /// The claim to enter in the pod's status for an entry; none when that is settled, or when its group has yet to get one.
+    /// The claim to record in the pod's status for an entry; `None` if no update is needed or its group has no claim yet.
     async fn claim_for(
         &self,
         namespace: &str,
@@ -484,7 +484,7 @@ mod tests {
             (true, false, &["a", "b"][..], None),
             (true, false, &["a"], Some((true, 1))),
             (true, false, &[], Some((false, 0))),
-            // Somebody else allocated it.
+            // Allocated by another controller.
             (false, false, &[], Some((true, 0))),
             (true, true, &["a", "b"], None),
         ] {

@@ -103,8 +103,8 @@ pub(crate) fn candidates(informer: &RawInformer, owner: &Owner) -> Vec<Arc<Encod
     found
 }
 
-/// The objects `owner` owns, adopting and releasing as needed. `O` is the owner's kind, read live before the first
-/// adoption: the informer may not know yet that it is going away.
+/// Returns the objects that `owner` owns, adopting and releasing as needed. `O` is the owner's kind, read live before
+/// the first adoption: the informer may not know yet that it is being deleted.
 pub(crate) async fn claim<O, K>(
     ctx: &Context,
     informer: &RawInformer,

@@ -56,7 +56,7 @@ pub(crate) async fn create_pod(
     }
 }
 
-/// Deletes a pod; one that is gone already is an error of code 404.
+/// Deletes a pod; returns a 404 error if it no longer exists.
 pub(crate) async fn delete_pod(
     ctx: &Context,
     recorder: &EventRecorder,

@@ -39,9 +39,9 @@ fn data(template: &PodTemplateSpec) -> Value {
     json!({"spec": {"template": template}})
 }
 
-/// A set's revisions, and the one of its present template.
+/// A set's revisions, and the one of its current template.
 pub(crate) struct History {
-    /// Oldest first, the present one included.
+    /// Oldest first, the current one included.
     pub(crate) all: Vec<ControllerRevision>,
     pub(crate) update: ControllerRevision,
     /// Hash collisions with other templates, each of which forced a new name.
@@ -103,7 +103,7 @@ where
     let api = ctx.client.namespaced::<ControllerRevision>(&owner.namespace);
     if let Some(at) = all.iter().rposition(same) {
         if at + 1 != all.len() {
-            // The template went back to an earlier one.
+            // The template was rolled back to an earlier revision.
             let patch = json!({"revision": newest + 1});
             let moved = api.patch(name(&all[at]), &PatchParams::default(), &Patch::Merge(patch)).await?;
             all.remove(at);

@@ -1,4 +1,4 @@
-//! What the endpoints controllers share: which services select a pod, and what an endpoint needs to know of it.
+//! Shared by the endpoints controllers: finds the Services that select a pod, and decodes the pod fields for endpoints.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -49,7 +49,7 @@ impl ServiceSelectors {
         here.filter(|(_, s)| s.matches(pod)).map(|(name, _)| format!("{}/{name}", pod.namespace)).collect()
     }
 
-    /// Queues the services that a change to a pod concerns, after a delay in which more changes may come.
+    /// Enqueues the Services affected by a pod change, with a delay to batch further changes.
     pub(crate) fn enqueue(
         &self,
         pods: &Informer<Pod>,
@@ -79,7 +79,7 @@ pub(crate) fn selector(spec: &ServiceSpec) -> Option<LabelSelector> {
     spec.selector.as_ref().filter(|s| !s.is_empty()).map(selectors::from_map)
 }
 
-/// Whether the service has an address of its own.
+/// Whether the service has a cluster IP.
 pub(crate) fn has_address(spec: &ServiceSpec) -> bool {
     spec.cluster_ip.as_deref().is_some_and(|ip| !ip.is_empty() && ip != "None")
 }
