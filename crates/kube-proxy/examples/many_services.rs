@@ -41,7 +41,7 @@ fn slice(number: usize, endpoints: usize, last: usize) -> Value {
         "endpoints": (0..endpoints).map(endpoint).collect::<Vec<_>>()})
 }
 
-/// A figure from the proxy's metrics.
+/// A value from the proxy's metrics.
 fn metric(name: &str) -> f64 {
     let read = || -> std::io::Result<String> {
         let mut stream = TcpStream::connect("127.0.0.1:10249")?;

@@ -51,7 +51,7 @@ impl Wanted<'_> {
     }
 }
 
-/// Ends the UDP flows to `services` whose target is not one of their endpoints. Returns how many.
+/// Deletes the conntrack entries of UDP flows to `services` whose target is not one of their endpoints. Returns how many.
 pub fn forget_stale(family: Family, services: &[UdpService], node_ips: &[IpAddr]) -> io::Result<usize> {
     let mut wanted = Wanted { by_address: HashMap::new(), by_node_port: HashMap::new(), node_ips };
     for service in services {

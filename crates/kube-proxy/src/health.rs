@@ -1,5 +1,5 @@
-//! Health: of the proxy itself (`/healthz`, `/livez`), and of services of load balancers that want to know which
-//! nodes have endpoints (`healthCheckNodePort`).
+//! Health endpoints: for the proxy itself (`/healthz`, `/livez`), and for load balancers that check which nodes have a
+//! Service's endpoints (`healthCheckNodePort`).
 
 use std::collections::HashMap;
 use std::net::SocketAddr;

@@ -248,8 +248,8 @@ impl Slice {
     }
 }
 
-/// The endpoints of a service port over all slices, each once: while an endpoint moves from one slice to another it
-/// is in both for a moment, and the one that can take traffic counts.
+/// The endpoints of a service port over all slices, each once: while an endpoint moves from one slice to another it is
+/// in both for a moment, and the copy that can serve traffic wins.
 pub fn endpoints_of(slices: &[Slice], family: Family, port: &ServicePort) -> Vec<Endpoint> {
     let mut out: Vec<Endpoint> = vec![];
     for slice in slices.iter().filter(|s| s.family == family) {

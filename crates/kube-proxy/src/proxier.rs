@@ -33,7 +33,7 @@ const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
-/// Services whose rules may have changed. As many as there are services at most.
+/// Services whose rules may have changed. Bounded by the number of services.
 #[derive(Default)]
 struct Dirty {
     keys: Mutex<HashSet<String>>,
@@ -354,7 +354,7 @@ impl Proxier {
         }
         let mut outcome = if full { self.replace(at).await } else { self.nft.apply(&pending.script).await };
         if !full && let Err(error) = &outcome {
-            // Somebody changed our table. Replace it.
+            // Another program changed our table. Replace it.
             self.metrics.sync_failures.fetch_add(1, Ordering::Relaxed);
             tracing::warn!(family = family.label(), %error, "a transaction failed; replacing the whole table");
             full = true;

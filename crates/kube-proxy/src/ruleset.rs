@@ -146,7 +146,7 @@ fn hash(text: &str) -> String {
 }
 
 impl Port<'_> {
-    /// `service-<hash>-ns/name/tcp/port`: readable, and unlike other kinds' names whatever the names are.
+    /// `service-<hash>-ns/name/tcp/port`: readable, and never colliding with other kinds of chains.
     fn chain(&self, kind: &str) -> String {
         let Service { namespace, name, .. } = self.service;
         let (protocol, port) = (self.port.protocol.name(), &self.port.name);
@@ -284,7 +284,7 @@ impl Port<'_> {
         self.put(SERVICE_IPS, key, Some(verdict));
     }
 
-    /// What happens to traffic to an address outside the cluster network.
+    /// The rules for traffic to an external address.
     fn external_rules(&self, cluster_chain: &str, policy_chain: Option<&String>) -> Vec<String> {
         let mut rules = vec![];
         if !self.service.external_local {
@@ -324,7 +324,7 @@ impl Port<'_> {
         self.put_chain(chain, vec![rule]);
     }
 
-    /// A chain that picks one of `endpoints`, the client's own one first where affinity is requested.
+    /// A chain that picks one of `endpoints`, preferring the client's previous one under session affinity.
     fn balance(&mut self, chain: String, endpoints: &[&Endpoint]) {
         let (family, protocol, n) = (self.family.name(), self.port.protocol.name(), endpoints.len());
         let mut rules = vec![];

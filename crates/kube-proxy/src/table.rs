@@ -11,7 +11,7 @@ use crate::ruleset::*;
 
 pub const TABLE: &str = "kube-proxy";
 
-/// Where node ports answer.
+/// The addresses that serve node ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodePortAddresses {
     /// The addresses the node object names.

@@ -12,7 +12,7 @@ use testkit::netns::{Namespace, privileged};
 use super::*;
 use crate::conntrack;
 
-/// Who answered over `n` connections.
+/// The endpoints that responded to `n` connections.
 fn answers(from: &Namespace, to: &str, n: usize) -> BTreeSet<String> {
     (0..n).map(|_| from.ask(to).unwrap().split(' ').next().unwrap().to_owned()).collect()
 }
@@ -81,7 +81,7 @@ fn service_traffic_reaches_endpoints() {
     let svc = service(node_port.clone(), json!([]));
     c.node.nft(change(&mut table, Some(rules(&svc, &[slice("TCP", 8080, BOTH)]))));
 
-    // A pod, itself among the endpoints; the node; somebody outside.
+    // A pod, itself among the endpoints; the node; an external client.
     assert_eq!(answers(&c.a, "10.96.0.10:80", 24), set(["a", "b"]));
     assert_eq!(answers(&c.node, "10.96.0.10:80", 24), set(["a", "b"]));
     for to in ["127.0.0.1:30080", "192.0.2.1:30080", "203.0.113.1:80"] {
@@ -199,7 +199,7 @@ fn stale_udp_flows_move_to_new_endpoints() {
     assert_eq!(ask(), None);
     now(&[("10.244.0.2", "n1")]);
     assert_eq!(ask().as_deref(), Some("a"));
-    // The flow goes on to the old endpoint unless it is ended.
+    // The flow stays on the old endpoint unless its conntrack entry is deleted.
     assert_eq!(now(ONLY_B), 1);
     assert_eq!(ask().as_deref(), Some("b"));
     assert_eq!(now(ONLY_B), 0);
@@ -291,7 +291,7 @@ fn the_proxy_follows_the_api() {
         status(30999).is_some_and(|s| s.starts_with("HTTP/1.1 200") && s.contains("\"localEndpoints\": 1"))
     });
     assert!(status(10256).unwrap().contains("nodeEligible"));
-    // Somebody flushes everything: the next change brings all of it back.
+    // After an external flush, the next change restores all rules.
     c.node.nft("flush ruleset".into());
     api.put("endpointslices", &slice("two", BOTH));
     eventually("all rules again", &|| answered("10.96.0.10:80", "a "));
