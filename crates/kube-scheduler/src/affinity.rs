@@ -1,4 +1,4 @@
-//! What a pod says of other pods: its affinity and anti-affinity terms, parsed once.
+//! A pod's inter-pod affinity and anti-affinity terms, parsed once.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ pub type NamespaceLabels = BTreeMap<String, BTreeMap<String, String>>;
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodTerm {
     pub selector: LabelSelector,
-    /// The owner's own where the term names none and selects none.
+    /// Defaults to the pod's namespace if the term has neither namespaces nor a namespace selector.
     pub namespaces: Vec<String>,
     pub namespace_selector: Option<LabelSelector>,
     pub topology_key: String,

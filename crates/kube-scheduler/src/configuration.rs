@@ -24,7 +24,7 @@ pub struct Configuration {
     pub profiles: Vec<Profile>,
     pub extenders: Vec<ExtenderConfig>,
     pub backoff: Backoff,
-    /// Work only while holding this lease.
+    /// If set, the scheduler runs only while it holds this lease.
     pub leader_election: Option<LeaderElection>,
     /// Where health and metrics are served.
     pub serving: Option<Serving>,
@@ -192,7 +192,7 @@ impl Configuration {
     }
 }
 
-/// Strictly: what is not known is an error that names it.
+/// Decodes strictly: an unknown field is an error that names the field.
 fn read<T: DeserializeOwned>(value: Value) -> Result<T> {
     serde_json::from_value(value).map_err(|error| {
         let text = error.to_string();
@@ -313,7 +313,7 @@ fn choose_plugins(sets: &BTreeMap<String, FilePlugins>, profile: &mut Profile) -
     profile.filters = PluginSet::default();
     profile.weights.clear();
     for plugin in Plugin::ALL.iter().copied() {
-        // Without its preparation a plugin has nothing to say.
+        // A plugin's Filter has no effect without its PreFilter.
         if plugin.filters() && on("filter", plugin) && on("preFilter", plugin) {
             profile.filters.insert(plugin);
         }

@@ -1,5 +1,5 @@
-//! Carrying out what a decision means for a pod's ResourceClaims, before the pod itself is bound: allocations and
-//! reservations are written, and devices that have to be made ready are waited for.
+//! PreBind for a pod's ResourceClaims: writes allocations and reservations, and waits for the devices' binding
+//! conditions before the pod itself is bound.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ fn name(claim: &ResourceClaim) -> (&str, &str) {
     (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
 }
 
-/// Returns once the pod can use all its claims. An error says why it has to look for a node again.
+/// Returns once the pod can use all its claims. On error the pod must be rescheduled.
 pub async fn bind(
     client: &Client,
     shared: &Shared,
@@ -90,7 +90,7 @@ pub async fn bind(
         .map_err(|why| format!("running PreBind plugin \"DynamicResources\": {why}"))
 }
 
-/// Makes the claim for a pod's extended resources.
+/// Creates the claim for a pod's extended resources.
 async fn create(
     client: &Client,
     shared: &Shared,
@@ -102,12 +102,12 @@ async fn create(
     let api = client.namespaced::<ResourceClaim>(&namespace);
     let made = api.create(&PostParams::default(), &claim).await;
     let made = made.map_err(|error| format!("create claim for extended resources {namespace}/: {error}"))?;
-    // At once, so that a failure finds it; see `release`.
+    // Cache it immediately, so that `release` finds it after a failure.
     shared.state.lock().snapshot.devices.keep(made.clone());
     Ok(Arc::new(made))
 }
 
-/// Lets the kubelet know which container has which of the claim's devices.
+/// Publishes the mapping of containers to the claim's requests, for the kubelet.
 async fn report_extended(
     client: &Client,
     pod: &Pod,
@@ -137,12 +137,12 @@ fn consumer(pod: &Pod, claim: &str) -> ResourceClaimConsumerReference {
     }
 }
 
-/// Whether two allocations are of the same devices, whenever they were written.
+/// Whether two allocations have the same devices, ignoring their timestamps.
 fn is_same(a: &AllocationResult, b: &AllocationResult) -> bool {
     a.devices == b.devices && a.node_selector == b.node_selector
 }
 
-/// Writes the allocation, if there is a new one, and the pod as one that uses the claim.
+/// Writes the new allocation, if any, and adds the pod to the claim's consumers.
 async fn reserve(
     client: &Client,
     pod: &Pod,
@@ -155,7 +155,7 @@ async fn reserve(
     let mut claim = claim.clone();
     let consumer = consumer(pod, name);
     for attempt in 0.. {
-        // Another pod of the group may be writing the same.
+        // Another pod of the group may be writing the same claim.
         if attempt > 0 || claim.metadata.resource_version.is_none() {
             claim = api.get(name).await.map_err(|e| format!("get updated claim {namespace}/{name}: {e}"))?;
         }
@@ -196,8 +196,8 @@ async fn reserve(
     Err("too many conflicts".into())
 }
 
-/// Takes back the reservations of a pod that was not bound after all. Its claims stay allocated, except for the one that was made
-/// for its extended resources: another node may need another.
+/// Removes the reservations of a pod whose binding failed. Its claims stay allocated, except for its extended resource
+/// claim: a different node may need a different claim.
 pub async fn release(client: &Client, shared: &Shared, pod: &Pod, allocations: &Allocations) {
     for (claim, _) in &allocations.claims {
         if claim.metadata.name.is_none() {
@@ -208,7 +208,7 @@ pub async fn release(client: &Client, shared: &Shared, pod: &Pod, allocations: &
             continue;
         }
         let (namespace, name) = name(claim);
-        // Others of its group may need it still.
+        // Other pods of the group may still need the claim.
         if pod.member.as_ref().is_some_and(|member| member.shared_claims.contains(name)) {
             continue;
         }
@@ -222,7 +222,7 @@ pub async fn release(client: &Client, shared: &Shared, pod: &Pod, allocations: &
     }
 }
 
-/// Deletes a claim that was made here, though it is marked as in use.
+/// Deletes a claim that the scheduler created, even though it is marked as in use.
 async fn delete(client: &Client, claim: &ResourceClaim) {
     let (namespace, name) = name(claim);
     let api = client.namespaced::<ResourceClaim>(namespace);
@@ -236,7 +236,7 @@ async fn delete(client: &Client, claim: &ResourceClaim) {
     }
 }
 
-/// Gives up an allocation that keeps its pod from every node.
+/// Clears an allocation that makes its pod unschedulable on every node.
 pub async fn deallocate(client: &Client, claim: &ResourceClaim) {
     if claim.metadata.annotations.iter().any(|a| a.contains_key(ANNOTATION)) {
         return delete(client, claim).await;

@@ -1,4 +1,4 @@
-//! Extenders: servers outside that filter, score and bind for the scheduler, over HTTP and in upstream's form.
+//! Extenders: external HTTP servers that filter, score and bind for the scheduler, using upstream's protocol.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Extenders score 0 to 10, plugins 0 to 100.
 const SCALE: i64 = 10;
 
-/// As `extenders` of a KubeSchedulerConfiguration has it.
+/// An entry of `extenders` in a KubeSchedulerConfiguration.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct ExtenderConfig {
@@ -66,7 +66,7 @@ pub struct Extender {
     timeout: Duration,
 }
 
-/// What the extenders made of the feasible nodes.
+/// The extenders' filter results and scores for the feasible nodes.
 pub struct Judged {
     pub scores: Vec<(String, i64)>,
     pub refused: Vec<(String, Rejection)>,
@@ -92,7 +92,7 @@ impl Extenders {
         self.0.iter().find(|e| !e.config.bind_verb.is_empty() && e.interested(pod)).cloned()
     }
 
-    /// Asks each about the nodes that those before it left, and all for scores.
+    /// Filters the nodes through each extender in turn, then collects scores from all of them.
     pub async fn judge(
         &self,
         pod: &Pod,
@@ -140,7 +140,7 @@ impl Extenders {
         self.0.iter().any(|e| !e.config.preempt_verb.is_empty() && e.interested(pod))
     }
 
-    /// Asks each which victims, of those that others left, may go for a pod.
+    /// Filters a pod's preemption candidates through each extender in turn.
     pub async fn judge_victims(
         &self,
         pod: &Pod,
@@ -164,7 +164,7 @@ impl Extenders {
     }
 }
 
-/// The victims that an extender's answer leaves.
+/// The victims that remain after an extender's response.
 fn chosen(answer: Value, all: &Victims, ignorable: bool) -> Result<Victims, String> {
     let nodes = lowered(answer).remove("nodenametometavictims").unwrap_or_default();
     let mut out = Victims::new();
@@ -193,7 +193,7 @@ fn chosen(answer: Value, all: &Victims, ignorable: bool) -> Result<Victims, Stri
     Ok(out)
 }
 
-/// Members by their lower-case name: extenders are written in many languages, and Go reads any case.
+/// Lowercases field names: extenders are written in many languages, and Go decodes them case-insensitively.
 fn lowered(value: Value) -> Map<String, Value> {
     match value {
         Value::Object(map) => map.into_iter().map(|(k, v)| (k.to_lowercase(), v)).collect(),
@@ -253,7 +253,7 @@ impl Extender {
         Ok(Extender { config, client, timeout })
     }
 
-    /// An extender that manages resources looks at the pods that ask for one of them alone.
+    /// An extender with managed resources is called only for pods that request one of them.
     fn interested(&self, pod: &Pod) -> bool {
         let managed = &self.config.managed_resources;
         managed.is_empty() || managed.iter().any(|r| pod.requests.get(&r.name) > 0)
@@ -318,7 +318,7 @@ impl Extender {
         Ok(())
     }
 
-    /// The extender answers with uids, of pods that it was shown.
+    /// The extender responds with the UIDs of pods from the request.
     async fn victims(&self, pod: &Value, all: &Victims, pods: &RawInformer) -> Result<Victims, String> {
         let known = |victim: &Pod| pods.get(&victim.namespace, &victim.name)?.to_value().ok();
         let named = |whole: bool| -> Map<String, Value> {

@@ -1,4 +1,4 @@
-//! Groups of pods that are decided together: who belongs to each, and what follows from the nodes that its pods found.
+//! Pod groups: tracks their members, and derives a group's outcome from the results of its pods.
 //! Pure.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -11,34 +11,34 @@ use serde::Deserialize;
 
 use crate::pod::Pod;
 
-/// The condition of PodGroups that says whether their pods have nodes.
+/// The PodGroup condition that reports whether its pods are scheduled.
 pub const SCHEDULED: &str = "PodGroupScheduled";
 
-/// What a PodGroup asks for.
+/// A PodGroup's scheduling policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
-    /// As many of the pods as there are nodes for.
+    /// Schedule as many pods as fit.
     Basic,
-    /// At least so many pods, or none.
+    /// Schedule at least `least` pods, or none.
     Gang { least: usize },
 }
 
-/// What a PodGroup says of its pods.
+/// The scheduling fields of a PodGroup's spec.
 #[derive(Debug, PartialEq)]
 pub struct Spec {
     pub uid: String,
     pub policy: Policy,
     /// The node label that has the same value for all pods of the group.
     pub topology: Option<String>,
-    /// Where groups evict others, and are evicted, as a whole.
+    /// The group's priority, if groups preempt and are preempted as a whole.
     pub priority: Option<i32>,
     /// Whether its pods can only be evicted together.
     pub evicted_together: bool,
-    /// Claims of devices that its pods share.
+    /// ResourceClaims that its pods share.
     pub claims: Vec<PodGroupResourceClaim>,
 }
 
-/// How a pod is decided as one of its group.
+/// The group state that affects the scheduling of one member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Membership {
     pub uid: String,
@@ -75,19 +75,19 @@ impl Spec {
     }
 }
 
-/// What one pod of a group found.
+/// The scheduling result of one pod of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
     Node,
-    /// A node, once others have gone from it.
+    /// A node that becomes feasible after preemption.
     NodeOfOthers,
     Nothing,
 }
 
-/// What becomes of the pods that were decided together.
+/// The outcome for a group as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Those that found a node get it.
+    /// Bind the pods that have a feasible node.
     Bind,
     /// All pods fit, but some wait for victims to terminate, so all wait.
     AwaitEvictions,
@@ -95,7 +95,7 @@ pub enum Verdict {
 }
 
 impl Policy {
-    /// `placed` pods of the group have nodes already.
+    /// `placed` is the number of the group's pods that already have a node.
     pub fn judge(self, placed: usize, found: &[Found]) -> Verdict {
         let more = found.iter().filter(|found| **found != Found::Nothing).count();
         let least = match self {
@@ -122,14 +122,14 @@ pub struct Condition {
 struct Group {
     /// `None` until there is a PodGroup.
     spec: Option<Arc<Spec>>,
-    /// UIDs of the pods that name it.
+    /// UIDs of the pods that reference the group.
     pods: HashSet<String>,
-    /// Those of them that the API shows without a node.
+    /// The subset that is not yet bound in the API.
     waiting: HashSet<String>,
     generation: i64,
-    /// What the API shows.
+    /// The current condition in the API.
     shown: Option<Condition>,
-    /// What it is to show.
+    /// The desired condition.
     wanted: Option<Condition>,
     /// Once its pods have been scheduled, the condition stays true.
     scheduled: bool,
@@ -168,7 +168,7 @@ pub fn key(pod: &Pod) -> Option<String> {
 }
 
 impl Groups {
-    /// A PodGroup, new or changed. Returns the pods that waited for it.
+    /// Adds or updates a PodGroup. Returns the pods that waited for it.
     pub fn put(&mut self, object: &Encoded) -> Result<Vec<String>, serde_json::Error> {
         let raw: RawGroup = apimachinery::object::read(&object.body)?;
         let group = self.groups.entry(object.key()).or_default();
@@ -197,7 +197,7 @@ impl Groups {
         Ok(if ready { group.pods.iter().cloned().collect() } else { Vec::new() })
     }
 
-    /// The PodGroup is gone.
+    /// Handles the deletion of a PodGroup.
     pub fn remove(&mut self, key: &str) {
         if let Some(group) = self.groups.get_mut(key) {
             let (pods, waiting) = (std::mem::take(&mut group.pods), std::mem::take(&mut group.waiting));
@@ -212,7 +212,7 @@ impl Groups {
         }
     }
 
-    /// A pod, new or changed, that may name a group. Returns the pods that waited for it.
+    /// Adds or updates a pod in its group, if any. Returns the pods that waited for it.
     pub fn join(&mut self, pod: &Pod) -> Vec<String> {
         let Some(key) = key(pod) else { return Vec::new() };
         let group = self.groups.entry(key.clone()).or_default();
@@ -227,7 +227,7 @@ impl Groups {
         if group.is_complete() && !was_complete { group.pods.iter().cloned().collect() } else { Vec::new() }
     }
 
-    /// A pod is gone.
+    /// Handles the deletion of a pod.
     pub fn leave(&mut self, uid: &str) {
         let Some(key) = self.of_pods.remove(uid) else { return };
         if let Some(group) = self.groups.get_mut(&key) {
@@ -255,17 +255,17 @@ impl Groups {
         self.groups.get(key).is_some_and(Group::is_complete)
     }
 
-    /// UIDs of the pods that the API shows without a node.
+    /// UIDs of the pods that are not yet bound in the API.
     pub fn waiting(&self, key: &str) -> impl Iterator<Item = &String> {
         self.groups.get(key).into_iter().flat_map(|group| &group.waiting)
     }
 
-    /// How many pods the API shows on nodes.
+    /// The number of pods that are bound in the API.
     pub fn placed(&self, key: &str) -> usize {
         self.groups.get(key).map_or(0, |group| group.pods.len() - group.waiting.len())
     }
 
-    /// Notes what a PodGroup is to show. Returns whether that has to be written.
+    /// Sets a PodGroup's desired condition. Returns whether a status update is needed.
     pub fn want(&mut self, key: &str, condition: Condition) -> bool {
         let Some(group) = self.groups.get_mut(key).filter(|g| g.spec.is_some()) else { return false };
         let last = group.wanted.as_ref().or(group.shown.as_ref());
@@ -277,7 +277,7 @@ impl Groups {
         true
     }
 
-    /// What is to be written now; it counts as shown.
+    /// Returns the condition to write, and assumes that the write succeeds.
     pub fn report(&mut self, key: &str) -> Option<Report> {
         let group = self.groups.get_mut(key)?;
         let condition = group.wanted.take()?;

@@ -1,7 +1,7 @@
 //! The scheduler: finds a node for every pod that has none.
 //!
-//! [`schedule::schedule`] is the decision and [`preemption::preempt`] the one that follows where no node is feasible, both
-//! pure; [`queue`] says which pod is next; [`scheduler`] is the shell.
+//! [`schedule::schedule`] selects a node, and [`preemption::preempt`] selects victims if no node is feasible; both are
+//! pure. [`queue`] orders the pending pods; [`scheduler`] does the I/O.
 
 pub mod affinity;
 pub mod configuration;
@@ -47,7 +47,7 @@ const NAME: &str = "kube-scheduler";
 const PORT: u16 = 10259;
 
 accepted_flags! {
-    /// What they ask for is so anyway.
+    /// These flags request behaviour that always applies.
     Accepted:
     "master", "unsupported-kube-api-over-localhost",
 }
@@ -103,7 +103,7 @@ impl Flags {
 
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Pods that name this scheduler are its own.
+    /// The scheduler handles pods with this `spec.schedulerName`.
     pub scheduler_name: String,
 }
 

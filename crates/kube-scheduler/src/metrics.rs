@@ -1,4 +1,4 @@
-//! What the scheduler measures, under upstream's names.
+//! The scheduler's metrics, under upstream's names.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,10 +14,10 @@ use crate::scheduler::Shared;
 const BOUNDS: &[f64] = &[
     0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192, 16.384,
 ];
-/// Of what is done for one pod at one extension point.
+/// Buckets for the duration of one extension point for one pod.
 const SHORT_BOUNDS: &[f64] =
     &[0.0001, 0.0002, 0.0004, 0.0008, 0.0016, 0.0032, 0.0064, 0.0128, 0.0256, 0.0512, 0.1024, 0.2048];
-/// Of pods from when they came to when they were bound.
+/// Buckets for the time from a pod's arrival to its binding.
 const LONG_BOUNDS: &[f64] = &[
     0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.56, 5.12, 10.24, 20.48, 40.96, 81.92, 163.84, 327.68,
     655.36, 1310.72, 2621.44, 5242.88,
@@ -40,7 +40,7 @@ pub(crate) struct Metrics {
     leads: Arc<Family>,
     group_attempts: Arc<Family>,
     group_durations: Arc<Family>,
-    /// The scheduler that works now, if this process leads.
+    /// The running scheduler, if this process is the leader.
     shared: Mutex<Weak<Shared>>,
 }
 
@@ -62,7 +62,7 @@ impl Ended {
     }
 }
 
-/// Where plugins do their part for a pod.
+/// An extension point of the scheduling framework.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ExtensionPoint {
     Filter,
@@ -220,7 +220,7 @@ impl Metrics {
         self.group_durations.took(&[profile, ended.name()], took);
     }
 
-    /// A pod was bound that came so long ago.
+    /// Records a bound pod's attempts and scheduling latency.
     pub fn bound(&self, attempts: u32, since_arrival: Duration) {
         let label = if attempts >= 16 { "16+".to_owned() } else { attempts.to_string() };
         self.since_arrival.timer(&[&label]).took(since_arrival);

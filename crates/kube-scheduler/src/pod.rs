@@ -1,4 +1,4 @@
-//! What the scheduler wants to know of a pod: a projection decoded straight from its bytes, a fraction of the typed
+//! The pod fields that the scheduler needs: a projection decoded straight from its bytes, a fraction of the typed
 //! object's size.
 
 use std::collections::BTreeMap;
@@ -21,11 +21,11 @@ use crate::groups::Membership;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimUse {
     pub name: String,
-    /// Made for this pod from its volume's template.
+    /// Whether the claim belongs to a generic ephemeral volume.
     pub ephemeral: bool,
 }
 
-/// A disk that a pod names itself, and that two pods cannot share at will.
+/// An inline disk volume, which pods cannot share freely.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Disk {
     Gce { name: String, read_only: bool },
@@ -57,7 +57,7 @@ impl Disk {
 pub struct SpreadConstraint {
     pub max_skew: i64,
     pub topology_key: String,
-    /// `DoNotSchedule` as against `ScheduleAnyway`.
+    /// `DoNotSchedule` rather than `ScheduleAnyway`.
     pub hard: bool,
     pub selector: LabelSelector,
     pub min_domains: i64,
@@ -77,7 +77,7 @@ pub struct Pod {
     pub priority: i32,
     pub preempts: bool,
     pub requests: Resources,
-    /// Requests with upstream's stand-ins (100 m, 200 MB) where there are none; for scoring.
+    /// Requests with upstream's defaults (100 m, 200 MB) where there are none; for scoring.
     pub requests_nonzero: Resources,
     /// Replaces `requests_nonzero` once a pod with pod-level requests is on a node.
     pub pod_level_nonzero: Option<Box<Resources>>,
@@ -89,26 +89,26 @@ pub struct Pod {
     pub tolerations: Vec<Toleration>,
     pub host_ports: Vec<HostPort>,
     pub spread: Vec<SpreadConstraint>,
-    /// Of containers and image volumes, each with a tag.
+    /// The images of containers and image volumes, each with a tag.
     pub images: Vec<String>,
     pub containers: usize,
     pub claims: Vec<ClaimUse>,
     pub disks: Vec<Disk>,
-    /// Claims of devices, and the status of those made for the pod.
+    /// The pod's resource claims, and the statuses of those generated for it.
     pub device_claims: Vec<PodResourceClaim>,
     pub device_claim_statuses: Vec<PodResourceClaimStatus>,
-    /// Empty where no container asks for extended resources. Init containers come first.
+    /// Empty if no container requests extended resources. Init containers come first.
     pub container_asks: Arc<[ContainerAsks]>,
-    /// Of these resources, those that device classes offer, with the class.
+    /// The requested extended resources that a device class provides, each with its class.
     pub offered_by_classes: BTreeMap<String, String>,
     pub gates: Vec<String>,
     /// The PodGroup that it is scheduled with.
     pub group: Option<Arc<str>>,
-    /// What that means for the pod; filled in for a decision.
+    /// The group's state; set for each scheduling attempt.
     pub member: Option<Arc<Membership>>,
     pub nominated_node: String,
     pub created: String,
-    /// Succeeded or Failed: holds nothing on its node.
+    /// Succeeded or Failed: uses no resources on its node.
     pub finished: bool,
     pub deleting: bool,
     /// Preempted by the scheduler, and perhaps still terminating.
@@ -128,7 +128,7 @@ impl Pod {
         apimachinery::object::object_key(&self.namespace, &self.name)
     }
 
-    /// Frees what only serves to choose a node, if the pod has one. Members of a group are still compared with each other.
+    /// Drops the fields that only node selection needs, if the pod is bound. Members of a group are still compared with each other.
     pub(crate) fn trimmed(mut self) -> Pod {
         if !self.node_name.is_empty() && self.group.is_none() {
             (self.tolerations, self.node_selector, self.images) = Default::default();
@@ -158,7 +158,7 @@ impl Pod {
         self.pod_level_nonzero.as_deref().unwrap_or(&self.requests_nonzero)
     }
 
-    /// Whether this pod and `other` are the same to nodes and other pods.
+    /// Whether this pod and `other` have the same effect on nodes and on other pods.
     pub fn weighs_as(&self, other: &Pod) -> bool {
         self.requests == other.requests
             && self.nonzero_on_node() == other.nonzero_on_node()
@@ -184,7 +184,7 @@ impl Pod {
         let labels: BTreeMap<String, String> = raw.metadata.labels;
         let terms = spec.affinity.as_deref().and_then(|a| PodTerms::parse(a, object.namespace(), &labels));
         let containers = || spec.init_containers.iter().chain(&spec.containers);
-        // Ordinary init containers have ended before the ports of others are of any use.
+        // Non-sidecar init containers exit before the pod runs, so their host ports do not count.
         let running = spec.containers.iter().chain(spec.init_containers.iter().filter(|c| c.is_sidecar()));
         let image_volumes = spec.volumes.iter().filter_map(|v| v.image.as_ref());
         let pod = Pod {
@@ -286,7 +286,7 @@ fn spec_and_status(pod: &Encoded) -> Option<(&[u8], RawStatus)> {
     Some((spec, apimachinery::object::read(&rest[status.needle().len() - 1..]).ok()?))
 }
 
-/// As nodes name images: a name without a tag means the latest.
+/// Normalizes an image name as nodes report it: a missing tag means `latest`.
 pub fn normalized_image(name: &str) -> String {
     match name.rfind(':') > name.rfind('/') {
         true => name.to_owned(),
@@ -318,7 +318,7 @@ fn asks(spec: &RawSpec, status: &RawStatus) -> Asks {
     let ask = |c: &RawContainer| {
         let pairs = c.resources.requests.iter().map(|(name, amount)| (name.as_str(), amount.as_str()));
         let mut ask = Ask::new(pairs, c.is_sidecar());
-        // Only what runs on is resized.
+        // Only app containers and sidecars can be resized.
         let status = statuses().find(|s| s.name == c.name).filter(|_| !c.init || ask.sidecar);
         if let Some((status, actual)) = status.and_then(|s| Some((s, s.resources.as_ref()?))) {
             let (actual, allocated) =
@@ -395,7 +395,7 @@ struct RawContainer {
     restart_policy_rules: Vec<RawRestartRule>,
     ports: Vec<RawPort>,
     resources: RawResources,
-    /// Among the init containers; not part of the object.
+    /// Whether this is an init container; not part of the object.
     #[serde(skip)]
     init: bool,
 }

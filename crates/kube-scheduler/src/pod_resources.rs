@@ -7,7 +7,7 @@ use pod_rules::resources::{Asks, Resources};
 const REQUEST: &str = "kube_pod_resource_request";
 const LIMIT: &str = "kube_pod_resource_limit";
 
-/// In Prometheus' text form. Pods that have ended request nothing.
+/// Renders the Prometheus text format. Terminated pods request nothing.
 pub fn render(pods: &[Pod]) -> String {
     let holding = |pod: &&Pod| {
         let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref());
@@ -35,7 +35,7 @@ fn requests(pod: &Pod) -> Resources {
     Asks::requests(pod).total()
 }
 
-/// Overhead raises limits, and does not make any.
+/// Overhead is added only to limits that are set.
 fn limits(pod: &Pod) -> Resources {
     let mut asks = Asks::of(pod, |resources| resources.limits.as_ref());
     let overhead = std::mem::take(&mut asks.overhead);

@@ -15,7 +15,7 @@ use crate::snapshot::Snapshot;
 
 const NO_HELP: &str = "Preemption is not helpful for scheduling";
 
-/// What a PodDisruptionBudget still allows.
+/// The remaining disruptions of a PodDisruptionBudget.
 #[derive(Clone, Debug)]
 pub struct Budget {
     pub namespace: String,
@@ -52,7 +52,7 @@ impl Budget {
     }
 }
 
-/// What budgets allow while victims are chosen, one after the other.
+/// Tracks each budget's remaining disruptions while victims are selected.
 pub struct Allowances<'b> {
     budgets: &'b [Budget],
     left: Vec<i32>,
@@ -101,13 +101,13 @@ pub struct Candidate {
     pub node: String,
     /// Most important first; never empty.
     pub victims: Vec<Arc<Pod>>,
-    /// Victims that a disruption budget would spare.
+    /// The number of victims whose eviction violates a PodDisruptionBudget.
     pub violations: usize,
 }
 
 #[derive(Clone, Debug)]
 pub enum Preemption {
-    /// Evict these and mean the pod for their node.
+    /// Evict the victims and nominate the pod to their node.
     Evict(Candidate),
     /// The pod may not preempt, or its victims are still terminating; it keeps its nominated node.
     NotEligible(&'static str),
@@ -127,7 +127,7 @@ pub fn preempt(
     find_victims(&Profile::default(), &pod, snapshot, &mut Memory::default(), refusal, budgets, offset)
 }
 
-/// Looks for victims for a pod that found no node. `offset` says at which node to begin.
+/// Selects victims for an unschedulable pod, starting at the node at `offset`.
 pub fn find_victims(
     profile: &Profile,
     pod: &Arc<Pod>,
@@ -143,7 +143,7 @@ pub fn find_victims(
     }
 }
 
-/// Nodes that could take the pod if others went from there; never empty. An error is why there are none.
+/// The nodes that preemption would make feasible; never empty. The error explains why there are none.
 pub fn candidates(
     profile: &Profile,
     pod: &Arc<Pod>,
@@ -257,13 +257,13 @@ fn importance(pod: &Pod) -> (std::cmp::Reverse<i32>, bool, &str) {
     (std::cmp::Reverse(pod.priority), pod.started.is_empty(), &pod.started)
 }
 
-/// Fewest violated budgets, then the lowest highest priority, the least sum of priorities, the fewest victims, and the
-/// latest start of the earliest started among those of highest priority; of equals the first.
+/// Prefers the fewest budget violations, then the lowest maximum victim priority, the lowest sum of priorities, the
+/// fewest victims, and the latest start time of the oldest highest-priority victim. Ties go to the first candidate.
 pub fn best(candidates: Vec<Candidate>) -> Option<Candidate> {
     candidates.into_iter().filter(|c| !c.victims.is_empty()).min_by(|a, b| {
         let cost = |c: &Candidate| {
             let highest = c.victims[0].priority;
-            // Lifted above zero, so that many pods of negative priority cost more than few.
+            // Offset to be non-negative, so that many pods of negative priority cost more than few.
             let sum: i64 = c.victims.iter().map(|p| i64::from(p.priority) + (1 << 31)).sum();
             (c.violations, highest, sum, c.victims.len())
         };

@@ -81,7 +81,7 @@ impl Plugin {
         )
     }
 
-    /// The weight of its scores unless a configuration says otherwise; none where it gives none.
+    /// The plugin's default score weight; `None` if it does not score.
     pub fn default_weight(self) -> Option<i64> {
         use Plugin::*;
         match self {
@@ -106,22 +106,22 @@ impl PluginSet {
     }
 }
 
-/// Resources that a score looks at, with their weights.
+/// The scored resources, with their weights.
 pub type Weights = Vec<(String, i64)>;
 
-/// How a node's use is turned into a score.
+/// How a node's utilization is scored.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Strategy {
     LeastAllocated,
     MostAllocated,
-    /// Score (0 to 100) by percent of use, between points in a straight line.
+    /// Score (0 to 100) by utilization in percent, interpolated linearly between the points.
     RequestedToCapacityRatio(Vec<(i64, i64)>),
 }
 
 /// The topology spread constraints of pods that have none of their own.
 #[derive(Clone, Debug, PartialEq)]
 pub enum SpreadDefaults {
-    /// Apart by host, and further apart by zone, where that is easily had.
+    /// Best-effort spreading across hosts and zones.
     System,
     List(Vec<SpreadConstraint>),
 }
@@ -139,7 +139,7 @@ pub struct Profile {
     pub gangs: bool,
     /// Whether groups that ask for it are placed by topology.
     pub topology: bool,
-    /// What domains are chosen by: NodeResourcesFit for how full they are, PodGroupPodsCount for how many pods of the group fit.
+    /// Weights for scoring domains: NodeResourcesFit scores utilization, PodGroupPodsCount the number of the group's pods that fit.
     pub domain_weights: Vec<(Plugin, i64)>,
     pub strategy: Strategy,
     pub fit: Weights,
@@ -152,9 +152,9 @@ pub struct Profile {
     pub spread_defaults: SpreadDefaults,
     pub candidates_percent: usize,
     pub candidates_least: usize,
-    /// How long a pod waits for its volumes before it looks for a node again.
+    /// The timeout for volume binding, after which the pod is rescheduled.
     pub volume_patience: Duration,
-    /// As long for its devices.
+    /// The timeout for device binding.
     pub device_patience: Duration,
 }
 

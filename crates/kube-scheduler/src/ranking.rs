@@ -20,12 +20,12 @@ fn better(a: Best, b: Best) -> Best {
 /// A complete binary tree: the slots are its leaves, and each of its other nodes has the best of the two below it.
 #[derive(Debug, Default)]
 pub struct Ranking {
-    /// The root is the second; the children of `i` are `2 * i` and `2 * i + 1`.
+    /// The root is at index 1; the children of `i` are `2 * i` and `2 * i + 1`.
     tree: Vec<Best>,
 }
 
 impl Ranking {
-    /// Of scores by slot; `None` is a node that will not do.
+    /// Builds the tree from scores by slot; `None` marks an infeasible node.
     pub fn new(scores: impl ExactSizeIterator<Item = Option<i32>>) -> Ranking {
         let leaves = scores.len().next_power_of_two();
         let mut tree = vec![NONE; 2 * leaves];
@@ -59,7 +59,7 @@ impl Ranking {
         }
     }
 
-    /// One of the best slots: in their order, the one at `tie` modulo their number.
+    /// Among the highest-scoring slots, returns the one at index `tie` modulo their count.
     pub fn choose(&self, tie: u64) -> Option<usize> {
         let best = self.tree.get(1).filter(|best| best.count > 0)?;
         let mut at = (tie % u64::from(best.count)) as u32;

@@ -1,5 +1,5 @@
-//! PodTopologySpread and InterPodAffinity: what the pods that run already mean for one that is to be placed. Matching
-//! pods are counted once by domain; from then on each change adds or takes away.
+//! PodTopologySpread and InterPodAffinity: how existing pods constrain an incoming pod. Matching pods are counted once
+//! per topology domain, and the counts are then updated incrementally.
 
 use std::sync::{Arc, LazyLock};
 
@@ -45,14 +45,14 @@ impl Tally {
     }
 }
 
-/// Matching pods by domain, over the nodes that take part.
+/// Matching pods by domain, over the eligible nodes.
 #[derive(Clone, Debug)]
 struct Spread {
     constraint: SpreadConstraint,
     tally: Tally,
-    /// Whether a node takes part, by slot.
+    /// Whether a node is eligible, by slot.
     takes_part: Arc<Vec<bool>>,
-    /// Which domains have nodes that take part.
+    /// Which domains have eligible nodes.
     present: Arc<Vec<bool>>,
     present_count: usize,
     /// Matching pods on each node, for soft constraints by host: these look at the node alone.
@@ -97,7 +97,7 @@ impl Spread {
 
     fn count(&mut self, pod: &Pod, other: &Pod, slot: usize, sign: i64, simulated: bool) {
         let selector = &self.constraint.selector;
-        // Upstream counts no terminating pods, and none for an empty selector, unless it adds or removes them on trial.
+        // Upstream counts no terminating pods, and none for an empty selector, except in simulations.
         if other.namespace != pod.namespace || !simulated && (other.deleting || selector.is_everything()) {
             return;
         }
@@ -123,7 +123,7 @@ impl Spread {
     }
 }
 
-/// What a pod's relations depend on: pods for which this is the same share their counts.
+/// The cache key: pods of the same shape share their counts.
 #[derive(Clone, Debug)]
 struct Shape {
     pod: Arc<Pod>,
@@ -155,12 +155,12 @@ pub struct Relations {
     /// Whether a node counts only where it has the labels of all soft constraints.
     require_all: bool,
     affinity: Vec<Tally>,
-    /// How many times a pod was counted for affinity.
+    /// The number of matches of required affinity terms.
     companions: i64,
     anti_affinity: Vec<Tally>,
-    /// Where other pods want none like this one.
+    /// Domains that existing pods' anti-affinity forbids for this pod.
     forbidden: Vec<Tally>,
-    /// What preferred terms, this pod's and others', add up to.
+    /// The summed weights of the preferred terms of this pod and of existing pods.
     preferred: Vec<Tally>,
     /// Whether InterPodAffinity filters; it may only score.
     filters: bool,
@@ -172,14 +172,14 @@ pub struct Relations {
     version: u64,
 }
 
-/// Relations of pods decided lately, the last first.
+/// Relations of recently scheduled pod shapes, most recent first.
 #[derive(Debug, Default)]
 pub struct RelationsCache(Vec<Relations>);
 
 const CACHED_MAX: usize = 16;
 
 impl RelationsCache {
-    /// Up to date for `pod`; `None` where it has nothing to do with others.
+    /// The current counts for `pod`; `None` if no inter-pod constraint applies to it.
     pub fn get(&mut self, profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot) -> Option<&Relations> {
         let spread = constraints(profile, pod, snapshot);
         let watched = !snapshot.with_terms.is_empty() && profile_relates(profile);
@@ -201,7 +201,7 @@ fn profile_relates(profile: &Profile) -> bool {
     profile.filters(Plugin::InterPodAffinity) || profile.weight(Plugin::InterPodAffinity) > 0
 }
 
-/// The pod's own constraints, or those that the profile has for pods without any.
+/// The pod's own constraints, or else the profile's default constraints.
 fn constraints(profile: &Profile, pod: &Pod, snapshot: &Snapshot) -> Vec<SpreadConstraint> {
     let (filters, scores) =
         (profile.filters(Plugin::PodTopologySpread), profile.weight(Plugin::PodTopologySpread) > 0);
@@ -285,7 +285,7 @@ impl Relations {
         Relations { simulated: true, filters: self.filters && applies, ..self.clone() }
     }
 
-    /// Takes in what changed; false if that is not possible.
+    /// Applies the snapshot's change log; returns false if that is not possible.
     fn catch_up(&mut self, snapshot: &Snapshot) -> bool {
         if self.layout != snapshot.layout {
             return false;
@@ -300,7 +300,7 @@ impl Relations {
         true
     }
 
-    /// What if `other` ran on the node of `slot` (`sign` 1), or did not (-1)?
+    /// Adds (`sign` 1) or removes (-1) `other` in the counts for the node in `slot`.
     pub fn count(&mut self, other: &Pod, slot: usize, sign: i64, snapshot: &Snapshot) {
         let pod = self.shape.pod.clone();
         let labels = &snapshot.namespace_labels;
@@ -330,7 +330,7 @@ impl Relations {
         for term in terms.required_anti.iter().filter(|t| t.matches(&pod, labels)) {
             add(&mut self.forbidden, &term.topology_key, slot, sign, snapshot);
         }
-        // Upstream looks at what others prefer unless that is ignored and this pod prefers nothing itself.
+        // Upstream scores existing pods' preferred terms, unless configured to ignore them and this pod has none.
         let prefers =
             pod.terms.as_ref().is_some_and(|t| !t.preferred.is_empty() || !t.preferred_anti.is_empty());
         if self.ignore_preferred && !prefers {
@@ -344,7 +344,7 @@ impl Relations {
         }
     }
 
-    /// What holds for every node, for one pod of the shape.
+    /// Computes the node-independent limits for one pod of this shape.
     pub fn for_pod(&self, pod: &Pod, snapshot: &Snapshot) -> Limits {
         let label = |key: &str| pod.labels.get(key).map(String::as_str);
         let most = |spread: &Spread| {
@@ -364,7 +364,7 @@ impl Relations {
         for (spread, most) in self.hard.iter().zip(&limits.spread) {
             match spread.tally.get(slot) {
                 None => return Err(&NO_LABEL),
-                // Nodes that take no part belong to domains that may have no count.
+                // Ineligible nodes belong to domains that may have no count.
                 Some(count) if count > *most => return Err(&SKEWED),
                 Some(_) => {}
             }
@@ -376,7 +376,7 @@ impl Relations {
                 Some(count) => together &= count > 0,
             }
         }
-        // The first of a group that wants to be together may go anywhere the labels exist.
+        // The first of a set of pods with affinity to each other may use any node that has the topology keys.
         if !together && !limits.first {
             return Err(&NOT_TOGETHER);
         }
@@ -389,7 +389,7 @@ impl Relations {
         Ok(())
     }
 
-    /// Scores, 0 to 100, by how few pods of the same kind are near. `None` where that does not matter.
+    /// Scores from 0 to 100, higher for fewer matching pods in the domain. `None` if there is nothing to score.
     pub fn score_spread(&self, slots: &[usize]) -> Option<Vec<i64>> {
         if self.soft.is_empty() {
             return None;
@@ -437,7 +437,7 @@ impl Relations {
         Some(raw.into_iter().map(scaled).collect())
     }
 
-    /// Scores, 0 to 100, by what preferred terms say. `None` where there are none.
+    /// Scores from 0 to 100 for preferred affinity terms. `None` if there are none.
     pub fn score_affinity(&self, slots: &[usize]) -> Option<Vec<i64>> {
         if self.preferred.is_empty() {
             return None;
@@ -463,12 +463,12 @@ fn add(tallies: &mut Vec<Tally>, key: &str, slot: usize, n: i64, snapshot: &Snap
     tallies.push(tally);
 }
 
-/// What the counts allow one pod.
+/// One pod's filter thresholds, derived from the counts.
 #[derive(Clone, Debug, Default)]
 pub struct Limits {
     /// Matching pods a domain may have, by hard constraint.
     spread: Vec<i64>,
-    /// No pod that this one wants to be with runs yet, and it is such a pod itself.
+    /// No existing pod matches this pod's affinity terms, but the pod matches them itself.
     first: bool,
 }
 

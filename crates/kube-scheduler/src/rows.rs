@@ -1,5 +1,5 @@
-//! The plugins that look at one node at a time: what each node means for pods of one shape, kept and brought up to date
-//! node by node.
+//! The plugins that evaluate each node independently. Their results are cached per pod shape, and recomputed only for
+//! nodes that changed.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,16 +17,16 @@ use crate::snapshot::Snapshot;
 
 const MAX: i64 = 100;
 
-/// What a node means for a pod.
+/// One node's filter result and scores for a pod.
 #[derive(Clone, Debug, Default)]
 pub struct Row {
-    /// Why it will not do.
+    /// Why the node is not feasible.
     pub refused: Option<Arc<Rejection>>,
     /// Whether there is a node in this slot.
     pub known: bool,
     /// The weighted scores that do not depend on other nodes.
     pub score: i32,
-    /// Taints that the pod would rather avoid.
+    /// The number of untolerated `PreferNoSchedule` taints.
     pub soft_taints: i32,
     /// Weights of the preferred terms that the node satisfies.
     pub preferred: i32,
@@ -58,7 +58,7 @@ pub struct Rows {
     relative: usize,
 }
 
-/// Rows of pods decided lately, the last first.
+/// Rows of recently scheduled pod shapes, most recent first.
 #[derive(Debug, Default)]
 pub struct RowsCache(Vec<Rows>);
 
@@ -84,7 +84,7 @@ fn node_affinity(pod: &Pod) -> Option<&k8s_openapi::api::core::v1::NodeAffinity>
 }
 
 impl RowsCache {
-    /// Up to date for `pod`.
+    /// The current rows for `pod`.
     pub fn get(&mut self, profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot) -> &Rows {
         let known = self.0.iter().position(|rows| same_shape(&rows.pod, pod));
         let mut rows = match known {
@@ -161,8 +161,8 @@ impl Rows {
         self.ranking = Ranking::new(self.rows.iter().map(Row::rank));
     }
 
-    /// One of the best slots for a pod for which nothing but the rows counts. `None` also where nodes have to be set against each
-    /// other.
+    /// Selects a highest-scoring slot for a pod that depends only on the rows. Also returns `None` if scores must be
+    /// normalized across nodes.
     pub fn choose(&self, tie: u64) -> Option<usize> {
         if self.relative > 0 || self.knows_images() { None } else { self.ranking.choose(tie) }
     }
@@ -173,7 +173,7 @@ impl Rows {
         self.ranking.choose(0).is_none().then(|| counts.cloned().collect())
     }
 
-    /// Scores, 0 to 100, by what of the pod's images the nodes have; `None` where no node has any.
+    /// The node's ImageLocality score, 0 to 100.
     pub fn image_score(&self, slot: usize) -> i64 {
         self.images.scores.get(&slot).copied().unwrap_or(0)
     }
@@ -183,7 +183,7 @@ impl Rows {
     }
 }
 
-/// ImageLocality: large images that few nodes lack count most.
+/// ImageLocality: large images that many nodes have count most.
 #[derive(Debug, Default)]
 struct ImageScores {
     version: u64,
@@ -219,7 +219,7 @@ pub(crate) fn image_score(pod: &Pod, slot: usize, snapshot: &Snapshot) -> i64 {
         / (most - LEAST)
 }
 
-/// The first plugin that objects answers.
+/// The first plugin that rejects the node gives the reason.
 pub fn row(profile: &Profile, pod: &Pod, node: &Node) -> Row {
     if !node.known {
         return Row::default();
@@ -290,7 +290,7 @@ fn refusal(profile: &Profile, pod: &Pod, node: &Node) -> Option<Rejection> {
     if on(Plugin::NodeResourcesFit) { insufficient(profile, pod, node) } else { None }
 }
 
-/// An unschedulable node is taken as one with the taint that goes with it.
+/// An unschedulable node is treated as if it had the corresponding taint.
 fn tolerates_unschedulable(pod: &Pod) -> bool {
     let taint = Taint {
         key: "node.kubernetes.io/unschedulable".into(),
@@ -302,7 +302,7 @@ fn tolerates_unschedulable(pod: &Pod) -> bool {
 
 fn insufficient(profile: &Profile, pod: &Pod, node: &Node) -> Option<Rejection> {
     let mut reasons = Vec::new();
-    // More than the whole node has cannot be helped by evicting anyone.
+    // Preemption cannot help if a request exceeds the node's allocatable amount.
     let mut resolvable = true;
     if node.pods.len() as i64 + 1 > node.pods_max {
         reasons.push("Too many pods".into());
@@ -317,7 +317,7 @@ fn insufficient(profile: &Profile, pod: &Pod, node: &Node) -> Option<Rejection> 
     check("cpu", want.milli_cpu, used.milli_cpu, have.milli_cpu);
     check("memory", want.memory, used.memory, have.memory);
     check("ephemeral-storage", want.ephemeral_storage, used.ephemeral_storage, have.ephemeral_storage);
-    // What a class offers is claimed from it where the node has none of its own.
+    // An extended resource that the node does not advertise is claimed from its device class.
     let claimed = |name: &str| have.get(name) == 0 && pod.offered_by_classes.contains_key(name);
     let is_exempt = |name: &str| ignored(profile, name) || claimed(name);
     for (name, amount) in want.extended.iter().filter(|(name, _)| !is_exempt(name)) {
@@ -345,7 +345,7 @@ fn preferred(profile: &Profile, pod: &Pod, node: &Node) -> i64 {
     fits.map(|p| i64::from(p.weight)).sum()
 }
 
-/// What of a resource would be in use on the node, is in use, and can be; `None` where it does not count.
+/// A resource's usage with the pod, its current usage and its allocatable amount; `None` if it is not scored.
 fn shares(name: &str, requested: &Resources, used: &Resources, node: &Node) -> Option<(i64, i64, i64)> {
     let scalar = !matches!(name, "cpu" | "memory" | "ephemeral-storage");
     let (requested, used, have) = (requested.get(name), used.get(name), node.allocatable.get(name));
@@ -380,7 +380,7 @@ fn allocation(profile: &Profile, pod: &Pod, node: &Node) -> i64 {
     }
 }
 
-/// The height at `x` of a line through `points`, level before the first and after the last.
+/// Interpolates `points` linearly at `x`; constant before the first point and after the last.
 fn on_line(points: &[(i64, i64)], x: i64) -> i64 {
     match points.iter().position(|(at, _)| x <= *at) {
         Some(0) => points[0].1,
@@ -392,7 +392,7 @@ fn on_line(points: &[(i64, i64)], x: i64) -> i64 {
     }
 }
 
-/// By how much the pod evens out the use of a node's resources, or makes it uneven.
+/// Scores how much the pod improves or worsens the balance of a node's resource utilization.
 fn balanced(weights: &Weights, pod: &Pod, node: &Node) -> i64 {
     if weights.iter().all(|(name, _)| pod.requests.get(name) == 0) {
         return 0;

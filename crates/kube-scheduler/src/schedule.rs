@@ -1,9 +1,9 @@
-//! One decision: a pod's node, or why it is unschedulable. Pure, except for what is cached to decide the next pod of the
-//! same shape sooner.
+//! One scheduling attempt: selects a pod's node, or explains why it is unschedulable. Pure, except for caches that
+//! speed up the next pod of the same shape.
 //!
-//! Sketch, for 5,000 nodes: what a node means for a pod by itself ([`rows`](crate::rows)) and what other pods mean for it
-//! ([`relations`](crate::relations)) is worked out once for pods of one shape and brought up to date with the few nodes
-//! that changed since; a decision then passes over a flat array of some 32 bytes a node.
+//! Designed for 5,000 nodes: per-node results ([`rows`](crate::rows)) and inter-pod constraints
+//! ([`relations`](crate::relations)) are computed once per pod shape, and updated for the few nodes that changed since.
+//! An attempt then scans a flat array of about 32 bytes per node.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -18,7 +18,7 @@ use crate::rows::{self, Row, RowsCache};
 use crate::snapshot::Snapshot;
 use crate::volumes::{self, PodVolumes};
 
-/// Why a node will not do.
+/// Why a node is not feasible.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
     pub plugin: &'static str,
@@ -45,13 +45,13 @@ pub enum Decision {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Unschedulable {
     pub nodes: usize,
-    /// Slots of nodes and why not.
+    /// The rejected nodes' slots, each with its reason.
     pub rejections: Vec<(usize, Arc<Rejection>)>,
     /// Rejections of further nodes, which preemption need not visit, each with its number of nodes.
     pub counted: Vec<(Arc<Rejection>, usize)>,
     /// A rejection of the pod itself, before any node was filtered.
     pub others: Option<Arc<Rejection>>,
-    /// What preemption had to say.
+    /// The preemption part of the message.
     pub preemption: String,
     /// An error that aborted the attempt; it replaces the whole message.
     pub error: Option<String>,
@@ -86,7 +86,7 @@ impl Unschedulable {
         text
     }
 
-    /// The refusals, each with the number of its nodes: most are shared by many.
+    /// The distinct rejections, each with its node count: most apply to many nodes.
     fn shared(&self) -> Vec<(&Arc<Rejection>, usize)> {
         let mut shared: Vec<(&Arc<Rejection>, usize)> = Vec::new();
         let mut places: HashMap<*const Rejection, usize> = HashMap::new();
@@ -118,22 +118,22 @@ impl Unschedulable {
         Feasible { scores: Vec::new(), refused: self }
     }
 
-    /// The plugins that said no.
+    /// The plugins that rejected the pod.
     pub fn plugins(&self) -> BTreeSet<&'static str> {
         let shared = self.shared().into_iter().map(|(r, _)| r);
         shared.chain(self.counted.iter().map(|(r, _)| r)).chain(&self.others).map(|r| r.plugin).collect()
     }
 }
 
-/// What earlier decisions found out, for one profile.
+/// One profile's cached results from earlier attempts.
 #[derive(Debug, Default)]
 pub struct Memory {
     rows: RowsCache,
     relations: RelationsCache,
 }
 
-/// One pod's PreFilter state. A copy in which pods are moved ([`Context::move_pod`]) answers what
-/// would be if they were.
+/// One pod's PreFilter state. Simulations add and remove pods in a copy of it
+/// ([`Context::move_pod`]).
 #[derive(Clone, Debug)]
 pub struct Context {
     relations: Option<Relations>,
@@ -143,7 +143,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// Refused is what no node could do anything about.
+    /// Rejects the pod for problems that apply to every node.
     pub fn new(
         profile: &Profile,
         pod: &Arc<Pod>,
@@ -157,7 +157,7 @@ impl Context {
         Ok(Context { relations, limits, volumes, devices })
     }
 
-    /// What if `other` ran on `node` (`sign` 1), or did not (-1)?
+    /// Simulates adding `other` to `node` (`sign` 1) or removing it (-1).
     pub fn move_pod(&mut self, pod: &Pod, other: &Pod, node: &Node, sign: i64, snapshot: &Snapshot) {
         if let Some(relations) = &mut self.relations {
             relations.count(other, node.slot, sign, snapshot);
@@ -168,7 +168,7 @@ impl Context {
         }
     }
 
-    /// Whether `node`, which need not be as the snapshot has it, can take the pod, apart from those nominated to it.
+    /// Whether the pod fits on `node`, which may differ from the snapshot. Ignores nominated pods.
     pub fn filter(
         &self,
         profile: &Profile,
@@ -195,7 +195,7 @@ impl Context {
     }
 }
 
-/// The plugins that look beyond the node.
+/// Runs the filters that depend on more than the node itself.
 fn filter_others(
     profile: &Profile,
     pod: &Pod,
@@ -226,8 +226,8 @@ fn filter_others(
     Ok(())
 }
 
-/// Whether `node` can take `pod`, with and without the pods of no less priority that are nominated to run there: it
-/// must leave them the room made for them, and may not count on them to come.
+/// Whether `pod` fits on `node` both with and without the nominated pods of equal or higher priority: it must not take
+/// the capacity freed for them, and must not rely on their being scheduled there.
 pub fn fits(
     profile: &Profile,
     context: &Context,
@@ -256,13 +256,13 @@ pub struct Feasible {
     pub refused: Unschedulable,
 }
 
-/// Decides for one pod by the default profile, with nothing kept from one decision to the next.
+/// Schedules one pod with the default profile and no caching.
 pub fn schedule(pod: &Pod, snapshot: &Snapshot, tie: u64) -> Decision {
     let pod = Pod::complete(Arc::new(pod.clone()));
     decide(&Profile::default(), &pod, snapshot, &mut Memory::default(), tie)
 }
 
-/// Decides for one pod. `tie` breaks ties between equally good nodes.
+/// Schedules one pod. `tie` breaks ties between equally good nodes.
 pub fn decide(
     profile: &Profile,
     pod: &Arc<Pod>,
@@ -283,8 +283,8 @@ pub fn decide(
     }
 }
 
-/// What [`choose`] would choose for a pod that has nothing to do with others, volumes and devices, found in a time that does not grow
-/// with the nodes. `None` where all of them have to be looked at.
+/// A fast path for [`choose`], for pods without inter-pod constraints, volumes or devices: it does not visit every
+/// node. Returns `None` if all nodes must be evaluated.
 fn choose_alone(
     profile: &Profile,
     pod: &Arc<Pod>,
@@ -302,8 +302,8 @@ fn choose_alone(
     if alone { memory.rows.get(profile, pod, snapshot).choose(tie) } else { None }
 }
 
-/// Why a pod is unschedulable, in a time that does not grow with the nodes: for the common case that each node by itself
-/// rejects it and that preemption has nothing to try. `None` where [`decide`] is needed.
+/// Explains why a pod is unschedulable without visiting every node, in the common case that per-node filters reject all
+/// nodes and preemption has no candidates. `None` where [`decide`] is needed.
 pub fn reject_early(
     profile: &Profile,
     pod: &Arc<Pod>,
@@ -324,7 +324,7 @@ pub fn reject_early(
     })
 }
 
-/// One of the best.
+/// Selects one of the highest-scoring nodes.
 pub fn choose(scores: &[(usize, i64)], tie: u64) -> Option<usize> {
     let best = scores.iter().map(|(_, score)| *score).max()?;
     let ties = scores.iter().filter(|(_, score)| *score == best);
@@ -428,7 +428,7 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
     Feasible { scores, refused }
 }
 
-/// Adds what nodes are worth for the devices that they have, set against the best of them.
+/// Adds the nodes' device scores, normalized to the highest.
 fn add_device_scores(profile: &Profile, totals: &mut [(usize, i64)], scores: &BTreeMap<usize, i64>) {
     let weight = profile.weight(Plugin::DynamicResources);
     let greatest = totals.iter().filter_map(|(slot, _)| scores.get(slot)).max().copied().unwrap_or(0);
@@ -460,7 +460,7 @@ fn named_nodes(pod: &Pod) -> Option<BTreeSet<&str>> {
     (!terms.is_empty()).then_some(all)
 }
 
-/// Weighted totals of those that are left.
+/// The weighted total scores of the feasible nodes.
 fn totals(
     profile: &Profile,
     candidates: &[(usize, &Row)],
@@ -468,7 +468,7 @@ fn totals(
     relations: Option<&Relations>,
 ) -> Vec<(usize, i64)> {
     const MAX: i64 = 100;
-    // Scores that are set against the greatest among the candidates.
+    // Scores that are normalized to the maximum among the candidates.
     let greatest = |of: fn(&Row) -> i32| candidates.iter().map(|(_, row)| of(row)).max().unwrap_or(0).max(0);
     let (taints, preferred) = (greatest(|row| row.soft_taints), greatest(|row| row.preferred));
     let (taint_weight, affinity_weight) =

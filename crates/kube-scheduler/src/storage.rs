@@ -1,7 +1,7 @@
 //! Claims, volumes, classes and drivers as far as scheduling depends on them: small projections, kept by the informers.
 //!
-//! What was decided here and is not yet visible at the API is laid over them ([`Storage::assume`]), so that two pods
-//! are never promised the same volume.
+//! Assumed bindings that the API does not show yet are overlaid on them ([`Storage::assume`]), so that two pods are
+//! never assigned the same volume.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -99,7 +99,7 @@ pub struct Volume {
     pub mode: String,
     pub attributes_class: String,
     pub claim: Option<ClaimRef>,
-    /// Where it can be reached from; everywhere if there are none.
+    /// The volume's node affinity; `None` means all nodes.
     pub reachable_from: Option<Vec<NodeSelectorTerm>>,
     pub available: bool,
     pub deleting: bool,
@@ -133,7 +133,7 @@ impl Volume {
 #[derive(Clone, Debug, Default)]
 pub struct Class {
     pub provisioner: String,
-    /// Claims are bound once a pod that uses them has a node.
+    /// Whether the binding mode is `WaitForFirstConsumer`.
     pub waits_for_consumer: bool,
     pub allowed_topologies: Vec<TopologySelectorTerm>,
 }
@@ -154,7 +154,7 @@ pub struct NodeDrivers {
 pub struct Driver {
     /// Whether it publishes its free space.
     pub publishes_capacity: bool,
-    /// Whether pods stay away from nodes that lack it.
+    /// Whether nodes without this driver are rejected.
     pub required_on_node: bool,
 }
 
@@ -175,7 +175,7 @@ pub struct Storage {
     pub capacities: HashMap<String, Capacity>,
     /// Node and volume, by the attachment's name.
     pub attachments: HashMap<String, (String, String)>,
-    /// Volumes promised to a claim, by name.
+    /// Assumed claim references, by volume name.
     promised: HashMap<String, ClaimRef>,
     /// Nodes chosen for claims, by the claim's key.
     chosen: HashMap<String, String>,
@@ -198,12 +198,12 @@ impl Storage {
         self.volumes.values()
     }
 
-    /// The claim a volume belongs to, promises of this scheduler included.
+    /// The claim a volume belongs to, assumed bindings included.
     pub fn owner<'a>(&'a self, volume: &'a Volume) -> Option<&'a ClaimRef> {
         volume.claim.as_ref().or_else(|| self.promised.get(&volume.name))
     }
 
-    /// The node that a claim's volume will be made for.
+    /// The node that a claim's volume will be provisioned for.
     pub fn selected_node<'a>(&'a self, claim: &'a Claim) -> Option<&'a str> {
         match claim.selected_node.as_str() {
             "" => self.chosen.get(&claim.key()).map(String::as_str),
@@ -211,7 +211,7 @@ impl Storage {
         }
     }
 
-    /// Takes a decision as done until the API shows it or it is taken back.
+    /// Assumes the bindings until the API shows them or they are reverted.
     pub fn assume(&mut self, bindings: &[(Arc<Claim>, Arc<Volume>)], provisions: &[Arc<Claim>], node: &str) {
         for (claim, volume) in bindings {
             let claim = ClaimRef {

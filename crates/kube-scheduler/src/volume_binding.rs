@@ -1,5 +1,5 @@
-//! Carrying out what a decision means for a pod's claims, before the pod itself is bound: volumes that were found are
-//! reserved, the node is written on claims whose volume is still to be made, and both are waited for.
+//! PreBind for a pod's PersistentVolumeClaims: reserves the matched volumes, sets the selected node on claims that need
+//! provisioning, and waits until all are bound.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,12 +17,12 @@ use crate::volumes::Bindings;
 /// Claims of one decision, as they were written.
 struct Written {
     claim: Arc<Claim>,
-    /// Whether a volume is to be made for it.
+    /// Whether the claim needs dynamic provisioning.
     provision: bool,
     version: u64,
 }
 
-/// Returns once all claims are bound. An error says why the pod has to look for a node again.
+/// Returns once all claims are bound. On error the pod must be rescheduled.
 pub async fn bind(
     client: &Client,
     shared: &Shared,
@@ -93,7 +93,7 @@ fn all_bound(storage: &Storage, written: &[Written]) -> Result<bool, String> {
             all = false;
             continue;
         }
-        // Provisioners take the node back where they cannot make the volume.
+        // A provisioner clears the selected node if it cannot provision the volume there.
         if *provision && now.selected_node.is_empty() {
             return Err(format!("selectedNode annotation reset for PVC {:?}", claim.name));
         }

@@ -24,25 +24,25 @@ const ZONE_LABELS: [(&str, &str); 4] = [
     ("topology.kubernetes.io/region", "topology.kubernetes.io/region"),
 ];
 
-/// What a pod's volumes ask of a node, found out once per decision.
+/// The node requirements of a pod's volumes, computed once per scheduling attempt.
 #[derive(Clone, Debug, Default)]
 pub struct PodVolumes {
     /// The volumes of bound claims; `None` for one that does not exist.
     bound: Vec<Option<Arc<Volume>>>,
     /// Claims that are bound once the pod has a node: those with a selected node, then the smallest first.
     waiting: Vec<Arc<Claim>>,
-    /// Label, the label that took its place, and the values a node may have.
+    /// The deprecated label, its replacement, and the allowed values.
     zones: Vec<(&'static str, &'static str, BTreeSet<String>)>,
-    /// The pod's claims that one pod at a time may use, and how many others use them.
+    /// The pod's `ReadWriteOncePod` claims, and how many other pods use them.
     exclusive: Vec<String>,
     pub exclusive_users: usize,
-    /// How many of these uses preemption has removed on trial.
+    /// How many of these uses a preemption dry run has removed.
     removed_users: usize,
     /// Volumes to attach, by unique name, with their driver.
     attachable: BTreeMap<String, String>,
 }
 
-/// What remains to be done for the claims of a pod that got a node.
+/// The bindings and provisioning that a pod's claims need on the selected node.
 #[derive(Clone, Debug, Default)]
 pub struct Bindings {
     pub found: Vec<(Arc<Claim>, Arc<Volume>)>,
@@ -57,7 +57,7 @@ impl Bindings {
 
 type Verdict = Result<(), Rejection>;
 
-/// Upstream's PreFilter: what holds for every node is refused here.
+/// Upstream's PreFilter: rejects the pod for problems that apply to every node.
 pub fn of_pod(profile: &Profile, pod: &Pod, snapshot: &Snapshot) -> Result<Option<PodVolumes>, Rejection> {
     if pod.claims.is_empty() || !profile.filters(Plugin::VolumeBinding) {
         return Ok(None);
@@ -131,7 +131,7 @@ pub fn of_pod(profile: &Profile, pod: &Pod, snapshot: &Snapshot) -> Result<Optio
 }
 
 impl PodVolumes {
-    /// What if `other` used its claims too (`add`), or did not?
+    /// Simulates adding (`add`) or removing `other` as a user of the pod's claims.
     pub fn count(&mut self, pod: &Pod, other: &Pod, add: bool) {
         if other.namespace != pod.namespace {
             return;
@@ -144,7 +144,7 @@ impl PodVolumes {
     }
 }
 
-/// The unique name and driver of what a claim attaches to a node; volumes that are no driver's are not attached.
+/// The unique name and driver of a claim's volume; `None` if no driver attaches it.
 fn attachment(storage: &Storage, claim: &Claim) -> Option<(String, String)> {
     if let Some(volume) = storage.volume(&claim.volume) {
         let (driver, handle) = volume.csi.clone()?;
@@ -158,12 +158,12 @@ fn zones(volume: &Volume) -> impl Iterator<Item = (&'static str, &'static str, B
     ZONE_LABELS.iter().filter_map(|(label, newer)| {
         let values: BTreeSet<String> =
             volume.labels.get(*label)?.split("__").map(|v| v.trim().to_owned()).collect();
-        // An empty zone among them makes the label mean nothing.
+        // A label that lists an empty zone is ignored.
         (!values.contains("")).then_some((*label, *newer, values))
     })
 }
 
-/// All four, in upstream's order.
+/// Runs all four filters, in upstream's order.
 pub fn filter(
     profile: &Profile,
     storage: &Storage,
@@ -249,7 +249,7 @@ fn zone(volumes: Option<&PodVolumes>, node: &Node) -> Verdict {
     }
 }
 
-/// Whether the pod's volumes can be had on `node`, and what has to be bound or made for that.
+/// Checks that the pod's volumes are available on `node`, and returns the claims to bind or provision.
 pub fn binding(storage: &Storage, volumes: Option<&PodVolumes>, node: &Node) -> Result<Bindings, Rejection> {
     let Some(volumes) = volumes else { return Ok(Bindings::default()) };
     let reaches = |volume: &Volume| {
@@ -357,7 +357,7 @@ fn topology_allows(terms: &[TopologySelectorTerm], node: &Node) -> bool {
         })
 }
 
-/// Only drivers that publish their capacity are held to it.
+/// Capacity is checked only for drivers that publish it.
 fn has_space(storage: &Storage, claim: &Claim, provisioner: &str, node: &Node) -> bool {
     if claim.size == 0 || !storage.drivers.get(provisioner).is_some_and(|d| d.publishes_capacity) {
         return true;

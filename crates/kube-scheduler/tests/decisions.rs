@@ -1,4 +1,4 @@
-//! Decisions on whole clusters: what plugins say together, and that nothing kept from earlier decisions changes a later one.
+//! Scheduling on whole clusters: the plugins' combined results, and that cached results never change a later decision.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -230,7 +230,7 @@ fn pods_follow_their_volumes() {
     assert!(refused.contains("ReadWriteOncePod access mode already in-use by another pod"), "{refused}");
 }
 
-/// Numbers that look random and are the same in every run.
+/// A deterministic pseudo-random generator.
 struct Dice(u64);
 
 impl Dice {
@@ -261,7 +261,7 @@ fn cached_decisions_equal_fresh_ones() {
         let mut dice = Dice(seed);
         let (mut snapshot, mut memory, mut running) =
             (Snapshot::default(), Memory::default(), BTreeSet::<String>::new());
-        // Half of the clusters have no pods that say something of others, so that the best node is found without a look at all.
+        // Half of the clusters have no inter-pod constraints, to exercise the fast path that does not visit every node.
         let shapes = if seed % 2 == 0 { &shapes[..] } else { &shapes[..4] };
         for step in 0..150 {
             let name = format!("n{}", dice.roll(8));

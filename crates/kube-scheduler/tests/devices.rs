@@ -1,4 +1,4 @@
-//! Which devices claims get: a table of claims and what is found for them on a node.
+//! Table tests of device allocation: claims, and the devices they get on a node.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -68,7 +68,7 @@ fn node(name: &str) -> Node {
     Node { name: name.into(), labels, known: true, ..Node::default() }
 }
 
-/// What the claims get on a node, or why they get nothing.
+/// Allocates the claims on a node, or returns why that fails.
 fn allocate(
     inventory: &mut Inventory,
     claims: &[ResourceClaim],
@@ -196,7 +196,7 @@ fn devices_in_use_are_left_alone() {
     let term = &found[0].node_selector.as_ref().unwrap().node_selector_terms[0];
     assert_eq!(term.match_fields.as_ref().unwrap()[0].values.as_deref(), Some(&["n".to_owned()][..]));
 
-    // Decided, and not written yet.
+    // Assumed, but not yet written.
     inventory.assume(&both[0], &found[0]);
     assert_eq!(names(&allocate(&mut inventory, &[claim("c3", one.clone())], "n").unwrap()), "r=b");
     let again = allocate(&mut inventory, &both[..1], "n");
@@ -208,11 +208,11 @@ fn devices_in_use_are_left_alone() {
     written.status.get_or_insert_default().allocation = Some(found[0].clone());
     inventory.keep(written.clone());
     assert_eq!(names(&allocate(&mut inventory, &[claim("c3", one)], "n").unwrap()), "r=b");
-    // Where its devices are is where the pod can go.
+    // The pod can run only where its allocated devices are.
     assert_eq!(allocate(&mut inventory, &[written.clone()], "n").map(|f| f.len()), Ok(0));
     let on_other_node = allocate(&mut inventory, &[written], "m");
     assert_eq!(on_other_node.unwrap_err(), "resourceclaim not available on the node");
-    // Administrators may look at what others have.
+    // Admin access is allowed to devices that are already allocated.
     let admin =
         json!({"requests": [{"name": "r", "exactly": {"deviceClassName": "gpu", "adminAccess": true}}]});
     let seen = allocate(&mut inventory, &[claim("c4", admin)], "n").unwrap();
@@ -237,7 +237,7 @@ fn devices_are_shared_and_cut_as_their_pool_allows() {
     assert!(allocate(&mut shared, &[claim("c3", ask("5Gi"))], "n").is_err());
     assert!(allocate(&mut shared, &[claim("c3", ask("4Gi"))], "n").is_ok());
 
-    // A whole device and its halves count on the same memory.
+    // A whole device and its halves consume the same memory counter.
     let takes = |amount: &str| json!([{"counterSet": "set", "counters": {"memory": {"value": amount}}}]);
     let mut cut = Inventory::default();
     cut.put_class(serde_json::from_value(json!({"metadata": {"name": "any"}, "spec": {}})).unwrap());
@@ -341,7 +341,7 @@ fn device_classes_offer_extended_resources_where_nodes_have_none() {
     let here = devices::allocate(&snapshot.devices, &own, snapshot.node("plugin").unwrap()).unwrap();
     assert!(here.is_empty(), "the node's own");
 
-    // One that an earlier attempt left has to go first.
+    // A claim left by an earlier attempt must be deleted first.
     let mut left = (**claim).clone();
     left.metadata.name = Some("p-extended-resources-1".into());
     snapshot.devices.keep(left);

@@ -1,4 +1,4 @@
-//! Which devices a pod's claims get on a node: the search for devices that satisfy every request and constraint.
+//! The device allocator: searches a node for devices that satisfy every request and constraint of a pod's claims.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -15,14 +15,14 @@ use super::capacity;
 use super::inventory::{Amounts, Class, Inventory};
 use super::pools::{Candidate, Pools, consumption};
 
-/// Devices that one claim can have.
+/// The maximum number of devices per claim.
 const RESULTS_MAX: usize = 32;
-/// What is wrong on one node alone; other errors are the claim's or its class'.
+/// This error affects only one node; all others come from the claim or its class.
 pub const INVALID_POOLS: &str = "invalid resource pools were encountered";
-/// Steps after which a search is given up: some constraints cannot be decided in a reasonable time.
+/// The step limit of a search: some constraints cannot be decided in a reasonable time.
 const STEPS_MAX: usize = 1_000_000;
 
-/// A request, or one of the alternatives in a list by precedence.
+/// A request, or one subrequest of a prioritized list.
 #[derive(Debug)]
 pub struct Want<'a> {
     /// `request` or `request/alternative`.
@@ -30,7 +30,7 @@ pub struct Want<'a> {
     pub class: &'a Class,
     selectors: &'a [DeviceSelector],
     count: usize,
-    /// The devices of a request for all there are.
+    /// The matching devices, if the allocation mode is `All`.
     all: Option<Vec<usize>>,
     pub admin: bool,
     pub tolerations: &'a Option<Vec<DeviceToleration>>,
@@ -43,9 +43,9 @@ pub struct Taken {
     pub claim: usize,
     pub request: usize,
     pub alternative: usize,
-    /// Its place among the candidates.
+    /// Index into the candidates.
     pub device: usize,
-    /// What is taken of a device that others use as well.
+    /// The consumed capacity, if the device is shared.
     pub share: Option<Amounts>,
 }
 
@@ -64,7 +64,7 @@ pub struct Found<'a> {
 enum Step {
     Done,
     Failed,
-    /// The claim would have more devices than it can.
+    /// The claim would exceed its device limit.
     TooMany,
 }
 
@@ -173,7 +173,7 @@ impl<'a> Search<'a, '_> {
         alternatives.collect()
     }
 
-    /// Fills in the devices of requests for all there are.
+    /// Collects the devices for requests with allocation mode `All`.
     fn gather_all(&mut self, claim: usize, request: usize) -> Result<(), String> {
         for alternative in 0..self.found.wants[claim][request].len() {
             let want = &self.found.wants[claim][request][alternative];
@@ -211,7 +211,7 @@ impl<'a> Search<'a, '_> {
 
     fn request(&mut self, claim: usize, request: usize) -> Result<Step, String> {
         if request == self.found.wants[claim].len() {
-            // What is too much for the next claim is no reason to choose less for this one.
+            // If the next claim exceeds its device limit, choosing fewer devices for this one does not help.
             return Ok(match self.claim(claim + 1)? {
                 Step::TooMany => Step::Failed,
                 step => step,
@@ -231,7 +231,7 @@ impl<'a> Search<'a, '_> {
         Ok(outcome)
     }
 
-    /// Chooses device number `had` of a request, from `start` on, and all that follows.
+    /// Chooses device number `had` of a request from the candidates at `start` or later, then recurses.
     fn device(
         &mut self,
         claim: usize,
@@ -273,7 +273,7 @@ impl<'a> Search<'a, '_> {
         Ok(Step::Failed)
     }
 
-    /// Takes a device if nothing speaks against it.
+    /// Tentatively allocates a device if it passes all checks.
     fn take(
         &mut self,
         claim: usize,
@@ -322,7 +322,7 @@ impl<'a> Search<'a, '_> {
         Ok(true)
     }
 
-    /// What a request takes of a device's capacity, if that is left.
+    /// The capacity that a request consumes on a device, if enough remains.
     fn amounts(&self, claim: usize, request: usize, alternative: usize, device: usize) -> Option<Amounts> {
         let candidate = &self.found.pools.devices[device];
         let want = &self.found.wants[claim][request][alternative];
@@ -357,7 +357,7 @@ impl<'a> Search<'a, '_> {
         sums.iter().all(|(counter, sum)| left.get(counter).is_some_and(|left| sum <= left))
     }
 
-    /// Whether a device goes with those that the claim has, as its constraints have it.
+    /// Whether the claim's constraints still hold with this device added.
     fn constraints_hold(&self, claim: usize, request: usize, alternative: usize, device: usize) -> bool {
         let constraints = spec(self.claims[claim]).and_then(|s| s.constraints.as_deref());
         constraints.unwrap_or_default().iter().all(|constraint| {
@@ -383,7 +383,7 @@ impl<'a> Search<'a, '_> {
         })
     }
 
-    /// Whether a device is what a request and its class select.
+    /// Whether a device matches the selectors of a request and of its class.
     fn meets(
         &mut self,
         claim: usize,

@@ -1,4 +1,4 @@
-//! How much of a shared device a request takes.
+//! Consumable capacity: how much of a shared device a request consumes.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ pub fn parse(text: &Text) -> Quantity {
     Quantity::parse(&text.0).unwrap_or_default()
 }
 
-/// What a request takes of one capacity: what it asks for, rounded up to what the device gives out.
+/// The consumed amount of one capacity: the request, rounded up according to the device's request policy.
 fn taken(requested: Option<Quantity>, capacity: &DeviceCapacity) -> Quantity {
     let policy = capacity.request_policy.as_ref();
     let Some(requested) = requested else {
@@ -35,7 +35,7 @@ fn taken(requested: Option<Quantity>, capacity: &DeviceCapacity) -> Quantity {
     valid.find(|valid| requested <= *valid).unwrap_or(requested)
 }
 
-/// Whether a device gives out this much at a time.
+/// Whether the request policy allows this amount.
 fn allowed(amount: Quantity, policy: &CapacityRequestPolicy) -> bool {
     if policy.default.as_ref().is_some_and(|default| parse(default) == amount) {
         return true;
@@ -49,7 +49,7 @@ fn allowed(amount: Quantity, policy: &CapacityRequestPolicy) -> bool {
     valid.is_empty() || valid.iter().any(|valid| parse(valid) == amount)
 }
 
-/// What a request takes of a device on which others hold `held`; `None` where the device has not so much.
+/// The capacity that a request consumes on a device with `held` already allocated; `None` if it does not fit.
 pub fn fits(
     requests: Option<&BTreeMap<String, Text>>,
     capacity: Option<&BTreeMap<String, DeviceCapacity>>,

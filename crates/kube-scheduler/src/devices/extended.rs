@@ -1,5 +1,5 @@
-//! Extended resources that device classes offer: a pod asks for `example.com/gpu` as it would ask a device plugin, and gets
-//! devices by a ResourceClaim that the scheduler makes for it. Pure.
+//! Extended resources backed by device classes: a pod requests `example.com/gpu` as it would from a device plugin, and
+//! gets devices through a ResourceClaim that the scheduler creates for it. Pure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,18 +14,18 @@ use super::inventory::Inventory;
 use crate::node::Node;
 use crate::pod::Pod;
 
-/// Begins the resource that each class offers by default; the rest is the class' name.
+/// The prefix of each class's implicit extended resource; the class name follows.
 pub const CLASS_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
-/// Marks the claims made here.
+/// Marks the claims that the scheduler creates.
 pub const ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
 
-/// What a container asks for of resources that are not Kubernetes' own.
+/// A container's extended resource requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerAsks {
     pub name: String,
-    /// An init container that ends before the others start.
+    /// An init container that exits before the others start.
     pub short_lived: bool,
-    /// By resource: its place among all that the container requests, and how many.
+    /// By resource: its index among all the container's requests, and the quantity.
     pub asks: BTreeMap<String, (usize, i64)>,
 }
 
@@ -34,7 +34,7 @@ pub fn is_extended(name: &str) -> bool {
     name.contains('/') && !name.contains("kubernetes.io/") || name.starts_with(CLASS_PREFIX)
 }
 
-/// The pod, with the classes that offer now what it asks for.
+/// The pod, with the device classes that currently provide its extended resources.
 pub fn with_classes(pod: Arc<Pod>, inventory: &Inventory) -> Arc<Pod> {
     let names = pod.container_asks.iter().flat_map(|container| container.asks.keys());
     let offers =
@@ -47,14 +47,14 @@ pub fn with_classes(pod: Arc<Pod>, inventory: &Inventory) -> Arc<Pod> {
     }
 }
 
-/// What a pod's claim for extended resources is made from.
+/// The inputs for building a pod's extended resource claim.
 #[derive(Clone, Debug)]
 pub struct Extended {
     containers: Arc<[ContainerAsks]>,
     /// Class by resource.
     offers: BTreeMap<String, String>,
     meta: ObjectMeta,
-    /// One that an earlier attempt left behind: its devices may be where the pod cannot go.
+    /// A claim left by an earlier attempt: its devices may be on a node that is not feasible.
     pub stale: Option<Arc<ResourceClaim>>,
 }
 
@@ -74,7 +74,7 @@ impl Extended {
         let meta = ObjectMeta {
             generate_name: Some(format!("{}-extended-resources-", pod.name)),
             namespace: Some(pod.namespace.clone()),
-            // Until the API server gives it one; see `Inventory::assume`.
+            // A placeholder until the API server assigns a UID; see `Inventory::assume`.
             uid: Some(format!("extended resources of {}", pod.uid)),
             annotations: Some(BTreeMap::from([(ANNOTATION.into(), "true".into())])),
             owner_references: Some(vec![owner]),
@@ -88,7 +88,7 @@ impl Extended {
         })
     }
 
-    /// The claim for what the node does not offer itself, and which container gets which of its devices.
+    /// The claim for the resources that the node does not advertise, and the mapping of containers to its requests.
     pub fn claim(&self, node: &Node) -> Option<(ResourceClaim, Vec<ContainerExtendedResourceRequest>)> {
         let (mut requests, mut mappings) = (vec![], vec![]);
         for (resource, class) in self.offers.iter().filter(|(name, _)| node.allocatable.get(name) == 0) {
@@ -106,8 +106,8 @@ impl Extended {
     }
 }
 
-/// The requests for one resource. Init containers that end use the devices of those that come after them, and of what they
-/// need beyond that the greatest request is enough for all.
+/// The requests for one resource. Non-sidecar init containers reuse the devices of later containers; if they need more,
+/// they share one extra request, sized for the largest shortfall.
 fn requests_for(
     containers: &[ContainerAsks],
     resource: &str,
@@ -172,7 +172,7 @@ fn requests_for(
 mod tests {
     use super::*;
 
-    /// Containers as `name:count`, init containers that end with a `-` before their name.
+    /// Containers as `name:count`; a leading `-` marks a non-sidecar init container.
     fn requests(containers: &str) -> (String, String) {
         let containers: Vec<ContainerAsks> = containers
             .split(' ')
@@ -213,7 +213,7 @@ mod tests {
                 "a>container-1-request-1 i>container-1-request-1 i>container-0-request-1",
             ),
             ("-i:1 -j:4 a:", "container-1-request-1=4", "i>container-1-request-1 j>container-1-request-1"),
-            // A sidecar that started before is not free for who comes later.
+            // Later containers cannot reuse the devices of a sidecar that is already running.
             (
                 "s:1 -i:1 a:",
                 "container-1-request-1=1 container-0-request-1=1",

@@ -1,4 +1,4 @@
-//! Devices, classes and claims as the API has them, with what was decided here and is not yet visible there.
+//! The cache of devices, classes and claims, including assumed allocations that the API does not show yet.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use pod_rules::device_taints;
 
 use super::extended::{ANNOTATION, CLASS_PREFIX};
 
-/// Selectors kept compiled; more than this are not in use at the same time.
+/// The size of the compiled selector cache; more are not expected to be in use at once.
 const SELECTORS_MAX: usize = 1024;
 
 /// Driver and name of a pool.
@@ -36,12 +36,12 @@ impl Class {
     }
 }
 
-/// What allocations hold. Each allocation is counted when it is made and when it is given up.
+/// The allocated devices, updated on every allocation and deallocation.
 #[derive(Debug, Default, PartialEq)]
 pub struct InUse {
-    /// Devices that belong to one claim, and how many allocations say so: for a moment an old one may be known beside its successor.
+    /// Exclusively allocated devices, with a reference count: an old allocation may briefly be cached together with its successor.
     taken: HashMap<DeviceId, usize>,
-    /// Of devices that claims share: how many do, and what they have of each capacity.
+    /// For each shared device: the number of shares, and their consumed capacity.
     shared: HashMap<DeviceId, (usize, Amounts)>,
 }
 
@@ -50,19 +50,19 @@ impl InUse {
         self.is_taken(device) || self.shared.contains_key(device)
     }
 
-    /// Whether the device belongs to one claim.
+    /// Whether the device is allocated exclusively.
     pub fn is_taken(&self, device: &DeviceId) -> bool {
         self.taken.contains_key(device)
     }
 
-    /// What claims have of a device that they share.
+    /// The consumed capacity of a shared device.
     pub fn shares(&self, device: &DeviceId) -> Option<&Amounts> {
         self.shared.get(device).map(|(_, amounts)| amounts)
     }
 
     fn count(&mut self, allocation: &AllocationResult, made: bool) {
         for result in allocation.devices.iter().flat_map(|d| d.results.iter().flatten()) {
-            // Administrators look at devices that are others'.
+            // Admin access does not consume the device.
             if result.admin_access == Some(true) {
                 continue;
             }
@@ -91,7 +91,7 @@ impl InUse {
     }
 }
 
-/// The uid of the pod for whose extended resources a claim was made.
+/// The UID of the pod that owns an extended resource claim.
 fn pod_of_extended(claim: &ResourceClaim) -> Option<&str> {
     let meta = &claim.metadata;
     meta.annotations.as_ref()?.get(ANNOTATION).filter(|value| *value == "true")?;
@@ -105,7 +105,7 @@ struct Pending {
     allocation: Arc<AllocationResult>,
     /// The group whose pods may use it already, by namespace and name.
     group: Option<String>,
-    /// How many pods do.
+    /// The number of pods that use it.
     users: usize,
 }
 
@@ -117,14 +117,14 @@ pub struct Inventory {
     /// Slices by name, in their pool.
     pools: BTreeMap<PoolId, BTreeMap<String, Arc<ResourceSlice>>>,
     pool_of: HashMap<String, PoolId>,
-    /// Pools with a slice for one node alone.
+    /// Pools with a node-local slice, by node.
     on_node: HashMap<String, BTreeSet<PoolId>>,
     /// Pools with a slice that several nodes can reach.
     reachable: BTreeSet<PoolId>,
     /// By name, each with its taint.
     taint_rules: BTreeMap<String, (DeviceTaintRule, DeviceTaint)>,
     claims: HashMap<String, Arc<ResourceClaim>>,
-    /// Keys of the claims that were made for extended resources, by the uid of their pod.
+    /// Keys of extended resource claims, by pod UID.
     extended: HashMap<String, String>,
     /// By the claim's uid.
     pending: HashMap<String, Pending>,
@@ -150,7 +150,7 @@ impl Inventory {
         offering.max_by(|a, b| created(a).cmp(&created(b)).then_with(|| b.name().cmp(a.name())))
     }
 
-    /// The claim that was made for a pod's extended resources.
+    /// A pod's extended resource claim.
     pub fn extended_claim(&self, pod: &str) -> Option<&Arc<ResourceClaim>> {
         self.claims.get(self.extended.get(pod)?)
     }
@@ -163,13 +163,13 @@ impl Inventory {
         claim.metadata.uid.as_ref().is_some_and(|uid| self.pending.contains_key(uid))
     }
 
-    /// What is being written for a claim on behalf of a pod of this group.
+    /// The claim's in-flight allocation, if it is for a pod of this group.
     pub fn pending_in_group(&self, claim: &ResourceClaim, group: &str) -> Option<&Arc<AllocationResult>> {
         let pending = self.pending.get(claim.metadata.uid.as_ref()?)?;
         (pending.group.as_deref() == Some(group)).then_some(&pending.allocation)
     }
 
-    /// The pools that may have something for a node.
+    /// The pools that may have devices for a node.
     pub fn pools_for(&self, node: &str) -> BTreeSet<&PoolId> {
         self.on_node.get(node).into_iter().flatten().chain(&self.reachable).collect()
     }
@@ -178,7 +178,7 @@ impl Inventory {
         self.pools.get(pool).into_iter().flat_map(BTreeMap::values)
     }
 
-    /// The taints that a device has by DeviceTaintRules.
+    /// The taints that DeviceTaintRules apply to a device.
     pub fn taints_from_rules<'a>(&'a self, device: &'a DeviceId) -> impl Iterator<Item = &'a DeviceTaint> {
         let (driver, pool, name) = device;
         let selecting =
@@ -190,7 +190,7 @@ impl Inventory {
         &self.in_use
     }
 
-    /// Counts what a claim holds by its status, unless something else is being written.
+    /// Accounts for the allocation in a claim's status, unless another one is in flight.
     fn count(&mut self, claim: &ResourceClaim, made: bool) {
         if self.is_pending(claim) {
             return;
@@ -200,7 +200,7 @@ impl Inventory {
         }
     }
 
-    /// The claim as it was last read, if it is still the same one.
+    /// The cached claim, unless it has been replaced.
     fn known(&self, claim: &ResourceClaim) -> Option<Arc<ResourceClaim>> {
         let meta = &claim.metadata;
         let known = self.claim(meta.namespace.as_deref()?, meta.name.as_deref()?)?;
@@ -221,7 +221,7 @@ impl Inventory {
         selector
     }
 
-    /// Takes an allocation as made until it is written, or given up.
+    /// Assumes an allocation until it is written or abandoned.
     pub fn assume(&mut self, claim: &ResourceClaim, allocation: &AllocationResult) {
         self.assume_in_group(claim, allocation, None);
     }
@@ -246,7 +246,7 @@ impl Inventory {
         self.pending.insert(uid, Pending { allocation: Arc::new(allocation.clone()), group, users: 1 });
     }
 
-    /// The allocation was written or given up by one of those who use it.
+    /// Called when one user of an assumed allocation has written or abandoned it.
     pub fn settle(&mut self, claim: &ResourceClaim) {
         let uid = claim.metadata.uid.as_deref().unwrap_or_default();
         if let Some(pending) = self.pending.get_mut(uid).filter(|pending| pending.users > 1) {
@@ -281,7 +281,7 @@ impl Inventory {
         Ok(())
     }
 
-    /// Takes in a claim unless a newer state of it is known.
+    /// Caches a claim unless a newer version is already cached.
     pub fn keep(&mut self, claim: ResourceClaim) {
         let meta = &claim.metadata;
         let key = object_key(
@@ -355,7 +355,7 @@ impl Inventory {
         self.index(&pool);
     }
 
-    /// Files a pool under the nodes of its slices.
+    /// Indexes a pool by the nodes of its slices.
     fn index(&mut self, pool: &PoolId) {
         self.reachable.remove(pool);
         for slice in self.pools.get(pool).into_iter().flat_map(BTreeMap::values) {
@@ -447,7 +447,7 @@ mod tests {
             inventory.extended_claim(pod).and_then(|claim| claim.metadata.name.clone())
         };
         assert_eq!((found(&inventory, "p").as_deref(), found(&inventory, "q")), (Some("z"), None));
-        // Its successor has taken the place of the older one.
+        // The new claim has replaced the old one.
         inventory.remove_claim("a/x");
         assert_eq!(found(&inventory, "p").as_deref(), Some("z"));
         inventory.remove_claim("a/z");

@@ -1,4 +1,4 @@
-//! DynamicResources: pods get nodes where their ResourceClaims have, or can get, devices. Pure; what is decided here is
+//! DynamicResources: selects nodes on which a pod's ResourceClaims are, or can be, allocated. Pure; the results are
 //! written by [`device_binding`](crate::device_binding).
 
 pub mod allocator;
@@ -25,24 +25,24 @@ use extended::Extended;
 use inventory::Inventory;
 
 const NAME: &str = "DynamicResources";
-/// Alternatives that a request may have; the first is worth this much.
+/// The maximum number of subrequests; also the score of the first one.
 const ALTERNATIVES_MAX: usize = 8;
 
-/// The claims of a pod, found out once per decision.
+/// The claims of a pod, resolved once per scheduling attempt.
 #[derive(Clone, Debug)]
 pub struct PodDevices {
     pub claims: Vec<Arc<ResourceClaim>>,
-    /// Which of them other pods of the group were given a moment ago, by the claim's uid.
+    /// In-flight allocations of these claims for other pods of the group, by claim UID.
     pending: HashMap<String, Arc<AllocationResult>>,
     extended: Option<Extended>,
 }
 
-/// What a pod gets on a node.
+/// A pod's device allocations on a node.
 #[derive(Clone, Debug, Default)]
 pub struct Allocations {
-    /// Its claims in their order, each with its devices unless it has them already. One without a name is still to be made.
+    /// The pod's claims in order, each with its new allocation, if any. A claim without a name has yet to be created.
     pub claims: Vec<(Arc<ResourceClaim>, Option<AllocationResult>)>,
-    /// Which container has which of the devices that are claimed for extended resources.
+    /// Maps containers to the requests of the extended resource claim.
     pub extended: Vec<ContainerExtendedResourceRequest>,
 }
 
@@ -51,7 +51,7 @@ impl Allocations {
         self.claims.is_empty()
     }
 
-    /// More for alternatives that come earlier in their list.
+    /// Subrequests score higher the earlier they are in their prioritized list.
     pub fn score(&self) -> i64 {
         let mut score = 0;
         for (claim, allocation) in &self.claims {
@@ -78,7 +78,7 @@ fn refuse(reason: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
     Rejection::new(NAME, reason, false)
 }
 
-/// The pod's claims; refused is what no node could do anything about.
+/// PreFilter: resolves the pod's claims, and rejects the pod for problems that apply to every node.
 pub fn of_pod(profile: &Profile, pod: &Pod, inventory: &Inventory) -> Result<Option<PodDevices>, Rejection> {
     let asks = !pod.device_claims.is_empty() || !pod.offered_by_classes.is_empty();
     if !asks || !profile.filters(Plugin::DynamicResources) {
@@ -124,7 +124,7 @@ pub fn of_pod(profile: &Profile, pod: &Pod, inventory: &Inventory) -> Result<Opt
     Ok(Some(devices).filter(|d| !d.claims.is_empty() || d.extended.is_some()))
 }
 
-/// The claim as it will be. Without a version, as nothing can be written over it.
+/// The claim with its assumed allocation. It has no resourceVersion, because it cannot be the base of an update.
 fn with_allocation(claim: &ResourceClaim, allocation: &AllocationResult) -> ResourceClaim {
     let mut claim = claim.clone();
     claim.metadata.resource_version = None;
@@ -132,7 +132,7 @@ fn with_allocation(claim: &ResourceClaim, allocation: &AllocationResult) -> Reso
     claim
 }
 
-/// Whether a claim can be allocated now, wherever that will be.
+/// Whether a claim can be allocated now, regardless of the node.
 fn check(claim: &ResourceClaim, pod: &Pod, inventory: &Inventory) -> Result<(), Rejection> {
     let name = claim.metadata.name.as_deref().unwrap_or_default();
     if inventory.is_pending(claim) {
@@ -161,7 +161,7 @@ fn is_available(claim: &ResourceClaim, node: NodeView<'_>) -> bool {
     reached && !matches!(readiness(claim), Readiness::Failed(_))
 }
 
-/// How far drivers are with the devices of an allocated claim.
+/// The drivers' progress in preparing the devices of an allocated claim.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Readiness {
     Ready,
@@ -169,7 +169,7 @@ pub enum Readiness {
     Failed(String),
 }
 
-/// Judges the conditions that devices have for being bound.
+/// Evaluates the devices' binding conditions.
 pub fn readiness(claim: &ResourceClaim) -> Readiness {
     let status = claim.status.as_ref();
     let allocation = status.and_then(|s| s.allocation.as_ref());
@@ -202,7 +202,7 @@ pub fn readiness(claim: &ResourceClaim) -> Readiness {
     outcome
 }
 
-/// What the pod's claims get on a node, or why it will not do.
+/// Allocates the pod's claims on a node, or returns why the node is not feasible.
 pub fn allocate(inventory: &Inventory, devices: &PodDevices, node: &Node) -> Result<Allocations, Rejection> {
     let (allocated, open): (Vec<_>, Vec<_>) =
         devices.claims.iter().partition(|claim| claims::is_allocated(claim));

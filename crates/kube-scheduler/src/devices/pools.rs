@@ -17,7 +17,7 @@ pub struct Candidate<'a> {
     pub id: DeviceId,
     pub device: &'a Device,
     pub slice: &'a ResourceSlice,
-    /// Its place among the pools.
+    /// The index of its pool.
     pub pool: usize,
 }
 
@@ -26,13 +26,13 @@ pub type Counter<'a> = (&'a str, &'a str);
 
 #[derive(Debug, Default)]
 pub struct Pools<'a> {
-    /// By pool; those that wait for conditions when they are bound come last.
+    /// Ordered by pool; pools with binding conditions come last.
     pub devices: Vec<Candidate<'a>>,
-    /// What of each pool's counters is left.
+    /// The remaining amounts of each pool's counters.
     pub counters: Vec<HashMap<Counter<'a>, Quantity>>,
-    /// Pools whose slices are not all there yet.
+    /// Pools with missing slices.
     pub incomplete: Vec<&'a PoolId>,
-    /// Pools that contradict themselves.
+    /// Pools with inconsistent slices.
     pub invalid: Vec<&'a PoolId>,
 }
 
@@ -65,7 +65,7 @@ fn has_counters(slice: &ResourceSlice) -> bool {
     slice.spec.shared_counters.as_ref().is_some_and(|c| !c.is_empty())
 }
 
-/// The counters of a pool, or `None` where a device is named twice or counts what is not there.
+/// The counters of a pool, or `None` if a device name is duplicated or a device consumes an undefined counter.
 fn counters<'a>(slices: &[&'a Arc<ResourceSlice>]) -> Option<HashMap<Counter<'a>, Quantity>> {
     let mut out = HashMap::new();
     let mut sets = HashSet::new();
@@ -86,7 +86,7 @@ fn counters<'a>(slices: &[&'a Arc<ResourceSlice>]) -> Option<HashMap<Counter<'a>
     Some(out)
 }
 
-/// What a device takes of its pool's counters.
+/// The pool counters that a device consumes.
 pub fn consumption(device: &Device) -> impl Iterator<Item = (Counter<'_>, Quantity)> {
     device.consumes_counters.iter().flatten().flat_map(|set| {
         set.counters.iter().map(|(name, counter)| ((&*set.counter_set, &**name), parse(&counter.value)))

@@ -1,4 +1,4 @@
-//! What a search found, as claims record it.
+//! Converts a search result into a claim's AllocationResult.
 
 use std::collections::BTreeMap;
 
@@ -83,7 +83,7 @@ fn config(found: &Found<'_>, claim: usize, object: &ResourceClaim) -> Vec<Device
     out
 }
 
-/// Where the devices can be reached from; everywhere if none says otherwise.
+/// The nodes that can access the devices; `None` means all nodes.
 fn node_selector(found: &Found<'_>, taken: &[&Taken], node: &str) -> Option<NodeSelector> {
     let mut term = NodeSelectorTerm::default();
     for candidate in taken.iter().map(|t| &found.pools.devices[t.device]) {

@@ -1,5 +1,5 @@
-//! One attempt to schedule a group of pods. Each pod looks for a node as if it were alone, with those before it in their
-//! places; then they get their nodes, or none does and all is as before. A group that is bound to one topology domain
+//! One attempt to schedule a group of pods. Pods are scheduled one by one, with the earlier ones assumed on their
+//! nodes; the placements are then either committed or all rolled back. A group that is bound to one topology domain
 //! [tries each](super::group_topology), and one that finds too few nodes may [evict others](super::group_preemption).
 
 use std::collections::{BTreeSet, HashSet};
@@ -30,7 +30,7 @@ pub(super) enum Due {
     Group(String, Vec<Arc<Pod>>),
 }
 
-/// What the pods of a group found, one after the other.
+/// The scheduling results of a group's pods, in order.
 pub(super) struct Attempt {
     pub decided: Vec<(Arc<Pod>, Outcome)>,
     /// An error that aborted the attempt.
@@ -45,7 +45,7 @@ impl Attempt {
 }
 
 impl State {
-    /// A pod that may name a group is there, with or without a node.
+    /// Registers a bound or unbound pod with its group, if any.
     pub(super) fn join_group(&mut self, pod: &Pod) {
         if let Some(groups) = &mut self.groups {
             groups.join(pod).iter().for_each(|uid| self.queue.retry(uid));
@@ -60,7 +60,7 @@ impl State {
         !pod.gates.is_empty() && self.profile_says(pod, |profile| profile.gates)
     }
 
-    /// The next pod in turn, with all others of its group.
+    /// Pops the next pod, together with the rest of its group.
     pub(super) fn next(&mut self, now: Instant) -> Option<Due> {
         loop {
             let pod = self.queue.pop(now)?;
@@ -71,7 +71,7 @@ impl State {
                 continue;
             }
             let others: Vec<String> = groups.waiting(&key).filter(|uid| **uid != pod.uid).cloned().collect();
-            // While others are being evicted for one of them, the rest would not find enough nodes.
+            // While one member's preemption is in progress, the rest would not find enough nodes.
             let evicting = |uid: &String| self.queue.is_in_flight(uid) && !self.assumed.contains_key(uid);
             if others.iter().any(evicting) {
                 self.queue.back_off(&pod.uid, now);
@@ -88,7 +88,7 @@ impl State {
         }
     }
 
-    /// A node that was found for a pod is free again; nothing was written yet.
+    /// Forgets an assumed pod; nothing has been written to the API yet.
     fn give_up(&mut self, pod: &Pod, volumes: &Bindings, devices: &Allocations) {
         self.snapshot.storage.take_back(&volumes.found, &volumes.to_provision);
         for (claim, _) in devices.claims.iter().filter(|(_, allocation)| allocation.is_some()) {
@@ -98,7 +98,7 @@ impl State {
         self.snapshot.displace(&pod.uid);
     }
 
-    /// What the pods' group says, and the pods with what that means for each.
+    /// Returns the group's spec, and its pods with their membership set.
     fn with_membership(&self, key: &str, pods: &[Arc<Pod>]) -> (Option<Arc<Spec>>, Vec<Arc<Pod>>) {
         let spec = self.groups.as_ref().and_then(|groups| groups.spec(key)).cloned();
         let has_nodes = self.groups.as_ref().is_some_and(|groups| groups.placed(key) > 0);
@@ -116,7 +116,7 @@ impl State {
         (spec, pods)
     }
 
-    /// All nodes that were found are free again, and noted.
+    /// Rolls back all assumed placements, recording the selected nodes.
     pub(super) fn take_back(&mut self, decided: &mut [(Arc<Pod>, Outcome)]) {
         for (pod, outcome) in decided {
             *outcome = match std::mem::replace(outcome, Outcome::Nothing) {
@@ -155,10 +155,10 @@ impl State {
         policy.judge(groups.placed(key) + assumed.saturating_sub(now), &found)
     }
 
-    /// Changes what single pods found into what their group makes of it.
+    /// Applies the group's verdict to each pod's outcome.
     fn apply(&mut self, verdict: Verdict, decided: &mut [(Arc<Pod>, Outcome)]) {
         let now = Instant::now();
-        // Pods that others were evicted for keep the group's places until those have gone.
+        // Pods that have preempted keep the group's nominated nodes until the victims have terminated.
         let awaits = verdict == Verdict::AwaitEvictions
             || decided.iter().any(|(pod, outcome)| {
                 matches!(outcome, Outcome::Wait { nominated: None, .. })
@@ -200,7 +200,7 @@ impl State {
         }
     }
 
-    /// One pod could not be decided on: all are tried again later.
+    /// Handles a scheduling error of one pod: all pods are retried later.
     fn fail(&mut self, error: &str, decided: &mut [(Arc<Pod>, Outcome)]) {
         for (pod, outcome) in decided {
             match outcome {
@@ -220,7 +220,7 @@ impl State {
 }
 
 impl Scheduler {
-    /// Decides one pod after the other, each with those before it in their places.
+    /// Schedules the pods in order, each with the earlier ones assumed on their nodes.
     pub(super) async fn attempt(&self, pods: &[Arc<Pod>], domain: Option<(&str, &str)>) -> Attempt {
         let (mut decided, mut error) = (Vec::with_capacity(pods.len()), None);
         for pod in pods {

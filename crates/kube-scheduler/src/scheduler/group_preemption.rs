@@ -1,5 +1,5 @@
-//! Groups of pods that evict others as a whole: for all of their pods at once, from anywhere in the cluster. Groups that
-//! can only be evicted together count as one victim.
+//! Group preemption: selects victims across the cluster for all pods of a group at once. Groups that can only be
+//! evicted together count as one victim.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +27,7 @@ struct Victim {
 }
 
 impl Victim {
-    /// The most important first: higher priority, then groups, the larger before the smaller, then who has run longer.
+    /// The most important first: higher priority, then groups, the larger before the smaller, then the longer running.
     fn importance(&self) -> (Reverse<i32>, bool, Reverse<usize>, bool, String) {
         let alone = self.pods.iter().all(|pod| pod.group.is_none());
         let started = self.pods.iter().map(|pod| &pod.started).filter(|time| !time.is_empty()).min();
@@ -45,7 +45,7 @@ pub(super) struct Eviction {
     group_uid: String,
     members: Vec<Arc<Pod>>,
     victims: Vec<Arc<Pod>>,
-    /// The plugins that refused nodes to the group before.
+    /// The plugins that rejected the group before preemption.
     refused_by: BTreeSet<&'static str>,
 }
 
@@ -95,7 +95,7 @@ impl State {
         Some(Eviction { group_uid: spec.uid.clone(), members, victims, refused_by })
     }
 
-    /// Whom to evict, and the node that each member then gets; empty for one that gets none.
+    /// Returns the victims and each member's resulting node (empty if it gets none).
     fn find_victims(
         &mut self,
         key: &str,
@@ -130,7 +130,7 @@ impl State {
         Ok((victims.into_iter().flat_map(|victim| victim.pods).collect(), nodes))
     }
 
-    /// All pods on nodes but the group's own, in the units in which they can be evicted.
+    /// All assigned pods outside this group, grouped into eviction units.
     fn possible_victims(&self, key: &str) -> Vec<Victim> {
         let mut victims: BTreeMap<String, Victim> = BTreeMap::new();
         for pod in self.snapshot.nodes.iter().filter(|node| node.known).flat_map(|node| &node.pods) {
@@ -154,7 +154,7 @@ impl State {
         }
     }
 
-    /// Puts back those that leave enough room, the first of them before others. Many at a time, as most can stay.
+    /// Reprieves victims in order while the group still fits. Works in batches, because most can stay.
     fn spare_most(
         &mut self,
         key: &str,

@@ -16,7 +16,7 @@ use crate::snapshot::Snapshot;
 
 const MAX: i64 = 100;
 
-/// A domain where the group has its place.
+/// A domain in which the group fits.
 struct Candidate {
     /// How many pods of the group would run there.
     pods: i64,
@@ -24,7 +24,7 @@ struct Candidate {
     attempt: Attempt,
 }
 
-/// The slots of nodes by their value of a label. Pods of the group that run already have settled the domain.
+/// Groups node slots by a label's value. If pods of the group already run, only their domain qualifies.
 fn domains(
     snapshot: &Snapshot,
     label: &str,
@@ -87,7 +87,7 @@ impl State {
         Some(self.profiles.get(&pods.first()?.scheduler_name)?.profile.clone())
     }
 
-    /// The pod gets the node that it found before, unless another pod took the room meanwhile.
+    /// Assumes the pod on its previously selected node, unless another pod has taken the capacity since.
     fn place_again(&mut self, pod: &Arc<Pod>, name: String) -> Outcome {
         let Some(cached) = self.profiles.get_mut(&pod.scheduler_name) else { return Outcome::Nothing };
         let profile = cached.profile.clone();
@@ -157,7 +157,7 @@ impl Scheduler {
             if first_refusal.is_some() {
                 *refusal += &format!(", first placement status: {UNSCHEDULABLE}");
             }
-            // What changes in any domain may help.
+            // A change in any domain may make the group schedulable.
             pods.iter()
                 .for_each(|pod| state.queue.unschedulable(&pod.uid, refused_by.clone(), Instant::now()));
             let nothing = |pod: &Arc<Pod>| (pod.clone(), Outcome::Found { node: String::new() });
