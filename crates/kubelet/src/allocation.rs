@@ -19,7 +19,7 @@ pub async fn allocate(kubelet: &Kubelet, pod: &Pod, observed: &Observed) -> Resu
     if !kubelet.alignment.is_active() && !kubelet.devices.are_wanted(pod) {
         return Ok(());
     }
-    // One pod after the other: two must not choose the same device.
+    // Serialized, so that two pods cannot get the same device.
     let _guard = kubelet.allocation.lock().await;
     let (uid, alignment, devices) = (spec::uid(pod), &kubelet.alignment, &kubelet.devices);
     let nodes = alignment.nodes();

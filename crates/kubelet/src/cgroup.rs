@@ -21,16 +21,16 @@ const CPU_SHARES_MAX: i64 = 262_144;
 pub struct Cgroups {
     pub v2: bool,
     pub systemd: bool,
-    /// Path of the group that holds all pods: `kubepods` below the configured root.
+    /// Path of the cgroup that holds all pods: `kubepods` below the configured root.
     pods: String,
     /// Mounted hierarchies; one for version 2.
     hierarchies: Vec<PathBuf>,
     memory_capacity: i64,
-    /// Processes and threads that a pod may have.
+    /// The PID limit per pod.
     pub pids_max: Option<i64>,
-    /// Whether limits of CPU time hold.
+    /// Whether CPU limits are enforced with CFS quotas.
     pub cpu_quota: bool,
-    /// The sizes, in bytes, of which the node has huge pages.
+    /// The node's huge page sizes, in bytes.
     pub hugepage_sizes: Vec<i64>,
     /// The swap behaviour and capacity, if the kernel has swap accounting.
     swap: Option<(swap::Behavior, i64)>,
@@ -92,7 +92,7 @@ impl Cgroups {
         }
     }
 
-    /// Finds out whether swap space can be limited; to be called after [`Cgroups::prepare`], as the top group does not show it.
+    /// Detects swap accounting. Call it after [`Cgroups::prepare`], because the root cgroup does not expose it.
     pub fn detect_swap(&mut self, behavior: swap::Behavior) {
         let (path, file) = match self.v2 {
             true if self.systemd => {
@@ -106,7 +106,7 @@ impl Cgroups {
         self.swap = counts.then_some((behavior, total));
     }
 
-    /// Makes the groups that all pods share. Together they may use `memory` bytes.
+    /// Creates the parent cgroups of all pods, with a total limit of `memory` bytes.
     pub fn prepare(&self, cpu_milli: i64, memory: Option<i64>) {
         if self.systemd {
             let pods = self.pods.replace('/', "-");
@@ -151,7 +151,7 @@ impl Cgroups {
 
     fn make(&self, path: &str) -> io::Result<()> {
         if self.v2 {
-            // A child has the controllers that each of its parents hands down.
+            // A cgroup has only the controllers that all its ancestors enable for their subtrees.
             let mut dir = PathBuf::from(ROOT);
             for part in Path::new(path).components() {
                 let control = dir.join("cgroup.subtree_control");
@@ -175,7 +175,7 @@ impl Cgroups {
         if self.v2 {
             return self.hierarchies.first().cloned();
         }
-        // Hierarchies may be joint, as in "cpu,cpuacct".
+        // Controllers may share a hierarchy, as in "cpu,cpuacct".
         self.hierarchies
             .iter()
             .find(|h| h.file_name().is_some_and(|n| n.to_string_lossy().split(',').any(|c| c == name)))
@@ -197,7 +197,7 @@ impl Cgroups {
         }
     }
 
-    /// Makes a pod's own group with the limits of the pod as a whole.
+    /// Creates the pod cgroup with the pod's total limits.
     pub fn make_pod(&self, pod: &Pod) -> io::Result<()> {
         let path = self.parent(pod);
         let mut totals = pod_totals(pod);
@@ -259,7 +259,7 @@ impl Cgroups {
         }
     }
 
-    /// Removes what is left of a pod's group; processes in it are already gone.
+    /// Removes a pod's cgroup; its processes have already exited.
     pub fn remove_pod(&self, pod: &Pod) {
         self.remove(self.parent(pod));
     }
@@ -286,7 +286,7 @@ impl Cgroups {
         }
     }
 
-    /// Where the kernel keeps a container's figures for `controller`.
+    /// A container's cgroup directory for `controller`.
     pub fn container_dir(&self, controller: &str, pod: &Pod, id: &str) -> Option<PathBuf> {
         let (base, parent) = (self.controller(controller)?, self.parent(pod));
         let (parent, names) = if self.systemd {
@@ -361,7 +361,7 @@ fn slice_path(name: &str) -> PathBuf {
     ends.map(|end| format!("{}.slice", &stem[..end])).collect()
 }
 
-/// The group's own name, without where its hierarchy is mounted.
+/// The cgroup's path, without the hierarchy's mount point.
 pub fn path_of(dir: &Path) -> Option<String> {
     let mut parts = dir.strip_prefix(ROOT).ok()?.components();
     if !Path::new(ROOT).join("cgroup.controllers").exists() {
@@ -452,7 +452,7 @@ fn hugepage_limits(
 pub struct Totals {
     pub cpu_request: i64,
     pub memory_request: i64,
-    /// Only where every container has one.
+    /// Set only if every container has one.
     pub cpu_limit: Option<i64>,
     pub memory_limit: Option<i64>,
 }

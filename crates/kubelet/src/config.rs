@@ -23,13 +23,13 @@ use k8s_openapi::api::core::v1::Taint;
 /// Called with the runtime's endpoint before the first pod starts; the place to import images.
 pub type RuntimeReady = Arc<dyn Fn(String) -> BoxFuture<'static, Result<()>> + Send + Sync>;
 
-/// The oldest version of TLS that the server speaks.
+/// The server's minimum TLS version.
 pub use transport::tls::Version as TlsVersion;
 
-/// Who decides what callers of the kubelet's server may do.
+/// The authorization mode of the kubelet API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Authorization {
-    /// The API server; its answers are remembered for a while.
+    /// Delegates to the API server and caches its decisions.
     Webhook { allowed_ttl: Duration, denied_ttl: Duration },
     /// Every authenticated request is allowed.
     AlwaysAllow,
@@ -44,7 +44,7 @@ const AUTHORIZATION_TTLS: (Duration, Duration) = (Duration::from_secs(300), Dura
 #[derive(Clone)]
 pub struct Config {
     pub node_name: String,
-    /// Empty: found out from the default route.
+    /// If empty, detected from the default route.
     pub node_ips: Vec<IpAddr>,
     /// Pods' volumes and state.
     pub root_dir: PathBuf,
@@ -52,7 +52,7 @@ pub struct Config {
     pub local_volumes_dir: PathBuf,
     /// The directory of container logs.
     pub pod_logs_dir: PathBuf,
-    /// None: an own containerd, described by `containerd`.
+    /// If `None`, the kubelet starts its own containerd, configured by `containerd`.
     pub container_runtime_endpoint: Option<String>,
     pub containerd: crate::runtime::containerd::Containerd,
     pub cluster_dns: Vec<IpAddr>,
@@ -70,7 +70,7 @@ pub struct Config {
     pub manifest_path: Option<PathBuf>,
     pub manifest_url: Option<String>,
     pub provider_id: Option<String>,
-    /// Who may call the kubelet's server with a certificate; none: nobody.
+    /// The CA for client certificates; `None` disables certificate authentication.
     pub client_ca_file: Option<PathBuf>,
     /// The serving certificate and key; generated if absent.
     pub tls: Option<(PathBuf, PathBuf)>,
@@ -79,7 +79,7 @@ pub struct Config {
     /// For TLS 1.2, by their IANA names; empty for all.
     pub tls_cipher_suites: Vec<String>,
     pub anonymous_auth: bool,
-    /// Whether bearer tokens are shown to the API server, and for how long its answers are remembered.
+    /// Whether bearer tokens are verified with TokenReviews, and how long the results are cached.
     pub authenticate_tokens: bool,
     pub authentication_ttl: Duration,
     pub authorization: Authorization,
@@ -89,17 +89,17 @@ pub struct Config {
     pub enable_system_log_handler: bool,
     pub manifest_url_header: Vec<(String, String)>,
     pub http_check_frequency: Duration,
-    /// Zero for no limit by processors.
+    /// Zero disables the per-core pod limit.
     pub pods_per_core: u32,
-    /// Processes and threads in a pod.
+    /// The PID limit per pod.
     pub pod_pids_limit: Option<i64>,
-    /// Refuse to run on a kernel that is not set up as a node's.
+    /// Fail to start if kernel parameters differ from those a node needs.
     pub protect_kernel_defaults: bool,
     pub fail_swap_on: bool,
-    /// Names, or the beginning of names with a `*`.
+    /// Sysctl names, or prefixes followed by `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
     pub seccomp_default: bool,
-    /// Processors, memory and devices for containers alone.
+    /// Settings of the CPU, memory and topology managers.
     pub alignment: crate::alignment::Settings,
     pub max_parallel_image_pulls: u32,
     pub node_lease_duration_seconds: u32,
@@ -115,7 +115,7 @@ pub struct Config {
     pub image_gc_high_percent: u8,
     pub image_gc_low_percent: u8,
     pub image_minimum_gc_age: Duration,
-    /// Images that no container has used for so long are removed even where there is space.
+    /// Images unused for this long are removed regardless of disk usage.
     pub image_maximum_gc_age: Option<Duration>,
     pub serialize_image_pulls: bool,
     /// Which images on the node a pod needs credentials for.
@@ -125,19 +125,19 @@ pub struct Config {
     /// How long a shutdown of the machine waits for pods, and how much of that is for critical ones. Zero: not at all.
     pub shutdown_grace_period: Duration,
     pub shutdown_grace_period_critical_pods: Duration,
-    /// In place of the two: how long pods of each priority, or a higher one, have; by rising priority.
+    /// Replaces the two settings above: a grace period for each minimum priority, in ascending order of priority.
     pub shutdown_grace_period_by_priority: Vec<(i32, Duration)>,
-    /// Whether this kubelet renews its certificate for the API server, and gets that of its server from the cluster.
+    /// Whether the kubelet rotates its client certificate, and requests its serving certificate from the cluster.
     pub rotate_certificates: bool,
     pub server_tls_bootstrap: bool,
     /// Where health is served over plain HTTP.
     pub healthz: Option<SocketAddr>,
-    /// Whether limits of CPU time hold.
+    /// Whether CPU limits are enforced with CFS quotas.
     pub cpu_cfs_quota: bool,
     /// Whether pods together can use no more memory than is allocatable.
     pub enforce_pods_allocatable: bool,
     pub swap_behavior: crate::swap::Behavior,
-    /// The longest that a container which keeps ending has to wait.
+    /// The maximum CrashLoopBackOff delay.
     pub crash_loop_max: SignedDuration,
     pub on_runtime_ready: Option<RuntimeReady>,
     /// Whether the node was Ready in the last status that this process reported.
@@ -249,7 +249,7 @@ impl Config {
 }
 
 impl Config {
-    /// How long pods have at a shutdown: a period for each priority and higher ones, by rising priority.
+    /// The shutdown grace period for each minimum priority, in ascending order of priority.
     pub fn shutdown_periods(&self) -> Vec<(i32, Duration)> {
         if !self.shutdown_grace_period_by_priority.is_empty() {
             return self.shutdown_grace_period_by_priority.clone();
@@ -397,7 +397,7 @@ ignored_flags! {
 }
 
 impl Flags {
-    /// The configuration that the files make up, and where it stands.
+    /// The merged configuration files, and their location.
     fn file(&self) -> Result<(Vec<u8>, String)> {
         let (text, place) = match &self.config {
             Some(path) => (
@@ -415,7 +415,7 @@ impl Flags {
         }
     }
 
-    /// Lays the configuration file and then the flags over `config`.
+    /// Applies the configuration file and then the flags to `config`.
     pub fn apply(&self, config: &mut Config) -> Result<()> {
         if self.config.is_some() || self.config_dir.is_some() || !self.file_settings.0.is_empty() {
             let (text, place) = self.file()?;

@@ -8,7 +8,7 @@ use rustbus::message_builder::{MarshalledMessage, MessageBuilder, MessageType};
 
 pub const REQUEST_TIMEOUT: Timeout = Timeout::Duration(Duration::from_secs(5));
 
-/// A service, its object and the interface of that.
+/// A service name, object path and interface.
 pub type Target = (&'static str, &'static str, &'static str);
 
 pub const SYSTEMD: Target =

@@ -1,4 +1,4 @@
-//! Texts of events: durations and references in the usual format.
+//! Formatting of durations and references for event messages.
 
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod};

@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use crate::metrics::CsiCalls;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
-/// Connections that a server has at a time; plugins and exporters need one each.
+/// The maximum number of concurrent connections; plugins and exporters need one each.
 const CONNECTIONS_MAX: usize = 256;
 
 /// A connection to a plugin's socket, made on first use.
@@ -81,7 +81,7 @@ impl Plugin {
         outcome
     }
 
-    /// Calls a method that answers with a stream, which lasts as long as the plugin keeps it.
+    /// Calls a server-streaming method; the stream lasts until the plugin closes it.
     pub async fn follow<Req, Resp>(
         &self,
         path: &'static str,
@@ -99,7 +99,7 @@ impl Plugin {
     }
 }
 
-/// Whether somebody answers at a socket within `max_wait`: plugins are sometimes a moment late.
+/// Waits up to `max_wait` for a socket to accept connections: plugins may start listening late.
 pub async fn reachable(socket: &Path, max_wait: Duration) -> io::Result<()> {
     let deadline = tokio::time::Instant::now() + max_wait;
     loop {
@@ -111,7 +111,7 @@ pub async fn reachable(socket: &Path, max_wait: Duration) -> io::Result<()> {
     }
 }
 
-/// Answers a call of one request.
+/// Handles a unary call.
 pub async fn unary<Req, Resp, F>(
     request: Request<Incoming>,
     answer: impl FnOnce(Req) -> F + Send + 'static,
@@ -143,7 +143,7 @@ where
     tonic::server::Grpc::new(codec).unary(Once(Some(answer)), request).await
 }
 
-/// The answer to a method that is not served.
+/// The response for an unimplemented method.
 pub fn unimplemented(path: &str) -> Response<tonic::body::Body> {
     Status::unimplemented(format!("unknown method {path}")).into_http()
 }

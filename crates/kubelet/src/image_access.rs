@@ -19,14 +19,14 @@ const API_VERSION: &str = "kubelet.config.k8s.io/v1beta1";
 /// Bounds the secrets added to an image's record by matching a recorded one, since namespaces may churn.
 const MATCHED_SECRETS_MAX: usize = 100;
 
-/// Which images that are on the node a pod must prove its access to.
+/// Which images already on the node require credential verification.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum Policy {
     NeverVerify,
-    /// Those that this kubelet pulled.
+    /// Verify only images that the kubelet pulled.
     #[default]
     NeverVerifyPreloadedImages,
-    /// All but these: names, or the beginning of names followed by `*`.
+    /// Verify all images except these: names, or prefixes followed by `*`.
     NeverVerifyAllowlistedImages(Vec<String>),
     AlwaysVerify,
 }
@@ -42,7 +42,7 @@ impl Policy {
                 for pattern in &allowed {
                     let name = pattern.strip_suffix("/*").unwrap_or(pattern);
                     let is_repository = crate::images::normalize(name) == Some(format!("{name}:latest"));
-                    // The beginning of a name may be a registry alone.
+                    // A prefix may consist of only a registry.
                     let is_registry =
                         name != pattern && !name.is_empty() && !name.contains(['*', '/', '@', ' ']);
                     ensure!(
@@ -76,18 +76,18 @@ impl Policy {
     }
 }
 
-/// The secret that a login is from.
+/// The Secret that a credential came from.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Secret {
     pub uid: String,
     pub namespace: String,
     pub name: String,
-    /// Of user name and password.
+    /// The hash of user name and password.
     pub credential_hash: String,
 }
 
-/// A login for a registry; one without a secret is the node's, for all its pods.
+/// A registry credential. Without a Secret it belongs to the node, and all pods may use it.
 #[derive(Clone, Debug)]
 pub struct Credential {
     pub login: AuthConfig,
@@ -131,7 +131,7 @@ impl Pulled {
     }
 }
 
-/// Written before a pull, so that an image whose pull the kubelet did not survive is not taken for a preloaded one.
+/// Written before a pull, so that an image is not mistaken for a preloaded one if the kubelet dies during the pull.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Intent {
@@ -146,7 +146,7 @@ struct Records {
     pulled: HashMap<String, Pulled>,
     /// How many pulls of an image are under way.
     pulling: HashMap<String, usize>,
-    /// Images whose pull an earlier kubelet began and did not see end.
+    /// Images whose pull was interrupted by a kubelet restart.
     interrupted: HashSet<String>,
 }
 
@@ -203,8 +203,8 @@ impl ImageAccess {
         !self.records.lock().interrupted.is_empty()
     }
 
-    /// Settles the pulls that an earlier kubelet did not see end, by the images that are on the node at the start. An image that is
-    /// there was pulled with unknown credentials. One that is missing was not pulled: if it appears later, it was preloaded.
+    /// Resolves pulls that a kubelet restart interrupted, using the images present at startup. An image that is there
+    /// was pulled with unknown credentials. One that is missing was not pulled: if it appears later, it was preloaded.
     pub fn settle_interrupted_pulls(&self, present: &[Image]) {
         let mut records = self.records.lock();
         for name in std::mem::take(&mut records.interrupted) {
@@ -266,7 +266,7 @@ impl ImageAccess {
             return false;
         };
         if !access.kubernetes_secrets.contains(own) && access.kubernetes_secrets.len() < MATCHED_SECRETS_MAX {
-            // A renewed secret, or a copy of it, stays good once the first one is gone.
+            // Record a rotated or copied Secret, so that it stays valid after the original is deleted.
             access.kubernetes_secrets.push(own.clone());
             self.write("pulled", reference, record);
         }
@@ -287,7 +287,7 @@ impl ImageAccess {
         }
     }
 
-    /// Records how a pull ended: with the image's id and the credential that the registry accepted, or not at all.
+    /// Records a pull's result: the image ID and the accepted credential, or `None` on failure.
     pub fn end_pull(&self, image: &str, pulled: Option<(&str, Option<&Credential>)>) {
         let mut records = self.records.lock();
         if let Some((reference, credential)) = pulled {
@@ -317,7 +317,7 @@ impl ImageAccess {
         }
     }
 
-    /// The image has been removed from the node.
+    /// Drops the record of an image that was removed from the node.
     pub fn forget(&self, reference: &str) {
         if self.records.lock().pulled.remove(reference).is_some() {
             self.remove("pulled", reference);
@@ -325,7 +325,7 @@ impl ImageAccess {
     }
 }
 
-/// A pull under way. It counts as failed if it is given up, as when its pod is deleted.
+/// A pull in progress. It counts as failed if it is cancelled, as when its pod is deleted.
 pub struct Pull<'a> {
     access: &'a ImageAccess,
     image: &'a str,

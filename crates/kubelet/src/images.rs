@@ -1,4 +1,4 @@
-//! Images: present or pulled, with back-off per image.
+//! Ensures that images are present, pulling them with a per-image back-off.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -34,7 +34,7 @@ pub struct Images {
     events: client::EventRecorder,
     pub access: ImageAccess,
     failed: Mutex<HashMap<String, Failed>>,
-    /// As many pulls at a time as configured.
+    /// Limits the number of parallel pulls.
     serial: tokio::sync::Semaphore,
     /// When an image was last used, which decides what is collected first.
     pub used: Mutex<HashMap<String, Timestamp>>,
@@ -167,13 +167,13 @@ impl Images {
                     key,
                     Failed { delay, until: now + delay, message: format!("ErrImagePull: {full}") },
                 );
-                // Tried again soon, so that the back-off shows.
+                // Retry soon, so that the status changes to ImagePullBackOff.
                 Err(error("ErrImagePull", full, now + SignedDuration::from_secs(2)))
             }
         }
     }
 
-    /// Forgets what failed for a pod.
+    /// Clears a pod's pull failures.
     pub fn forget(&self, uid: &str) {
         self.failed.lock().retain(|key, _| !key.starts_with(uid));
     }

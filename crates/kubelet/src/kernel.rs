@@ -17,14 +17,14 @@ const PARAMETERS: [(&str, i64); 6] = [
     ("kernel/keys/root_maxbytes", 25_000_000),
 ];
 
-/// Refuses a machine that the configuration does not want to run on. Nothing is changed on any.
+/// Fails if the machine does not meet the configured requirements. Never changes the machine.
 pub fn check(config: &Config) -> Result<()> {
     if config.protect_kernel_defaults {
         check_parameters(Path::new("/proc/sys"))?;
     }
     if config.fail_swap_on {
         let swaps = std::fs::read_to_string("/proc/swaps").unwrap_or_default();
-        // The first line is the table's head.
+        // Skip the header line.
         let used: Vec<&str> = swaps.lines().skip(1).collect();
         ensure!(
             used.is_empty(),

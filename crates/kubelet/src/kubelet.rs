@@ -47,7 +47,7 @@ pub struct Kubelet {
     pub devices: Devices,
     pub alignment: Alignment,
     pub dra: Dra,
-    /// Held while a pod gets what is for it alone.
+    /// Held while a pod's exclusive devices, CPUs and memory are allocated.
     pub allocation: tokio::sync::Mutex<()>,
     pub services: Informer<Service>,
     pub node: Informer<Node>,
@@ -55,7 +55,7 @@ pub struct Kubelet {
     /// Where the runtime keeps images: often on another disk than the kubelet's own files.
     pub image_dir: PathBuf,
     pub host_ips: Vec<String>,
-    /// `containerd`, `cri-o`: as container ids are prefixed.
+    /// The prefix of container IDs, such as `containerd` or `cri-o`.
     pub runtime_name: String,
     pub runtime_version: String,
     pub started_at: jiff::Timestamp,
@@ -64,13 +64,13 @@ pub struct Kubelet {
     pub outage: Outage,
     pub credential_plugins: Plugins,
     pub rates: Rates,
-    /// The machine is being shut down: nothing is started any more.
+    /// Set during node shutdown, when no more containers are started.
     pub going_down: AtomicBool,
-    /// Marked when a mirror of a static pod is being deleted, or gone.
+    /// Signalled when a mirror pod is terminating or deleted.
     pub mirror_lost: tokio::sync::watch::Sender<()>,
     pub shutdown: CancellationToken,
     pub tasks: TaskTracker,
-    /// Which resources are short, as last observed.
+    /// The last observed node pressure conditions.
     pub pressure: parking_lot::Mutex<crate::node::eviction::Pressure>,
     /// Notified when the node's status may have changed.
     pub node_changed: tokio::sync::Notify,
@@ -109,7 +109,7 @@ impl Kubelet {
         if links {
             services.extend(self.services.list_typed(Some(namespace)));
         }
-        // Every pod gets variables of the API server's own service.
+        // Every pod gets the variables of the `kubernetes` Service.
         if (namespace != "default" || !links)
             && let Some(kubernetes) = self.services.get_typed("default", "kubernetes")
         {
@@ -170,7 +170,7 @@ impl Kubelet {
         }
     }
 
-    /// Removes a pod that has ended from the API.
+    /// Deletes a terminated pod from the API.
     pub async fn delete_pod(&self, pod: &Pod) -> Result<(), Option<String>> {
         let pods = self.client.namespaced::<Pod>(spec::namespace(pod));
         let params = DeleteParams {
@@ -188,7 +188,7 @@ impl Kubelet {
         }
     }
 
-    /// Waits, but not beyond the shutdown; false if that came.
+    /// Sleeps; returns false if shutdown interrupts it.
     pub async fn pause(&self, time: Duration) -> bool {
         tokio::select! {
             _ = self.shutdown.cancelled() => false,
@@ -197,7 +197,7 @@ impl Kubelet {
     }
 }
 
-/// An object as the API server answers it: taken apart into bytes and resource version.
+/// Converts an API response into an encoded object with its resource version.
 pub fn encoded(text: &str) -> Result<Encoded, String> {
     let mut value: Value = serde_json::from_str(text).map_err(|e| e.to_string())?;
     let version = value["metadata"]["resourceVersion"].as_str().and_then(|v| v.parse().ok()).unwrap_or(0);

@@ -1,8 +1,8 @@
 //! The kubelet: keeps the pods of one node running through a CRI runtime, and reports their status to the API.
 //!
 //! One worker per pod ([`pod::worker`]) observes the runtime, plans ([`pod::plan`], pure), executes, and reports the
-//! pod's status ([`pod::status`], pure). Workers sleep until something happens: the API's or a manifest's change, the
-//! runtime's event, a probe's verdict, or a deadline of their own.
+//! pod's status ([`pod::status`], pure). Workers sleep until something happens: a pod update from the API or a
+//! manifest, a runtime event, a probe result, or a timer.
 
 pub mod alignment;
 mod allocation;
@@ -70,7 +70,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     let cri = cri::Cri::new(&endpoint).counted(metrics.runtime.clone());
     let version = wait_for_runtime(&cri, &endpoint, &shutdown).await?;
     if config.container_runtime_endpoint.is_some() {
-        // Limits would be ignored, or containers not start, if the two disagreed.
+        // If the kubelet's and the runtime's cgroup drivers differed, limits would be ignored or containers fail to start.
         if let Some(systemd) = cri.systemd_cgroup().await
             && systemd != config.systemd_cgroup
         {
@@ -79,7 +79,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
             config.systemd_cgroup = systemd;
         }
     }
-    // Images are handed over in containerd's own way. Others bring what they need.
+    // Image import is specific to containerd. Other runtimes must provide their own images.
     if let Some(ready) = config.on_runtime_ready.clone().filter(|_| version.runtime_name == "containerd") {
         match ready(endpoint.clone()).await {
             Err(error) if config.container_runtime_endpoint.is_some() => {
@@ -178,7 +178,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     own(|k| Box::pin(devices::registration::run(k)));
     own(|k| Box::pin(pod_resources::run(k)));
     own(|k| Box::pin(alignment::run(k)));
-    // Drivers register again and publish what there is now.
+    // Drivers register again and republish their slices.
     own(|k| Box::pin(async move { dra::registration::delete_slices(&k, None).await }));
     own(|k| Box::pin(runtime_events(k)));
     own(|k| Box::pin(sources::run(k)));
@@ -198,7 +198,7 @@ async fn own_health(kubelet: &Arc<Kubelet>, address: std::net::SocketAddr) {
     use component::plain::{self, Answer};
     let listener = match plain::bind(address).await {
         Ok(listener) => listener,
-        // Another kubelet's, most likely, on a machine with several nodes.
+        // Most likely another kubelet on the same machine holds the port.
         Err(error) => return tracing::warn!(%error, "the kubelet's health is not served"),
     };
     let handler: plain::Handler = Arc::new(|path| match path {
@@ -237,7 +237,7 @@ async fn runtime_events(kubelet: Arc<Kubelet>) {
     let notified = kubelet.clone();
     cri::events::follow(kubelet.cri.clone(), kubelet.shutdown.clone(), move |event| match event {
         cri::events::Event::Changed(id) => notified.pods.ended(id),
-        // Whether it is gone is for the node's status to find out, and it starts it again.
+        // The node status loop checks whether the runtime has exited, and restarts it.
         cri::events::Event::Interrupted => notified.node_changed.notify_one(),
         cri::events::Event::Relist => {
             for pod in notified.pods.list() {
@@ -249,7 +249,7 @@ async fn runtime_events(kubelet: Arc<Kubelet>) {
     .await;
 }
 
-/// The pods of a node, as its kubelet may see them.
+/// An informer for the pods bound to a node, which are all that its kubelet may read.
 fn pods_of(client: &Client, node: &str) -> client::Informer<Pod> {
     client.informer_selected::<Pod>(Selection::all().with_fields(format!("spec.nodeName={node}")))
 }

@@ -15,15 +15,15 @@ use crate::dbus::{self, Error, SYSTEMD, Target, call, request};
 
 const LOGIN: Target = ("org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager");
 const LOGIN_PROPERTIES: Target = (LOGIN.0, LOGIN.1, "org.freedesktop.DBus.Properties");
-/// A setting that is gone after a reboot: how long a shutdown may be delayed.
+/// The drop-in directory for the maximum shutdown delay; it does not survive a reboot.
 const DELAY_DIR: &str = "/run/systemd/logind.conf.d";
 const DELAY_FILE: &str = "99-isopod.conf";
 
 type Lock = Arc<Mutex<Option<UnixFd>>>;
 
-/// A connection that holds up every shutdown until [`Logind::release`].
+/// A connection that delays every shutdown until [`Logind::release`].
 pub struct Logind {
-    /// True from the beginning of a shutdown, false again if it is called off. Closed when the connection is lost.
+    /// True from the beginning of a shutdown, false again if it is cancelled. Closed when the connection is lost.
     pub shutdown: watch::Receiver<bool>,
     lock: Lock,
     socket: OwnedFd,
@@ -55,7 +55,7 @@ impl Logind {
 }
 
 impl Drop for Logind {
-    /// Ends the thread: its socket is closed under it.
+    /// Stops the thread by closing its socket.
     fn drop(&mut self) {
         let _ = nix::sys::socket::shutdown(self.socket.as_raw_fd(), nix::sys::socket::Shutdown::Both);
     }

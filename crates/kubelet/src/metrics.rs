@@ -111,7 +111,7 @@ impl CsiCalls {
 
 pub struct Metrics {
     pub families: Families,
-    /// They have a path of their own.
+    /// Probe metrics are served at a separate endpoint.
     pub probes: Families,
     pub runtime: RuntimeCalls,
     started_pods: Arc<Family>,
@@ -219,7 +219,7 @@ fn container_type(kind: Kind) -> &'static str {
     }
 }
 
-/// Whose probe it was.
+/// Identifies the probed container.
 pub struct Probed<'a> {
     pub kind: &'a str,
     pub container: &'a str,
@@ -241,7 +241,7 @@ impl Metrics {
         }
     }
 
-    /// Counts what has changed from one status of a pod to the next.
+    /// Updates the metrics for a change of pod status.
     pub fn status_changed(&self, old: &Value, new: &Value, seen_since: Instant) {
         for (kind, code, reason) in endings(old, new) {
             self.terminated_containers.inc(&[kind, &code.to_string(), &reason]);
@@ -297,7 +297,7 @@ impl Metrics {
         self.probe_durations.took(&[of.kind, of.container, of.pod, of.namespace], took);
     }
 
-    /// Forgets the probes of a pod that is gone.
+    /// Removes the probe metrics of a deleted pod.
     pub fn forget_pod(&self, uid: &str, namespace: &str, name: &str) {
         self.probed.forget(|labels| labels.get(5).is_some_and(|of| of == uid));
         self.probe_durations
@@ -336,7 +336,7 @@ const LISTS: [(&str, &str); 3] = [
     ("ephemeralContainerStatuses", "ephemeral_container"),
 ];
 
-/// The containers that have ended in `new` and had not in `old`, both statuses of one pod: kind, exit code and reason.
+/// The containers that terminated between the pod statuses `old` and `new`: kind, exit code and reason.
 fn endings(old: &Value, new: &Value) -> Vec<(&'static str, i64, String)> {
     let of = |status: &Value, list: &str| status[list].as_array().cloned().unwrap_or_default();
     let mut out = vec![];

@@ -1,4 +1,4 @@
-//! HTTP and TCP as probes and hooks need them: one request, bounded in time and size, certificates not checked.
+//! HTTP and TCP clients for probes and hooks: one request with time and size limits, and no certificate verification.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -156,7 +156,7 @@ where
     }
 }
 
-/// Whether something accepts connections there.
+/// Checks that a TCP connection can be established.
 pub async fn connect(host: &str, port: u16, timeout: Duration) -> Result<(), String> {
     let address = host_port(host, port);
     match tokio::time::timeout(timeout, TcpStream::connect((host, port))).await {

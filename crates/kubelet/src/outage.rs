@@ -16,7 +16,7 @@ struct State {
 }
 
 impl Outage {
-    /// Notes a request that got no answer.
+    /// Records a request that got no response.
     pub fn failed(&self, error: &str) {
         let (now, mut outage) = (Instant::now(), self.0.lock());
         let Some(state) = outage.as_mut() else {
@@ -37,7 +37,7 @@ impl Outage {
         }
     }
 
-    /// Notes an answer.
+    /// Records a response.
     pub fn answered(&self) {
         if let Some(state) = self.0.lock().take() {
             tracing::info!(seconds = state.since.elapsed().as_secs(), "the API server can be reached again");

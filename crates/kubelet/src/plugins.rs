@@ -37,7 +37,7 @@ pub struct RegistrationStatus {
     pub error: String,
 }
 
-/// Follows the registry until the kubelet ends.
+/// Watches the registry directory until the kubelet stops.
 pub async fn run(kubelet: Arc<Kubelet>) {
     let registry = kubelet.config.root_dir.join("plugins_registry");
     let watcher = std::fs::create_dir_all(&registry).and_then(|()| {
@@ -70,7 +70,7 @@ pub async fn run(kubelet: Arc<Kubelet>) {
                     known.insert(socket, info);
                 }
                 Err(error) => {
-                    // Sockets are often there a moment before anybody answers.
+                    // A socket often appears shortly before its plugin is serving.
                     again = true;
                     if !failed.insert(socket.clone()) {
                         tracing::warn!(socket = %socket.display(), error, "a plugin could not be registered");

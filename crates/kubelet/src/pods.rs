@@ -1,4 +1,4 @@
-//! The pods of this node: a handle per pod, through which everybody reaches its worker.
+//! The pods of this node: a handle per pod, through which the rest of the kubelet reaches its worker.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -25,9 +25,9 @@ pub struct PodHandle {
     pub seen_since: Instant,
     state: Mutex<State>,
     wake: Notify,
-    /// The runtime has changed something of this pod.
+    /// The pod's runtime state has changed.
     pub runtime_changed: AtomicBool,
-    /// Something a volume shows has changed.
+    /// An API object that a volume projects has changed.
     pub volume_objects_changed: AtomicBool,
 }
 
@@ -39,12 +39,12 @@ struct State {
     observed: Arc<Observed>,
     /// The pod's status as last computed, as JSON.
     status: Option<Arc<serde_json::Value>>,
-    /// The API's counterpart of a static pod.
+    /// The mirror pod of a static pod.
     mirror: Option<Arc<Encoded>>,
     ended: Vec<String>,
     /// The resources that the pod holds from admission to termination.
     claims: Option<Claims>,
-    /// By their names in the pod.
+    /// Mounted volumes, by name in the pod's spec.
     volumes: Arc<HashMap<String, Mounted>>,
 }
 
@@ -102,7 +102,7 @@ impl PodHandle {
         }
     }
 
-    /// A newer revision; an older one is ignored.
+    /// Stores a newer revision of the pod; an older one is ignored.
     pub fn update(&self, pod: Arc<Encoded>) {
         let mut state = self.state.lock();
         if self.is_static || pod.resource_version >= state.pod.resource_version {
@@ -127,7 +127,7 @@ impl PodHandle {
         self.notify();
     }
 
-    /// Whether the pod was let in and has not ended.
+    /// Whether the pod was admitted and has not terminated.
     pub fn is_admitted(&self) -> bool {
         self.state.lock().claims.is_some()
     }
@@ -147,7 +147,7 @@ impl PodHandle {
         self.notify();
     }
 
-    /// Whether the pod ends because of something outside its containers.
+    /// Whether the pod is being terminated for an external reason.
     pub fn has_verdict(&self) -> bool {
         self.state.lock().verdict.is_some()
     }
@@ -187,7 +187,7 @@ impl PodHandle {
         self.state.lock().observed.clone()
     }
 
-    /// Returns the status before it.
+    /// Returns the previous status.
     pub fn set_status(&self, status: Arc<serde_json::Value>) -> Option<Arc<serde_json::Value>> {
         self.state.lock().status.replace(status)
     }
@@ -205,14 +205,14 @@ impl PodHandle {
     }
 }
 
-/// All pods by uid, and whose a container of the runtime is.
+/// All pods by UID, and an index from container IDs to pods.
 #[derive(Default)]
 pub struct Pods {
     by_uid: RwLock<HashMap<String, Arc<PodHandle>>>,
     owners: RwLock<HashMap<String, Arc<PodHandle>>>,
     /// Exited IDs without a known pod: a container can exit before its creation is recorded.
     strays: Mutex<VecDeque<String>>,
-    /// One pod after the other.
+    /// Serializes pod admission.
     admission: Mutex<()>,
 }
 
@@ -226,7 +226,7 @@ impl Pods {
     pub fn find(&self, namespace: &str, name: &str) -> Option<Arc<PodHandle>> {
         let pods = self.by_uid.read();
         let mut found = pods.values().filter(|p| p.namespace == namespace && p.name == name);
-        // One that is gone may still be ending while its successor runs.
+        // A deleted pod may still be terminating while its replacement runs.
         let first = found.next()?;
         let live = std::iter::once(first).chain(found).find(|p| !p.state.lock().gone);
         Some(live.unwrap_or(first).clone())
@@ -245,7 +245,7 @@ impl Pods {
         self.owners.write().retain(|_, h| h.uid != uid);
     }
 
-    /// Lets a pod in if it fits beside those that are in. One that ran before is in already.
+    /// Admits a pod if it fits alongside the admitted pods. A pod that has already run is always admitted.
     pub fn admit(
         &self,
         handle: &PodHandle,

@@ -37,7 +37,7 @@ pub fn divided(text: &str, divisor: &str) -> Option<i64> {
     let Some(divisor) = parse(divisor).filter(|divisor| divisor.sign() > 0) else {
         return Some(amount.value());
     };
-    // Thousandths only where needed: petabytes overflow in them.
+    // Use milli-units only if needed: petabytes would overflow.
     let (amount, divisor) = match divisor.is_whole() {
         true => (amount.value(), divisor.value()),
         false => (amount.milli_value(), divisor.milli_value()),

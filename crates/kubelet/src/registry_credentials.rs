@@ -24,7 +24,7 @@ use crate::volumes::objects::Data;
 
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Everything that may open the registry of `image` for this pod, the most specific first.
+/// The pod's candidate credentials for `image`, most specific first.
 pub async fn of(kubelet: &Kubelet, pod: &Pod, image: &str) -> Vec<Credential> {
     let Some(name) = normalize(image) else { return vec![] };
     let mut out = Vec::new();
@@ -77,7 +77,7 @@ fn login(entry: &Value) -> AuthConfig {
     AuthConfig { username, password, ..AuthConfig::default() }
 }
 
-/// A key of a docker configuration as host and path, without what older clients put around them.
+/// Normalizes a Docker configuration key to host and path, without the scheme and API version that older clients add.
 fn location(server: &str) -> String {
     let rest = server.strip_prefix("https://").or(server.strip_prefix("http://")).unwrap_or(server);
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -92,8 +92,8 @@ fn location(server: &str) -> String {
     format!("{host}/{path}").trim_end_matches('/').to_owned()
 }
 
-/// Whether `pattern` is for `image`: the same port, a host whose every part fits (`*.example.org`), and the beginning of the
-/// path.
+/// Whether `pattern` matches `image`: the same port, a host matched label by label (`*.example.org`), and a path
+/// prefix.
 fn matches(pattern: &str, image: &str) -> bool {
     let split = |text: &str| {
         let (host, path) = text.split_once('/').unwrap_or((text, ""));
@@ -126,7 +126,7 @@ fn fits(pattern: &[u8], text: &[u8]) -> bool {
 pub struct Plugins {
     directory: PathBuf,
     plugins: Vec<Plugin>,
-    /// By plugin and what its answer is for.
+    /// Cached responses, by plugin and cache key.
     answers: Mutex<HashMap<(String, String), (Instant, Answer)>>,
 }
 
@@ -181,7 +181,7 @@ struct Response {
 }
 
 impl Plugins {
-    /// Reads the configuration, and sees to it that every plugin is there.
+    /// Reads the configuration, and checks that every plugin exists.
     pub fn read(config: &Path, directory: &Path) -> Result<Plugins> {
         let text = std::fs::read(config).with_context(|| format!("reading {}", config.display()))?;
         let parsed = config_file::read(&text).and_then(|file| file.decode_whole::<PluginConfig>());
@@ -273,7 +273,7 @@ async fn run(directory: &Path, plugin: &Plugin, image: &str) -> Result<Response>
     let request =
         json!({"apiVersion": plugin.api_version, "kind": "CredentialProviderRequest", "image": image});
     if let Some(mut stdin) = child.stdin.take() {
-        // One that does not read it ends the pipe early.
+        // A plugin that does not read its input closes the pipe early.
         let _ = stdin.write_all(request.to_string().as_bytes()).await;
     }
     let output = child.wait_with_output().await?;

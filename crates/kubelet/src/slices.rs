@@ -8,7 +8,7 @@ use rustbus::{Marshal, Signature};
 
 use crate::dbus::{self, Error, SYSTEMD, call, request};
 
-/// A number as properties have them: together with its type.
+/// A number encoded as a D-Bus variant, as properties require.
 struct Number(u64);
 
 impl Signature for Number {

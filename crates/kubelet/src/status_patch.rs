@@ -1,5 +1,5 @@
-//! The difference between two statuses as a strategic merge patch: only what changed, and only what is the
-//! kubelet's own, so that others' conditions stay.
+//! The difference between two statuses as a strategic merge patch: only changed fields that the kubelet owns, so that
+//! other writers' conditions are preserved.
 
 use serde_json::{Map, Value, json};
 
@@ -22,7 +22,7 @@ pub fn difference(old: &Value, new: &Value) -> Option<Value> {
                     patch.insert(field.clone(), Value::Array(changed));
                 }
             }
-            // Merged by their address otherwise, which would keep the old ones.
+            // These lists would otherwise be merged by IP, which would keep the old addresses.
             "podIPs" | "hostIPs" => {
                 let mut list = value.as_array().cloned().unwrap_or_default();
                 if was.is_some() {
@@ -77,7 +77,7 @@ fn changed_conditions(old: Option<&Value>, new: &Value) -> Vec<Value> {
         changed.push(condition);
     }
     for was in &old {
-        // Others' conditions are in both; one that is missing is an own one that ended.
+        // Other writers' conditions are in both statuses, so a missing one is a kubelet condition that was removed.
         if !new.as_array().is_some_and(|n| n.iter().any(|c| c["type"] == was["type"])) {
             changed.push(json!({"$patch": "delete", "type": was["type"]}));
         }

@@ -10,11 +10,11 @@ use crate::quantity;
 pub enum Behavior {
     #[default]
     NoSwap,
-    /// Containers of burstable pods get the share of the swap space that they request of the memory.
+    /// Containers of Burstable pods get swap in proportion to their memory request.
     LimitedSwap,
 }
 
-/// Bytes that a container may swap, on a machine with so much memory and swap space.
+/// A container's swap limit in bytes, given the machine's memory and swap capacity.
 pub fn limit(behavior: Behavior, pod: &Pod, container: &Container, memory: i64, swap: i64) -> i64 {
     let resources = container.resources.as_ref();
     let request = quantity::of(resources.and_then(|r| r.requests.as_ref()), "memory");

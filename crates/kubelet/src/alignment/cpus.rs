@@ -16,7 +16,7 @@ const FILE: &str = "cpu_manager_state";
 /// Why exclusive CPUs could not be allocated.
 #[derive(Debug, PartialEq)]
 pub enum Refused {
-    /// Of whole cores alone, there are not enough.
+    /// There are not enough whole cores.
     Alignment(String),
     Other(String),
 }
@@ -44,7 +44,7 @@ pub struct Cpus {
     own: BTreeMap<String, BTreeMap<String, CpuSet>>,
 }
 
-/// As upstream keeps it.
+/// The checkpoint, in upstream's format.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct File {
@@ -52,12 +52,12 @@ struct File {
     default_cpu_set: String,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     entries: BTreeMap<String, BTreeMap<String, String>>,
-    /// Zero is taken for a file without one.
+    /// Zero means that the file has no checksum.
     checksum: u64,
 }
 
 impl Cpus {
-    /// Takes over what is on disk, if it fits the machine. `reserved` are kept for the system: so many, or these.
+    /// Restores the checkpoint if it matches the machine. `reserved` gives the system's CPUs, as a count or an explicit set.
     pub fn start(
         root: &Path,
         machine: Machine,
@@ -172,7 +172,7 @@ impl Cpus {
         }
     }
 
-    /// Gives a container processors of its own.
+    /// Allocates exclusive CPUs to a container.
     pub fn allocate(
         &mut self,
         pod: &str,
@@ -220,7 +220,7 @@ impl Cpus {
         Ok(())
     }
 
-    /// Gives back what a pod had. False if that was nothing.
+    /// Releases a pod's CPUs. Returns false if it had none.
     pub fn release(&mut self, pod: &str) -> bool {
         let Some(own) = self.own.remove(pod) else { return false };
         self.shared.extend(own.into_values().flatten());
@@ -317,7 +317,7 @@ impl Accumulator<'_> {
         among.iter().filter(|cpu| level(&self.place(**cpu)) == id).copied().collect()
     }
 
-    /// Groups with processors left, those with the fewest first.
+    /// Groups with free CPUs, those with the fewest first.
     fn groups(&self, level: Level, within: Option<(Level, usize)>) -> Vec<usize> {
         let inside = |cpu: &&usize| within.is_none_or(|(outer, id)| outer(&self.place(**cpu)) == id);
         let ids: BTreeSet<usize> =
@@ -420,7 +420,7 @@ mod tests {
         assert_eq!(again.of("p", "a"), cpus.of("p", "a"));
         assert!(again.release("p") && !again.release("p"));
         assert_eq!(again.shared, machine().all());
-        // Another machine than the file was written for.
+        // The checkpoint was written for a different machine.
         let smaller = Machine { cpus: machine().cpus.into_iter().take(4).collect(), ..Machine::default() };
         assert!(Cpus::start(root.path(), smaller, options, Ok(1)).is_err());
         let nothing = Cpus::start(Path::new("/nowhere"), machine(), options, Ok(0));

@@ -13,14 +13,14 @@ pub struct Hint {
     pub preferred: bool,
 }
 
-/// Hints of one resource; none where it does not matter.
+/// One resource's hints; `None` if it has no NUMA preference.
 pub type Hints = Option<Vec<Hint>>;
 
 pub fn mask(nodes: impl IntoIterator<Item = usize>) -> Mask {
     nodes.into_iter().filter(|n| *n < 64).fold(0, |mask, node| mask | 1 << node)
 }
 
-/// Every choice of nodes, the smaller ones first.
+/// All combinations of NUMA nodes, smallest first.
 pub fn choices(nodes: &[usize]) -> Vec<Mask> {
     let all: Vec<Mask> = (1u64..1 << nodes.len().min(16))
         .map(|chosen| {
@@ -55,7 +55,7 @@ pub fn of_things(
     hints.into_iter().map(|m| Hint { nodes: Some(m), preferred: m.count_ones() == least }).collect()
 }
 
-/// The affinity of a container, and whether the policy lets it in.
+/// The affinity of a container, and whether the policy admits it.
 pub fn merge(
     policy: Policy,
     options: TopologyOptions,
@@ -129,7 +129,7 @@ fn is_better(a: Hint, b: Hint, needed: u32, closest: bool, distances: &dyn Fn(Ma
     if a.preferred || m.count_ones() == n.count_ones() {
         return narrower();
     }
-    // Neither is what all want: the one that comes nearest to what is needed.
+    // Neither hint is preferred: choose the one closest to the required number of NUMA nodes.
     let rank = |mask: Mask| {
         let count = mask.count_ones();
         if count >= needed { (0, count - needed) } else { (1, needed - count) }
@@ -144,7 +144,7 @@ mod tests {
     #[test]
     fn hints_list_numa_nodes_with_enough_free_resources() {
         let hint = |nodes, preferred| Hint { nodes: Some(nodes), preferred };
-        // Two at each of two nodes.
+        // Two units on each of two NUMA nodes.
         let all = [1, 1, 2, 2];
         for (free, reusable, wanted, want) in [
             (&all[..], &[][..], 2, vec![hint(1, true), hint(2, true), hint(3, false)]),

@@ -5,7 +5,7 @@ use std::path::Path;
 
 pub type CpuSet = BTreeSet<usize>;
 
-/// Where a processor is.
+/// A CPU's position in the topology.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Place {
     pub node: usize,
@@ -19,7 +19,7 @@ pub struct Place {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Machine {
     pub cpus: BTreeMap<usize, Place>,
-    /// Bytes by node and resource: `memory` and pages of each size.
+    /// Bytes by node and resource: `memory` and huge pages of each size.
     pub memory: BTreeMap<usize, BTreeMap<String, u64>>,
 }
 
@@ -37,7 +37,7 @@ pub fn parse(text: &str) -> Option<CpuSet> {
     Some(out)
 }
 
-/// As [`parse`] reads it.
+/// The inverse of [`parse`].
 pub fn format(set: &CpuSet) -> String {
     let mut ranges: Vec<(usize, usize)> = Vec::new();
     for cpu in set {

@@ -11,10 +11,10 @@ use super::machine::Machine;
 
 const FILE: &str = "memory_manager_state";
 
-/// Bytes by resource: `memory` and pages of each size.
+/// Bytes by resource: `memory` and huge pages of each size.
 pub type Amounts = BTreeMap<String, u64>;
 
-/// Memory that a container has from a group of nodes.
+/// A container's memory allocation on a group of NUMA nodes.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Block {
@@ -46,7 +46,7 @@ struct Node {
 
 type Entries = BTreeMap<String, BTreeMap<String, Vec<Block>>>;
 
-/// As upstream keeps it.
+/// The checkpoint, in upstream's format.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct File {
@@ -54,7 +54,7 @@ struct File {
     machine_state: BTreeMap<usize, Node>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     entries: Entries,
-    /// Zero is taken for a file without one.
+    /// Zero means that the file has no checksum.
     checksum: u64,
 }
 
@@ -81,7 +81,7 @@ fn unused(machine: &Machine, reserved: &BTreeMap<usize, Amounts>) -> BTreeMap<us
 }
 
 impl Memory {
-    /// Takes over what is on disk. `reserved` is kept for the system, by node.
+    /// Restores the checkpoint. `reserved` is the system's memory, by NUMA node.
     pub fn start(
         root: &Path,
         machine: &Machine,
@@ -143,7 +143,7 @@ impl Memory {
         blocks.filter(|block| block.size > 0).collect()
     }
 
-    /// Takes `size` from the nodes of a block, in their order.
+    /// Charges `size` to the block's NUMA nodes, in order.
     fn count(&mut self, block: &Block, size: u64) {
         let mut left = size;
         for id in &block.nodes {
@@ -197,7 +197,7 @@ impl Memory {
         found.into_iter().map(|m| Hint { nodes: Some(m), preferred: m.count_ones() == least }).collect()
     }
 
-    /// Gives a container its memory. One that ends before the others start leaves it to them.
+    /// Allocates a container's memory. That of a non-sidecar init container is reusable by later containers.
     pub fn allocate(
         &mut self,
         pod: &str,
@@ -229,7 +229,7 @@ impl Memory {
         Ok(())
     }
 
-    /// Gives back what a pod had. False if that was nothing.
+    /// Releases a pod's memory. Returns false if it had none.
     pub fn release(&mut self, pod: &str) -> bool {
         self.reusable.retain(|(owner, ..), _| owner != pod);
         if self.own.remove(pod).is_none() {

@@ -29,7 +29,7 @@ use crate::quantity;
 /// Machines with more nodes have too many combinations to choose from.
 const NODES_MAX: usize = 8;
 
-/// How strictly what a container gets has to come from the same NUMA nodes.
+/// The topology manager policy: how strictly a container's resources must be NUMA-aligned.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Policy {
     #[default]
@@ -52,14 +52,14 @@ pub struct TopologyOptions {
 pub struct Settings {
     pub static_cpus: bool,
     pub cpu_options: CpuOptions,
-    /// Processors kept for the system, where they are named.
+    /// The CPUs reserved for the system, if they are listed explicitly.
     pub reserved_cpus: CpuSet,
     pub static_memory: bool,
-    /// Memory kept for the system, by NUMA node.
+    /// Memory reserved for the system, by NUMA node.
     pub reserved_memory: BTreeMap<usize, Amounts>,
     pub topology: Policy,
     pub topology_options: TopologyOptions,
-    /// Whether a pod's containers are to have the same nodes.
+    /// Whether the topology manager scope is `pod`.
     pub whole_pods: bool,
 }
 
@@ -69,11 +69,11 @@ pub struct Alignment {
     machine: Machine,
     cpus: Mutex<Option<Cpus>>,
     memory: Mutex<Option<Memory>>,
-    /// Who shares processors may have to move.
+    /// Notified when the cpusets of containers in the shared pool may need an update.
     moved: Notify,
 }
 
-/// The whole processors that a container gets for itself.
+/// The number of exclusive CPUs for a container.
 fn whole_cpus(pod: &Pod, container: &Container) -> usize {
     if spec::qos(pod) != spec::Qos::Guaranteed || spec::spec(pod).resources.is_some() {
         return 0;
@@ -162,13 +162,13 @@ impl Alignment {
         }
     }
 
-    /// Whether there is anything to decide for a pod.
+    /// Whether any of the managers is enabled.
     pub fn is_active(&self) -> bool {
         let settings = &self.settings;
         settings.static_cpus || settings.static_memory || settings.topology != Policy::None
     }
 
-    /// Whether a pod's containers are to have the same nodes, and not each its own.
+    /// Whether alignment is per pod rather than per container.
     pub fn is_for_pods(&self) -> bool {
         self.settings.whole_pods && self.settings.topology != Policy::None
     }
@@ -177,7 +177,7 @@ impl Alignment {
         self.machine.nodes()
     }
 
-    /// The nodes for a container, or for a whole pod where there is no container. `more` are hints of devices.
+    /// The NUMA affinity of a container, or of the whole pod if none is given. `more` holds the device hints.
     pub fn affinity(
         &self,
         pod: &Pod,
@@ -225,7 +225,7 @@ impl Alignment {
         }
     }
 
-    /// Gives a container its processors and memory. `reusable` are the processors of init containers that will have ended.
+    /// Allocates a container's CPUs and memory. `reusable` holds the CPUs of init containers that will have exited.
     pub fn allocate(
         &self,
         pod: &Pod,
@@ -277,14 +277,14 @@ impl Alignment {
         }
     }
 
-    /// Frees what pods had that are no more.
+    /// Releases the allocations of pods that no longer exist.
     pub fn retain(&self, is_there: impl Fn(&str) -> bool) {
         let mut pods = self.cpus.lock().as_ref().map(Cpus::pods).unwrap_or_default();
         pods.extend(self.memory.lock().as_ref().map(Memory::pods).unwrap_or_default());
         pods.iter().filter(|uid| !is_there(uid)).for_each(|uid| self.release(uid));
     }
 
-    /// The processors that a container may run on; all where nothing is managed.
+    /// A container's cpuset; `None` if CPUs are not managed.
     fn allowed(&self, uid: &str, container: &str) -> Option<String> {
         let cpus = self.cpus.lock();
         let cpus = cpus.as_ref()?;
@@ -309,7 +309,7 @@ impl Alignment {
         self.moved.notify_one();
     }
 
-    /// The processors of a container's own.
+    /// A container's exclusive CPUs.
     pub fn cpus_of(&self, uid: &str, container: &str) -> CpuSet {
         self.cpus.lock().as_ref().and_then(|cpus| cpus.of(uid, container)).cloned().unwrap_or_default()
     }
@@ -318,7 +318,7 @@ impl Alignment {
         self.memory.lock().as_ref().map(|memory| memory.of(uid, container).to_vec()).unwrap_or_default()
     }
 
-    /// Processors and memory that containers can have for themselves.
+    /// The CPUs and memory that can be allocated exclusively.
     pub fn allocatable(&self) -> (CpuSet, Vec<Block>) {
         let cpus = self.cpus.lock().as_ref().map(Cpus::allocatable).unwrap_or_default();
         (cpus, self.memory.lock().as_ref().map(Memory::allocatable).unwrap_or_default())
@@ -342,7 +342,7 @@ fn check_reserved_memory(config: &Config, machine: &Machine) -> anyhow::Result<(
     Ok(())
 }
 
-/// The mean distance among nodes, as the firmware has it.
+/// The mean distance between the NUMA nodes, as the firmware reports it.
 fn distance(all: &[usize], mask: Mask) -> f64 {
     let nodes: Vec<usize> = all.iter().copied().filter(|n| mask >> n & 1 == 1).collect();
     let mut sum = 0.0;

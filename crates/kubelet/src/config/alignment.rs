@@ -16,7 +16,7 @@ pub(super) struct MemoryReservation {
     limits: BTreeMap<String, String>,
 }
 
-/// As a KubeletConfiguration has them.
+/// The corresponding KubeletConfiguration fields.
 #[derive(Default)]
 pub(super) struct FileAlignment {
     pub cpu_policy: Option<String>,

@@ -7,7 +7,7 @@ use apimachinery::patch::merge_patch;
 
 use super::file;
 
-/// The configuration with the directory's files laid over it one after the other, as JSON.
+/// Merges the directory's files into the configuration, in order. Returns JSON.
 pub(super) fn merge(configuration: &[u8], directory: &Path) -> Result<Vec<u8>> {
     let mut merged = file::settings(configuration)?;
     for path in files(directory).with_context(|| format!("reading {}", directory.display()))? {
@@ -19,7 +19,7 @@ pub(super) fn merge(configuration: &[u8], directory: &Path) -> Result<Vec<u8>> {
     Ok(merged.to_string().into_bytes())
 }
 
-/// All files `*.conf` of a directory and those below it, by their names.
+/// Lists the `*.conf` files of a directory recursively, sorted by name.
 fn files(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
     let mut entries = std::fs::read_dir(directory)?.collect::<Result<Vec<_>, _>>()?;
     entries.sort_by_key(std::fs::DirEntry::file_name);

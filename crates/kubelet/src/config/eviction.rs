@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use crate::node::eviction::thresholds::{self, Texts, Threshold};
 
-/// Settings besides the hard thresholds, by signal where they are texts.
+/// Eviction settings other than the hard thresholds. Maps are keyed by signal.
 #[derive(Clone, Debug)]
 pub struct Eviction {
     pub soft: Texts,
     pub soft_grace_period: Texts,
     pub minimum_reclaim: Texts,
-    /// Seconds that a pod gets to end because of a soft threshold.
+    /// The maximum grace period for soft evictions, in seconds.
     pub pod_grace_max: i64,
-    /// How long the node's conditions outlast their cause.
+    /// How long a pressure condition stays set after the pressure ends.
     pub transition: Duration,
 }
 

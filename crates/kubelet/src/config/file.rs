@@ -23,7 +23,7 @@ use crate::swap::Behavior;
 
 const GROUP: &str = "kubelet.config.k8s.io";
 
-/// As Go writes durations; zero stands for the default.
+/// A Go-style duration; zero means the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Period(Duration);
 
@@ -131,7 +131,7 @@ struct FileConfig {
     topology_manager_policy_options: BTreeMap<String, String>,
 }
 
-/// How long pods of a priority, or a higher one, have when the machine is shut down.
+/// The shutdown grace period of pods at or above a priority.
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "camelCase", default)]
 struct PriorityPeriod {
@@ -272,7 +272,7 @@ const UNSUPPORTED: &[(&str, Kind, &str)] = &[
     ("failCgroupV1", Switch, ""),
 ];
 
-/// Drops empty texts, which stand for the default. Only the resolver's file may be none on purpose.
+/// Drops empty strings, which mean the default. Only `resolvConf` may be empty on purpose.
 fn drop_empty(value: &mut Value) {
     if let Some(members) = value.as_object_mut() {
         members.retain(|name, value| name == "resolvConf" || value.as_str() != Some(""));
@@ -331,7 +331,7 @@ fn check_kind(file: &config_file::File) -> Result<()> {
     Ok(())
 }
 
-/// Lays the settings of a file, and of flags over them, over `config`, and returns what is wrong with them but stops nothing.
+/// Applies a file's settings, overridden by flags, to `config`. Returns warnings.
 pub(super) fn apply(bytes: &[u8], flags: &Map<String, Value>, config: &mut Config) -> Result<Vec<Problem>> {
     let mut file = config_file::read(bytes)?;
     merge(&mut file.value, flags);
@@ -531,7 +531,7 @@ fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
     alignment.apply_to(config)
 }
 
-/// Whether pods together are limited to what is allocatable. For the system's and Kubernetes' own groups nothing is enforced.
+/// Whether node allocatable is enforced for pods. It is never enforced for the system-reserved and kube-reserved cgroups.
 fn enforces_for_pods(enforced: &[String]) -> Result<bool> {
     for name in enforced {
         match name.as_str() {

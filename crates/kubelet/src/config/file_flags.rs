@@ -15,7 +15,7 @@ enum Form {
     List,
     /// Names and values, separated by this character; pairs by commas.
     Pairs(char),
-    /// `name:value`, separated by commas; a name may come again.
+    /// `name:value`, separated by commas; a name may repeat.
     Headers,
     /// `node:resource=amount,…`, once for each NUMA node.
     Memory,
@@ -100,7 +100,7 @@ const FLAGS: &[(&str, &str, Form)] = &[
     ("volume-stats-agg-period", "volumeStatsAggPeriod", Text),
 ];
 
-/// The settings that flags gave, in the shape of the file.
+/// The settings from flags, structured like the configuration file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FileFlags(pub Map<String, Value>);
 
@@ -154,7 +154,7 @@ fn put(settings: &mut Map<String, Value>, path: &str, value: Value) {
     }
 }
 
-/// Lays settings over those of a file.
+/// Merges settings from flags over those of a file.
 pub(super) fn merge(file: &mut Value, flags: &Map<String, Value>) {
     let Some(members) = file.as_object_mut() else { return };
     for (name, value) in flags {

@@ -79,7 +79,7 @@ pub struct NamespaceOption {
     pub userns_options: Option<UserNamespace>,
 }
 
-/// A range of the machine's users or groups, as which those of a pod count.
+/// Maps a range of a pod's user or group IDs to host IDs.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct IdMapping {
     #[prost(uint32, tag = "1")]
@@ -447,7 +447,7 @@ pub struct Device {
     pub permissions: String,
 }
 
-/// A device by its name in a file of the Container Device Interface.
+/// A device, identified by its Container Device Interface name.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CdiDevice {
     #[prost(string, tag = "1")]
@@ -1083,7 +1083,7 @@ pub struct ContainerOnly {
     pub container_id: String,
 }
 
-/// Values of the enumerations, which travel as plain integers.
+/// Enum values, which are encoded as plain integers.
 pub mod namespace_mode {
     pub const POD: i32 = 0;
     pub const CONTAINER: i32 = 1;

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use super::api::*;
 use super::{Cri, CriError};
 
-/// Where news come from.
+/// The source of runtime events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     Containerd,
@@ -20,9 +20,9 @@ pub enum Source {
 
 #[derive(Debug)]
 pub enum Event {
-    /// This container or sandbox ended, was killed for memory, or came up.
+    /// This container or sandbox exited, was OOM-killed, or started.
     Changed(String),
-    /// The runtime no longer sends events: it may have ended.
+    /// The event stream broke: the runtime may have exited.
     Interrupted,
     /// Events may have been missed or are unavailable: all pods must be synced.
     Relist,
@@ -30,10 +30,10 @@ pub enum Event {
 
 const CONTAINERD: &str = "/containerd.services.events.v1.Events/Subscribe";
 const GET_EVENTS: &str = "/runtime.v1.RuntimeService/GetContainerEvents";
-/// How often to list where no events are to be had.
+/// The relist period if the runtime provides no events.
 const LISTING_PERIOD: Duration = Duration::from_secs(1);
 
-/// Follows the runtime until `shutdown`, reconnecting as needed.
+/// Watches the runtime's events until `shutdown`, reconnecting as needed.
 pub async fn follow(cri: Cri, shutdown: CancellationToken, notify: impl Fn(Event)) {
     let mut source = Source::Containerd;
     let mut interrupted = false;
@@ -60,7 +60,7 @@ pub async fn follow(cri: Cri, shutdown: CancellationToken, notify: impl Fn(Event
                 tracing::info!(?source, "the runtime has no such event stream");
             }
             Err(error) => {
-                // Once, however long it takes to come back.
+                // Log an outage only once, however long it lasts.
                 interrupted &= began.elapsed() < Duration::from_secs(5);
                 if !std::mem::replace(&mut interrupted, true) {
                     tracing::warn!(%error, "runtime events interrupted");
@@ -84,7 +84,7 @@ async fn containerd(cri: &Cri, notify: &impl Fn(Event)) -> super::Result<()> {
     while let Some(envelope) = stream.message().await? {
         let Some(any) = envelope.event else { continue };
         if envelope.topic == "/tasks/exit" {
-            // Commands run inside a container end under their own id; those are not news.
+            // Exec processes exit under their own ID; ignore those events.
             match TaskExit::decode(any.value.as_slice()) {
                 Ok(exit) if exit.id == exit.container_id => notify(Event::Changed(exit.container_id)),
                 _ => {}

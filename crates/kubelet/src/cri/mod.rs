@@ -14,7 +14,7 @@ use api::*;
 
 use crate::metrics::RuntimeCalls;
 
-/// Labels under which the kubelet finds its containers again; their names are shared with every other kubelet.
+/// Labels that identify the kubelet's containers; the names match upstream's.
 pub const POD_NAME_LABEL: &str = "io.kubernetes.pod.name";
 pub const POD_NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
 pub const POD_UID_LABEL: &str = "io.kubernetes.pod.uid";
@@ -30,7 +30,7 @@ pub const GRACE_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
 
 const SNAPSHOTS: &str = "containerd.services.snapshots.v1.Snapshots";
 
-/// The longest a call without its own time limit may take. Image pulls have none; the caller bounds them.
+/// The default call timeout. Image pulls have none; the caller bounds them.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Logs and command output may come in one message.
 const MAX_MESSAGE: usize = 16 << 20;
@@ -92,7 +92,7 @@ impl Cri {
         Cri { channel, socket, calls: None }
     }
 
-    /// Counts the calls from now on.
+    /// Enables metrics for subsequent calls.
     pub(crate) fn counted(self, calls: RuntimeCalls) -> Cri {
         Cri { calls: Some(calls), ..self }
     }
@@ -192,7 +192,7 @@ impl Cri {
         self.runtime("Status", StatusRequest { verbose }).await
     }
 
-    /// Whether the runtime leaves control groups to systemd. Older ones only show it in their configuration, some not at
+    /// Whether the runtime uses the systemd cgroup driver. Older ones only show it in their configuration, some not at
     /// all.
     pub async fn systemd_cgroup(&self) -> Option<bool> {
         if let Ok(answer) = self.runtime::<_, RuntimeConfigResponse>("RuntimeConfig", Empty {}).await
@@ -284,7 +284,7 @@ impl Cri {
         Ok(())
     }
 
-    /// Returns once the container has ended, at the latest some time after `grace` seconds.
+    /// Returns once the container has exited, at the latest some time after `grace` seconds.
     pub async fn stop_container(&self, id: &str, grace: i64) -> Result<()> {
         let grace = grace.max(0);
         let limit = Duration::from_secs(grace as u64) + CALL_TIMEOUT;
@@ -344,7 +344,7 @@ impl Cri {
         cmd: Vec<String>,
         timeout: Option<Duration>,
     ) -> Result<ExecSyncResponse> {
-        // The runtime kills the command at its own limit; ours comes a little later, for a runtime that hangs.
+        // The runtime enforces the timeout; ours is slightly longer, in case the runtime hangs.
         let seconds = timeout.map_or(0, |t| t.as_secs().max(1) as i64);
         let limit = timeout.map(|t| t + Duration::from_secs(5));
         self.call(
@@ -404,7 +404,7 @@ impl Cri {
             snapshotter: "overlayfs".into(),
             key: key.into(),
             parent: parent.into(),
-            // Nobody else refers to it; it must not be collected.
+            // Nothing else references the view, so protect it from garbage collection.
             labels: BTreeMap::from([("containerd.io/gc.root".to_owned(), "isopod".to_owned())]),
         };
         let made: Result<SnapshotMounts> = self.call(SNAPSHOTS, "View", request, Some(CALL_TIMEOUT)).await;
@@ -425,7 +425,7 @@ impl Cri {
         Ok(())
     }
 
-    /// Takes as long as it takes; returns the reference under which the image is known.
+    /// Pulls an image without a timeout, and returns its reference.
     pub async fn pull_image(
         &self,
         image: &str,
@@ -461,7 +461,7 @@ fn by_uid(uid: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(POD_UID_LABEL.to_owned(), uid.to_owned())])
 }
 
-/// Directories of network plugins: of the programs, and of their configuration.
+/// The directories of CNI plugin binaries and their configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CniDirectories {
     pub programs: PathBuf,
@@ -469,13 +469,13 @@ pub struct CniDirectories {
 }
 
 impl Default for CniDirectories {
-    /// Those of CNI's own documentation, which runtimes use unless they are configured otherwise.
+    /// CNI's standard directories, which runtimes use unless they are configured otherwise.
     fn default() -> CniDirectories {
         CniDirectories { programs: "/opt/cni/bin".into(), configuration: "/etc/cni/net.d".into() }
     }
 }
 
-/// As containerd's configuration names them.
+/// Reads the CNI directories from containerd's configuration.
 fn cni_in(config: &str) -> Option<CniDirectories> {
     let config: serde_json::Value = serde_json::from_str(config).ok()?;
     let cni = &config["cni"];
@@ -486,7 +486,7 @@ fn cni_in(config: &str) -> Option<CniDirectories> {
     })
 }
 
-/// The driver in containerd's own words.
+/// Reads the cgroup driver from containerd's configuration.
 fn systemd_in(config: &str) -> Option<bool> {
     let config: serde_json::Value = serde_json::from_str(config).ok()?;
     let containerd = &config["containerd"];

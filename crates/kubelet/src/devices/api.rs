@@ -20,7 +20,7 @@ pub struct Options {
 pub struct RegisterRequest {
     #[prost(string, tag = "1")]
     pub version: String,
-    /// Name of the plugin's socket beside the kubelet's.
+    /// The name of the plugin's socket, in the same directory as the kubelet's.
     #[prost(string, tag = "2")]
     pub endpoint: String,
     #[prost(string, tag = "3")]

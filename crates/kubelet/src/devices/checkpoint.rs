@@ -56,7 +56,7 @@ pub fn fnv(text: &str) -> u32 {
     text.bytes().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193))
 }
 
-/// The sum that upstream checks: of the data as Go's spew library prints it.
+/// Upstream's checksum, computed over the data as Go's spew library prints it.
 fn checksum(data: &Data) -> u64 {
     let mut text = "(checkpoint.checkpointData){PodDeviceEntries:([]checkpoint.PodDevicesEntry)[".to_owned();
     for (n, entry) in data.pod_device_entries.iter().enumerate() {
@@ -85,7 +85,7 @@ fn checksum(data: &Data) -> u64 {
     fnv(&text).into()
 }
 
-/// Replaces the file in one step.
+/// Replaces the file atomically.
 pub fn write(
     directory: &Path,
     allocations: &Allocations,

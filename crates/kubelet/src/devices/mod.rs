@@ -25,7 +25,7 @@ use crate::grpc::Plugin;
 use crate::pod::spec;
 use crate::{alignment, quantity};
 
-/// How long a resource stands on the node after its plugin has gone.
+/// How long a resource stays in the node's capacity after its plugin disconnects.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(300);
 
 /// Devices by the resource's name.
@@ -37,9 +37,9 @@ struct Resource {
     plugin: Option<Plugin>,
     options: Options,
     devices: BTreeMap<String, Device>,
-    /// Since when the plugin is gone.
+    /// When the plugin disconnected.
     stopped_at: Option<Instant>,
-    /// Ends the watch of this registration when another follows it.
+    /// Cancels this registration's watch when the plugin registers again.
     watch: CancellationToken,
 }
 
@@ -70,14 +70,14 @@ impl State {
         self.allocations.get(uid)?.get(container)
     }
 
-    /// Whether devices stand behind a resource, or did when a container got some.
+    /// Whether a device plugin provides the resource, or did when it was allocated to a container.
     fn knows(&self, resource: &str) -> bool {
         self.resources.get(resource).is_some_and(|r| !r.is_forgotten())
             || self.allocations.values().flat_map(BTreeMap::values).any(|c| c.contains_key(resource))
     }
 }
 
-/// How many devices of a resource the node has, and how many of them can be used.
+/// A device resource's capacity and allocatable count.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Count {
     pub capacity: usize,
@@ -90,7 +90,7 @@ pub struct Devices {
 }
 
 impl Devices {
-    /// Takes over what an earlier kubelet allocated. Its resources are empty until their plugins register again.
+    /// Restores allocations from the checkpoint. Resources are empty until their plugins register again.
     pub fn new(root: &Path) -> Devices {
         let directory = root.join("device-plugins");
         let mut state = State::default();
@@ -126,7 +126,7 @@ impl Devices {
         state.resources.iter().map(|(name, resource)| (name.clone(), count(resource))).collect()
     }
 
-    /// The limits of a container that devices stand behind.
+    /// The container's limits for device plugin resources.
     fn wanted(&self, container: &Container) -> Vec<(String, usize)> {
         let limits = container.resources.as_ref().and_then(|r| r.limits.as_ref());
         let state = self.state.lock();
@@ -142,8 +142,8 @@ impl Devices {
         containers.any(|container| !self.wanted(container).is_empty())
     }
 
-    /// Gives a container the devices that its limits name. `reusable` are those of the pod's init containers; `runs` is set
-    /// for one that an earlier kubelet started.
+    /// Allocates the devices in a container's limits. `reusable` holds those of the pod's init containers; `runs` is
+    /// set if the container was started before the kubelet restarted.
     pub async fn allocate(
         &self,
         uid: &str,
@@ -182,7 +182,7 @@ impl Devices {
         Ok(())
     }
 
-    /// From which NUMA nodes a container can have its devices, by resource.
+    /// Topology hints for a container's devices, by resource.
     pub fn hints(&self, uid: &str, container: &Container, reusable: &Named, nodes: &[usize]) -> Vec<Hints> {
         let wanted = self.wanted(container);
         let hints = wanted.into_iter().map(|(resource, wanted)| {
@@ -328,7 +328,7 @@ impl Devices {
         for (resource, _) in wanted.iter().filter(|(_, count)| *count > 0) {
             let held = self.state.lock().of(uid, &container.name).and_then(|c| c.get(resource).cloned());
             let Some(held) = held else {
-                // It ran before this kubelet did, and nothing of its devices was recorded.
+                // The container predates this kubelet, and its devices are not in the checkpoint.
                 self.allocate(uid, container, &Named::new(), None, false).await?;
                 continue;
             };
@@ -353,7 +353,7 @@ impl Devices {
         held.map(|(resource, allocation)| (resource.clone(), allocation.places())).collect()
     }
 
-    /// All healthy devices, as [`Self::held`] has them.
+    /// All healthy devices, in the format of [`Self::held`].
     pub fn healthy(&self) -> BTreeMap<String, BTreeMap<String, Vec<i64>>> {
         let state = self.state.lock();
         let place = |r: &Resource| {
@@ -363,7 +363,7 @@ impl Devices {
         state.resources.iter().map(|(name, resource)| (name.clone(), place(resource))).collect()
     }
 
-    /// How the devices of a container are, for its status.
+    /// The health of a container's devices, for its status.
     pub fn health(&self, uid: &str, container: &str) -> Vec<ResourceStatus> {
         let state = self.state.lock();
         let held = state.of(uid, container).into_iter().flatten();
@@ -394,7 +394,7 @@ impl Devices {
         }
     }
 
-    /// Frees what pods had that are no more.
+    /// Releases the devices of pods that no longer exist.
     pub fn retain(&self, is_there: impl Fn(&str) -> bool) {
         let gone: Vec<String> =
             self.state.lock().allocations.keys().filter(|uid| !is_there(uid)).cloned().collect();

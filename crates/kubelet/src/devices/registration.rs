@@ -1,4 +1,4 @@
-//! Plugins register at the kubelet's socket, or through `plugins_registry`; then the kubelet follows their list of devices.
+//! Plugins register at the kubelet's socket, or through `plugins_registry`; then the kubelet watches their device lists.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileTypeExt as _;
@@ -18,10 +18,10 @@ const SOCKET: &str = "kubelet.sock";
 /// How long a plugin that registers may take to listen.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves registrations until the kubelet ends.
+/// Serves registrations until the kubelet stops.
 pub async fn run(kubelet: Arc<Kubelet>) {
     let directory = &kubelet.devices.directory;
-    // Plugins take the loss of their sockets as a sign to register again.
+    // Plugins register again when their sockets are deleted.
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|t| t.is_socket()) {
             let _ = std::fs::remove_file(entry.path());
@@ -64,7 +64,7 @@ async fn register(kubelet: &Arc<Kubelet>, request: RegisterRequest) -> Result<Em
     Ok(Empty {})
 }
 
-/// Takes up a plugin that serves the devices of a resource.
+/// Connects to the device plugin of a resource.
 pub async fn connect(kubelet: &Arc<Kubelet>, name: &str, socket: &Path) -> Result<(), String> {
     if !api::core_v1::resources::is_extended(name) {
         return Err(format!("the ResourceName {name:?} is invalid"));
@@ -89,7 +89,7 @@ pub async fn connect(kubelet: &Arc<Kubelet>, name: &str, socket: &Path) -> Resul
     Ok(())
 }
 
-/// The plugin of a resource has taken itself out of the registry.
+/// Handles the deregistration of a resource's plugin.
 pub fn disconnect(kubelet: &Kubelet, name: &str) {
     if let Some(resource) = kubelet.devices.state.lock().resources.get_mut(name) {
         resource.watch.cancel();

@@ -12,10 +12,10 @@ const NOWHERE: i64 = -1;
 /// By pod's uid, container and resource.
 pub type Allocations = BTreeMap<String, BTreeMap<String, BTreeMap<String, Allocation>>>;
 
-/// Devices of one resource that a container has, and what the plugin answered for them.
+/// A container's devices of one resource, and the plugin's Allocate response.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Allocation {
-    /// A device at several nodes stands under each of them.
+    /// A device on several NUMA nodes is listed under each.
     pub by_numa: BTreeMap<i64, Vec<String>>,
     pub response: ContainerAllocateResponse,
 }
@@ -66,20 +66,20 @@ pub fn is_healthy(device: &Device) -> bool {
     device.health == HEALTHY
 }
 
-/// Which devices are certain, and which are to be chosen from.
+/// The devices already selected, and the candidates for the rest.
 #[derive(Debug, Default, PartialEq)]
 pub struct Choice {
     wanted: usize,
     pub taken: BTreeSet<String>,
     /// The candidates offered to the plugin, including those already taken; empty if no choice remains.
     pub offered: BTreeSet<String>,
-    /// Devices by precedence, for what the plugin does not choose.
+    /// Candidates in order of preference, used if the plugin does not choose enough.
     groups: Vec<BTreeSet<String>>,
 }
 
 impl Choice {
-    /// `reusable` are those of init containers that have ended, `free` are healthy and nobody's. With `affinity`, devices
-    /// at these NUMA nodes come first.
+    /// `reusable` holds the devices of completed init containers, `free` the healthy unallocated ones. With `affinity`,
+    /// devices on these NUMA nodes come first.
     pub fn new(
         wanted: usize,
         reusable: &BTreeSet<String>,
@@ -131,7 +131,7 @@ impl Choice {
         self.taken.extend(chosen);
     }
 
-    /// The devices, once the plugin has chosen.
+    /// Completes the selection, using the plugin's preferred allocation.
     pub fn finish(mut self, preferred: &BTreeSet<String>) -> BTreeSet<String> {
         self.take(&preferred.intersection(&self.offered).cloned().collect());
         for group in std::mem::take(&mut self.groups) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// The services that drivers name among their versions, best first, and the calls of each.
+/// The service versions that drivers may advertise, in order of preference, with their methods.
 pub const SERVICES: [Service; 2] = [
     Service {
         name: "v1.DRAPlugin",
@@ -37,7 +37,7 @@ pub struct Claim {
     pub name: String,
 }
 
-/// Of both calls.
+/// The request of both NodePrepareResources and NodeUnprepareResources.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Request {
     #[prost(message, repeated, tag = "1")]

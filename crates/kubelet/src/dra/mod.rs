@@ -27,7 +27,7 @@ type DeviceId = (String, String, String);
 struct Health {
     state: &'static str,
     message: String,
-    /// Nothing is known of it any more after this.
+    /// After this time the health is unknown.
     until: std::time::Instant,
 }
 
@@ -37,22 +37,22 @@ pub struct Dra {
     /// By namespace and name.
     claims: Mutex<BTreeMap<(String, String), Claim>>,
     health: Mutex<HashMap<DeviceId, Health>>,
-    /// Held while claims are prepared or taken back: pods may share them.
+    /// Held while claims are prepared or unprepared: pods may share them.
     turn: tokio::sync::Mutex<()>,
 }
 
-/// Without the name of an alternative within the request.
+/// Strips the subrequest from a request name.
 fn base(request: &str) -> &str {
     request.split('/').next().unwrap_or_default()
 }
 
-/// Whether a device belongs to a request; no name means all of the claim.
+/// Whether a device belongs to a request; an empty name matches every request.
 fn serves(device: &Device, request: &str) -> bool {
     let names = device.request_names.as_deref().unwrap_or_default();
     request.is_empty() || names.is_empty() || names.iter().any(|n| n == request || base(n) == request)
 }
 
-/// Claims that a container uses, each with the request it means and how the pod names them.
+/// The claims that a container uses, each with its request and its name in the pod's spec.
 fn uses<'a>(pod: &'a Pod, container: &'a Container) -> Vec<(&'a str, &'a str, &'a str)> {
     let listed = container.resources.iter().flat_map(|r| r.claims.iter().flatten());
     let mut out = Vec::new();
@@ -92,12 +92,12 @@ impl Dra {
         checkpoint::write(&self.root, all).map_err(|e| format!("checkpoint ResourceClaim state: {e}"))
     }
 
-    /// Whether drivers still have devices ready for a pod.
+    /// Whether a pod still has prepared claims.
     pub fn holds(&self, uid: &str) -> bool {
         self.claims.lock().values().any(|claim| claim.pods.contains_key(uid))
     }
 
-    /// Has drivers prepare all claims of a pod.
+    /// Calls the drivers to prepare all claims of a pod.
     pub async fn prepare(&self, kubelet: &Kubelet, pod: &Pod) -> Result<(), String> {
         let extended = pod.status.as_ref().is_some_and(|s| s.extended_resource_claim_status.is_some());
         if claims::entries(pod).is_empty() && !extended {
@@ -128,7 +128,7 @@ impl Dra {
                 }
             }
         }
-        // Written first: whatever drivers do from here on can be undone.
+        // Checkpoint first, so that anything the drivers prepare can be unprepared.
         self.save()?;
         for (driver, claims) in batches {
             let (plugin, service) = self.plugins.lock().find(&driver)?;
@@ -169,7 +169,7 @@ impl Dra {
         self.save()
     }
 
-    /// The pod's claims as the API has them, if it may use them.
+    /// Fetches the pod's claims from the API, and checks that the pod may use them.
     async fn fetch(&self, kubelet: &Kubelet, pod: &Pod) -> Result<Vec<Claim>, String> {
         let namespace = spec::namespace(pod);
         let mut names = Vec::new();
@@ -216,7 +216,7 @@ impl Dra {
         Ok(out)
     }
 
-    /// Names of the devices of a container, for the runtime.
+    /// A container's CDI device names, for the runtime.
     pub fn devices(&self, pod: &Pod, container: &Container) -> Result<Vec<String>, String> {
         let mut out = Vec::new();
         let known = self.claims.lock();
@@ -230,7 +230,7 @@ impl Dra {
         Ok(out)
     }
 
-    /// Has drivers take back the claims that only this pod used.
+    /// Unprepares the claims that only this pod used.
     pub async fn unprepare(&self, uid: &str) -> Result<(), String> {
         if !self.holds(uid) {
             return Ok(());
@@ -280,7 +280,7 @@ impl Dra {
         self.claims.lock().values().flat_map(|claim| claim.pods.keys().cloned()).collect()
     }
 
-    /// How the devices of a container are, for its status.
+    /// The health of a container's devices, for its status.
     pub fn health(&self, pod: &Pod, container: &Container) -> Vec<ResourceStatus> {
         let used = uses(pod, container);
         if used.is_empty() {
@@ -319,7 +319,7 @@ impl Dra {
         out
     }
 
-    /// Driver, pool, device, share and names for the runtime of what a container has, by the claim's name.
+    /// A container's devices (driver, pool, device, share and CDI names), by claim name.
     pub fn held(&self, pod: &Pod, container: &Container) -> BTreeMap<String, Vec<Held>> {
         let known = self.claims.lock();
         let mut out: BTreeMap<String, Vec<Held>> = BTreeMap::new();

@@ -16,7 +16,7 @@ use crate::grpc::{self, Plugin};
 use crate::kubelet::{Kubelet, api_message};
 use crate::plugins::PluginInfo;
 
-/// How long a driver that was updated has to come back before its slices are deleted.
+/// How long a driver has to register again, as after an update, before its slices are deleted.
 const SLICES_KEPT_FOR: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(5);
 /// How long a health report is valid, unless the driver sets a timeout.
@@ -42,7 +42,7 @@ impl Plugins {
     }
 }
 
-/// Takes up a driver that has registered.
+/// Connects to a newly registered driver.
 pub async fn connect(kubelet: &Arc<Kubelet>, info: &PluginInfo) -> Result<(), String> {
     let service = SERVICES.into_iter().find(|s| info.supported_versions.iter().any(|v| v == s.name));
     let service = service.ok_or_else(|| {
@@ -61,7 +61,7 @@ pub async fn connect(kubelet: &Arc<Kubelet>, info: &PluginInfo) -> Result<(), St
     Ok(())
 }
 
-/// Forgets a driver whose socket has gone, and deletes its slices unless it comes back.
+/// Removes a driver whose socket disappeared, and deletes its slices unless it registers again.
 pub fn disconnect(kubelet: &Arc<Kubelet>, info: &PluginInfo) {
     let endpoint = kubelet.csi.host_path(info.endpoint.as_ref());
     {
@@ -109,7 +109,7 @@ pub async fn delete_slices(kubelet: &Kubelet, driver: Option<&str>) {
     }
 }
 
-/// Follows what a driver reports of its devices' health, if it does.
+/// Watches a driver's device health stream, if it has one.
 async fn follow_health(kubelet: Arc<Kubelet>, driver: String, plugin: Plugin, stop: CancellationToken) {
     let follow = async {
         loop {

@@ -40,7 +40,7 @@ pub async fn free_images(kubelet: &Kubelet, all: bool) -> u64 {
     remove_images(kubelet, unused, if all { u64::MAX } else { target }).await
 }
 
-/// The images that no container has used for so long, the longest unused first.
+/// The images unused for at least `age`, least recently used first.
 async fn unused_images(kubelet: &Kubelet, age: Duration) -> Vec<Image> {
     let (Ok(images), Ok(containers)) =
         (kubelet.cri.list_images().await, kubelet.cri.list_containers(None).await)
@@ -67,7 +67,7 @@ async fn unused_images(kubelet: &Kubelet, age: Duration) -> Vec<Image> {
     unused.into_iter().map(|(_, image)| image).collect()
 }
 
-/// Removes images until so many bytes are free. Returns how many are.
+/// Removes images until `target` bytes are freed. Returns the bytes freed.
 async fn remove_images(kubelet: &Kubelet, unused: Vec<Image>, target: u64) -> u64 {
     let mut freed = 0;
     for image in unused {

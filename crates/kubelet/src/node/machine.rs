@@ -100,7 +100,7 @@ impl Machine {
         )
     }
 
-    /// Capacity less what is reserved for the system and what pods may never touch.
+    /// Capacity minus the system's reservations and the hard eviction thresholds.
     pub fn allocatable(&self, config: &Config) -> BTreeMap<String, Quantity> {
         let mut out = self.capacity(config);
         let reserved = |name: &str| reserved(config, name);
@@ -151,7 +151,7 @@ pub fn free_disk(path: &Path) -> Option<(u64, u64, u64, u64)> {
     Some((s.blocks_available() * size, (s.blocks() - set_aside) * size, s.files_available(), s.files()))
 }
 
-/// The addresses from which the machine would speak to the world. No packet is sent.
+/// The source addresses of the default routes. No packet is sent.
 pub fn default_addresses() -> Vec<IpAddr> {
     let from = |bind: IpAddr, to: IpAddr| -> Option<IpAddr> {
         let socket = UdpSocket::bind((bind, 0)).ok()?;
@@ -167,7 +167,7 @@ pub fn default_addresses() -> Vec<IpAddr> {
     }
 }
 
-/// Where there is no route to the world: the first address of an interface that is up.
+/// The fallback without a default route: the first address of an interface that is up.
 fn interface_address() -> Option<IpAddr> {
     let mut found: Vec<IpAddr> = Vec::new();
     for interface in nix::ifaddrs::getifaddrs().ok()? {

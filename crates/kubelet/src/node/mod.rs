@@ -18,12 +18,12 @@ use serde_json::{Value, json};
 
 use crate::kubelet::Kubelet;
 
-/// A lease is renewed this often while it lasts.
+/// The number of renewals per lease duration.
 const RENEWALS: u32 = 4;
 /// The status check interval while the node is not ready.
 const RECHECK: Duration = Duration::from_millis(250);
 const RECHECK_LATER: Duration = Duration::from_secs(2);
-/// How long a request about the node may take: a connection can be dead without anybody having noticed.
+/// The timeout of node requests: a connection can die silently.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn reference(kubelet: &Kubelet) -> ObjectReference {
@@ -45,7 +45,7 @@ pub async fn run(kubelet: Arc<Kubelet>) {
     let _ = lease.await;
 }
 
-/// Creates the node, or sees to its labels if it is there already. False if stopped before that was done.
+/// Creates the Node, or updates its labels if it exists. Returns false if the kubelet stops first.
 async fn register(kubelet: &Arc<Kubelet>) -> bool {
     let nodes = kubelet.client.all::<Node>();
     let node = status::new_node(kubelet);
@@ -92,7 +92,7 @@ async fn answered<T>(
 
 async fn keep_status(kubelet: &Arc<Kubelet>) {
     let nodes = kubelet.client.all::<Node>();
-    // Somebody may delete the node, or call it unknown after it could not be reached.
+    // The Node may be deleted, or marked Unknown after it was unreachable.
     let weak = Arc::downgrade(kubelet);
     kubelet.node.subscribe(move |_| {
         if let Some(kubelet) = weak.upgrade() {
@@ -115,7 +115,7 @@ async fn keep_status(kubelet: &Arc<Kubelet>) {
         };
         if let Some(cidr) = old.spec.as_ref().and_then(|s| s.pod_cidr.clone()).filter(|c| *c != cidr_reported)
         {
-            // Runtimes that write their own network configuration want to know; others ignore it.
+            // Runtimes that write their own network configuration need the pod CIDR; others ignore it.
             let _ = kubelet.cri.update_pod_cidr(cidr.clone()).await;
             cidr_reported = cidr;
         }
@@ -143,7 +143,7 @@ async fn keep_status(kubelet: &Arc<Kubelet>) {
             && kubelet.config.container_runtime_endpoint.is_none()
             && kubelet.cri.version().await.is_err()
         {
-            // The containerd that is ours has gone: another takes over its shims.
+            // The managed containerd has exited: start a new one, which adopts its shims.
             if let Err(error) = kubelet.config.containerd.ensure().await {
                 tracing::warn!(error = format!("{error:#}"), "starting containerd again");
             }
@@ -161,7 +161,7 @@ async fn keep_status(kubelet: &Arc<Kubelet>) {
         tokio::select! {
             _ = kubelet.shutdown.cancelled() => return,
             _ = kubelet.node_changed.notified() => {
-                // Changes come in groups: many pods, many images.
+                // Debounce: pod and image changes come in bursts.
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             _ = tokio::time::sleep(pause) => {}
@@ -180,7 +180,7 @@ async fn send(kubelet: &Kubelet, old: &NodeStatus, new: &NodeStatus) -> Result<(
         list.push(json!({"$patch": "replace"}));
     }
     let Some(patch) = crate::status_patch::difference(&old, &new) else { return Ok(()) };
-    // Heartbeats move in every condition; fields of others are left alone.
+    // Every condition gets a new heartbeat time; fields of other writers are left alone.
     let body = json!({"status": patch});
     let request = http::Request::patch(format!("/api/v1/nodes/{}/status", kubelet.config.node_name))
         .header(http::header::CONTENT_TYPE, "application/strategic-merge-patch+json")
@@ -190,7 +190,7 @@ async fn send(kubelet: &Kubelet, old: &NodeStatus, new: &NodeStatus) -> Result<(
     let attempt = async {
         match client.request_text(request).await {
             Err(kube::Error::Api(status)) if status.code == 404 && kubelet.config.register_node => {
-                // Somebody deleted the node: it is here still.
+                // The Node was deleted while this kubelet is running.
                 let nodes = kubelet.client.all::<Node>();
                 nodes.create(&PostParams::default(), &status::new_node(kubelet)).await?;
                 Ok(false)

@@ -75,7 +75,7 @@ async fn stop_all(kubelet: &Arc<Kubelet>) {
     }
 }
 
-/// Which of the periods, by rising priority, is that of a pod: the last one that its priority reaches, or else the first.
+/// The index of a pod's shutdown period: the last one whose priority is at most the pod's, or else the first.
 fn group_of(priority: i32, periods: &[(i32, Duration)]) -> usize {
     periods.iter().rposition(|(from, _)| *from <= priority).unwrap_or(0)
 }

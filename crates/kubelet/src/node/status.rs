@@ -256,7 +256,7 @@ pub async fn compute(kubelet: &Arc<Kubelet>, old: &NodeStatus) -> (NodeStatus, b
     (status, ready)
 }
 
-/// Takes over resources that others advertise by writing them into the node's capacity. Pods may have all of them.
+/// Preserves extended resources that other clients wrote into the node's capacity. They are fully allocatable.
 fn adopt(capacity: &mut Amounts, allocatable: &mut Amounts, reported: Option<&Amounts>) {
     for (name, amount) in reported.into_iter().flatten().filter(|(name, _)| name.contains('/')) {
         if !capacity.contains_key(name) {
@@ -279,7 +279,7 @@ async fn images(kubelet: &Kubelet) -> Vec<ContainerImage> {
         .collect()
 }
 
-/// The status without what changes by itself.
+/// The status without volatile fields, for comparison.
 pub fn comparable(status: &NodeStatus) -> Value {
     let mut value = serde_json::to_value(status).unwrap_or_default();
     for condition in value["conditions"].as_array_mut().into_iter().flatten() {

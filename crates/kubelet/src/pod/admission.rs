@@ -11,7 +11,7 @@ use super::spec::{self, Qos};
 use crate::node::eviction::Pressure;
 use crate::quantity::{self, Resources};
 
-/// The system that this kubelet runs containers of.
+/// The operating system of this node's containers.
 const OS: &str = "linux";
 
 /// The resources that an admitted pod holds.
@@ -21,7 +21,7 @@ pub struct Claims {
     requests: pod_rules::Resources,
 }
 
-/// Why a pod is refused.
+/// Why a pod is rejected.
 #[derive(Debug, PartialEq)]
 pub struct Refusal {
     pub reason: String,
@@ -36,8 +36,8 @@ fn conflict(a: &Claims, b: &Claims) -> bool {
     a.ports.iter().any(|port| b.ports.iter().any(|other| port.conflicts(other)))
 }
 
-/// Checks whether the node has what it takes to run more pods. One that is short of memory alone takes those that request some,
-/// and those that tolerate it.
+/// Rejects non-critical pods while the node is under pressure. Under memory pressure alone, it admits pods that are not
+/// BestEffort or that tolerate the taint.
 pub fn admit_under(pressure: Pressure, pod: &Pod) -> Result<(), Refusal> {
     let conditions = pressure.names();
     if conditions.is_empty() || spec::is_critical(pod) {
@@ -91,7 +91,7 @@ pub fn admit(
             format!("Node didn't have enough resource: pods, requested: 1, used: {count}, capacity: {room}"),
         );
     }
-    // Of other resources the node may not know yet, as when a device plugin is still to come.
+    // The node may not advertise other resources yet, as when a device plugin has not registered.
     let known = pod_rules::Resources::from_typed(Some(allocatable));
     let others_known = known.extended.keys().map(|name| &**name);
     let names = ["cpu", "memory", "ephemeral-storage"].into_iter().filter(|n| allocatable.contains_key(*n));

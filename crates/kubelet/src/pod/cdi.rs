@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::container_edits::ContainerEdits;
 use crate::cri::api::{Device, Mount, propagation};
 
-/// Where vendors put their files; those in the second win.
+/// The CDI spec directories; the second takes precedence.
 const DIRECTORIES: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
 #[derive(Default, Deserialize)]
@@ -52,7 +52,7 @@ struct EditMount {
     options: Vec<String>,
 }
 
-/// Whether a runtime puts devices into containers by their names.
+/// Whether a runtime supports CDI natively.
 pub fn is_known_to(runtime: &str, version: &str) -> bool {
     let mut parts = version.trim_start_matches('v').split(|c: char| !c.is_ascii_digit());
     let mut number = || parts.next().and_then(|p| p.parse::<u32>().ok()).unwrap_or(0);
@@ -77,7 +77,7 @@ fn specs(directories: &[&Path]) -> Vec<Spec> {
 }
 
 impl ContainerEdits {
-    /// Replaces the names of devices by what they mean.
+    /// Replaces CDI device names with their container edits.
     pub fn resolve_cdi(&mut self) -> Result<(), String> {
         self.resolve_cdi_in(&DIRECTORIES.map(Path::new))
     }

@@ -12,12 +12,12 @@ pub struct ContainerEdits {
     pub mounts: Vec<Mount>,
     pub devices: Vec<Device>,
     pub annotations: BTreeMap<String, String>,
-    /// Names in files of the Container Device Interface.
+    /// Container Device Interface device names.
     pub cdi_devices: Vec<String>,
 }
 
 impl ContainerEdits {
-    /// Joins what plugins answered; of two that want the same, the first has it. `host_path` maps the paths that plugins
+    /// Merges the plugins' Allocate responses; on a conflict the first wins. `host_path` maps the paths that plugins
     /// see to the host's.
     pub fn of(
         answers: Vec<ContainerAllocateResponse>,

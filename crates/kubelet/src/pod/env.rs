@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod, Service};
 use super::{env_file, spec};
 use crate::quantity;
 
-/// Replaces `$(NAME)` by what `lookup` knows; `$$` stands for `$`, and unknown names stay as they are.
+/// Replaces `$(NAME)` with its value from `lookup`; `$$` stands for `$`, and unknown names stay as they are.
 pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
@@ -169,7 +169,7 @@ pub struct Sources {
     pub files: BTreeMap<(String, String), Result<String, String>>,
 }
 
-/// The files of volumes, with their paths, that hold variables of a container.
+/// The volume and path of each env file that a container reads.
 pub fn files(container: &Container) -> impl Iterator<Item = (&str, &str)> {
     let sources = container.env.iter().flatten().filter_map(|e| e.value_from.as_ref()?.file_key_ref.as_ref());
     sources.map(|file| (file.volume_name.as_str(), file.path.as_str()))

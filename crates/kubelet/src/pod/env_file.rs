@@ -8,7 +8,7 @@ use std::path::Path;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sys::stat::Mode;
 
-/// Far beyond what the environment of a process holds.
+/// Far larger than any process environment.
 const BYTES_MAX: u64 = 1 << 20;
 
 /// Reads `part` of a volume. Containers can write there, so symlinks must not escape it, and only a regular file of

@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::cri::Cri;
 use crate::net;
 
-/// Hooks have no time limit of their own; one that hangs ends with its container's grace period, or here.
+/// Hooks have no timeout field; a hung one is stopped by its container's grace period or by this limit.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The number of a port that may be given by its name.

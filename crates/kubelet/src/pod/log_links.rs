@@ -10,7 +10,7 @@ use super::spec;
 const NAME_MAX: usize = 255;
 const SUFFIX: &str = ".log";
 
-/// Beside the directory of pods' logs.
+/// A sibling of the pod log directory.
 fn directory(pod_logs: &Path) -> PathBuf {
     pod_logs.parent().unwrap_or(Path::new("/")).join("containers")
 }
@@ -32,7 +32,7 @@ pub fn add(pod_logs: &Path, pod: &Pod, container: &str, id: &str, log: &Path) ->
     }
 }
 
-/// Removes the links whose logs are gone. Links to elsewhere are somebody else's.
+/// Removes dangling links. Links that point outside the pod log directory are not ours.
 pub fn sweep(pod_logs: &Path) {
     for entry in std::fs::read_dir(directory(pod_logs)).into_iter().flatten().flatten() {
         let link = entry.path();

@@ -1,4 +1,4 @@
-//! One pod: its spec, what the runtime has of it, the next operations, and its status.
+//! One pod: its spec, its runtime state, the next operations, and its status.
 
 pub mod admission;
 pub mod cdi;

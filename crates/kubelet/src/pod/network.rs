@@ -74,7 +74,7 @@ pub fn hosts_file(
     of_host
 }
 
-/// A `resolv.conf` taken apart.
+/// Parses a `resolv.conf`.
 pub fn parse_resolv_conf(text: &str) -> DnsConfig {
     let mut config = DnsConfig::default();
     for line in text.lines() {
@@ -112,8 +112,8 @@ pub fn dns_config(pod: &Pod, config: &Config) -> DnsConfig {
     compose_dns(pod, host, &cluster_dns, &config.cluster_domain)
 }
 
-/// A resolver on the machine's loopback does not exist in a pod's network. In its place come those that systemd-resolved
-/// forwards to, or else the cluster's DNS, which asks the machine's.
+/// A resolver on the host's loopback is unreachable from pods. It is replaced with systemd-resolved's upstream servers,
+/// or else with cluster DNS, which forwards to the host's resolver.
 fn reachable_from_pods(
     own: DnsConfig,
     resolved: impl Fn() -> DnsConfig,
@@ -233,7 +233,7 @@ mod tests {
         let cluster = ["10.96.0.10".to_owned()];
         let real = || parse_resolv_conf("nameserver 192.0.2.53\nsearch example.org\n");
         assert_eq!(reachable_from_pods(stub(), real, &cluster).servers, ["192.0.2.53"]);
-        // dnsmasq or unbound: nobody knows where it forwards to.
+        // dnsmasq or unbound: its upstream servers are unknown.
         let nothing = DnsConfig::default;
         let dns = reachable_from_pods(stub(), nothing, &cluster);
         assert_eq!((dns.servers, dns.searches), (cluster.to_vec(), vec!["example.org".to_owned()]));

@@ -7,7 +7,7 @@ use crate::cri;
 use crate::cri::api::{self, container_state};
 use crate::kubelet::Kubelet;
 
-/// One container of the runtime: a run of a container of the spec.
+/// A container instance in the runtime: one run of a container in the spec.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Instance {
     pub id: String,
@@ -42,12 +42,12 @@ impl Instance {
         self.state == container_state::EXITED
     }
 
-    /// Whether it has come to run, if only for a moment or in vain.
+    /// Whether the container was started, even if it exited at once or the start failed.
     pub fn was_started(&self) -> bool {
         self.state != container_state::CREATED
     }
 
-    /// How often the container will have been restarted when it runs again.
+    /// The restart count of the next instance.
     pub fn next_restarts(&self) -> u32 {
         self.restarts + u32::from(self.was_started())
     }
@@ -73,7 +73,7 @@ pub struct Sandbox {
     pub ips: Vec<String>,
 }
 
-/// Everything of one pod, newest first.
+/// A pod's sandboxes and container instances, newest first.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Observed {
     pub sandboxes: Vec<Sandbox>,
@@ -85,7 +85,7 @@ impl Observed {
         self.instances.iter().find(|i| i.name == name)
     }
 
-    /// The run before the newest.
+    /// The second newest instance.
     pub fn previous(&self, name: &str) -> Option<&Arc<Instance>> {
         self.instances.iter().filter(|i| i.name == name).nth(1)
     }
@@ -108,7 +108,7 @@ impl Observed {
     }
 }
 
-/// Asks the runtime, and remembers what cannot change any more.
+/// Queries the runtime, and caches results that can no longer change.
 #[derive(Default)]
 pub struct Observer {
     ended: HashMap<String, Arc<Instance>>,
@@ -118,7 +118,7 @@ pub struct Observer {
 impl Observer {
     pub async fn observe(&mut self, kubelet: &Kubelet, uid: &str) -> cri::Result<Observed> {
         let cri = &kubelet.cri;
-        // The address that a pod is known by is of the family by which its node is.
+        // A pod's primary IP has the same family as its node's primary IP.
         let ipv6_first = kubelet.host_ips.first().is_some_and(|ip| ip.contains(':'));
         let (sandboxes, containers) =
             tokio::try_join!(cri.list_sandboxes(Some(uid)), cri.list_containers(Some(uid)))?;
@@ -225,7 +225,7 @@ fn instance(container: api::Container, status: api::ContainerStatus) -> Instance
     }
 }
 
-/// Upstream's bounds on what a container may leave as its last words.
+/// Upstream's size limits for termination messages.
 const MESSAGE_BYTES_MAX: usize = 4096;
 const MESSAGE_LOG_LINES_MAX: usize = 80;
 const MESSAGE_LOG_BYTES_MAX: usize = 2048;

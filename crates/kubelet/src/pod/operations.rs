@@ -49,7 +49,7 @@ impl From<String> for SandboxError {
 
 /// The delay before a failed step is retried.
 const RETRY: SignedDuration = SignedDuration::from_secs(10);
-/// However long the hook before it took, a container has this long to end by itself.
+/// The minimum grace period after the preStop hook, however long the hook took.
 const GRACE_AFTER_HOOK_SECONDS: i64 = 2;
 
 pub type Volumes = Arc<tokio::sync::Mutex<PodVolumes>>;
@@ -100,7 +100,7 @@ impl PodContext {
         Ok(class.handler)
     }
 
-    /// Volumes, directories, control group, and then the sandbox itself.
+    /// Sets up volumes, directories and the cgroup, then creates the sandbox.
     pub async fn create_sandbox(&self, attempt: u32, observed: &Observed) -> Result<(), SandboxError> {
         if attempt > 0 {
             for old in &observed.sandboxes {
@@ -143,7 +143,7 @@ impl PodContext {
         Ok(())
     }
 
-    /// Ends what runs in sandboxes that are not usable.
+    /// Stops everything that runs in unusable sandboxes.
     pub async fn reset(&self, observed: &Observed) {
         for instance in observed.running() {
             if let Err(error) = self.kubelet.cri.stop_container(&instance.id, 0).await {
@@ -312,7 +312,7 @@ impl PodContext {
                 tokio::fs::create_dir_all(parent).await.map_err(|e| e.to_string())?;
             }
             tokio::fs::write(&file, b"").await.map_err(|e| format!("{file}: {e}"))?;
-            // Whoever the container runs as has to be able to write it.
+            // The file must be writable by any container user.
             let mode = std::os::unix::fs::PermissionsExt::from_mode(0o666);
             tokio::fs::set_permissions(&file, mode).await.map_err(|e| e.to_string())?;
             mounts.push(Mount {
@@ -325,7 +325,7 @@ impl PodContext {
         Ok(mounts)
     }
 
-    /// Whether the pod's runtime can make mounts below mounts read-only.
+    /// Whether the pod's runtime supports recursive read-only mounts.
     async fn recursive_read_only(&self) -> Result<bool, String> {
         let handler = self.runtime_handler().await?;
         let status = self.kubelet.cri.status(false).await.map_err(|e| e.to_string())?;
@@ -346,7 +346,7 @@ impl PodContext {
         Ok(path)
     }
 
-    /// From image to running container, hook included.
+    /// Ensures the image, creates and starts the container, and runs its postStart hook.
     pub async fn start(
         &self,
         kind: Kind,
@@ -390,7 +390,7 @@ impl PodContext {
         };
         container::check_non_root(&self.pod, container, &image_user).map_err(config_error)?;
         if kind == Kind::Ephemeral && self.handle.volumes().len() < spec::used_volumes(&self.pod).len() {
-            // It may be the first to use a volume. A failure matters only if it needs that volume, which shows below.
+            // This container may be the first to use a volume. A failure matters only if it needs that volume, which is checked below.
             let _ = Box::pin(self.sync_volumes(observed)).await;
         }
         let env = self.environment(container, &pod_ips).await.map_err(config_error)?;
@@ -432,7 +432,7 @@ impl PodContext {
         if let Some(security) = config.linux.as_mut().and_then(|l| l.security_context.as_mut()) {
             self.volumes.lock().await.add_groups(&mut security.supplemental_groups);
         }
-        // One whose start was interrupted has the name that this one gets.
+        // An instance left by an interrupted start holds the name that the new one needs.
         for left in
             observed.instances.iter().filter(|i| i.name == name && i.restarts == restarts && !i.running())
         {
@@ -484,9 +484,9 @@ impl PodContext {
         Ok(())
     }
 
-    /// Gives a running container the resources of its spec, and the pod as a whole what it needs for that.
+    /// Applies the spec's resources to a running container, and resizes the pod cgroup to match.
     pub async fn resize(&self, id: &str, container: &Container) -> Result<(), String> {
-        // The pod's own group last when it shrinks and first when it grows; doing both serves either.
+        // The pod cgroup must be updated first when growing and last when shrinking; doing both covers either case.
         let grown = self.kubelet.cgroups.make_pod(&self.pod);
         let resources = self.kubelet.cgroups.container_resources(&self.pod, container);
         self.kubelet.cri.update_resources(id, resources).await.map_err(|e| e.to_string())?;
@@ -496,7 +496,7 @@ impl PodContext {
         }
     }
 
-    /// Stops a container: hook, signal, and in the end force.
+    /// Stops a container: preStop hook, stop signal, and finally SIGKILL.
     pub async fn kill(
         &self,
         instance: &Instance,
@@ -558,7 +558,7 @@ impl PodContext {
         self.handle.observe_again();
     }
 
-    /// Ends the whole pod: the main containers together, then the sidecars from the last to the first, then the
+    /// Terminates the pod: the main containers together, then the sidecars in reverse order, then the
     /// sandboxes.
     pub async fn terminate(&self, observed: &Observed, grace: i64) -> Result<(), String> {
         let deadline = Instant::now() + Duration::from_secs(grace.max(0) as u64);
@@ -592,7 +592,7 @@ impl PodContext {
         })
     }
 
-    /// Removes everything of a pod that the runtime and the disk still hold.
+    /// Removes a pod's remaining runtime objects and files.
     pub async fn remove(&self) -> Result<(), String> {
         let observed =
             Observer::default().observe(&self.kubelet, &self.handle.uid).await.map_err(|e| e.to_string())?;
@@ -628,7 +628,7 @@ impl PodContext {
         }
         result?;
         self.handle.set_volumes(&Default::default());
-        // A failure may be about another pod's disk. The next pod that ends tries again.
+        // A failure may concern another pod's disk. It is retried when the next pod terminates.
         volumes::teardown::unused_disks(&self.kubelet.config.root_dir).await;
         for volume in spec::spec(&self.pod).volumes.iter().flatten().filter(|v| v.image.is_some()) {
             volumes::image::release(&self.kubelet, &self.handle.uid, &volume.name).await;
@@ -644,7 +644,7 @@ fn ignore_missing(error: crate::cri::CriError) -> Result<(), String> {
     if error.is_not_found() { Ok(()) } else { Err(error.to_string()) }
 }
 
-/// Kernel parameters that are a pod's own business; any other would be everybody's.
+/// Sysctls that are isolated per pod; others could affect the whole node.
 const SAFE_SYSCTLS: [&str; 9] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",

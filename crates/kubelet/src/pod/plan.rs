@@ -14,11 +14,11 @@ pub const CRASH_LOOP_MAX: SignedDuration = SignedDuration::from_mins(5);
 /// The back-off is reset after a container has run this long.
 const CRASH_LOOP_RESET: SignedDuration = SignedDuration::from_mins(10);
 
-/// How long a container that keeps ending has to wait.
+/// A container's CrashLoopBackOff state.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Backoff {
     pub delay: SignedDuration,
-    /// When the last run that counted ended.
+    /// The exit time of the last run that advanced the back-off.
     pub at: Timestamp,
 }
 
@@ -36,10 +36,10 @@ pub struct Knowledge<'a> {
     pub busy: &'a HashSet<String>,
     /// A sandbox is being created or torn down, or volumes are being set up.
     pub sandbox_busy: bool,
-    /// When a container, or under the empty name the sandbox, may be tried again after a failure.
+    /// The earliest retry time after a failure, by container name; the empty name is the sandbox.
     pub not_before: &'a HashMap<String, Timestamp>,
     pub crash_loops: &'a HashMap<String, Backoff>,
-    /// The longest that a container has to wait.
+    /// The maximum CrashLoopBackOff delay.
     pub crash_loop_max: SignedDuration,
     /// Containers that have started up: no startup probe, or one that succeeded. By container id.
     pub started: &'a dyn Fn(&Container, &Instance) -> bool,
@@ -65,7 +65,7 @@ pub enum Action {
         message: String,
         grace: Option<i64>,
     },
-    /// Everything has run: the pod ends.
+    /// All containers have finished: terminate the pod.
     Finish,
     RemoveInstance {
         id: String,
@@ -78,9 +78,9 @@ pub enum Action {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
     pub actions: Vec<Action>,
-    /// Why a container that ought to run does not: reason and message.
+    /// The waiting reason and message of containers that should be running.
     pub waiting: BTreeMap<String, (String, String)>,
-    /// When to plan again, should nothing happen before.
+    /// When to plan again, unless an event arrives first.
     pub wake_at: Option<Timestamp>,
     /// New values for `crash_loops`.
     pub crash_loops: Vec<(String, Backoff)>,
@@ -200,7 +200,7 @@ impl Context<'_> {
         run.created_at < self.reset
     }
 
-    /// Stops what still runs from before; true until nothing does.
+    /// Stops the instances that predate a restart of all containers. Returns true while any is running.
     fn stop_for_reset(&self, plan: &mut Plan) -> bool {
         const RESTARTING: (&str, &str) =
             ("RestartingAllContainers", "The container is removed because RestartAllContainers in place");
@@ -238,13 +238,13 @@ impl Context<'_> {
         plan.actions.push(Action::Start { kind, name: name.to_owned(), restarts });
     }
 
-    /// Starts a container again that ended, unless it has to wait.
+    /// Restarts an exited container, unless it is in back-off.
     fn restart(&self, kind: Kind, container: &Container, last: &Instance, plan: &mut Plan) {
         let name = &container.name;
         if self.know.busy.contains(name) {
             return;
         }
-        // Another image is another container, which has not failed yet.
+        // A changed image resets the back-off.
         let same = last.hash.is_empty() || last.hash == spec::container_hash(container);
         if last.exited() && same {
             let ended = timestamp(last.finished_at);
@@ -289,7 +289,7 @@ impl Context<'_> {
         true
     }
 
-    /// Runs init containers one after the other, and sidecars in their place among them.
+    /// Starts init containers and sidecars one at a time, in spec order.
     fn init_containers(&self, plan: &mut Plan) -> Init {
         let main_seen = spec::spec(self.pod).containers.iter().any(|c| {
             self.observed.newest(&c.name).is_some_and(|i| i.sandbox == self.sandbox && !self.is_past(i))
@@ -333,7 +333,7 @@ impl Context<'_> {
         Init::Done
     }
 
-    /// Whether the container runs or will.
+    /// Returns whether the container is running or will run.
     fn main_container(&self, container: &Container, plan: &mut Plan) -> bool {
         let Some(instance) = self.observed.newest(&container.name) else {
             self.start(Kind::Main, &container.name, 0, plan);

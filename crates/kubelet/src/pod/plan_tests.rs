@@ -1,4 +1,4 @@
-//! Cases of `plan`.
+//! Tests of `plan`.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -190,11 +190,11 @@ fn crash_loops_back_off() {
             unhealthy: HashMap::new(),
         })
     };
-    // The first end is followed by a start at once, and remembered.
+    // The first exit causes an immediate restart and starts the back-off.
     let first = with(None);
     assert_eq!(first.actions, [start(Kind::Main, "a", 1)]);
     assert_eq!(first.crash_loops, [("a".to_owned(), Backoff { delay: CRASH_LOOP_FIRST, at: ended })]);
-    // The second has to wait.
+    // The second restart is delayed.
     let second = with(Some(Backoff { delay: CRASH_LOOP_FIRST, at: before }));
     assert!(second.actions.is_empty());
     assert_eq!(second.waiting["a"].0, "CrashLoopBackOff");

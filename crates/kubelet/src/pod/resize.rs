@@ -19,7 +19,7 @@ fn changes(a: &ResourceRequirements, b: &ResourceRequirements, name: &str) -> bo
     !same(a.limits.as_ref(), b.limits.as_ref(), name) || !same(a.requests.as_ref(), b.requests.as_ref(), name)
 }
 
-/// Whether the container wants to be restarted for what changes.
+/// Whether the container's `resizePolicy` requires a restart for this change.
 pub fn restarts(container: &Container, old: &ResourceRequirements, new: &ResourceRequirements) -> bool {
     let policies = container.resize_policy.as_deref().unwrap_or_default();
     policies.iter().any(|p| p.restart_policy == "RestartContainer" && changes(old, new, &p.resource_name))

@@ -114,7 +114,7 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
                 supplemental_groups: supplemental_groups(pod),
                 supplemental_groups_policy: groups_policy(pod),
                 privileged,
-                // The sandbox's own process does nothing; it gets the runtime's ordinary confinement.
+                // The pause process does nothing, so it gets the runtime's default seccomp profile.
                 seccomp: seccomp(
                     Some(&SeccompProfile { type_: "RuntimeDefault".into(), localhost_profile: None }),
                     &config.root_dir,

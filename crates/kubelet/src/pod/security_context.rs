@@ -30,7 +30,7 @@ fn apparmor_profile(pod: &Pod, container: &Container) -> Option<AppArmorProfile>
     own.or_else(old).or_else(of_pod)
 }
 
-/// As CRI wants it, with the name older runtimes read.
+/// The AppArmor profile in CRI form, and the legacy profile name for older runtimes.
 pub fn apparmor(pod: &Pod, container: &Container) -> (Option<SecurityProfile>, String) {
     let Some(profile) = apparmor_profile(pod, container) else { return (None, String::new()) };
     let name = profile.localhost_profile.unwrap_or_default();
@@ -81,7 +81,7 @@ pub fn selinux(pod: &Pod, container: Option<&Container>) -> Option<SeLinuxOption
     })
 }
 
-/// Whether what is mounted below a volume becomes read-only as well.
+/// Whether a volume's submounts become read-only as well.
 pub fn recursive_read_only(mount: &VolumeMount, supported: impl FnOnce() -> bool) -> Result<bool, String> {
     let mode = mount.recursive_read_only.as_deref().unwrap_or("Disabled");
     let refuse = |why: &str| {

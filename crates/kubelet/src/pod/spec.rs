@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec, Volume};
 
-/// Why a container exists.
+/// A container's role in its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
     Init,
@@ -64,7 +64,7 @@ pub fn host_network(pod: &Pod) -> bool {
     spec(pod).host_network.unwrap_or(false)
 }
 
-/// An ephemeral container in the shape of the others.
+/// Converts an ephemeral container to a `Container`.
 pub fn as_container(e: &EphemeralContainer) -> Container {
     Container {
         args: e.args.clone(),
@@ -87,7 +87,7 @@ pub fn as_container(e: &EphemeralContainer) -> Container {
     }
 }
 
-/// The container of that name, wherever it stands.
+/// Finds a container of any kind by name.
 pub fn find(pod: &Pod, name: &str) -> Option<(Kind, Container)> {
     if let Some(c) = spec(pod).containers.iter().find(|c| c.name == name) {
         return Some((Kind::Main, c.clone()));
@@ -98,7 +98,7 @@ pub fn find(pod: &Pod, name: &str) -> Option<(Kind, Container)> {
     ephemeral_containers(pod).iter().find(|c| c.name == name).map(|e| (Kind::Ephemeral, as_container(e)))
 }
 
-/// The action that a container's own rules have for an exit code: `Restart` or `RestartAllContainers`.
+/// The action of a container's `restartPolicyRules` for an exit code: `Restart` or `RestartAllContainers`.
 fn restart_action(container: &Container, exit_code: i32) -> Option<&str> {
     let mut rules = container.restart_policy_rules.iter().flatten();
     let rule = rules.find(|rule| {
@@ -119,7 +119,7 @@ pub fn restarts_all(container: &Container, exit_code: i32) -> bool {
     restart_action(container, exit_code) == Some("RestartAllContainers")
 }
 
-/// Whether a container of the pod has a rule for that.
+/// Whether any container has a `RestartAllContainers` rule.
 pub fn could_restart_all(pod: &Pod) -> bool {
     let mut containers = init_containers(pod).iter().chain(&spec(pod).containers);
     let has_rule = |c: &Container| {
@@ -128,7 +128,7 @@ pub fn could_restart_all(pod: &Pod) -> bool {
     containers.any(has_rule)
 }
 
-/// Whether a container that ended with `exit_code` runs again.
+/// Whether a container that exited with `exit_code` is restarted.
 pub fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     if restart_action(container, exit_code).is_some() {
         return true;
@@ -141,19 +141,19 @@ pub fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     }
 }
 
-/// Whether a main container may ever run again after it failed.
+/// Whether failed main containers are never restarted.
 pub fn never_restarts(pod: &Pod) -> bool {
     spec(pod).restart_policy.as_deref() == Some("Never")
 }
 
-/// The grace period that applies to ending the pod now.
+/// The pod's effective termination grace period.
 pub fn grace_seconds(pod: &Pod) -> i64 {
     let grace = pod
         .metadata
         .deletion_grace_period_seconds
         .or(spec(pod).termination_grace_period_seconds)
         .unwrap_or(30);
-    // Zero would leave the processes no moment at all.
+    // Zero would give the processes no time to exit.
     grace.max(1)
 }
 

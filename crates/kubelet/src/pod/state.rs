@@ -1,5 +1,5 @@
-//! A pod's life as a state machine. [`step`] takes an event and returns what to do; it calls nothing, waits for nothing and
-//! reads no clock. `worker` observes the runtime, carries the actions out, and reports how each operation ended.
+//! The pod lifecycle as a state machine. [`step`] takes an event and returns actions; it does no I/O, never blocks and
+//! reads no clock. `worker` observes the runtime, executes the actions, and reports each operation's result.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -17,7 +17,7 @@ use crate::quantity::Resources;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// Containers are kept as the spec wants them.
+    /// Containers are reconciled with the spec.
     Running,
     /// Containers are being stopped, within this many seconds.
     Terminating {
@@ -39,7 +39,7 @@ pub enum Target {
     Container(String),
     /// A container or sandbox of the runtime, by id.
     Instance(String),
-    /// The pod as a whole, once it ends.
+    /// The whole pod, during termination.
     Pod,
     /// The status in the API.
     Status,
@@ -51,15 +51,15 @@ pub enum Target {
 pub enum Operation {
     Planned(plan::Action),
     SyncVolumes,
-    /// Gives a running container other resources.
+    /// Resizes a running container in place.
     Resize {
         id: String,
         name: String,
         resources: ResourceRequirements,
-        /// Those of the pod as a whole, which limit the container, too.
+        /// The pod-level resources, which also limit the container.
         whole: ResourceRequirements,
     },
-    /// Shortens the grace period of a container that is ending.
+    /// Shortens the grace period of a terminating container.
     StopWithin {
         id: String,
         grace: i64,
@@ -69,7 +69,7 @@ pub enum Operation {
     },
     /// Unmounts volumes and removes the control group.
     Clean,
-    /// Removes what runtime and disk still hold.
+    /// Removes the remaining runtime objects and files.
     Remove,
     WriteStatus {
         object: ObjectId,
@@ -140,7 +140,7 @@ pub struct ObjectId {
 pub enum Failure {
     Start(StartError),
     Sandbox(SandboxError),
-    /// The API has no such object any more.
+    /// The API object no longer exists.
     NoObject,
     /// Expected, or reported elsewhere: it is retried without a log message.
     Quiet,
@@ -164,7 +164,7 @@ pub enum Event<'a> {
     },
 }
 
-/// The pod as the API, the runtime and the rest of the kubelet have it.
+/// The pod's state in the API, the runtime and the rest of the kubelet.
 pub struct View<'a> {
     pub pod: &'a Pod,
     /// The status in the API.
@@ -172,16 +172,16 @@ pub struct View<'a> {
     pub observed: &'a Observed,
     /// The API object or the manifest is gone.
     pub gone: bool,
-    /// An order from outside to end the pod, and within how many seconds.
+    /// An external request to terminate the pod, with its grace period in seconds.
     pub verdict: Option<&'a (Verdict, Option<i64>)>,
     /// The machine is being shut down.
     pub shutting_down: bool,
     pub started: &'a dyn Fn(&Container, &Instance) -> bool,
     /// By container id.
     pub unhealthy: &'a HashMap<String, Unhealthy>,
-    /// `None` while they are being worked on.
+    /// `None` while a volume operation is in progress.
     pub volumes: Option<Volumes>,
-    /// An object that a volume shows has changed.
+    /// An API object that a volume projects has changed.
     pub objects_changed: bool,
     pub allocatable: &'a dyn Fn() -> Resources,
 }
@@ -200,7 +200,7 @@ pub enum Action {
     Abort,
     /// Reads the pod's containers from the runtime again.
     Observe,
-    /// Frees the pod's share of the node for others.
+    /// Releases the pod's node resources for other pods.
     ReleaseResources,
     /// A warning event about a container.
     Warn {
@@ -216,7 +216,7 @@ pub enum Action {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Record {
     Current,
-    /// It has the final status.
+    /// The API has the final status.
     Final,
     Deleted,
 }
@@ -225,31 +225,31 @@ type Metadata = (Option<BTreeMap<String, String>>, Option<BTreeMap<String, Strin
 
 pub struct State {
     pub stage: Stage,
-    /// Why the pod ends before its containers do.
+    /// Why the pod is terminated before its containers finish.
     pub verdict: Option<Verdict>,
-    /// Why containers that ought to run do not: reason and message.
+    /// The waiting reason and message of containers that should be running.
     pub waiting: BTreeMap<String, (String, String)>,
     /// The resources of running containers, by container id.
     pub applied: HashMap<String, ResourceRequirements>,
-    /// Those of the pod as a whole when they were applied to a container, by container id.
+    /// The pod-level resources last applied to each container, by container ID.
     applied_pod_level: HashMap<String, ResourceRequirements>,
     /// A resize under way or pending: type, reason and message of its condition.
     pub resize: Option<(&'static str, &'static str, String)>,
     operations: BTreeMap<Target, Operation>,
-    /// When a container, or under the empty name the sandbox, may be tried again after a failure.
+    /// The earliest retry time after a failure, by container name; the empty name is the sandbox.
     not_before: HashMap<String, Timestamp>,
     sandbox_failures: u32,
     crash_loops: HashMap<String, Backoff>,
-    /// The longest that a container which keeps ending has to wait.
+    /// The maximum CrashLoopBackOff delay.
     pub crash_loop_max: SignedDuration,
     generation: Option<i64>,
-    /// When to try again what concerns the pod as a whole.
+    /// When to retry a failed pod-level operation.
     retry_at: Option<Timestamp>,
-    /// Labels and annotations as volumes show them.
+    /// The labels and annotations last projected into volumes.
     shown: Option<Metadata>,
     /// When volumes may be synced again after a failure.
     volumes_not_before: Option<Timestamp>,
-    /// Volumes show something that has changed since they were last synced.
+    /// Projected data has changed since the volumes were last synced.
     volumes_outdated: bool,
     record: Record,
     /// The last status written, and to which revision of the pod.
@@ -274,7 +274,7 @@ fn seconds(n: i64) -> SignedDuration {
     SignedDuration::from_secs(n)
 }
 
-/// When the pod has run as long as its spec allows.
+/// When the pod's `activeDeadlineSeconds` expires.
 fn active_until(pod: &Pod, status: &PodStatus) -> Option<Timestamp> {
     let limit = spec::spec(pod).active_deadline_seconds?;
     Some(status.start_time.as_ref()?.0 + seconds(limit))
@@ -285,7 +285,7 @@ fn has_ended(status: &PodStatus) -> bool {
 }
 
 impl State {
-    /// The state of a pod that this kubelet meets for the first time; it may have run, or ended, under an earlier one.
+    /// The initial state of a pod, which may have run or terminated before the kubelet restarted.
     pub fn new(status: &PodStatus, observed: &Observed) -> State {
         let over = has_ended(status) && observed.running().next().is_none() && observed.current().is_none();
         State {
@@ -330,7 +330,7 @@ impl State {
 
     fn observed(&mut self, view: &View<'_>, now: Timestamp, actions: &mut Vec<Action>) {
         if view.pod.metadata.generation != self.generation {
-            // A changed pod is tried at once.
+            // A spec change retries failed operations immediately.
             self.generation = view.pod.metadata.generation;
             self.not_before.clear();
             self.volumes_not_before = None;
@@ -360,7 +360,7 @@ impl State {
         }
     }
 
-    /// Decides whether the pod has to end.
+    /// Decides whether the pod must terminate.
     fn check_end(&mut self, view: &View<'_>, now: Timestamp) {
         let ended = has_ended(view.status);
         let overdue = active_until(view.pod, view.status).is_some_and(|at| at <= now);
@@ -383,12 +383,12 @@ impl State {
     }
 
     fn terminate(&mut self, grace: i64, actions: &mut Vec<Action>) {
-        // Operations under way would start what is to be stopped.
+        // In-flight operations could start containers that must now stop.
         let starts =
             |target: &Target| matches!(target, Target::Sandbox | Target::Volumes | Target::Container(_));
         if self.operations.keys().any(starts) {
             if self.operations.remove(&Target::Status).is_some() {
-                // Whether the API server got it is not known.
+                // It is unknown whether the write reached the API server.
                 self.written = None;
             }
             self.operations.clear();
@@ -397,7 +397,7 @@ impl State {
         self.begin(Operation::Terminate { grace }, actions);
     }
 
-    /// Shortens the end of a pod whose deletion has been requested with a shorter grace period since.
+    /// Speeds up termination if the pod has since been deleted with a shorter grace period.
     fn shorten(&mut self, view: &View<'_>, grace: i64, actions: &mut Vec<Action>) {
         let wanted = spec::grace_seconds(view.pod);
         if view.pod.metadata.deletion_grace_period_seconds.is_none() || wanted >= grace {
@@ -465,7 +465,7 @@ impl State {
         actions.extend(active_until(view.pod, view.status).map(Action::WakeAt));
     }
 
-    /// Gives running containers the resources of a changed spec.
+    /// Resizes running containers to match a changed spec.
     fn resize(&mut self, view: &View<'_>, now: Timestamp, actions: &mut Vec<Action>) {
         let mut differing = Vec::new();
         let whole = spec::spec(view.pod).resources.clone().unwrap_or_default();
@@ -580,7 +580,7 @@ impl State {
         }
     }
 
-    /// The last operations, once a pod has ended.
+    /// The final operations after a pod has terminated.
     fn finish(&mut self, pod: &Pod, gone: bool, actions: &mut Vec<Action>) {
         if self.stage != Stage::Cleaned || self.retry_at.is_some() {
             return;

@@ -1,4 +1,4 @@
-//! Cases of `state`: events of a pod's life, and the actions that follow.
+//! Tests of `state`: pod lifecycle events and the resulting actions.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, Vi
 use super::status::Verdict;
 use crate::cri::api::container_state::{EXITED, RUNNING};
 
-/// A pod, what the runtime has of it, and a clock that the test sets.
+/// A pod, its runtime state, and a fake clock.
 struct World {
     pod: Pod,
     observed: Observed,
@@ -139,7 +139,7 @@ fn a_pod_gets_a_sandbox_and_then_its_containers() {
 
 #[test]
 fn sandbox_creation_is_retried_with_backoff() {
-    // What failed, and the pauses after it in milliseconds.
+    // The failure, and the expected retry delays in milliseconds.
     let cases = [
         (SandboxError::Volumes("v".into()), [50, 100, 200]),
         (SandboxError::NotAttached, [50, 100, 200]),

@@ -1,4 +1,4 @@
-//! The status of a pod in the API: a pure function of spec, runtime and what the worker knows.
+//! Generates a pod's API status: a pure function of its spec, the runtime's state and the worker's state.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use super::plan::{last_reset, timestamp};
 use super::spec::{self, Kind};
 use crate::cri::api::container_state;
 
-/// A verdict from outside the containers, such as eviction or the active deadline.
+/// An external reason to terminate a pod, such as eviction or the active deadline.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Verdict {
     pub reason: String,
@@ -31,20 +31,20 @@ pub struct Inputs<'a> {
     pub old: &'a PodStatus,
     pub observed: &'a Observed,
     pub now: Timestamp,
-    /// Why containers that ought to run do not.
+    /// The waiting reasons of containers that should be running.
     pub waiting: &'a BTreeMap<String, (String, String)>,
     pub ready: &'a dyn Fn(&Container, &Instance) -> bool,
     pub started: &'a dyn Fn(&Container, &Instance) -> bool,
     pub host_ips: &'a [String],
     /// A container's current resources, which a resize changes.
     pub resources: &'a dyn Fn(&Container, &Instance) -> Option<ResourceRequirements>,
-    /// How the devices of a container are.
+    /// The health of a container's devices.
     pub devices: &'a dyn Fn(&Container) -> Vec<ResourceStatus>,
     /// The pod's devices are still prepared, and must not be reallocated until they are unprepared.
     pub holds_devices: bool,
     /// A resize in progress or pending: type, reason and message of the condition.
     pub resize: Option<&'a (&'static str, &'static str, String)>,
-    /// `containerd`, as container ids are prefixed.
+    /// The prefix of container IDs, such as `containerd`.
     pub runtime: &'a str,
     /// Containers are not started any more.
     pub terminating: bool,
@@ -90,7 +90,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
             (reason, message) = (i.old.reason.clone(), i.old.message.clone());
         }
     } else if matches!(phase, "Failed" | "Succeeded") && (any_running || i.holds_devices) {
-        // The end is reported once every container has ended.
+        // A terminal phase is reported only after every container has exited.
         phase = if old_phase == "Pending" { "Pending" } else { "Running" };
         (reason, message) = (i.old.reason.clone(), i.old.message.clone());
     }
@@ -181,7 +181,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     }
 }
 
-/// Whole seconds: the API keeps no more, and more would look like a change.
+/// Truncates to seconds, the API's precision; a fraction would look like a change.
 fn whole(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
 }
@@ -351,7 +351,7 @@ fn phase(pod: &Pod, init: &[ContainerStatus], main: &[ContainerStatus], terminat
     }
 }
 
-/// A pod that was ended before its containers ran has failed, if it will not be gone anyway.
+/// The phase of a pod that was terminated before its containers ran.
 fn terminal_before_start(_pod: &Pod) -> &'static str {
     "Failed"
 }
@@ -401,7 +401,7 @@ fn volume_mounts(container: &Container) -> Option<Vec<VolumeMountStatus>> {
                 name: m.name.clone(),
                 mount_path: m.mount_path.clone(),
                 read_only: read_only.then_some(true),
-                // A container that requires it does not run without it.
+                // A container that requires a recursive read-only mount never runs without it.
                 recursive_read_only: read_only.then(|| {
                     let recursive = m.recursive_read_only.as_deref() == Some("Enabled");
                     if recursive { "Enabled" } else { "Disabled" }.to_owned()
@@ -413,7 +413,7 @@ fn volume_mounts(container: &Container) -> Option<Vec<VolumeMountStatus>> {
     Some(mounts).filter(|m| !m.is_empty())
 }
 
-/// A container of which the runtime holds no run.
+/// The status of a container that has no instance in the runtime.
 fn of_absent(
     i: &Inputs<'_>,
     kind: Kind,
@@ -432,7 +432,7 @@ fn of_absent(
     if let (Some(old), Some(state)) = (old, was)
         && state.terminated.is_some()
     {
-        // The runtime forgot a run whose end is known.
+        // The runtime has removed an instance whose termination was already reported.
         return ContainerStatus {
             started: Some(false),
             ready: old.ready && kind == Kind::Init,
@@ -540,7 +540,7 @@ fn of_instance(
         ..ContainerStatus::default()
     };
     if status.last_state.is_none() {
-        // The run before may have been removed; its last reported state stays true.
+        // The previous instance may have been removed; keep its last reported state.
         status.last_state = old
             .filter(|o| o.restart_count == status.restart_count)
             .and_then(|o| o.last_state.clone())
@@ -576,7 +576,7 @@ fn of_instance(
         && !i.terminating
         && let Some((reason, message)) = i.waiting.get(&container.name)
     {
-        // It will run again: its end is history already.
+        // The container will restart, so its termination becomes the last state.
         status.last_state = status.state.take();
         status.state = Some(waiting_state(reason.clone(), Some(message.clone()).filter(|m| !m.is_empty())));
     }

@@ -1,4 +1,4 @@
-//! Cases of `status::generate`, which decides every pod's phase and conditions.
+//! Tests of `status::generate`, which decides every pod's phase and conditions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -100,7 +100,7 @@ fn phases_follow_from_containers_and_restart_policy() {
     let none = || json!([]);
     let ran = |name: &str, code: i32| instance(name, EXITED, code);
     let runs = |name: &str| instance(name, RUNNING, 0);
-    // Restart policy, init containers, main containers, what the runtime has; whether the pod is terminating.
+    // Restart policy, init containers, main containers, runtime instances; whether the pod is terminating.
     type Row = (&'static str, &'static str, Value, Value, Vec<Arc<Instance>>, bool, &'static str);
     let rows: Vec<Row> = vec![
         ("nothing yet", "Always", none(), one(), vec![], false, "Pending"),

@@ -13,19 +13,19 @@ use super::spec;
 use crate::cri::api::{IdMapping, RuntimeHandler, UserNamespace, namespace_mode};
 use crate::volumes::pod_dir;
 
-/// Users and groups of a pod.
+/// The number of user and group IDs per pod.
 const IDS: u32 = 65_536;
-/// As many as there are ranges of that length, without the machine's own users at 0.
+/// The number of available ID ranges, excluding the host's range at 0.
 const RANGES: u32 = u32::MAX / IDS - 1;
-/// Beside the pod's volumes, in upstream's format: an upgrade of either kind of kubelet finds it.
+/// Stored next to the pod's volumes in upstream's format, so that either kubelet can read it after an upgrade.
 const FILE: &str = "userns";
 
-/// Whose users the processes of a pod are.
+/// The user namespace of a pod's processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Users {
-    /// The machine's.
+    /// The host's user namespace.
     Host,
-    /// The pod's own, which begin at this one of the machine's.
+    /// The pod's own user namespace, mapped to host IDs starting at `first`.
     Own { first: u32 },
 }
 
@@ -80,7 +80,7 @@ pub fn check(pod: &Pod, handler: &str, handlers: &[RuntimeHandler]) -> Result<()
     }
 }
 
-/// The users of a pod whose sandbox exists.
+/// The user namespace of a pod whose sandbox exists.
 pub fn of(pod: &Pod, root: &Path) -> Result<Users, String> {
     if !wanted(pod) {
         return Ok(Users::Host);
@@ -89,7 +89,7 @@ pub fn of(pod: &Pod, root: &Path) -> Result<Users, String> {
     first.map(|first| Users::Own { first }).ok_or_else(|| "the pod's sandbox has no user namespace".into())
 }
 
-/// The users of a pod that is about to get a sandbox: those it had, or a range that no other pod has.
+/// Allocates an ID range for a new sandbox: the pod's previous range, or else an unused one.
 pub fn allocate(pod: &Pod, root: &Path) -> Result<Users, String> {
     static LOCK: Mutex<()> = Mutex::new(());
     if !wanted(pod) {
@@ -108,7 +108,7 @@ pub fn allocate(pod: &Pod, root: &Path) -> Result<Users, String> {
     let first = first.ok_or("could not find an empty slot to allocate a user namespace")?;
     let mapping = vec![Mapping { host_id: first, container_id: 0, length: IDS }];
     let record = Record { uid_mappings: mapping.clone(), gid_mappings: mapping };
-    // On the disk before a process can run as one of these users.
+    // Persist the range before any process can use its IDs.
     let record = serde_json::to_vec(&record).map_err(|e| e.to_string())?;
     crate::files::replace(&pod_dir(root, uid).join(FILE), &record)
         .map_err(|e| format!("create user namespace: {e}"))?;

@@ -1,4 +1,4 @@
-//! One task per pod: observes the runtime, carries out what `state` decides, and reports the pod's status.
+//! One task per pod: observes the runtime, executes the actions from `state`, and reports the pod's status.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -27,17 +27,17 @@ struct Worker {
     observer: Observer,
     /// The runtime's state; `None` until its first response, since acting earlier could be wrong.
     observed: Option<Arc<Observed>>,
-    /// There once the runtime has answered.
+    /// Set after the runtime's first response.
     state: Option<State>,
     probes: Probes,
     tasks: JoinSet<Ended>,
     operations: HashMap<Id, Operation>,
-    /// Containers and sandboxes whose end the runtime has announced and does not show yet, and how often it was read for that.
+    /// Containers and sandboxes whose exit event has arrived but is not yet in the runtime's status, and the number of reads so far.
     expected: Vec<String>,
     looks: u32,
 }
 
-/// Runs until the pod is gone altogether, or the kubelet stops.
+/// Runs until the pod is fully removed, or the kubelet stops.
 pub async fn run(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, stop: CancellationToken) {
     let Some(pod) = handle.decode() else {
         tracing::error!(pod = handle.name, namespace = handle.namespace, "a pod cannot be read");
@@ -66,7 +66,7 @@ pub async fn run(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, stop: Cancellati
         let (begun, is_first) = (Instant::now(), worker.state.is_none());
         let wake_at = Box::pin(worker.sync()).await;
         worker.context.kubelet.metrics.worked(is_first, begun.elapsed());
-        // A mistake here must not take the processor from everybody else.
+        // Rate-limited, so that a bug here cannot starve other tasks of CPU.
         pace.keep().await;
         let now = Timestamp::now();
         let pause = wake_at.map(|at| Duration::try_from(at.duration_since(now)).unwrap_or_default());
@@ -172,7 +172,7 @@ impl Worker {
     /// Reads the pod's containers from the runtime if they may have changed. Returns when to do so again.
     async fn observe(&mut self) -> Option<Timestamp> {
         let runtime_changed = self.handle().runtime_changed.swap(false, Ordering::AcqRel);
-        // News may have come between taking them and this.
+        // An event may have arrived since the update was taken.
         if !runtime_changed && self.expected.is_empty() {
             return None;
         }
@@ -187,8 +187,8 @@ impl Worker {
         };
         self.handle().set_observed(observed.clone());
         kubelet.pods.own(self.handle(), &observed);
-        // The runtime sends an end's event a moment before its own records show it, even of one whose start they do not
-        // show yet; under load the moment may be long.
+        // The runtime sends an exit event shortly before its status shows the exit, or even the start; under load this
+        // delay can be long.
         self.expected.retain(|id| {
             observed.by_id(id).is_some_and(|i| !i.exited())
                 || observed.sandboxes.iter().any(|s| s.id == *id && s.ready)
@@ -204,7 +204,7 @@ impl Worker {
         Some(Timestamp::now() + SignedDuration::from_millis(pause))
     }
 
-    /// The status that the API has.
+    /// The pod's current status in the API.
     fn old_status(&self, update: &Update) -> PodStatus {
         let source = if self.handle().is_static {
             update.mirror.as_ref().and_then(|m| m.decode::<Pod>().ok()).and_then(|p| p.status)
@@ -214,7 +214,7 @@ impl Worker {
         source.unwrap_or_default()
     }
 
-    /// Begins with a pod, which may have run under an earlier kubelet: it is admitted unless it has ended or is to end.
+    /// Initializes a pod, which may predate a kubelet restart. Runs admission unless it is terminal or terminating.
     async fn take_over(&mut self, pod: &Pod, old: &PodStatus, observed: &Observed, update: &Update) -> State {
         for status in old.container_statuses.iter().chain(&old.init_container_statuses).flatten() {
             let id = status.container_id.as_deref().and_then(|id| id.split_once("://")).map(|(_, id)| id);
@@ -232,7 +232,7 @@ impl Worker {
         state
     }
 
-    /// Reserves what the pod needs of the node; the verdict is a refusal.
+    /// Reserves the pod's node resources. Returns a verdict if the pod is rejected.
     async fn admit(&mut self, pod: &Pod, old: &PodStatus, observed: &Observed) -> Option<Verdict> {
         let kubelet = &self.context.kubelet;
         let reference = crate::events::pod_reference(pod);
@@ -328,7 +328,7 @@ impl Worker {
         self.carry_out(actions);
     }
 
-    /// Computes the status; returns the object to write it to, and what differs there.
+    /// Computes the status; returns the object to write it to, and the patch.
     fn status(
         &self,
         state: &State,

@@ -1,4 +1,4 @@
-//! The pod-resources API: exporters and network plugins read at its socket which container has which devices.
+//! The pod-resources API: exporters and network plugins query its socket for each container's devices.
 
 pub mod api;
 
@@ -17,7 +17,7 @@ use crate::grpc;
 use crate::kubelet::Kubelet;
 use crate::pod::spec;
 
-/// Serves the API until the kubelet ends.
+/// Serves the API until the kubelet stops.
 pub async fn run(kubelet: Arc<Kubelet>) {
     let socket = kubelet.config.root_dir.join("pod-resources/kubelet.sock");
     let listener = match grpc::listen(&socket) {
@@ -32,7 +32,7 @@ pub async fn run(kubelet: Arc<Kubelet>) {
         let kubelet = kubelet.clone();
         async move {
             match request.uri().path() {
-                // The older version's answer is a part of this one.
+                // The v1alpha1 response is a subset of the v1 response.
                 "/v1.PodResourcesLister/List" | "/v1alpha1.PodResourcesLister/List" => {
                     grpc::unary(request, move |_: Empty| async move { Ok(list(&kubelet)) }).await
                 }

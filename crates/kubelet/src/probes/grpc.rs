@@ -1,4 +1,4 @@
-//! The gRPC health protocol, as far as a probe speaks it.
+//! The subset of the gRPC health protocol that probes need.
 
 use std::time::Duration;
 

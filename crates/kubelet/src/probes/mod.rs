@@ -44,7 +44,7 @@ impl Kind {
     }
 }
 
-/// By container id and kind of probe: what it last found out, success or failure past its threshold.
+/// The last result that reached its success or failure threshold, by container ID and probe type.
 type Results = Arc<Mutex<HashMap<(String, Kind), (bool, String)>>>;
 
 /// The probes of one pod.
@@ -68,7 +68,7 @@ impl Probes {
         container.readiness_probe.is_none() || self.result(&instance.id, Kind::Readiness) == Some(true)
     }
 
-    /// Takes over what is known of a container from before this kubelet started.
+    /// Restores a container's probe results from before the kubelet restarted.
     pub fn assume_ready(&self, id: &str, ready: bool, started: bool) {
         let mut results = self.results.lock();
         if ready {
@@ -104,7 +104,7 @@ impl Probes {
         out
     }
 
-    /// Starts and ends probes so that they fit what runs. In a pod that ends only readiness is still probed.
+    /// Starts and stops probes to match the running containers. A terminating pod keeps only its readiness probes.
     pub fn sync(
         &mut self,
         kubelet: &Arc<Kubelet>,
@@ -198,7 +198,7 @@ impl Task {
         let (mut successes, mut failures) = (0, 0);
         let mut timer = tokio::time::interval(period);
         timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        // Before the first success a readiness probe may come faster than its period: a pod is waited for.
+        // The first tick is immediate; later probes follow at the configured period.
         loop {
             timer.tick().await;
             let begun = Instant::now();

@@ -1,5 +1,5 @@
-//! containerd as a process of our own: configured, started in its own session so that it and its shims outlive a
-//! crash of Isopod, found again through its socket and pid file, and stopped on request.
+//! The managed containerd process: configured, started in its own session so that it and its shims outlive a crash of
+//! Isopod, found again through its socket and pid file, and stopped on request.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -48,14 +48,14 @@ impl Containerd {
         self.root.join("config.toml")
     }
 
-    /// Makes sure that it runs: adopts the one that answers, or starts one and waits for its answer.
+    /// Ensures that containerd runs: adopts a responsive one, or starts one and waits until it responds.
     pub async fn ensure(&self) -> Result<()> {
         if answers(&self.endpoint()).await {
             tracing::info!(socket = %self.socket().display(), "containerd is already running");
             return Ok(());
         }
         if let Some(pid) = self.running_pid() {
-            // It may be starting still; else it hangs and is replaced. Shims survive that.
+            // It may still be starting; otherwise it is hung and gets replaced. Shims survive that.
             if self.wait_for_answer(Duration::from_secs(10)).await {
                 return Ok(());
             }
@@ -80,7 +80,7 @@ impl Containerd {
             .arg("--config")
             .arg(self.config_file())
             .env("PATH", search_path())
-            // A small daemon that is mostly idle: rather collect often than keep memory.
+            // containerd is small and mostly idle, so trade more frequent garbage collection for less memory.
             .env("GOGC", "50")
             .current_dir("/")
             .stdin(Stdio::null())
@@ -95,7 +95,7 @@ impl Containerd {
         let mut child = command.spawn().context("starting containerd")?;
         let pid = child.id();
         fs::write(self.pid_file(), format!("{pid}\n"))?;
-        // Reaps it, should it end while we live.
+        // Reaps containerd if it exits before this process.
         std::thread::Builder::new().name("containerd-wait".into()).stack_size(64 << 10).spawn(move || {
             if let Ok(status) = child.wait() {
                 tracing::warn!(%status, "containerd ended");
@@ -231,7 +231,7 @@ fn toml_string(s: &str) -> String {
     format!("\"{}\"", s.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
-/// Whether something at `endpoint` speaks CRI.
+/// Whether a CRI runtime responds at `endpoint`.
 pub async fn answers(endpoint: &str) -> bool {
     let path = endpoint.strip_prefix("unix://").unwrap_or(endpoint);
     if !Path::new(path).exists() {
@@ -240,7 +240,7 @@ pub async fn answers(endpoint: &str) -> bool {
     Cri::new(endpoint).version().await.is_ok()
 }
 
-/// Without this capability nobody may lower an `oom_score_adj`, and containerd must not try.
+/// Without this capability a process cannot lower an `oom_score_adj`, and containerd must not try.
 fn has_sys_resource() -> bool {
     const CAP_SYS_RESOURCE: u64 = 24;
     fs::read_to_string("/proc/self/status")
@@ -295,7 +295,7 @@ fn end_shims(socket: &str) {
     }
 }
 
-/// Whether a command line (words that end in zeros) is that of a shim of the containerd at `socket`.
+/// Whether a NUL-separated command line is that of a shim of the containerd at `socket`.
 fn is_shim_of(command: &[u8], socket: &str) -> bool {
     let words: Vec<&[u8]> = command.split(|b| *b == 0).collect();
     let program = words.first().and_then(|w| w.rsplit(|b| *b == b'/').next()).unwrap_or_default();

@@ -1,11 +1,11 @@
-//! The container runtime as a program: found, started and stopped.
+//! Finds, starts and stops the container runtime process.
 
 pub mod containerd;
 mod snapshotter;
 
 use crate::cri::{self, Cri};
 
-/// Ends the pods with these UIDs. Fails where the runtime does not list them; one that it does not stop is logged.
+/// Stops the pods with the chosen UIDs. Fails if listing fails; a failure to stop one is only logged.
 pub async fn end_pods(endpoint: &str, chosen: impl Fn(&str) -> bool) -> cri::Result<()> {
     let cri = Cri::new(endpoint);
     let mut tasks = tokio::task::JoinSet::new();

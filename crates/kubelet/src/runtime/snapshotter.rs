@@ -1,5 +1,5 @@
-//! How containers' file systems are put together: with overlayfs, or by copying where that cannot be mounted, as on a disk
-//! that is an overlay itself (containers, live systems).
+//! Selects containerd's snapshotter: overlayfs, or copying if overlayfs cannot be mounted, as on a disk that is an
+//! overlay itself (containers, live systems).
 
 use std::fs;
 use std::io;
@@ -8,7 +8,7 @@ use std::path::Path;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 pub const OVERLAYFS: &str = "overlayfs";
-/// Copies every layer: it works everywhere, and takes its time and space.
+/// Copies every layer: it works everywhere, but is slow and uses more disk space.
 pub const NATIVE: &str = "native";
 
 /// The snapshotter that works below `directory`.
@@ -41,7 +41,7 @@ fn try_overlay(place: &Path) -> io::Result<()> {
     };
     let options = format!("lowerdir={},upperdir={},workdir={}", text("lower"), text("upper"), text("work"));
     mount(Some("overlay"), &at("merged"), Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
-    // Where deletions cannot be recorded, a mount alone would not show it.
+    // Test a deletion too: mounting can succeed on a file system that does not support whiteouts.
     let outcome = fs::remove_file(at("merged/file"));
     umount2(&at("merged"), MntFlags::MNT_DETACH)?;
     outcome

@@ -31,8 +31,8 @@ pub struct Auth {
     allows_all: bool,
 }
 
-/// The permissions that a request needs one of, as subresources of the node. The newer, finer ones come first; each of them is also
-/// covered by the old one.
+/// The node subresources that authorize a request; any one suffices. The newer, fine-grained ones come first; the
+/// legacy one covers each of them too.
 fn subresources(path: &str) -> &'static [&'static str] {
     match path.trim_start_matches('/').split('/').next().unwrap_or_default() {
         "stats" => &["stats"],

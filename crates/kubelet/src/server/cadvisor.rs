@@ -1,4 +1,4 @@
-//! `/metrics/cadvisor`: containers' metrics under the names and labels that dashboards ask for.
+//! `/metrics/cadvisor`: containers' metrics under the names and labels that dashboards expect.
 
 use std::collections::BTreeMap;
 use std::path::Path;

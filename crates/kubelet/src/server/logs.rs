@@ -22,14 +22,14 @@ pub struct Options {
     pub since: Option<Timestamp>,
     pub timestamps: bool,
     pub limit: Option<u64>,
-    /// How long to wait for the first words of a container that has just started.
+    /// How long to wait for the first output of a container that has just started.
     pub first_output_timeout: Duration,
     /// Only this stream.
     pub stream: Option<&'static str>,
 }
 
 const CHUNK: usize = 32 << 10;
-/// A line without an end is given up at this length.
+/// The maximum length of an unterminated line.
 const LINE_MAX: usize = 1 << 20;
 
 /// One line of a log.
@@ -41,7 +41,7 @@ pub struct Line<'a> {
     pub text: &'a [u8],
 }
 
-/// Takes apart a line, which comes without its newline.
+/// Parses a line, given without its newline.
 pub fn parse(line: &[u8]) -> Option<Line<'_>> {
     let mut parts = line.splitn(4, |b| *b == b' ');
     let time = std::str::from_utf8(parts.next()?).ok()?;
@@ -59,7 +59,7 @@ pub fn parse(line: &[u8]) -> Option<Line<'_>> {
 struct Printer {
     options: Options,
     left: u64,
-    /// The line before was not whole.
+    /// The previous line was partial.
     within: bool,
 }
 
@@ -69,7 +69,7 @@ impl Printer {
         Printer { options, left, within: false }
     }
 
-    /// Appends what the line shows; false once the limit is reached.
+    /// Appends the formatted line; returns false once the limit is reached.
     fn print(&mut self, raw: &[u8], out: &mut BytesMut) -> bool {
         let Some(line) = parse(raw) else { return true };
         if self.options.stream.is_some_and(|s| s != line.stream) {
@@ -130,7 +130,7 @@ async fn tail_start(file: &mut File, lines: u64) -> std::io::Result<u64> {
     Ok(0)
 }
 
-/// The last words of a container: at most so many lines and bytes from the end of its log.
+/// The tail of a container's log, limited to `lines` and `bytes`.
 pub async fn tail_text(path: &str, lines: usize, bytes: usize) -> Option<Vec<u8>> {
     let mut file = File::open(path).await.ok()?;
     let start = tail_start(&mut file, lines as u64).await.ok()?;
@@ -146,7 +146,7 @@ pub async fn tail_text(path: &str, lines: usize, bytes: usize) -> Option<Vec<u8>
     Some(out[cut..].to_vec())
 }
 
-/// Reads a log into `sink` until its end, or for followers until the container's.
+/// Streams a log into `sink` until EOF or, when following, until the container exits.
 pub async fn send(
     path: PathBuf,
     options: Options,
@@ -155,7 +155,7 @@ pub async fn send(
 ) {
     let result = tokio::select! {
         result = read(&path, options, following, &sink) => result,
-        // Nobody reads any more.
+        // The client has disconnected.
         _ = sink.closed() => return,
     };
     if let Err(error) = result {
@@ -204,7 +204,7 @@ async fn read(
             }
             continue;
         }
-        // The container's end makes no noise in its log.
+        // Poll, because a container's exit causes no event on its log file.
         let pause = tokio::time::sleep(Duration::from_secs(1));
         match &watcher {
             Some(watcher) => tokio::select! {
@@ -242,7 +242,7 @@ async fn rotated(path: &Path, file: &File) -> bool {
     }
 }
 
-/// Sends all whole lines there are; false once enough has been sent.
+/// Sends all available complete lines; returns false once the limit is reached.
 async fn drain(
     file: &mut File,
     pending: &mut BytesMut,

@@ -1,4 +1,4 @@
-//! `/metrics` and its neighbours, in Prometheus' text form.
+//! `/metrics` and related endpoints, in the Prometheus text format.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 

@@ -199,7 +199,7 @@ async fn route(kubelet: Arc<Kubelet>, request: Request<Incoming>) -> Response<Bo
     result.unwrap_or_else(|refusal| *refusal)
 }
 
-/// A refusal is boxed: it is rare, and large.
+/// The error response is boxed: it is rare, and large.
 type Answer = Result<Response<Body>, Box<Response<Body>>>;
 
 fn refuse(status: StatusCode, message: impl Into<String>) -> Box<Response<Body>> {
@@ -248,7 +248,7 @@ async fn local_volume(kubelet: &Kubelet, make: bool, name: &str, size: Option<u6
     }
 }
 
-/// A pod as the API shows it, with the status this kubelet knows.
+/// The pods in API form, each with the kubelet's latest status.
 fn pod_list(kubelet: &Kubelet) -> Value {
     let mut items = Vec::new();
     for handle in kubelet.pods.list() {
@@ -339,7 +339,7 @@ fn container_logs(
     let newest = observed.newest(container);
     let wanted = if previous {
         observed.previous(container).or_else(|| {
-            // While the container waits to run again, the run that ended is the previous one.
+            // While the container waits to restart, its exited instance is the previous one.
             newest.filter(|i| i.exited() && i.restarts > 0)
         })
     } else {
@@ -518,7 +518,7 @@ async fn run(kubelet: &Kubelet, namespace: &str, pod: &str, container: &str, que
     Ok(text(StatusCode::OK, String::from_utf8_lossy(&output).into_owned()))
 }
 
-/// Files beneath /var/log, as a listing or as they are.
+/// Serves files and directory listings under /var/log.
 fn host_logs(parts: &[&str]) -> Answer {
     const SHOWN_BYTES_MAX: u64 = 16 << 20;
     if parts.iter().any(|p| *p == ".." || p.is_empty() && parts.len() > 1) {

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 /// Samples closer together than this are dominated by timing noise.
 const SPAN_MIN_NANOS: i128 = 1_000_000_000;
-/// Readings of what has ended are forgotten after this.
+/// Samples of terminated containers expire after this long.
 const KEPT_NANOS: i128 = 600 * 1_000_000_000;
 
 #[derive(Clone, Copy)]

@@ -1,6 +1,6 @@
-//! SPDY/3.1 as the streaming servers of container runtimes speak it, the client's side: a few streams over one
-//! connection. Neither end of these connections keeps flow-control windows, and headers of answers carry nothing
-//! that is needed, so they are skipped.
+//! A SPDY/3.1 client for the streaming servers of container runtimes: a few streams over one
+//! connection. Neither side uses flow control, and reply headers are skipped because they carry
+//! nothing needed.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,7 +19,7 @@ const FLAG_FIN: u8 = 1;
 /// No frame of these servers is longer.
 const FRAME_MAX: usize = 1 << 20;
 
-/// The words both ends know beforehand, each preceded by its length; then some text without lengths.
+/// The header compression dictionary: length-prefixed words, followed by unprefixed text.
 const WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language \
 accept-ranges age allow authorization cache-control connection content-base content-encoding content-language \
 content-length content-location content-md5 content-range content-type date etag expect expires from host if-match \
@@ -37,7 +37,7 @@ sdchcharset=utf-8charset=iso-8859-1,utf-,*,enq=0.";
 fn dictionary() -> Vec<u8> {
     let mut out = Vec::with_capacity(1423);
     for word in WORDS.split(' ') {
-        // The one word with a blank in it is written with another kind of blank above.
+        // The only word that contains a space is written with a non-breaking space above.
         let word = word.replace('\u{a0}', " ");
         out.put_u32(word.len() as u32);
         out.extend_from_slice(word.as_bytes());
@@ -57,7 +57,7 @@ pub enum Event {
     Reset {
         stream: u32,
     },
-    /// Answers owed to the other end: to be written as they are.
+    /// Reply frames, to be written to the peer unchanged.
     Reply(Bytes),
     Closed,
 }
@@ -101,7 +101,7 @@ impl<S: AsyncWrite> Writer<S> {
                 .compress_vec(&plain[taken..], &mut out, FlushCompress::Sync)
                 .map_err(io::Error::other)?;
             let taken = (self.compress.total_in() - before) as usize;
-            // Everything is in and flushed once there is room to spare.
+            // Compression is complete once all input is consumed and the output buffer has spare capacity.
             if taken == plain.len() && out.len() < out.capacity() {
                 return Ok(out);
             }
@@ -109,7 +109,7 @@ impl<S: AsyncWrite> Writer<S> {
         }
     }
 
-    /// Opens a stream; the other end knows what it is for by its headers.
+    /// Opens a stream; its headers identify its purpose to the peer.
     pub async fn open(&mut self, headers: &[(&str, &str)]) -> io::Result<u32> {
         let id = self.next;
         self.next += 2;
@@ -143,7 +143,7 @@ impl<S: AsyncWrite> Writer<S> {
 }
 
 impl<S: AsyncRead> Reader<S> {
-    /// The next thing that matters.
+    /// Reads the next relevant event.
     pub async fn next(&mut self) -> io::Result<Event> {
         loop {
             if let Some(event) = self.parse()? {
@@ -205,7 +205,7 @@ mod tests {
     fn the_dictionary_is_the_known_one() {
         let dictionary = dictionary();
         assert_eq!(dictionary.len(), 1423);
-        // Every zlib stream that uses it names its checksum.
+        // A zlib stream identifies its dictionary by this checksum.
         let sum = dictionary.iter().fold((1u32, 0u32), |(a, b), byte| {
             let a = (a + u32::from(*byte)) % 65521;
             (a, (b + a) % 65521)

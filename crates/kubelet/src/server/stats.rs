@@ -75,7 +75,7 @@ pub fn node_cpu_nanos() -> u64 {
         .skip(1)
         .filter_map(|t| t.parse().ok())
         .collect();
-    // user nice system idle iowait irq softirq steal; waiting is not using.
+    // user nice system idle iowait irq softirq steal; idle and iowait do not count as usage.
     let busy: u64 =
         ticks.iter().take(8).enumerate().filter(|(i, _)| *i != 3 && *i != 4).map(|(_, t)| t).sum();
     busy * (1_000_000_000 / 100)
@@ -151,15 +151,15 @@ fn memory_json(memory: &api::MemoryUsage, at: &str) -> Value {
     })
 }
 
-/// A volume of a pod and how full it is.
+/// A pod's volume and its usage.
 pub struct Volume {
     pub name: String,
-    /// The claim that it was given for.
+    /// The volume's PersistentVolumeClaim, if any.
     pub claim: Option<String>,
     pub usage: usage::Usage,
 }
 
-/// The volumes of a pod, or only those of claims, as far as it is known how full they are.
+/// The pod's volumes whose usage is known, optionally only those backed by claims.
 pub async fn volumes(kubelet: &Kubelet, handle: &PodHandle, claims_only: bool) -> Vec<Volume> {
     let (mounted, mut out) = (handle.volumes(), Vec::new());
     if mounted.is_empty() {
@@ -200,7 +200,7 @@ fn interface_json(interface: &Interface) -> Value {
     })
 }
 
-/// The first interface stands for all, as upstream has it.
+/// As upstream, the top-level fields report the first interface.
 fn network_json(interfaces: &[Interface], at: &str) -> Value {
     let interfaces: Vec<Value> = interfaces.iter().map(interface_json).collect();
     let mut out = interfaces.first().cloned().unwrap_or_else(|| json!({"name": ""}));
@@ -282,7 +282,7 @@ pub async fn summary(kubelet: &Kubelet) -> Outcome<Value> {
     let (used, available) = node_memory(kubelet);
     let (procs, max) = pids().unwrap_or_default();
     let cpu = node_cpu_nanos();
-    // The total counts from the boot on.
+    // The total is cumulative since boot.
     let uptime = fs::read_to_string("/proc/uptime").unwrap_or_default();
     let uptime: f64 = uptime.split(' ').next().and_then(|s| s.parse().ok()).unwrap_or(0.0);
     let at = Timestamp::now();

@@ -152,7 +152,7 @@ fn spdy_headers(protocol: &'static str) -> HeaderMap {
     headers
 }
 
-/// Answers a WebSocket handshake; the socket comes once the answer is sent.
+/// Accepts a WebSocket handshake; the socket is available once the response is sent.
 fn accept(
     request: &mut Request<Incoming>,
     protocol: &'static str,
@@ -240,11 +240,11 @@ mod channel {
     pub const STDERR: u8 = 2;
     pub const ERROR: u8 = 3;
     pub const RESIZE: u8 = 4;
-    /// Says that the channel named in its payload is closed.
+    /// Signals that the channel named in its payload is closed.
     pub const CLOSE: u8 = 255;
 }
 
-/// WebSocket channels on the one side, SPDY streams on the other.
+/// Translates between WebSocket channels and SPDY streams.
 async fn translate(
     kubelet: &crate::kubelet::Kubelet,
     mut request: Request<Incoming>,
@@ -334,7 +334,7 @@ where
                     }
                 }
                 Some(Ok(Message::Close(_)) | Err(_)) | None => {
-                    // Without a client there is nobody to run for: the runtime ends the command.
+                    // The client has disconnected; the runtime terminates the command.
                     return Ok(());
                 }
                 Some(Ok(_)) => {}

@@ -1,5 +1,5 @@
-//! Static pods: manifests in a directory or behind a URL. Each runs whether or not there is an API server; where
-//! there is one, a mirror of it is kept there.
+//! Static pods: manifests in a directory or behind a URL. Each runs whether or not there is an API server; if there is
+//! one, the kubelet maintains a mirror pod in it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
@@ -42,7 +42,7 @@ pub async fn run(kubelet: Arc<Kubelet>, pods: Informer<Pod>) {
     let _ = tokio::time::timeout(API_WAIT, kubelet.services.synced()).await;
     let mut mirror_lost = kubelet.mirror_lost.subscribe();
     let mut known: HashMap<String, Arc<PodHandle>> = HashMap::new();
-    // Manifests are read again and again; what is wrong with them is logged once.
+    // Manifests are reread periodically; each error is logged only once.
     let mut reported: BTreeSet<String> = BTreeSet::new();
     loop {
         let mut texts = path.as_deref().map(read_all).unwrap_or_default();
@@ -65,7 +65,7 @@ pub async fn run(kubelet: Arc<Kubelet>, pods: Informer<Pod>) {
             if known.contains_key(uid) {
                 continue;
             }
-            // A changed manifest is another pod of the same name: it has to wait for the one before.
+            // A changed manifest yields a new pod with the same name, which must wait for the old one to terminate.
             let same_name = kubelet
                 .pods
                 .list()
@@ -125,7 +125,7 @@ async fn changed(watch: Option<&Watcher>) {
     tokio::time::sleep(Duration::from_millis(50)).await;
 }
 
-/// Source, name, and the text or why there is none.
+/// Source, name, and the content or a read error.
 type Text = (&'static str, String, Result<Vec<u8>, String>);
 
 fn read_all(path: &Path) -> Vec<Text> {
@@ -148,7 +148,7 @@ fn read_all(path: &Path) -> Vec<Text> {
         .collect()
 }
 
-/// The pods of all manifests by their identity, and what is wrong with the manifests.
+/// The pods of all manifests by their identity, and the manifests' errors.
 fn collect(node: &str, texts: Vec<Text>) -> (BTreeMap<String, Pod>, BTreeSet<String>) {
     let (mut found, mut complaints) = (BTreeMap::new(), BTreeSet::new());
     for (source, name, text) in texts {
@@ -192,7 +192,7 @@ async fn fetch(url: &str, headers: &[(String, String)]) -> Result<Vec<u8>, Strin
     tokio::time::timeout(FETCH_TIMEOUT, exchange).await.unwrap_or_else(|_| late())
 }
 
-/// Keeps the API's mirror of a static pod. True if it is as it should be.
+/// Reconciles a static pod's mirror pod. Returns true if it is up to date.
 async fn mirror(kubelet: &Kubelet, handle: &Arc<PodHandle>, pod: &Pod, pods: &Informer<Pod>) -> bool {
     let api = kubelet.client.namespaced::<Pod>(&handle.namespace);
     if let Some(existing) = pods.raw().get(&handle.namespace, &handle.name) {
@@ -231,7 +231,7 @@ async fn mirror(kubelet: &Kubelet, handle: &Arc<PodHandle>, pod: &Pod, pods: &In
     }
 }
 
-/// Removes mirrors of static pods that are no more.
+/// Deletes mirror pods whose static pods no longer exist.
 async fn sweep(kubelet: &Kubelet, found: &BTreeMap<String, Pod>, pods: &Informer<Pod>) {
     for pod in pods.raw().list(None) {
         if let Some(uid) = super::mirrored(&pod)

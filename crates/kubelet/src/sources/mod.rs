@@ -24,7 +24,7 @@ enum News {
 pub async fn run(kubelet: Arc<Kubelet>) {
     let pods = crate::pods_of(&kubelet.client, &kubelet.config.node_name);
     let statics = kubelet.tasks.spawn(manifests::run(kubelet.clone(), pods.clone()));
-    // Variables of services belong into containers from the first one on.
+    // Even the first container must get the Service environment variables.
     let ready = async {
         kubelet.services.synced().await;
     };

@@ -19,7 +19,7 @@ pub struct Origin<'a> {
     pub name: &'a str,
 }
 
-/// The pods of a manifest that can run, and what is wrong with it.
+/// A manifest's valid pods, and its errors.
 #[derive(Debug, Default)]
 pub struct Manifest {
     pub pods: Vec<Pod>,
@@ -72,7 +72,7 @@ fn pod(
 ) -> Result<Pod, String> {
     let schema = schema::for_kind("", "v1", "Pod").ok_or("pods are unknown")?;
     let decoded = codec::normalize(value, schema, Strictness::Warn).map_err(|error| {
-        // With the field's full name and its line, where it is the type.
+        // For a type error, report the field's full path and line.
         let mistyped = file.and_then(|file| file.mistyped(schema));
         mistyped.map_or_else(|| error.message.clone(), |problem| problem.to_string())
     })?;
@@ -98,7 +98,7 @@ fn pod(
     }
 }
 
-/// Gives a pod what the API server and the scheduler would have given it.
+/// Sets the fields that the API server and the scheduler would have set.
 fn settle(pod: &mut Pod, written: &Pod, name: &str, origin: Origin<'_>) -> Result<(), String> {
     let Origin { node, source, name: from } = origin;
     let text = serde_json::to_string(written).map_err(|e| e.to_string())?;
@@ -115,7 +115,7 @@ fn settle(pod: &mut Pod, written: &Pod, name: &str, origin: Origin<'_>) -> Resul
     pod.status = None;
     let spec = pod.spec.as_mut().ok_or("invalid pod: [spec.containers: Required value]")?;
     spec.node_name = Some(node.to_owned());
-    // Static pods stay whatever taint may come.
+    // Static pods are never evicted by taints.
     spec.tolerations.get_or_insert_default().push(Toleration {
         operator: Some("Exists".into()),
         effect: Some("NoExecute".into()),

@@ -22,7 +22,7 @@ pub async fn enforce(kubelet: &Kubelet) {
         if !runs_on(&handle) {
             continue;
         }
-        // Decoding is the dear part: most pods limit nothing.
+        // Decoding is expensive, and most pods have no storage limits.
         let body = handle.encoded();
         let containers_limited = memchr_contains(&body.body, b"\"ephemeral-storage\"");
         if !containers_limited && !memchr_contains(&body.body, b"\"sizeLimit\"") {
@@ -57,8 +57,8 @@ pub async fn enforce(kubelet: &Kubelet) {
     }
 }
 
-/// Says which limit a pod exceeds, first by upstream's name for its kind: a volume's, that of all containers together, or a
-/// container's.
+/// Returns the exceeded limit, starting with upstream's name for its kind: a volume's limit, the pod's total, or a
+/// container's limit.
 fn over_limits(pod: &Pod, volumes: &Used, containers: &Used) -> Option<(&'static str, String)> {
     let spec = spec::spec(pod);
     for volume in spec.volumes.iter().flatten() {

@@ -30,7 +30,7 @@ pub struct Measure {
 }
 
 impl Measure {
-    /// The running pods that may be evicted, with what they use.
+    /// The running pods that may be evicted, with their usage.
     pub async fn candidates(&self, kubelet: &Arc<Kubelet>) -> Vec<Candidate<Victim>> {
         let usage = stats::usage(kubelet).await.unwrap_or_default();
         let measure = Measure { ..*self };
@@ -84,7 +84,7 @@ impl Measure {
         }
     }
 
-    /// Those that the runtime knows something of.
+    /// The usage of the containers for which the runtime has statistics.
     fn containers(
         &self,
         pod: &Pod,
@@ -107,7 +107,7 @@ impl Measure {
         known.collect()
     }
 
-    /// Bytes or inodes on the disk that is full: on one of its own the runtime has the layers, the kubelet the rest.
+    /// A pod's bytes or inodes on the disk under pressure. A separate imagefs holds the layers, nodefs the rest.
     fn disk(&self, kubelet: &Kubelet, pod: &Pod, handle: &PodHandle, usage: &[Usage], inodes: bool) -> u64 {
         let is_runtimes = matches!(self.signal, Signal::ImageFs | Signal::ImageFsInodes);
         let mut sum = 0;

@@ -22,7 +22,7 @@ pub mod thresholds;
 const PERIOD: Duration = Duration::from_secs(10);
 /// How long to wait for an evicted pod to terminate before evicting the next.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// After so long, a pod that has not ended on a full disk may need the reserve for it.
+/// If a pod has not terminated after this long on a full disk, it may need the reserve file's space.
 const NEEDS_ROOM_AFTER: Duration = Duration::from_secs(3);
 /// The disk space that the runtime needs to record a container's exit.
 const ROOM: u64 = 1 << 20;
@@ -44,14 +44,14 @@ pub struct Pressure {
 }
 
 impl Pressure {
-    /// The names of those that hold.
+    /// The names of the conditions that are true.
     pub fn names(self) -> Vec<&'static str> {
         let all = [(self.memory, "MemoryPressure"), (self.disk, "DiskPressure"), (self.pids, "PIDPressure")];
         all.into_iter().filter(|(holds, _)| *holds).map(|(_, name)| name).collect()
     }
 }
 
-/// Threads in use and how many there may be.
+/// The number of PIDs in use, and their limit.
 pub fn pids() -> Option<(u64, u64)> {
     let max: u64 = fs::read_to_string("/proc/sys/kernel/pid_max").ok()?.trim().parse().ok()?;
     let load = fs::read_to_string("/proc/loadavg").ok()?;
@@ -64,7 +64,7 @@ fn observe(kubelet: &Kubelet) -> Observations {
     if let Some(available) = memory_info("MemAvailable") {
         seen.push((Signal::Memory, Observation { available, capacity: kubelet.machine.memory_bytes }));
     }
-    // The kubelet's disk, and the one that holds images and what containers write.
+    // nodefs, and imagefs, which holds images and writable layers.
     for (dir, bytes, inodes) in [
         (&kubelet.config.root_dir, Signal::NodeFs, Signal::NodeFsInodes),
         (&kubelet.image_dir, Signal::ImageFs, Signal::ImageFsInodes),
@@ -93,7 +93,7 @@ pub async fn run(kubelet: Arc<Kubelet>) {
         if std::mem::replace(&mut *kubelet.pressure.lock(), pressure) != pressure {
             kubelet.node_changed.notify_one();
         }
-        // It must not be what makes the disk full.
+        // The reserve file must not itself fill the disk.
         if !pressure.disk
             && watch.is_resolved(&seen.clone().with_written(reserve::SIZE))
             && let Err(error) = reserve::keep(&kubelet.config.root_dir)
@@ -112,7 +112,7 @@ pub async fn run(kubelet: Arc<Kubelet>) {
     }
 }
 
-/// Frees what nobody uses or, if that is not enough, ends a pod. Whether it did the latter.
+/// Reclaims unused resources and, if that is not enough, evicts a pod. Returns whether it evicted one.
 async fn reclaim(
     kubelet: &Arc<Kubelet>,
     watch: &Watch,
@@ -180,12 +180,12 @@ fn evict(kubelet: &Kubelet, victim: &Arc<PodHandle>, message: String, grace: i64
     victim.set_verdict(Verdict { reason: "Evicted".into(), message, disruption: true }, Some(grace));
 }
 
-/// Where a pod's volumes of that kind are.
+/// The directory of a pod's emptyDir volumes.
 fn empty_dirs(kubelet: &Kubelet, uid: &str) -> PathBuf {
     crate::volumes::pod_dir(&kubelet.config.root_dir, uid).join("volumes/kubernetes.io~empty-dir")
 }
 
-/// Whether the pod runs and nobody has decided yet that it ends: one that does not end must not keep others from it.
+/// Whether the pod is running and not yet marked for termination: a stuck pod must not block other evictions.
 fn runs_on(handle: &PodHandle) -> bool {
     !handle.has_verdict() && handle.observed().running().next().is_some()
 }

@@ -19,16 +19,16 @@ pub struct Container {
 pub struct Candidate<T> {
     pub pod: T,
     pub priority: i32,
-    /// Absent where it is not known.
+    /// `None` if unknown.
     pub used: Option<u64>,
-    /// Absent where requests do not count.
+    /// `None` if requests do not apply to the resource.
     pub requested: Option<u64>,
     pub containers: Vec<Container>,
 }
 
 impl<T> Candidate<T> {
-    /// Those of unknown use first, then those that use more than they request; of these the least important, and of
-    /// these the one that uses most beyond its request.
+    /// Ranks pods with unknown usage first, then those that exceed their request; within these by lowest priority, then
+    /// by highest usage above the request.
     fn rank(&self) -> impl Ord + use<T> {
         let (used, requested) = (self.used.unwrap_or_default(), self.requested.unwrap_or_default());
         let is_within_request = self.requested.is_some() && used <= requested;
@@ -81,7 +81,7 @@ mod tests {
         sort(&mut pods);
         let order: Vec<&str> = pods.iter().map(|c| c.pod).collect();
         assert_eq!(order, ["unknown", "much beyond", "little beyond", "important", "within its request"]);
-        // Of processes nobody requests any.
+        // PIDs have no requests.
         let mut pods = vec![candidate("important", 5, Some(9), None), candidate("idle", 0, Some(1), None)];
         pods.push(candidate("busy", 0, Some(7), None));
         sort(&mut pods);

@@ -11,7 +11,7 @@ use nix::fcntl::posix_fallocate;
 const NAME: &str = "disk-reserve";
 pub const SIZE: u64 = 16 << 20;
 
-/// Puts the file into `dir`, unless it is there.
+/// Creates the file in `dir` if it is missing.
 pub fn keep(dir: &Path) -> io::Result<()> {
     let path = dir.join(NAME);
     if path.metadata().is_ok_and(|file| file.len() == SIZE) {
@@ -24,7 +24,7 @@ pub fn keep(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Deletes it. Whether there was one.
+/// Deletes the file. Returns whether it existed.
 pub fn release(dir: &Path) -> bool {
     std::fs::remove_file(dir.join(NAME)).is_ok()
 }

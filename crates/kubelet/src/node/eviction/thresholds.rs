@@ -39,7 +39,7 @@ impl Signal {
         }
     }
 
-    /// The resource that is short then, as messages call it.
+    /// The starved resource, as named in messages.
     pub fn resource(self) -> &'static str {
         match self {
             Signal::Memory => "memory",
@@ -58,14 +58,14 @@ impl Signal {
     }
 }
 
-/// Signals that upstream knows and that follow from others here: where containers are written is either of the two file
-/// systems, and what pods may use of the memory is limited by their cgroup.
+/// Upstream signals that other mechanisms cover here: containerfs is always either nodefs or imagefs, and the pods'
+/// cgroup limits them to the allocatable memory.
 const DERIVED: [&str; 3] = ["containerfs.available", "containerfs.inodesFree", "allocatableMemory.available"];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Amount {
     Exact(u64),
-    /// Of the capacity.
+    /// A percentage of the capacity.
     Percent(f64),
 }
 
@@ -93,7 +93,7 @@ impl Amount {
         }
     }
 
-    /// Zero and all of it switch a threshold off.
+    /// Zero and 100% disable a threshold.
     fn is_off(self) -> bool {
         matches!(self, Amount::Exact(0))
             || matches!(self, Amount::Percent(percent) if percent == 0.0 || percent == 100.0)
@@ -104,9 +104,9 @@ impl Amount {
 pub struct Threshold {
     pub signal: Signal,
     pub value: Amount,
-    /// How long it must have been passed. Zero: pods are ended at once, and without their own grace period.
+    /// How long the threshold must be met before eviction. If zero, pods are evicted at once, without their grace period.
     pub grace: Duration,
-    /// How much more must be free until it counts as resolved.
+    /// The minimum reclaim: how much must be freed beyond the threshold.
     pub reclaim: Amount,
 }
 
@@ -174,7 +174,7 @@ impl Observations {
         self.0.iter().find(|(s, _)| *s == signal).map(|(_, observation)| *observation)
     }
 
-    /// As they would be with so many bytes more on the disks.
+    /// Adjusts the observations for `bytes` more disk usage.
     pub fn with_written(mut self, bytes: u64) -> Observations {
         let disks = self.0.iter_mut().filter(|(signal, _)| signal.resource() == "ephemeral-storage");
         disks.for_each(|(_, observed)| observed.available = observed.available.saturating_sub(bytes));
@@ -182,14 +182,14 @@ impl Observations {
     }
 }
 
-/// Follows the thresholds over time.
+/// Tracks the thresholds over time.
 pub struct Watch {
     thresholds: Vec<Threshold>,
     /// The pressure transition period, which keeps a condition from flapping.
     transition: Duration,
-    /// Since when each threshold has been passed.
+    /// Since when each threshold has been met.
     since: Vec<Option<Instant>>,
-    /// Whether pods are being ended because of it, until as much is free as is to be reclaimed.
+    /// Whether each threshold is causing evictions; stays set until its minimum reclaim is reached.
     acted_on: Vec<bool>,
     observed: BTreeMap<Condition, Instant>,
 }
