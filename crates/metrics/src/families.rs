@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 
 use crate::text::{FamilyWriter, Label};
 
-/// Distinct label sets kept per family; what comes beyond is not counted.
+/// The maximum number of label sets per family; further ones are dropped.
 const SERIES_MAX: usize = 1000;
 
 /// Upper bounds of a histogram's buckets, in the family's unit.
@@ -29,14 +29,14 @@ struct Series {
     buckets: Vec<u64>,
 }
 
-/// Copies that a timer has of its buckets: threads that add to different ones do not take a cache line from each other.
+/// The number of bucket shards per timer, so that threads do not contend for a cache line.
 const SHARDS: usize = 4;
 
 /// A handle to one histogram of durations; recording takes no lock and no label lookup.
 pub struct Timer {
     bounds: Bounds,
-    /// For each shard the buckets, one more than there are bounds for what is beyond them all, then the sum in nanoseconds, then
-    /// room up to a cache line that is its own.
+    /// Per shard: one bucket per bound plus an overflow bucket, then the sum in nanoseconds, then padding to a cache
+    /// line.
     buckets: Box<[AtomicU64]>,
 }
 
@@ -88,7 +88,7 @@ pub struct Family {
     labels: &'static [&'static str],
     kind: Kind,
     series: Mutex<BTreeMap<Vec<String>, Series>>,
-    /// Counters that are counted without looking for them.
+    /// Counters that are updated without a label lookup.
     cells: Mutex<BTreeMap<Vec<String>, Arc<AtomicU64>>>,
     timers: Mutex<BTreeMap<Vec<String>, Arc<Timer>>>,
 }
@@ -124,7 +124,7 @@ impl Family {
         timers.entry(key).or_insert_with(|| Arc::new(Timer::new(bounds))).clone()
     }
 
-    /// Counts one.
+    /// Increments a counter.
     pub fn inc(&self, values: &[&str]) {
         self.add(values, 1.0);
     }
@@ -177,7 +177,7 @@ impl Family {
         let mut series = self.series.lock();
         for (values, cell) in self.cells.lock().iter() {
             let count = cell.load(Ordering::Relaxed);
-            // What went back to zero is still exported, and of a gauge zero is a value like any other.
+            // A series that returned to zero is still exported, and a gauge is exported even at zero.
             if count > 0 || self.kind == Kind::Gauge || series.contains_key(values) {
                 series.entry(values.clone()).or_default().value = count as f64;
             }
@@ -217,7 +217,7 @@ impl Family {
     }
 }
 
-/// The families of one server; a clone is the same ones.
+/// The metric families of one server; clones share them.
 #[derive(Clone, Default)]
 pub struct Families(Arc<Mutex<Vec<Arc<Family>>>>);
 
@@ -281,7 +281,7 @@ impl Families {
         self.family(name, help, labels, Kind::Histogram(bounds))
     }
 
-    /// Forgets all that was counted so far; gauges keep their value.
+    /// Resets counters and histograms; gauges keep their value.
     pub fn reset(&self) {
         for family in self.0.lock().iter().filter(|f| f.kind != Kind::Gauge) {
             family.series.lock().clear();
@@ -299,8 +299,8 @@ impl Families {
     }
 }
 
-/// `sha256:` and the digest of a text, as upstream labels what is too long or too private for a label; nothing of
-/// nothing.
+/// `sha256:` and a digest, as upstream uses for label values that are too long or sensitive. Empty input gives an empty
+/// string.
 pub fn hash(text: &[u8]) -> String {
     use sha2::Digest as _;
     if text.is_empty() {

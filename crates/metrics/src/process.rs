@@ -4,7 +4,7 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::text::FamilyWriter;
 
-/// Since when the process runs.
+/// The process's start time.
 pub struct Process {
     started: Timestamp,
 }
@@ -37,7 +37,7 @@ fn start() -> Option<Timestamp> {
     Timestamp::from_duration(SignedDuration::try_from_secs_f64(booted + after).ok()?).ok()
 }
 
-/// The soft limit of that name in proc_pid_limits(5); what has none has the largest number there is.
+/// The soft limit of that name in proc_pid_limits(5); unlimited is reported as the largest number.
 fn limit(limits: &str, name: &str) -> Option<f64> {
     let soft = limits.lines().find_map(|l| l.strip_prefix(name)?.split_whitespace().next())?;
     if soft == "unlimited" { Some(u64::MAX as f64) } else { soft.parse().ok() }
@@ -123,7 +123,7 @@ impl Process {
     }
 }
 
-/// What the system does not report is left out.
+/// Writes one metric, unless the system does not report it.
 fn one(out: &mut String, name: &str, kind: &str, help: &str, value: Option<f64>) {
     if let Some(value) = value {
         FamilyWriter::new(out, name, kind, help).sample(&[], value);

@@ -10,12 +10,12 @@ use crate::text::write_sample;
 pub struct Samples(BTreeMap<&'static str, (&'static str, String)>);
 
 impl Samples {
-    /// Adds one to a family of type `kind`: `counter` or `gauge`.
+    /// Adds a sample to a family of type `kind`: `counter` or `gauge`.
     pub fn add(&mut self, name: &'static str, kind: &'static str, labels: &[(&str, &str)], value: f64) {
         self.put(name, kind, labels, value, None);
     }
 
-    /// Adds one that was taken `at` that time, in milliseconds since 1970.
+    /// Adds a sample with the timestamp `at`, in Unix milliseconds.
     pub fn add_at(
         &mut self,
         name: &'static str,
