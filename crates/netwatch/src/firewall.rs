@@ -45,7 +45,7 @@ impl Changes {
     }
 }
 
-/// Follows all changes of nftables rules in the network namespace it was opened in.
+/// Watches all changes of nftables rules in the network namespace it was opened in.
 ///
 /// The caller's transactions are reported too. Their events are delivered before `nft` exits, so calling
 /// [`Firewall::pending`] after each discards them.
