@@ -1,4 +1,4 @@
-//! Policies of administrators for the whole cluster, of the group `policy.networking.k8s.io`: AdminNetworkPolicy and
+//! Cluster-wide administrator policies, of the group `policy.networking.k8s.io`: AdminNetworkPolicy and
 //! BaselineAdminNetworkPolicy, and ClusterNetworkPolicy, which replaces both.
 
 use apimachinery::object::Encoded;
@@ -72,7 +72,7 @@ pub struct ClusterPolicy {
     pub tier: Tier,
     /// Lower values are evaluated first within a tier.
     pub priority: i32,
-    /// The pods whose traffic it is about.
+    /// The pods that the policy applies to.
     pub subject: PodPeer,
     ingress: Vec<ClusterRule>,
     egress: Vec<ClusterRule>,

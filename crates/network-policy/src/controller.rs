@@ -43,7 +43,7 @@ pub enum Kind {
     Node,
 }
 
-/// Objects that changed. As many as there are objects at most.
+/// Objects that changed. Bounded by the number of objects.
 #[derive(Default)]
 pub struct Dirty {
     keys: Mutex<HashSet<(Kind, String)>>,
@@ -203,7 +203,7 @@ impl Controller {
         if !self.full
             && let Err(error) = &outcome
         {
-            // Somebody changed our table. Replace it.
+            // Another program changed our table. Replace it.
             tracing::warn!(%error, "a transaction failed; replacing the whole table");
             self.full = true;
             script = self.table.full().concat();

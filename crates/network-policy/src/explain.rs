@@ -48,7 +48,7 @@ pub async fn explain(kube: kube::Client, namespace: &str, name: &str) -> anyhow:
             let mut words: Vec<&str> = vec!["set"];
             words.extend(TABLE.split(' '));
             words.push(&set);
-            // Another node's rules, or not root: what was denied stays unknown.
+            // On another node, or without root, denied connections cannot be listed.
             let Ok(json) = nftables::list(&words).await else { continue };
             denied.extend(read_denied(direction, &serde_json::from_slice(&json)?));
         }

@@ -271,7 +271,7 @@ pub struct Rule {
     /// Whether the rule matches all peers.
     pub anyone: bool,
     pub pods: Vec<PodPeer>,
-    /// Ranges, their exceptions cut out.
+    /// The CIDRs, minus their exceptions.
     pub blocks: Vec<IpNet>,
     /// The CIDRs as written in the policy.
     pub blocks_text: Vec<String>,

@@ -1,10 +1,10 @@
 //! The rules of policies as data. Pure.
 //!
-//! The table's shape: a forwarded packet of a new connection goes through the chain of the pods' group it comes from,
-//! then through that of the group it goes to. A group is the set of policies that select a pod in one direction; its
-//! chain tries them in turn and denies what none allows. Policies name pods by sets of addresses, one for each
-//! selector, however many policies use it. So a pod that comes or goes is a few set elements, and the number of pods
-//! costs a packet nothing. Cluster-wide policies come before and after those of the namespaces: see [`crate::tiers`].
+//! The table's shape: a forwarded packet of a new connection goes through the chain of its source pod's group, then through
+//! that of its destination's. A group is the set of policies that select a pod in one direction; its chain tries them in
+//! turn and denies what none allows. Policies name pods by sets of addresses, one for each selector, however many policies
+//! use it. So adding or removing a pod changes a few set elements, and the per-packet cost does not depend on the number of
+//! pods. Cluster-wide policies come before and after those of the namespaces: see [`crate::tiers`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -16,7 +16,7 @@ use crate::cluster_policy::{ClusterPolicy, Tier};
 use crate::model::{Direction, Labels, Pod, PodPeer, Policy, Port, Protocol, Rule, Scope, short_hash};
 use crate::tiers::Tiers;
 
-/// Family and name. Tables of the cluster begin with its name, so that flannel does not open them to pods as it does the
+/// Family and name. Isopod's tables have the prefix `isopod`, so that flannel does not open them to pods as it does the
 /// host's firewall.
 pub const TABLE: &str = "inet isopod-network-policy";
 pub const TABLE_NAME: &str = "isopod-network-policy";
@@ -34,7 +34,7 @@ impl Family {
         if ip.is_ipv4() { Family::V4 } else { Family::V6 }
     }
 
-    /// How nftables begins its expressions.
+    /// The family's prefix in nftables expressions.
     fn ip(self) -> &'static str {
         match self {
             Family::V4 => "ip",
@@ -140,7 +140,7 @@ fn is_port_name(name: &str) -> bool {
 /// A condition, and the family it holds for where it names addresses.
 type Condition = (Option<Family>, String);
 
-/// Sets with constant elements, by names that follow from them.
+/// Sets with constant elements, named after their content.
 pub type Constants = BTreeMap<Name, String>;
 
 /// The right side of a condition that is met by any of `values`. Several go into a named set, which all rules with the
@@ -355,7 +355,7 @@ impl Cluster {
             return;
         }
         self.changed_policies.insert(key.to_owned());
-        // Those selected before or now change their group; the others only if a selector or port name came or went.
+        // Previously or newly selected pods change their group; others change only if a selector or port name was added or removed.
         let selected = |pod: &Pod| [&old, &policy].into_iter().flatten().any(|p| p.selects(pod));
         let pods = self.pods.iter().filter(|(_, pod)| pod.node == self.node && selected(pod));
         self.changed_pods.extend(pods.map(|(key, _)| key.clone()));

@@ -215,7 +215,7 @@ fn policies_allow_matching_traffic_and_deny_the_rest() {
         // The node reaches its pods regardless of policies: probes depend on it.
         assert!(n.node.ask("10.244.0.2:80").is_ok(), "{name}");
     }
-    // Policies add up, and one that is gone allows nothing any more.
+    // Policies are additive, and a deleted one no longer allows anything.
     n.set("p", "x", json!({"podSelector": {}}));
     n.set("q", "x", from(json!([{"namespaceSelector": y}])));
     assert_eq!(n.reached(80), "00 02 11 12 20 21 22");

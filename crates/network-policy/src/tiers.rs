@@ -1,7 +1,7 @@
 //! The rules of cluster-wide policies. Pure.
 //!
-//! What such a policy decides depends on what comes after it: a rule that passes leads to the NetworkPolicies of the pod, or to
-//! the baseline where it has none. So these rules stand in the chains of the pods' groups, not in chains of their own.
+//! The effect of such a policy depends on the later tiers: a rule that passes leads to the NetworkPolicies of the pod, or to
+//! the baseline where it has none. So these rules are inlined in the chains of the pods' groups, not in chains of their own.
 
 use std::collections::BTreeMap;
 
