@@ -48,7 +48,7 @@ async fn apply_next(mut script: oneshot::Receiver<String>) -> io::Result<()> {
     let process = start()?;
     let in_time = timeout(WAIT_MAX, &mut script).await;
     script.close();
-    // One may have come just before that.
+    // A script may have arrived just before that.
     let late = script.try_recv().ok();
     match in_time.ok().and_then(Result::ok).or(late) {
         Some(script) => finish(process, &script).await,
@@ -94,7 +94,7 @@ pub async fn list(what: &[&str]) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Whether there is a table, as far as can be found out.
+/// Whether a table exists, on a best-effort basis.
 pub async fn exists(family: &str, table: &str) -> bool {
     let tables = list(&["tables", family]).await.unwrap_or_default();
     let name = format!("\"name\": \"{table}\"");

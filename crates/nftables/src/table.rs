@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 /// How many elements go into one statement.
 const BATCH: usize = 500;
 
-/// How many elements go into one transaction, where they may come one after the other.
+/// The number of elements per transaction, when an update need not be atomic.
 const STEP: usize = 10_000;
 
 /// How long a chain stays, empty, after its last use: a kernel before 6.2 counts a map element's reference until some
@@ -179,7 +179,7 @@ impl Table {
                 (false, Some((_, kind))) => {
                     let _ = writeln!(out, "add set {table} {name} {{ {kind} }}");
                 }
-                // Its users are in chains flushed before.
+                // The rules that referenced it are in chains that were already flushed.
                 (true, None) => {
                     let _ = writeln!(last, "delete set {table} {name}");
                 }
