@@ -13,9 +13,9 @@ const SCHEDULING: &str = "scheduling.k8s.io";
 /// The claim behind an entry of `spec.resourceClaims`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClaimOf<'a> {
-    /// Of this name. One that was made from a template has to belong to the pod.
+    /// The claim with this name. One generated from a template must belong to the pod.
     Named { name: &'a str, made_for_pod: bool },
-    /// To be made from a template.
+    /// Not yet generated from its template.
     NotThereYet,
     /// The template requests nothing.
     NotNeeded,
@@ -43,7 +43,7 @@ pub fn entries(pod: &Pod) -> &[PodResourceClaim] {
     pod.spec.as_ref().and_then(|s| s.resource_claims.as_deref()).unwrap_or_default()
 }
 
-/// The names of a pod's claims, as far as they are there; that for extended resources included.
+/// The names of a pod's existing claims, including its extended resource claim.
 pub fn names(pod: &Pod) -> Vec<&str> {
     let named = entries(pod).iter().filter_map(|entry| match claim_of(entry, statuses(pod)) {
         ClaimOf::Named { name, .. } => Some(name),
@@ -58,7 +58,7 @@ pub fn group_of(pod: &Pod) -> Option<&str> {
     pod.spec.as_ref()?.scheduling_group.as_ref()?.pod_group_name.as_deref()
 }
 
-/// Whether a claim was made for a pod or for its group.
+/// Whether a claim was generated for a pod or for its group.
 pub fn is_made_for(claim: &ResourceClaim, pod: &Pod) -> bool {
     let mut owners = claim.metadata.owner_references.iter().flatten();
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
@@ -67,7 +67,7 @@ pub fn is_made_for(claim: &ResourceClaim, pod: &Pod) -> bool {
 
 /// Whether `owner` stands for the pod of this uid or for its group.
 pub fn is_owner(owner: &OwnerReference, pod_uid: &str, group: Option<&str>) -> bool {
-    // Pods know their group by name only.
+    // Pods reference their group by name only.
     let is_group = owner.kind == "PodGroup"
         && owner.api_version.strip_prefix(SCHEDULING).is_some_and(|rest| rest.starts_with('/'))
         && group == Some(&owner.name);
@@ -98,7 +98,7 @@ pub fn is_shared(entry: &PodResourceClaim, of_group: &PodGroupResourceClaim) -> 
         && entry.resource_claim_template_name == of_group.resource_claim_template_name
 }
 
-/// How a claim names a group whose pods use it.
+/// The `reservedFor` entry for a PodGroup.
 pub fn consumer_group(name: &str, uid: &str) -> ResourceClaimConsumerReference {
     ResourceClaimConsumerReference {
         api_group: Some(SCHEDULING.into()),
@@ -130,7 +130,7 @@ pub fn is_allocated(claim: &ResourceClaim) -> bool {
     claim.status.as_ref().is_some_and(|s| s.allocation.is_some())
 }
 
-/// How a claim names a pod that uses it.
+/// The `reservedFor` entry for a pod.
 pub fn consumer(pod: &Pod) -> ResourceClaimConsumerReference {
     ResourceClaimConsumerReference {
         api_group: None,
@@ -154,7 +154,7 @@ pub fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
         }
 }
 
-/// Keeps an allocation until those that use it are gone.
+/// Protects an allocated claim until its consumers are gone.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// Names the entry of the pod for which a claim was made.
 pub const ENTRY_ANNOTATION: &str = "resource.kubernetes.io/pod-claim-name";

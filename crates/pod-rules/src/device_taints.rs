@@ -3,7 +3,7 @@
 use k8s_openapi::api::resource::v1::DeviceTaint;
 use k8s_openapi::api::resource::v1beta2::DeviceTaintRule;
 
-/// Whether the rule is about a device. One without a selector is about none.
+/// Whether the rule selects a device. A rule without a selector selects none.
 pub fn selects(rule: &DeviceTaintRule, driver: &str, pool: &str, device: &str) -> bool {
     let allows = |wanted: &Option<String>, name: &str| wanted.as_deref().is_none_or(|wanted| wanted == name);
     let selector = rule.spec.device_selector.as_ref();

@@ -1,5 +1,5 @@
-//! What a pod asks of a node, by the rules that scheduler, kubelet and controllers share: resources, host ports,
-//! quality of service, tolerations, node selectors, affinity and claims of devices. Pure.
+//! A pod's node requirements, as shared by scheduler, kubelet and controllers: resources, host ports, quality of
+//! service, tolerations, node selectors, affinity and ResourceClaims. Pure.
 
 pub mod claims;
 pub mod device_taints;

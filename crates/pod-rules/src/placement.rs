@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{
     Affinity, Node, NodeSelectorRequirement, NodeSelectorTerm, PodSpec, Taint, Toleration,
 };
 
-/// A node as selectors look at it.
+/// The node fields that selectors match.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeView<'a> {
     pub name: &'a str,
@@ -28,7 +28,7 @@ fn meets(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
     }
 }
 
-/// Whether a node satisfies one term; a term that says nothing matches no node.
+/// Whether a node satisfies one term; an empty term matches no node.
 pub fn term_matches(term: &NodeSelectorTerm, node: NodeView<'_>) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();

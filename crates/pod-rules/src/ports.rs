@@ -1,4 +1,4 @@
-//! Ports of the node that pods take for themselves.
+//! Host ports of pods.
 
 use k8s_openapi::api::core::v1::Pod;
 
@@ -14,13 +14,13 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// `None` where no port of the node is meant.
+    /// `None` if no host port is set.
     pub fn new(address: &str, protocol: &str, port: i32) -> Option<HostPort> {
         let or = |text: &str, default: &str| if text.is_empty() { default.into() } else { text.into() };
         (port > 0).then(|| HostPort { address: or(address, ANY), protocol: or(protocol, "TCP"), port })
     }
 
-    /// Only 0.0.0.0 stands for all addresses, as upstream's scheduler and kubelet have it; `::` is an address as any.
+    /// As in upstream's scheduler and kubelet, only 0.0.0.0 is a wildcard; `::` is an ordinary address.
     pub fn conflicts(&self, other: &HostPort) -> bool {
         self.port == other.port
             && self.protocol == other.protocol
@@ -28,7 +28,7 @@ impl HostPort {
     }
 }
 
-/// The ports of containers that run while the pod does; ordinary init containers have ended by then.
+/// The host ports of app containers and sidecars; other init containers have exited by the time the pod runs.
 pub fn host_ports(pod: &Pod) -> Vec<HostPort> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let sidecars = spec.init_containers.iter().flatten().filter(|c| is_sidecar(c));

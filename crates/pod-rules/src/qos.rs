@@ -35,7 +35,7 @@ impl QosClass {
         given.and_then(QosClass::parse).unwrap_or_else(|| QosClass::from_spec(pod))
     }
 
-    /// From the CPU and memory of all containers, or of the pod as a whole where it says.
+    /// Computed from the CPU and memory of all containers, or from pod-level resources if set.
     pub fn from_spec(pod: &Pod) -> QosClass {
         let Some(spec) = &pod.spec else { return QosClass::BestEffort };
         let says = |list: &Option<BTreeMap<String, Text>>| list.iter().flatten().any(|(n, _)| of_pods(n));
@@ -55,7 +55,7 @@ fn class<'a>(all: impl Iterator<Item = Option<&'a ResourceRequirements>>) -> Qos
                 list.and_then(|l| l.get(name)).and_then(|q| Quantity::parse(&q.0).ok())
             };
             let limit = amount(resources.and_then(|r| r.limits.as_ref())).filter(|q| q.sign() > 0);
-            // A container that names a limit alone requests as much.
+            // A missing request defaults to the limit.
             let request = amount(resources.and_then(|r| r.requests.as_ref())).or(limit);
             any |= limit.is_some() || request.is_some_and(|q| q.sign() > 0);
             guaranteed &= limit.is_some() && request == limit;

@@ -1,4 +1,4 @@
-//! Amounts of resources, and how those of containers make up a pod's.
+//! Resource quantities, and the aggregation of container requests into a pod's.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use apimachinery::quantity::{Format, Quantity};
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
-/// A container that says nothing of its CPU or memory is scored as if it requested this much.
+/// The default request for scoring a container that has no CPU or memory request.
 const CPU_STAND_IN: i64 = 100;
 const MEMORY_STAND_IN: i64 = 200 << 20;
 
@@ -22,7 +22,7 @@ pub struct Resources {
 }
 
 impl Resources {
-    /// What does not parse counts as nothing: the API server refuses it.
+    /// Invalid quantities count as zero; the API server rejects them.
     pub fn from_pairs<'a>(pairs: impl IntoIterator<Item = (&'a str, &'a str)>) -> Resources {
         let mut out = Resources::default();
         for (name, amount) in pairs {
@@ -48,7 +48,7 @@ impl Resources {
         Resources::from_pairs(map.into_iter().flatten().map(|(name, amount)| (name.as_str(), &*amount.0)))
     }
 
-    /// As the API shows amounts; those of nothing are left out.
+    /// Converts to API quantities, omitting zeros.
     pub fn to_typed(&self) -> BTreeMap<String, Text> {
         let binary = |amount: i64| Quantity::new(amount, Format::BinarySi);
         let cpu = Quantity::from_milli(self.milli_cpu, Format::DecimalSi);
@@ -112,13 +112,13 @@ impl Resources {
     }
 }
 
-/// What one container asks for.
+/// One container's requests.
 #[derive(Clone, Debug, Default)]
 pub struct Ask {
     pub amounts: Resources,
     pub names_cpu: bool,
     pub names_memory: bool,
-    /// An init container that runs on beside the others.
+    /// Whether this is a restartable init container.
     pub sidecar: bool,
 }
 
@@ -133,7 +133,7 @@ impl Ask {
         }
     }
 
-    /// Takes the amounts of `limits` that `requests` does not name.
+    /// Defaults missing `requests` to `limits`.
     fn fill(&mut self, limits: Option<&BTreeMap<String, Text>>, requests: Option<&BTreeMap<String, Text>>) {
         let missing = |name: &String| requests.is_none_or(|r| !r.contains_key(name));
         let missing = limits.into_iter().flatten().filter(|(name, _)| missing(name));
@@ -143,8 +143,8 @@ impl Ask {
         self.names_memory |= more.names_memory;
     }
 
-    /// While a container is being resized it holds what it had and what it will have, whichever is more; what will
-    /// never come (`infeasible`) does not count.
+    /// During a resize, a container counts with the larger of its old and new resources. An `infeasible` resize does
+    /// not count.
     pub fn resized(&mut self, actual: &Resources, allocated: &Resources, infeasible: bool) {
         if infeasible {
             self.amounts = actual.clone();
@@ -157,20 +157,20 @@ impl Ask {
     }
 }
 
-/// What a pod asks for, container by container.
+/// A pod's requests, per container.
 #[derive(Clone, Debug, Default)]
 pub struct Asks {
     pub containers: Vec<Ask>,
     /// In the order in which they run.
     pub init_containers: Vec<Ask>,
-    /// Amounts for the pod as a whole, by name, which take the place of the containers' sums.
+    /// Pod-level amounts by name, which override the containers' sums.
     pub whole: BTreeMap<String, String>,
     pub overhead: Resources,
 }
 
 impl Asks {
-    /// The requests of a pod, with what its status says of a resize that is under way. A container that has a limit
-    /// alone requests as much: the API server writes that down, manifests of static pods may not.
+    /// A pod's requests, including any resize in progress in its status. A missing request defaults to the limit: the
+    /// API server applies that default, but static pod manifests may lack it.
     pub fn requests(pod: &Pod) -> Asks {
         let mut asks = Asks::of(pod, |r| r.requests.as_ref());
         if let Some(spec) = &pod.spec {
@@ -225,7 +225,7 @@ impl Asks {
         }
     }
 
-    /// Either list of a pod's requirements.
+    /// Collects either the requests or the limits of a pod.
     pub fn of(pod: &Pod, list: impl Fn(&ResourceRequirements) -> Option<&BTreeMap<String, Text>>) -> Asks {
         let Some(spec) = &pod.spec else { return Asks::default() };
         let ask = |c: &Container| {
@@ -241,12 +241,12 @@ impl Asks {
         }
     }
 
-    /// What a node must have free for the pod.
+    /// The pod's effective requests.
     pub fn total(&self) -> Resources {
         self.sum(|ask| ask.amounts.clone())
     }
 
-    /// As [`Asks::total`], with a little for containers that name no CPU or memory; for scoring.
+    /// As [`Asks::total`], with defaults for missing CPU and memory requests; for scoring.
     pub fn total_with_stand_ins(&self) -> Resources {
         self.sum_with_stand_ins(true, true)
     }
@@ -276,7 +276,7 @@ impl Asks {
     }
 
     /// Init containers run one after another before the others, each beside the sidecars started before it: the pod
-    /// needs as much as the greediest moment does.
+    /// needs the peak of these phases.
     fn sum(&self, amounts: impl Fn(&Ask) -> Resources) -> Resources {
         let mut total = apimachinery::pod_resources::peak(
             self.containers.iter().map(&amounts),
@@ -293,7 +293,7 @@ impl Asks {
     }
 }
 
-/// Whether a pod as a whole can ask for a resource.
+/// Whether a resource can be requested at pod level.
 pub fn of_pods(name: &str) -> bool {
     matches!(name, "cpu" | "memory") || name.starts_with("hugepages-")
 }

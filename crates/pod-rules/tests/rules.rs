@@ -1,4 +1,4 @@
-//! One table of pods for all who apply the rules, and one of pods and nodes.
+//! Table tests of the shared rules: for pods, and for pods on nodes.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -183,7 +183,7 @@ fn which_nodes_a_pod_selects() {
             json!([{"matchFields": [{"key": "metadata.name", "operator": "In", "values": ["m"]}]}]),
             false,
         ),
-        // One of several terms is enough, and one that says nothing matches nothing.
+        // One of several terms is enough, and an empty one matches nothing.
         (json!({}), json!([{}, {"matchExpressions": [{"key": "zone", "operator": "Exists"}]}]), true),
         (json!({}), json!([{}]), false),
         (json!({}), json!([]), false),
