@@ -38,7 +38,7 @@ struct Controller {
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
     let changed = Arc::new(Notify::new());
     let (services, slices, nodes) = informers(&client);
-    // Of the many changes of services, slices and nodes few matter here.
+    // Few changes of Services, slices and nodes are relevant here.
     let wake = changed.clone();
     services.subscribe(move |_| wake.notify_one());
     let wake = changed.clone();

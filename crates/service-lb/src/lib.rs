@@ -1,8 +1,8 @@
 //! Assigns node addresses, or dedicated addresses from pools, to services of type LoadBalancer. On each node,
 //! kube-proxy forwards traffic for such an address and port to the service.
 //!
-//! [`plan`] and [`pool`] decide (pure); [`controller`] watches and writes; on the nodes [`announce`] lets others find the
-//! addresses of the pools, and [`spread`] applies the [`rules`] (pure) that pass their connections to other nodes.
+//! [`plan`] and [`pool`] decide (pure); [`controller`] watches and writes; on the nodes [`announce`] advertises the
+//! pool addresses, and [`spread`] applies the [`rules`] (pure) that pass their connections to other nodes.
 
 mod announce;
 mod controller;

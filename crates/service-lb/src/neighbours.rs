@@ -68,7 +68,7 @@ pub fn interfaces() -> io::Result<BTreeMap<String, Interface>> {
     Ok(all)
 }
 
-/// The way to a node with these addresses for packets to `balancer`, if it shares a link with this one. The load
+/// The next hop to a node with these addresses for packets to `balancer`, if it shares a link with this one. The load
 /// balancer's own link is preferred, as reverse path filters expect clients there.
 pub fn peer(balancer: IpAddr, addresses: &[IpAddr], all: &BTreeMap<String, Interface>) -> Option<Peer> {
     let of_family = addresses.iter().filter(|address| address.is_ipv4() == balancer.is_ipv4());
@@ -232,7 +232,7 @@ async fn question(discovery: Option<&Discovery>, message: &mut [u8]) -> (Ipv6Add
     }
 }
 
-/// A socket of tokio's that only sends and receives: addresses of packets and interfaces mean nothing to it.
+/// Wraps the socket as a tokio `UdpSocket`, only to send and receive: it cannot interpret link-layer addresses.
 fn asynchronous(socket: Socket) -> io::Result<UdpSocket> {
     socket.set_nonblocking(true)?;
     // SAFETY: the descriptor is open, and nobody else's from here on.

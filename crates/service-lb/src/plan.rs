@@ -193,8 +193,8 @@ pub fn plan(
     out
 }
 
-/// The node that announces an address of a pool: all nodes come to the same one, and few addresses move when nodes come and
-/// go.
+/// The node that announces an address of a pool: all nodes choose the same one, and few addresses move when nodes come
+/// and go.
 ///
 /// With [`Mode::Spread`] endpoints do not count, so the node that knows the flows stays through a rollout. It outranks
 /// every node that it passes packets to, so they cannot loop even while nodes disagree about who is ready.
@@ -238,7 +238,7 @@ pub fn targets<'a>(
         .collect()
 }
 
-/// FNV-1a with a last mix: the same in every release, as nodes of two releases have to agree.
+/// FNV-1a with a final mixing step: the same in every release, as nodes of two releases have to agree.
 fn hash(text: &str) -> u64 {
     let hash =
         text.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |h, b| (h ^ u64::from(b)).wrapping_mul(0x100_0000_01b3));

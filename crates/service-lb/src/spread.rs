@@ -17,7 +17,7 @@ const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 /// Removes all rules. Safe to repeat.
 pub async fn cleanup() -> anyhow::Result<()> {
     for Family { ip, .. } in FAMILIES {
-        // Most nodes never had the tables, and a transaction would wake all who watch the firewall.
+        // Most nodes never had the tables, and a transaction would wake every firewall watcher.
         if nftables::exists(ip, TABLE).await {
             nftables::apply(&format!("delete table {ip} {TABLE}\n")).await?;
         }
