@@ -86,7 +86,7 @@ impl RangeRequest {
 #[derive(Clone, Debug, Default)]
 pub struct RangeResponse {
     pub kvs: Vec<Arc<KeyValue>>,
-    /// Whether `limit` cut the answer short.
+    /// Whether `limit` truncated the result.
     pub more: bool,
     /// Keys in the range, whatever the limit.
     pub count: usize,
@@ -136,13 +136,13 @@ pub enum WriteOutcome {
 pub enum Event {
     Put {
         kv: Arc<KeyValue>,
-        /// What the put replaced, where that was requested and is still known.
+        /// The previous key-value, if it was requested and is still available.
         previous: Option<Arc<KeyValue>>,
     },
     Delete {
         key: Bytes,
         revision: Revision,
-        /// What was deleted, where that was requested and is still known.
+        /// The deleted key-value, if it was requested and is still available.
         previous: Option<Arc<KeyValue>>,
     },
 }
@@ -212,16 +212,16 @@ pub trait Store: Send + Sync + 'static {
     /// Compares and changes one key; returns when the change is durable.
     async fn write(&self, request: WriteRequest) -> Result<WriteOutcome, Error>;
 
-    /// Streams every change in `range` with a revision of at least `from`, without what it replaced.
+    /// Streams every change in `range` with a revision of at least `from`, without previous values.
     async fn watch(&self, range: KeyRange, from: Revision) -> Result<WatchStream, Error>;
 
     /// The revision of the newest write.
     async fn revision(&self) -> Result<Revision, Error>;
 
-    /// Forgets history below `revision`: older reads and watches answer [`Error::Compacted`].
+    /// Discards history below `revision`: older reads and watches fail with [`Error::Compacted`].
     async fn compact(&self, revision: Revision) -> Result<(), Error>;
 
-    /// Grants a lease of `ttl_seconds`; keys put with it are deleted when it runs out.
+    /// Grants a lease of `ttl_seconds`; keys put with it are deleted when it expires.
     async fn lease_grant(&self, ttl_seconds: i64) -> Result<LeaseId, Error>;
     async fn lease_keep_alive(&self, lease: LeaseId) -> Result<(), Error>;
     async fn lease_revoke(&self, lease: LeaseId) -> Result<(), Error>;
@@ -229,8 +229,7 @@ pub trait Store: Send + Sync + 'static {
     /// Bytes on disk, for metrics and quotas.
     async fn size_bytes(&self) -> Result<u64, Error>;
 
-    /// Whether the value of a key is kept otherwise than it would be written now, so that writing the same again is of
-    /// use.
+    /// Whether a key's stored encoding is outdated, so that rewriting the same value is useful.
     fn is_stale(&self, _key: &[u8]) -> bool {
         false
     }
