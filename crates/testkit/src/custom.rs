@@ -14,7 +14,7 @@ use crate::load::process::cpu_of;
 
 const GROUP: &str = "bench.example.com";
 const WEBHOOKS: usize = 10;
-/// Of the definition's JSON.
+/// The size of the CRD's JSON.
 const DEFINITION_BYTES: usize = 1_000_000;
 
 #[derive(Debug, clap::Args)]
@@ -37,7 +37,7 @@ fn object(value: Value) -> Result<DynamicObject> {
     Ok(serde_json::from_value(value)?)
 }
 
-/// A definition with so many described fields that it has a megabyte.
+/// A CRD with enough described fields to reach a megabyte.
 fn definition() -> Value {
     let field = json!({"type": "string", "maxLength": 64, "description": "x".repeat(200)});
     let count = DEFINITION_BYTES / (field.to_string().len() + 12);
@@ -50,7 +50,7 @@ fn definition() -> Value {
             {"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]}})
 }
 
-/// Webhooks that want another group's objects; none of them is ever called.
+/// Webhooks that match another group's objects; none of them is ever called.
 fn webhooks() -> Value {
     let webhook = |i: usize| {
         json!({"name": format!("w{i}.{GROUP}"), "sideEffects": "None", "admissionReviewVersions": ["v1"],

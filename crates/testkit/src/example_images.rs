@@ -46,7 +46,7 @@ pub fn print_substituted(manifests: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// Writes the archives into `directory`; those that are there already stay.
+/// Writes the archives into `directory`; existing ones are kept.
 pub fn build(directory: &Path) -> Result<()> {
     std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
     for stand_in in &STAND_INS {

@@ -114,7 +114,7 @@ impl Namespace {
         })
     }
 
-    /// Which of the addresses take a connection; all are tried at the same time.
+    /// Which of the addresses accept a connection; all are tried at the same time.
     pub fn reaches(&self, to: &[String], timeout: Duration) -> Vec<bool> {
         let to: Vec<SocketAddr> = to.iter().map(|t| t.parse().unwrap()).collect();
         self.run(move || {

@@ -45,7 +45,7 @@ impl Packages {
         Ok(Packages { root })
     }
 
-    /// Where a file of the packages lies here.
+    /// The local path of a file from the packages.
     pub fn path(&self, path: &str) -> PathBuf {
         self.root.join(path.trim_start_matches('/'))
     }

@@ -1,4 +1,4 @@
-//! How soon pods are bound to nodes, on a control plane whose nodes exist by name only.
+//! Measures how fast pods are bound, on a control plane with fake nodes.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -38,7 +38,7 @@ pub struct Flags {
     server_pid: Vec<u32>,
 }
 
-/// What the pods say about where they may be.
+/// The scheduling constraints of the generated pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq, clap::ValueEnum)]
 enum Kind {
     /// No constraints
@@ -63,7 +63,7 @@ pub async fn run(flags: Flags) -> Result<()> {
     }
     let before = Used::now(&flags)?;
     create(&connections, "/api/v1/nodes", (0..flags.nodes).map(node)).await?;
-    // A new node is tainted until the node controller has seen that it is Ready. They come to that in their order: a sample is enough.
+    // A new node is tainted until the node controller has seen that it is Ready. Nodes are untainted in order, so checking a sample is enough.
     for i in (0..flags.nodes).step_by(flags.nodes.div_ceil(SAMPLES).max(1)).chain(flags.nodes.checked_sub(1))
     {
         let tainted = || async {
@@ -89,7 +89,7 @@ pub async fn run(flags: Flags) -> Result<()> {
         let found = pods.list_metadata(&some).await?;
         anyhow::Ok(found.items.len() + found.metadata.remaining_item_count.unwrap_or(0) as usize)
     };
-    // Decided in the order in which they came.
+    // Pods are scheduled in creation order.
     let undecided = || async {
         let last = pods.get(&format!("pod-{}", flags.pods.saturating_sub(1))).await?;
         anyhow::Ok(usize::from(last.status.is_none_or(|s| s.conditions.is_none_or(|c| c.is_empty()))))

@@ -1,4 +1,4 @@
-//! The images of examples/two-services for machines without a registry. Apart from `testkit`, which takes minutes to build.
+//! The images of examples/two-services for machines without a registry. Separate from `testkit`, which takes minutes to build.
 
 use std::path::PathBuf;
 

@@ -48,7 +48,7 @@ impl Connection {
         Ok(Connection { sender, authority, authorization: target.authorization.clone() })
     }
 
-    /// Sends a request and answers as soon as the head of the response is there.
+    /// Sends a request and returns as soon as the response head arrives.
     pub async fn open_stream(&self, request: Request) -> Result<http::Response<Incoming>> {
         let mut builder = http::Request::builder()
             .method(request.method)

@@ -42,7 +42,7 @@ fn parse_ticks(stat: &str) -> Option<u64> {
     Some(user + system)
 }
 
-/// Resident memory of some processes now, and the most they ever had, in bytes.
+/// The current and peak resident memory of some processes, in bytes.
 pub fn resident(pids: &[u32]) -> Result<(u64, u64)> {
     let (mut now, mut peak) = (0, 0);
     for pid in pids {

@@ -7,7 +7,7 @@ use anyhow::Result;
 use super::Flags;
 use super::process::{self, Usage};
 
-/// One phase: `count` operations in `elapsed`, for which the server `used` so much.
+/// One phase: `count` operations in `elapsed`, with the server's resource usage in `used`.
 pub struct Row<'a> {
     pub what: &'a str,
     pub count: usize,
@@ -15,7 +15,7 @@ pub struct Row<'a> {
     pub used: Usage,
     /// Latency of each operation that was timed.
     pub took: Vec<Duration>,
-    /// Bytes of answers.
+    /// The total size of the responses.
     pub bytes: usize,
     /// Memory of the server afterwards, in bytes.
     pub resident: u64,
