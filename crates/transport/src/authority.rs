@@ -1,9 +1,9 @@
-//! Lets HTTP/2 requests in whose `:authority` is no host.
+//! Accepts HTTP/2 requests whose `:authority` is not a valid host.
 //!
-//! gRPC clients write their target there as they were given it (`http://localhost:2379`, `#initially=[…]`, or nothing
-//! at all), and no gRPC server minds. hyper resets such a request before it reaches a handler. So on the way in the
-//! value is replaced by a host of the same length: then the HPACK table that client and server both keep (RFC 7541)
-//! stays the same on both sides, and nothing else has to be encoded again.
+//! gRPC clients write their target there verbatim (`http://localhost:2379`, `#initially=[…]`, or nothing at all), and
+//! gRPC servers accept that. hyper resets such a request before it reaches a handler. So on the way in the value is
+//! replaced by a host of the same length: then the HPACK table that client and server both keep (RFC 7541) stays the
+//! same on both sides, and nothing else has to be encoded again.
 
 use std::collections::VecDeque;
 use std::io;
@@ -29,12 +29,12 @@ const PRIORITY: u8 = 0x20;
 const STATIC_FIELDS: u64 = 61;
 const AUTHORITY_FIELD: u64 = 1;
 const AUTHORITY: &[u8] = b":authority";
-/// Takes the place of an empty authority in the table: an ordinary field of the same size.
+/// Replaces an empty authority in the table: an ordinary field of the same size.
 const BLANK: &[u8] = b"\x40\x09authority\x01-";
 /// Empty authorities that the table can hold.
 const BLANKS_MAX: usize = 128;
 
-/// A connection on which every authority is a host.
+/// A connection that rewrites invalid authorities.
 pub struct AnyAuthority<S> {
     stream: S,
     requests: Requests,
@@ -49,13 +49,13 @@ impl<S> AnyAuthority<S> {
 /// Tracks the client's byte stream frame by frame.
 #[derive(Default)]
 struct Requests {
-    /// Bytes of the preface that have come.
+    /// The number of preface bytes received.
     preface: usize,
-    /// Not HTTP/2, or beyond understanding: all passes.
+    /// Not HTTP/2, or unparsable: pass everything through.
     other: bool,
-    /// Bytes left of a frame that passes.
+    /// The remaining bytes of a frame that is passed through.
     passing: usize,
-    /// The beginning of a frame of which the rest is still to come.
+    /// The buffered start of an incomplete frame.
     held: Vec<u8>,
     /// Bytes to be read before any others.
     ready: VecDeque<u8>,
@@ -63,16 +63,16 @@ struct Requests {
 }
 
 enum Next {
-    /// So many bytes stay as they are.
+    /// Pass this many bytes through unchanged.
     Pass(usize),
-    /// Others take the place of so many bytes.
+    /// Replace this many bytes with the given ones.
     Replace(usize, Vec<u8>),
     /// The frame is not complete.
     Wait,
 }
 
 impl Requests {
-    /// Takes what has arrived; so many bytes of it stay as they are, the others are held or ready.
+    /// Processes received bytes. Returns how many pass through unchanged; the rest go to `held` or `ready`.
     fn take(&mut self, new: &[u8]) -> usize {
         let mut at = 0;
         if self.held.is_empty() {
@@ -135,7 +135,7 @@ impl Requests {
         let len = u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize;
         let (kind, flags) = (header[3], header[4]);
         if kind == CONTINUATION || kind == HEADERS && (flags & END_HEADERS == 0 || len > FRAME_BYTES_MAX) {
-            // Fields that continue in the next frame are not followed, and without them the table is not known.
+            // CONTINUATION frames are not parsed, so the table's state becomes unknown.
             self.table.is_lost = true;
         }
         if kind != HEADERS || self.table.is_lost {
@@ -165,7 +165,7 @@ impl Requests {
 /// The necessary part of the HPACK dynamic table's state.
 #[derive(Default)]
 struct Table {
-    /// Fields ever entered.
+    /// The total number of inserted fields.
     entered: u64,
     /// Which of them were empty authorities.
     blanks: VecDeque<u64>,
@@ -173,10 +173,10 @@ struct Table {
 }
 
 enum Field {
-    /// One of the table; the first of those entered by the client has the number 62.
+    /// An indexed field; the dynamic table starts at index 62.
     Indexed(u64),
     Literal {
-        /// Whether the field enters the table.
+        /// Whether the field is added to the dynamic table.
         enters: bool,
         is_authority: bool,
         value: Range<usize>,
@@ -185,15 +185,15 @@ enum Field {
 }
 
 impl Table {
-    /// The fields with a host as authority, where they have to change for that.
+    /// Rewrites a header block to have a valid authority; `None` if it is left unchanged.
     fn with_host(&mut self, block: &[u8]) -> Option<Vec<u8>> {
         let mut out: Option<Vec<u8>> = None;
-        // An ordinary field may not stand before those with a colon.
+        // Regular fields must not precede pseudo-headers.
         let mut waiting = false;
         let mut at = 0;
         while at < block.len() {
             let Some((field, end)) = field(block, at) else {
-                // Malformed: hyper says so.
+                // Malformed; hyper reports the error.
                 self.is_lost = true;
                 return None;
             };
@@ -249,7 +249,7 @@ impl Table {
     }
 }
 
-/// The field that begins at `at`, and where the next one does.
+/// Parses the field at `at`, and returns it with the next field's offset.
 fn field(block: &[u8], at: usize) -> Option<(Field, usize)> {
     let first = *block.get(at)?;
     if first & 0x80 != 0 {
@@ -271,7 +271,7 @@ fn field(block: &[u8], at: usize) -> Option<(Field, usize)> {
     Some((Field::Literal { enters, is_authority, value: at..end }, end))
 }
 
-/// An integer with a prefix of so many bits, and where it ends.
+/// Parses an integer with a `bits`-bit prefix, and returns it with its end offset.
 fn number(block: &[u8], at: usize, bits: u32) -> Option<(u64, usize)> {
     let mask = (1u64 << bits) - 1;
     let mut n = u64::from(*block.get(at)?) & mask;
@@ -292,7 +292,7 @@ fn string_end(block: &[u8], at: usize) -> Option<usize> {
     start.checked_add(usize::try_from(len).ok()?).filter(|end| *end <= block.len())
 }
 
-/// The text of a string with its length before it.
+/// Decodes a length-prefixed string.
 fn string(block: &[u8], place: Range<usize>) -> Option<Vec<u8>> {
     let (_, start) = number(block, place.start, 7)?;
     let bytes = &block[start..place.end];
@@ -445,7 +445,7 @@ mod tests {
         assert_eq!(got, "POST / HTTP/1.1\r\nHost: a/b\r\n");
     }
 
-    /// Gives one piece a read.
+    /// Returns one chunk per read.
     struct Pieces(VecDeque<Vec<u8>>);
 
     impl AsyncRead for Pieces {

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 
 type Call = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Where the connection leaves calls that have begun.
+/// The queue of calls that the connection has started.
 #[derive(Clone, Default)]
 pub struct Begun(Arc<Mutex<Vec<Call>>>);
 
@@ -34,7 +34,7 @@ impl<C> WithCalls<C> {
         WithCalls { connection, begun, calls: FuturesUnordered::new() }
     }
 
-    /// Moves the calls on that can be. Whether there was any.
+    /// Polls the calls that are ready. Returns whether there were any.
     fn poll_calls(&mut self, cx: &mut Context<'_>) -> bool {
         self.calls.extend(std::mem::take(&mut *self.begun.0.lock()));
         let mut ended = false;
@@ -47,7 +47,7 @@ impl<C> WithCalls<C> {
 
 impl<C> Drop for WithCalls<C> {
     fn drop(&mut self) {
-        // A call holds a way to begin others, so that what is left there would hold itself.
+        // Each call holds a handle to this queue, so calls left in it would form a reference cycle.
         let left = std::mem::take(&mut *self.begun.0.lock());
         drop(left);
     }
@@ -61,7 +61,7 @@ impl<C: Future + Unpin> Future for WithCalls<C> {
             if let Poll::Ready(ended) = Pin::new(&mut self.connection).poll(cx) {
                 return Poll::Ready(ended);
             }
-            // What has been answered must be sent.
+            // Completed responses must still be written.
             if !self.poll_calls(cx) {
                 return Poll::Pending;
             }

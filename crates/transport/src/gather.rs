@@ -1,4 +1,4 @@
-//! Small writes gathered into big ones.
+//! Write coalescing.
 //!
 //! HTTP/2 hands a connection every frame by itself and flushes in between, and each of those would be a TLS record and
 //! a system call of its own. Here they go into a buffer, which is sent when the connection has nothing more to write
@@ -13,24 +13,24 @@ use std::task::{Context, Poll, ready};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes that wait at most: four full TLS records.
+/// The maximum buffer size: four full TLS records.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
-/// What a buffer begins with at least; an idle connection has none.
+/// The minimum initial buffer size; an idle connection has no buffer.
 const BUFFER_BYTES_FIRST: usize = 8 << 10;
 
 struct State<S> {
     stream: S,
     waiting: Vec<u8>,
-    /// What the last buffer grew to: the next one begins with that, since growing copies.
+    /// The final size of the last buffer; the next one starts at that size, because growing copies.
     grown: usize,
     /// How much of `waiting` the stream has taken.
     sent: usize,
-    /// Nobody sends after each poll any more: the connection became something else than HTTP.
+    /// The buffer is no longer flushed after each poll, because the connection was upgraded from HTTP.
     is_left: bool,
 }
 
 impl<S: AsyncWrite + Unpin> State<S> {
-    /// Sends everything that waits.
+    /// Writes out the buffer.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.sent < self.waiting.len() {
             let n = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.waiting[self.sent..]))?;
@@ -102,7 +102,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gather<S> {
         true
     }
 
-    /// Says yes; the sending is [`gathered`]'s while that runs.
+    /// Succeeds immediately while [`gathered`] runs, which does the actual flush.
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut state = self.0.lock();
         if state.is_left { state.poll_send(cx) } else { Poll::Ready(Ok(())) }
@@ -115,7 +115,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Gather<S> {
     }
 }
 
-/// Runs `serving`, which writes to the stream it is given, and sends what each poll of it left.
+/// Runs `serving`, which writes to the stream it is given, and flushes the buffer after each poll.
 pub async fn gathered<S, F, T>(stream: Gather<S>, serving: impl FnOnce(Gather<S>) -> F) -> T
 where
     S: AsyncWrite + Unpin,
@@ -126,7 +126,7 @@ where
         let ended = serving.as_mut().poll(cx);
         let mut state = stream.0.lock();
         state.is_left = ended.is_ready();
-        // A failure is found again by the next write or read. Where the stream takes no more, its waker is ours.
+        // An error resurfaces in the next write or read. If the stream is full, it wakes this task.
         let _ = state.poll_send(cx);
         ended
     })
@@ -172,7 +172,7 @@ mod tests {
                     stream.write_all(format!("{i},").as_bytes()).await.unwrap();
                     stream.flush().await.unwrap();
                 }
-                // Nothing more to say, but not at the end yet.
+                // Nothing more to write for now, but not finished.
                 tokio::task::yield_now().await;
                 stream.shutdown().await.unwrap();
             });

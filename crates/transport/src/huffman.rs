@@ -35,7 +35,7 @@ pub fn decode(input: &[u8]) -> Option<Vec<u8>> {
         let mut length = 0;
         let symbol = loop {
             let Some(bit) = bits.next() else {
-                // What fills the last byte is the beginning of a code of ones only.
+                // The last byte is padded with a prefix of the all-ones code.
                 return (length < 8 && code == (1 << length) - 1).then_some(out);
             };
             length += 1;

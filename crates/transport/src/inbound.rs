@@ -1,4 +1,4 @@
-//! The bodies of requests, read to their end.
+//! Request bodies that are drained on drop.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -9,11 +9,11 @@ use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 
-/// How long a client may take to end its side of a call that has been answered.
+/// How long a client has to half-close a call after the response.
 const END_WITHIN: Duration = Duration::from_secs(10);
 
-/// The body of a request. What the client still sends when this is dropped is read to its end: otherwise the stream would be
-/// reset under a client that has done nothing wrong, and a connection bears only so many resets.
+/// A request body that is drained on drop. Otherwise a well-behaved client's stream would be reset, and a connection
+/// tolerates only a limited number of resets.
 pub struct Inbound(Option<Incoming>);
 
 impl Inbound {
@@ -48,7 +48,7 @@ impl Body for Inbound {
 impl Drop for Inbound {
     fn drop(&mut self) {
         let Some(mut body) = self.0.take().filter(|body| !body.is_end_stream()) else { return };
-        // The end has arrived with the rest, nearly always.
+        // The end of the stream has almost always arrived already.
         loop {
             match Pin::new(&mut body).poll_frame(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(Some(Ok(_))) => {}

@@ -38,17 +38,17 @@ fn bind(address: SocketAddr, one_family: bool) -> io::Result<std::net::TcpListen
     Ok(socket.into())
 }
 
-/// Sends what is written at once, and has the kernel find out whether the peer of a connection that was `quiet` still lives.
+/// Disables Nagle's algorithm, and enables TCP keepalive after `quiet` of inactivity.
 ///
 /// HTTP/2's pings detect the same, but hyper then reads the clock for every frame.
 pub fn tune(stream: &TcpStream, quiet: Duration) {
-    // A socket that takes neither serves all the same.
+    // The socket still works if these options fail.
     let _ = stream.set_nodelay(true);
     let keepalive = TcpKeepalive::new().with_time(quiet).with_interval(quiet.min(PROBE));
     let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
 }
 
-/// Between two looks for a peer that does not answer; the kernel's count of them (nine) is not changed.
+/// The interval between keepalive probes; the kernel's probe count (nine) is unchanged.
 const PROBE: Duration = Duration::from_secs(15);
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use rustls::SupportedCipherSuite;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::default_provider;
 
-/// What Go knows beside these; older than what is considered safe now.
+/// Further suites that Go knows, but that are no longer considered secure.
 const OLD_SUITES: &[&str] = &[
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA256",
@@ -30,7 +30,7 @@ const OLD_SUITES: &[&str] = &[
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unusable {
     Unknown(String),
-    /// None is left for TLS 1.2; there are these.
+    /// No TLS 1.2 suite remains; holds the supported ones.
     NoneLeft(Vec<String>),
 }
 
@@ -51,7 +51,7 @@ impl fmt::Display for Unusable {
 
 impl std::error::Error for Unusable {}
 
-/// The library's cryptography with those suites of TLS 1.2 that are named; none named is all. Those of TLS 1.3 stay.
+/// The crypto provider, limited to the named TLS 1.2 suites (all if empty). TLS 1.3 suites are unaffected.
 pub fn provider(names: &[String]) -> Result<CryptoProvider, Unusable> {
     let mut provider = default_provider();
     if names.is_empty() {
@@ -60,7 +60,7 @@ pub fn provider(names: &[String]) -> Result<CryptoProvider, Unusable> {
     let name_of =
         |suite: &SupportedCipherSuite| suite.suite().as_str().unwrap_or_default().replace("TLS13_", "TLS_");
     let known: Vec<String> = provider.cipher_suites.iter().map(name_of).collect();
-    // Go also takes two of them by a shorter name.
+    // Go also accepts two of them by a shorter name.
     let wanted: Vec<String> = names
         .iter()
         .map(|name| match name.trim() {
@@ -82,7 +82,7 @@ pub fn provider(names: &[String]) -> Result<CryptoProvider, Unusable> {
     }
 }
 
-/// The oldest version of TLS that a server speaks.
+/// A server's minimum TLS version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Version {
     #[default]
@@ -105,7 +105,7 @@ impl Version {
 impl std::str::FromStr for Version {
     type Err = String;
 
-    /// Versions before 1.2 are not spoken at all.
+    /// Versions before 1.2 are not supported.
     fn from_str(name: &str) -> Result<Version, String> {
         match name {
             "VersionTLS10" | "VersionTLS11" | "VersionTLS12" => Ok(Version::Tls12),
