@@ -3,7 +3,7 @@
 # make package   build a Debian package and a tarball
 # make demo   reach the example every way a user would
 # make bench  print the figures of docs/performance.md
-# make down   end the cluster and leave nothing behind (make purge also deletes its state)
+# make down   stop the cluster and leave nothing behind (make purge also deletes its state)
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -14,7 +14,7 @@ export KUBECONFIG
 
 .PHONY: up test demo bench down purge deps build quick example lint package
 
-# Where a release build is, it is brought up to date; elsewhere a trial does not wait for the optimizer.
+# Updates the release build if one exists; otherwise uses the quick profile, to avoid waiting for the optimizer.
 up: deps $(if $(wildcard target/release/deps),build,quick)
 	$(ROOT) $(ISOPOD) up
 	$(MAKE) --no-print-directory example

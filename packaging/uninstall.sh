@@ -1,5 +1,5 @@
 #!/bin/sh
-# Ends the cluster and removes what install.sh installed. Usage: ./uninstall.sh [--purge] [PREFIX]; --purge deletes all data, too.
+# Stops the cluster and removes what install.sh installed. Usage: ./uninstall.sh [--purge] [PREFIX]; --purge deletes all data, too.
 set -eu
 cd "$(dirname "$0")"
 purge=
