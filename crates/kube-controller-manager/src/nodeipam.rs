@@ -15,8 +15,8 @@ use serde_json::json;
 use crate::Context;
 use crate::support::errors::IgnoreNotFound;
 
-/// As upstream. Each waits for a durable write.
-const WORKERS: usize = 30;
+/// Each waits for a durable write; concurrent writes share one fsync.
+const WORKERS: usize = 64;
 const MASK_IPV4: u8 = 24;
 const MASK_IPV6: u8 = 64;
 

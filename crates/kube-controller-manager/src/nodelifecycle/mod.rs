@@ -24,8 +24,8 @@ use crate::support::pods;
 pub use zones::UnhealthyZones;
 use zones::{Change, Turn, Zones, zone_of};
 
-/// As upstream.
-const WORKERS: usize = 8;
+/// Enough to keep up when many nodes register at once. Evictions have their own rate limit.
+const WORKERS: usize = 64;
 
 struct Health {
     /// The time of the last heartbeat, by the local clock.
