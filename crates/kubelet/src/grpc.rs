@@ -2,6 +2,8 @@
 //! ([`listen`] and [`serve`]).
 
 use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,7 +42,7 @@ impl Plugin {
         let path = socket.to_owned();
         let connector = tower::service_fn(move |_: Uri| {
             let path = path.clone();
-            async move { UnixStream::connect(path).await.map(TokioIo::new) }
+            async move { connect(&path).await.map(TokioIo::new) }
         });
         let channel = Endpoint::from_static("http://localhost").connect_with_connector_lazy(connector);
         Plugin { channel, metrics: None }
@@ -99,11 +101,23 @@ impl Plugin {
     }
 }
 
+/// Also reaches sockets whose path exceeds the 107 bytes of a socket address. A plugin binds a short path in its container, which is
+/// longer below the kubelet's directory.
+async fn connect(socket: &Path) -> io::Result<UnixStream> {
+    match UnixStream::connect(socket).await {
+        Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+            let file = std::fs::File::options().read(true).custom_flags(nix::libc::O_PATH).open(socket)?;
+            UnixStream::connect(format!("/proc/self/fd/{}", file.as_raw_fd())).await
+        }
+        result => result,
+    }
+}
+
 /// Waits up to `max_wait` for a socket to accept connections: plugins may start listening late.
 pub async fn reachable(socket: &Path, max_wait: Duration) -> io::Result<()> {
     let deadline = tokio::time::Instant::now() + max_wait;
     loop {
-        match UnixStream::connect(socket).await {
+        match connect(socket).await {
             Ok(_) => return Ok(()),
             Err(error) if tokio::time::Instant::now() >= deadline => return Err(error),
             Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
@@ -200,5 +214,19 @@ where
                 tracing::debug!(%error, "a plugin's connection");
             }
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn sockets_with_long_paths_are_reachable() {
+        let directory = tempfile::tempdir().unwrap();
+        let [short, long] = [1, 200].map(|length| directory.path().join("s".repeat(length)));
+        let _listener = UnixListener::bind(&short).unwrap();
+        std::fs::rename(short, &long).unwrap();
+        reachable(&long, Duration::ZERO).await.unwrap();
     }
 }
