@@ -82,7 +82,7 @@ pub async fn set_up(
         }
         return Ok(());
     }
-    ownership.apply(path).await
+    ownership.apply_or_unmount(path).await
 }
 
 /// Lets the file system fill a disk whose volume has grown. Directories have no size of their own.

@@ -307,7 +307,7 @@ impl Setup<'_> {
         let read_only =
             iscsi::set_up(self.kubelet, spec::namespace(self.pod), name, source, mode, &path).await?;
         if let Some(ownership) = Ownership::of(self.pod).filter(|_| is_new && !read_only) {
-            ownership.apply(&path).await?;
+            ownership.apply_or_unmount(&path).await?;
         }
         // Labels cannot be written to a read-only file system.
         let mounted = Mounted { relabel: !read_only, ..Mounted::new(path, read_only) };

@@ -34,6 +34,14 @@ impl Ownership {
         crate::files::blocking(move || self.apply_blocking(&root).map_err(|e| e.to_string())).await
     }
 
+    /// For volumes that count as set up once they are mounted: after a failure, the next attempt must start over.
+    pub(super) async fn apply_or_unmount(self, mount_point: &Path) -> Result<(), String> {
+        self.apply(mount_point).await.map_err(|error| match super::teardown::detach(mount_point, true) {
+            Ok(()) => error,
+            Err(unmount) => format!("{error}; unmounting failed too: {unmount}"),
+        })
+    }
+
     fn apply_blocking(self, root: &Path) -> std::io::Result<()> {
         // A link stands for the directory that it leads to.
         let root = root.canonicalize()?;
@@ -103,9 +111,7 @@ mod tests {
         }
     }
 
-    #[test]
-    fn an_incomplete_walk_fails_and_leaves_the_root_unchanged() {
-        let directory = tempfile::tempdir().unwrap();
+    fn unreadable_volume(directory: &tempfile::TempDir) -> std::path::PathBuf {
         let [root, outer] = ["volume", "outer"].map(|name| directory.path().join(name));
         fs::create_dir(&root).unwrap();
         // Not even root can read a path longer than PATH_MAX.
@@ -114,6 +120,27 @@ mod tests {
             fs::rename(&root, outer.join("d".repeat(250))).unwrap();
             fs::rename(&outer, &root).unwrap();
         }
+        root
+    }
+
+    #[tokio::test]
+    async fn a_volume_is_unmounted_after_an_incomplete_walk() {
+        use crate::volumes::{disk, is_mount_point, teardown};
+        let directory = tempfile::tempdir().unwrap();
+        let target = directory.path().join("target");
+        if disk::bind(&unreadable_volume(&directory), &target).is_err() {
+            return teardown::tests::report_skipped();
+        }
+        let result = Ownership { group: 0, only_if_root_differs: false }.apply_or_unmount(&target).await;
+        let mounted = is_mount_point(&target);
+        let _ = teardown::detach(&target, false);
+        assert_eq!((result.is_err(), mounted), (true, Ok(false)));
+    }
+
+    #[test]
+    fn an_incomplete_walk_fails_and_leaves_the_root_unchanged() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = unreadable_volume(&directory);
         let before = fs::metadata(&root).unwrap();
         let ownership = Ownership { group: before.gid(), only_if_root_differs: false };
         assert!(ownership.apply_blocking(&root).is_err());

@@ -93,14 +93,14 @@ fn remove_mount_points(dir: &Path, depth: usize) -> io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::io::Write;
 
     use super::super::{disk, subpath};
     use super::*;
 
     /// Unlike `eprintln!`, bypasses output capture.
-    fn report_skipped() {
+    pub(crate) fn report_skipped() {
         let thread = std::thread::current();
         let _ = writeln!(io::stderr(), "SKIPPED {}: needs root to mount", thread.name().unwrap_or_default());
     }
