@@ -300,6 +300,7 @@ async fn bind(
                 return Err(conflict(format!("pod {name} has non-empty .spec.schedulingGates")));
             }
             pod["spec"]["nodeName"] = node.as_str().into();
+            api::value::Write::remove(pod, "status.nominatedNodeName");
             for (what, values) in [("labels", &labels), ("annotations", &annotations)] {
                 for (k, v) in values.as_object().into_iter().flatten() {
                     pod["metadata"][what][k.as_str()] = v.clone();

@@ -194,7 +194,7 @@ fn collect(old: &Value, new: &Value, at: String, lines: &mut Vec<String>) {
     }
 }
 
-/// May read only [`super::SPEC_FOR_STATUS`] of the spec.
+/// May get no metadata, and of the spec only what [`super::status_refers_to_spec`] and [`super::SPEC_FOR_STATUS`] select.
 pub fn status_update(new: &Value, old: &Value) -> Errors {
     let mut errors = Errors::new();
     annotations_update(&mut errors, new, old);
@@ -217,6 +217,12 @@ pub fn status_update(new: &Value, old: &Value) -> Errors {
     let nominated = new.text("status.nominatedNodeName");
     if !nominated.is_empty() && nominated != old.text("status.nominatedNodeName") {
         errors.invalid_each(&path.child("nominatedNodeName"), nominated, check::dns1123_subdomain(nominated));
+        if !old.text("spec.nodeName").is_empty() {
+            errors.forbidden(
+                &path.child("nominatedNodeName"),
+                "may not be set on pods that are already bound to a node",
+            );
+        }
     }
     if new.int("status.observedGeneration") < 0 {
         errors.invalid(
@@ -385,6 +391,13 @@ fn health_of_resources(errors: &mut Errors, pod: &Value, path: &Path<'_>) {
 /// A container that terminated permanently cannot leave that state.
 fn resurrection(errors: &mut Errors, new: &Value, old: &Value, path: &Path<'_>) {
     let spec = old.at("spec");
+    let containers = spec.list("initContainers").iter().chain(spec.list("containers"));
+    if containers
+        .flat_map(|c| c.list("restartPolicyRules"))
+        .any(|rule| rule.text("action") == "RestartAllContainers")
+    {
+        return;
+    }
     let restarts = |name: &str, exit_code: i64| {
         let container = spec.list("containers").iter().find(|c| c.text("name") == name);
         let by_rule = container.into_iter().flat_map(|c| c.list("restartPolicyRules")).any(|rule| {
