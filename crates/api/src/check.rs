@@ -36,35 +36,43 @@ pub trait Report {
 }
 
 impl Report for Errors {
+    #[cold]
     fn report(&mut self, kind: FieldErrorKind, path: &Path<'_>, bad_value: Option<Value>, detail: String) {
         self.push(FieldError { kind, path: path.to_string(), bad_value, detail });
     }
 
+    #[cold]
     fn required(&mut self, path: &Path<'_>, detail: impl Into<String>) {
         self.report(FieldErrorKind::Required, path, None, detail.into());
     }
 
+    #[cold]
     fn invalid(&mut self, path: &Path<'_>, value: impl Into<Value>, detail: impl Into<String>) {
         self.report(FieldErrorKind::Invalid, path, Some(value.into()), detail.into());
     }
 
+    #[cold]
     fn forbidden(&mut self, path: &Path<'_>, detail: impl Into<String>) {
         self.report(FieldErrorKind::Forbidden, path, None, detail.into());
     }
 
+    #[cold]
     fn duplicate(&mut self, path: &Path<'_>, value: impl Into<Value>) {
         self.report(FieldErrorKind::Duplicate, path, Some(value.into()), String::new());
     }
 
+    #[cold]
     fn not_found(&mut self, path: &Path<'_>, value: impl Into<Value>) {
         self.report(FieldErrorKind::NotFound, path, Some(value.into()), String::new());
     }
 
+    #[cold]
     fn too_long(&mut self, path: &Path<'_>, max: usize) {
         let unit = if max == 1 { "byte" } else { "bytes" };
         self.report(FieldErrorKind::TooLong, path, None, format!("may not be more than {max} {unit}"));
     }
 
+    #[cold]
     fn too_many(&mut self, path: &Path<'_>, actual: usize, max: usize) {
         let unit = if max == 1 { "item" } else { "items" };
         self.report(
@@ -75,6 +83,7 @@ impl Report for Errors {
         );
     }
 
+    #[cold]
     fn not_supported(&mut self, path: &Path<'_>, value: impl Into<Value>, supported: &[&str]) {
         let shown: Vec<String> = supported.iter().map(|s| format!("{s:?}")).collect();
         let detail = format!("supported values: {}", shown.join(", "));

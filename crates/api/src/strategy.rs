@@ -60,8 +60,8 @@ pub struct Rules {
     pub first_status: &'static str,
     /// A status update leaves labels, annotations, finalizers and owners alone too.
     pub status_keeps_metadata: bool,
-    /// The fields of the spec that a status update reads: for validation, selectors and the built-in admission plugins. If set,
-    /// status patches decode only these. The defaults of the status must not depend on the spec.
+    /// Only for pods, whose status patches have a fast path: the most of the spec that it decodes for validation and the built-in
+    /// admission plugins.
     pub spec_for_status: Option<Mask>,
     /// Fields whose change increments the generation; empty if the resource has no generation.
     pub generation: &'static [&'static str],

@@ -1,7 +1,7 @@
 //! Accessors for `serde_json::Value`. An absent or mistyped field reads as the empty value: decoding has already
 //! checked types against the schema.
 
-use apimachinery::field_name::{field, field_mut};
+use apimachinery::field_name::{field, field_mut, remove_field};
 use apimachinery::quantity::Quantity;
 use serde_json::{Map, Value};
 
@@ -36,45 +36,77 @@ fn iterate(map: &Map<String, Value>) -> serde_json::map::Iter<'_> {
 /// The first name of a dotted path, and the path behind it.
 #[inline]
 fn first(path: &str) -> (&str, Option<&str>) {
-    // Names are short, so a byte loop beats a search optimized for long strings.
-    match path.bytes().position(|b| b == b'.') {
+    match find_dot(path.as_bytes()) {
         Some(dot) => (&path[..dot], Some(&path[dot + 1..])),
         None => (path, None),
     }
 }
 
+/// Paths are short and most have no dot, so this beats a search optimized for long strings.
+#[inline]
+fn find_dot(path: &[u8]) -> Option<usize> {
+    const ONES: u64 = u64::MAX / 255;
+    let in_word = |start: usize, word: &[u8; 8]| {
+        // Dots become zero bytes, the first of which gets its top bit set.
+        let word = u64::from_le_bytes(*word) ^ (ONES * u64::from(b'.'));
+        let dots = word.wrapping_sub(ONES) & !word & (ONES << 7);
+        (dots != 0).then(|| start + dots.trailing_zeros() as usize / 8)
+    };
+    let Some(last) = path.last_chunk() else { return path.iter().position(|b| *b == b'.') };
+    let mut words = path.as_chunks().0.iter().enumerate();
+    words.find_map(|(i, word)| in_word(i * 8, word)).or_else(|| in_word(path.len() - 8, last))
+}
+
+#[inline(never)]
+fn at_dotted<'a>(mut value: &'a Value, mut path: &str) -> &'a Value {
+    while value.as_object().is_some_and(|fields| !fields.is_empty()) {
+        let (name, below) = first(path);
+        value = value.get_or_null(name);
+        match below {
+            Some(below) => path = below,
+            None => return value,
+        }
+    }
+    &NULL
+}
+
 impl Read for Value {
+    #[inline(never)]
     fn get_or_null(&self, name: &str) -> &Value {
         field(self, name).unwrap_or(&NULL)
     }
 
+    // Inlined, the search for a dot in a constant path is done at compile time, if it has no early exit.
+    #[inline(always)]
     fn at(&self, path: &str) -> &Value {
-        let (mut value, mut rest) = (self, Some(path));
-        while let Some(path) = rest {
-            let (name, below) = first(path);
-            let Some(found) = field(value, name) else { return &NULL };
-            value = found;
-            rest = below;
+        if path.bytes().fold(false, |found, byte| found | (byte == b'.')) {
+            at_dotted(self, path)
+        } else {
+            self.get_or_null(path)
         }
-        value
     }
 
+    #[inline(always)]
     fn text(&self, path: &str) -> &str {
         self.at(path).as_str().unwrap_or_default()
     }
 
+    #[inline(always)]
     fn int(&self, path: &str) -> i64 {
         self.at(path).as_i64().unwrap_or_default()
     }
 
+    #[inline(always)]
     fn maybe_int(&self, path: &str) -> Option<i64> {
         self.at(path).as_i64()
     }
 
+    #[inline(always)]
     fn flag(&self, path: &str) -> bool {
         self.at(path).as_bool().unwrap_or_default()
     }
 
+    #[inline(always)]
     fn list(&self, path: &str) -> &[Value] {
         self.at(path).as_array().map(Vec::as_slice).unwrap_or_default()
     }
@@ -84,6 +116,7 @@ impl Read for Value {
         map.into_iter().flat_map(iterate as fn(&Map<String, Value>) -> serde_json::map::Iter<'_>)
     }
 
+    #[inline(always)]
     fn has(&self, path: &str) -> bool {
         !self.at(path).is_null()
     }
@@ -108,10 +141,11 @@ pub trait Write {
 }
 
 fn split(path: &str) -> (Option<&str>, &str) {
-    match path.bytes().rposition(|b| b == b'.') {
-        Some(dot) => (Some(&path[..dot]), &path[dot + 1..]),
-        None => (None, path),
+    let mut last = path;
+    while let (_, Some(rest)) = first(last) {
+        last = rest;
     }
+    ((path.len() - last.len()).checked_sub(1).map(|dot| &path[..dot]), last)
 }
 
 fn descend<'a>(root: &'a mut Value, path: Option<&str>) -> Option<&'a mut Map<String, Value>> {
@@ -133,6 +167,7 @@ impl Write for Value {
         descend(self, Some(path))
     }
 
+    #[inline(never)]
     fn find_mut(&mut self, path: &str) -> Option<&mut Value> {
         let (mut value, mut rest) = (self, Some(path));
         while let Some(path) = rest {
@@ -175,7 +210,7 @@ impl Write for Value {
             Some(head) => self.find_mut(head)?,
             None => self,
         };
-        holder.as_object_mut()?.remove(last)
+        remove_field(holder.as_object_mut()?, last)
     }
 
     fn copy_from(&mut self, from: &Value, path: &str) {
@@ -208,6 +243,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn paths_split_at_dots_in_every_position() {
+        for (a, b) in (0..20).flat_map(|a| (0..20).map(move |b| ("/".repeat(a), "-".repeat(b)))) {
+            assert_eq!((first(&a), split(&a)), ((&*a, None), (None, &*a)));
+            let (two, three) = (format!("{a}.{b}"), format!("{a}.{b}.{a}"));
+            assert_eq!(first(&two), (&*a, Some(&*b)));
+            assert_eq!(split(&three), (Some(&*two), &*a));
+        }
+    }
 
     #[test]
     fn reads_and_writes_by_path() {

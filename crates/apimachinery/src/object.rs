@@ -15,6 +15,7 @@ use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
 
 use crate::codec::{DecodeError, protobuf};
+use crate::field_name::field;
 use crate::schema::Schema;
 
 /// An owner reference's identity.
@@ -204,10 +205,11 @@ impl Encoded {
         value: &Value,
         fields: Vec<(&'static str, String)>,
     ) -> Encoded {
-        let meta = &value["metadata"];
+        let meta = field(value, "metadata");
+        let meta = |name| meta.and_then(|meta| field(meta, name)).unwrap_or(&Value::Null);
         let text = |v: &Value| v.as_str().unwrap_or_default().into();
         // Collecting would reserve more than is needed, and shrinking copies.
-        let pairs = meta["labels"].as_object();
+        let pairs = meta("labels").as_object();
         let mut labels = Vec::with_capacity(pairs.map_or(0, Map::len));
         for (key, value) in pairs.into_iter().flatten() {
             labels.push((interned(key), interned(value.as_str().unwrap_or_default())));
@@ -215,7 +217,7 @@ impl Encoded {
         let mut selectable = Vec::with_capacity(fields.len());
         selectable.extend(fields.into_iter().map(|(path, value)| (path, value.into())));
         labels.sort();
-        let owners = meta["ownerReferences"]
+        let owners = meta("ownerReferences")
             .as_array()
             .map(|refs| {
                 refs.iter()
@@ -231,13 +233,13 @@ impl Encoded {
             .unwrap_or_default();
         Encoded {
             attributes: Arc::new(Attributes {
-                namespace: text(&meta["namespace"]),
-                name: text(&meta["name"]),
-                uid: text(&meta["uid"]),
+                namespace: text(meta("namespace")),
+                name: text(meta("name")),
+                uid: text(meta("uid")),
                 labels: labels.into(),
                 fields: selectable.into(),
                 owners,
-                deleting: !meta["deletionTimestamp"].is_null(),
+                deleting: !meta("deletionTimestamp").is_null(),
             }),
             resource_version,
             splice: splice_offset(&body),
@@ -272,6 +274,17 @@ impl Encoded {
     /// `namespace/name`, or the name alone for cluster-scoped objects: the key of work queues.
     pub fn key(&self) -> String {
         object_key(&self.attributes.namespace, &self.attributes.name)
+    }
+
+    /// Where the value of a metadata field begins in `body`.
+    pub fn metadata_offset(&self, name: &str) -> Option<usize> {
+        member(&self.body, self.splice as usize, name.as_bytes()).filter(|_| self.splice > 0)
+    }
+
+    /// The JSON of a metadata field.
+    pub fn metadata_field(&self, name: &str) -> Option<&[u8]> {
+        let start = self.metadata_offset(name)?;
+        self.body.get(start..end_of_value(&self.body, start))
     }
 
     /// The JSON as clients get it, in three parts: shared bytes, a small one with the resource version, shared bytes.

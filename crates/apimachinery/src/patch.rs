@@ -9,8 +9,10 @@ use crate::schema::{Field, Kind, ListType, Schema};
 use crate::status::Status;
 
 pub mod json;
+mod plain;
 
 use json::JsonPatch;
+pub use plain::{PlainPatch, StatusPatch};
 
 /// More operations in one JSON patch are refused.
 pub const MAX_JSON_PATCH_OPERATIONS: usize = 10_000;
@@ -157,6 +159,9 @@ fn merge_object(
     mut patch: Map<String, Value>,
     schema: Option<&Schema>,
 ) -> Result<(), Status> {
+    if !has_directives(&patch) {
+        return merge_fields(target, patch, schema);
+    }
     match patch.get("$patch").map(Value::as_str) {
         None => {}
         Some(Some("replace")) => {
@@ -221,9 +226,22 @@ fn merge_object(
         let merged = merge_list(current, additions, field)?;
         target.insert(name, Value::Array(reorder(merged, &order, &before, key)));
     }
+    merge_fields(target, patch, schema)
+}
+
+fn has_directives(patch: &Map<String, Value>) -> bool {
+    // Keys are sorted, and the dollar sign comes before letters and digits.
+    patch.keys().take_while(|name| name.bytes().next() <= Some(b'$')).any(|name| name.starts_with('$'))
+}
+
+fn merge_fields(
+    target: &mut Map<String, Value>,
+    patch: Map<String, Value>,
+    schema: Option<&Schema>,
+) -> Result<(), Status> {
     for (name, value) in patch {
         let field = schema.and_then(|s| s.field(&name));
-        let member = schema.and_then(|s| s.member(&name));
+        let member = field.map(|f| &*f.schema).or_else(|| schema?.additional());
         match value {
             Value::Null => {
                 target.remove(&name);
@@ -240,11 +258,11 @@ fn merge_object(
                     *current = merge_list(std::mem::take(current), value, field)?;
                 }
                 // If the target is absent or of another type, the patch value is used as is.
-                (_, value) => match fresh(value) {
-                    Some(value) => {
+                (_, mut value) => match strip_directives(&mut value) {
+                    true => {
                         target.insert(name, value);
                     }
-                    None => {
+                    false => {
                         target.remove(&name);
                     }
                 },
@@ -254,18 +272,22 @@ fn merge_object(
     Ok(())
 }
 
-/// A value with nothing to merge into, stripped of nulls and directives. `None` if it is one itself.
-fn fresh(value: Value) -> Option<Value> {
-    Some(match value {
-        Value::Object(members) if members.contains_key("$patch") => return None,
+/// Strips nulls and directives from a value with nothing to merge into. False if it is a directive itself.
+fn strip_directives(value: &mut Value) -> bool {
+    match value {
         Value::Object(members) => {
-            let mut members = without_directives(members);
-            members.retain(|_, value| fresh(value.take()).map(|kept| *value = kept).is_some());
-            Value::Object(members)
+            if has_directives(members) {
+                if members.contains_key("$patch") {
+                    return false;
+                }
+                *members = without_directives(std::mem::take(members));
+            }
+            members.retain(|_, value| !value.is_null() && strip_directives(value));
         }
-        Value::Array(elements) => elements.into_iter().filter_map(fresh).collect(),
-        other => other,
-    })
+        Value::Array(elements) => elements.retain_mut(strip_directives),
+        _ => {}
+    }
+    true
 }
 
 /// The error for an unknown `$patch` directive.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
-use crate::field_name::compare_names;
+use crate::field_name::{compare_names, has_field};
 
 /// One type.
 #[derive(Debug)]
@@ -242,7 +242,7 @@ impl Schema {
         let fields = self.fields();
         for index in self.always {
             let Some(field) = fields.get(usize::from(*index)) else { continue };
-            if !object.contains_key(&*field.name) {
+            if !has_field(object, &field.name) {
                 object.insert(field.name.clone().into_owned(), field.schema.zero());
             }
         }

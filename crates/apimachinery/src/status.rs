@@ -69,6 +69,7 @@ pub fn qualified(resource: &str, group: &str) -> String {
     if group.is_empty() { resource.to_owned() } else { format!("{resource}.{group}") }
 }
 
+// `#[cold]` moves the callers' error paths out of the code that every request runs.
 impl Status {
     fn failure(code: u16, reason: &str, message: impl Into<String>) -> Status {
         Status {
@@ -108,24 +109,28 @@ impl Status {
         status
     }
 
+    #[cold]
     pub fn not_found(resource: &str, group: &str, name: &str) -> Status {
         let message = format!("{} {} not found", qualified(resource, group), quote(name));
         Status::failure(404, "NotFound", message).about(resource, group, name)
     }
 
     /// The path names no resource that is served.
+    #[cold]
     pub fn no_such_resource() -> Status {
         let mut status = Status::failure(404, "NotFound", "the server could not find the requested resource");
         status.details = Some(Box::default());
         status
     }
 
+    #[cold]
     pub fn already_exists(resource: &str, group: &str, name: &str) -> Status {
         let message = format!("{} {} already exists", qualified(resource, group), quote(name));
         Status::failure(409, "AlreadyExists", message).about(resource, group, name)
     }
 
     /// No generated name was free.
+    #[cold]
     pub fn generate_name_conflict(resource: &str, group: &str, name: &str) -> Status {
         let message = format!(
             "{} {} already exists, the server was not able to generate a unique name for the object",
@@ -136,6 +141,7 @@ impl Status {
     }
 
     /// The write was made from an older revision, or a precondition does not hold; see [`MODIFIED`].
+    #[cold]
     pub fn conflict(resource: &str, group: &str, name: &str, why: impl Display) -> Status {
         let message =
             format!("Operation cannot be fulfilled on {} {}: {why}", qualified(resource, group), quote(name));
@@ -143,6 +149,7 @@ impl Status {
     }
 
     /// Server-side apply conflicts with other field managers.
+    #[cold]
     pub fn apply_conflict(causes: Vec<Cause>, message: impl Into<String>) -> Status {
         let mut status = Status::failure(409, "Conflict", message);
         status.details = Some(Box::new(Details { causes, ..Details::default() }));
@@ -150,6 +157,7 @@ impl Status {
     }
 
     /// Without a resource the message begins with `forbidden:`; without a name it refers to the resource.
+    #[cold]
     pub fn forbidden(resource: &str, group: &str, name: &str, why: impl Display) -> Status {
         let message = match (resource.is_empty() && group.is_empty(), name.is_empty()) {
             (true, _) => format!("forbidden: {why}"),
@@ -161,15 +169,18 @@ impl Status {
         Status::failure(403, "Forbidden", message).about(resource, group, name)
     }
 
+    #[cold]
     pub fn unauthorized() -> Status {
         Status::failure(401, "Unauthorized", "Unauthorized")
     }
 
+    #[cold]
     pub fn bad_request(message: impl Into<String>) -> Status {
         Status::failure(400, "BadRequest", message)
     }
 
     /// 422 with one cause per error.
+    #[cold]
     pub fn invalid(kind: &str, group: &str, name: &str, errors: Vec<FieldError>) -> Status {
         let mut message = format!("{} {} is invalid", qualified(kind, group), quote(name));
         let mut texts: Vec<String> = Vec::with_capacity(errors.len());
@@ -199,6 +210,7 @@ impl Status {
         status
     }
 
+    #[cold]
     pub fn method_not_allowed(resource: &str, group: &str, action: &str) -> Status {
         let message =
             format!("{action} is not supported on resources of kind {}", quote(&qualified(resource, group)));
@@ -206,6 +218,7 @@ impl Status {
     }
 
     /// The path is served, but not with this method.
+    #[cold]
     pub fn no_such_method() -> Status {
         let mut status = Status::failure(
             405,
@@ -216,6 +229,7 @@ impl Status {
         status
     }
 
+    #[cold]
     pub fn not_acceptable(accepted: &[&str]) -> Status {
         Status::failure(
             406,
@@ -224,6 +238,7 @@ impl Status {
         )
     }
 
+    #[cold]
     pub fn unsupported_media_type(accepted: &[&str]) -> Status {
         Status::failure(
             415,
@@ -236,32 +251,38 @@ impl Status {
     }
 
     /// An error from upstream's router, returned before any handler runs.
+    #[cold]
     pub fn not_routable(available: &[&str]) -> Status {
         let message = format!("406: Not Acceptable\n\nAvailable representations: {}", available.join(", "));
         Status { details: Some(Box::default()), ..Status::failure(406, "NotAcceptable", message) }
     }
 
     /// As [`Status::not_routable`], for the request body.
+    #[cold]
     pub fn unsupported_by_route() -> Status {
         let status = Status::failure(415, "UnsupportedMediaType", "415: Unsupported Media Type");
         Status { details: Some(Box::default()), ..status }
     }
 
+    #[cold]
     pub fn gone(message: impl Into<String>) -> Status {
         Status::failure(410, "Gone", message)
     }
 
     /// A revision or continue token that has been compacted.
+    #[cold]
     pub fn expired(message: impl Into<String>) -> Status {
         Status::failure(410, "Expired", message)
     }
 
     /// The watch or list requested history that is gone.
+    #[cold]
     pub fn too_old(requested: u64, oldest: u64) -> Status {
         Status::expired(format!("too old resource version: {requested} ({oldest})"))
     }
 
     /// The revision requested has not been reached yet.
+    #[cold]
     pub fn too_large(requested: u64, current: u64) -> Status {
         let mut status =
             Status::timeout(format!("Too large resource version: {requested}, current: {current}"), 1);
@@ -275,10 +296,12 @@ impl Status {
         status
     }
 
+    #[cold]
     pub fn timeout(message: impl Display, retry_after_seconds: u32) -> Status {
         Status::failure(504, "Timeout", format!("Timeout: {message}")).retry_after(retry_after_seconds)
     }
 
+    #[cold]
     pub fn server_timeout(resource: &str, group: &str, operation: &str, retry_after_seconds: u32) -> Status {
         let message = format!(
             "The {operation} operation against {} could not be completed at this time, please try again.",
@@ -289,14 +312,17 @@ impl Status {
             .retry_after(retry_after_seconds)
     }
 
+    #[cold]
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: u32) -> Status {
         Status::failure(429, "TooManyRequests", message).retry_after(retry_after_seconds)
     }
 
+    #[cold]
     pub fn service_unavailable(message: impl Into<String>) -> Status {
         Status::failure(503, "ServiceUnavailable", message)
     }
 
+    #[cold]
     pub fn internal(why: impl Display) -> Status {
         let why = why.to_string();
         let mut status = Status::failure(500, "InternalError", format!("Internal error occurred: {why}"));
@@ -308,10 +334,12 @@ impl Status {
     }
 
     /// 500 without a reason: upstream's response to an error that has no Status.
+    #[cold]
     pub fn unknown(message: impl Into<String>) -> Status {
         Status::failure(500, "", message)
     }
 
+    #[cold]
     pub fn request_entity_too_large(message: impl Display) -> Status {
         Status::failure(413, "RequestEntityTooLarge", format!("Request entity too large: {message}"))
     }
@@ -436,27 +464,33 @@ impl FieldError {
         FieldError { kind, path: path.to_string(), bad_value, detail: detail.into() }
     }
 
+    #[cold]
     pub fn required(path: &Path, detail: impl Into<String>) -> Self {
         Self::new(FieldErrorKind::Required, path, None, detail)
     }
 
+    #[cold]
     pub fn invalid(path: &Path, value: impl Into<Value>, detail: impl Into<String>) -> Self {
         Self::new(FieldErrorKind::Invalid, path, Some(value.into()), detail)
     }
 
+    #[cold]
     pub fn type_invalid(path: &Path, value: impl Into<Value>, detail: impl Into<String>) -> Self {
         Self::new(FieldErrorKind::TypeInvalid, path, Some(value.into()), detail)
     }
 
+    #[cold]
     pub fn not_found(path: &Path, value: impl Into<Value>) -> Self {
         Self::new(FieldErrorKind::NotFound, path, Some(value.into()), "")
     }
 
+    #[cold]
     pub fn duplicate(path: &Path, value: impl Into<Value>) -> Self {
         Self::new(FieldErrorKind::Duplicate, path, Some(value.into()), "")
     }
 
     /// `supported` in the order to be shown (upstream mostly sorts them).
+    #[cold]
     pub fn not_supported<S: AsRef<str>>(path: &Path, value: impl Into<Value>, supported: &[S]) -> Self {
         let detail = if supported.is_empty() {
             String::new()
@@ -467,20 +501,24 @@ impl FieldError {
         Self::new(FieldErrorKind::NotSupported, path, Some(value.into()), detail)
     }
 
+    #[cold]
     pub fn forbidden(path: &Path, detail: impl Into<String>) -> Self {
         Self::new(FieldErrorKind::Forbidden, path, None, detail)
     }
 
+    #[cold]
     pub fn too_long(path: &Path, max_bytes: usize) -> Self {
         let unit = if max_bytes == 1 { "byte" } else { "bytes" };
         Self::new(FieldErrorKind::TooLong, path, None, format!("may not be more than {max_bytes} {unit}"))
     }
 
+    #[cold]
     pub fn too_short(path: &Path, min: usize) -> Self {
         let unit = if min == 1 { "character" } else { "characters" };
         Self::new(FieldErrorKind::TooShort, path, None, format!("must be at least {min} {unit}"))
     }
 
+    #[cold]
     pub fn too_many(path: &Path, actual: usize, max: usize) -> Self {
         let unit = if max == 1 { "item" } else { "items" };
         Self::new(
@@ -491,6 +529,7 @@ impl FieldError {
         )
     }
 
+    #[cold]
     pub fn too_few(path: &Path, actual: usize, min: usize) -> Self {
         let unit = if min == 1 { "item" } else { "items" };
         Self::new(
@@ -501,6 +540,7 @@ impl FieldError {
         )
     }
 
+    #[cold]
     pub fn internal(path: &Path, detail: impl Into<String>) -> Self {
         Self::new(FieldErrorKind::Internal, path, None, detail)
     }

@@ -341,7 +341,8 @@ impl Engine {
             quota,
             "the quota is exceeded; puts are refused until space is freed and the alarm is disarmed"
         );
-        self.set_alarm(alarm, true).await?;
+        // Boxed, to keep the future of every write small.
+        Box::pin(self.set_alarm(alarm, true)).await?;
         Err(Error::NoSpace)
     }
 

@@ -3,12 +3,14 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod common;
+#[path = "api/pod_status.rs"]
+mod pod_status;
 
 use std::time::Duration;
 
 use futures::StreamExt;
 use k8s_openapi::api::autoscaling::v1::HorizontalPodAutoscaler;
-use k8s_openapi::api::core::v1::{ComponentStatus, ConfigMap, Namespace, Pod, ServiceAccount};
+use k8s_openapi::api::core::v1::{ComponentStatus, ConfigMap, Namespace, Pod};
 use kube::api::{
     Api, DeleteParams, ListParams, Patch, PatchParams, PostParams, PropagationPolicy, WatchEvent, WatchParams,
 };
@@ -426,61 +428,4 @@ async fn informers_in_this_process_get_the_bytes() {
     namespaces.create(&PostParams::default(), &namespace).await.unwrap();
     let Some(SourceEvent::Applied(applied)) = events.next().await else { panic!("the addition") };
     assert_eq!(applied.name(), "new");
-}
-
-#[tokio::test]
-async fn status_patches_give_the_same_result_with_a_partly_decoded_spec() {
-    let cluster = cluster().await;
-    let post = PostParams::default();
-    let account = serde_json::from_value(json!({"metadata": {"name": "a"}})).unwrap();
-    let accounts: Api<ServiceAccount> = Api::namespaced(cluster.client.clone(), "default");
-    accounts.create(&post, &account).await.unwrap();
-    let pods: Api<Pod> = Api::namespaced(cluster.client.clone(), "default");
-    let rules = json!([{"action": "Restart", "exitCodes": {"operator": "In", "values": [7]}}]);
-    let pod = json!({"metadata": {"name": "p", "labels": {"a": "b"}}, "spec": {
-        "nodeName": "n", "serviceAccountName": "a", "restartPolicy": "Never", "hostNetwork": true,
-        "resourceClaims": [{"name": "claim", "resourceClaimTemplateName": "t"}],
-        "initContainers": [{"name": "init", "image": "i"}],
-        "containers": [{"name": "c", "image": "i", "restartPolicy": "Never", "restartPolicyRules": rules,
-            "resources": {"limits": {"example.com/gpu": "1"}}}]}});
-    pods.create(&post, &serde_json::from_value(pod).unwrap()).await.unwrap();
-    let state = |state: Value| json!({"status": {"containerStatuses": [{"name": "c", "state": state}]}});
-    let health = |list: &str, name: &str| json!({"status": {list: [{"name": name, "allocatedResourcesStatus": [{"name": "example.com/gpu"}]}]}});
-    let cases = [
-        (json!({"status": {"conditions": [{"type": "Ready", "status": "False"}]}}), true),
-        (json!({"status": {"podIP": "10.0.0.1", "phase": "Running"}}), true),
-        (json!({"status": {"phase": "Running"}}), true),
-        (json!({"status": {"phase": 1}}), false),
-        (json!({"metadata": {"labels": {"a": null, "c": "d"}}}), true),
-        (json!({"metadata": {"uid": "other"}}), false),
-        (json!({"metadata": {"resourceVersion": "1"}}), false),
-        (json!({"status": {"resourceClaimStatuses": [{"name": "claim"}]}}), true),
-        (json!({"status": {"resourceClaimStatuses": [{"name": "other"}]}}), false),
-        (health("containerStatuses", "c"), true),
-        (health("initContainerStatuses", "init"), false),
-        (state(json!({"terminated": {"exitCode": 7}})), true),
-        (state(json!({"running": {}})), true),
-        (state(json!({"terminated": {"exitCode": 1}})), true),
-        (state(json!({"running": {}})), false),
-    ];
-    let comparable = |result: kube::Result<Pod>| {
-        let mut pod = result.map_err(|error| error.to_string())?;
-        pod.metadata.resource_version = None;
-        let managers = pod.metadata.managed_fields.as_mut().unwrap();
-        managers.iter_mut().for_each(|entry| entry.time = None);
-        managers.sort_by_key(|entry| entry.subresource.clone());
-        Ok::<Pod, String>(pod)
-    };
-    for (patch, accepted) in cases {
-        // A patch that names the spec gets the whole object.
-        let mut with_spec = patch.clone();
-        with_spec["spec"] = json!({});
-        let whole = pods.patch_status("p", &PatchParams::default().dry_run(), &Patch::Merge(with_spec)).await;
-        let partial = pods.patch_status("p", &PatchParams::default(), &Patch::Merge(&patch)).await;
-        assert_eq!(partial.is_ok(), accepted, "{patch}: {partial:?}");
-        assert_eq!(comparable(partial), comparable(whole), "{patch}");
-    }
-    let fields = "spec.nodeName=n,spec.serviceAccountName=a,spec.restartPolicy=Never,spec.hostNetwork=true,\
-                  spec.schedulerName=default-scheduler,status.podIP=10.0.0.1";
-    assert_eq!(pods.list(&ListParams::default().fields(fields)).await.unwrap().items.len(), 1);
 }

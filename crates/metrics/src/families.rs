@@ -93,35 +93,38 @@ pub struct Family {
     timers: Mutex<BTreeMap<Vec<String>, Arc<Timer>>>,
 }
 
+/// The series with these label values; `None` if it is new and the family is full.
+fn find_or_insert<'a, T>(
+    all: &'a mut BTreeMap<Vec<String>, T>,
+    values: &[&str],
+    new: &dyn Fn() -> T,
+) -> Option<&'a mut T> {
+    // Most families have a few series, and comparing them all is cheaper than allocating a key.
+    if let Some(i) = all.keys().take(8).position(|key| key == values) {
+        return all.values_mut().nth(i);
+    }
+    let key: Vec<String> = values.iter().map(|v| (*v).to_owned()).collect();
+    (all.len() < SERIES_MAX || all.contains_key(&key)).then(|| all.entry(key).or_insert_with(new))
+}
+
 impl Family {
     fn change(&self, values: &[&str], change: impl FnOnce(&mut Series)) {
-        let key: Vec<String> = values.iter().map(|v| (*v).to_owned()).collect();
-        let mut series = self.series.lock();
-        if series.len() < SERIES_MAX || series.contains_key(&key) {
-            change(series.entry(key).or_default());
+        if let Some(series) = find_or_insert(&mut self.series.lock(), values, &Series::default) {
+            change(series);
         }
     }
 
     /// Returns a handle to a counter or integer gauge, for updates without a label lookup. A counter is exported once
     /// it is not zero.
     pub fn cell(&self, values: &[&str]) -> Arc<AtomicU64> {
-        let key: Vec<String> = values.iter().map(|v| (*v).to_owned()).collect();
-        let mut cells = self.cells.lock();
-        if cells.len() >= SERIES_MAX && !cells.contains_key(&key) {
-            return Arc::default();
-        }
-        cells.entry(key).or_default().clone()
+        find_or_insert(&mut self.cells.lock(), values, &Arc::default).cloned().unwrap_or_default()
     }
 
     /// Returns a handle to a histogram, for updates without a label lookup. It is exported after its first observation.
     pub fn timer(&self, values: &[&str]) -> Arc<Timer> {
         let Kind::Histogram(bounds) = self.kind else { return Arc::new(Timer::new(&[])) };
-        let key: Vec<String> = values.iter().map(|v| (*v).to_owned()).collect();
-        let mut timers = self.timers.lock();
-        if timers.len() >= SERIES_MAX && !timers.contains_key(&key) {
-            return Arc::new(Timer::new(bounds));
-        }
-        timers.entry(key).or_insert_with(|| Arc::new(Timer::new(bounds))).clone()
+        let new = || Arc::new(Timer::new(bounds));
+        find_or_insert(&mut self.timers.lock(), values, &new).cloned().unwrap_or_else(new)
     }
 
     /// Increments a counter.

@@ -7,7 +7,7 @@ use serde_json::{Map, Number, Value};
 
 use super::inlined::inlined;
 use super::{DecodeError, Decoded, normalize_micro_time, normalize_time, numbers};
-use crate::schema::{Kind, Schema};
+use crate::schema::{Field, Kind, Schema};
 use crate::{prune, quantity, text};
 
 /// Deeper nesting is rejected; the readers of stored objects have a limit of 128.
@@ -20,6 +20,7 @@ type Result<T> = std::result::Result<T, DecodeError>;
 pub(super) fn decode(bytes: &[u8], schema: &Schema, warn: bool, canonical: bool) -> Result<Decoded> {
     let text = text_of(bytes)?;
     let mut reader = Reader::new(&text, warn, canonical);
+    reader.path.reserve(12);
     reader.root = Some(schema);
     reader.custom = schema.is_custom();
     reader.blanks();
@@ -105,6 +106,23 @@ fn merge_duplicate(before: Value, again: Value) -> Value {
     }
 }
 
+/// Whether Go omits the field if it has this value.
+pub(super) fn is_omitted(field: &Field, value: &Value) -> bool {
+    !field.pointer()
+        && match value {
+            Value::String(s) => field.omit_empty() && s.is_empty(),
+            Value::Bool(b) => field.omit_empty() && !b,
+            Value::Number(n) => field.omit_empty() && (n.as_i64() == Some(0) || n.as_f64() == Some(0.0)),
+            // An emptied list of managed fields resets ownership.
+            Value::Array(list) => field.omit_empty() && list.is_empty() && field.name != "managedFields",
+            Value::Object(map) if matches!(field.schema.kind, Kind::Map(_)) => {
+                map.is_empty() && field.omit_empty()
+            }
+            Value::Object(map) => map.is_empty() && field.omit_zero(),
+            Value::Null => false,
+        }
+}
+
 enum Segment<'a> {
     Field(Cow<'a, str>),
     /// A map key.
@@ -112,7 +130,7 @@ enum Segment<'a> {
     Index(usize),
 }
 
-pub(super) struct Reader<'a> {
+pub(crate) struct Reader<'a> {
     text: &'a str,
     bytes: &'a [u8],
     at: usize,
@@ -130,13 +148,13 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(text: &'a str, warn: bool, canonical: bool) -> Reader<'a> {
+    pub(crate) fn new(text: &'a str, warn: bool, canonical: bool) -> Reader<'a> {
         Reader {
             text,
             bytes: text.as_bytes(),
             at: 0,
             depth: 0,
-            path: Vec::with_capacity(12),
+            path: Vec::new(),
             inside: "",
             root: None,
             custom: false,
@@ -147,7 +165,7 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    pub(super) fn peek(&self) -> Option<u8> {
+    pub(crate) fn peek(&self) -> Option<u8> {
         self.bytes.get(self.at).copied()
     }
 
@@ -166,6 +184,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    #[cold]
     fn unexpected(&self, context: &str) -> DecodeError {
         match self.text.get(self.at..).and_then(|rest| rest.chars().next()) {
             None => DecodeError::new("unexpected end of JSON input"),
@@ -174,17 +193,17 @@ impl<'a> Reader<'a> {
         }
     }
 
-    pub(super) fn deeper(&mut self) -> Result<()> {
+    pub(crate) fn deeper(&mut self) -> Result<()> {
         self.depth += 1;
         if self.depth > MAX_DEPTH { Err(DecodeError::new("exceeded max depth")) } else { Ok(()) }
     }
 
-    pub(super) fn shallower(&mut self) {
+    pub(crate) fn shallower(&mut self) {
         self.depth -= 1;
     }
 
     /// Opens an object or a list; `false` if it is empty, and then it is closed as well.
-    pub(super) fn open(&mut self, bracket: u8) -> Result<bool> {
+    pub(crate) fn open(&mut self, bracket: u8) -> Result<bool> {
         if self.peek() != Some(bracket) {
             return Err(self.unexpected("looking for beginning of object or array"));
         }
@@ -209,12 +228,12 @@ impl<'a> Reader<'a> {
     }
 
     /// The text that has not been read yet.
-    pub(super) fn rest(&self) -> &'a str {
+    pub(crate) fn rest(&self) -> &'a str {
         &self.text[self.at..]
     }
 
     /// The text of the next value.
-    pub(super) fn raw(&mut self) -> Result<&'a str> {
+    pub(crate) fn raw(&mut self) -> Result<&'a str> {
         let start = self.at;
         self.skip()?;
         Ok(&self.text[start..self.at])
@@ -407,37 +426,7 @@ impl<'a> Reader<'a> {
                         seen |= bit;
                         self.path.push(Segment::Field(key));
                         let value = self.value(&field.schema)?;
-                        let keep = match value {
-                            None => None,
-                            Some(value) => {
-                                let drop = self.canonical
-                                    && !field.pointer()
-                                    && match &value {
-                                        Value::String(s) => field.omit_empty() && s.is_empty(),
-                                        Value::Bool(b) => field.omit_empty() && !b,
-                                        Value::Number(n) => {
-                                            field.omit_empty()
-                                                && (n.as_i64() == Some(0) || n.as_f64() == Some(0.0))
-                                        }
-                                        // An emptied list of managed fields resets ownership.
-                                        Value::Array(list) => {
-                                            field.omit_empty()
-                                                && list.is_empty()
-                                                && field.name != "managedFields"
-                                        }
-                                        Value::Object(map) => {
-                                            map.is_empty()
-                                                && if matches!(field.schema.kind, Kind::Map(_)) {
-                                                    field.omit_empty()
-                                                } else {
-                                                    field.omit_zero()
-                                                }
-                                        }
-                                        Value::Null => false,
-                                    };
-                                if drop { None } else { Some(value) }
-                            }
-                        };
+                        let keep = value.filter(|value| !(self.canonical && is_omitted(field, value)));
                         let key = match self.path.pop() {
                             Some(Segment::Field(key)) => key,
                             _ => Cow::Borrowed(""),
@@ -547,7 +536,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a key and the colon; leaves the reader at the value.
-    pub(super) fn key(&mut self) -> Result<Cow<'a, str>> {
+    pub(crate) fn key(&mut self) -> Result<Cow<'a, str>> {
         self.blanks();
         if self.peek() != Some(b'"') {
             return Err(self.unexpected("looking for beginning of object key string"));
@@ -563,7 +552,7 @@ impl<'a> Reader<'a> {
     }
 
     /// After an element: whether the object or array ends here.
-    pub(super) fn after_member(&mut self, close: u8, context: &str) -> Result<bool> {
+    pub(crate) fn after_member(&mut self, close: u8, context: &str) -> Result<bool> {
         self.blanks();
         match self.peek() {
             Some(b',') => {
@@ -599,7 +588,7 @@ impl<'a> Reader<'a> {
         object.insert(key.into_owned(), value);
     }
 
-    pub(super) fn any(&mut self) -> Result<Value> {
+    pub(crate) fn any(&mut self) -> Result<Value> {
         match self.peek() {
             Some(b'{') => {
                 self.deeper()?;
@@ -751,7 +740,7 @@ impl<'a> Reader<'a> {
     }
 
     /// A string, from its opening quote.
-    pub(super) fn string(&mut self) -> Result<Cow<'a, str>> {
+    pub(crate) fn string(&mut self) -> Result<Cow<'a, str>> {
         self.at += 1;
         let start = self.at;
         while let Some(eight) = self.bytes.get(self.at..self.at + 8) {
@@ -777,6 +766,7 @@ impl<'a> Reader<'a> {
         Err(self.unexpected("in string literal"))
     }
 
+    #[inline(never)]
     fn escaped(&mut self, start: usize) -> Result<String> {
         let mut out = self.text[start..self.at].to_owned();
         let mut run = self.at;
@@ -846,10 +836,12 @@ impl<'a> Reader<'a> {
         Ok(char::from_u32(unit).unwrap_or('\u{fffd}'))
     }
 
+    #[cold]
     fn mismatch(&self, found: &str, schema: &Schema) -> DecodeError {
         self.mismatch_of(found, &schema.go_type())
     }
 
+    #[cold]
     fn mismatch_of(&self, found: &str, go: &str) -> DecodeError {
         let mut fields = self.fields();
         if self.custom && !fields.is_empty() {
@@ -891,6 +883,7 @@ impl<'a> Reader<'a> {
         fields
     }
 
+    #[cold]
     fn warn(&mut self, what: &str, last: Cow<'_, str>) {
         if !self.warn || self.complaints.len() >= MAX_WARNINGS {
             return;
@@ -920,7 +913,7 @@ impl<'a> Reader<'a> {
 
 /// The top bit of every byte that is a quote, a backslash or a control character, of eight at once. Bytes behind the
 /// first such one may be marked wrongly.
-fn special_bytes(eight: u64) -> u64 {
+pub(super) fn special_bytes(eight: u64) -> u64 {
     const ONES: u64 = u64::MAX / 255;
     const TOPS: u64 = ONES << 7;
     let zero = |x: u64| x.wrapping_sub(ONES) & !x;

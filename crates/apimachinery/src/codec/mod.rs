@@ -4,6 +4,8 @@
 //! canonicalizes quantities, times and zero values as Go would write them. Equal objects therefore decode to equal
 //! values in every format.
 
+pub(crate) mod compact;
+pub(crate) mod in_place;
 mod inlined;
 pub mod json;
 pub mod numbers;

@@ -3,10 +3,15 @@
 //! The spec and the record of who owns its fields are most of a pod, and a status update changes neither. They stay text, and
 //! are copied into the new revision.
 
+use std::ops::Range;
+use std::sync::LazyLock;
+
+use memchr::memmem::Finder;
 use serde_json::{Map, Value, json};
 
+use super::DecodeError;
+pub use super::compact::{write_fields, write_json, write_name};
 use super::json::Reader;
-use super::{DecodeError, numbers};
 use crate::managed_fields::MAX_UPDATE_MANAGERS;
 use crate::object::in_order;
 
@@ -16,6 +21,26 @@ pub struct Mask(pub &'static [(&'static str, Mask)]);
 
 impl Mask {
     pub const ALL: Mask = Mask(&[]);
+}
+
+/// Where the spec and the status are in a pod's JSON, if these are its last two fields. The caller must decode the status to be sure:
+/// a nested one is followed by more text, and fails to decode. The same holds for the spec.
+pub fn spec_and_status(pod: &[u8]) -> Option<[Range<usize>; 2]> {
+    // Neither can occur within a string.
+    static FIELDS: LazyLock<[Finder<'_>; 2]> =
+        LazyLock::new(|| [r#","spec":{"#, r#","status":{"#].map(Finder::new));
+    let [spec, status] = &*FIELDS;
+    let pod = pod.strip_suffix(b"}")?;
+    let start = spec.find(pod)? + spec.needle().len() - 1;
+    let end = start + status.find(&pod[start..])?;
+    Some([start..end, end + status.needle().len() - 1..pod.len()])
+}
+
+/// Decodes the fields of one value that `mask` selects.
+pub fn decode_masked(json: &str, mask: &Mask) -> Option<Value> {
+    let mut reader = Reader::new(json, false, false);
+    let value = read_masked(&mut reader, mask).ok()?;
+    reader.end().ok().map(|()| value)
 }
 
 /// The path of each manager's fields of the spec.
@@ -30,6 +55,7 @@ pub struct StoredSpec<'a> {
 }
 
 /// Decodes a built-in object with only the fields of its spec that `mask` selects. `None` if it has to be decoded completely.
+/// Kept for compatibility; the API server uses [`spec_and_status`] and [`decode_masked`].
 pub fn decode_for_status<'a>(body: &'a [u8], mask: &Mask) -> Option<(Value, StoredSpec<'a>)> {
     let mut reader = Reader::new(std::str::from_utf8(body).ok()?, false, false);
     let (mut spec, mut owned) = (None, Vec::new());
@@ -145,35 +171,6 @@ impl StoredSpec<'_> {
             _ => write_json(out, value),
         }
     }
-}
-
-/// Appends compact JSON.
-pub fn write_json(out: &mut Vec<u8>, value: &Value) {
-    // Values have string keys only; writing to memory cannot fail.
-    let _ = numbers::to_writer(out, value);
-}
-
-/// Appends the name of a field and its colon.
-pub fn write_name(out: &mut Vec<u8>, name: &str) {
-    let _ = numbers::to_writer(&mut *out, name);
-    out.push(b':');
-}
-
-/// Appends an object; `write` encodes each value.
-pub fn write_fields<'a>(
-    out: &mut Vec<u8>,
-    fields: impl Iterator<Item = (&'a String, &'a Value)>,
-    write: impl Fn(&mut Vec<u8>, &str, &Value),
-) {
-    out.push(b'{');
-    for (i, (name, value)) in fields.enumerate() {
-        if i > 0 {
-            out.push(b',');
-        }
-        write_name(out, name);
-        write(out, name, value);
-    }
-    out.push(b'}');
 }
 
 #[cfg(test)]

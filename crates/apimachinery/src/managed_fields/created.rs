@@ -3,13 +3,17 @@
 //! Every create needs them, and as a tree they would be a third of the request's values: two allocations per field,
 //! only to be encoded and discarded. The result equals that of [`super::update`] for an object without managers.
 
+use std::cell::RefCell;
 use std::cmp::Ordering;
+use std::rc::Rc;
 
 use serde_json::{Map, Value};
 
 use super::set::{self, Set};
 use super::walk::{self, Shape};
 use super::{UNOWNED, Writer, reset_set};
+use crate::codec::compact::needs_escapes;
+use crate::field_name::field;
 use crate::schema::Schema;
 
 /// The fast path does not apply; fall back to [`super::update`].
@@ -24,18 +28,23 @@ pub fn created(new: &Value, schema: &Schema, writer: &Writer<'_>) -> Result<Opti
     if metadata.contains_key("managedFields") {
         return Err(Unusual);
     }
-    let blank = schema.blank();
-    let reset = reset_set(writer.reset_fields);
+    let blank = blank(schema);
+    // Most strategies reset only top-level fields, which needs no set.
+    let reset = writer.reset_fields.iter().any(|path| path.len() > 1).then(|| reset_set(writer.reset_fields));
     let mut out = String::with_capacity(2048);
     out.push_str("[{\"apiVersion\":");
     string(&mut out, writer.api_version);
     out.push_str(",\"fieldsType\":\"FieldsV1\",\"fieldsV1\":");
     let mut node = Node::begin(&mut out, false);
     for (name, value) in object {
-        let (old, (below, _)) = (blank.get(name), walk::member(Some(schema), name));
-        let reset = Reset::below(Some(&reset), name);
-        match (name.as_str(), reset) {
-            ("apiVersion" | "kind", _) | (_, Reset::Whole) => {}
+        if matches!(name.as_str(), "apiVersion" | "kind")
+            || writer.reset_fields.iter().any(|path| *path == [name])
+        {
+            continue;
+        }
+        let (old, (below, _)) = (field(&blank, name), walk::member(Some(schema), name));
+        match (name.as_str(), Reset::below(reset.as_ref(), name)) {
+            (_, Reset::Whole) => {}
             ("metadata", Reset::Part(reset)) => {
                 node.child(&mut out, name, |out| own_metadata(out, metadata, old, below, reset))?;
             }
@@ -58,6 +67,17 @@ pub fn created(new: &Value, schema: &Schema, writer: &Writer<'_>) -> Result<Opti
     string(&mut out, writer.now);
     out.push_str("}]");
     Ok(Some(out))
+}
+
+/// [`Schema::blank`], cached for the built-in kind that this thread created last.
+fn blank(schema: &Schema) -> Rc<Value> {
+    thread_local!(static LAST: RefCell<(&'static str, Rc<Value>)> = RefCell::default());
+    LAST.with_borrow_mut(|last| {
+        if schema.name.is_empty() || last.0 != schema.name {
+            *last = (schema.name, Rc::new(schema.blank()));
+        }
+        last.1.clone()
+    })
 }
 
 fn own_metadata(
@@ -124,7 +144,7 @@ impl Node {
     ) -> Result<(), Unusual> {
         let mark = out.len();
         self.separate(out);
-        if name.bytes().all(|b| b >= 0x20 && b != b'"' && b != b'\\') {
+        if !needs_escapes(name.as_bytes()) {
             out.push_str("\"f:");
             out.push_str(name);
             out.push('"');
@@ -186,14 +206,13 @@ impl Node {
 }
 
 fn string(out: &mut String, text: &str) {
-    use std::fmt::Write;
-    if text.bytes().all(|b| b >= 0x20 && b != b'"' && b != b'\\') {
+    if !needs_escapes(text.as_bytes()) {
         out.push('"');
         out.push_str(text);
         out.push('"');
     } else {
-        // Writing to a string cannot fail.
-        let _ = write!(out, "{}", Value::from(text));
+        // Encoding a string cannot fail.
+        out.push_str(&serde_json::to_string(text).unwrap_or_default());
     }
 }
 
@@ -213,7 +232,7 @@ fn whole(
                     continue;
                 }
                 if let Reset::Part(reset) = Reset::below(reset, name) {
-                    let below = walk::member(schema, name).0;
+                    let below = walk::nested_schema(schema, name, value);
                     node.child(out, name, |out| whole(out, value, below, reset))?;
                 }
             }
@@ -275,7 +294,7 @@ fn changed(
                     continue;
                 }
                 if let Reset::Part(reset) = Reset::below(reset, name) {
-                    let (old, below) = (old.get(name), walk::member(schema, name).0);
+                    let (old, below) = (field(old, name), walk::nested_schema(schema, name, value));
                     node.child(out, name, |out| changed(out, old, value, below, reset))?;
                 }
             }

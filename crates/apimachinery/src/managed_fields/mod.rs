@@ -7,6 +7,7 @@
 
 mod created;
 pub mod set;
+mod status;
 #[cfg(test)]
 mod tests;
 pub mod typed;
@@ -18,6 +19,7 @@ use serde_json::{Map, Value, json};
 
 pub use self::created::{Unusual, created};
 use self::set::Set;
+pub use self::status::update_status;
 use crate::codec::{self, Strictness};
 use crate::schema::Schema;
 use crate::status::{Cause, FieldError, Status, quote};
@@ -47,7 +49,9 @@ pub fn manager_name(field_manager: &str, user_agent: &str) -> String {
         return field_manager.to_owned();
     }
     let agent = user_agent.split('/').next().unwrap_or("");
-    agent.chars().filter(|c| !c.is_control()).take(128).collect()
+    let mut name = String::with_capacity(agent.len().min(128));
+    name.extend(agent.chars().filter(|c| !c.is_control()).take(128));
+    name
 }
 
 /// Validates a `fieldManager`, which apply requires.
@@ -99,6 +103,17 @@ impl Entry {
             time: Some(writer.now.to_owned()),
             fields,
         }
+    }
+
+    fn sort_key(&self) -> [&str; 5] {
+        let operation = if self.applied { "Apply" } else { "Update" };
+        [
+            operation,
+            self.time.as_deref().unwrap_or_default(),
+            &self.manager,
+            &self.api_version,
+            &self.subresource,
+        ]
     }
 
     fn parse(value: &Value) -> Option<Entry> {
@@ -165,12 +180,7 @@ fn put_managed_fields(object: &mut Value, mut entries: Vec<Entry>) {
     if entries.is_empty() {
         return;
     }
-    entries.sort_by(|a, b| {
-        fn key(e: &Entry) -> (bool, &str, &str, &str, &str) {
-            (!e.applied, e.time.as_deref().unwrap_or_default(), &e.manager, &e.api_version, &e.subresource)
-        }
-        key(a).cmp(&key(b))
-    });
+    entries.sort_by(|a, b| a.sort_key().cmp(&b.sort_key()));
     put_value(object, Value::Array(entries.into_iter().map(Entry::into_value).collect()));
 }
 

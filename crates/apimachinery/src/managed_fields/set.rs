@@ -183,17 +183,18 @@ fn printed(element: &str) -> String {
     }
 }
 
+pub(super) fn is_valid(set: &Set) -> bool {
+    set.iter().all(|(k, v)| {
+        v.as_object().is_some_and(is_valid)
+            && (k == SELF || matches!(k.get(..2), Some("f:" | "v:" | "k:" | "i:")))
+    })
+}
+
 /// Parses a `fieldsV1`; `None` if it is malformed.
 pub fn parse(fields: &Value) -> Option<Set> {
-    fn sound(set: &Set) -> bool {
-        set.iter().all(|(k, v)| {
-            v.as_object().is_some_and(sound)
-                && (k == SELF || matches!(k.get(..2), Some("f:" | "v:" | "k:" | "i:")))
-        })
-    }
     match fields {
         Value::Null => Some(Set::new()),
-        Value::Object(set) if sound(set) => Some(set.clone()),
+        Value::Object(set) if is_valid(set) => Some(set.clone()),
         _ => None,
     }
 }

@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 use smallvec::SmallVec;
 
 use super::set::{self, Set};
+use crate::codec::compact::needs_escapes;
 use crate::schema::{Kind, ListType, Schema};
 
 /// The granularity of a value. Without a schema, objects are granular and lists are atomic.
@@ -54,6 +55,11 @@ pub(super) fn member<'s>(schema: Option<&'s Schema>, name: &str) -> (Option<&'s 
     }
 }
 
+/// The schema of a member that has members itself. Scalars are leaves in any schema, so theirs is not looked up.
+pub(super) fn nested_schema<'s>(schema: Option<&'s Schema>, name: &str, value: &Value) -> Option<&'s Schema> {
+    if value.is_object() || value.is_array() { member(schema, name).0 } else { None }
+}
+
 fn field_element(name: &str) -> String {
     let mut element = String::with_capacity(name.len() + 2);
     element.push_str("f:");
@@ -62,9 +68,10 @@ fn field_element(name: &str) -> String {
 }
 
 fn push_json(out: &mut String, value: &Value) {
-    use std::fmt::Write;
-    // Writing to a string cannot fail.
-    let _ = write!(out, "{value}");
+    match value {
+        Value::String(text) if !needs_escapes(text.as_bytes()) => out.extend(["\"", text, "\""]),
+        _ => out.push_str(&value.to_string()),
+    }
 }
 
 fn value_element(value: &Value) -> String {
@@ -220,7 +227,7 @@ fn whole_node(value: &Value, schema: Option<&Schema>) -> Set {
                 if is_meta && name == "managedFields" {
                     continue;
                 }
-                let node = whole_node(value, member(schema, name).0);
+                let node = whole_node(value, nested_schema(schema, name, value));
                 below.push((field_element(name), Value::Object(node)));
             }
             below

@@ -1,6 +1,7 @@
 //! Small defaulting plugins: taints of new nodes, tolerations, default classes, protection finalizers, the overhead and
 //! placement of a runtime class, topology labels.
 
+use api::value::Read;
 use apimachinery::object::Encoded;
 use apimachinery::status::Status;
 use serde_json::{Value, json};
@@ -72,8 +73,8 @@ pub(super) fn storage_class(context: &Context, request: &mut AdmissionRequest<'_
     const BETA: &str = "volume.beta.kubernetes.io/storage-class";
     let claim = &*request.object;
     let given =
-        !claim["spec"]["storageClassName"].is_null() || !claim["metadata"]["annotations"][BETA].is_null();
-    if !creates(request, "", "persistentvolumeclaims") || given || !claim["spec"].is_object() {
+        || !claim["spec"]["storageClassName"].is_null() || !claim["metadata"]["annotations"][BETA].is_null();
+    if !creates(request, "", "persistentvolumeclaims") || given() || !claim["spec"].is_object() {
         return Ok(());
     }
     let annotations =
@@ -87,9 +88,11 @@ pub(super) fn storage_class(context: &Context, request: &mut AdmissionRequest<'_
 pub(super) fn ingress_class(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     const GROUP: &str = "networking.k8s.io";
     let ingress = &*request.object;
-    let given = !ingress["spec"]["ingressClassName"].is_null()
-        || !ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"].is_null();
-    if !creates(request, GROUP, "ingresses") || given || !ingress["spec"].is_object() {
+    let given = || {
+        !ingress["spec"]["ingressClassName"].is_null()
+            || !ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"].is_null()
+    };
+    if !creates(request, GROUP, "ingresses") || given() || !ingress["spec"].is_object() {
         return Ok(());
     }
     let annotation = ["ingressclass.kubernetes.io/is-default-class"];
@@ -148,7 +151,7 @@ pub(super) fn claim_resize(context: &Context, request: &mut AdmissionRequest<'_>
 
 /// The runtime class that a pod names.
 fn class_of(context: &Context, request: &AdmissionRequest<'_>) -> Result<Option<Value>, Status> {
-    let name = request.object["spec"]["runtimeClassName"].as_str().filter(|name| !name.is_empty());
+    let name = request.object.at("spec.runtimeClassName").as_str().filter(|name| !name.is_empty());
     let Some(name) = name else { return Ok(None) };
     let class = context.objects.get("node.k8s.io", "runtimeclasses", "", name);
     match class.and_then(|c| serde_json::from_slice(&c.body).ok()) {
@@ -162,9 +165,9 @@ pub(super) fn runtime_overhead(context: &Context, request: &mut AdmissionRequest
     if !creates(request, "", "pods") {
         return Ok(());
     }
-    let given = &request.object["spec"]["overhead"];
+    let given = request.object.at("spec.overhead");
     // Most pods have neither.
-    if given.is_null() && request.object["spec"]["runtimeClassName"].is_null() {
+    if given.is_null() && !request.object.has("spec.runtimeClassName") {
         return Ok(());
     }
     let class = class_of(context, request)?;

@@ -3,10 +3,8 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use hashbrown::HashMap;
-
-use super::DEFAULT_PLUGINS;
 use super::matching::operation_name;
+use super::plugin_id::{PLUGIN_COUNT, PluginId};
 use crate::interfaces::Operation;
 use crate::metrics::{Families, Family, Timer};
 
@@ -66,8 +64,9 @@ fn place(step: Step, operation: Operation, rejected: bool) -> usize {
 pub struct AdmissionMetrics {
     plugins: Arc<Family>,
     steps: Arc<Family>,
-    /// The timers of the default plugins, by name; the empty name is the whole chain.
-    known: HashMap<&'static str, Timers>,
+    /// By [`PluginId`].
+    plugin_timers: Vec<Timers>,
+    step_timers: Timers,
     webhooks: Arc<Family>,
     webhook_requests: Arc<Family>,
     webhook_rejections: Arc<Family>,
@@ -89,7 +88,8 @@ impl AdmissionMetrics {
                 &["type", "operation", "rejected"],
                 BOUNDS,
             ),
-            known: DEFAULT_PLUGINS.iter().chain([&ALL]).map(|name| (*name, Timers::default())).collect(),
+            plugin_timers: vec![Timers::default(); PLUGIN_COUNT],
+            step_timers: Timers::default(),
             webhooks: families.histogram(
                 "apiserver_admission_webhook_admission_duration_seconds",
                 "[STABLE] Seconds an admission webhook took.",
@@ -114,22 +114,35 @@ impl AdmissionMetrics {
         }
     }
 
-    pub fn plugin(&self, name: &str, step: Step, operation: Operation, rejected: bool, took: Duration) {
-        let make = || {
-            let labels = [step.name(), operation_name(operation), if rejected { "true" } else { "false" }];
-            match name {
-                ALL => self.steps.timer(&labels),
-                name => self.plugins.timer(&[name, labels[0], labels[1], labels[2]]),
-            }
-        };
-        match self.known.get(name) {
-            Some(timers) => timers[place(step, operation, rejected)].get_or_init(make).took(took),
-            None => make().took(took),
+    fn timer(&self, name: &str, step: Step, operation: Operation, rejected: bool) -> Arc<Timer> {
+        let labels = [step.name(), operation_name(operation), if rejected { "true" } else { "false" }];
+        match name {
+            ALL => self.steps.timer(&labels),
+            name => self.plugins.timer(&[name, labels[0], labels[1], labels[2]]),
         }
     }
 
+    pub fn plugin(&self, name: &str, step: Step, operation: Operation, rejected: bool, took: Duration) {
+        self.timer(name, step, operation, rejected).took(took);
+    }
+
+    /// As [`AdmissionMetrics::plugin`], without a lookup.
+    #[inline(never)]
+    pub(super) fn built_in(
+        &self,
+        id: PluginId,
+        step: Step,
+        operation: Operation,
+        rejected: bool,
+        took: Duration,
+    ) {
+        let timer = &self.plugin_timers[id.0][place(step, operation, rejected)];
+        timer.get_or_init(|| self.timer(id.name(), step, operation, rejected)).took(took);
+    }
+
     pub fn step(&self, step: Step, operation: Operation, rejected: bool, took: Duration) {
-        self.plugin(ALL, step, operation, rejected, took);
+        let timer = &self.step_timers[place(step, operation, rejected)];
+        timer.get_or_init(|| self.timer(ALL, step, operation, rejected)).took(took);
     }
 
     pub fn webhook(

@@ -9,6 +9,7 @@ pub(crate) mod conditions;
 pub(crate) mod configuration;
 pub mod configuration_file;
 mod defaults;
+mod derived;
 mod limit_ranger;
 pub mod matching;
 mod metrics;
@@ -16,6 +17,7 @@ mod namespace_lifecycle;
 mod node_restriction;
 mod owner_references;
 pub use apimachinery::pod_resources;
+mod plugin_id;
 mod pod_groups;
 mod pod_resize;
 mod pod_security;
@@ -27,7 +29,6 @@ pub mod versions;
 pub mod webhooks;
 
 pub use configuration_file::PluginSettings;
-use hashbrown::HashSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -39,7 +40,9 @@ use serde_json::{Map, Value};
 
 use crate::authorization;
 use crate::interfaces::{Admission, AdmissionRequest, Objects, Operation, Writer};
+use api::value::Read;
 use metrics::Step;
+use plugin_id::{PLUGIN_COUNT, PluginId, id};
 
 pub use metrics::AdmissionMetrics;
 /// The former name, kept for compatibility.
@@ -79,34 +82,34 @@ const UPDATES: &[Operation] = &[Operation::Update];
 const CHANGES: &[Operation] = &[Operation::Create, Operation::Update, Operation::Delete];
 
 /// Plugins by upstream's name, in upstream's order, with the operations they are for.
-const MUTATING: &[(&str, &[Operation], Plugin)] = &[
-    ("NodeRestriction", CHANGES, node_restriction::admit),
-    ("TaintNodesByCondition", CREATES, defaults::taint_new_nodes),
-    ("Priority", WRITES, priority::admit),
-    ("DefaultTolerationSeconds", WRITES, defaults::toleration_seconds),
-    ("DefaultStorageClass", CREATES, defaults::storage_class),
-    ("StorageObjectInUseProtection", CREATES, defaults::protection_finalizers),
-    ("PodGroupProtection", CREATES, pod_groups::protection_finalizer),
-    ("RuntimeClass", CREATES, defaults::runtime_class),
-    ("DefaultIngressClass", CREATES, defaults::ingress_class),
-    ("PodTopologyLabels", CREATES, defaults::topology_labels),
+const MUTATING: &[(PluginId, &[Operation], Plugin)] = &[
+    (id("NodeRestriction"), CHANGES, node_restriction::admit),
+    (id("TaintNodesByCondition"), CREATES, defaults::taint_new_nodes),
+    (id("Priority"), WRITES, priority::admit),
+    (id("DefaultTolerationSeconds"), WRITES, defaults::toleration_seconds),
+    (id("DefaultStorageClass"), CREATES, defaults::storage_class),
+    (id("StorageObjectInUseProtection"), CREATES, defaults::protection_finalizers),
+    (id("PodGroupProtection"), CREATES, pod_groups::protection_finalizer),
+    (id("RuntimeClass"), CREATES, defaults::runtime_class),
+    (id("DefaultIngressClass"), CREATES, defaults::ingress_class),
+    (id("PodTopologyLabels"), CREATES, defaults::topology_labels),
 ];
 
-const VALIDATING: &[(&str, &[Operation], Plugin)] = &[
-    ("LimitRanger", WRITES, limit_ranger::validate),
-    ("PodSecurity", WRITES, pod_security::validate),
-    ("Priority", WRITES, priority::validate),
-    ("OwnerReferencesPermissionEnforcement", WRITES, owner_references::validate),
-    ("PersistentVolumeClaimResize", UPDATES, defaults::claim_resize),
-    ("RuntimeClass", CREATES, defaults::runtime_overhead),
-    ("CertificateApproval", UPDATES, certificates::approval),
-    ("CertificateSigning", UPDATES, certificates::signing),
-    ("ClusterTrustBundleAttest", WRITES, certificates::attest),
-    ("CertificateSubjectRestriction", CREATES, certificates::subject_restriction),
-    ("PodGroupWorkloadExists", CREATES, pod_groups::workload_exists),
-    ("NodeDeclaredFeatureValidator", UPDATES, pod_resize::declared_features),
-    ("JobValidation", UPDATES, pod_groups::job_size),
-    ("PodResizeValidator", UPDATES, pod_resize::node_capacity),
+const VALIDATING: &[(PluginId, &[Operation], Plugin)] = &[
+    (id("LimitRanger"), WRITES, limit_ranger::validate),
+    (id("PodSecurity"), WRITES, pod_security::validate),
+    (id("Priority"), WRITES, priority::validate),
+    (id("OwnerReferencesPermissionEnforcement"), WRITES, owner_references::validate),
+    (id("PersistentVolumeClaimResize"), UPDATES, defaults::claim_resize),
+    (id("RuntimeClass"), CREATES, defaults::runtime_overhead),
+    (id("CertificateApproval"), UPDATES, certificates::approval),
+    (id("CertificateSigning"), UPDATES, certificates::signing),
+    (id("ClusterTrustBundleAttest"), WRITES, certificates::attest),
+    (id("CertificateSubjectRestriction"), CREATES, certificates::subject_restriction),
+    (id("PodGroupWorkloadExists"), CREATES, pod_groups::workload_exists),
+    (id("NodeDeclaredFeatureValidator"), UPDATES, pod_resize::declared_features),
+    (id("JobValidation"), UPDATES, pod_groups::job_size),
+    (id("PodResizeValidator"), UPDATES, pod_resize::node_capacity),
 ];
 
 /// Plugins that run unless they are disabled.
@@ -143,7 +146,7 @@ pub const DEFAULT_PLUGINS: &[&str] = &[
 
 pub struct Chain {
     context: Context,
-    enabled: HashSet<String>,
+    enabled: [bool; PLUGIN_COUNT],
     quotas: quota::Quotas,
     webhooks: webhooks::Webhooks,
     policies: policies::Policies,
@@ -151,10 +154,10 @@ pub struct Chain {
 
 impl Chain {
     pub fn new(context: Context, enable: &[String], disable: &[String]) -> Chain {
-        let mut enabled: HashSet<String> = DEFAULT_PLUGINS.iter().map(|p| (*p).to_owned()).collect();
-        enabled.extend(enable.iter().cloned());
-        disable.iter().for_each(|p| {
-            enabled.remove(p);
+        let enabled = std::array::from_fn(|i| {
+            let name = PluginId(i).name();
+            let listed = |names: &[String]| names.iter().any(|listed| listed == name);
+            (DEFAULT_PLUGINS.contains(&name) || listed(enable)) && !listed(disable)
         });
         Chain {
             context,
@@ -165,28 +168,28 @@ impl Chain {
         }
     }
 
-    fn on(&self, plugin: &str) -> bool {
-        self.enabled.contains(plugin)
+    fn on(&self, plugin: PluginId) -> bool {
+        self.enabled[plugin.0]
     }
 
     fn mutating_policies(&self, request: &mut AdmissionRequest<'_>, second: bool) -> Result<bool, Status> {
-        const NAME: &str = "MutatingAdmissionPolicy";
-        if !self.on(NAME) {
+        const PLUGIN: PluginId = id("MutatingAdmissionPolicy");
+        if !self.on(PLUGIN) {
             return Ok(false);
         }
         let began = Instant::now();
         let outcome = self.policies.mutate(&self.context, request, second);
-        self.took(NAME, Step::Admit, request.operation, &outcome, began);
+        self.took(PLUGIN, Step::Admit, request.operation, &outcome, began);
         outcome
     }
 
     /// Runs the built-in mutating plugins.
     async fn fill_in(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        self.run(Step::Admit, &[("LimitRanger", WRITES, limit_ranger::admit)], request)?;
-        if self.on("ServiceAccount") && WRITES.contains(&request.operation) {
+        self.run(Step::Admit, &[(const { id("LimitRanger") }, WRITES, limit_ranger::admit)], request)?;
+        if self.on(const { id("ServiceAccount") }) && WRITES.contains(&request.operation) {
             let began = Instant::now();
             let outcome = service_account::admit(&self.context, request).await;
-            self.took("ServiceAccount", Step::Admit, request.operation, &outcome, began);
+            self.took(const { id("ServiceAccount") }, Step::Admit, request.operation, &outcome, began);
             outcome?;
         }
         self.run(Step::Admit, MUTATING, request)
@@ -195,18 +198,18 @@ impl Chain {
     fn run(
         &self,
         step: Step,
-        plugins: &[(&'static str, &[Operation], Plugin)],
+        plugins: &[(PluginId, &[Operation], Plugin)],
         request: &mut AdmissionRequest<'_>,
     ) -> Result<(), Status> {
         let operation = request.operation;
         let mut began = Instant::now();
-        for (name, operations, plugin) in plugins {
-            if !operations.contains(&operation) || !self.on(name) {
+        for &(id, operations, plugin) in plugins {
+            if !operations.contains(&operation) || !self.on(id) {
                 continue;
             }
             let outcome = plugin(&self.context, request);
             // Reuse this end time as the next start: reading the clock costs as much as most plugins.
-            began = self.took(name, step, operation, &outcome, began);
+            began = self.took(id, step, operation, &outcome, began);
             outcome?;
         }
         Ok(())
@@ -214,14 +217,14 @@ impl Chain {
 
     fn took<T>(
         &self,
-        plugin: &'static str,
+        plugin: PluginId,
         step: Step,
         operation: Operation,
         outcome: &Result<T, Status>,
         began: Instant,
     ) -> Instant {
         let now = Instant::now();
-        self.context.metrics.plugin(plugin, step, operation, outcome.is_err(), now - began);
+        self.context.metrics.built_in(plugin, step, operation, outcome.is_err(), now - began);
         now
     }
 
@@ -231,22 +234,22 @@ impl Chain {
         round: &mut webhooks::Round,
         second: bool,
     ) -> Result<(), Status> {
-        const NAME: &str = "MutatingAdmissionWebhook";
-        if !self.on(NAME) {
+        const PLUGIN: PluginId = id("MutatingAdmissionWebhook");
+        if !self.on(PLUGIN) {
             return Ok(());
         }
         let began = Instant::now();
         let outcome = self.webhooks.mutate(&self.context, request, round, second).await;
-        self.took(NAME, Step::Admit, request.operation, &outcome, began);
+        self.took(PLUGIN, Step::Admit, request.operation, &outcome, began);
         outcome
     }
 
     async fn change(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
         let operation = request.operation;
-        if self.on("NamespaceLifecycle") && CHANGES.contains(&operation) {
+        if self.on(const { id("NamespaceLifecycle") }) && CHANGES.contains(&operation) {
             let began = Instant::now();
             let outcome = namespace_lifecycle::admit(&self.context, request).await;
-            self.took("NamespaceLifecycle", Step::Admit, operation, &outcome, began);
+            self.took(const { id("NamespaceLifecycle") }, Step::Admit, operation, &outcome, began);
             outcome?;
         }
         self.fill_in(request).await?;
@@ -271,24 +274,24 @@ impl Chain {
         let operation = request.operation;
         authorization::escalation::check(&self.context.authorizers, request)?;
         let account: Plugin = |_, request| service_account::validate(request);
-        self.run(Step::Validate, &[("ServiceAccount", WRITES, account)], request)?;
+        self.run(Step::Validate, &[(const { id("ServiceAccount") }, WRITES, account)], request)?;
         self.run(Step::Validate, VALIDATING, request)?;
-        if self.on("ValidatingAdmissionPolicy") {
+        if self.on(const { id("ValidatingAdmissionPolicy") }) {
             let began = Instant::now();
             let outcome = self.policies.validate(&self.context, request);
-            self.took("ValidatingAdmissionPolicy", Step::Validate, operation, &outcome, began);
+            self.took(const { id("ValidatingAdmissionPolicy") }, Step::Validate, operation, &outcome, began);
             outcome?;
         }
-        if self.on("ValidatingAdmissionWebhook") {
+        if self.on(const { id("ValidatingAdmissionWebhook") }) {
             let began = Instant::now();
             let outcome = self.webhooks.validate(&self.context, request).await;
-            self.took("ValidatingAdmissionWebhook", Step::Validate, operation, &outcome, began);
+            self.took(const { id("ValidatingAdmissionWebhook") }, Step::Validate, operation, &outcome, began);
             outcome?;
         }
-        if self.on("ResourceQuota") && WRITES.contains(&operation) {
+        if self.on(const { id("ResourceQuota") }) && WRITES.contains(&operation) {
             let began = Instant::now();
             let outcome = self.quotas.validate(&self.context, request).await;
-            self.took("ResourceQuota", Step::Validate, operation, &outcome, began);
+            self.took(const { id("ResourceQuota") }, Step::Validate, operation, &outcome, began);
             outcome?;
         }
         Ok(())
@@ -369,11 +372,11 @@ pub(crate) fn array<'a>(value: &'a mut Value, field: &str) -> &'a mut Vec<Value>
 
 /// The items of an array field; empty if it is not an array.
 pub(crate) fn items<'a>(value: &'a Value, field: &str) -> std::slice::Iter<'a, Value> {
-    value[field].as_array().map(Vec::as_slice).unwrap_or_default().iter()
+    value.get_or_null(field).as_array().map(Vec::as_slice).unwrap_or_default().iter()
 }
 
 pub(crate) fn is_mirror_pod(pod: &Value) -> bool {
-    !pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_null()
+    !pod.at("metadata.annotations")["kubernetes.io/config.mirror"].is_null()
 }
 
 #[cfg(test)]

@@ -4,15 +4,13 @@ mod compiled;
 mod params;
 pub mod type_checking;
 
-use std::sync::Arc;
-
 use apimachinery::status::{Cause, FieldError, Status};
 use apimachinery::{managed_fields, patch, schema};
-use arc_swap::ArcSwapOption;
 use serde_json::{Value, json};
 
 use self::compiled::{Evaluation, Expressions, Known, Validation};
 use super::conditions::{RequestVariables, hold};
+use super::derived::{Current, Derived};
 use super::matching;
 use super::{Context, items, refuse};
 use crate::interfaces::{AdmissionRequest, Presented};
@@ -40,21 +38,19 @@ impl Policy {
 struct Source {
     policies: &'static str,
     bindings: &'static str,
-    cached: ArcSwapOption<([u64; 2], Vec<Policy>)>,
+    cached: Derived<Vec<Policy>>,
 }
 
 impl Source {
     fn new(policies: &'static str, bindings: &'static str) -> Source {
-        Source { policies, bindings, cached: ArcSwapOption::empty() }
+        Source { policies, bindings, cached: Derived::default() }
     }
 
-    fn load(&self, context: &Context) -> Arc<([u64; 2], Vec<Policy>)> {
-        let revisions = [self.policies, self.bindings].map(|r| context.objects.revision(GROUP, r));
-        if let Some(cached) = self.cached.load_full()
-            && cached.0 == revisions
-        {
-            return cached;
-        }
+    fn load(&self, context: &Context) -> Current<Vec<Policy>> {
+        self.cached.get(&*context.objects, GROUP, &[self.policies, self.bindings], &|| self.compile(context))
+    }
+
+    fn compile(&self, context: &Context) -> Vec<Policy> {
         let list = |resource: &str| -> Vec<(String, Value)> {
             let objects = context.objects.list(GROUP, resource, None);
             let mut out: Vec<(String, Value)> = objects
@@ -78,9 +74,7 @@ impl Source {
             let expressions = Expressions::new(&spec, &Known::default());
             Some(Policy { name, spec, expressions, bindings })
         });
-        let fresh = Arc::new((revisions, policies.collect()));
-        self.cached.store(Some(fresh.clone()));
-        fresh
+        policies.collect()
     }
 }
 
@@ -267,7 +261,7 @@ impl Default for Policies {
 impl Policies {
     /// Whether there is a policy with a binding.
     pub fn any(&self, context: &Context) -> bool {
-        [&self.validating, &self.mutating].iter().any(|source| !source.load(context).1.is_empty())
+        [&self.validating, &self.mutating].iter().any(|source| !source.load(context).value.is_empty())
     }
 
     pub fn validate(&self, context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
@@ -277,7 +271,7 @@ impl Policies {
         let policies = self.validating.load(context);
         let mut refusal: Option<Status> = None;
         let mut warnings: Vec<String> = Vec::new();
-        for policy in &policies.1 {
+        for policy in &policies.value {
             let (presented, uses) = match uses(context, policy, request) {
                 Ok(Some(found)) => found,
                 Ok(None) => continue,
@@ -367,7 +361,8 @@ impl Policies {
         let policies = self.mutating.load(context);
         let mut changed = false;
         let mut failures: Vec<String> = Vec::new();
-        for policy in policies.1.iter().filter(|p| !second || p.spec["reinvocationPolicy"] == "IfNeeded") {
+        for policy in policies.value.iter().filter(|p| !second || p.spec["reinvocationPolicy"] == "IfNeeded")
+        {
             let mut fail = |binding: Option<&str>, why: String| {
                 if policy.ignores_failures() {
                     return;

@@ -1,6 +1,10 @@
 //! Priority: resolves the PriorityClass of a pod or PodGroup to its value, and allows at most one default class.
 
+use std::sync::LazyLock;
+
+use api::value::Read;
 use apimachinery::status::Status;
+use memchr::memmem::Finder;
 use serde_json::{Value, json};
 
 use super::{Context, creates, refuse, writes};
@@ -8,12 +12,12 @@ use crate::interfaces::{AdmissionRequest, Operation};
 
 const GROUP: &str = "scheduling.k8s.io";
 
-const MARK: &[u8] = b"\"globalDefault\":true";
+static MARK: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"globalDefault\":true"));
 
 fn default_class(context: &Context) -> Option<Value> {
     let classes = context.objects.list(GROUP, "priorityclasses", None);
     // Stored JSON is compact, so a byte search skips most classes without decoding them.
-    let marked = |body: &[u8]| memchr::memmem::find(body, MARK).is_some();
+    let marked = |body: &[u8]| MARK.find(body).is_some();
     let mut defaults: Vec<Value> = classes
         .iter()
         .filter(|c| marked(&c.body))
@@ -27,7 +31,7 @@ fn default_class(context: &Context) -> Option<Value> {
 
 /// The class that the object's spec names, or the default one; null where there is none.
 fn class_of(context: &Context, request: &AdmissionRequest<'_>) -> Result<Value, Status> {
-    let class_name = request.object["spec"]["priorityClassName"].as_str().unwrap_or_default();
+    let class_name = request.object.text("spec.priorityClassName");
     if class_name.is_empty() {
         return Ok(default_class(context).unwrap_or(Value::Null));
     }
@@ -54,10 +58,10 @@ pub(super) fn admit(context: &Context, request: &mut AdmissionRequest<'_>) -> Re
         return Ok(());
     }
     let class = class_of(context, request)?;
-    let spec = &request.object["spec"];
+    let spec = request.object.at("spec");
     let value = class["value"].as_i64().unwrap_or(0);
-    let policy = class["preemptionPolicy"].as_str().unwrap_or("PreemptLowerPriority").to_owned();
-    if let Some(given) = spec["priority"].as_i64()
+    let policy = class["preemptionPolicy"].as_str().unwrap_or("PreemptLowerPriority");
+    if let Some(given) = spec.maybe_int("priority")
         && given != value
     {
         return Err(refuse(
@@ -68,7 +72,7 @@ pub(super) fn admit(context: &Context, request: &mut AdmissionRequest<'_>) -> Re
             ),
         ));
     }
-    if let Some(given) = spec["preemptionPolicy"].as_str()
+    if let Some(given) = spec.at("preemptionPolicy").as_str()
         && given != policy
     {
         return Err(refuse(
@@ -88,7 +92,7 @@ pub(super) fn admit(context: &Context, request: &mut AdmissionRequest<'_>) -> Re
 
 /// Sets the default class name if the spec has none.
 fn name_class(spec: &mut Value, class: &Value) {
-    if spec["priorityClassName"].as_str().unwrap_or_default().is_empty()
+    if spec.text("priorityClassName").is_empty()
         && let Some(name) = class["metadata"]["name"].as_str()
     {
         spec["priorityClassName"] = json!(name);

@@ -3,6 +3,7 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use api::value::{Read, Write};
 use apimachinery::object::Encoded;
 use apimachinery::status::Status;
 use memchr::memmem::Finder;
@@ -18,14 +19,16 @@ const VOLUME_PREFIX: &str = "kube-api-access-";
 const DEFAULT_ACCOUNT_WAIT: Duration = Duration::from_secs(1);
 
 pub(super) async fn admit(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-    if !creates(request, "", "pods") || is_mirror_pod(request.object) || !request.object["spec"].is_object() {
+    if !creates(request, "", "pods") || is_mirror_pod(request.object) {
         return Ok(());
     }
-    let given = request.object["spec"]["serviceAccountName"].as_str().filter(|n| !n.is_empty());
-    let given = given.or_else(|| request.object["spec"]["serviceAccount"].as_str().filter(|n| !n.is_empty()));
+    let Some(spec) = request.object.find_mut("spec").filter(|spec| spec.is_object()) else { return Ok(()) };
+    const NAMES: [&str; 2] = ["serviceAccountName", "serviceAccount"];
+    let given = NAMES.iter().map(|field| spec.text(field)).find(|name| !name.is_empty());
     let account_name = given.unwrap_or("default").to_owned();
-    request.object["spec"]["serviceAccountName"] = json!(account_name);
-    request.object["spec"]["serviceAccount"] = json!(account_name);
+    for field in NAMES {
+        spec.put(field, account_name.as_str());
+    }
     let Some(account) = find(context, request.namespace, &account_name).await else {
         return Err(refuse(
             request,
@@ -90,20 +93,22 @@ async fn find(context: &Context, namespace: &str, name: &str) -> Option<Arc<Enco
             changes.changed().await.ok()?;
         }
     };
-    tokio::time::timeout(DEFAULT_ACCOUNT_WAIT, appears).await.ok().flatten()
+    Box::pin(tokio::time::timeout(DEFAULT_ACCOUNT_WAIT, appears)).await.ok().flatten()
 }
 
 fn apply(pod: &mut Value, account: &Value) {
     let pull_secrets = items(account, "imagePullSecrets").cloned().collect::<Vec<_>>();
-    if items(&pod["spec"], "imagePullSecrets").next().is_none() && !pull_secrets.is_empty() {
-        pod["spec"]["imagePullSecrets"] = Value::Array(pull_secrets);
+    let Some(spec) = pod.find_mut("spec") else { return };
+    if !pull_secrets.is_empty() && spec.list("imagePullSecrets").is_empty() {
+        spec.put("imagePullSecrets", pull_secrets);
     }
-    let automount = pod["spec"]["automountServiceAccountToken"]
+    let automount = spec
+        .at("automountServiceAccountToken")
         .as_bool()
         .or_else(|| account["automountServiceAccountToken"].as_bool())
         .unwrap_or(true);
     if automount {
-        mount_token(&mut pod["spec"]);
+        mount_token(spec);
     }
 }
 
@@ -118,7 +123,7 @@ fn mount_token(spec: &mut Value) {
     let volume = existing.unwrap_or_else(|| apimachinery::names::generate(VOLUME_PREFIX));
     let mut used = false;
     for field in ["initContainers", "containers"] {
-        for container in spec.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten() {
+        for container in spec.list_mut(field) {
             if items(container, "volumeMounts").any(|m| m["mountPath"] == MOUNT_PATH) {
                 continue;
             }
@@ -128,12 +133,18 @@ fn mount_token(spec: &mut Value) {
         }
     }
     if used && is_new {
-        array(spec, "volumes").push(json!({"name": volume, "projected": {"defaultMode": 420, "sources": [
-            {"serviceAccountToken": {"expirationSeconds": PROJECTED_EXPIRATION_SECONDS, "path": "token"}},
-            {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
-            {"downwardAPI": {"items": [
-                {"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}}]}},
-        ]}}));
+        // Cloning compares no keys, which building it would.
+        static TOKEN_VOLUME: LazyLock<Value> = LazyLock::new(|| {
+            json!({"projected": {"defaultMode": 420, "sources": [
+                {"serviceAccountToken": {"expirationSeconds": PROJECTED_EXPIRATION_SECONDS, "path": "token"}},
+                {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
+                {"downwardAPI": {"items": [
+                    {"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}}]}},
+            ]}})
+        });
+        let mut token_volume = TOKEN_VOLUME.clone();
+        token_volume.put("name", volume);
+        array(spec, "volumes").push(token_volume);
     }
 }
 

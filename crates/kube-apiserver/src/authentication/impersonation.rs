@@ -274,7 +274,7 @@ pub async fn impersonate(
     let started = Instant::now();
     let mut outcome = Err(None);
     for mode in Mode::ALL.into_iter().filter(|m| m.is_about(&target, user)) {
-        match by(mode, authorizer, user, &target, request, families).await {
+        match Box::pin(by(mode, authorizer, user, &target, request, families)).await {
             Ok(found) => {
                 outcome = Ok((mode, found));
                 break;

@@ -1,13 +1,10 @@
 //! Applies patches to objects.
 
-use std::collections::BTreeMap;
-
 use apimachinery::codec::{self, MediaType};
 use apimachinery::field_path::Path;
 use apimachinery::patch;
 use apimachinery::status::{FieldError, Status};
-use serde_json::value::RawValue;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use super::decoding::{Read, Shape, Strictness, check_kind, check_same_kind, not_registered};
 
@@ -59,65 +56,10 @@ pub fn apply_patch(old: &Value, patch: &[u8], kind: PatchKind, shape: Shape<'_>)
     }
 }
 
-/// The top-level and metadata fields that a merge patch names.
-pub(crate) struct NamedFields<'a> {
-    top: BTreeMap<&'a str, &'a RawValue>,
-    metadata: BTreeMap<&'a str, &'a RawValue>,
-}
-
-impl<'a> NamedFields<'a> {
-    /// `None` if the patch may change other fields, or the managed fields.
-    pub(crate) fn of(patch: &'a [u8], kind: PatchKind) -> Option<NamedFields<'a>> {
-        let top = matches!(kind, PatchKind::Merge | PatchKind::Strategic).then(|| field_names(patch))??;
-        let metadata = match top.get("metadata") {
-            Some(&metadata) => field_names(metadata.get().as_bytes())?,
-            None => BTreeMap::new(),
-        };
-        (!metadata.contains_key("managedFields")).then_some(NamedFields { top, metadata })
-    }
-
-    pub(crate) fn are_status_or_metadata(&self) -> bool {
-        self.top.keys().all(|name| matches!(*name, "status" | "metadata"))
-    }
-}
-
-/// Runs `apply`, which patches and checks a built-in object, only on the fields that the patch names. Most patches
-/// change the status or the metadata, a small part of the object. Managed fields that the patch does not name are left out of
-/// the result; an update without them keeps the stored ones.
-pub(crate) fn to_named_fields(
-    old: &Value,
-    named: Option<&NamedFields<'_>>,
-    apply: impl Fn(&Value) -> Result<Read, Status>,
-) -> Result<Read, Status> {
-    let partial = || {
-        let named = named?;
-        let in_top = |name: &str| matches!(name, "apiVersion" | "kind") || named.top.contains_key(name);
-        let in_metadata = |name: &str| name == "name" || named.metadata.contains_key(name);
-        let (old, old_metadata) = (old.as_object()?, old.get("metadata")?.as_object()?);
-        let (mut part, mut metadata) = (Map::new(), Map::new());
-        copy_fields(&mut metadata, old_metadata, &in_metadata);
-        copy_fields(&mut part, old, &|name| name != "metadata" && in_top(name));
-        part.insert("metadata".to_owned(), metadata.into());
-        let (mut new, warnings) = apply(&Value::Object(part)).ok()?;
-        let metadata = new.get_mut("metadata")?.as_object_mut()?;
-        copy_fields(metadata, old_metadata, &|name| name != "managedFields" && !in_metadata(name));
-        copy_fields(new.as_object_mut()?, old, &|name| name != "metadata" && !in_top(name));
-        Some((new, warnings))
-    };
-    // Error messages quote the whole object.
-    partial().map_or_else(|| apply(old), Ok)
-}
-
-fn copy_fields(to: &mut Map<String, Value>, from: &Map<String, Value>, selected: &dyn Fn(&str) -> bool) {
-    to.extend(
-        from.iter().filter(|(name, _)| selected(name)).map(|(name, value)| (name.clone(), value.clone())),
-    );
-}
-
-/// The fields of one object in a patch; `None` if it has a directive, which may affect fields that it does not name.
-fn field_names(patch: &[u8]) -> Option<BTreeMap<&str, &RawValue>> {
-    let fields: BTreeMap<&str, &RawValue> = serde_json::from_slice(patch).ok()?;
-    fields.keys().all(|name| !name.starts_with('$')).then_some(fields)
+/// The patch in the form for the fast path, if it is a merge patch without special cases.
+pub(crate) fn plain<'a>(patch: &[u8], kind: PatchKind, shape: Shape<'a>) -> Option<patch::PlainPatch<'a>> {
+    let schema = shape.schema.filter(|_| matches!(kind, PatchKind::Merge | PatchKind::Strategic))?;
+    patch::PlainPatch::parse(patch, kind == PatchKind::Strategic, schema)
 }
 
 /// The error for a patch whose result is not a valid object of the kind.
@@ -262,8 +204,13 @@ mod tests {
                     let apply = |target: &Value| {
                         recheck(apply_patch(target, bytes, kind, shape)?, bytes, kind, strictness, shape)
                     };
+                    let fast = plain(bytes, kind, shape).and_then(|patch| patch.apply(&old));
+                    assert!(
+                        fast.is_some() || !patch.contains("conditions"),
+                        "{patch} must take the fast path"
+                    );
                     assert_eq!(
-                        to_named_fields(&old, NamedFields::of(bytes, kind).as_ref(), apply)
+                        fast.map_or_else(|| apply(&old), |new| Ok((new, Vec::new())))
                             .map(with_stored_managers),
                         apply(&old).map(with_stored_managers),
                         "{kind:?} {patch}"

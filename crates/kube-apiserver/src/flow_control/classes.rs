@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use api::value::Read;
 use apimachinery::user::UserInfo;
 use http::HeaderValue;
 use serde_json::Value;
@@ -158,13 +159,13 @@ fn has(list: &Value, item: &str) -> bool {
 }
 
 fn matches(rule: &Value, user: &UserInfo, info: &RequestInfo) -> bool {
-    if !items(&rule["subjects"]).any(|s| is_subject(s, user)) {
+    if !items(rule.at("subjects")).any(|s| is_subject(s, user)) {
         return false;
     }
     if !info.is_resource {
-        return items(&rule["nonResourceRules"]).any(|r| {
-            has(&r["verbs"], &info.verb)
-                && items(&r["nonResourceURLs"]).filter_map(Value::as_str).any(|pattern| {
+        return items(rule.at("nonResourceRules")).any(|r| {
+            has(r.at("verbs"), &info.verb)
+                && items(r.at("nonResourceURLs")).filter_map(Value::as_str).any(|pattern| {
                     pattern == "*"
                         || pattern == info.path
                         || pattern.strip_suffix('*').is_some_and(|prefix| info.path.starts_with(prefix))
@@ -176,22 +177,22 @@ fn matches(rule: &Value, user: &UserInfo, info: &RequestInfo) -> bool {
     } else {
         format!("{}/{}", info.resource, info.subresource)
     };
-    items(&rule["resourceRules"]).any(|r| {
+    items(rule.at("resourceRules")).any(|r| {
         let scope = if info.namespace.is_empty() {
             r["clusterScope"] == true
         } else {
-            has(&r["namespaces"], &info.namespace)
+            has(r.at("namespaces"), &info.namespace)
         };
         scope
-            && has(&r["verbs"], &info.verb)
-            && has(&r["apiGroups"], &info.group)
-            && has(&r["resources"], &resource)
+            && has(r.at("verbs"), &info.verb)
+            && has(r.at("apiGroups"), &info.group)
+            && has(r.at("resources"), &resource)
     })
 }
 
 fn is_subject(subject: &Value, user: &UserInfo) -> bool {
-    let text = |kind: &str, field: &str| subject[kind][field].as_str().unwrap_or_default();
-    match subject["kind"].as_str() {
+    let text = |kind: &str, field: &str| subject.at(kind).text(field);
+    match subject.at("kind").as_str() {
         Some("User") => matches!(text("user", "name"), "*") || text("user", "name") == user.name,
         Some("Group") => text("group", "name") == "*" || user.in_group(text("group", "name")),
         Some("ServiceAccount") => {

@@ -238,7 +238,7 @@ impl FlowControl {
         let most = ((f64::from(nominal) * SEATS_FRACTION) as u32).clamp(1, SEATS_MAX);
         let seats = u32::try_from(objects.div_ceil(OBJECTS_PER_SEAT)).unwrap_or(u32::MAX).clamp(1, most);
         let flow = class.flow(user, info);
-        (ids, self.enter(&state, level, level_metrics, seats, flow).await.map(Some))
+        (ids, Box::pin(self.enter(&state, level, level_metrics, seats, flow)).await.map(Some))
     }
 
     fn permit(

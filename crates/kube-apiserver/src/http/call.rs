@@ -136,8 +136,7 @@ impl Call {
             return Ok(named.to_owned());
         }
         let agent = self.headers.get(header::USER_AGENT).and_then(|v| v.to_str().ok()).unwrap_or_default();
-        let first = agent.split('/').next().unwrap_or_default();
-        Ok(first.chars().take(128).collect())
+        Ok(apimachinery::managed_fields::manager_name("", agent))
     }
 
     pub fn options(&self) -> Value {

@@ -61,7 +61,9 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
         server.browsers.add_headers(response.headers_mut(), origin);
         return response;
     }
-    let audit_id = audit_id(&parts.headers);
+    let mut audit_id = audit_id(&parts.headers);
+    // Keeps it out of HTTP/2's header table, where it would evict the headers that do repeat.
+    audit_id.set_sensitive(true);
     // Streamed responses must reach the client immediately, but a compressor buffers bytes.
     let live = info.verb == "watch"
         || matches!(info.subresource.as_str(), "log" | "proxy" | "exec" | "attach" | "portforward");
@@ -295,7 +297,7 @@ async fn answer(
             call.notes.waited += permit.as_ref().map_or(Duration::ZERO, Permit::waited);
             _permit = permit;
         } else {
-            let slot = slot(server, &call.info).await;
+            let slot = Box::pin(slot(server, &call.info)).await;
             _slot = Some(slot.inspect_err(|_| call.turned_away(&server.metrics))?);
         }
     }
@@ -384,7 +386,7 @@ async fn dispatch(server: &Arc<Server>, call: &mut Call) -> Result<Response<Body
         false => server.extensions.read().get(call.uri.path()).cloned(),
     };
     if let Some(extension) = extension {
-        let body = std::mem::take(&mut call.body).collect(EXTENSION_BODY_MAX).await?;
+        let body = Box::pin(std::mem::take(&mut call.body).collect(EXTENSION_BODY_MAX)).await?;
         let answer = extension(call.method.clone(), body).await?;
         return Ok(respond::value(http::StatusCode::OK, &answer, Accept::default()));
     }

@@ -44,16 +44,12 @@ const NAMESPACE_SUBRESOURCES: [&str; 2] = ["status", "finalize"];
 
 /// Reads `/api/v1/…` and `/apis/<group>/<version>/…`; everything else is a non-resource request.
 pub fn parse(method: &Method, path: &str, query: &Query) -> RequestInfo {
-    let mut info = RequestInfo {
-        verb: method.as_str().to_ascii_lowercase(),
-        path: path.to_owned(),
-        ..RequestInfo::default()
-    };
-    let parts: Vec<Cow<'_, str>> = path
-        .split('/')
-        .filter(|p| !p.is_empty())
-        .map(|p| percent_decode_str(p).decode_utf8_lossy())
-        .collect();
+    let mut info = RequestInfo { path: path.to_owned(), ..RequestInfo::default() };
+    let escaped = path.contains('%');
+    let decode =
+        |part| if escaped { percent_decode_str(part).decode_utf8_lossy() } else { Cow::Borrowed(part) };
+    let mut parts = Vec::with_capacity(8);
+    parts.extend(path.split(['/']).filter(|part| !part.is_empty()).map(decode));
     let mut rest = match parts.first().map(Cow::as_ref) {
         Some("api") if parts.len() >= 3 => {
             info.version = parts[1].to_string();
@@ -64,7 +60,7 @@ pub fn parse(method: &Method, path: &str, query: &Query) -> RequestInfo {
             info.version = parts[2].to_string();
             &parts[3..]
         }
-        _ => return info,
+        _ => return RequestInfo { verb: method.as_str().to_ascii_lowercase(), ..info },
     };
     info.is_resource = true;
     let mut verb = match *method {

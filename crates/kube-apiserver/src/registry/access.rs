@@ -216,13 +216,14 @@ impl Registry {
         self: &Arc<Self>,
         wanted: Wanted,
     ) -> impl Stream<Item = SourceEvent> + Send + 'static + use<> {
-        let registry = self.clone();
+        let watch = Arc::new((self.clone(), wanted));
         stream::unfold(Position::Begin, move |position| {
-            let (registry, wanted) = (registry.clone(), wanted.clone());
+            let watch = watch.clone();
             async move {
+                let (registry, wanted) = &*watch;
                 let (mut watcher, entry) = match position {
                     Position::Following(watcher, entry) => (watcher, entry),
-                    Position::Begin => return Some(registry.begin_anew(&wanted).await),
+                    Position::Begin => return Some(Box::pin(registry.begin_anew(wanted)).await),
                 };
                 let cached = watcher.cached();
                 loop {
@@ -243,7 +244,7 @@ impl Registry {
                     };
                     let Some(Next { kind, frame, .. }) = next else {
                         drop(watcher);
-                        return Some(registry.begin_anew(&wanted).await);
+                        return Some(Box::pin(registry.begin_anew(wanted)).await);
                     };
                     let object = in_wanted_version(&entry, frame.event.object_for(kind));
                     let event = match kind {

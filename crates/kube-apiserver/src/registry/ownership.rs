@@ -24,7 +24,7 @@ fn converts(owner: &Owner<'_>) -> bool {
 }
 
 /// Runs `with` as the writer of a request.
-fn as_writer<T>(owner: &Owner<'_>, with: impl FnOnce(&Writer<'_>, &Schema) -> T) -> Option<T> {
+pub(super) fn as_writer<T>(owner: &Owner<'_>, with: impl FnOnce(&Writer<'_>, &Schema) -> T) -> Option<T> {
     let entry = owner.entry;
     let (schema, api_version) = (entry.strategy.schema()?, entry.api_version());
     let reset_fields = match owner.subresource {

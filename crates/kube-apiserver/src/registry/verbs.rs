@@ -16,7 +16,7 @@ use super::selection::Selection;
 use super::write::{Change, Write, Written};
 use super::{Entry, Registry, encoding, meta};
 use crate::encode::decoding::{self, Strictness};
-use crate::encode::patching::{self, NamedFields, PatchKind};
+use crate::encode::patching::{self, PatchKind};
 use crate::http::Body;
 use crate::http::call::Call;
 use crate::http::negotiation::{self, Accept, Encoding, View};
@@ -287,10 +287,16 @@ pub async fn patch(
         check_identity(entry, &call.info, &mut config)?;
         return Box::pin(finish(registry, entry, call, sub, Change::Apply { config, force }, show)).await;
     }
-    let named = NamedFields::of(&body, kind);
-    let keeps_spec = sub == "status" && named.as_ref().is_some_and(NamedFields::are_status_or_metadata);
-    let spec_mask = entry.rules.spec_for_status.as_ref().filter(|_| keeps_spec);
     let info = &call.info;
+    let mut write = call.write(registry, entry, &call.user, sub)?;
+    let plain = || patching::plain(&body, kind, entry.shape());
+    if write.can_patch_pod_status()
+        && let Some(patch) = plain()
+        && let Some(pod) = write.patch_pod_status(&info.namespace, &info.name, patch).await?
+    {
+        call.notes.append(&mut write.notes);
+        return show.response(StatusCode::OK, &pod);
+    }
     let compute = |old: &Value| {
         let apply = |target: &Value| {
             let patched = patching::apply_patch(target, &body, kind, entry.shape())?;
@@ -302,16 +308,18 @@ pub async fn patch(
                 let mut shown = old.clone();
                 entry.strategy.to_request(&mut shown);
                 apply(&shown)?
+            } else if let Some(new) = plain().and_then(|patch| patch.apply(old)) {
+                check_name(info, &new)?;
+                (new, Vec::new())
             } else {
-                patching::to_named_fields(old, named.as_ref(), apply)?
+                apply(old)?
             };
         check_identity(entry, info, &mut new)?;
         let warnings = if strictness == Strictness::Warn { complaints } else { Vec::new() };
         entry.strategy.read_request(&mut new);
         Ok((new, warnings))
     };
-    let mut write = call.write(registry, entry, &call.user, sub)?;
-    let written = write.update_masked(&info.namespace, &info.name, Change::With(&compute), spec_mask).await;
+    let written = Box::pin(write.update(&info.namespace, &info.name, Change::With(&compute))).await;
     call.notes.append(&mut write.notes);
     show.response(StatusCode::OK, &written?.object)
 }

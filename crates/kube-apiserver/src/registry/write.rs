@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::clock::Clock;
-use apimachinery::codec::partial::{self, Mask, write_fields, write_json, write_name};
+use apimachinery::codec::partial::{write_fields, write_json, write_name};
 use apimachinery::managed_fields::Unusual;
 use apimachinery::object::{Encoded, in_order};
 use apimachinery::status::{FieldError, Status};
@@ -89,7 +89,7 @@ impl Write<'_> {
     }
 
     /// Whether there are webhooks or policies, which may read and change the object.
-    fn has_external_admission(&self) -> bool {
+    pub(super) fn has_external_admission(&self) -> bool {
         self.policy.as_ref().is_some_and(|p| p.admission.shows_objects())
     }
 
@@ -113,7 +113,7 @@ impl Write<'_> {
         errors.extend(fresh);
     }
 
-    async fn admit(
+    pub(super) async fn admit(
         &mut self,
         operation: Operation,
         namespace: &str,
@@ -327,18 +327,6 @@ impl Write<'_> {
         name: &str,
         change: Change<'_>,
     ) -> Result<Written, Status> {
-        self.update_masked(namespace, name, change, None).await
-    }
-
-    /// As [`Write::update`]. A status update that does not touch the spec may pass the fields of the spec that it needs.
-    pub(super) async fn update_masked(
-        &mut self,
-        namespace: &str,
-        name: &str,
-        change: Change<'_>,
-        spec_mask: Option<&Mask>,
-    ) -> Result<Written, Status> {
-        let mut spec_mask = spec_mask.filter(|_| !self.has_external_admission());
         let (entry, registry) = (self.entry, self.registry);
         let cache = registry.cache_of(entry)?;
         let key = entry.key(namespace, name);
@@ -349,7 +337,7 @@ impl Write<'_> {
             fresh = true;
         }
         let warnings = self.notes.warnings.len();
-        for _ in 0..ATTEMPTS_MAX + usize::from(spec_mask.is_some()) {
+        for _ in 0..ATTEMPTS_MAX {
             self.notes.warnings.truncate(warnings);
             let Some(stored) = current.clone() else {
                 match Box::pin(self.create_instead(namespace, name, &change)).await {
@@ -364,22 +352,8 @@ impl Write<'_> {
                     done => return done,
                 }
             };
-            let (old, spec) = match spec_mask.and_then(|mask| partial::decode_for_status(&stored.body, mask))
-            {
-                Some((mut old, spec)) => {
-                    meta::set(&mut old, "resourceVersion", stored.resource_version.to_string());
-                    (old, Some(spec))
-                }
-                None => (output::working(entry, &stored)?, None),
-            };
-            let attempted = self.change_once(namespace, name, &old, &change, spec.is_some()).await;
-            // Messages about invalid patches quote the whole object, and a webhook that was just added must see it, too.
-            if spec.is_some()
-                && (attempted.as_ref().is_err_and(|e| e.code == 422) || self.has_external_admission())
-            {
-                spec_mask = None;
-                continue;
-            }
+            let old = output::working(entry, &stored)?;
+            let attempted = self.change_once(namespace, name, &old, &change).await;
             let settled = match &attempted {
                 Ok(new) => {
                     !meta::same(new, &old)
@@ -406,10 +380,7 @@ impl Write<'_> {
             if !removing {
                 entry.strategy.to_stored(&mut new)?;
             }
-            let mut encoded = match &spec {
-                Some(spec) => encode_by(entry, &mut new, &|out, new| spec.write(out, new)),
-                None => encode(entry, &mut new),
-            };
+            let mut encoded = encode(entry, &mut new);
             // The watch cache keeps recent revisions, and few updates change labels or selectable fields.
             if encoded.attributes == stored.attributes {
                 encoded.attributes = stored.attributes.clone();
@@ -511,7 +482,6 @@ impl Write<'_> {
         name: &str,
         old: &Value,
         change: &Change<'_>,
-        masked: bool,
     ) -> Result<Value, Status> {
         let entry = self.entry;
         let mut new = match change {
@@ -564,18 +534,13 @@ impl Write<'_> {
         if meta::text(&new, "name").is_empty() {
             meta::set(&mut new, "name", name);
         }
-        // The fields that a mask left out would get defaults.
-        let spec = new.get_mut("spec").filter(|_| masked).map(Value::take);
         entry.strategy.defaults(&mut new);
-        if let Some(spec) = spec {
-            new["spec"] = spec;
-        }
         if !matches!(change, Change::Apply { .. }) {
             ownership::updated(&self.owner(), old, &mut new);
         }
         let namespace_seen = entry.namespace_of(namespace, name);
         // The built-in plugins leave status updates unchanged.
-        let may_mutate = self.subresource != "status" || !masked && self.has_external_admission();
+        let may_mutate = self.subresource != "status" || self.has_external_admission();
         self.admit(Operation::Update, namespace_seen, name, &mut new, Some(old), false).await?;
         if may_mutate {
             entry.strategy.defaults(&mut new);
@@ -667,14 +632,6 @@ fn encode_with(entry: &Entry, object: &mut Value, managed: Option<&str>) -> Enco
         ("metadata", Some(metadata), Some(managed)) => write_metadata(out, metadata, managed),
         _ => write_json(out, value),
     };
-    encode_by(entry, object, &|out, object| match object.as_object() {
-        Some(fields) if entry.strategy.is_unstructured() => write_fields(out, fields.iter(), write),
-        Some(fields) => write_fields(out, in_order(fields), write),
-        None => write_json(out, object),
-    })
-}
-
-fn encode_by(entry: &Entry, object: &mut Value, write: &dyn Fn(&mut Vec<u8>, &Value)) -> Encoded {
     thread_local! {
         /// Grown once, so that bodies are allocated in their exact size.
         static SCRATCH: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
@@ -682,7 +639,11 @@ fn encode_by(entry: &Entry, object: &mut Value, write: &dyn Fn(&mut Vec<u8>, &Va
     meta::clear(object, "resourceVersion");
     let body = SCRATCH.with_borrow_mut(|scratch| {
         scratch.clear();
-        write(scratch, object);
+        match object.as_object() {
+            Some(fields) if entry.strategy.is_unstructured() => write_fields(scratch, fields.iter(), write),
+            Some(fields) => write_fields(scratch, in_order(fields), write),
+            None => write_json(scratch, object),
+        }
         let body = Bytes::copy_from_slice(scratch);
         if scratch.capacity() > SCRATCH_BYTES_MAX {
             *scratch = Vec::new();

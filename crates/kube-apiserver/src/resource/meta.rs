@@ -29,13 +29,13 @@ pub fn set(object: &mut Value, field: &str, value: impl Into<Value>) {
 }
 
 pub fn clear(object: &mut Value, field: &str) -> Option<Value> {
-    metadata(object).remove(field)
+    field_name::remove_field(metadata(object), field)
 }
 
 /// Clears the metadata fields that clients may not set on create.
 pub fn wipe_system_fields(metadata: &mut Map<String, Value>) {
     for name in ["selfLink", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"] {
-        metadata.remove(name);
+        field_name::remove_field(metadata, name);
     }
 }
 

@@ -34,6 +34,14 @@ const CONTAINER_FOR_STATUS: Mask = Mask(&[
     ("restartPolicyRules", Mask::ALL),
 ]);
 
+/// Whether checking a status needs more of [`SPEC_FOR_STATUS`] than the node's name. Until a kubelet has written it, it does not.
+pub fn status_refers_to_spec(status: &Value) -> bool {
+    let stands_alone = |name: &String| {
+        matches!(&**name, "conditions" | "nominatedNodeName" | "observedGeneration" | "phase" | "qosClass")
+    };
+    !status.as_object().is_some_and(|fields| fields.keys().all(stands_alone))
+}
+
 pub fn prepare_for_create(pod: &mut Value) {
     let qos = qos_class(pod);
     pod.put("status", json!({"phase": "Pending", "qosClass": qos}));

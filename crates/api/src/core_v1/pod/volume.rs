@@ -86,6 +86,7 @@ pub fn validate<'a>(
         }
         let claim = volume.text("persistentVolumeClaim.claimName");
         let made = !pod_name.is_empty()
+            && !claim.is_empty()
             && volumes
                 .iter()
                 .any(|v| v.has("ephemeral") && claim == format!("{pod_name}-{}", v.text("name")));
@@ -102,7 +103,10 @@ pub fn validate<'a>(
 
 fn source(errors: &mut Errors, volume: &Value, is_pod: bool, path: &Path<'_>) {
     let mut found = false;
-    for kind in SOURCES {
+    // Their order matters only if there are several.
+    let mut given = volume.as_object().into_iter().flatten().filter(|(name, _)| *name != "name");
+    let only = given.next().filter(|_| given.next().is_none()).map(|(name, _)| name);
+    for kind in SOURCES.iter().filter(|kind| only.is_none_or(|only| only == *kind)) {
         let source = volume.get_or_null(kind);
         if source.is_null() {
             continue;

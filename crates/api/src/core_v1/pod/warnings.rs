@@ -164,15 +164,19 @@ fn of_template(template: &Value, root: &Path<'_>) -> Vec<String> {
         out.push(format!("{}: {seccomp}", annotations_path.key(SECCOMP_POD)));
     }
     containers(spec, &path, |container, path| {
-        let name = container.text("name");
-        let key = [SECCOMP_CONTAINER, name].concat();
-        if !container.has("securityContext.seccompProfile") && annotations.get(&key).is_some() {
+        let annotation = |prefix: &str| {
+            let annotations = annotations.as_object()?;
+            Some([prefix, container.text("name")].concat()).filter(|key| annotations.contains_key(key))
+        };
+        if let Some(key) = annotation(SECCOMP_CONTAINER)
+            && !container.has("securityContext.seccompProfile")
+        {
             out.push(format!("{}: {seccomp}", annotations_path.key(&key)));
         }
-        let key = [APPARMOR_CONTAINER, name].concat();
-        let has_field =
-            container.has("securityContext.appArmorProfile") || spec.has("securityContext.appArmorProfile");
-        if !is_pod && !has_field && annotations.get(&key).is_some() {
+        if let Some(key) = annotation(APPARMOR_CONTAINER)
+            && !is_pod
+            && ![container, spec].iter().any(|part| part.has("securityContext.appArmorProfile"))
+        {
             let why = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
             out.push(format!("{}: {why}", annotations_path.key(&key)));
         }

@@ -161,7 +161,7 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
     ];
     let exempt = exempt.iter().find(|(_, names, name)| names.iter().any(|known| known == name));
     let mut annotate = |name: &str, text: String| {
-        request.notes.annotations.insert(format!("{PREFIX}{name}"), text);
+        request.notes.annotations.insert([PREFIX, name].concat(), text);
     };
     if let Some((by, ..)) = exempt {
         annotate("exempt", (*by).to_owned());

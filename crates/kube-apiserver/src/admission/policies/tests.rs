@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use super::*;
 use crate::admission::testing::{Request, context};
 use crate::security::testing::FakeObjects;

@@ -4,17 +4,16 @@ pub mod client;
 pub mod conversion;
 
 use std::collections::HashSet;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use apimachinery::patch::json::JsonPatch;
 use apimachinery::status::Status;
-use arc_swap::ArcSwapOption;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
+use super::derived::{Current, Derived};
 use super::matching;
 use super::metrics::{CallOutcome, Step};
 use super::{Context, items};
@@ -48,21 +47,19 @@ impl Hook {
 /// The hooks of one configuration resource, read again when it changes.
 struct Source {
     resource: &'static str,
-    cached: ArcSwapOption<(u64, Vec<Hook>)>,
+    cached: Derived<Vec<Hook>>,
 }
 
 impl Source {
     fn new(resource: &'static str) -> Source {
-        Source { resource, cached: ArcSwapOption::empty() }
+        Source { resource, cached: Derived::default() }
     }
 
-    fn hooks(&self, context: &Context) -> Arc<(u64, Vec<Hook>)> {
-        let revision = context.objects.revision(GROUP, self.resource);
-        if let Some(cached) = self.cached.load_full()
-            && cached.0 == revision
-        {
-            return cached;
-        }
+    fn hooks(&self, context: &Context) -> Current<Vec<Hook>> {
+        self.cached.get(&*context.objects, GROUP, &[self.resource], &|| self.read(context))
+    }
+
+    fn read(&self, context: &Context) -> Vec<Hook> {
         let mut configurations: Vec<Value> = context
             .objects
             .list(GROUP, self.resource, None)
@@ -78,9 +75,7 @@ impl Source {
                 spec: spec.clone(),
             })
         });
-        let fresh = Arc::new((revision, hooks.collect()));
-        self.cached.store(Some(fresh.clone()));
-        fresh
+        hooks.collect()
     }
 }
 
@@ -239,7 +234,7 @@ fn verified<'a>(uid: &str, version: &str, answer: &'a Value) -> Result<&'a Value
 impl Webhooks {
     /// Whether any webhook is configured.
     pub fn any(&self, context: &Context) -> bool {
-        [&self.mutating, &self.validating].iter().any(|source| !source.hooks(context).1.is_empty())
+        [&self.mutating, &self.validating].iter().any(|source| !source.hooks(context).value.is_empty())
     }
 
     /// Whether a webhook matches the request, and in which version.
@@ -358,7 +353,7 @@ impl Webhooks {
             return Ok(());
         }
         let hooks = self.mutating.hooks(context);
-        for hook in &hooks.1 {
+        for hook in &hooks.value {
             if second && !round.again.contains(&hook.id) {
                 continue;
             }
@@ -402,7 +397,7 @@ impl Webhooks {
         }
         let hooks = self.validating.hooks(context);
         let mut calls = Vec::new();
-        for hook in &hooks.1 {
+        for hook in &hooks.value {
             if let Some(presented) = Self::wants(context, hook, request)?
                 && Self::conditions_hold(context, hook, &presented, request)?
             {
@@ -460,6 +455,8 @@ fn patched(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
     use crate::admission::testing::{Request, context};
     use crate::admission::versions::VersionsOf;
