@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use k8s_openapi::NamespaceResourceScope;
 use kube::Api;
 use serde::de::DeserializeOwned;
@@ -47,6 +48,18 @@ pub struct Client {
     source: Arc<dyn WatchSource>,
     informers: Informers,
     user_agent: Arc<str>,
+    writes: Arc<dyn WriteSink>,
+}
+
+/// Sends requests whose response matters only if it is an error.
+pub trait WriteSink: Send + Sync {
+    fn write(&self, request: http::Request<Vec<u8>>) -> BoxFuture<'_, kube::Result<()>>;
+}
+
+impl WriteSink for kube::Client {
+    fn write(&self, request: http::Request<Vec<u8>>) -> BoxFuture<'_, kube::Result<()>> {
+        Box::pin(async { self.request_text(request).await.map(drop) })
+    }
 }
 
 impl Client {
@@ -56,7 +69,23 @@ impl Client {
         informers: Informers,
         user_agent: impl Into<String>,
     ) -> Client {
-        Client { kube, source, informers, user_agent: user_agent.into().into() }
+        Client {
+            writes: Arc::new(kube.clone()),
+            kube,
+            source,
+            informers,
+            user_agent: user_agent.into().into(),
+        }
+    }
+
+    /// Replaces the transport of [`Client::write`] and of events by a cheaper one to the same server, with the same identity.
+    pub fn with_write_sink(self, writes: Arc<dyn WriteSink>) -> Client {
+        Client { writes, ..self }
+    }
+
+    /// Sends a request and discards the object in the response.
+    pub fn write(&self, request: http::Request<Vec<u8>>) -> BoxFuture<'_, kube::Result<()>> {
+        self.writes.write(request)
     }
 
     /// An HTTPS client for the kubeconfig's current context. `component` is its user agent.
@@ -88,7 +117,7 @@ impl Client {
 
     /// A client that writes over another connection and reads through the same informers.
     pub(crate) fn acting_as(&self, kube: kube::Client, user_agent: &str) -> Client {
-        Client { kube, user_agent: user_agent.into(), ..self.clone() }
+        Client::new(kube, self.source.clone(), self.informers.clone(), user_agent)
     }
 
     pub fn kube(&self) -> kube::Client {
@@ -165,7 +194,7 @@ impl Client {
     /// Records Events as `component` on `host` (which may be empty).
     pub fn recorder(&self, component: impl Into<String>, host: impl Into<String>) -> EventRecorder {
         EventRecorder::start(
-            self.kube(),
+            self.writes.clone(),
             component.into(),
             host.into(),
             self.informers.tasks(),

@@ -1,15 +1,19 @@
 //! Recording core/v1 Events.
 
+use std::sync::Arc;
+
 use apimachinery::object::Encoded;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use kube::api::{Api, Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams, PostParams};
+use kube::core::request::Error as RequestError;
 use serde_json::json;
-use tokio::sync::mpsc;
+use tokio::sync::mpsc::{self, error::TrySendError};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::WriteSink;
 use crate::event_correlation::{Correlator, Occurrence, Verdict};
 
 /// Events that wait to be written; more are dropped.
@@ -66,14 +70,14 @@ pub struct EventRecorder {
 
 impl EventRecorder {
     pub(crate) fn start(
-        kube: kube::Client,
+        sink: Arc<dyn WriteSink>,
         component: String,
         host: String,
         tasks: &TaskTracker,
         shutdown: CancellationToken,
     ) -> EventRecorder {
         let (queue, records) = mpsc::channel(QUEUE);
-        let writer = Writer { kube, component, host, correlator: Correlator::default() };
+        let writer = Writer { sink, component, host, correlator: Correlator::default() };
         tasks.spawn(async move {
             shutdown.run_until_cancelled(writer.run(records)).await;
         });
@@ -92,6 +96,13 @@ impl EventRecorder {
         reason: &str,
         message: impl Into<String>,
     ) {
+        let slot = match self.queue.try_reserve() {
+            Ok(slot) => slot,
+            Err(TrySendError::Full(())) => {
+                return tracing::debug!(reason, "event queue is full; dropping an event");
+            }
+            Err(TrySendError::Closed(())) => return,
+        };
         let mut message: String = message.into();
         if message.len() > MESSAGE_BYTES_MAX {
             let mut end = MESSAGE_BYTES_MAX - 4;
@@ -108,9 +119,7 @@ impl EventRecorder {
             message,
             at: Timestamp::now(),
         };
-        if let Err(mpsc::error::TrySendError::Full(_)) = self.queue.try_send(record) {
-            tracing::debug!(reason, "event queue is full; dropping an event");
-        }
+        slot.send(record);
     }
 
     pub fn normal(&self, regarding: &ObjectReference, reason: &str, message: impl Into<String>) {
@@ -123,7 +132,7 @@ impl EventRecorder {
 }
 
 struct Writer {
-    kube: kube::Client,
+    sink: Arc<dyn WriteSink>,
     component: String,
     host: String,
     correlator: Correlator,
@@ -139,13 +148,14 @@ impl Writer {
     async fn write(&mut self, record: Record) {
         let occurrence = occurrence(&record);
         let namespace = record.regarding.namespace.clone().unwrap_or_else(|| "default".to_owned());
-        let events: Api<Event> = Api::namespaced(self.kube.clone(), &namespace);
+        let events = kube::core::Request::new(["/api/v1/namespaces/", &namespace, "/events"].concat());
         let message = match self.correlator.correlate(&occurrence, record.at) {
             Verdict::Drop => return,
             Verdict::Create { message } => message,
             Verdict::Count { name, count, message } => {
                 let patch = json!({"count": count, "message": message, "lastTimestamp": Time(whole_seconds(record.at))});
-                match events.patch(&name, &PatchParams::default(), &Patch::Strategic(patch)).await {
+                match self.send(events.patch(&name, &PatchParams::default(), &Patch::Strategic(patch))).await
+                {
                     Ok(_) => return,
                     Err(kube::Error::Api(status)) if status.is_not_found() => {
                         self.correlator.lost(&occurrence, &message);
@@ -160,11 +170,16 @@ impl Writer {
         };
         let event = self.event(&record, &namespace, &message);
         let name = event.metadata.name.clone().unwrap_or_default();
-        match events.create(&PostParams::default(), &event).await {
+        let body = serde_json::to_vec(&event).map_err(RequestError::SerializeBody);
+        match self.send(body.and_then(|body| events.create(&PostParams::default(), body))).await {
             Ok(_) => self.correlator.created(&occurrence, &message, name, record.at),
             // Terminating namespaces reject new events.
             Err(error) => tracing::debug!(%error, reason = record.reason, "failed to write an event"),
         }
+    }
+
+    async fn send(&self, request: Result<http::Request<Vec<u8>>, RequestError>) -> kube::Result<()> {
+        self.sink.write(request.map_err(kube::Error::BuildRequest)?).await
     }
 
     fn event(&self, record: &Record, namespace: &str, message: &str) -> Event {

@@ -9,6 +9,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use apimachinery::field_name::compare_names;
 use apimachinery::object::Encoded;
 use parking_lot::{Mutex, RwLock};
 use serde::de::DeserializeOwned;
@@ -112,7 +113,8 @@ impl PartialOrd for Entry {
 }
 impl Ord for Entry {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.pair().cmp(&other.pair())
+        let (a, b) = (&self.0.attributes, &other.0.attributes);
+        compare_names(&a.namespace, &b.namespace).then_with(|| compare_names(&a.name, &b.name))
     }
 }
 

@@ -24,7 +24,7 @@ mod source;
 mod work_queue;
 mod workers;
 
-pub use client::{Client, ClientError};
+pub use client::{Client, ClientError, WriteSink};
 pub use connection::connect;
 pub use event_recorder::{EventRecorder, EventType, reference, reference_to};
 pub use informer::{Delta, Informer, NAMESPACE_INDEX, OWNER_INDEX, RawInformer, SERVICE_INDEX};

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use apimachinery::user::UserInfo;
-use client::{Client, Informers, Resource, Selection, SourceEvent, WatchSource};
+use client::{Client, Informers, Resource, Selection, SourceEvent, WatchSource, WriteSink};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use kube_apiserver::{Body, Handle, SourceEvent as ServerEvent, Wanted};
 
@@ -32,11 +33,13 @@ impl Local {
         let agent = format!("{user_agent}/{}", env!("CARGO_PKG_VERSION"));
         let agent = http::HeaderValue::from_str(&agent).unwrap_or(http::HeaderValue::from_static("isopod"));
         let service = InProcess { handle: self.handle.clone(), user, agent };
-        let kube = kube::Client::new(service, "default");
+        let kube = kube::Client::new(service.clone(), "default");
         Client::new(kube, self.source.clone(), self.informers.clone(), user_agent)
+            .with_write_sink(Arc::new(service))
     }
 }
 
+#[derive(Clone)]
 struct InProcess {
     handle: Handle,
     user: UserInfo,
@@ -59,6 +62,27 @@ impl tower_service::Service<http::Request<kube::client::Body>> for InProcess {
         request.headers_mut().entry(http::header::USER_AGENT).or_insert_with(|| self.agent.clone());
         Box::pin(async move { Ok(handle.call(request, user).await) })
     }
+}
+
+/// Bypasses kube's client, which passes each request through a task of its own and copies the response.
+impl WriteSink for InProcess {
+    fn write(&self, request: http::Request<Vec<u8>>) -> BoxFuture<'_, kube::Result<()>> {
+        let mut request = request.map(Body::full);
+        request.headers_mut().entry(http::header::USER_AGENT).or_insert_with(|| self.agent.clone());
+        Box::pin(async {
+            let response = self.handle.call(request, self.user.clone()).await;
+            if response.status().is_success() { Ok(()) } else { Err(api_error(response).await) }
+        })
+    }
+}
+
+async fn api_error(response: http::Response<Body>) -> kube::Error {
+    let code = response.status().as_u16();
+    let body = response.into_body().collect(usize::MAX).await.unwrap_or_default();
+    let text = String::from_utf8_lossy(&body);
+    let status = serde_json::from_str(&text)
+        .unwrap_or_else(|_| kube::core::Status::failure(&text, "").with_code(code));
+    kube::Error::Api(status.into())
 }
 
 struct Source(Handle);
