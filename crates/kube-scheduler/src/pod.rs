@@ -1,17 +1,19 @@
 //! The pod fields that the scheduler needs: a projection decoded straight from its bytes, a fraction of the typed
 //! object's size.
 
+mod reuse;
+
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use apimachinery::object::Encoded;
 use apimachinery::selector::LabelSelector;
 use k8s_openapi::api::core::v1::{Affinity, PodResourceClaim, PodResourceClaimStatus, Toleration};
-use memchr::memmem::Finder;
 use pod_rules::{Ask, Asks};
 pub use pod_rules::{HostPort, Resources};
 use serde::Deserialize;
 
+pub(crate) use self::reuse::ConditionUpdate;
 use crate::affinity::PodTerms;
 use crate::devices::extended::{ContainerAsks, is_extended};
 use crate::features::Features;
@@ -187,7 +189,7 @@ impl Pod {
         // Non-sidecar init containers exit before the pod runs, so their host ports do not count.
         let running = spec.containers.iter().chain(spec.init_containers.iter().filter(|c| c.is_sidecar()));
         let image_volumes = spec.volumes.iter().filter_map(|v| v.image.as_ref());
-        let pod = Pod {
+        let mut pod = Pod {
             host_ports: running
                 .flat_map(|c| &c.ports)
                 .filter_map(|p| HostPort::new(&p.host_ip, &p.protocol, p.host_port))
@@ -244,21 +246,11 @@ impl Pod {
             generation: raw.metadata.generation,
             ..Pod::default()
         };
-        Ok(pod.with_status(raw.status, object))
+        pod.set_status(raw.status, object.resource_version);
+        Ok(pod)
     }
 
-    /// Decodes only the status of `new`, if nothing else differs from `old`, from which this pod was decoded. The scheduler's own
-    /// status updates of pending pods come back so.
-    pub(crate) fn decode_status_update(&self, old: &Encoded, new: &Encoded) -> Option<Pod> {
-        if self.resource_version != old.resource_version || old.attributes != new.attributes {
-            return None;
-        }
-        let ((old_spec, old_status), (spec, status)) = (spec_and_status(old)?, spec_and_status(new)?);
-        let same_requests = !old_status.has_resources() && !status.has_resources();
-        (old_spec == spec && same_requests).then(|| self.clone().with_status(status, new))
-    }
-
-    fn with_status(mut self, status: RawStatus, object: &Encoded) -> Pod {
+    fn set_status(&mut self, status: RawStatus, resource_version: u64) {
         self.preempted = status.conditions.iter().any(|c| {
             c.type_ == "DisruptionTarget" && c.status == "True" && c.reason == "PreemptionByScheduler"
         });
@@ -270,20 +262,8 @@ impl Pod {
         self.nominated_node = status.nominated_node_name;
         self.finished = matches!(status.phase.as_str(), "Succeeded" | "Failed");
         self.started = status.start_time;
-        self.resource_version = object.resource_version;
-        self
+        self.resource_version = resource_version;
     }
-}
-
-/// The JSON of a pod's spec, and its status, if these are its last two fields.
-fn spec_and_status(pod: &Encoded) -> Option<(&[u8], RawStatus)> {
-    // Neither can occur within a string. A nested status would be followed by more text, and fail to decode.
-    static FIELDS: LazyLock<[Finder<'_>; 2]> =
-        LazyLock::new(|| [r#","spec":{"#, r#","status":{"#].map(Finder::new));
-    let [spec, status] = &*FIELDS;
-    let rest = pod.body[spec.find(&pod.body)?..].strip_suffix(b"}")?;
-    let (spec, rest) = rest.split_at(status.find(rest)?);
-    Some((spec, apimachinery::object::read(&rest[status.needle().len() - 1..]).ok()?))
 }
 
 /// Normalizes an image name as nodes report it: a missing tag means `latest`.
@@ -569,43 +549,4 @@ struct RawCondition {
     status: String,
     reason: String,
     message: String,
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::{Value, json};
-
-    use super::*;
-
-    #[test]
-    fn decoding_only_the_status_equals_decoding_the_pod() {
-        let encode = |pod: &Value, version| Encoded::with_value(pod.to_string().into(), version, pod, vec![]);
-        let pod = json!({"metadata": {"name": "p", "annotations": {"a": ",\"spec\":{,\"status\":{}"}},
-            "spec": {"containers": [{"name": "c"}]}, "status": {"nominatedNodeName": "n"}});
-        let old = encode(&pod, 1);
-        let known = Pod::decode(&old).unwrap();
-        let condition = json!([{"type": "PodScheduled", "status": "False", "reason": "r", "message": "m"}]);
-        let resized = json!([{"name": "c", "resources": {"requests": {"cpu": "1"}}}]);
-        for (part, field, value, only_status) in [
-            ("status", "conditions", condition, true),
-            ("status", "nominatedNodeName", json!(""), true),
-            ("status", "phase", json!("Failed"), true),
-            ("status", "containerStatuses", resized, false),
-            ("spec", "nodeName", json!("n"), false),
-            ("spec", "status", json!({}), false),
-            ("metadata", "labels", json!({"a": "b"}), false),
-            ("metadata", "deletionTimestamp", json!("2026-01-01T00:00:00Z"), false),
-        ] {
-            let mut changed = pod.clone();
-            changed[part][field] = value;
-            let new = encode(&changed, 3);
-            let want = only_status.then(|| Pod::decode(&new).unwrap());
-            assert_eq!(
-                format!("{:?}", known.decode_status_update(&old, &new)),
-                format!("{want:?}"),
-                "{field}"
-            );
-            assert!(known.decode_status_update(&encode(&pod, 2), &new).is_none(), "a revision was missed");
-        }
-    }
 }

@@ -2,10 +2,11 @@
 //! since they were found unschedulable. Pure; the caller passes the time.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hashbrown::{HashMap, HashSet};
 use tokio::time::Instant;
 
 use crate::pod::Pod;
@@ -156,6 +157,11 @@ impl Queue {
 
     pub fn get(&self, uid: &str) -> Option<&Arc<Pod>> {
         self.entries.get(uid).map(|entry| &entry.pod)
+    }
+
+    /// For changes that do not affect scheduling.
+    pub(crate) fn get_mut(&mut self, uid: &str) -> Option<&mut Arc<Pod>> {
+        self.entries.get_mut(uid).map(|entry| &mut entry.pod)
     }
 
     /// A pod that wants a node, new or changed. A change of an unschedulable pod makes it worth another try.
@@ -398,7 +404,7 @@ impl Queue {
 /// What a pod is filed under while it waits.
 fn names(refused_by: &BTreeSet<&'static str>) -> impl Iterator<Item = &'static str> {
     let none = refused_by.is_empty().then_some("");
-    refused_by.iter().copied().chain(none).collect::<Vec<_>>().into_iter()
+    refused_by.iter().copied().chain(none)
 }
 
 impl Backoff {

@@ -63,25 +63,27 @@ impl Unschedulable {
         if let Some(error) = &self.error {
             return error.clone();
         }
-        let mut text = match self.nodes {
-            0 => return "no nodes available to schedule pods".into(),
-            n => format!("0/{n} nodes are available:"),
-        };
+        if self.nodes == 0 {
+            return "no nodes available to schedule pods".into();
+        }
         let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
         for (rejection, n) in self.shared() {
             for reason in &rejection.reasons {
                 *counts.entry(reason).or_default() += n;
             }
         }
+        let mut number = itoa::Buffer::new();
         let mut reasons: Vec<String> =
-            counts.into_iter().map(|(reason, n)| format!("{n} {reason}")).collect();
+            counts.iter().map(|(reason, n)| [number.format(*n), " ", reason].concat()).collect();
         reasons.sort();
         reasons.extend(self.others.iter().flat_map(|r| &r.reasons).map(Cow::to_string));
-        if !reasons.is_empty() {
-            text += &format!(" {}.", reasons.join(", "));
+        let mut text = String::with_capacity(256);
+        text.extend(["0/", number.format(self.nodes), " nodes are available:"]);
+        for (i, reason) in reasons.iter().enumerate() {
+            text.extend([" ", reason, if i + 1 < reasons.len() { "," } else { "." }]);
         }
         if !self.preemption.is_empty() {
-            text += &format!(" {}", self.preemption);
+            text.extend([" ", &self.preemption]);
         }
         text
     }

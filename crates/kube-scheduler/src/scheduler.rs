@@ -5,12 +5,12 @@ mod group_preemption;
 mod group_topology;
 mod status_patch;
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
 use client::{Client, EventRecorder};
+use hashbrown::HashMap;
 use k8s_openapi::api::core::v1::{Binding, ObjectReference, Pod as ApiPod};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -297,9 +297,8 @@ impl State {
             }
             return Outcome::Wait { why, nominated: None, misplaced };
         }
-        let refused_by = why.plugins();
         if why.nodes == 0 || !profile.preempts {
-            self.queue.unschedulable(&pod.uid, refused_by, Instant::now());
+            self.queue.unschedulable(&pod.uid, why.plugins(), Instant::now());
             return Outcome::Wait { why, nominated: None, misplaced };
         }
         let budgets: Vec<Budget> = self.budgets.values().cloned().collect();
@@ -315,7 +314,7 @@ impl State {
                 None => Outcome::Nothing,
             },
             Err(Preemption::NotEligible(reason)) => {
-                self.queue.unschedulable(&pod.uid, refused_by, Instant::now());
+                self.queue.unschedulable(&pod.uid, why.plugins(), Instant::now());
                 why.preemption = format!("preemption: {reason}");
                 Outcome::Wait { why, nominated: None, misplaced }
             }
@@ -391,7 +390,7 @@ pub async fn run(
     let extenders = Extenders::connect(configuration.extenders).await?;
     watch::start(&client, &shared).await;
     let scheduler = Scheduler {
-        client,
+        client: Arc::new(client),
         shared,
         metrics,
         recorders,
@@ -403,7 +402,7 @@ pub async fn run(
 }
 
 struct Scheduler {
-    client: Client,
+    client: Arc<Client>,
     shared: Arc<Shared>,
     metrics: Arc<Metrics>,
     /// By profile.
@@ -513,6 +512,19 @@ impl Scheduler {
         if matches!(outcome, Outcome::Nothing) {
             return;
         }
+        if let Outcome::Wait { why, nominated, misplaced } = outcome {
+            self.metrics.ended(&pod.scheduler_name, Ended::Unschedulable, began.elapsed());
+            // This task does not hold the pod, so that the queue can update it in place when the new condition comes back.
+            let report = this.unschedulable(&pod, &why, nominated.as_deref());
+            tasks.spawn(async move {
+                if let Some(claim) = misplaced {
+                    Box::pin(device_binding::deallocate(&this.client, &claim)).await;
+                }
+                report.await;
+                drop(permit);
+            });
+            return;
+        }
         let (shared, metrics) = (self.shared.clone(), self.metrics.clone());
         let attempts = shared.state.lock().queue.attempts(&pod.uid);
         // The task is as large as its largest branch, so the large ones are boxed.
@@ -523,7 +535,8 @@ impl Scheduler {
                 metrics.extension_point(point, status, &pod.scheduler_name, since.elapsed());
             };
             match outcome {
-                Outcome::Nothing | Outcome::Consult { .. } | Outcome::Found { .. } => {}
+                Outcome::Nothing | Outcome::Wait { .. } | Outcome::Consult { .. } | Outcome::Found { .. } => {
+                }
                 Outcome::Failed(message) => {
                     ended(Ended::Error);
                     this.failed(&pod, "SchedulerError", &message, None).await;
@@ -605,14 +618,6 @@ impl Scheduler {
                             this.failed(&pod, "SchedulerError", &message, None).await;
                         }
                     }
-                    drop(permit);
-                }
-                Outcome::Wait { why, nominated, misplaced } => {
-                    ended(Ended::Unschedulable);
-                    if let Some(claim) = misplaced {
-                        Box::pin(device_binding::deallocate(&this.client, &claim)).await;
-                    }
-                    this.unschedulable(&pod, &why, nominated.as_deref()).await;
                     drop(permit);
                 }
                 Outcome::Held { message, nominated } => {
@@ -707,7 +712,7 @@ struct Preemptor<'a> {
 
 /// Reports decisions to the API.
 struct Reporter {
-    client: Client,
+    client: Arc<Client>,
     recorder: EventRecorder,
     profile: Arc<Profile>,
     /// The extender that binds in the scheduler's place.
@@ -735,43 +740,65 @@ impl Reporter {
                 ..ObjectReference::default()
             },
         };
-        let pods = self.client.namespaced::<ApiPod>(&pod.namespace);
-        let _: serde::de::IgnoredAny =
-            pods.create_subresource("binding", &pod.name, &PostParams::default(), &binding).await?;
+        let body = serde_json::to_vec(&binding).map_err(kube::Error::SerdeError)?;
+        let pods = kube::core::Request::new(["/api/v1/namespaces/", &pod.namespace, "/pods"].concat());
+        let request = pods.create_subresource("binding", &pod.name, &PostParams::default(), body);
+        self.client.write(request.map_err(kube::Error::BuildRequest)?).await?;
         self.recorder.normal(&reference(pod), "Scheduled", message);
         Ok(())
     }
 
-    async fn unschedulable(&self, pod: &Pod, why: &Unschedulable, nominated: Option<&str>) {
-        self.failed(pod, "Unschedulable", &why.message(), nominated).await;
+    fn unschedulable(
+        &self,
+        pod: &Pod,
+        why: &Unschedulable,
+        nominated: Option<&str>,
+    ) -> impl Future<Output = ()> + use<> {
+        self.failed(pod, "Unschedulable", &why.message(), nominated)
     }
 
-    async fn failed(&self, pod: &Pod, reason: &str, message: &str, nominated: Option<&str>) {
+    fn failed(
+        &self,
+        pod: &Pod,
+        reason: &str,
+        message: &str,
+        nominated: Option<&str>,
+    ) -> impl Future<Output = ()> + use<> {
         self.recorder.warning(&reference(pod), "FailedScheduling", message);
-        self.condition(pod, reason, message, nominated).await;
+        self.condition(pod, reason, message, nominated)
     }
 
     /// Writes the PodScheduled condition and the nominated node, where they changed.
-    async fn condition(&self, pod: &Pod, reason: &str, message: &str, nominated: Option<&str>) {
+    fn condition(
+        &self,
+        pod: &Pod,
+        reason: &str,
+        message: &str,
+        nominated: Option<&str>,
+    ) -> impl Future<Output = ()> + use<> {
         let changed = pod.unschedulable_reason != reason || pod.unschedulable_message != message;
         let condition = changed.then(|| NotScheduled::new(pod, reason, message));
-        let nominated = nominated.filter(|node| *node != pod.nominated_node);
-        if changed || nominated.is_some() {
-            self.patch_status(pod, condition, nominated).await;
-        }
+        self.patch_status(pod, condition, nominated.filter(|node| *node != pod.nominated_node))
     }
 
     async fn nominate(&self, pod: &Pod, node: &str) {
         self.patch_status(pod, None, Some(node)).await;
     }
 
-    async fn patch_status(&self, pod: &Pod, condition: Option<NotScheduled<'_>>, nominated: Option<&str>) {
-        // The pod in the response is not needed, and not decoded.
-        let written = async {
-            self.client.kube().request_text(status_patch::request(pod, condition, nominated)?).await
-        };
-        if let Err(error) = written.await {
-            tracing::debug!(pod = pod.key(), %error, "could not write the status");
+    fn patch_status(
+        &self,
+        pod: &Pod,
+        condition: Option<NotScheduled<'_>>,
+        nominated: Option<&str>,
+    ) -> impl Future<Output = ()> + use<> {
+        let request = (condition.is_some() || nominated.is_some())
+            .then(|| status_patch::request(pod, condition, nominated).map(Box::new));
+        let (client, pod) = (self.client.clone(), pod.key());
+        async move {
+            let Some(request) = request else { return };
+            if let Err(error) = async { client.write(*request?).await }.await {
+                tracing::debug!(pod, %error, "could not write the status");
+            }
         }
     }
 

@@ -7,12 +7,13 @@ use apimachinery::selector::LabelSelector;
 use client::{Client, Delta, RawInformer, Resource, Selection};
 use k8s_openapi::api::resource::v1beta2::DeviceTaintRule;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::groups::Groups;
-use crate::pod::Pod;
+use crate::pod::{ConditionUpdate, Pod};
 use crate::preemption::Budget;
 use crate::queue::Event;
 use crate::scheduler::{Shared, State};
@@ -215,12 +216,14 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
     }
     let pods = informer(("", "pods"));
     let shared = shared.clone();
+    let template = Template::default();
     pods.subscribe(move |delta| {
         match delta {
             Delta::Deleted(object) => shared.state.lock().pod_gone(object.uid()),
+            Delta::Updated { old, new } if update_conditions(&shared, old, new) => return,
             // Decoding takes longer than everything else, and others wait for the lock.
-            _ => match decode_pod(&shared, delta) {
-                Ok(pod) => shared.state.lock().pod_changed(Arc::new(pod)),
+            _ => match decode_pod(&template, delta) {
+                Ok(pod) => shared.state.lock().pod_changed(pod),
                 Err(error) => {
                     let pod = delta.key();
                     tracing::warn!(pod, %error, "failed to decode the object; skipping it");
@@ -233,12 +236,24 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
     pods.synced().await;
 }
 
-fn decode_pod(shared: &Shared, delta: &Delta) -> Result<Pod, serde_json::Error> {
-    let updated = delta.old().and_then(|old| {
-        let pending = shared.state.lock().queue.get(old.uid())?.clone();
-        pending.decode_status_update(old, delta.object())
-    });
-    updated.map_or_else(|| Pod::decode(delta.object()).map(Pod::trimmed), Ok)
+/// The last new pod that had to be decoded completely. Its replicas often follow.
+type Template = Mutex<Option<(Arc<Encoded>, Arc<Pod>)>>;
+
+fn decode_pod(template: &Template, delta: &Delta) -> Result<Arc<Pod>, serde_json::Error> {
+    let decode = || Ok(Arc::new(Pod::decode(delta.object())?.trimmed()));
+    let Delta::Added(new) = delta else { return decode() };
+    let mut template = template.lock();
+    match template.as_ref().and_then(|(other, pod)| pod.decode_replica(other, new)) {
+        Some(replica) => Ok(Arc::new(replica)),
+        None => decode().inspect(|pod| *template = Some((new.clone(), pod.clone()))),
+    }
+}
+
+/// Updates a pending pod in place; false if more than its conditions changed.
+fn update_conditions(shared: &Shared, old: &Encoded, new: &Encoded) -> bool {
+    let pending = shared.state.lock().is_waiting(new.uid());
+    let Some(update) = pending.then(|| ConditionUpdate::between(old, new)).flatten() else { return false };
+    shared.state.lock().queue.get_mut(new.uid()).is_some_and(|pod| update.apply(pod))
 }
 
 async fn follow_groups(client: &Client, shared: &Arc<Shared>) {
