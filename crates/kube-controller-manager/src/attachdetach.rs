@@ -1,7 +1,7 @@
 //! persistentvolume-attach-detach-controller: creates VolumeAttachments for the CSI volumes of scheduled pods, for
 //! the drivers' attachers to act on, and deletes those that no pod needs.
 //!
-//! persistentvolume-expander-controller: reports that claims of CSI volumes are resized by their driver.
+//! persistentvolume-expander-controller: reports that resizing a claim is left to an external controller.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use sha2::{Digest, Sha256};
 
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::support::pods;
 use crate::volume_metrics::{self, ATTACH, DETACH, Operations, csi_plugin};
 
 /// Changes arrive in bursts.
@@ -330,10 +331,16 @@ impl Controller {
                     deleted.inspect_err(|_| self.operations.failed(&name))?;
                 }
                 Action::Refuse { volume, node } => {
-                    let text = format!(
-                        "Multi-Attach error for volume {volume:?} Volume is already exclusively attached to one node and can't be attached to another"
-                    );
-                    event(&node, &volume, true, &text);
+                    let elsewhere = present.iter().filter(|p| p.volume == volume && p.node != node);
+                    let others: Vec<&Pod> = elsewhere
+                        .filter_map(|p| users.get(&(p.node.clone(), volume.clone())))
+                        .flatten()
+                        .collect();
+                    for pod in users.get(&(node, volume.clone())).into_iter().flatten() {
+                        let cause = multi_attach_cause(pod, &others);
+                        let text = format!("Multi-Attach error for volume {volume:?} {cause}");
+                        self.recorder.warning(&reference(pod), "FailedAttachVolume", text);
+                    }
                 }
             }
         }
@@ -399,7 +406,8 @@ impl Controller {
                     (None, None) => continue,
                 };
                 let claim = self.claims.get_typed(namespace, &claim);
-                let name = claim.and_then(|c| c.spec?.volume_name).unwrap_or_default();
+                let owner = volume.ephemeral.as_ref().map(|_| &pod);
+                let Some(name) = claim.and_then(|claim| bound_volume(claim, owner)) else { continue };
                 let Some(volume) = volumes.get(&name) else { continue };
                 wanted.insert((node.clone(), volume.clone()));
                 users.entry((node.clone(), name)).or_default().push(pod.clone());
@@ -433,6 +441,32 @@ impl Controller {
     }
 }
 
+/// The name of a claim's volume, once it is bound: until then, `volumeName` may name another claim's volume.
+/// `owner` is the pod of an ephemeral volume, which may only use the claim that was created for it.
+fn bound_volume(claim: PersistentVolumeClaim, owner: Option<&Pod>) -> Option<String> {
+    let controller = claim.metadata.owner_references.iter().flatten().find(|o| o.controller == Some(true));
+    let usable = owner.is_none_or(|pod| controller.is_some_and(|o| o.uid == pods::uid(pod)));
+    let bound = claim.status?.phase? == "Bound";
+    claim.spec?.volume_name.filter(|_| bound && usable)
+}
+
+/// Why an exclusive volume cannot be attached for a pod. Names no `users` of other namespaces, which the event's
+/// reader may not be allowed to see.
+fn multi_attach_cause(pod: &Pod, users: &[&Pod]) -> String {
+    let near = users.iter().filter(|user| user.metadata.namespace == pod.metadata.namespace);
+    let names: Vec<&str> = near.map(|user| pods::name(user)).collect();
+    let who = match (names.len(), users.len() - names.len()) {
+        (0, 0) => {
+            return "Volume is already exclusively attached to one node and can't be attached to another"
+                .into();
+        }
+        (0, far) => format!("{far} pod(s) in different namespaces"),
+        (_, 0) => format!("pod(s) {}", names.join(", ")),
+        (_, far) => format!("pod(s) {} and {far} pod(s) in different namespaces", names.join(", ")),
+    };
+    format!("Volume is already used by {who}")
+}
+
 fn is_attached(attachment: &VolumeAttachment) -> bool {
     attachment.status.as_ref().is_some_and(|status| status.attached)
 }
@@ -444,10 +478,7 @@ fn node_state(node: &Node) -> (String, NodeState) {
     let state = NodeState {
         in_use: status.and_then(|s| s.volumes_in_use.clone()).unwrap_or_default().into_iter().collect(),
         ready: ready.into_iter().any(|c| c.type_ == "Ready" && c.status == "True"),
-        out_of_service: taints
-            .into_iter()
-            .flatten()
-            .any(|t| t.key == OUT_OF_SERVICE && t.effect == "NoExecute"),
+        out_of_service: taints.into_iter().flatten().any(|t| t.key == OUT_OF_SERVICE),
     };
     (node.metadata.name.clone().unwrap_or_default(), state)
 }
@@ -489,10 +520,8 @@ fn present(attachment: &VolumeAttachment) -> Option<Present> {
 
 pub(crate) async fn run_expander(ctx: Context) -> anyhow::Result<()> {
     let claims: Informer<PersistentVolumeClaim> = ctx.client.informer();
-    let volumes: Informer<PersistentVolume> = ctx.client.informer();
     let recorder = ctx.client.recorder("volume_expand", "");
     let decoder = claims.clone();
-    volumes.synced().await;
     claims.subscribe(move |delta| {
         let Delta::Updated { old, new } = delta else { return };
         let (Some(old), Some(new)) = (decoder.decode(old), decoder.decode(new)) else { return };
@@ -501,9 +530,7 @@ pub(crate) async fn run_expander(ctx: Context) -> anyhow::Result<()> {
             apimachinery::quantity::Quantity::parse(&requests.get("storage")?.0).ok()
         };
         let grown = requested(&new).zip(requested(&old)).is_some_and(|(new, old)| new > old);
-        let volume = new.spec.as_ref().and_then(|s| s.volume_name.clone()).unwrap_or_default();
-        let driven = volumes.get_typed("", &volume).is_some_and(|v| v.spec.is_some_and(|s| s.csi.is_some()));
-        if grown && driven {
+        if grown {
             let text = "waiting for an external controller to expand this PVC";
             recorder.normal(&reference(&new), "ExternalExpanding", text);
         }
@@ -664,5 +691,53 @@ mod tests {
         let unavailable = || async { anyhow::bail!("unavailable") };
         assert!(confirmed_plan(plan_for, &[], unavailable()).await.is_err());
         assert_eq!(confirmed_plan(plan_for, &live, unavailable()).await.unwrap(), actions);
+    }
+
+    #[test]
+    fn the_out_of_service_taint_counts_with_any_effect() {
+        for (key, effect, want) in [
+            (OUT_OF_SERVICE, "NoExecute", true),
+            (OUT_OF_SERVICE, "NoSchedule", true),
+            ("a", "NoExecute", false),
+        ] {
+            let node = json!({"spec": {"taints": [{"key": key, "effect": effect}]}});
+            let (_, state) = node_state(&serde_json::from_value(node).unwrap());
+            assert_eq!(state.out_of_service, want, "{key} {effect}");
+        }
+    }
+
+    #[test]
+    fn a_volume_is_attached_only_for_a_bound_claim_that_the_pod_may_use() {
+        let pod = |uid: &str| serde_json::from_value::<Pod>(json!({"metadata": {"uid": uid}})).unwrap();
+        for (phase, owner, want) in [
+            ("Bound", None, Some("pv")),
+            ("Pending", None, None),
+            ("Lost", None, None),
+            ("Bound", Some("own"), Some("pv")),
+            ("Bound", Some("other"), None),
+        ] {
+            let reference =
+                json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "own", "controller": true});
+            let claim = json!({"metadata": {"ownerReferences": [reference]},
+                "spec": {"volumeName": "pv"}, "status": {"phase": phase}});
+            let got = bound_volume(serde_json::from_value(claim).unwrap(), owner.map(pod).as_ref());
+            assert_eq!(got.as_deref(), want, "{phase} {owner:?}");
+        }
+    }
+
+    #[test]
+    fn a_multi_attach_error_names_only_the_users_in_the_same_namespace() {
+        let pod = |namespace: &str, name: &str| -> Pod {
+            serde_json::from_value(json!({"metadata": {"namespace": namespace, "name": name}})).unwrap()
+        };
+        let (a, b, far) = (pod("here", "a"), pod("here", "b"), pod("there", "c"));
+        for (users, want) in [
+            (vec![], "exclusively attached to one node and can't be attached to another"),
+            (vec![&a, &b], "used by pod(s) a, b"),
+            (vec![&far], "used by 1 pod(s) in different namespaces"),
+            (vec![&a, &far], "used by pod(s) a and 1 pod(s) in different namespaces"),
+        ] {
+            assert_eq!(multi_attach_cause(&pod("here", "new"), &users), format!("Volume is already {want}"));
+        }
     }
 }
