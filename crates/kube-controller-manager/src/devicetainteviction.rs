@@ -36,6 +36,8 @@ const NAME: &str = "device-taint-eviction-controller";
 
 /// The shortest time between two reports on the same rule.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
+/// How often a claim whose eviction is due is checked for pods that have been bound since.
+const RECHECK_EVERY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Work {
@@ -208,7 +210,8 @@ impl Controller {
                 evicted.entry(rule.clone()).or_default().insert(object.uid().to_owned());
             }
         }
-        Ok(None)
+        // A claim is reserved before its pod is bound, and the binding causes no sync.
+        Ok((!claims::reserved_for(&claim).is_empty()).then_some(RECHECK_EVERY))
     }
 
     /// Cancels scheduled evictions for a claim.

@@ -41,8 +41,9 @@ fn eviction_time(taint: &DeviceTaint, tolerations: &[DeviceToleration]) -> Optio
     if tolerated.peek().is_none() {
         return Some(added);
     }
-    let seconds = tolerated.filter_map(|t| t.toleration_seconds).min()?;
-    Some(added + Duration::from_secs(seconds.max(0) as u64))
+    // `None` is the least, so one toleration without a time limit prevents the eviction.
+    let seconds = tolerated.map(|t| t.toleration_seconds).min().flatten()?;
+    added.checked_add(Duration::from_secs(seconds.max(0) as u64)).ok()
 }
 
 /// The eviction from a claim's devices, by the taints in the slices of their pools and those of rules.
@@ -143,5 +144,23 @@ mod tests {
         assert_eq!(Vec::from_iter(found.rules), ["early", "late"]);
         let tolerant = claim(json!([{"operator": "Exists"}]));
         assert_eq!(eviction(&tolerant, |_| vec![], &rules), None);
+    }
+
+    fn tolerated_until(tolerations: serde_json::Value) -> Option<Timestamp> {
+        let taints = json!([{"key": "a", "effect": "NoExecute", "timeAdded": "2026-01-01T00:00:00Z"}]);
+        eviction(&claim(tolerations), |_| vec![slice(1, taints.clone())], &[]).map(|eviction| eviction.at)
+    }
+
+    #[test]
+    fn a_toleration_without_a_time_limit_outweighs_those_with_one() {
+        let any = json!({"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 60});
+        let forever = json!({"key": "a", "operator": "Exists", "effect": "NoExecute"});
+        assert_eq!(tolerated_until(json!([any, forever])), None);
+    }
+
+    #[test]
+    fn a_toleration_beyond_the_range_of_timestamps_never_ends() {
+        let toleration = json!({"operator": "Exists", "effect": "NoExecute", "tolerationSeconds": i64::MAX});
+        assert_eq!(tolerated_until(json!([toleration])), None);
     }
 }
