@@ -126,6 +126,8 @@ impl History {
                 (stable, reason, self.at_rate(stable, bounds, &up, &down, now))
             }
         };
+        // A workload that was scaled to zero is below a minimum that has been raised since.
+        let replicas = replicas.max(bounds.min);
         Outcome {
             replicas,
             able_to_scale: if stable == desired { READY } else { reason },
@@ -325,5 +327,15 @@ mod tests {
         };
         assert_eq!(step(30), 6);
         assert_eq!(step(61), 9);
+    }
+
+    #[test]
+    fn a_workload_at_zero_returns_to_a_raised_minimum() {
+        for (rules, desired) in [(json!(null), 0), (json!({}), 0), (json!({}), 1), (json!(null), 9)] {
+            let bounds = Bounds { current: 0, min: 6, max: 50 };
+            let rules = behavior(rules);
+            let got = History::default().normalize(desired, bounds, rules.as_ref(), FIVE_MINUTES, at(0));
+            assert_eq!(got.replicas, 6, "{rules:?} {desired}");
+        }
     }
 }

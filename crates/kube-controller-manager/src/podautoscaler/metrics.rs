@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use apimachinery::quantity::Quantity;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, Error as _};
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
 
 use super::replicas::{Sample, Samples};
 use crate::support::errors::message;
@@ -50,15 +51,26 @@ struct ContainerMetrics {
 struct MetricValue {
     #[serde(default)]
     described_object: Name,
-    timestamp: Timestamp,
+    /// Null if the adapter leaves it unset. Only the timestamps of CPU usage affect scaling.
+    timestamp: Option<Timestamp>,
     #[serde(default)]
     window_seconds: Option<i64>,
+    #[serde(deserialize_with = "string_or_number")]
     value: String,
 }
 
 #[derive(Deserialize)]
 struct ExternalValue {
+    #[serde(deserialize_with = "string_or_number")]
     value: String,
+}
+
+fn string_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
+    match Value::deserialize(deserializer)? {
+        Value::String(text) => Ok(text),
+        Value::Number(number) => Ok(number.to_string()),
+        other => Err(D::Error::custom(format!("{other} is not a quantity"))),
+    }
 }
 
 fn milli(text: &str) -> i64 {
@@ -161,7 +173,8 @@ pub async fn pods(
     }
     let sample = |m: &MetricValue| {
         let window = SignedDuration::from_secs(m.window_seconds.unwrap_or(WINDOW_SECONDS));
-        (m.described_object.name.clone(), Sample { value: milli(&m.value), at: m.timestamp, window })
+        let at = m.timestamp.unwrap_or_default();
+        (m.described_object.name.clone(), Sample { value: milli(&m.value), at, window })
     };
     Ok(list.items.iter().map(sample).collect())
 }
@@ -256,5 +269,18 @@ mod tests {
         .unwrap();
         assert_eq!(text(Some(&selector)), "a=b,c notin (d,e),!f");
         assert_eq!(escape("a=b, c/é"), "a%3Db%2C%20c%2F%C3%A9");
+    }
+
+    #[test]
+    fn adapters_may_omit_timestamps_and_write_values_as_numbers() {
+        for (item, want) in [
+            (json!({"timestamp": null, "value": "1500m"}), 1500),
+            (json!({"value": 2}), 2000),
+            (json!({"timestamp": "2026-01-01T00:00:00Z", "value": 0.25}), 250),
+        ] {
+            let custom: MetricValue = serde_json::from_value(item.clone()).unwrap();
+            let external: ExternalValue = serde_json::from_value(item).unwrap();
+            assert_eq!((milli(&custom.value), milli(&external.value)), (want, want));
+        }
     }
 }

@@ -137,7 +137,12 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         move |key| {
             let controller = controller.clone();
             async move {
-                let Some(autoscaler) = controller.autoscalers.get_key_typed(&key) else { return Ok(None) };
+                let Some(autoscaler) = controller.autoscalers.get_key_typed(&key) else {
+                    // A sync that ran during the deletion has stored its selector again, which would make any
+                    // other autoscaler of these pods ambiguous.
+                    controller.memory.lock().remove(&key);
+                    return Ok(None);
+                };
                 let next = match controller.reconcile(&key, &autoscaler).await {
                     Ok(SyncOutcome::Deferred) => SHORT_WINDOW_RETRY,
                     Ok(SyncOutcome::Done) => controller.ctx.config.autoscaling.sync_period,
