@@ -1,6 +1,7 @@
 //! resourceclaim-controller: creates ResourceClaims from the templates that pods and PodGroups reference, and
 //! removes reservations, allocations and claims that no pod needs.
 
+mod monitor;
 mod template;
 
 use std::sync::{Arc, LazyLock};
@@ -113,6 +114,15 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
         for pod in pods.by_index(NAMED_INDEX, &delta.key()) {
             q.add(Key::Pod(pod.key()));
+        }
+    });
+    let families = controller.ctx.families().clone();
+    controller.claims.subscribe(move |delta| {
+        let change = if matches!(delta, Delta::Deleted(_)) { -1.0 } else { 1.0 };
+        for (claim, change) in [(Some(delta.object()), change), (delta.old(), -1.0)] {
+            if let Some(claim) = claim.and_then(|claim| claim.decode::<ResourceClaim>().ok()) {
+                monitor::count_claim(&families, &claim, change);
+            }
         }
     });
     controller.templates.synced().await;
@@ -389,6 +399,7 @@ impl Controller {
         })?;
         let claim = template::claim_from(&found, owner.clone(), entry);
         let created = self.api(namespace).create(&PostParams::default(), &claim).await;
+        monitor::count_create(self.ctx.families(), &claim, created.is_ok());
         Ok(created.context("create ResourceClaim ")?.metadata.name)
     }
 
