@@ -40,7 +40,10 @@ pub async fn allocate(kubelet: &Kubelet, pod: &Pod, observed: &Observed) -> Resu
                 alignment.affinity(pod, Some(container), &reusable_cpus, hints)?
             }
         };
-        devices.allocate(uid, container, &reusable, affinity, runs).await.map_err(unexpected)?;
+        // After a kubelet restart no device is healthy until its plugin has registered again. That must not fail a
+        // running pod for the sake of an init container that is done.
+        let served = runs || ends && has_completed(observed, &container.name);
+        devices.allocate(uid, container, &reusable, affinity, served).await.map_err(unexpected)?;
         alignment.allocate(pod, container, &mut reusable_cpus, affinity, ends)?;
         for (resource, devices) in devices.held(uid, &container.name) {
             let devices: BTreeSet<String> = devices.into_keys().collect();
@@ -54,8 +57,39 @@ pub async fn allocate(kubelet: &Kubelet, pod: &Pod, observed: &Observed) -> Resu
     Ok(())
 }
 
+/// Whether a container has succeeded in the sandbox that still runs.
+fn has_completed(observed: &Observed, name: &str) -> bool {
+    let (Some(sandbox), Some(instance)) = (observed.current(), observed.newest(name)) else { return false };
+    instance.sandbox == sandbox.id && instance.exited() && instance.exit_code == 0
+}
+
 /// Releases a pod's devices, CPUs and memory.
 pub fn release(kubelet: &Kubelet, uid: &str) {
     kubelet.devices.release(uid);
     kubelet.alignment.release(uid);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cri::api::container_state::{CREATED, EXITED};
+    use crate::pod::observed::{Instance, Sandbox};
+
+    #[test]
+    fn an_init_container_that_completed_in_the_running_sandbox_needs_no_devices() {
+        for (case, ready, sandbox, state, exit_code, want) in [
+            ("completed", true, "s", EXITED, 0, true),
+            ("failed", true, "s", EXITED, 1, false),
+            ("not started", true, "s", CREATED, 0, false),
+            ("in an earlier sandbox", true, "old", EXITED, 0, false),
+            ("after a reboot", false, "s", EXITED, 0, false),
+        ] {
+            let (name, sandbox) = ("init".into(), sandbox.into());
+            let observed = Observed {
+                sandboxes: vec![Sandbox { id: "s".into(), ready, ..Sandbox::default() }],
+                instances: vec![Instance { name, sandbox, state, exit_code, ..Instance::default() }.into()],
+            };
+            assert_eq!(has_completed(&observed, "init"), want, "{case}");
+        }
+    }
 }

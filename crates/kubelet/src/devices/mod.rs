@@ -143,7 +143,7 @@ impl Devices {
     }
 
     /// Allocates the devices in a container's limits. `reusable` holds those of the pod's init containers; `runs` is
-    /// set if the container was started before the kubelet restarted.
+    /// set if the container was started before the kubelet restarted, and needs no other start.
     pub async fn allocate(
         &self,
         uid: &str,
