@@ -11,10 +11,11 @@ use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
 
 use super::api::{Empty, NodeUnstageVolumeRequest};
-use super::volumes::{DATA, recorded};
-use crate::files::is_listed;
+use super::volumes::{DATA, records_to_unpublish};
+use crate::files::{entries, is_listed};
 use crate::grpc::describe;
 use crate::kubelet::Kubelet;
+use crate::mount_table::is_mount_point;
 
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(122);
@@ -48,9 +49,16 @@ impl Volume {
         root.join(STAGED).join(&self.driver).join(hash).join("globalmount")
     }
 
-    /// Whether a pod on this node has it, or is about to get it.
-    fn is_used(&self, root: &Path) -> bool {
-        recorded(root).iter().any(|(_, record)| Volume::of(record) == *self)
+    /// Whether a pod on this node has it, or is about to get it. Fails at a record that cannot be read, which may be this volume's.
+    fn is_used(&self, root: &Path, is_mounted: fn(&Path) -> Result<bool, String>) -> Result<bool, String> {
+        for pod in entries(&root.join("pods")).map_err(|e| format!("listing pods: {e}"))? {
+            let uid = pod.file_name().unwrap_or_default().to_string_lossy();
+            let records = records_to_unpublish(root, &uid, is_mounted)?;
+            if records.iter().any(|(_, record)| Volume::of(record) == *self) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }
 
@@ -144,7 +152,10 @@ pub fn release(kubelet: &Arc<Kubelet>, volume: Volume) {
 async fn unstage(kubelet: &Kubelet, volume: &Volume, directory: &Path, attempt: u64) -> Result<(), String> {
     let (csi, root) = (&kubelet.csi, &kubelet.config.root_dir);
     let _guard = csi.turn(&volume.handle).await;
-    if !csi.staging.is_latest(directory, attempt) || !is_listed(directory) || volume.is_used(root) {
+    if !csi.staging.is_latest(directory, attempt)
+        || !is_listed(directory)
+        || volume.is_used(root, is_mount_point)?
+    {
         return Ok(());
     }
     let driver = csi.driver(&volume.driver)?;
@@ -174,13 +185,13 @@ mod tests {
         let staging = Staging::default();
         record(&directory, &volume).unwrap();
         assert_eq!(volumes(root.path()), std::slice::from_ref(&volume));
-        assert!(!staging.is_certain(&directory) && !volume.is_used(root.path()));
+        assert!(!staging.is_certain(&directory) && !volume.is_used(root.path(), is_mount_point).unwrap());
         staging.staged(&directory);
         assert!(staging.is_certain(&directory));
         let pod = root.path().join("pods/u/volumes/kubernetes.io~csi/pv");
         std::fs::create_dir_all(&pod).unwrap();
         std::fs::write(pod.join(DATA), r#"{"driverName": "a.example", "volumeHandle": "vol/1"}"#).unwrap();
-        assert!(volume.is_used(root.path()));
+        assert!(volume.is_used(root.path(), is_mount_point).unwrap());
         staging.forget(&directory);
         assert!(!staging.is_certain(&directory) && !directory.exists());
         assert_eq!(volumes(root.path()), []);
@@ -197,5 +208,23 @@ mod tests {
         ] {
             assert_eq!(is_final(&status), want, "{status}");
         }
+    }
+
+    #[test]
+    fn an_unreadable_record_of_a_pod_stops_unstaging() {
+        let root = tempfile::tempdir().unwrap();
+        let volume = Volume { driver: "a.example".into(), handle: "vol/1".into() };
+        let is_used = |is_mounted| volume.is_used(root.path(), is_mounted).ok();
+        let mounted_and_not = || (is_used(|_| Ok(true)), is_used(|_| Ok(false)));
+        let pod = root.path().join("pods/u/volumes/kubernetes.io~csi/pv");
+        std::fs::create_dir_all(&pod).unwrap();
+        std::fs::write(pod.join(DATA), r#"{"driverName": "a.example", "volumeHandle": "vol/2"}"#).unwrap();
+        assert_eq!(mounted_and_not(), (Some(false), Some(false)), "another volume");
+        std::fs::write(pod.join(DATA), "{").unwrap();
+        assert_eq!(mounted_and_not(), (None, Some(false)), "corrupt");
+        std::fs::remove_file(pod.join(DATA)).unwrap();
+        assert_eq!(mounted_and_not(), (None, Some(false)), "missing");
+        std::fs::create_dir(pod.join(DATA)).unwrap();
+        assert_eq!(mounted_and_not(), (None, None), "read error");
     }
 }

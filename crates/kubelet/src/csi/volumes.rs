@@ -75,7 +75,7 @@ fn gives_to_group(policy: &str, fs_type: &str, modes: Option<&[String]>, read_on
 
 /// Whether the pod uses a persistent volume's claim with `readOnly`. Volumes of a pod that name the same claim share one
 /// mount, so all of them must.
-pub(super) fn is_claimed_read_only(pod: &Pod, volume: &PersistentVolume) -> bool {
+pub(crate) fn is_claimed_read_only(pod: &Pod, volume: &PersistentVolume) -> bool {
     let claim = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.name.as_ref());
     let sources = spec::spec(pod).volumes.iter().flatten().filter_map(|v| v.persistent_volume_claim.as_ref());
     let mut uses = sources.filter(|source| Some(&source.claim_name) == claim).peekable();
@@ -392,7 +392,7 @@ fn completed_record(directory: &Path) -> Option<Strings> {
 }
 
 /// The records of a pod's volumes. Fails rather than omit a volume that its driver must unpublish.
-fn records_to_unpublish(
+pub(super) fn records_to_unpublish(
     root: &Path,
     uid: &str,
     is_mounted: fn(&Path) -> Result<bool, String>,
