@@ -95,7 +95,7 @@ impl Csi {
     }
 
     /// How a driver sees a path of this kubelet's.
-    fn as_seen(&self, path: &Path) -> String {
+    pub(crate) fn as_seen(&self, path: &Path) -> String {
         let seen =
             path.strip_prefix(&self.root).map_or_else(|_| path.to_owned(), |p| self.usual_root.join(p));
         seen.display().to_string()
