@@ -52,11 +52,27 @@ fn drivers(old: &Value, name: &str, node: Option<&NodeGetInfoResponse>) -> Vec<V
         let keys: Vec<&String> = node.accessible_topology.iter().flat_map(|t| t.segments.keys()).collect();
         let mut driver = json!({"name": name, "nodeID": node.node_id, "topologyKeys": keys});
         if node.max_volumes_per_node > 0 {
-            driver["allocatable"] = json!({"count": node.max_volumes_per_node});
+            // CSI's limit has 64 bits, the API's 32.
+            let count = i32::try_from(node.max_volumes_per_node).unwrap_or(i32::MAX);
+            driver["allocatable"] = json!({"count": count});
         }
         all.push(driver);
     }
     all
+}
+
+/// The driver lists to write one after the other. An entry's node ID and topology keys are immutable, so one in which they
+/// differ is removed first.
+fn updates(old: &Value, name: &str, node: Option<&NodeGetInfoResponse>) -> Vec<Vec<Value>> {
+    let new = drivers(old, name, node);
+    let immutable = |list: &[Value]| {
+        let entry = list.iter().find(|driver| driver["name"] == name)?;
+        Some((entry["nodeID"].clone(), entry["topologyKeys"].as_array().cloned().unwrap_or_default()))
+    };
+    match (old.as_array().and_then(|old| immutable(old)), immutable(&new)) {
+        (Some(was), Some(now)) if was != now => vec![drivers(old, name, None), new],
+        _ => vec![new],
+    }
 }
 
 /// Writes a driver into the node's annotation, its labels and its CSINode; `None` takes it out again.
@@ -91,13 +107,16 @@ pub(super) async fn enter(
                 {"apiVersion": "v1", "kind": "Node", "name": own, "uid": node.metadata.uid}]}}),
         ),
     };
-    value["spec"]["drivers"] = json!(drivers(&value["spec"]["drivers"], name, info));
-    let wanted: CSINode = apimachinery::object::typed(&value).map_err(|e| e.to_string())?;
-    let written = match known {
-        true => all.replace(own, &PostParams::default(), &wanted).await,
-        false => all.create(&PostParams::default(), &wanted).await,
-    };
-    written.map(drop).map_err(api_error)
+    for drivers in updates(&value["spec"]["drivers"], name, info) {
+        value["spec"]["drivers"] = json!(drivers);
+        let wanted: CSINode = apimachinery::object::typed(&value).map_err(|e| e.to_string())?;
+        let written = match known {
+            true => all.replace(own, &PostParams::default(), &wanted).await,
+            false => all.create(&PostParams::default(), &wanted).await,
+        };
+        value["metadata"]["resourceVersion"] = json!(written.map_err(api_error)?.metadata.resource_version);
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -122,5 +141,27 @@ mod tests {
             json!({"name": "x", "nodeID": "n", "topologyKeys": ["topology.x/node"], "allocatable": {"count": 5}})
         );
         assert_eq!(drivers(&old, "x", None), [old[0].clone()]);
+    }
+
+    #[test]
+    fn a_driver_with_another_node_id_or_topology_is_removed_from_the_csinode_first() {
+        let info = NodeGetInfoResponse { node_id: "n".into(), max_volumes_per_node: 5, ..Default::default() };
+        for (entry, lengths) in [
+            (json!({"name": "x", "nodeID": "old", "topologyKeys": []}), &[0, 1][..]),
+            (json!({"name": "x", "nodeID": "n", "topologyKeys": ["zone"]}), &[0, 1]),
+            (json!({"name": "x", "nodeID": "n", "topologyKeys": [], "allocatable": {"count": 4}}), &[1]),
+            (json!({"name": "x", "nodeID": "n"}), &[1]),
+            (json!({"name": "other", "nodeID": "o"}), &[2]),
+        ] {
+            let lists = updates(&json!([entry]), "x", Some(&info));
+            assert_eq!(lists.iter().map(Vec::len).collect::<Vec<_>>(), lengths, "{entry}");
+        }
+        assert_eq!(updates(&json!([{"name": "x", "nodeID": "n"}]), "x", None).len(), 1);
+    }
+
+    #[test]
+    fn a_volume_limit_is_capped_at_what_a_csinode_holds() {
+        let info = NodeGetInfoResponse { max_volumes_per_node: i64::MAX, ..Default::default() };
+        assert_eq!(drivers(&Value::Null, "x", Some(&info))[0]["allocatable"]["count"], i32::MAX);
     }
 }
