@@ -251,7 +251,10 @@ impl Setup<'_> {
             let path = csi::inline(self.kubelet, self.pod, name, source, self.fs_group()).await?;
             *self.next_resync = Some(Timestamp::now() + RESYNC_INTERVAL);
             let (driver, handle) = (source.driver.clone(), csi::inline_handle(self.pod, name));
-            return Ok(Mounted::new(path, false).measured(Measure::Driver { driver, handle }));
+            let read_only = source.read_only.unwrap_or(false);
+            // Labels cannot be written to a read-only file system.
+            let mounted = Mounted { relabel: !read_only, ..Mounted::new(path, read_only) };
+            return Ok(mounted.measured(Measure::Driver { driver, handle }));
         }
         if let Some(source) = &volume.config_map {
             let mode = source.default_mode.unwrap_or(0o644);
@@ -544,9 +547,10 @@ impl Setup<'_> {
                 self.report_failed_expansion(&volume, &error);
             }
             let (driver, handle) = (source.driver.clone(), source.volume_handle.clone());
-            return Ok(
-                Mounted { block, ..Mounted::new(path, false) }.measured(Measure::Driver { driver, handle })
-            );
+            // Labels cannot be written to a volume that is published read-only.
+            let relabel = source.read_only != Some(true) && !csi::is_claimed_read_only(self.pod, &volume);
+            let mounted = Mounted { block, relabel, ..Mounted::new(path, false) };
+            return Ok(mounted.measured(Measure::Driver { driver, handle }));
         }
         if let Some(source) = spec.local.as_ref().filter(|_| block) {
             let path = PathBuf::from(&source.path);
