@@ -4,6 +4,8 @@
 //! then persisted with one frame and one sync. A leader's messages are sent before its own sync, so that all members
 //! write at once. A member whose disk is full stays silent until there is room, and so loses leadership.
 
+mod election;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,6 +17,7 @@ use storage::Error;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use self::election::{Election, draw};
 use super::{Failure, Log, Message, Proposal, answer};
 use crate::checkpoint::{self, Mark, Position};
 use crate::cluster::codec::{self, EntryContent, REPLICATED};
@@ -107,20 +110,11 @@ pub(super) struct Replica {
     /// When each other member was last heard of.
     last_contact: BTreeMap<u64, u64>,
     strict: bool,
-    random: u64,
-    drawn: (u64, StateRole),
+    election: Election,
 }
 
 fn refuse(proposal: Proposal, why: Error) {
     answer(proposal.reply, Applied::Refused(why));
-}
-
-/// One step of a pseudo-random generator, good enough for election jitter.
-fn draw(seed: &mut u64) -> u64 {
-    *seed ^= *seed << 13;
-    *seed ^= *seed >> 7;
-    *seed ^= *seed << 17;
-    seed.wrapping_mul(0x2545_f491_4f6c_dd1d) >> 33
 }
 
 impl Replica {
@@ -169,29 +163,14 @@ impl Replica {
             snapshots_sent: Vec::new(),
             last_contact: BTreeMap::new(),
             strict: begin.strict,
-            random,
-            drawn: (u64::MAX, StateRole::Follower),
+            election: Election::new(config.election_tick as u64, random),
         };
-        replica.draw_timeout();
+        replica.election.draw_timeout(&mut replica.node);
         if alone {
             let _ = replica.node.campaign();
         }
         replica.publish();
         Ok(replica)
-    }
-
-    /// Raft draws election timeouts from the process's own randomness; members that run from a seed must not depend on that.
-    ///
-    /// Returns whether this member became leader.
-    fn draw_timeout(&mut self) -> bool {
-        let now = (self.node.raft.term, self.node.raft.state);
-        if now == self.drawn {
-            return false;
-        }
-        self.drawn = now;
-        let timeout = self.election_ticks + draw(&mut self.random) % self.election_ticks;
-        self.node.raft.set_randomized_election_timeout(timeout as usize);
-        self.leads()
     }
 
     fn publish(&self) {
@@ -337,7 +316,7 @@ impl Replica {
     fn tick(&mut self) {
         self.ticks += 1;
         if self.blocked.is_none() {
-            self.node.tick();
+            self.election.tick(&mut self.node);
         }
         let timed_out = || Error::Unavailable(TIMED_OUT.into());
         while let Some(first) = self.waiting.first_entry()
@@ -492,7 +471,7 @@ impl Log {
                     for letter in letters {
                         bytes += letter.entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
                         replica.last_contact.insert(letter.from, replica.ticks);
-                        let _ = replica.node.step(letter);
+                        replica.election.step(&mut replica.node, letter);
                     }
                 }
                 Message::Tick => {
@@ -565,7 +544,7 @@ impl Log {
             let ready = match replica.blocked.take() {
                 Some(ready) => ready,
                 None if replica.node.has_ready() => {
-                    let leads_anew = replica.draw_timeout();
+                    let leads_anew = replica.election.draw_timeout(&mut replica.node);
                     let ready = replica.node.ready();
                     changed = leads_anew || ready.ss().is_some();
                     ready

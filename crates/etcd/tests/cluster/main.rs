@@ -220,19 +220,6 @@ async fn a_member_without_disk_space_gives_up_the_lead_and_comes_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_resume_soon_after_the_leader_is_gone() {
-    // etcd's default timeouts.
-    let hub = Hub::with_heartbeat(Duration::from_millis(100));
-    let mut nodes = three(&hub).await;
-    write(&nodes[0], "/a", "1").await;
-    let fallen = leader(&nodes).await;
-    drop(nodes.remove(fallen));
-    let begun = Instant::now();
-    write(&nodes[0], "/a", "2").await;
-    assert!(begun.elapsed() < Duration::from_millis(2500), "{:?}", begun.elapsed());
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_survive_their_leader() {
     let hub = Hub::default();
     let mut nodes = three(&hub).await;

@@ -15,6 +15,8 @@ use storage::Error;
 
 use crate::support::FakeDisk;
 
+const TICK: Duration = Duration::from_millis(10);
+
 #[derive(Default)]
 struct Wires {
     engines: HashMap<u64, WeakEngine>,
@@ -22,14 +24,8 @@ struct Wires {
     cut: HashSet<(u64, u64)>,
 }
 
-#[derive(Clone)]
-pub struct Hub(Arc<Mutex<Wires>>, Duration);
-
-impl Default for Hub {
-    fn default() -> Hub {
-        Hub::with_heartbeat(Duration::from_millis(10))
-    }
-}
+#[derive(Clone, Default)]
+pub struct Hub(Arc<Mutex<Wires>>);
 
 struct Port {
     hub: Hub,
@@ -38,10 +34,6 @@ struct Port {
 }
 
 impl Hub {
-    pub fn with_heartbeat(tick: Duration) -> Hub {
-        Hub(Arc::default(), tick)
-    }
-
     fn reach(&self, from: u64, to: u64) -> Option<Engine> {
         let wires = self.0.lock();
         if wires.cut.contains(&(from, to)) {
@@ -138,7 +130,7 @@ impl Node {
                 from: id,
                 runtime: tokio::runtime::Handle::current(),
             }),
-            tick: hub.1,
+            tick: TICK,
             election_ticks: 10,
             seed: rand::random(),
             force_new: false,
@@ -146,9 +138,9 @@ impl Node {
         };
         engine.replicate(begin).await.unwrap();
         hub.0.lock().engines.insert(id, engine.downgrade());
-        let (weak, tick) = (engine.downgrade(), hub.1);
+        let weak = engine.downgrade();
         let ticking = tokio::spawn(async move {
-            let mut interval = tokio::time::interval(tick);
+            let mut interval = tokio::time::interval(TICK);
             interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
             loop {
                 interval.tick().await;

@@ -16,7 +16,7 @@ use crate::history::plain;
 use crate::network::{Dice, Life, Port, Wires};
 use crate::support::{FakeDisk, small};
 
-const TICK: Duration = Duration::from_millis(20);
+pub const TICK: Duration = Duration::from_millis(20);
 const ELECTION_TICKS: usize = 10;
 const FIRST: [u64; 3] = [1, 2, 3];
 /// How long clients and changes of the members wait.
@@ -159,7 +159,7 @@ impl Cluster {
     }
 
     /// Crashes a member and returns the surviving disk content.
-    fn crash(&self, id: u64) -> Option<FakeDisk> {
+    pub fn crash(&self, id: u64) -> Option<FakeDisk> {
         let mut members = self.members.lock();
         let member = members.get_mut(&id)?;
         member.engine.take()?;
@@ -188,6 +188,11 @@ impl Cluster {
         let members = self.members.lock();
         let member = members.get(&id)?;
         Some((member.engine.clone()?, member.life.clone()))
+    }
+
+    /// A member's engine, unless it is down.
+    pub fn engine(&self, id: u64) -> Option<Engine> {
+        self.members.lock().get(&id)?.engine.clone()
     }
 
     pub fn dice(&self) -> &Dice {
@@ -229,8 +234,7 @@ impl Cluster {
                 }
             }
             Fault::Jump => {
-                let engine = self.members.lock().get(&id).and_then(|member| member.engine.clone());
-                if let Some(engine) = engine {
+                if let Some(engine) = self.engine(id) {
                     (0..self.dice.below(3 * ELECTION_TICKS as u64)).for_each(|_| engine.tick());
                 }
             }

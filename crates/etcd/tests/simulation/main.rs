@@ -15,6 +15,7 @@
 
 mod clients;
 mod cluster;
+mod failover;
 mod history;
 mod network;
 #[path = "../support/mod.rs"]
@@ -41,11 +42,15 @@ fn number(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
 
+/// Runs `future` on a clock that advances only when all tasks are idle.
+fn simulate<T>(future: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.unwrap().block_on(future)
+}
+
 /// Runs a seed and returns a digest of the clients' observations.
 fn run(seed: u64) -> u64 {
-    let runtime =
-        tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
-    runtime.block_on(async {
+    simulate(async {
         let dice = Dice::new(seed);
         let wires = Wires::new(dice.clone());
         let history = Arc::new(History::default());

@@ -88,6 +88,8 @@ struct State {
     cut: BTreeSet<(u64, u64)>,
     /// One in this many messages is dropped; 0 drops none.
     losing: u64,
+    /// No message is delayed for longer than a few milliseconds.
+    fast: bool,
 }
 
 #[derive(Clone)]
@@ -113,6 +115,11 @@ impl Wires {
         self.state.lock().losing = one_in;
     }
 
+    pub fn without_long_delays(self) -> Wires {
+        self.state.lock().fast = true;
+        self
+    }
+
     pub fn heal(&self) {
         let mut state = self.state.lock();
         state.cut.clear();
@@ -121,7 +128,8 @@ impl Wires {
 
     /// Waits for the network delay; `None` if the message is lost.
     async fn travel(&self, from: u64, to: u64) -> Option<Engine> {
-        let millis = if self.dice.one_in(50) { self.dice.below(300) } else { self.dice.below(5) };
+        let late = self.dice.one_in(50) && !self.state.lock().fast;
+        let millis = if late { self.dice.below(300) } else { self.dice.below(5) };
         tokio::time::sleep(Duration::from_micros(millis * 1000 + 50)).await;
         let life = {
             let state = self.state.lock();
