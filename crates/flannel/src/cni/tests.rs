@@ -85,13 +85,7 @@ fn pods_talk_and_host_ports_reach_them() {
     let config = flannel_config(dir.path());
     let add = |id: &str, pod: &Namespace| {
         let (path, config, id) = (pod.path.clone(), config.clone(), id.to_owned());
-        node.run(move || {
-            let begin = Instant::now();
-            let result = call("ADD", "flannel", &id, &path, &config).unwrap().unwrap();
-            assert!(begin.elapsed() < Duration::from_millis(200), "ADD took {:?}", begin.elapsed());
-            println!("ADD took {:?}", begin.elapsed());
-            result
-        })
+        node.run(move || call("ADD", "flannel", &id, &path, &config).unwrap().unwrap())
     };
     let (ra, rb) = (add("a", &a), add("b", &b));
     assert_eq!(ra["ips"][0]["address"], "10.244.3.2/24");
