@@ -52,6 +52,22 @@ impl Volume {
         })
     }
 
+    /// The volume of an attachment whose PersistentVolume is gone, if its node still uses it. The attachment's name
+    /// is a hash of the handle, so it identifies one of the node's volumes.
+    fn in_use(attachment: &VolumeAttachment, node: &NodeState) -> Option<Volume> {
+        let spec = &attachment.spec;
+        let name = spec.source.persistent_volume_name.as_ref()?;
+        let prefix = format!("kubernetes.io/csi/{}^", spec.attacher);
+        let handles = node.in_use.iter().filter_map(|unique| unique.strip_prefix(&prefix));
+        let mut volumes = handles.map(|handle| Volume {
+            name: name.clone(),
+            driver: spec.attacher.clone(),
+            handle: handle.to_owned(),
+            shared: false,
+        });
+        volumes.find(|volume| attachment.metadata.name == Some(volume.attachment(&spec.node_name)))
+    }
+
     /// The name that kubelets and drivers look for.
     fn attachment(&self, node: &str) -> String {
         let hash = Sha256::digest(format!("{}{}{node}", self.handle, self.driver));
@@ -254,7 +270,7 @@ impl Controller {
             let known = self.drivers.get_typed("", driver);
             known.and_then(|d| d.spec.attach_required).unwrap_or(true)
         };
-        let volumes: HashMap<String, Volume> = self
+        let mut volumes: HashMap<String, Volume> = self
             .volumes
             .list(None)
             .iter()
@@ -269,8 +285,20 @@ impl Controller {
             return Ok(None);
         }
         let (wanted, users) = self.wanted(&volumes);
-        let nodes = self.nodes.list_typed(None).iter().map(node_state).collect();
+        let nodes: HashMap<_, _> = self.nodes.list_typed(None).iter().map(node_state).collect();
         let attachments = self.attachments.list_typed(None);
+        // Detaching a mounted volume can corrupt it, so it must outlast its PersistentVolume. Added after `wanted`,
+        // because nothing can be attached without one.
+        for attachment in &attachments {
+            let spec = &attachment.spec;
+            if spec.source.persistent_volume_name.as_ref().is_some_and(|name| !volumes.contains_key(name))
+                && let Some(node) = nodes.get(&spec.node_name)
+                && let Some(volume) = Volume::in_use(attachment, node)
+                && attaches(&volume.driver)
+            {
+                volumes.insert(volume.name.clone(), volume);
+            }
+        }
         let present: Vec<Present> = attachments.iter().filter_map(present).collect();
         let desired: Vec<&str> = wanted.iter().map(|(_, volume)| &*volume.driver).collect();
         let actual: Vec<&str> =
@@ -542,6 +570,7 @@ pub(crate) async fn run_expander(ctx: Context) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::support::fake_api::FakeApi;
 
     fn volume(shared: bool) -> Volume {
         Volume { name: "pv".into(), driver: "d".into(), handle: "h".into(), shared }
@@ -738,6 +767,38 @@ mod tests {
             (vec![&a, &far], "used by pod(s) a and 1 pod(s) in different namespaces"),
         ] {
             assert_eq!(multi_attach_cause(&pod("here", "new"), &users), format!("Volume is already {want}"));
+        }
+    }
+
+    /// The PersistentVolume `pv` is gone, and is attached to the node `a`, which has `in_use` mounted.
+    fn without_persistent_volume(in_use: &str) -> Vec<(&'static str, Value)> {
+        let node = json!({"metadata": {"name": "a"},
+            "status": {"volumesInUse": [in_use], "conditions": [{"type": "Ready", "status": "True"}]}});
+        let attachment = json!({"metadata": {"name": volume(false).attachment("a")}, "status": {"attached": true},
+            "spec": {"attacher": "d", "nodeName": "a", "source": {"persistentVolumeName": "pv"}}});
+        vec![("nodes", node), ("volumeattachments", attachment)]
+    }
+
+    #[tokio::test]
+    async fn a_mounted_volume_stays_attached_when_its_persistent_volume_is_gone() {
+        let api = FakeApi::with(without_persistent_volume("kubernetes.io/csi/d^h")).await;
+        tokio::spawn(super::run(api.ctx.clone()));
+        // A sync detaches before it reports.
+        let report = api.expect("PATCH /api/v1/nodes/a/status").await;
+        assert_eq!(report.body["status"]["volumesAttached"][0]["name"], "kubernetes.io/csi/d^h");
+    }
+
+    #[tokio::test]
+    async fn a_volume_without_persistent_volume_is_detached_if_unmounted_or_not_attachable() {
+        let driver = json!({"metadata": {"name": "d"}, "spec": {"attachRequired": false}});
+        for (in_use, driver) in [("kubernetes.io/csi/d^other", None), ("kubernetes.io/csi/d^h", Some(driver))]
+        {
+            let mut objects = without_persistent_volume(in_use);
+            objects.extend(driver.map(|driver| ("csidrivers", driver)));
+            let api = FakeApi::with(objects).await;
+            tokio::spawn(super::run(api.ctx.clone()));
+            let name = volume(false).attachment("a");
+            api.expect(&format!("DELETE /apis/storage.k8s.io/v1/volumeattachments/{name}")).await;
         }
     }
 }

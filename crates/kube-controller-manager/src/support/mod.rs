@@ -5,6 +5,8 @@ pub(crate) mod dynamic;
 pub(crate) mod errors;
 pub(crate) mod evictions;
 pub(crate) mod expectations;
+#[cfg(test)]
+pub(crate) mod fake_api;
 pub(crate) mod ownership;
 pub(crate) mod pod_control;
 pub(crate) mod pods;
