@@ -85,6 +85,8 @@ enum Provisioning<'a> {
     Nothing,
     /// A volume on this node.
     Volume { node: &'a str },
+    /// Left to a volume populator, which fills the volume of a claim of its own and then hands it over.
+    Populator,
     /// The request cannot be satisfied.
     Refused(String),
 }
@@ -120,7 +122,16 @@ fn needed_provisioning<'a>(
     if spec.selector.is_some() {
         return Provisioning::Refused("claim.Spec.Selector is not supported".into());
     }
-    Provisioning::Volume { node }
+    // An empty directory must not pass for a copy of the data.
+    let source = spec.data_source_ref.map(|source| (source.api_group, source.kind));
+    let source = source.or(spec.data_source.map(|source| (source.api_group, source.kind)));
+    match source.as_ref().map(|(group, kind)| (group.as_deref().unwrap_or_default(), kind.as_str())) {
+        None => Provisioning::Volume { node },
+        Some(("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot")) => {
+            Provisioning::Refused("cloning a claim or restoring a snapshot is not supported".into())
+        }
+        Some(_) => Provisioning::Populator,
+    }
 }
 
 fn volume_name(claim: &PersistentVolumeClaim) -> String {
@@ -223,6 +234,11 @@ impl Provisioner {
                 self.failed(&claim, &why);
                 return Ok(None);
             }
+            Provisioning::Populator => {
+                let text = "Assuming an external populator will provision the volume";
+                self.recorder.normal(&reference(&claim), "Provisioning", text);
+                return Ok(None);
+            }
             Provisioning::Volume { node } => node,
         };
         let Some(class) = class.filter(|_| self.volumes.get("", &volume_name(&claim)).is_none()) else {
@@ -235,6 +251,7 @@ impl Provisioner {
         };
         let text = format!("External provisioner is provisioning volume for claim {key:?}");
         self.recorder.normal(&reference(&claim), "Provisioning", text);
+        self.report_parameters(&claim, &class);
         let made = format!("{}?size={}", directory_name(&claim), bytes(&claim));
         let path = match self.directory("PUT", node, &made).await {
             Ok(path) => path,
@@ -256,6 +273,17 @@ impl Provisioner {
         let text = format!("Successfully provisioned volume {}", volume_name(&claim));
         self.recorder.normal(&reference(&claim), "ProvisioningSucceeded", text);
         Ok(None)
+    }
+
+    /// No parameter is supported: the kubelet decides where directories are, so `nodePath` and `pathPattern` cannot
+    /// apply.
+    fn report_parameters(&self, claim: &PersistentVolumeClaim, class: &StorageClass) {
+        let names: Vec<&str> = class.parameters.iter().flatten().map(|(name, _)| name.as_str()).collect();
+        if !names.is_empty() {
+            let (class, names) = (claim_class(claim), names.join(", "));
+            let text = format!("ignoring unsupported parameters of StorageClass {class:?}: {names}");
+            self.recorder.warning(&reference(claim), "ParametersIgnored", text);
+        }
     }
 
     fn failed(&self, claim: &PersistentVolumeClaim, why: &str) {
@@ -335,6 +363,7 @@ impl Provisioner {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::support::fake_api::FakeApi;
 
     fn class() -> StorageClass {
         serde_json::from_value(
@@ -413,5 +442,51 @@ mod tests {
             let claim = json!({"spec": {"resources": {"requests": requests}}});
             assert_eq!(bytes(&serde_json::from_value(claim).unwrap()), want);
         }
+    }
+
+    async fn provision(class: StorageClass, spec: Value) -> FakeApi {
+        let claim = claim(spec, json!({CLAIM_PROVISIONER: PROVISIONER, SELECTED_NODE: "a"}));
+        let objects = vec![("storageclasses", json!(class)), ("persistentvolumeclaims", json!(claim))];
+        let api = FakeApi::with(objects).await;
+        tokio::spawn(run(api.ctx.clone()));
+        api
+    }
+
+    #[tokio::test]
+    async fn a_claim_with_a_data_source_gets_an_event_instead_of_an_empty_volume() {
+        let refused = "Warning ProvisioningFailed failed to provision volume with StorageClass \"local-path\": \
+            cloning a claim or restoring a snapshot is not supported";
+        let populated = "Normal Provisioning Assuming an external populator will provision the volume";
+        for (field, group, kind, want) in [
+            ("dataSource", None, "PersistentVolumeClaim", refused),
+            ("dataSourceRef", Some("snapshot.storage.k8s.io"), "VolumeSnapshot", refused),
+            ("dataSourceRef", Some("example.com"), "Backup", populated),
+        ] {
+            let api =
+                provision(class(), json!({field: {"apiGroup": group, "kind": kind, "name": "s"}})).await;
+            assert_eq!(api.event().await, want, "{kind}");
+        }
+    }
+
+    #[tokio::test]
+    async fn class_parameters_are_reported_and_the_volume_is_still_provisioned() {
+        let parameters = ["nodePath", "pathPattern"].map(|name| (name.to_owned(), "x".to_owned()));
+        let api = provision(StorageClass { parameters: Some(parameters.into()), ..class() }, json!({})).await;
+        api.expect("GET /api/v1/nodes/a").await.answer(200, &json!({"metadata": {"name": "a"}})).await;
+        let mut events: Vec<String> = Vec::new();
+        while !events.last().is_some_and(|event| event.starts_with("Normal ProvisioningSucceeded")) {
+            let request = api.request().await;
+            if request.line.ends_with("/events") {
+                events.push(request.accept_event().await);
+            } else if request.line.contains("/localVolumes/") {
+                request.answer(200, &json!({"path": "/v/d"})).await;
+            } else {
+                assert_eq!(request.accept().await["spec"]["local"]["path"], "/v/d");
+            }
+        }
+        events.retain(|event| event.starts_with("Warning"));
+        let want = "Warning ParametersIgnored ignoring unsupported parameters of StorageClass \"local-path\": \
+            nodePath, pathPattern";
+        assert_eq!(events, [want]);
     }
 }
