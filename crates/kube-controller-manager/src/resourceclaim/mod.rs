@@ -3,6 +3,7 @@
 
 mod monitor;
 mod template;
+mod unobserved;
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -19,6 +20,7 @@ use memchr::memmem::Finder;
 use pod_rules::claims::{self, ClaimOf, FINALIZER};
 use serde_json::{Value, json};
 
+use self::unobserved::Unobserved;
 use crate::Context;
 use crate::support::errors::{IgnoreNotFound, message};
 use crate::support::pods;
@@ -38,6 +40,7 @@ struct Controller {
     ctx: Context,
     pods: Informer<Pod>,
     claims: Informer<ResourceClaim>,
+    unobserved: Arc<Unobserved>,
     templates: Informer<ResourceClaimTemplate>,
     /// `None` if the API server does not serve them.
     groups: Option<Informer<PodGroup>>,
@@ -82,6 +85,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         groups: has_groups.then(|| ctx.client.informer()),
         pods: ctx.client.informer(),
         claims: ctx.client.informer(),
+        unobserved: Arc::default(),
         templates: ctx.client.informer(),
         recorder: ctx.client.recorder("resource_claim", ""),
         ctx,
@@ -100,8 +104,11 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             q.add(Key::Pod(pod.key()));
         }
     });
-    let (q, pods) = (queue.clone(), controller.pods.clone());
+    let (q, pods, unobserved) = (queue.clone(), controller.pods.clone(), controller.unobserved.clone());
     controller.claims.subscribe(move |delta| {
+        if delta.old().is_none() {
+            unobserved.forget(&delta.key());
+        }
         match delta {
             Delta::Deleted(claim) => {
                 // A claim that a group still needs is recreated.
@@ -390,8 +397,18 @@ impl Controller {
         entry: &str,
         template: &str,
     ) -> anyhow::Result<Option<String>> {
+        // Read before the cache, or a claim that the informer observes in between would be in neither.
+        let unobserved = self.unobserved.find(&owner.uid, entry);
         if let Some(name) = self.made(owner, entry) {
             return Ok(Some(name));
+        }
+        if let Some(key) = unobserved {
+            let (_, name) = key.split_once('/').unwrap_or_default();
+            // It may have been deleted since.
+            if self.is_there(namespace, name, |claim| template::is_of_entry(claim, owner, entry)).await? {
+                return Ok(Some(name.to_owned()));
+            }
+            self.unobserved.forget(&key);
         }
         let found = self.templates.get_typed(namespace, template);
         let found = found.with_context(|| {
@@ -400,7 +417,14 @@ impl Controller {
         let claim = template::claim_from(&found, owner.clone(), entry);
         let created = self.api(namespace).create(&PostParams::default(), &claim).await;
         monitor::count_create(self.ctx.families(), &claim, created.is_ok());
-        Ok(created.context("create ResourceClaim ")?.metadata.name)
+        let Some(name) = created.context("create ResourceClaim ")?.metadata.name else { return Ok(None) };
+        let key = object_key(namespace, &name);
+        self.unobserved.remember(key.clone(), &owner.uid, entry);
+        // The watch may have been faster than the response.
+        if self.claims.get_key(&key).is_some() {
+            self.unobserved.forget(&key);
+        }
+        Ok(Some(name))
     }
 
     /// The consumers in `reservedFor` that may still use the claim.
@@ -487,6 +511,7 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::support::fake_api::FakeApi;
 
     #[test]
     fn allocations_end_with_their_last_user() {
@@ -513,5 +538,39 @@ mod tests {
             let seen = less.map(|c| (claims::is_allocated(&c), claims::reserved_for(&c).len()));
             assert_eq!(seen, want, "{finalizer} {deleted}");
         }
+    }
+
+    const CLAIMS: &str = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
+    const RECORD: &str = "PATCH /api/v1/namespaces/default/pods/web/status";
+
+    /// Runs the controller until it has created a claim and failed to record it. The cache never sees the claim.
+    async fn with_unrecorded_claim() -> (FakeApi, Value) {
+        let pod = json!({"metadata": {"namespace": "default", "name": "web", "uid": "u"},
+            "spec": {"containers": [], "resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "t"}]}});
+        let template = json!({"metadata": {"namespace": "default", "name": "t"}, "spec": {"spec": {}}});
+        let api = FakeApi::with(vec![("pods", pod), ("resourceclaimtemplates", template)]).await;
+        tokio::spawn(run(api.ctx.clone()));
+        api.expect("GET /apis/scheduling.k8s.io/v1alpha2").await.fail(404, "NotFound").await;
+        let create = api.expect(&format!("POST {CLAIMS}")).await;
+        let mut claim = create.body.clone();
+        claim["metadata"]["name"] = json!("first");
+        create.answer(201, &claim).await;
+        api.expect(RECORD).await.fail(500, "InternalError").await;
+        (api, claim)
+    }
+
+    #[tokio::test]
+    async fn a_lagging_cache_does_not_give_a_pod_a_second_claim() {
+        let (api, claim) = with_unrecorded_claim().await;
+        api.expect(&format!("GET {CLAIMS}/first")).await.answer(200, &claim).await;
+        let record = api.expect(RECORD).await;
+        assert_eq!(record.body["status"]["resourceClaimStatuses"][0]["resourceClaimName"], "first");
+    }
+
+    #[tokio::test]
+    async fn a_claim_that_is_deleted_before_the_cache_sees_it_is_replaced() {
+        let (api, _) = with_unrecorded_claim().await;
+        api.expect(&format!("GET {CLAIMS}/first")).await.fail(404, "NotFound").await;
+        api.expect(&format!("POST {CLAIMS}")).await;
     }
 }
