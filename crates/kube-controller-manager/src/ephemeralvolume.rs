@@ -1,5 +1,6 @@
 //! ephemeral-volume-controller: creates the claims for the generic ephemeral volumes of pods.
 
+use apimachinery::object::Encoded;
 use client::{Delta, Informer, reference, run_workers};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -8,6 +9,11 @@ use kube::api::PostParams;
 use crate::Context;
 use crate::support::errors::ApiError;
 use crate::support::ownership::Owner;
+
+fn needs_claims(pod: &Encoded) -> bool {
+    // Cheap enough to check without decoding: few pods have such volumes.
+    !pod.attributes.deleting && memchr::memmem::find(&pod.body, b"\"volumeClaimTemplate\"").is_some()
+}
 
 pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let all: Informer<Pod> = ctx.client.informer();
@@ -27,11 +33,18 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     claims.synced().await;
     let q = queue.clone();
     all.subscribe(move |delta| {
-        // Cheap enough to check without decoding: few pods have such volumes.
         let pod = delta.object();
-        if !matches!(delta, Delta::Deleted(_))
-            && !pod.attributes.deleting
-            && memchr::memmem::find(&pod.body, b"\"volumeClaimTemplate\"").is_some()
+        if !matches!(delta, Delta::Deleted(_)) && needs_claims(pod) {
+            q.add(pod.key());
+        }
+    });
+    let (q, pods) = (queue.clone(), all.clone());
+    claims.subscribe(move |delta| {
+        let Delta::Deleted(claim) = delta else { return };
+        // Claims are named `<pod>-<volume>`. Unlike the owner, the name also leads to a pod that waits for another's
+        // claim to go, and unlike an index it costs nothing when pods change.
+        let names = claim.name().match_indices('-').map(|(end, _)| &claim.name()[..end]);
+        for pod in names.filter_map(|name| pods.get(claim.namespace(), name)).filter(|pod| needs_claims(pod))
         {
             q.add(pod.key());
         }
@@ -41,7 +54,9 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             (ctx.clone(), all.get_key_typed(&key), claims.clone(), recorder.clone());
         let (created, failed) = (created.clone(), failed.clone());
         async move {
-            let Some(pod) = pod else { return Ok(None) };
+            let Some(pod) = pod.filter(|pod| pod.metadata.deletion_timestamp.is_none()) else {
+                return Ok(None);
+            };
             let owner = Owner::of(&pod);
             for volume in pod.spec.iter().flat_map(|s| s.volumes.iter().flatten()) {
                 let Some(template) = volume.ephemeral.as_ref().and_then(|e| e.volume_claim_template.clone())
@@ -51,7 +66,16 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
                 let name = format!("{}-{}", owner.name, volume.name);
                 if let Some(present) = claims.get(&owner.namespace, &name) {
                     let ours = present.attributes.owners.iter().any(|o| *o.uid == *owner.uid);
-                    anyhow::ensure!(ours, "PVC {name} was not created for pod {}", owner.name);
+                    if !ours {
+                        let (namespace, pod_name) = (&owner.namespace, &owner.name);
+                        let text = format!(
+                            "ephemeral volume {}: PVC {namespace}/{name} was not created for pod \
+                             {namespace}/{pod_name} (pod is not owner)",
+                            volume.name
+                        );
+                        recorder.warning(&reference(&pod), "FailedBinding", &text);
+                        anyhow::bail!(text);
+                    }
                     continue;
                 }
                 let meta = template.metadata.unwrap_or_default();
@@ -88,4 +112,46 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     })
     .await;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::support::fake_api::FakeApi;
+
+    const CREATE: &str = "POST /api/v1/namespaces/default/persistentvolumeclaims";
+
+    fn claim(owner: &str) -> Value {
+        let owner =
+            json!({"apiVersion": "v1", "kind": "Pod", "name": "web-0", "uid": owner, "controller": true});
+        json!({"metadata": {"namespace": "default", "name": "web-0-my-data", "ownerReferences": [owner]}})
+    }
+
+    /// Runs the controller for a pod with two volumes, of which only the first has a claim.
+    async fn start(claim: Value) -> FakeApi {
+        let volumes = ["my-data", "logs"]
+            .map(|name| json!({"name": name, "ephemeral": {"volumeClaimTemplate": {"spec": {}}}}));
+        let pod = json!({"metadata": {"namespace": "default", "name": "web-0", "uid": "own"},
+            "spec": {"containers": [], "volumes": volumes}});
+        let api = FakeApi::with(vec![("pods", pod), ("persistentvolumeclaims", claim)]).await;
+        tokio::spawn(run(api.ctx.clone()));
+        api
+    }
+
+    #[tokio::test]
+    async fn a_deleted_claim_is_recreated_without_an_update_of_its_pod() {
+        let api = start(claim("own")).await;
+        assert_eq!(api.expect(CREATE).await.accept().await["metadata"]["name"], "web-0-logs");
+        api.delete("persistentvolumeclaims", &claim("own"));
+        assert_eq!(api.expect(CREATE).await.body["metadata"]["name"], "web-0-my-data");
+    }
+
+    #[tokio::test]
+    async fn a_claim_of_another_owner_is_reported_on_the_pod() {
+        let want = "Warning FailedBinding ephemeral volume my-data: \
+            PVC default/web-0-my-data was not created for pod default/web-0 (pod is not owner)";
+        assert_eq!(start(claim("other")).await.event().await, want);
+    }
 }
