@@ -1,5 +1,6 @@
 //! Online volume expansion: the driver resizes the file system, and the claim's capacity is updated.
 
+use std::collections::HashMap;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{
@@ -8,12 +9,13 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::PostParams;
+use parking_lot::Mutex;
 use tonic::{Code, Status};
 
 use super::Capabilities;
 use super::api::{AccessMode, CapacityRange, Empty, MountVolume, NodeExpandVolumeRequest, VolumeCapability};
-use super::staging::is_final;
-use super::volumes::{access_mode, is_claimed_read_only, secrets, staging_directory};
+use super::staging::{Volume, is_final};
+use super::volumes::{access_mode, is_claimed_read_only, recorded, secrets, staging_directory};
 use crate::events::pod_reference;
 use crate::files::is_listed;
 use crate::grpc::describe;
@@ -26,6 +28,41 @@ const IN_PROGRESS: &str = "NodeResizeInProgress";
 const INFEASIBLE: &str = "NodeResizeInfeasible";
 /// The condition of a claim whose volume could not grow.
 const FAILED: &str = "NodeResizeError";
+/// The resizer's annotation on claims whose volumes grow without the nodes.
+const NOT_REQUIRED: &str = "volume.kubernetes.io/node-expansion-not-required";
+
+/// The bytes that ReadWriteMany volumes have on this node, by driver and handle. Their claims do not tell: the first
+/// node to expand a volume updates the claim for all.
+#[derive(Default)]
+pub(super) struct Sizes(Mutex<HashMap<(String, String), i64>>);
+
+impl Sizes {
+    /// The claim's capacity, if another node has raised it since this one first saw the volume or last expanded it.
+    fn missed(&self, key: &(String, String), claim: &PersistentVolumeClaim) -> Option<Quantity> {
+        claim.spec.as_ref()?.access_modes.as_ref()?.iter().find(|mode| *mode == "ReadWriteMany")?;
+        let capacity = claim.status.as_ref()?.capacity.as_ref()?.get("storage")?;
+        let bytes = quantity::value(&capacity.0)?;
+        let on_node = *self.0.lock().entry(key.clone()).or_insert(bytes);
+        let exempt = claim.metadata.annotations.as_ref().is_some_and(|all| all.contains_key(NOT_REQUIRED));
+        (bytes > on_node && !exempt && progress(claim).is_none()).then(|| capacity.clone())
+    }
+
+    fn reached(&self, key: &(String, String), size: &Quantity) {
+        if let Some(on_node) = self.0.lock().get_mut(key) {
+            *on_node = quantity::value(&size.0).unwrap_or(0).max(*on_node);
+        }
+    }
+
+    /// Forgets a volume that no pod has any longer.
+    pub(super) fn release(&self, root: &Path, volume: &Volume) {
+        let key = (volume.driver.clone(), volume.handle.clone());
+        let is_known = self.0.lock().contains_key(&key);
+        let is_same = |other: Volume| other.driver == volume.driver && other.handle == volume.handle;
+        if is_known && !recorded(root).iter().any(|(_, record)| is_same(Volume::of(record))) {
+            self.0.lock().remove(&key);
+        }
+    }
+}
 
 /// The size that a claim is to get, if its volume has grown.
 pub fn grown(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Option<Quantity> {
@@ -106,7 +143,7 @@ fn capability(spec: &PersistentVolumeSpec, driver: Capabilities) -> VolumeCapabi
     }
 }
 
-/// Has the driver grow a volume that is larger than its claim knows.
+/// Has the driver grow a volume that is larger than its claim knows, or that so far has grown only on other nodes.
 pub async fn expand(
     kubelet: &Kubelet,
     pod: &Pod,
@@ -115,7 +152,11 @@ pub async fn expand(
     path: &Path,
 ) -> Result<(), String> {
     let spec = volume.spec.clone().unwrap_or_default();
-    let (Some(size), Some(source)) = (grown(&claim, volume), spec.csi.clone()) else { return Ok(()) };
+    let Some(source) = spec.csi.clone() else { return Ok(()) };
+    let (sizes, key) = (&kubelet.csi.sizes, (source.driver.clone(), source.volume_handle.clone()));
+    let (due, missed) = (grown(&claim, volume), sizes.missed(&key, &claim));
+    let is_claim_updated = due.is_none();
+    let Some(size) = due.or(missed) else { return Ok(()) };
     if is_claimed_read_only(pod, volume) {
         // A read-only mount cannot be resized; the next pod that writes does it.
         return Ok(());
@@ -146,14 +187,22 @@ pub async fn expand(
         }
         let grown = driver.plugin.try_call::<_, Empty>("/csi.v1.Node/NodeExpandVolume", request).await;
         if let Err(status) = grown {
+            if is_claim_updated && status.code() == Code::FailedPrecondition {
+                // The driver does not expand volumes that are in use, so a retry would fail as well.
+                sizes.reached(&key, &size);
+            }
             if progress(&claim).is_some() && is_final(&status) {
                 note_failure(&mut claim, &size, &status);
                 write_status(kubelet, &claim).await?;
             }
             return Err(describe(&status));
         }
+        if is_claim_updated {
+            report_success(kubelet, pod, volume);
+        }
     }
-    report(kubelet, pod, claim, volume, size).await
+    sizes.reached(&key, &size);
+    if is_claim_updated { Ok(()) } else { report(kubelet, pod, claim, volume, size).await }
 }
 
 /// Gives a claim the new size of its volume, whose file system has grown.
@@ -172,10 +221,14 @@ pub async fn report(
         statuses.remove("storage");
     }
     write_status(kubelet, &claim).await?;
+    report_success(kubelet, pod, volume);
+    Ok(())
+}
+
+fn report_success(kubelet: &Kubelet, pod: &Pod, volume: &PersistentVolume) {
     let volume = volume.metadata.name.as_deref().unwrap_or_default();
     let text = format!("MountVolume.NodeExpandVolume succeeded for volume {volume:?}");
     kubelet.events.normal(&pod_reference(pod), "FileSystemResizeSuccessful", text);
-    Ok(())
 }
 
 #[cfg(test)]
@@ -240,5 +293,29 @@ mod tests {
         let message = conditions[0].message.as_deref();
         assert_eq!(conditions.len(), 1);
         assert_eq!(message, Some("failed to expand pvc with rpc error: code = Internal desc = full"));
+    }
+
+    #[test]
+    fn a_shared_volume_that_another_node_expanded_is_expanded_here_once() {
+        for (mode, annotation, want) in [
+            ("ReadWriteMany", "other", Some("2Gi")),
+            ("ReadWriteMany", NOT_REQUIRED, None),
+            ("ReadWriteOnce", "other", None),
+        ] {
+            let (sizes, key) = (Sizes::default(), ("driver".to_owned(), "handle".to_owned()));
+            let missed = |capacity: &str| {
+                let claim = json!({"metadata": {"annotations": {annotation: "true"}},
+                    "spec": {"accessModes": [mode]}, "status": {"capacity": {"storage": capacity}}});
+                sizes.missed(&key, &serde_json::from_value(claim).unwrap()).map(|size| size.0)
+            };
+            assert_eq!(missed("1Gi"), None);
+            assert_eq!(missed("2Gi").as_deref(), want, "{mode} {annotation}");
+            assert_eq!(missed("2Gi").as_deref(), want, "due until the driver succeeds");
+            sizes.reached(&key, &Quantity("2Gi".into()));
+            assert_eq!(missed("2Gi"), None);
+            let root = tempfile::tempdir().unwrap();
+            sizes.release(root.path(), &Volume { driver: key.0.clone(), handle: key.1.clone() });
+            assert_eq!(missed("3Gi"), None, "a new mount has the new size");
+        }
     }
 }

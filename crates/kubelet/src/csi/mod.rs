@@ -66,6 +66,10 @@ pub struct Csi {
     drivers: Mutex<HashMap<String, Driver>>,
     turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     staging: staging::Staging,
+    sizes: expansion::Sizes,
+    tokens: tokens::Cache,
+    /// Held while a driver is entered in the Node and the CSINode, which list all drivers in one field.
+    entering: tokio::sync::Mutex<()>,
 }
 
 impl Csi {
@@ -76,6 +80,9 @@ impl Csi {
             drivers: Mutex::default(),
             turns: Mutex::default(),
             staging: staging::Staging::default(),
+            sizes: expansion::Sizes::default(),
+            tokens: tokens::Cache::default(),
+            entering: tokio::sync::Mutex::default(),
         }
     }
 

@@ -81,6 +81,7 @@ pub(super) async fn enter(
     name: &str,
     info: Option<&NodeGetInfoResponse>,
 ) -> Result<(), String> {
+    let _guard = kubelet.csi.entering.lock().await;
     let (own, api_error) = (&kubelet.config.node_name, |e: kube::Error| api_message(&e));
     let nodes = kubelet.client.all::<Node>();
     let node = nodes.get(own).await.map_err(api_error)?;

@@ -425,6 +425,7 @@ pub fn recorded(root: &Path) -> Vec<(PathBuf, Strings)> {
 /// Has drivers take back the volumes of a pod, before anything else of it is removed.
 pub async fn tear_down(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> {
     let csi = &kubelet.csi;
+    csi.tokens.forget(uid);
     for (directory, record) in records_to_unpublish(&csi.root, uid, is_mount_point)? {
         let volume = Volume::of(&record);
         let driver = csi.driver(&volume.driver)?;
@@ -451,6 +452,7 @@ pub async fn tear_down(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> 
             staging::record(&staging, &volume).map_err(|e| e.to_string())?;
         }
         std::fs::remove_file(directory.join(DATA)).map_err(|e| e.to_string())?;
+        csi.sizes.release(&csi.root, &volume);
         if is_staged {
             staging::release(kubelet, volume);
         }
