@@ -1,12 +1,14 @@
 //! The plugin watcher: identifies sockets in `plugins_registry` and passes each to the handler of its plugin type.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use nix::sys::inotify::AddWatchFlags;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::grpc::Plugin;
 use crate::inotify::Watcher;
@@ -14,6 +16,8 @@ use crate::kubelet::Kubelet;
 use crate::{csi, devices, dra};
 
 const RETRY: Duration = Duration::from_secs(5);
+const CHANGES: AddWatchFlags =
+    AddWatchFlags::IN_CREATE.union(AddWatchFlags::IN_DELETE).union(AddWatchFlags::IN_MOVED_TO);
 
 #[derive(Clone, Copy, PartialEq, ::prost::Message)]
 pub struct Empty {}
@@ -54,8 +58,7 @@ pub async fn run(kubelet: Arc<Kubelet>) {
     let watcher = std::fs::create_dir_all(&registry).and_then(|()| {
         std::fs::create_dir_all(kubelet.config.root_dir.join("plugins"))?;
         let watcher = Watcher::new()?;
-        let flags = AddWatchFlags::IN_CREATE | AddWatchFlags::IN_DELETE | AddWatchFlags::IN_MOVED_TO;
-        watcher.add(&registry, flags)?;
+        watcher.add(&registry, CHANGES)?;
         Ok(watcher)
     });
     let watcher = match watcher {
@@ -65,46 +68,96 @@ pub async fn run(kubelet: Arc<Kubelet>) {
             return;
         }
     };
+    let add = |socket: PathBuf| {
+        let kubelet = kubelet.clone();
+        async move { register(&kubelet, &socket).await }
+    };
+    let remove = |info: PluginInfo| {
+        let kubelet = kubelet.clone();
+        async move { disconnect(&kubelet, &info).await }
+    };
+    kubelet.shutdown.run_until_cancelled(follow(&registry, &watcher, add, remove)).await;
+}
+
+/// Calls `add` for sockets that appear and `remove` for those that go. Each `add` is a task of its own, so that a plugin
+/// that hangs delays no other.
+async fn follow<A, R>(
+    registry: &Path,
+    watcher: &Watcher,
+    add: impl Fn(PathBuf) -> A,
+    remove: impl Fn(PluginInfo) -> R,
+) where
+    A: Future<Output = Result<PluginInfo, String>> + Send + 'static,
+    R: Future<Output = ()>,
+{
     let mut known: BTreeMap<Socket, PluginInfo> = BTreeMap::new();
     let mut failed: HashSet<PathBuf> = HashSet::new();
+    let mut attempts = JoinSet::new();
+    let mut running: HashMap<tokio::task::Id, Socket> = HashMap::new();
+    let mut retry_at: HashMap<Socket, Instant> = HashMap::new();
     loop {
-        let present = sockets(&registry);
+        let present = sockets(registry, watcher);
         let gone: Vec<Socket> = known.keys().filter(|socket| !present.contains(*socket)).cloned().collect();
         for info in gone.iter().filter_map(|socket| known.remove(socket)) {
-            disconnect(&kubelet, &info).await;
+            remove(info).await;
         }
-        let mut again = false;
-        for socket in present.iter().filter(|s| !known.contains_key(*s)).cloned().collect::<Vec<_>>() {
-            match register(&kubelet, &socket.path).await {
-                Ok(info) => {
-                    failed.remove(&socket.path);
-                    known.insert(socket, info);
-                }
-                Err(error) => {
-                    // A socket often appears shortly before its plugin is serving.
-                    again = true;
-                    if !failed.insert(socket.path.clone()) {
-                        let socket = socket.path.display();
-                        tracing::warn!(%socket, error, "a plugin could not be registered");
-                    }
-                }
+        retry_at.retain(|_, at| *at > Instant::now());
+        for socket in present {
+            // By path: a plugin must be removed before the one that replaced its socket is added.
+            let is_running = running.values().any(|other| other.path == socket.path);
+            if !is_running && !known.contains_key(&socket) && !retry_at.contains_key(&socket) {
+                running.insert(attempts.spawn(add(socket.path.clone())).id(), socket);
             }
         }
-        tokio::select! {
-            () = kubelet.shutdown.cancelled() => return,
-            () = watcher.changed() => {}
-            () = tokio::time::sleep(RETRY), if again => {}
+        let retry = retry_at.values().min().copied();
+        let (id, outcome) = tokio::select! {
+            Some(ended) = attempts.join_next_with_id() => ended.unwrap_or_else(|e| (e.id(), Err(e.to_string()))),
+            () = watcher.changed() => {
+                retry_at.clear();
+                continue;
+            }
+            () = tokio::time::sleep_until(retry.unwrap_or_else(Instant::now)), if retry.is_some() => continue,
+        };
+        let Some(socket) = running.remove(&id) else { continue };
+        match outcome {
+            Ok(info) => {
+                failed.remove(&socket.path);
+                known.insert(socket, info);
+            }
+            Err(error) => {
+                // A socket often appears shortly before its plugin is serving.
+                if !failed.insert(socket.path.clone()) {
+                    let socket = socket.path.display();
+                    tracing::warn!(%socket, error, "a plugin could not be registered");
+                }
+                retry_at.insert(socket, Instant::now() + RETRY);
+            }
         }
     }
 }
 
-fn sockets(registry: &Path) -> HashSet<Socket> {
-    let entries = std::fs::read_dir(registry).into_iter().flatten().flatten();
-    let socket = |entry: std::fs::DirEntry| {
-        let file = entry.metadata().ok().filter(|file| file.file_type().is_socket())?;
-        Some(Socket { path: entry.path(), inode: file.ino(), modified: file.modified().ok() })
-    };
-    entries.filter_map(socket).collect()
+/// The sockets in and below the registry. Each directory is watched before it is read, so that no socket is missed.
+fn sockets(registry: &Path, watcher: &Watcher) -> HashSet<Socket> {
+    let mut found = HashSet::new();
+    let mut directories = vec![registry.to_owned()];
+    while let Some(directory) = directories.pop() {
+        if let Err(error) = watcher.add(&directory, CHANGES) {
+            tracing::warn!(%error, directory = %directory.display(), "failed to watch for plugins");
+        }
+        for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
+            let Ok(file) = entry.metadata() else { continue };
+            if file.file_type().is_socket() {
+                found.insert(Socket {
+                    path: entry.path(),
+                    inode: file.ino(),
+                    modified: file.modified().ok(),
+                });
+            } else if file.is_dir() && !entry.file_name().as_encoded_bytes().starts_with(b".") {
+                directories.push(entry.path());
+            }
+        }
+    }
+    found
 }
 
 /// Gets a plugin's info, registers it, and notifies it of the result.
@@ -166,16 +219,17 @@ mod tests {
     use super::*;
     use crate::grpc;
 
-    #[test]
-    fn a_replaced_socket_is_a_new_plugin() {
+    #[tokio::test]
+    async fn a_replaced_socket_is_a_new_plugin() {
+        let watcher = Watcher::new().unwrap();
         let registry = tempfile::tempdir().unwrap();
         let [path, next] = ["reg.sock", "next.sock"].map(|name| registry.path().join(name));
         let _old = UnixListener::bind(&path).unwrap();
-        let before = sockets(registry.path());
-        assert_eq!(sockets(registry.path()), before);
+        let before = sockets(registry.path(), &watcher);
+        assert_eq!(sockets(registry.path(), &watcher), before);
         let _new = UnixListener::bind(&next).unwrap();
         std::fs::rename(&next, &path).unwrap();
-        let after = sockets(registry.path());
+        let after = sockets(registry.path(), &watcher);
         assert_eq!(after.len(), 1);
         assert!(after.is_disjoint(&before));
     }
@@ -197,6 +251,43 @@ mod tests {
                 info = get_info(&csi, &registrar, &socket) => info.unwrap(),
             };
             assert_eq!(csi.host_path(Path::new(&info.endpoint)), want);
+        }
+    }
+
+    #[tokio::test]
+    async fn plugins_come_and_go_in_subdirectories_while_another_hangs() {
+        let registry = tempfile::tempdir().unwrap();
+        let [hung, nested] = ["hung.sock", "a/b/reg.sock"].map(|name| registry.path().join(name));
+        let (sender, mut calls) = tokio::sync::mpsc::unbounded_channel();
+        let add = |socket: PathBuf| {
+            let name = socket.file_name().unwrap().to_str().unwrap().to_owned();
+            sender.send(format!("add {name}")).unwrap();
+            async move {
+                if name == "hung.sock" {
+                    std::future::pending::<()>().await;
+                }
+                Ok(PluginInfo { name, ..PluginInfo::default() })
+            }
+        };
+        let remove = |info: PluginInfo| {
+            sender.send(format!("remove {}", info.name)).unwrap();
+            std::future::ready(())
+        };
+        let plugins = async {
+            let _hung = UnixListener::bind(&hung).unwrap();
+            assert_eq!(calls.recv().await.unwrap(), "add hung.sock");
+            std::fs::create_dir_all(nested.parent().unwrap()).unwrap();
+            let _nested = UnixListener::bind(&nested).unwrap();
+            assert_eq!(calls.recv().await.unwrap(), "add reg.sock");
+            std::fs::remove_file(&nested).unwrap();
+            assert_eq!(calls.recv().await.unwrap(), "remove reg.sock");
+            let _again = UnixListener::bind(&nested).unwrap();
+            assert_eq!(calls.recv().await.unwrap(), "add reg.sock");
+        };
+        let watcher = Watcher::new().unwrap();
+        tokio::select! {
+            () = follow(registry.path(), &watcher, add, remove) => unreachable!("it follows for ever"),
+            () = plugins => {}
         }
     }
 }
