@@ -1,10 +1,11 @@
 //! Registration and deregistration of DRA drivers, and cleanup of their ResourceSlices.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt as _;
 use k8s_openapi::api::resource::v1::ResourceSlice;
 use kube::api::{DeleteParams, ListParams};
 use tokio_util::sync::CancellationToken;
@@ -16,7 +17,7 @@ use crate::grpc::{self, Plugin};
 use crate::kubelet::{Kubelet, api_message};
 use crate::plugins::PluginInfo;
 
-/// How long a driver has to register again, as after an update, before its slices are deleted.
+/// How long a driver has to register or answer again, as after an update, before its slices are deleted.
 const SLICES_KEPT_FOR: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_secs(5);
 /// How long a health report is valid, unless the driver sets a timeout.
@@ -28,17 +29,28 @@ struct Instance {
     plugin: Plugin,
     service: Service,
     stop: CancellationToken,
+    is_connected: bool,
 }
 
-/// By driver; of several instances, as during an update, the last is used.
+/// By driver; of several instances, as during an update, the last that is connected is used.
 #[derive(Default)]
 pub struct Plugins(BTreeMap<String, Vec<Instance>>);
 
 impl Plugins {
     pub fn find(&self, driver: &str) -> Result<(Plugin, Service), String> {
-        let newest = self.0.get(driver).and_then(|all| all.last());
+        let newest = self.0.get(driver).and_then(|all| all.iter().rfind(|i| i.is_connected).or(all.last()));
         let newest = newest.ok_or_else(|| format!("DRA driver {driver} is not registered"))?;
         Ok((newest.plugin.clone(), newest.service))
+    }
+
+    fn is_connected(&self, driver: &str) -> bool {
+        self.0.get(driver).is_some_and(|all| all.iter().any(|instance| instance.is_connected))
+    }
+
+    fn set_connected(&mut self, driver: &str, endpoint: &Path, is_connected: bool) {
+        for instance in self.0.get_mut(driver).into_iter().flatten().filter(|i| i.endpoint == endpoint) {
+            instance.is_connected = is_connected;
+        }
     }
 }
 
@@ -54,9 +66,17 @@ pub async fn connect(kubelet: &Arc<Kubelet>, info: &PluginInfo) -> Result<(), St
     let endpoint = kubelet.csi.host_path(info.endpoint.as_ref());
     let plugin = Plugin::new(&endpoint);
     let stop = kubelet.shutdown.child_token();
-    let instance = Instance { endpoint, plugin: plugin.clone(), service, stop: stop.clone() };
+    let instance = Instance {
+        endpoint: endpoint.clone(),
+        plugin: plugin.clone(),
+        service,
+        stop: stop.clone(),
+        is_connected: true,
+    };
     kubelet.dra.plugins.lock().0.entry(info.name.clone()).or_default().push(instance);
     tracing::info!(driver = info.name, "a DRA driver has registered");
+    let connection = follow_connection(kubelet.clone(), info.name.clone(), endpoint, plugin.clone());
+    kubelet.tasks.spawn(stop.clone().run_until_cancelled_owned(connection));
     kubelet.tasks.spawn(follow_health(kubelet.clone(), info.name.clone(), plugin, stop));
     Ok(())
 }
@@ -82,6 +102,54 @@ pub fn disconnect(kubelet: &Arc<Kubelet>, info: &PluginInfo) {
             delete_slices(&own, Some(&name)).await;
         }
     });
+}
+
+/// Whether a server is behind the socket. Drivers need not implement the method: a refusal is an answer, too.
+async fn answers(plugin: &Plugin) -> bool {
+    let answer = plugin.try_call::<_, Empty>("/grpc.health.v1.Health/Check", Empty {}).await;
+    !answer.is_err_and(|status| status.code() == Code::Unavailable)
+}
+
+/// Deletes the slices of a driver that has died and left its socket behind, so that no more pods are scheduled for it.
+async fn follow_connection(kubelet: Arc<Kubelet>, driver: String, endpoint: PathBuf, plugin: Plugin) {
+    let probe = async {
+        while kubelet.pause(RETRY).await {
+            let is_connected = answers(&plugin).await;
+            kubelet.dra.plugins.lock().set_connected(&driver, &endpoint, is_connected);
+        }
+    };
+    let delete = || async {
+        if kubelet.pause(SLICES_KEPT_FOR).await {
+            tracing::warn!(driver, "a DRA driver does not answer; deleting its ResourceSlices");
+            delete_slices(&kubelet, Some(&driver)).await;
+        }
+    };
+    let is_connected = || kubelet.dra.plugins.lock().is_connected(&driver);
+    tokio::select! {
+        () = probe => {}
+        () = during_outages(RETRY, is_connected, delete) => {}
+    }
+}
+
+/// Runs `action` once per outage, and abandons it when the outage ends.
+async fn during_outages<F: Future<Output = ()>>(
+    period: Duration,
+    is_connected: impl Fn() -> bool,
+    action: impl Fn() -> F,
+) {
+    loop {
+        while is_connected() {
+            tokio::time::sleep(period).await;
+        }
+        let mut action = std::pin::pin!(action().fuse());
+        while !is_connected() {
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep(period) => {}
+                () = &mut action => {}
+            }
+        }
+    }
 }
 
 /// Deletes this node's ResourceSlices: of one driver, or of all at kubelet startup, after which drivers republish them.
@@ -154,5 +222,61 @@ fn update_health(kubelet: &Kubelet, driver: &str, report: HealthResponse) {
     }
     for pod in kubelet.dra.pods().iter().filter_map(|uid| kubelet.pods.get(uid)) {
         pod.notify();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_socket_without_a_server_does_not_answer() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("dra.sock");
+        drop(grpc::listen(&socket).unwrap());
+        let plugin = Plugin::new(&socket);
+        assert!(!answers(&plugin).await);
+        let refuse = |_| async { grpc::unimplemented("any") };
+        tokio::select! {
+            () = grpc::serve(grpc::listen(&socket).unwrap(), CancellationToken::new(), refuse) => unreachable!("nothing stops the server"),
+            answered = answers(&plugin) => assert!(answered),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_driver_is_connected_while_any_instance_is() {
+        let instance = |endpoint: &str, service| Instance {
+            endpoint: endpoint.into(),
+            plugin: Plugin::new(Path::new(endpoint)),
+            service,
+            stop: CancellationToken::new(),
+            is_connected: true,
+        };
+        let instances = vec![instance("old", SERVICES[0]), instance("new", SERVICES[1])];
+        let mut plugins = Plugins([("gpu".to_owned(), instances)].into());
+        for (lost, is_connected, used) in [("new", true, 0), ("old", false, 1)] {
+            plugins.set_connected("gpu", Path::new(lost), false);
+            assert_eq!(plugins.is_connected("gpu"), is_connected);
+            assert_eq!(plugins.find("gpu").unwrap().1.name, SERVICES[used].name);
+        }
+    }
+
+    #[tokio::test]
+    async fn each_outage_starts_one_deletion_and_its_end_abandons_it() {
+        let script = [true, false, false, false, true, true, false, false, true];
+        let (states, started) = (parking_lot::Mutex::new(script.into_iter()), std::cell::Cell::new(0));
+        let over = CancellationToken::new();
+        let is_connected = || {
+            states.lock().next().unwrap_or_else(|| {
+                over.cancel();
+                true
+            })
+        };
+        let action = || {
+            started.set(started.get() + 1);
+            std::future::pending()
+        };
+        over.run_until_cancelled(during_outages(Duration::from_millis(1), is_connected, action)).await;
+        assert_eq!(started.get(), 2);
     }
 }
