@@ -332,6 +332,16 @@ impl Devices {
                 self.allocate(uid, container, &Named::new(), None, false).await?;
                 continue;
             };
+            if self
+                .state
+                .lock()
+                .resources
+                .get(resource)
+                .is_some_and(|r| r.plugin.is_none() && !r.is_forgotten())
+            {
+                // The plugin has yet to register with this kubelet; the checkpoint has its settings for the container.
+                continue;
+            }
             let (plugin, options) = self.plugin(resource)?;
             if options.pre_start_required {
                 let request = PreStartContainerRequest { devices_ids: held.ids().into_iter().collect() };
@@ -399,5 +409,27 @@ impl Devices {
         let gone: Vec<String> =
             self.state.lock().allocations.keys().filter(|uid| !is_there(uid)).cloned().collect();
         gone.iter().for_each(|uid| self.release(uid));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_container_restarts_with_its_devices_before_their_plugin_registers_again() {
+        let root = tempfile::tempdir().unwrap();
+        std::fs::create_dir(root.path().join("device-plugins")).unwrap();
+        let before = Devices::new(root.path());
+        let name = "example.com/gpu".to_owned();
+        let held = Allocation::new(&["a".to_owned()].into(), &BTreeMap::new(), Default::default());
+        before.state.lock().resources.insert(name.clone(), Resource::default());
+        before.state.lock().allocations.insert("u".into(), [("c".into(), [(name, held)].into())].into());
+        before.save();
+        let container = serde_json::json!({"name": "c", "resources": {"limits": {"example.com/gpu": "1"}}});
+        let container = serde_json::from_value(container).unwrap();
+        let after = Devices::new(root.path());
+        assert_eq!(after.prepare("u", &container).await.map(|settings| settings.len()), Ok(1));
+        assert!(after.prepare("new", &container).await.is_err(), "new devices need the plugin");
     }
 }
