@@ -30,7 +30,11 @@ pub(super) struct FileAlignment {
 }
 
 fn switch(option: &str, value: &str) -> Result<bool> {
-    value.parse().map_err(|_| anyhow!("bad value for option {option:?}: {value:?} is neither true nor false"))
+    match value {
+        "true" | "True" | "TRUE" | "t" | "T" | "1" => Ok(true),
+        "false" | "False" | "FALSE" | "f" | "F" | "0" => Ok(false),
+        _ => bail!("bad value for option {option:?}: {value:?} is neither true nor false"),
+    }
 }
 
 impl FileAlignment {
@@ -182,6 +186,13 @@ mod tests {
                 options.map(|o| (o.distribute_across_numa, o.align_by_uncore_cache)),
                 valid.then_some((numa, uncore))
             );
+        }
+    }
+
+    #[test]
+    fn policy_options_take_upstreams_spellings_of_booleans() {
+        for (value, want) in [("True", true), ("1", true), ("t", true), ("FALSE", false), ("0", false)] {
+            assert_eq!(switch("full-pcpus-only", value).ok(), Some(want), "{value}");
         }
     }
 }
