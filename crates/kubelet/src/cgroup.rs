@@ -30,6 +30,8 @@ pub struct Cgroups {
     pub pids_max: Option<i64>,
     /// Whether CPU limits are enforced with CFS quotas.
     pub cpu_quota: bool,
+    /// Whether the CPU manager's policy is static.
+    pub(crate) static_cpus: bool,
     /// The node's huge page sizes, in bytes.
     pub hugepage_sizes: Vec<i64>,
     /// The swap behaviour and capacity, if the kernel has swap accounting.
@@ -61,6 +63,7 @@ impl Cgroups {
             memory_capacity,
             pids_max: None,
             cpu_quota: true,
+            static_cpus: false,
             hugepage_sizes: Vec::new(),
             swap: None,
         }
@@ -197,11 +200,17 @@ impl Cgroups {
         }
     }
 
+    /// Whether the pod cgroup gets a CFS quota. It would throttle containers with exclusive CPUs.
+    pub(crate) fn has_cpu_quota(&self, pod: &Pod) -> bool {
+        let mut containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
+        self.cpu_quota && !(self.static_cpus && containers.any(|c| crate::alignment::whole_cpus(pod, c) > 0))
+    }
+
     /// Creates the pod cgroup with the pod's total limits.
     pub fn make_pod(&self, pod: &Pod) -> io::Result<()> {
         let path = self.parent(pod);
         let mut totals = pod_totals(pod);
-        totals.cpu_limit = totals.cpu_limit.filter(|_| self.cpu_quota);
+        totals.cpu_limit = totals.cpu_limit.filter(|_| self.has_cpu_quota(pod));
         if self.systemd {
             slices::make(&path, &slice_properties(&totals, self.pids_max)).map_err(io::Error::other)?;
             return self.limit_hugepages(&slice_path(&path), pod);
@@ -642,5 +651,20 @@ mod tests {
         let groups = Cgroups { hierarchies: vec![root.path().to_owned()], ..Cgroups::detect(false, "", 1) };
         groups.remove_orphan("1");
         assert_eq!(dirs.map(|dir| dir.exists()), [false, false, false, true]);
+    }
+
+    #[test]
+    fn a_pod_with_exclusive_cpus_has_no_quota() {
+        let mut groups = Cgroups::detect(false, "", 1);
+        for (static_cpus, cpu, want) in [(true, "2", false), (true, "1500m", true), (false, "2", true)] {
+            let containers = [cpu, "500m"].map(|cpu| {
+                let size = serde_json::json!({"cpu": cpu, "memory": "1Gi"});
+                serde_json::json!({"name": cpu, "resources": {"requests": size, "limits": size}})
+            });
+            let pod =
+                serde_json::from_value(serde_json::json!({"spec": {"containers": containers}})).unwrap();
+            groups.static_cpus = static_cpus;
+            assert_eq!(groups.has_cpu_quota(&pod), want, "{static_cpus} {cpu}");
+        }
     }
 }

@@ -101,6 +101,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
         cgroup::Cgroups::detect(config.systemd_cgroup, &config.cgroup_root, machine.memory_bytes as i64);
     cgroups.pids_max = config.pod_pids_limit;
     cgroups.cpu_quota = config.cpu_cfs_quota;
+    cgroups.static_cpus = config.alignment.static_cpus;
     let (cpu, memory) = machine.for_pods(&config);
     cgroups.prepare(cpu, Some(memory).filter(|memory| *memory > 0 && config.enforce_pods_allocatable));
     cgroups.hugepage_sizes =

@@ -74,7 +74,7 @@ pub struct Alignment {
 }
 
 /// The number of exclusive CPUs for a container.
-fn whole_cpus(pod: &Pod, container: &Container) -> usize {
+pub(crate) fn whole_cpus(pod: &Pod, container: &Container) -> usize {
     if spec::qos(pod) != spec::Qos::Guaranteed || spec::spec(pod).resources.is_some() {
         return 0;
     }
@@ -291,11 +291,19 @@ impl Alignment {
         Some(machine::format(cpus.of(uid, container).unwrap_or(&cpus.shared)))
     }
 
+    /// Lifts the CFS quota of a container with exclusive CPUs: its cpuset limits it, and a quota would only add stalls.
+    pub(crate) fn lift_quota(&self, uid: &str, container: &str, resources: &mut LinuxContainerResources) {
+        if resources.cpu_quota > 0 && !self.cpus_of(uid, container).is_empty() {
+            resources.cpu_quota = -1;
+        }
+    }
+
     /// Sets the cpuset of a container that is about to be created.
     pub fn confine(&self, uid: &str, container: &str, resources: &mut LinuxContainerResources) {
         if let Some(allowed) = self.allowed(uid, container) {
             resources.cpuset_cpus = allowed;
         }
+        self.lift_quota(uid, container, resources);
         let memory = self.memory.lock();
         let blocks = memory.as_ref().map(|memory| memory.of(uid, container)).unwrap_or_default();
         let nodes: CpuSet = blocks.iter().flat_map(|block| &block.nodes).copied().collect();
@@ -388,6 +396,33 @@ pub async fn run(kubelet: Arc<Kubelet>) {
             () = kubelet.shutdown.cancelled() => return,
             () = kubelet.alignment.moved.notified() => {}
             () = tokio::time::sleep(period), if failed => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_containers_with_exclusive_cpus_lose_their_quota() {
+        let root = tempfile::tempdir().unwrap();
+        let place = |core| (core, machine::Place { core, ..Default::default() });
+        let machine = Machine { cpus: (0..4).map(place).collect(), ..Machine::default() };
+        let mut cpus = Cpus::start(root.path(), machine.clone(), CpuOptions::default(), Ok(1)).unwrap();
+        cpus.allocate("u", "exclusive", 2, &CpuSet::new(), None).unwrap();
+        let alignment = Alignment {
+            root: root.path().into(),
+            settings: Settings::default(),
+            machine,
+            cpus: Mutex::new(Some(cpus)),
+            memory: Mutex::default(),
+            moved: Notify::new(),
+        };
+        for (container, want) in [("exclusive", -1), ("shared", 200_000)] {
+            let mut resources = LinuxContainerResources { cpu_quota: 200_000, ..Default::default() };
+            alignment.confine("u", container, &mut resources);
+            assert_eq!(resources.cpu_quota, want, "{container}");
         }
     }
 }

@@ -488,7 +488,8 @@ impl PodContext {
     pub async fn resize(&self, id: &str, container: &Container) -> Result<(), String> {
         // The pod cgroup must be updated first when growing and last when shrinking; doing both covers either case.
         let grown = self.kubelet.cgroups.make_pod(&self.pod);
-        let resources = self.kubelet.cgroups.container_resources(&self.pod, container);
+        let mut resources = self.kubelet.cgroups.container_resources(&self.pod, container);
+        self.kubelet.alignment.lift_quota(spec::uid(&self.pod), &container.name, &mut resources);
         self.kubelet.cri.update_resources(id, resources).await.map_err(|e| e.to_string())?;
         match grown {
             Ok(()) => Ok(()),

@@ -125,7 +125,7 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
             overhead: None,
             resources: Some(LinuxContainerResources {
                 cpu_period: 100_000,
-                cpu_quota: totals.cpu_limit.filter(|_| cgroups.cpu_quota).map_or(0, |l| l * 100),
+                cpu_quota: totals.cpu_limit.filter(|_| cgroups.has_cpu_quota(pod)).map_or(0, |l| l * 100),
                 cpu_shares: crate::cgroup::milli_to_shares(totals.cpu_request),
                 memory_limit_in_bytes: totals.memory_limit.unwrap_or(0),
                 ..LinuxContainerResources::default()
