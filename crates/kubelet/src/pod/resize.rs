@@ -2,6 +2,8 @@
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 
+use super::spec;
+use crate::alignment::Settings;
 use crate::quantity::{self, Resources};
 
 const RESIZABLE: [&str; 2] = ["cpu", "memory"];
@@ -23,6 +25,23 @@ fn changes(a: &ResourceRequirements, b: &ResourceRequirements, name: &str) -> bo
 pub fn restarts(container: &Container, old: &ResourceRequirements, new: &ResourceRequirements) -> bool {
     let policies = container.resize_policy.as_deref().unwrap_or_default();
     policies.iter().any(|p| p.restart_policy == "RestartContainer" && changes(old, new, &p.resource_name))
+}
+
+/// Why a static policy rules out a container's resize: exclusive CPUs and memory are allocated once, at admission.
+pub fn pinned(
+    pod: &Pod,
+    settings: &Settings,
+    old: &ResourceRequirements,
+    new: &ResourceRequirements,
+) -> Option<String> {
+    let policies = [
+        (settings.static_cpus, "cpu", r#"CPU Manager policy "static""#),
+        (settings.static_memory, "memory", r#"Memory Manager policy "Static""#),
+    ];
+    let changed = |name: &str| !same(old.requests.as_ref(), new.requests.as_ref(), name);
+    let (.., policy) = policies.into_iter().find(|(is_static, name, _)| *is_static && changed(name))?;
+    (spec::qos(pod) == spec::Qos::Guaranteed)
+        .then(|| format!("Resize is infeasible for Guaranteed Pods alongside {policy}"))
 }
 
 /// Why the pod would never fit this node.

@@ -181,6 +181,8 @@ pub struct View<'a> {
     pub unhealthy: &'a HashMap<String, Unhealthy>,
     /// `None` while a volume operation is in progress.
     pub volumes: Option<Volumes>,
+    /// The policies of the CPU and memory managers.
+    pub alignment: &'a crate::alignment::Settings,
     /// An API object that a volume projects has changed.
     pub objects_changed: bool,
     pub allocatable: &'a dyn Fn() -> Resources,
@@ -495,7 +497,9 @@ impl State {
             self.resize = None;
             return;
         }
-        if let Some(message) = resize::infeasible(view.pod, &(view.allocatable)()) {
+        let pinned =
+            differing.iter().find_map(|(.., old, new)| resize::pinned(view.pod, view.alignment, old, new));
+        if let Some(message) = pinned.or_else(|| resize::infeasible(view.pod, &(view.allocatable)())) {
             self.resize = Some(("PodResizePending", "Infeasible", message));
             return;
         }

@@ -153,6 +153,7 @@ impl Worker {
             volumes,
             objects_changed: self.handle().volume_objects_changed.swap(false, Ordering::AcqRel),
             allocatable: &|| kubelet.allocatable(),
+            alignment: &kubelet.config.alignment,
         };
         let actions = step(&mut state, Event::Observed(view), Timestamp::now());
         let mut wake_at = sooner(observe_at, self.carry_out(actions));
