@@ -90,12 +90,23 @@ impl Client {
 
     /// An HTTPS client for the kubeconfig's current context. `component` is its user agent.
     pub async fn from_kubeconfig(path: impl AsRef<Path>, component: &str) -> Result<Client, ClientError> {
-        let path = path.as_ref();
+        Client::from_kubeconfig_at(path.as_ref(), None, component).await
+    }
+
+    /// As [`Client::from_kubeconfig`], for `server` instead of the kubeconfig's own if there is one.
+    pub async fn from_kubeconfig_at(
+        path: &Path,
+        server: Option<http::Uri>,
+        component: &str,
+    ) -> Result<Client, ClientError> {
         let config = cert_reload::load(path).await?;
         let agent = component.to_owned();
-        let Some(renewed) = ReloadingConnection::new(path, &config, move |config| open(config, &agent))?
-        else {
-            return Client::from_config(config, component);
+        let open = move |mut config: kube::Config| {
+            config.cluster_url = server.clone().unwrap_or(config.cluster_url);
+            open(config, &agent)
+        };
+        let Some(renewed) = ReloadingConnection::new(path, &config, open.clone())? else {
+            return Ok(Client::over(open(config)?, component));
         };
         let renewed = Arc::new(renewed);
         let service = tower::service_fn(move |request| {
@@ -193,10 +204,21 @@ impl Client {
 
     /// Records Events as `component` on `host` (which may be empty).
     pub fn recorder(&self, component: impl Into<String>, host: impl Into<String>) -> EventRecorder {
+        self.recorder_with_capacity(component, host, crate::event_recorder::QUEUE)
+    }
+
+    /// As [`Client::recorder`], with room for `capacity` events that wait to be written.
+    pub fn recorder_with_capacity(
+        &self,
+        component: impl Into<String>,
+        host: impl Into<String>,
+        capacity: usize,
+    ) -> EventRecorder {
         EventRecorder::start(
             self.writes.clone(),
             component.into(),
             host.into(),
+            capacity,
             self.informers.tasks(),
             self.informers.shutdown_token(),
         )

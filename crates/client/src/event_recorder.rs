@@ -16,8 +16,8 @@ use tokio_util::task::TaskTracker;
 use crate::WriteSink;
 use crate::event_correlation::{Correlator, Occurrence, Verdict};
 
-/// Events that wait to be written; more are dropped.
-const QUEUE: usize = 1000;
+/// By default this many events wait to be written; more are dropped.
+pub(crate) const QUEUE: usize = 1000;
 /// The maximum size of an Event's message.
 const MESSAGE_BYTES_MAX: usize = 1024;
 
@@ -73,10 +73,11 @@ impl EventRecorder {
         sink: Arc<dyn WriteSink>,
         component: String,
         host: String,
+        capacity: usize,
         tasks: &TaskTracker,
         shutdown: CancellationToken,
     ) -> EventRecorder {
-        let (queue, records) = mpsc::channel(QUEUE);
+        let (queue, records) = mpsc::channel(capacity.max(1));
         let writer = Writer { sink, component, host, correlator: Correlator::default() };
         tasks.spawn(async move {
             shutdown.run_until_cancelled(writer.run(records)).await;

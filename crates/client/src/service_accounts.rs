@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::Api;
 use kube::api::PostParams;
 use kube::client::Body;
-use kube::config::{AuthInfo, KubeConfigOptions};
+use kube::config::AuthInfo;
 use tokio::sync::Mutex;
 use tower::{BoxError, Service as _, ServiceExt as _};
 
@@ -44,14 +44,20 @@ impl ServiceAccounts {
         own: Client,
         namespace: &str,
     ) -> Result<ServiceAccounts, ClientError> {
-        let path = kubeconfig.as_ref();
-        let wrong = |source| ClientError::Kubeconfig { path: path.display().to_string(), source };
-        let kubeconfig = crate::kubeconfig::read(path)?;
-        let mut config = kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default())
-            .await
-            .map_err(wrong)?;
+        let config = crate::cert_reload::load(kubeconfig.as_ref()).await?;
+        Ok(ServiceAccounts::from_config(config, own, namespace))
+    }
+
+    /// As [`ServiceAccounts::new`], without a file.
+    pub fn from_config(mut config: kube::Config, own: Client, namespace: &str) -> ServiceAccounts {
         config.auth_info = AuthInfo::default();
-        Ok(ServiceAccounts { config, own, namespace: namespace.to_owned() })
+        ServiceAccounts { config, own, namespace: namespace.to_owned() }
+    }
+
+    /// Uses `server`, if there is one, instead of the configured address.
+    pub fn at(mut self, server: Option<http::Uri>) -> ServiceAccounts {
+        self.config.cluster_url = server.unwrap_or(self.config.cluster_url);
+        self
     }
 
     /// A client that acts as the service account, which is created if missing. It uses the shared informers.

@@ -8,7 +8,8 @@ use client::LeaderElection;
 
 use crate::{accepted_flags, delegated, tls};
 
-fn duration(text: &str) -> Result<Duration, String> {
+/// Parses a flag's value in Go's syntax for durations.
+pub fn duration(text: &str) -> Result<Duration, String> {
     apimachinery::duration::parse(text).ok_or_else(|| format!("{text:?} is not a duration such as 10s"))
 }
 

@@ -178,7 +178,11 @@ impl ControlPlaneFlags {
     pub fn kube_scheduler(&self, defaults: Vec<String>) -> Result<kube_scheduler::Configuration> {
         let given = &self.kube_scheduler_arg;
         let matches = parse::<kube_scheduler::Flags>("kube-scheduler", KUBE_SCHEDULER, defaults, given)?;
-        let mut configuration = kube_scheduler::Flags::from_arg_matches(&matches)?.configuration()?;
+        let flags = kube_scheduler::Flags::from_arg_matches(&matches)?;
+        if flags.write_config_to.is_some() {
+            tracing::warn!("--write-config-to has an effect only on isopod kube-scheduler");
+        }
+        let mut configuration = flags.configuration()?;
         make_optional(&mut configuration.serving);
         Ok(configuration)
     }

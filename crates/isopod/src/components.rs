@@ -1,20 +1,19 @@
 //! Runs a single component standalone, with upstream's name and main flags, against any API server over HTTPS.
 
-use std::path::{Path, PathBuf};
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::Subcommand;
-use client::{Client, ServiceAccounts};
-
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use crate::api_connection::{Connection, connect};
 use crate::cli::FlagValues;
 use crate::{apiserver, kubelet_certificates, residency};
-
-/// Where `isopod up` leaves the kubeconfig.
-const ADMIN_KUBECONFIG: &str = "/etc/isopod/kubeconfig.yaml";
 
 #[derive(Debug, Subcommand)]
 pub enum Component {
@@ -63,11 +62,11 @@ pub async fn run(component: Component, flag_values: FlagValues) -> Result<()> {
             Box::pin(etcd::server::run_member(config, peering, shutdown)).await
         }
         Component::KubeControllerManager(flags) => {
-            let client = connect(flags.kubeconfig.as_deref(), "kube-controller-manager").await?;
+            let connection = Connection::find(flags.kubeconfig.as_deref(), flags.master.as_deref())?;
+            let client = connection.client("kube-controller-manager").await?;
             let mut config = kube_controller_manager::Config::from((*flags).clone());
             if flags.use_service_account_credentials {
-                let path = kubeconfig_path(flags.kubeconfig.as_deref());
-                let accounts = ServiceAccounts::new(path, client.clone(), "kube-system").await?;
+                let accounts = connection.service_accounts(client.clone()).await?;
                 let own = client.clone();
                 let credentials = move |account: &str| {
                     accounts.client(account).unwrap_or_else(|error| {
@@ -80,8 +79,17 @@ pub async fn run(component: Component, flag_values: FlagValues) -> Result<()> {
             Box::pin(kube_controller_manager::run(config, client, shutdown)).await
         }
         Component::KubeScheduler(flags) => {
-            let client = connect(flags.kubeconfig.as_deref(), "kube-scheduler").await?;
-            Box::pin(kube_scheduler::run_configured(flags.configuration()?, client, shutdown)).await
+            let configuration = flags.configuration()?;
+            if let Some(path) = &flags.write_config_to {
+                // Not atomically: the path is often /dev/stdout.
+                let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path);
+                let text = apimachinery::codec::yaml::write(&configuration.file);
+                let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
+                return written.with_context(|| format!("--write-config-to {}", path.display()));
+            }
+            let connection = Connection::find(configuration.kubeconfig.as_deref(), flags.master.as_deref())?;
+            let client = connection.client("kube-scheduler").await?;
+            Box::pin(kube_scheduler::run_configured(configuration, client, shutdown)).await
         }
         Component::Kubelet { flags, data_dir, run_dir } => {
             let mut config = kubelet::Config::new(host_name()?, data_dir, run_dir);
@@ -109,22 +117,6 @@ pub async fn run(component: Component, flag_values: FlagValues) -> Result<()> {
             Box::pin(cluster_dns::run(flags.into_config(), client, shutdown)).await
         }
     }
-}
-
-fn kubeconfig_path(given: Option<&Path>) -> PathBuf {
-    match given {
-        Some(path) => path.to_owned(),
-        None => std::env::var_os("KUBECONFIG").map_or_else(|| ADMIN_KUBECONFIG.into(), PathBuf::from),
-    }
-}
-
-/// The API server of `--kubeconfig`, of `KUBECONFIG`, or of the cluster that `isopod up` started here.
-pub async fn connect(kubeconfig: Option<&Path>, component: &str) -> Result<Client> {
-    let path = kubeconfig_path(kubeconfig);
-    if !path.exists() {
-        bail!("{} does not exist; pass --kubeconfig to connect to the API server", path.display());
-    }
-    Ok(Client::from_kubeconfig(path, component).await?)
 }
 
 fn host_name() -> Result<String> {

@@ -13,7 +13,7 @@ use kube::config::{AuthInfo, Context as KubeContext, Kubeconfig, NamedAuthInfo, 
 use tokio_util::sync::CancellationToken;
 
 use crate::agent::certificates::{NODE_SIGNER, SERVING_SIGNER, request_certificate};
-use crate::components;
+use crate::api_connection;
 use crate::pki::{self, Subject};
 
 /// An administrator may have to approve a request.
@@ -50,7 +50,7 @@ pub async fn connect(
         let requested = shutdown.run_until_cancelled(certificates.bootstrap(bootstrap, kubeconfig)).await;
         requested.context("stopped before the node had a certificate")?;
     }
-    let client = components::connect(flags.kubeconfig.as_deref(), "kubelet").await?;
+    let client = api_connection::connect(flags.kubeconfig.as_deref(), "kubelet").await?;
     let mut purposes = Vec::new();
     if config.rotate_certificates {
         let current = certificates.current(Purpose::Client);

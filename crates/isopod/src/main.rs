@@ -5,6 +5,7 @@ mod addons;
 mod addresses;
 mod agent;
 mod allocator;
+mod api_connection;
 mod apiserver;
 mod approver;
 mod archive;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::Result;
 use clap::Subcommand;
 
-use crate::components::connect;
+use crate::api_connection::connect;
 
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {

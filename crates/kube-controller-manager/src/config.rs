@@ -19,7 +19,7 @@ accepted_flags! {
     /// Flags that request behaviour which is always on, or that concern features removed upstream.
     Accepted:
     "cidr-allocator-type", "cloud-config", "cloud-provider", "cluster-name", "configure-cloud-routes", "controller-start-interval",
-    "enable-garbage-collector", "enable-leader-migration", "external-cloud-volume-plugin", "leader-migration-config", "master",
+    "enable-garbage-collector", "enable-leader-migration", "external-cloud-volume-plugin", "leader-migration-config",
     "min-resync-period", "namespace-sync-period", "node-monitor-period", "pvclaimbinder-sync-period",
     "resource-quota-sync-period", "route-reconciliation-period", "unsupported-kube-api-over-localhost",
 }
@@ -196,6 +196,9 @@ pub struct Flags {
     /// Kubeconfig for connecting to the API server
     #[arg(long, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
+    /// Address of the API server; overrides the kubeconfig's
+    #[arg(long, value_name = "URL")]
+    pub master: Option<String>,
     /// Controllers to run: '*' for the defaults, 'name' to enable one, '-name' to disable one.
     #[arg(long, value_delimiter = ',', default_value = "*", allow_hyphen_values = true)]
     pub controllers: Vec<String>,

@@ -1,22 +1,26 @@
 //! KubeSchedulerConfiguration (kubescheduler.config.k8s.io/v1): profiles, plugins with their arguments, extenders.
 
+mod defaults;
+
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
 use client::LeaderElection;
 use component::flags::Serving;
 use k8s_openapi::api::core::v1::NodeAffinity;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::extender::ExtenderConfig;
 use crate::pod::RawSpread;
 use crate::profile::{DOMAIN_SCORES, Plugin, PluginSet, Profile, SpreadDefaults, Strategy, Weights};
-use crate::queue::Backoff;
+use crate::queue::{Backoff, UNSCHEDULABLE_MAX};
 
 const VERSION: &str = "kubescheduler.config.k8s.io/v1";
+const KIND: &str = "KubeSchedulerConfiguration";
 
 /// Everything that can be configured.
 #[derive(Clone, Debug)]
@@ -28,6 +32,12 @@ pub struct Configuration {
     pub leader_election: Option<LeaderElection>,
     /// Where health and metrics are served.
     pub serving: Option<Serving>,
+    /// After this time an unschedulable pod is retried, even if no event suggests it.
+    pub unschedulable_max: Duration,
+    /// How a standalone scheduler reaches the API server.
+    pub kubeconfig: Option<PathBuf>,
+    /// The KubeSchedulerConfiguration that this was read from, with its defaults.
+    pub file: Value,
 }
 
 impl Default for Configuration {
@@ -38,6 +48,9 @@ impl Default for Configuration {
             backoff: Backoff::default(),
             leader_election: None,
             serving: None,
+            unschedulable_max: UNSCHEDULABLE_MAX,
+            kubeconfig: None,
+            file: empty_file(),
         }
     }
 }
@@ -49,8 +62,8 @@ struct File {
     kind: String,
     parallelism: Option<i64>,
     leader_election: FileElection,
-    #[serde(rename = "clientConnection")]
-    _client_connection: Value,
+    /// Only `kubeconfig` is used: the API server limits rates by itself.
+    client_connection: Option<BTreeMap<String, Value>>,
     #[serde(rename = "enableProfiling")]
     _enable_profiling: Option<bool>,
     #[serde(rename = "enableContentionProfiling")]
@@ -64,7 +77,7 @@ struct File {
     _delay_cache_until_active: Option<bool>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 struct FileElection {
     leader_elect: bool,
@@ -140,19 +153,47 @@ const POINTS: [&str; 15] = [
     "placementScore",
 ];
 
+/// A configuration file that sets nothing.
+pub(crate) fn empty_file() -> Value {
+    json!({"apiVersion": VERSION, "kind": KIND})
+}
+
+/// Decodes YAML or JSON.
+pub(crate) fn decode(text: &[u8]) -> Result<Value> {
+    let (json, repeated) = apimachinery::codec::yaml::to_json(text).map_err(|e| anyhow!("{}", e.message))?;
+    if let Some(first) = repeated.first() {
+        bail!("strict decoding error: {first}");
+    }
+    let mut file = serde_json::from_slice(&json)?;
+    remove_nulls(&mut file);
+    Ok(file)
+}
+
+/// A key without a value, such as a section whose lines are commented out, sets nothing.
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, value| !value.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
+}
+
 impl Configuration {
     /// Reads a configuration file, YAML or JSON.
     pub fn parse(text: &[u8], identity: &str) -> Result<Configuration> {
-        let (json, repeated) =
-            apimachinery::codec::yaml::to_json(text).map_err(|e| anyhow!("{}", e.message))?;
-        if let Some(first) = repeated.first() {
-            bail!("strict decoding error: {first}");
-        }
-        let file: File = read(serde_json::from_slice(&json)?)?;
+        Configuration::from_file(decode(text)?, identity)
+    }
+
+    pub(crate) fn from_file(mut document: Value, identity: &str) -> Result<Configuration> {
+        ensure!(has_expected_nesting(&document), "a list stands where an object is expected");
+        let file: File = read(document.clone())?;
         ensure!(!file.kind.is_empty(), "Object 'Kind' is missing");
         ensure!(!file.api_version.is_empty(), "Object 'apiVersion' is missing");
         ensure!(
-            file.api_version == VERSION && file.kind == "KubeSchedulerConfiguration",
+            file.api_version == VERSION && file.kind == KIND,
             "no kind {:?} is registered for version {:?}",
             file.kind,
             file.api_version
@@ -171,25 +212,53 @@ impl Configuration {
             "podMaxBackoffSeconds: Invalid value: {max}: must be greater than or equal to PodInitialBackoffSeconds"
         );
         extenders(&file.extenders)?;
+        let managed = file.extenders.iter().flat_map(|extender| &extender.managed_resources);
+        let left_to_extenders: Vec<String> =
+            managed.filter(|resource| resource.ignored_by_scheduler).map(|r| r.name.clone()).collect();
         let single = file.profiles.len() <= 1;
         let mut profiles = Vec::new();
         let given = if file.profiles.is_empty() { vec![FileProfile::default()] } else { file.profiles };
         for (i, profile) in given.into_iter().enumerate() {
-            let profile = profile.build(single).map_err(|e| anyhow!("profiles[{i}].{e}"))?;
+            let mut profile = profile.build(single).map_err(|e| anyhow!("profiles[{i}].{e}"))?;
+            if !left_to_extenders.is_empty() {
+                // Upstream replaces the plugin's own list too.
+                profile.ignored_resources.clone_from(&left_to_extenders);
+            }
             if let Some(other) = profiles.iter().position(|p: &Profile| p.name == profile.name) {
                 bail!("profiles[{i}].schedulerName: Duplicate value: \"profiles[{other}].schedulerName\"");
             }
             profiles.push(profile);
         }
         let seconds = |n: i64| Duration::from_secs(n.unsigned_abs());
-        Ok(Configuration {
-            serving: None,
+        let election = file.leader_election.with_defaults();
+        document["leaderElection"] = serde_json::to_value(&election)?;
+        let kubeconfig = file.client_connection.unwrap_or_default().remove("kubeconfig").unwrap_or_default();
+        let kubeconfig: Option<String> =
+            read(kubeconfig).map_err(|e| anyhow!("clientConnection.kubeconfig: {e}"))?;
+        let configuration = Configuration {
             profiles,
             extenders: file.extenders,
             backoff: Backoff { first: seconds(first), max: seconds(max) },
-            leader_election: file.leader_election.build(identity)?,
-        })
+            leader_election: election.build(identity)?,
+            kubeconfig: kubeconfig.filter(|path| !path.is_empty()).map(PathBuf::from),
+            ..Configuration::default()
+        };
+        defaults::complete(&mut document, &configuration);
+        Ok(Configuration { file: document, ..configuration })
     }
+}
+
+/// Whether objects are not given as lists, which serde would read field by field.
+fn has_expected_nesting(file: &Value) -> bool {
+    let items = |list: &Value| list.as_array().cloned().unwrap_or_default();
+    let profile = |profile: &Value| {
+        !profile.is_array()
+            && !profile["plugins"]["multiPoint"].is_array()
+            && items(&profile["pluginConfig"])
+                .iter()
+                .all(|config| !config.is_array() && !config["args"].is_array())
+    };
+    !file.is_array() && items(&file["profiles"]).iter().all(profile)
 }
 
 /// Decodes strictly: an unknown field is an error that names the field.
@@ -226,6 +295,25 @@ fn extenders(all: &[ExtenderConfig]) -> Result<()> {
 }
 
 impl FileElection {
+    /// Go cannot tell zero values from absent ones, and its programs write them.
+    fn with_defaults(self) -> FileElection {
+        let default = FileElection::default();
+        let or = |given: String, default| if given.is_empty() { default } else { given };
+        let time_or = |given: String, default| match apimachinery::duration::parse(&given) {
+            Some(Duration::ZERO) => default,
+            _ => or(given, default),
+        };
+        FileElection {
+            leader_elect: self.leader_elect,
+            lease_duration: time_or(self.lease_duration, default.lease_duration),
+            renew_deadline: time_or(self.renew_deadline, default.renew_deadline),
+            retry_period: time_or(self.retry_period, default.retry_period),
+            resource_lock: or(self.resource_lock, default.resource_lock),
+            resource_name: or(self.resource_name, default.resource_name),
+            resource_namespace: or(self.resource_namespace, default.resource_namespace),
+        }
+    }
+
     fn build(self, identity: &str) -> Result<Option<LeaderElection>> {
         let time = |name: &str, text: &str| {
             let parsed = apimachinery::duration::parse(text).filter(|d| !d.is_zero());
@@ -464,7 +552,12 @@ fn configure(config: PluginConfig, profile: &mut Profile) -> Result<()> {
         }
         "NodeResourcesBalancedAllocation" => profile.balance = weights(args.resources)?,
         "PodTopologySpread" => {
-            let list = args.defaulting_type == "List";
+            let kind = args.defaulting_type.as_str();
+            ensure!(
+                matches!(kind, "" | "System" | "List"),
+                "defaultingType: Unsupported value: {kind:?}: supported values: \"System\", \"List\""
+            );
+            let list = kind == "List";
             ensure!(
                 list || args.default_constraints.is_empty(),
                 "defaultingType: Invalid value: \"System\": when .defaultConstraints are specified"
@@ -605,8 +698,39 @@ profiles:
     }
 
     #[test]
+    fn the_completed_file_means_the_same_as_the_given_one() {
+        for text in [
+            "",
+            "leaderElection:\nextenders:\nprofiles:\n- plugins:\n    score:",
+            "podMaxBackoffSeconds: 30\nleaderElection: {leaderElect: false, resourceName: second}",
+            "profiles: [{plugins: {score: {disabled: [{name: ImageLocality}]}, multiPoint: {enabled: [{name: NodeAffinity}]}}}]",
+            "profiles: [{plugins: {multiPoint: {disabled: [{name: TaintToleration}]}}}]",
+            "profiles: [{plugins: {multiPoint: {disabled: [{name: '*'}], enabled: [{name: PrioritySort}, {name: DefaultBinder}]}}}]",
+            "profiles: [{schedulerName: a}, {schedulerName: b, pluginConfig: [{name: VolumeBinding},
+                {name: NodeResourcesFit, args: {scoringStrategy: {type: MostAllocated}}},
+                {name: DefaultPreemption, args: {minCandidateNodesAbsolute: 3}}]}]",
+        ] {
+            let given = parse(text).unwrap();
+            let written = apimachinery::codec::yaml::write(&given.file);
+            let again = Configuration::parse(written.as_bytes(), "me").unwrap();
+            assert_eq!(format!("{again:?}"), format!("{given:?}"), "{written}");
+        }
+        let profile = &parse("").unwrap().file["profiles"][0];
+        let enabled = profile["plugins"]["multiPoint"]["enabled"].as_array().unwrap();
+        assert!(enabled.contains(&json!({"name": "TaintToleration", "weight": 3})), "{enabled:?}");
+        assert_eq!(profile["pluginConfig"][0]["args"]["minCandidateNodesAbsolute"], 100);
+    }
+
+    #[test]
     fn errors_name_the_invalid_setting() {
         for (text, why) in [
+            ("profiles: [[a]]", "a list stands where an object is expected"),
+            ("profiles: [{plugins: {multiPoint: []}}]", "a list stands where an object is expected"),
+            ("clientConnection: {kubeconfig: 1}", "clientConnection.kubeconfig: invalid type"),
+            (
+                "profiles: [{pluginConfig: [{name: PodTopologySpread, args: {defaultingType: list}}]}]",
+                "defaultingType: Unsupported value: \"list\"",
+            ),
             ("profile: []", "unknown field \"profile\""),
             ("percentageOfNodesToScore: 101", "not in valid range [0-100]"),
             ("podInitialBackoffSeconds: 20", "podMaxBackoffSeconds: Invalid value: 10"),

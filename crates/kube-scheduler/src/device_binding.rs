@@ -11,9 +11,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
 use pod_rules::claims;
 use serde_json::json;
+use tokio::time::Instant;
 
 use crate::devices::extended::ANNOTATION;
 use crate::devices::{Allocations, Readiness, readiness};
+use crate::metrics::Metrics;
 use crate::pod::Pod;
 use crate::scheduler::Shared;
 
@@ -28,6 +30,7 @@ fn name(claim: &ResourceClaim) -> (&str, &str) {
 pub async fn bind(
     client: &Client,
     shared: &Shared,
+    metrics: &Metrics,
     recorder: (&EventRecorder, &ObjectReference),
     pod: &Pod,
     node: &str,
@@ -36,11 +39,15 @@ pub async fn bind(
 ) -> Result<(), String> {
     let mut waits = false;
     let failed = |why| format!("running PreBind plugin \"DynamicResources\": {why}");
-    let mut names = Vec::new();
+    let (mut names, mut drivers) = (Vec::new(), Vec::new());
     for (claim, allocation) in &allocations.claims {
         let made = match claim.metadata.name {
             Some(_) => None,
-            None => Some(create(client, shared, claim).await.map_err(failed)?),
+            None => {
+                let created = create(client, shared, claim).await;
+                metrics.claim_created(created.is_ok());
+                Some(created.map_err(failed)?)
+            }
         };
         let claim = made.as_ref().unwrap_or(claim);
         let written = reserve(client, pod, claim, allocation.as_ref()).await.map_err(failed)?;
@@ -49,6 +56,7 @@ pub async fn bind(
         }
         waits |= readiness(&written) != Readiness::Ready;
         names.push(name(claim).1.to_owned());
+        drivers.extend(drivers_with_binding_conditions(&written));
         shared.state.lock().snapshot.devices.keep(written);
     }
     if !waits {
@@ -84,10 +92,25 @@ pub async fn bind(
             }
         }
     };
-    let outcome = tokio::time::timeout(wait_limit, ready).await;
-    outcome
-        .unwrap_or_else(|_| Err("device binding timeout".into()))
-        .map_err(|why| format!("running PreBind plugin \"DynamicResources\": {why}"))
+    let began = Instant::now();
+    let (status, outcome) = match tokio::time::timeout(wait_limit, ready).await {
+        Ok(Ok(())) => ("success", Ok(())),
+        Ok(Err(why)) => ("failure", Err(why)),
+        Err(_) => ("timeout", Err("device binding timeout".into())),
+    };
+    for driver in drivers {
+        metrics.device_awaited(&pod.scheduler_name, &driver, status, began.elapsed());
+    }
+    outcome.map_err(failed)
+}
+
+/// The driver of each allocated device that has binding conditions.
+fn drivers_with_binding_conditions(claim: &ResourceClaim) -> impl Iterator<Item = String> {
+    let results =
+        claim.status.as_ref().and_then(|s| s.allocation.as_ref()?.devices.as_ref()?.results.as_ref());
+    let awaited =
+        results.into_iter().flatten().filter(|r| r.binding_conditions.iter().any(|c| !c.is_empty()));
+    awaited.map(|result| result.driver.clone())
 }
 
 /// Creates the claim for a pod's extended resources.

@@ -1,6 +1,7 @@
 //! Extenders: external HTTP servers that filter, score and bind for the scheduler, using upstream's protocol.
 
-use std::collections::{BTreeMap, HashSet};
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,9 +15,11 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::pod::Pod;
-use crate::preemption::Candidate;
+use crate::preemption::{Candidate, importance};
 use crate::schedule::Rejection;
 
+/// The name under which extenders reject nodes.
+const PLUGIN: &str = "Extender";
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Extenders score 0 to 10, plugins 0 to 100.
 const SCALE: i64 = 10;
@@ -76,7 +79,9 @@ pub struct Judged {
 pub struct Extenders(Vec<Arc<Extender>>);
 
 impl Extenders {
-    pub async fn connect(configs: Vec<ExtenderConfig>) -> Result<Extenders> {
+    pub async fn connect(mut configs: Vec<ExtenderConfig>) -> Result<Extenders> {
+        // Ignorable extenders are called last.
+        configs.sort_by_key(|config| config.ignorable);
         let mut all = Vec::new();
         for config in configs {
             all.push(Arc::new(Extender::connect(config).await?));
@@ -164,14 +169,19 @@ impl Extenders {
     }
 }
 
-/// The victims that remain after an extender's response.
-fn chosen(answer: Value, all: &Victims, ignorable: bool) -> Result<Victims, String> {
+/// The victims that an extender's response names. It may add pods of the same node, which `find` looks up by UID.
+fn chosen(
+    answer: Value,
+    all: &Victims,
+    ignorable: bool,
+    find: &dyn Fn(&str) -> Option<Pod>,
+) -> Result<Victims, String> {
     let nodes = lowered(answer).remove("nodenametometavictims").unwrap_or_default();
     let mut out = Victims::new();
     for (node, victims) in nodes.as_object().into_iter().flatten() {
         let candidate = all.get(node).ok_or_else(|| format!("node {node:?} is not a candidate"))?;
         let victims = lowered(victims.clone());
-        let uids: HashSet<&str> = victims
+        let mut uids: BTreeSet<&str> = victims
             .get("pods")
             .and_then(Value::as_array)
             .into_iter()
@@ -179,7 +189,10 @@ fn chosen(answer: Value, all: &Victims, ignorable: bool) -> Result<Victims, Stri
             .filter_map(|p| p["UID"].as_str().or(p["uid"].as_str()))
             .collect();
         let mut left = candidate.clone();
-        left.victims.retain(|v| uids.contains(v.uid.as_str()));
+        left.victims.retain(|v| uids.remove(v.uid.as_str()));
+        let added = uids.into_iter().filter_map(find).filter(|pod| pod.node_name == *node);
+        left.victims.extend(added.map(Arc::new));
+        left.victims.sort_by(|a, b| importance(a).cmp(&importance(b)));
         if left.victims.is_empty() {
             if ignorable {
                 continue;
@@ -249,6 +262,7 @@ impl Extender {
                 .with_context(|| format!("{}: httpTimeout {text:?}", at()))?,
             None => TIMEOUT,
         };
+        let timeout = if timeout.is_zero() { TIMEOUT } else { timeout };
         let client = kube::Client::try_from(connection).with_context(at)?;
         Ok(Extender { config, client, timeout })
     }
@@ -301,19 +315,23 @@ impl Extender {
         if let Some(error) = answer.get("error").and_then(Value::as_str).filter(|e| !e.is_empty()) {
             return Err(error.to_owned());
         }
-        let names = match answer.get("nodenames").and_then(Value::as_array) {
-            Some(names) => names.iter().filter_map(Value::as_str).collect::<HashSet<_>>(),
-            None => {
-                let items = answer.get("nodes").and_then(|n| n["items"].as_array());
-                items.into_iter().flatten().filter_map(|n| n["metadata"]["name"].as_str()).collect()
-            }
+        let names = answer.get("nodenames").and_then(Value::as_array);
+        let nodes = answer.get("nodes").and_then(|nodes| nodes["items"].as_array());
+        let passed: HashSet<&str> = match names.filter(|_| self.config.node_cache_capable || nodes.is_none())
+        {
+            Some(names) => names.iter().filter_map(Value::as_str).collect(),
+            None => nodes.into_iter().flatten().filter_map(|n| n["metadata"]["name"].as_str()).collect(),
         };
-        judged.scores.retain(|(name, _)| names.contains(name.as_str()));
-        for (member, resolvable) in [("failednodes", true), ("failedandunresolvablenodes", false)] {
-            for (name, why) in answer.get(member).and_then(Value::as_object).into_iter().flatten() {
-                let why = why.as_str().unwrap_or_default().to_owned();
-                judged.refused.push((name.clone(), Rejection::new("Extender", why, resolvable)));
-            }
+        for (name, _) in judged.scores.extract_if(.., |(name, _)| !passed.contains(name.as_str())) {
+            let listed = |member: &str, resolvable| {
+                let why = answer.get(member)?.get(&name)?.as_str().unwrap_or_default();
+                Some(Rejection::new(PLUGIN, why.to_owned(), resolvable))
+            };
+            let rejection =
+                listed("failedandunresolvablenodes", false).or_else(|| listed("failednodes", true));
+            // Even without a reason the queue must know of the extender, to retry the pod on any event.
+            let unexplained = || Rejection { reasons: Vec::new(), ..Rejection::new(PLUGIN, "", false) };
+            judged.refused.push((name, rejection.unwrap_or_else(unexplained)));
         }
         Ok(())
     }
@@ -337,7 +355,10 @@ impl Extender {
             false => json!({"Pod": pod, "NodeNameToVictims": named(true), "NodeNameToMetaVictims": null}),
         };
         let answer = self.ask(&self.config.preempt_verb, &arguments).await.map_err(|e| e.to_string())?;
-        chosen(answer, all, self.config.ignorable)
+        let by_uid = LazyCell::new(|| -> HashMap<String, _> {
+            pods.list(None).into_iter().map(|pod| (pod.uid().to_owned(), pod)).collect()
+        });
+        chosen(answer, all, self.config.ignorable, &|uid| Pod::decode(by_uid.get(uid)?).ok())
     }
 
     async fn prioritize(
@@ -384,6 +405,8 @@ mod tests {
             let pods: Vec<Value> = uids.iter().map(|uid| json!({"UID": uid})).collect();
             json!({"NodeNameToMetaVictims": {node: {"Pods": pods, "NumPDBViolations": 0}}})
         };
+        let elsewhere = |uid: &str| Some(Pod { uid: uid.into(), node_name: "w".into(), ..Pod::default() });
+        let chosen = |answer, all, ignorable| chosen(answer, all, ignorable, &elsewhere);
         let left = chosen(answer("y", &["b", "unknown"]), &all, false).unwrap();
         let names: Vec<&str> = left["y"].victims.iter().map(|v| v.uid.as_str()).collect();
         assert_eq!((left.len(), names, left["y"].violations), (1, vec!["b"], 0));

@@ -9,6 +9,7 @@ mod device_binding;
 pub mod devices;
 pub mod extender;
 pub mod features;
+mod flags;
 pub mod groups;
 mod metrics;
 pub mod node;
@@ -28,78 +29,15 @@ mod volume_binding;
 pub mod volumes;
 mod watch;
 
-use tokio_util::sync::CancellationToken;
-
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::Context as _;
-use client::{Client, LeaderElection, LeaderElector};
-use component::accepted::AcceptedByAll;
-use component::flags::{ElectionFlags, ServingFlags};
-use component::{Diagnostics, Page, accepted_flags, ignored_flags};
+use client::{Client, LeaderElector};
+use component::{Diagnostics, Page};
 pub use configuration::Configuration;
+pub use flags::{Accepted, ElectionOverrides, Flags, WithoutEffect};
 use k8s_openapi::api::core::v1::Pod;
-use serde_json::json;
-
-const NAME: &str = "kube-scheduler";
-/// Upstream's port for health and metrics.
-const PORT: u16 = 10259;
-
-accepted_flags! {
-    /// These flags request behaviour that always applies.
-    Accepted:
-    "master", "unsupported-kube-api-over-localhost",
-}
-
-ignored_flags! {
-    WithoutEffect:
-    "pod-max-in-unschedulable-pods-duration", "write-config-to",
-}
-
-/// Upstream's flags.
-#[derive(Clone, Debug, clap::Args)]
-pub struct Flags {
-    /// Kubeconfig for connecting to the API server
-    #[arg(long, value_name = "FILE")]
-    pub kubeconfig: Option<PathBuf>,
-    /// KubeSchedulerConfiguration file; overrides all other flags except the serving flags
-    #[arg(long, value_name = "FILE")]
-    pub config: Option<PathBuf>,
-    /// Enable leader election: run only while holding a lease
-    #[arg(long, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
-    pub leader_elect: Option<bool>,
-    #[command(flatten)]
-    pub election: ElectionFlags,
-    #[command(flatten)]
-    pub serving: ServingFlags,
-    #[command(flatten)]
-    pub accepted_by_all: AcceptedByAll,
-    #[command(flatten)]
-    pub accepted: Accepted,
-    #[command(flatten)]
-    pub without_effect: WithoutEffect,
-}
-
-impl Flags {
-    pub fn configuration(&self) -> anyhow::Result<Configuration> {
-        for flag in &self.without_effect.given {
-            tracing::warn!("--{flag} is not supported and has no effect");
-        }
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let identity = format!("{}_{}", host.trim(), apimachinery::names::uid());
-        let serving = self.serving.serving(PORT);
-        if let Some(path) = &self.config {
-            let text = std::fs::read(path).with_context(|| format!("--config {}", path.display()))?;
-            let configuration = Configuration::parse(&text, &identity)
-                .with_context(|| format!("--config {}", path.display()))?;
-            return Ok(Configuration { serving, ..configuration });
-        }
-        let election = LeaderElection { identity, ..self.election.election(NAME) };
-        let leader_election = Some(election).filter(|_| self.leader_elect.unwrap_or(true));
-        Ok(Configuration { leader_election, serving, ..Configuration::default() })
-    }
-}
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
 
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -129,17 +67,13 @@ pub async fn run_configured(
 ) -> anyhow::Result<()> {
     let metrics = Arc::new(metrics::Metrics::default());
     let (serving, election) = (configuration.serving.take(), configuration.leader_election.take());
-    let profiles: Vec<&str> = configuration.profiles.iter().map(|profile| &*profile.name).collect();
     let diagnostics = Diagnostics {
         families: metrics.families.clone(),
         refresh: {
             let metrics = metrics.clone();
             Arc::new(move || metrics.refresh())
         },
-        configuration: json!({"kubescheduler.config.k8s.io": {
-            "LeaderElection": {"LeaderElect": election.is_some()},
-            "Profiles": profiles.iter().map(|name| json!({"SchedulerName": name})).collect::<Vec<_>>(),
-        }}),
+        configuration: configz(&mut configuration, election.is_some()),
         pages: {
             let client = client.clone();
             let page: Page =
@@ -167,4 +101,34 @@ pub async fn run_configured(
         Ok(())
     };
     component::serve_beside(serving, client.clone(), diagnostics, shutdown.clone(), work).await
+}
+
+/// The body of `/configz`.
+fn configz(configuration: &mut Configuration, leader_elect: bool) -> Value {
+    let profiles: Value = configuration.profiles.iter().map(|p| json!({"SchedulerName": p.name})).collect();
+    let summary = json!({"LeaderElection": {"LeaderElect": leader_elect}, "Profiles": profiles});
+    let mut file = configuration.file.take();
+    file["leaderElection"]["leaderElect"] = leader_elect.into();
+    for extender in file.get_mut("extenders").and_then(Value::as_array_mut).into_iter().flatten() {
+        if let Some(tls) = extender.get_mut("tlsConfig").and_then(Value::as_object_mut) {
+            tls.remove("keyData");
+        }
+    }
+    json!({"componentconfig": file, "kubescheduler.config.k8s.io": summary})
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn configz_shows_the_configuration_without_private_keys() {
+        let mut file = configuration::empty_file();
+        file["extenders"] = json!([{"tlsConfig": {"certData": "public", "keyData": "secret"}}]);
+        let shown = configz(&mut Configuration::from_file(file, "me").unwrap(), false);
+        let file = &shown["componentconfig"];
+        assert_eq!(file["extenders"][0]["tlsConfig"], json!({"certData": "public"}));
+        assert_eq!(file["profiles"][0]["schedulerName"], "default-scheduler");
+        assert_eq!(file["leaderElection"]["leaderElect"], false);
+    }
 }

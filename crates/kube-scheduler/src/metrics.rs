@@ -22,6 +22,9 @@ const LONG_BOUNDS: &[f64] = &[
     0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.56, 5.12, 10.24, 20.48, 40.96, 81.92, 163.84, 327.68,
     655.36, 1310.72, 2621.44, 5242.88,
 ];
+/// Buckets for the wait for devices' binding conditions.
+const DEVICE_BOUNDS: &[f64] =
+    &[0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 6.4, 12.8, 25.6, 51.2, 102.4, 204.8, 409.6, 819.2];
 
 pub(crate) struct Metrics {
     pub families: Families,
@@ -40,6 +43,12 @@ pub(crate) struct Metrics {
     leads: Arc<Family>,
     group_attempts: Arc<Family>,
     group_durations: Arc<Family>,
+    group_algorithm: Arc<Family>,
+    bound_after_flush: Arc<Family>,
+    bindings: Arc<Family>,
+    claims_created: Arc<Family>,
+    awaited_devices: Arc<Family>,
+    device_waits: Arc<Family>,
     /// The running scheduler, if this process is the leader.
     shared: Mutex<Weak<Shared>>,
 }
@@ -166,7 +175,7 @@ impl Default for Metrics {
             pending: f.gauge("scheduler_pending_pods", "[STABLE] Pending pods, by queue.", &["queue"]),
             unschedulable: f.gauge(
                 "scheduler_unschedulable_pods",
-                "[ALPHA] Unschedulable pods, by the plugin that rejected them.",
+                "[BETA] Unschedulable pods, by the plugin that rejected them.",
                 &["plugin", "profile"],
             ),
             cache_size: f.gauge("scheduler_cache_size", "[ALPHA] Nodes and pods in the scheduler's cache.", &["type"]),
@@ -182,9 +191,37 @@ impl Default for Metrics {
             ),
             group_durations: f.histogram(
                 "scheduler_podgroup_scheduling_attempt_duration_seconds",
-                "[ALPHA] Duration of the scheduling algorithm for a pod group.",
+                "[ALPHA] Duration of attempts to schedule a pod group.",
                 labels,
                 BOUNDS,
+            ),
+            group_algorithm: f.histogram(
+                "scheduler_podgroup_scheduling_algorithm_duration_seconds",
+                "[ALPHA] Duration of the scheduling algorithm for a pod group.",
+                &[],
+                BOUNDS,
+            ),
+            bound_after_flush: f.counter(
+                "scheduler_pod_scheduled_after_flush_total",
+                "[ALPHA] Pods bound by the periodic retry, which no event had requeued.",
+                &[],
+            ),
+            bindings: f.gauge("scheduler_goroutines", "[BETA] Pods that are being bound.", &["operation"]),
+            claims_created: f.counter(
+                "scheduler_resourceclaim_creates_total",
+                "[ALPHA] Requests to create a ResourceClaim for a pod's extended resources.",
+                &["status"],
+            ),
+            awaited_devices: f.counter(
+                "scheduler_dra_bindingconditions_allocations_total",
+                "[ALPHA] Allocated devices with binding conditions, by how the wait for them ended.",
+                &["profile", "driver", "status"],
+            ),
+            device_waits: f.histogram(
+                "scheduler_dra_bindingconditions_wait_duration_seconds",
+                "[ALPHA] Time spent waiting for the binding conditions of devices.",
+                &["profile", "driver", "status"],
+                DEVICE_BOUNDS,
             ),
             families: f,
             shared: Mutex::default(),
@@ -220,8 +257,25 @@ impl Metrics {
         self.group_durations.took(&[profile, ended.name()], took);
     }
 
-    /// Records a bound pod's attempts and scheduling latency.
-    pub fn bound(&self, attempts: u32, since_arrival: Duration) {
+    pub fn group_decided(&self, took: Duration) {
+        self.group_algorithm.took(&[], took);
+    }
+
+    pub fn claim_created(&self, succeeded: bool) {
+        self.claims_created.inc(&[if succeeded { "success" } else { "failure" }]);
+    }
+
+    /// Records the wait for one device's binding conditions.
+    pub fn device_awaited(&self, profile: &str, driver: &str, status: &str, took: Duration) {
+        self.awaited_devices.inc(&[profile, driver, status]);
+        self.device_waits.took(&[profile, driver, status], took);
+    }
+
+    /// Records a bound pod's attempts and scheduling latency, and whether only the periodic retry got it a node.
+    pub fn bound(&self, attempts: u32, since_arrival: Duration, flushed: bool) {
+        if flushed {
+            self.bound_after_flush.inc(&[]);
+        }
         let label = if attempts >= 16 { "16+".to_owned() } else { attempts.to_string() };
         self.since_arrival.timer(&[&label]).took(since_arrival);
         self.attempts_needed.observe(&[], f64::from(attempts));
@@ -249,6 +303,7 @@ impl Metrics {
         for (kind, count) in [("nodes", nodes), ("pods", pods), ("assumed_pods", assumed)] {
             self.cache_size.set(&[kind], count as f64);
         }
+        self.bindings.set(&["binding"], assumed as f64);
         let refused: BTreeMap<(&str, &str), usize> =
             refused.iter().map(|((plugin, profile), count)| ((*plugin, &**profile), *count)).collect();
         self.unschedulable.forget(|values| !refused.contains_key(&(&*values[0], &*values[1])));

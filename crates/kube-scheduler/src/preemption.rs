@@ -253,7 +253,7 @@ fn victims_on(
 }
 
 /// Orders pods, the most important first: higher priority, then longer running; one not started is the youngest.
-fn importance(pod: &Pod) -> (std::cmp::Reverse<i32>, bool, &str) {
+pub(crate) fn importance(pod: &Pod) -> (std::cmp::Reverse<i32>, bool, &str) {
     (std::cmp::Reverse(pod.priority), pod.started.is_empty(), &pod.started)
 }
 

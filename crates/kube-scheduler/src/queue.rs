@@ -14,12 +14,14 @@ use crate::pod::Pod;
 const BACKOFF_FIRST: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Even if no event suggests it, an unschedulable pod is tried again after this long.
-const UNSCHEDULABLE_MAX: Duration = Duration::from_secs(300);
+pub(crate) const UNSCHEDULABLE_MAX: Duration = Duration::from_secs(300);
 /// Plugins that keep pods from being tried at all. What happens in the cluster does not change that.
 const GATES: [&str; 2] = ["SchedulingGates", "GangScheduling"];
 
 /// Why pods come to a queue whose attempt has just ended.
 const ATTEMPT_FAILED: &str = "ScheduleAttemptFailure";
+/// Why pods are retried that no event has helped.
+const TIMED_OUT: &str = "UnschedulableTimeout";
 
 /// A cluster event that may make pods schedulable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,6 +105,8 @@ struct Entry {
     place: Place,
     /// The plugins that refused every node.
     refused_by: BTreeSet<&'static str>,
+    /// Its latest attempt was due to [`TIMED_OUT`].
+    flushed: bool,
 }
 
 /// How long a pod waits from one try to the next.
@@ -137,6 +141,8 @@ pub struct Queue {
     in_flight: HashSet<String>,
     arrivals: u64,
     backoff: Backoff,
+    /// [`UNSCHEDULABLE_MAX`] if unset.
+    unschedulable_max: Option<Duration>,
     /// How many pods came to a queue, by its name and why.
     incoming: BTreeMap<(&'static str, &'static str), u64>,
 }
@@ -144,6 +150,10 @@ pub struct Queue {
 impl Queue {
     pub fn new(backoff: Backoff) -> Queue {
         Queue { backoff, ..Queue::default() }
+    }
+
+    pub(crate) fn retrying_after(self, unschedulable_max: Duration) -> Queue {
+        Queue { unschedulable_max: Some(unschedulable_max), ..self }
     }
 
     /// How many pods have come to each queue, by the reason.
@@ -184,6 +194,7 @@ impl Queue {
                         tried: None,
                         place: Place::Active(rank),
                         refused_by: BTreeSet::new(),
+                        flushed: false,
                     },
                 );
             }
@@ -237,6 +248,7 @@ impl Queue {
         if let Some(entry) = self.entries.get_mut(uid) {
             let rank = (Reverse(entry.pod.priority), entry.arrived);
             entry.place = Place::Active(rank);
+            entry.flushed = why == TIMED_OUT;
             self.active.insert((rank, uid.to_owned()));
             self.came("active", why);
         }
@@ -252,7 +264,7 @@ impl Queue {
                 let place = self.entries.get(&uid).map(|entry| &entry.place);
                 let backed_off = matches!(place, Some(Place::Backoff(_)));
                 self.leave(&uid);
-                self.activate(&uid, if backed_off { "BackoffComplete" } else { "UnschedulableTimeout" });
+                self.activate(&uid, if backed_off { "BackoffComplete" } else { TIMED_OUT });
             }
         }
         let (_, uid) = self.active.pop_first()?;
@@ -291,6 +303,11 @@ impl Queue {
     /// How often a pod was tried, and since when.
     pub fn attempts(&self, uid: &str) -> Option<(u32, Instant)> {
         self.entries.get(uid).and_then(|entry| Some((entry.attempts, entry.first_tried?)))
+    }
+
+    /// Whether the pod's latest attempt began because it had waited too long for an event.
+    pub(crate) fn was_flushed(&self, uid: &str) -> bool {
+        self.entries.get(uid).is_some_and(|entry| entry.flushed)
     }
 
     /// How many pods wait, where and why.
@@ -337,7 +354,9 @@ impl Queue {
         }
         let queue =
             if GATES.iter().any(|gate| entry.refused_by.contains(gate)) { "gated" } else { "unschedulable" };
-        let at = now + UNSCHEDULABLE_MAX;
+        // Not before its backoff is over, or a short limit would retry it in a busy loop.
+        let wait = self.unschedulable_max.unwrap_or(UNSCHEDULABLE_MAX);
+        let at = now + wait.max(self.backoff.after(entry.attempts));
         entry.place = Place::Unschedulable(at);
         for plugin in names(&entry.refused_by) {
             self.waiting.entry(plugin).or_default().insert(uid.to_owned());
@@ -424,6 +443,20 @@ mod tests {
         assert_eq!(queue.pop(now).map(|p| p.uid.clone()), Some("a".into()));
         queue.unschedulable("a", refused_by.iter().copied().collect(), now);
         (queue, now)
+    }
+
+    #[test]
+    fn an_unschedulable_pod_is_flushed_after_the_limit_but_not_before_its_backoff() {
+        for (limit, want) in [(60, 60), (0, 1)] {
+            let (mut queue, now) =
+                (Queue::default().retrying_after(Duration::from_secs(limit)), Instant::now());
+            queue.put(Arc::new(Pod { uid: "a".into(), ..Pod::default() }), true);
+            assert!(queue.pop(now).is_some() && !queue.was_flushed("a"));
+            queue.unschedulable("a", ["NodeAffinity"].into(), now);
+            let due = now + Duration::from_secs(want);
+            assert_eq!(queue.deadline(), Some(due));
+            assert!(queue.pop(due).is_some() && queue.was_flushed("a"));
+        }
     }
 
     #[test]

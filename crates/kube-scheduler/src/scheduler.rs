@@ -42,6 +42,8 @@ use crate::watch;
 use crate::{device_binding, volume_binding};
 
 const BINDINGS_MAX: usize = 64;
+/// Events that wait to be written. Pods are decided faster than that, and each pod of a burst should get its event.
+const EVENTS_MAX: usize = 10_000;
 /// No event of the cluster opens a gate.
 const GATED: [&str; 1] = ["SchedulingGates"];
 
@@ -380,9 +382,10 @@ pub async fn run(
     metrics.follow(&shared);
     {
         let mut state = shared.state.lock();
-        state.queue = Queue::new(configuration.backoff);
+        state.queue = Queue::new(configuration.backoff).retrying_after(configuration.unschedulable_max);
         for profile in configuration.profiles {
-            recorders.insert(profile.name.clone(), client.recorder(&*profile.name, ""));
+            let recorder = client.recorder_with_capacity(&*profile.name, "", EVENTS_MAX);
+            recorders.insert(profile.name.clone(), recorder);
             let cached = ProfileState { profile: Arc::new(profile), memory: Memory::default() };
             state.profiles.insert(cached.profile.name.clone(), cached);
         }
@@ -526,7 +529,10 @@ impl Scheduler {
             return;
         }
         let (shared, metrics) = (self.shared.clone(), self.metrics.clone());
-        let attempts = shared.state.lock().queue.attempts(&pod.uid);
+        let (attempts, flushed) = {
+            let queue = &shared.state.lock().queue;
+            (queue.attempts(&pod.uid), queue.was_flushed(&pod.uid))
+        };
         // The task is as large as its largest branch, so the large ones are boxed.
         tasks.spawn(async move {
             let ended = |ended: Ended| metrics.ended(&pod.scheduler_name, ended, began.elapsed());
@@ -577,6 +583,7 @@ impl Scheduler {
                         let bound = device_binding::bind(
                             &this.client,
                             &shared,
+                            &metrics,
                             recorder,
                             &pod,
                             &node,
@@ -604,7 +611,7 @@ impl Scheduler {
                     point(ExtensionPoint::Bind, bound.is_ok(), since);
                     ended(if bound.is_ok() { Ended::Scheduled } else { Ended::Error });
                     if let (Ok(()), Some((attempts, since))) = (&bound, attempts) {
-                        metrics.bound(attempts, since.elapsed());
+                        metrics.bound(attempts, since.elapsed(), flushed);
                     }
                     if let Err(error) = bound {
                         if !devices.is_empty() {

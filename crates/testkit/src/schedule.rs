@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
 use futures::{StreamExt, TryStreamExt, stream};
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::{Event, Node, Pod};
 use kube::Api;
 use kube::api::ListParams;
 use serde_json::{Value, json};
@@ -33,6 +33,9 @@ pub struct Flags {
     /// Also make the lease that each node's kubelet has
     #[arg(long)]
     leases: bool,
+    /// Also wait for the scheduler's events, which it writes after its decisions; at most 10,000 pods
+    #[arg(long)]
+    events: bool,
     /// Processes whose CPU time is reported
     #[arg(long, value_name = "PID")]
     server_pid: Vec<u32>,
@@ -55,6 +58,7 @@ enum Kind {
 pub async fn run(flags: Flags) -> Result<()> {
     let client = crate::pods::connect(&flags.kubeconfig).await?;
     let nodes: Api<Node> = Api::all(client.clone());
+    let events: Api<Event> = Api::default_namespaced(client.clone());
     let pods: Api<Pod> = Api::default_namespaced(client);
     let target = Target::from_kubeconfig(&flags.kubeconfig)?;
     let mut connections = Vec::new();
@@ -107,7 +111,17 @@ pub async fn run(flags: Flags) -> Result<()> {
         flags.pods as f64 / took,
         created.as_secs_f64()
     );
-    report(&flags, &before, "pod", flags.pods)
+    report(&flags, &before, "pod", flags.pods)?;
+    if flags.events {
+        let missing = || async {
+            let last = format!("involvedObject.name=pod-{}", flags.pods.saturating_sub(1));
+            let found = events.list_metadata(&ListParams::default().fields(&last)).await?;
+            anyhow::Ok(usize::from(found.items.is_empty()))
+        };
+        none_left("event is missing", missing).await?;
+        report(&flags, &before, "pod with its event", flags.pods)?;
+    }
+    Ok(())
 }
 
 /// CPU time and memory of the server up to now.

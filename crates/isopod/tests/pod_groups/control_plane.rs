@@ -33,7 +33,7 @@ fn connect(address: SocketAddr, token: &str) -> client::Client {
 
 pub struct ControlPlane {
     pub client: kube::Client,
-    address: SocketAddr,
+    pub address: SocketAddr,
     stop: CancellationToken,
     _stop: tokio_util::sync::DropGuard,
     _data: tempfile::TempDir,
@@ -100,6 +100,17 @@ impl ControlPlane {
         // New nodes are tainted until a controller sees them ready, and that controller does not run here.
         let untainted = Patch::Merge(json!({"spec": {"taints": null}}));
         nodes.patch(name, &PatchParams::default(), &untainted).await.unwrap();
+    }
+
+    /// Starts a further scheduler from the fields of a KubeSchedulerConfiguration.
+    pub fn start_scheduler(&self, mut file: Value) {
+        file["apiVersion"] = "kubescheduler.config.k8s.io/v1".into();
+        file["kind"] = "KubeSchedulerConfiguration".into();
+        file["leaderElection"] = json!({"leaderElect": false});
+        let configuration =
+            kube_scheduler::Configuration::parse(file.to_string().as_bytes(), "test").unwrap();
+        let client = connect(self.address, "scheduler");
+        tokio::spawn(kube_scheduler::run_configured(configuration, client, self.stop.clone()));
     }
 
     /// Each controller may do what its own role allows.

@@ -1,10 +1,12 @@
-//! Tests of gang scheduling, eviction by device taints and volume binding.
+//! Tests of gang scheduling, extenders, eviction by device taints and volume binding.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod control_plane;
 mod device_taints;
+mod extenders;
 mod features;
+mod standalone;
 mod volume_binder;
 
 use std::time::Duration;

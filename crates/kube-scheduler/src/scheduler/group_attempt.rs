@@ -290,6 +290,7 @@ impl Scheduler {
                 (None, _) => (GroupEnded::AwaitsEvictions, refused("Unschedulable", AWAITS_EVICTIONS)),
             }
         };
+        self.metrics.group_decided(began.elapsed());
         if let Some(eviction) = eviction {
             self.evict_for_group(eviction, tasks);
         }
