@@ -170,7 +170,13 @@ async fn register(kubelet: &Arc<Kubelet>, socket: &Path) -> Result<PluginInfo, S
         error: outcome.clone().err().unwrap_or_default(),
     };
     let path = "/pluginregistration.Registration/NotifyRegistrationStatus";
-    registrar.call::<_, Empty>(path, status).await?;
+    if let Err(error) = registrar.call::<_, Empty>(path, status).await {
+        // The retry connects again.
+        if outcome.is_ok() {
+            disconnect(kubelet, &info).await;
+        }
+        return Err(error);
+    }
     outcome.map(|()| info)
 }
 

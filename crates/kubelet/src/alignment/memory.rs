@@ -64,6 +64,8 @@ pub struct Memory {
     own: Entries,
     /// Memory of init containers that later containers can reuse, by pod, NUMA nodes and resource.
     reusable: HashMap<(String, Mask, String), u64>,
+    /// The containers that this memory was allocated to, by pod.
+    init_containers: HashMap<String, Vec<String>>,
 }
 
 fn unused(machine: &Machine, reserved: &BTreeMap<usize, Amounts>) -> BTreeMap<usize, Node> {
@@ -222,20 +224,38 @@ impl Memory {
             let left = self.reusable.entry((pod.to_owned(), best, resource.clone())).or_default();
             let from_others = (*left).min(*size);
             *left = if ends { (*left).max(*size) } else { *left - from_others };
+            self.take_over(pod, &block, from_others);
             self.count(&block, size - from_others);
             blocks.push(block);
         }
         self.own.entry(pod.to_owned()).or_default().insert(container.to_owned(), blocks);
+        if ends {
+            self.init_containers.entry(pod.to_owned()).or_default().push(container.to_owned());
+        }
         Ok(())
+    }
+
+    /// Shrinks the blocks of a pod's init containers by the `size` that `block` reuses, so that all blocks add up to the
+    /// memory in use. Only blocks are checkpointed.
+    fn take_over(&mut self, pod: &str, block: &Block, mut size: u64) {
+        for container in self.init_containers.get(pod).into_iter().flatten() {
+            let blocks = self.own.get_mut(pod).and_then(|all| all.get_mut(container)).into_iter().flatten();
+            for old in blocks.filter(|old| old.nodes == block.nodes && old.resource == block.resource) {
+                let taken = size.min(old.size);
+                old.size -= taken;
+                size -= taken;
+            }
+        }
     }
 
     /// Releases a pod's memory. Returns false if it had none.
     pub fn release(&mut self, pod: &str) -> bool {
         self.reusable.retain(|(owner, ..), _| owner != pod);
+        self.init_containers.remove(pod);
         if self.own.remove(pod).is_none() {
             return false;
         }
-        // Recomputed from the remaining blocks, because blocks of one pod may share memory.
+        // Recomputed, because a block does not record how it is split over its NUMA nodes.
         for (id, node) in &mut self.nodes {
             (node.number_of_assignments, node.cells) = (0, vec![*id]);
             for table in node.memory_map.values_mut() {
@@ -287,6 +307,28 @@ mod tests {
         again.allocate("c", "c", &ask(15), None, false).unwrap();
         assert_eq!(nodes(&again, "c"), [0, 1]);
         assert!(preferred(&again, 1).is_empty());
+    }
+
+    #[test]
+    fn reused_memory_counts_once_after_a_release_and_a_restart() {
+        let root = tempfile::tempdir().unwrap();
+        let mut memory = start(root.path()).unwrap();
+        let free = |memory: &Memory| memory.nodes[&0].memory_map["memory"].free / GIB;
+        for (pod, container, gib, ends) in [
+            ("a", "init", 4, true),
+            ("a", "second", 2, true),
+            ("a", "main", 3, false),
+            ("b", "main", 1, false),
+        ] {
+            memory
+                .allocate(pod, container, &[("memory".to_owned(), gib * GIB)].into(), Some(1), ends)
+                .unwrap();
+        }
+        assert_eq!(free(&memory), 4);
+        memory.release("b");
+        assert_eq!(free(&memory), 5);
+        memory.write(root.path()).unwrap();
+        assert_eq!(free(&start(root.path()).unwrap()), 5);
     }
 
     #[test]

@@ -157,8 +157,8 @@ impl Alignment {
     fn save(&self) {
         let cpus = self.cpus.lock().as_ref().map(|cpus| cpus.write(&self.root));
         let memory = self.memory.lock().as_ref().map(|memory| memory.write(&self.root));
-        if let Some(Err(error)) = cpus.or(memory) {
-            tracing::error!(%error, "recording who has which processors and memory");
+        for error in [cpus, memory].into_iter().flatten().filter_map(Result::err) {
+            tracing::error!(%error, "failed to write the checkpoint of the CPU or memory manager");
         }
     }
 
