@@ -160,3 +160,24 @@ pub fn drivers_prepare_claimed_devices(cluster: &Cluster) {
     });
     cluster.kubectl("delete resourceslice/lamps deviceclass/lamps");
 }
+
+pub fn pods_of_an_absent_driver_can_be_deleted(cluster: &Cluster) {
+    let space = cluster.namespace("absent-driver");
+    cluster.apply(
+        "apiVersion: resource.k8s.io/v1\nkind: ResourceSlice\nmetadata: {name: absent}\nspec:\n  driver: absent.example.com\n  \
+         nodeName: node-1\n  pool: {name: node-1, generation: 1, resourceSliceCount: 1}\n  devices: [{name: one}]\n---\n\
+         apiVersion: resource.k8s.io/v1\nkind: DeviceClass\nmetadata: {name: absent}\nspec:\n  selectors:\n  \
+         - cel: {expression: \"device.driver == 'absent.example.com'\"}\n",
+    );
+    space.apply(
+        "apiVersion: resource.k8s.io/v1\nkind: ResourceClaimTemplate\nmetadata: {name: lamp}\n\
+         spec: {spec: {devices: {requests: [{name: lamp, exactly: {deviceClassName: absent}}]}}}\n",
+    );
+    space.apply(&pod("waiting"));
+    until("the kubelet misses the driver", || {
+        space.kubectl("get events").contains("absent.example.com is not registered").then_some(())
+    });
+    space.kubectl("delete pod waiting --wait=false");
+    until("the pod is gone", || space.kubectl("get pods -o name").trim().is_empty().then_some(()));
+    cluster.kubectl("delete resourceslice/absent deviceclass/absent");
+}

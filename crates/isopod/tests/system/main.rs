@@ -67,6 +67,7 @@ const SCENARIOS: &[Scenario] = &[
     ("autoscalers_follow_the_load", workloads::autoscalers_follow_the_load),
     ("plugins_give_devices_to_containers", devices::plugins_give_devices_to_containers),
     ("drivers_prepare_claimed_devices", claims::drivers_prepare_claimed_devices),
+    ("pods_of_an_absent_driver_can_be_deleted", claims::pods_of_an_absent_driver_can_be_deleted),
     ("second_node_of_single_components_joins", nodes::second_node_of_single_components_joins),
     ("static_pods_start_without_an_api_server", nodes::static_pods_start_without_an_api_server),
     ("nodes_recover_from_faults", faults::nodes_recover_from_faults),

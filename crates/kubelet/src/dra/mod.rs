@@ -105,6 +105,14 @@ impl Dra {
         }
         let _guard = self.turn.lock().await;
         let fetched = self.fetch(kubelet, pod).await?;
+        // Before anything is recorded: the pod could not terminate until a missing driver had unprepared its claims.
+        for claim in &fetched {
+            let key = (claim.namespace.clone(), claim.name.clone());
+            let is_prepared = self.claims.lock().get(&key).is_some_and(|known| known.prepared);
+            for driver in claim.drivers.keys().filter(|_| !is_prepared) {
+                self.plugins.lock().find(driver)?;
+            }
+        }
         let mut batches: BTreeMap<String, Vec<api::Claim>> = BTreeMap::new();
         for claim in &fetched {
             let key = (claim.namespace.clone(), claim.name.clone());
