@@ -82,6 +82,8 @@ pub struct Config {
     pub plugins: PluginSettings,
     /// The enabled PodGroup features, if PodGroups are served.
     pub group_features: Features,
+    /// Whether allocations and device statuses of ResourceClaims need permissions of their own.
+    pub granular_claim_status: bool,
     pub service_cidrs: Vec<IpNet>,
     pub node_ports: RangeInclusive<u16>,
     /// The node port of the service `kubernetes`; 0 for none.
@@ -119,6 +121,7 @@ impl Default for Config {
             toleration_seconds: TolerationSeconds::default(),
             plugins: PluginSettings::default(),
             group_features: Features::default(),
+            granular_claim_status: true,
             service_cidrs: vec![IpNet::from(ipnet::Ipv4Net::new_assert([10, 96, 0, 0].into(), 12))],
             node_ports: 30000..=32767,
             kubernetes_service_node_port: 0,
@@ -235,7 +238,8 @@ pub async fn build(
         },
         &config.enable_admission_plugins,
         &config.disable_admission_plugins,
-    );
+    )
+    .with_granular_claim_status(config.granular_claim_status);
     let allocators = Arc::new(ServiceAllocators::new(
         objects.clone(),
         writer.clone(),

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod claim_permissions;
 mod control_plane;
 mod device_taints;
 mod extenders;

@@ -24,6 +24,7 @@ mod pod_security;
 pub mod policies;
 mod priority;
 pub mod quota;
+mod resource_claims;
 mod service_account;
 pub mod versions;
 pub mod webhooks;
@@ -150,6 +151,7 @@ pub struct Chain {
     quotas: quota::Quotas,
     webhooks: webhooks::Webhooks,
     policies: policies::Policies,
+    granular_claim_status: bool,
 }
 
 impl Chain {
@@ -165,7 +167,12 @@ impl Chain {
             quotas: quota::Quotas::default(),
             webhooks: webhooks::Webhooks::default(),
             policies: policies::Policies::default(),
+            granular_claim_status: true,
         }
+    }
+
+    pub(crate) fn with_granular_claim_status(self, granular_claim_status: bool) -> Chain {
+        Chain { granular_claim_status, ..self }
     }
 
     fn on(&self, plugin: PluginId) -> bool {
@@ -273,6 +280,7 @@ impl Chain {
     async fn check(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
         let operation = request.operation;
         authorization::escalation::check(&self.context.authorizers, request)?;
+        resource_claims::check(&self.context, request, self.granular_claim_status)?;
         let account: Plugin = |_, request| service_account::validate(request);
         self.run(Step::Validate, &[(const { id("ServiceAccount") }, WRITES, account)], request)?;
         self.run(Step::Validate, VALIDATING, request)?;

@@ -160,6 +160,11 @@ impl Flags {
 
     fn apply_feature_gates(&self, security: &mut Security) {
         security.group_features = Features::from_gates(|name| self.feature_gates.is_on(name));
+        // On by default; the last value wins.
+        const GRANULAR: &str = "DRAResourceClaimGranularStatusAuthorization";
+        let mut gates = self.feature_gates.clone();
+        gates.0.insert(0, format!("{GRANULAR}=true"));
+        security.granular_claim_status = gates.is_on(GRANULAR);
     }
 
     /// Applies only the flags that the command line sets.
@@ -270,7 +275,7 @@ mod tests {
             config.secure_port = 1;
             config.security.tokens = Some("a".to_owned());
             let line = "--event-ttl=2h --default-not-ready-toleration-seconds=20 --max-requests-inflight=7 --v=4 \
-                 --feature-gates=WorkloadAwarePreemption=true";
+                 --feature-gates=WorkloadAwarePreemption=true,DRAResourceClaimGranularStatusAuthorization=false";
             Flags::apply_given(&parse(line), config)
         });
         let config = config.unwrap();
@@ -279,6 +284,7 @@ mod tests {
         let seconds = config.security.toleration_seconds;
         assert_eq!((seconds.not_ready, seconds.unreachable), (20, 300));
         assert!(config.security.group_features.preemption && !config.security.group_features.topology);
+        assert!(!config.security.granular_claim_status);
         assert!(config.security.authorization.modes().contains(&Mode::Rbac));
         let refused = changed(|config| Flags::apply_given(&parse("--etcd-servers=http://a:1"), config));
         assert!(refused.err().unwrap().to_string().starts_with("--etcd-servers cannot be set"));
