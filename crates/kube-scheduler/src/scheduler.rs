@@ -460,6 +460,11 @@ impl Scheduler {
             });
             return;
         }
+        if devices::awaits_generated_claim(&this.profile, &pod) {
+            // Every such pod waits briefly, which is no failure to report. Its next status update requeues it.
+            self.shared.state.lock().queue.unschedulable(&pod.uid, [devices::NAME].into(), Instant::now());
+            return;
+        }
         let outcome = self.find_node(&pod).await;
         self.carry_out(this, pod, outcome, began, permit, tasks);
     }

@@ -182,3 +182,17 @@ async fn the_pods_of_a_group_share_a_device() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pod_is_not_reported_unschedulable_before_its_claim_is_generated() {
+    let plane = ControlPlane::start(&[], Features::default()).await;
+    let claims = json!({"resourceClaims": [{"name": "gpu", "resourceClaimTemplateName": "absent"}]});
+    let mut pod = plane.create_pod("a", "1", claims).await;
+    plane.create_pod("b", "1", json!({})).await;
+    plane.pods_become(&["a: ", "b: node"]).await;
+    // No claim is needed after all. This update conflicts with any write of the scheduler.
+    pod.status.as_mut().unwrap().resource_claim_statuses =
+        serde_json::from_value(json!([{"name": "gpu"}])).unwrap();
+    plane.api::<Pod>().replace_status("a", &PostParams::default(), &pod).await.unwrap();
+    plane.pods_become(&["a: node", "b: node"]).await;
+}

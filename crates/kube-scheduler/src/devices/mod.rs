@@ -24,7 +24,7 @@ use crate::schedule::Rejection;
 use extended::Extended;
 use inventory::Inventory;
 
-const NAME: &str = "DynamicResources";
+pub(crate) const NAME: &str = "DynamicResources";
 /// The maximum number of subrequests; also the score of the first one.
 const ALTERNATIVES_MAX: usize = 8;
 
@@ -76,6 +76,12 @@ impl Allocations {
 
 fn refuse(reason: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
     Rejection::new(NAME, reason, false)
+}
+
+/// PreEnqueue: whether one of the pod's claims has yet to be created from its template.
+pub(crate) fn awaits_generated_claim(profile: &Profile, pod: &Pod) -> bool {
+    let is_awaited = |entry| claims::claim_of(entry, &pod.device_claim_statuses) == ClaimOf::NotThereYet;
+    profile.filters(Plugin::DynamicResources) && pod.device_claims.iter().any(is_awaited)
 }
 
 /// PreFilter: resolves the pod's claims, and rejects the pod for problems that apply to every node.
