@@ -141,10 +141,10 @@ fn report(flags: &Flags, before: &Used, what: &str, count: usize) -> Result<()> 
         return Ok(());
     }
     let now = Used::now(flags)?;
-    let cpu = now.cpu.since(&before.cpu).cpu / count as u32;
+    let cpu = (now.cpu.since(&before.cpu).cpu / count as u32).as_micros();
     let memory = now.resident.saturating_sub(before.resident) / count as u64;
     println!(
-        "the server for each {what}: {cpu:.0?} of CPU, {memory} B more memory; {} MB resident",
+        "the server for each {what}: {cpu}µs of CPU, {memory} B more memory; {} MB resident",
         now.resident / 1_000_000
     );
     Ok(())
