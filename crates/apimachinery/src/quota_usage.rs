@@ -1,11 +1,14 @@
 //! The quota usage of one object, shared by admission and the quota controller. Pure.
 
+mod claims;
+
 use std::collections::BTreeMap;
 
 use crate::quantity::{Format, Quantity};
 use jiff::Timestamp;
 use serde_json::Value;
 
+pub use self::claims::{ClaimContext, extended_resource_names};
 use crate::pod_resources::{Amounts, amounts, items, with_overhead};
 
 const POD_RESOURCES: [&str; 10] = [
@@ -28,6 +31,8 @@ const PLAIN_COUNTS: [&str; 4] = ["configmaps", "resourcequotas", "replicationcon
 const CLASS_SUFFIX: &str = ".storageclass.storage.k8s.io/";
 /// The suffix after a device class name in a quota on its devices.
 const DEVICES_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
+/// Each device class is also an extended resource: this prefix, then its name.
+const CLASS_RESOURCE_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
 /// The usage of a request for all devices: the maximum per claim.
 const DEVICES_MAX: i64 = 32;
 
@@ -49,7 +54,11 @@ fn is_native(name: &str) -> bool {
 }
 
 fn is_extended(name: &str) -> bool {
-    !is_native(name) && !name.starts_with("requests.")
+    !is_native(name) && !name.starts_with("requests.") || name.starts_with(CLASS_RESOURCE_PREFIX)
+}
+
+fn is_extended_request(name: &str) -> bool {
+    name.strip_prefix("requests.").is_some_and(is_extended)
 }
 
 /// Whether a quota on `name` counts objects of this resource.
@@ -62,14 +71,14 @@ pub fn tracks(group: &str, resource: &str, name: &str) -> bool {
             POD_RESOURCES.contains(&name)
                 || name.starts_with("hugepages-")
                 || name.starts_with("requests.hugepages-")
-                || name.starts_with("requests.") && !is_native(name)
+                || is_extended_request(name)
         }
         ("", "services") => matches!(name, "services" | "services.nodeports" | "services.loadbalancers"),
         ("", "persistentvolumeclaims") => {
             matches!(name, "persistentvolumeclaims" | "requests.storage") || name.contains(CLASS_SUFFIX)
         }
         ("", other) => PLAIN_COUNTS.contains(&other) && name == other,
-        ("resource.k8s.io", "resourceclaims") => name.ends_with(DEVICES_SUFFIX),
+        ("resource.k8s.io", "resourceclaims") => name.ends_with(DEVICES_SUFFIX) || is_extended_request(name),
         _ => false,
     }
 }
@@ -310,6 +319,12 @@ mod tests {
                 "pods",
                 json!({"spec": {"containers": [container]}}),
                 "count/pods=1,cpu=1,limits.memory=1Gi,pods=1,requests.cpu=1,requests.example.com/gpu=2",
+            ),
+            (
+                "",
+                "pods",
+                json!({"spec": {"containers": [{"resources": {"requests": {"deviceclass.resource.kubernetes.io/gpu": "1"}}}]}}),
+                "count/pods=1,pods=1,requests.deviceclass.resource.kubernetes.io/gpu=1",
             ),
             ("", "pods", json!({"status": {"phase": "Succeeded"}}), "count/pods=1"),
             (

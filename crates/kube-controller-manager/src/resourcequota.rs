@@ -8,8 +8,10 @@ use std::time::Duration;
 use apimachinery::object::Encoded;
 use apimachinery::pod_resources::{Amounts, add, amounts};
 use apimachinery::quantity::{Format, Quantity};
-use apimachinery::quota_usage::{count_name, scopes_match, tracks, usage};
-use client::{Delta, Informer, Resource, Selection, WorkQueue, run_workers};
+use apimachinery::quota_usage::{
+    ClaimContext, count_name, extended_resource_names, scopes_match, tracks, usage,
+};
+use client::{Delta, Informer, RawInformer, Resource, Selection, WorkQueue, run_workers};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ResourceQuota;
 use parking_lot::Mutex;
@@ -81,6 +83,9 @@ impl Controller {
             informer.synced().await;
             let objects = informer.list(Some(object.namespace()));
             add(&mut used, &count(&resource, &quota, &objects, self.ctx.clock.now()));
+            if (resource.group.as_str(), resource.plural.as_str()) == CLAIMS && !objects.is_empty() {
+                add(&mut used, &self.extended_usage(&quota, &objects, &informer).await);
+            }
         }
         let used: serde_json::Map<String, Value> = hard
             .keys()
@@ -98,6 +103,30 @@ impl Controller {
             update_status(&self.ctx, &wanted).await?;
         }
         Ok(Some(RECOUNT))
+    }
+
+    /// What a namespace's `claims` count against limits on extended resources.
+    async fn extended_usage(&self, quota: &Value, claims: &[Arc<Encoded>], all: &RawInformer) -> Amounts {
+        let [classes, pods] = [(CLAIMS.0, "deviceclasses"), ("", "pods")].map(|(group, plural)| {
+            self.ctx.client.raw_informer(Resource::new(group, "v1", plural), Selection::all())
+        });
+        classes.synced().await;
+        pods.synced().await;
+        let namespace = quota["metadata"]["namespace"].as_str().unwrap_or_default();
+        let context = ClaimContext {
+            names: extended_resource_names(&classes.list(None)),
+            pod: &|name| pods.get(namespace, name),
+            owned_claims: &|uid| {
+                all.by_owner(uid).into_iter().filter(|c| c.namespace() == namespace).collect()
+            },
+        };
+        let mut total = Amounts::new();
+        for claim in claims.iter().filter_map(|claim| claim.to_value().ok()) {
+            if scopes_match(CLAIMS.0, CLAIMS.1, quota, &claim) {
+                add(&mut total, &context.extended_usage(&claim, self.ctx.clock.now()));
+            }
+        }
+        total
     }
 
     /// The resources whose objects count against any of these limits.
@@ -130,7 +159,7 @@ impl Controller {
     }
 
     /// Watches for changes that lower usage.
-    fn watch(self: &Arc<Self>, resource: &Resource) -> client::RawInformer {
+    fn watch(self: &Arc<Self>, resource: &Resource) -> RawInformer {
         let informer = self.ctx.client.raw_informer(resource.clone(), Selection::all());
         if self.watched.lock().insert(resource.clone()) {
             let controller = Arc::downgrade(self);

@@ -16,12 +16,13 @@ use tokio_util::sync::CancellationToken;
 
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The controllers and their service accounts. Claim templates are read with the manager's own identity.
-const CONTROLLERS: [(&str, &str); 5] = [
+const CONTROLLERS: [(&str, &str); 6] = [
     ("device-taint-eviction-controller", "device-taint-eviction-controller"),
     ("job-controller", "job-controller"),
     ("persistentvolume-binder-controller", "persistent-volume-binder"),
     ("podgroup-protection-controller", "podgroup-protection-controller"),
     ("resourceclaim-controller", "admin"),
+    ("resourcequota-controller", "resourcequota-controller"),
 ];
 
 fn connect(address: SocketAddr, token: &str) -> client::Client {

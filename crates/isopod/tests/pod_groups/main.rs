@@ -1,9 +1,10 @@
-//! Tests of gang scheduling, extenders, eviction by device taints and volume binding.
+//! Tests of gang scheduling, extenders, eviction by device taints, quotas on devices and volume binding.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod claim_permissions;
 mod control_plane;
+mod device_quota;
 mod device_taints;
 mod extenders;
 mod features;

@@ -3,7 +3,7 @@
 //! Charging is an optimistic update of the quota's status. Requests are serialized per namespace, and written quotas
 //! are remembered until the cache catches up, so conflicts are rare.
 
-use apimachinery::quota_usage::{self as usage, scopes_match};
+use apimachinery::quota_usage::{self as usage, ClaimContext, extended_resource_names, scopes_match};
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -68,6 +68,19 @@ pub fn charge(
     old: Option<&Value>,
     now: Timestamp,
 ) -> Result<Option<Amounts>, String> {
+    charge_with(group, resource, quota, object, old, now, &Amounts::new())
+}
+
+/// As [`charge`], with `extra` usage that depends on other objects.
+fn charge_with(
+    group: &str,
+    resource: &str,
+    quota: &Value,
+    object: &Value,
+    old: Option<&Value>,
+    now: Timestamp,
+    extra: &Amounts,
+) -> Result<Option<Amounts>, String> {
     let name = quota["metadata"]["name"].as_str().unwrap_or_default();
     let hard = amounts(&quota["status"]["hard"]);
     let used = amounts(&quota["status"]["used"]);
@@ -84,6 +97,7 @@ pub fn charge(
         return Err(format!("status unknown for quota: {name}, resources: {}", tracked.join(",")));
     }
     let mut delta = usage::usage(group, resource, object, now);
+    add(&mut delta, extra);
     let negative: Vec<&str> = delta.iter().filter(|(_, v)| v.sign() < 0).map(|(k, _)| k.as_str()).collect();
     if !negative.is_empty() {
         return Err(format!("quota usage is negative for resource(s): {}", negative.join(",")));
@@ -120,6 +134,25 @@ pub fn charge(
         ));
     }
     Ok(Some(total))
+}
+
+/// What a new ResourceClaim counts against quotas on extended resources; nothing for other objects.
+fn extended_usage(context: &Context, request: &AdmissionRequest<'_>, now: Timestamp) -> Amounts {
+    let (objects, namespace) = (&context.objects, request.namespace);
+    if (request.group, request.resource) != ("resource.k8s.io", "resourceclaims") {
+        return Amounts::new();
+    }
+    let owned_claims = |uid: &str| {
+        let mut claims = objects.list(request.group, request.resource, Some(namespace));
+        claims.retain(|claim| claim.attributes.owners.iter().any(|owner| *owner.uid == *uid));
+        claims
+    };
+    let claims = ClaimContext {
+        names: extended_resource_names(&objects.list(request.group, "deviceclasses", None)),
+        pod: &|name| objects.get("", "pods", namespace, name),
+        owned_claims: &owned_claims,
+    };
+    claims.extended_usage(request.object, now)
 }
 
 impl Quotas {
@@ -173,19 +206,21 @@ impl Quotas {
         charged: &mut Vec<String>,
     ) -> Result<(), Status> {
         let now = context.clock.now();
+        let extra = extended_usage(context, request, now);
         let mut updates: Vec<(Arc<Encoded>, Value)> = Vec::new();
         for quota in self.current(context, request.namespace) {
             if charged.contains(&quota.key()) {
                 continue;
             }
             let Ok(mut value) = quota.to_value() else { continue };
-            let total = charge(
+            let total = charge_with(
                 request.group,
                 request.resource,
                 &value,
                 request.object,
                 request.old_object.filter(|_| request.operation == Operation::Update),
                 now,
+                &extra,
             )
             .map_err(|why| refuse(request, why))?;
             if let Some(total) = total {
