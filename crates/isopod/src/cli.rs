@@ -170,7 +170,8 @@ pub fn definition() -> clap::Command {
     for name in ["images", "snapshot"] {
         definition = definition.mut_subcommand(name, |command| command.mut_args(|flag| flag.global(true)));
     }
-    component_version::extend_command(arguments::extend_command(definition))
+    // The last value of a repeated flag wins, as upstream: installers append the user's flags to their own.
+    component_version::extend_command(arguments::extend_command(definition)).args_override_self(true)
 }
 
 /// Parses this process's command line. Exits if it is invalid or only requests the version.
@@ -300,6 +301,24 @@ mod tests {
             let cli = Cli::from_arg_matches(&definition().try_get_matches_from(words).unwrap()).unwrap();
             let Command::Up(flags) = cli.command else { panic!() };
             assert_eq!(flags.disable_agent, want, "{line}");
+        }
+    }
+
+    #[test]
+    fn the_last_value_of_a_repeated_flag_wins() {
+        for (line, flag, want) in [
+            ("kube-scheduler --master=a --master=b", "master", Some("b")),
+            ("kube-scheduler --master", "master", None),
+            ("kube-scheduler --write-config-to a --write-config-to b", "write_config_to", Some("b")),
+            ("kube-controller-manager --master=a --master=b", "master", Some("b")),
+            ("kube-controller-manager --master", "master", None),
+            ("kubelet --max-pods=1 --max-pods=2", "max_pods", Some("2")),
+            ("server --node-name=a --node-name=b", "node_name", Some("b")),
+        ] {
+            let matches = definition().try_get_matches_from(["isopod"].into_iter().chain(line.split(' ')));
+            let matches = matches.unwrap_or_else(|error| panic!("{line}: {error}"));
+            let values = matches.subcommand().unwrap().1.get_raw(flag).into_iter().flatten();
+            assert_eq!(values.collect::<Vec<_>>(), Vec::from_iter(want), "{line}");
         }
     }
 

@@ -101,7 +101,7 @@ fn parse<F: Args>(
     let words = given.iter().map(|word| format!("--{}", word.trim_start_matches('-')));
     let words = defaults.into_iter().filter(is_default).chain(words);
     let command = F::augment_args(Command::new(component).no_binary_name(true).disable_help_flag(true));
-    command.try_get_matches_from(words).map_err(|error| {
+    command.args_override_self(true).try_get_matches_from(words).map_err(|error| {
         let text = error.render().to_string();
         let text = text.strip_prefix("error: ").unwrap_or(&text);
         anyhow!("--{component}-arg: {}", text.lines().next().unwrap_or_default())
@@ -220,7 +220,7 @@ mod tests {
     fn components_get_their_flags() {
         let node = NodeFlags {
             node_labels: words("a=b"),
-            kubelet_arg: words("max-pods=200 --node-labels=c=d"),
+            kubelet_arg: words("max-pods=100 max-pods=200 --node-labels=c=d"),
             ..NodeFlags::default()
         };
         let kubelet = node.kubelet().unwrap();

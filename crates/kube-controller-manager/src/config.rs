@@ -197,7 +197,7 @@ pub struct Flags {
     #[arg(long, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
     /// Address of the API server; overrides the kubeconfig's
-    #[arg(long, value_name = "URL")]
+    #[arg(long, num_args = 0..=1, value_name = "URL")]
     pub master: Option<String>,
     /// Controllers to run: '*' for the defaults, 'name' to enable one, '-name' to disable one.
     #[arg(long, value_delimiter = ',', default_value = "*", allow_hyphen_values = true)]

@@ -35,16 +35,17 @@ pub struct Flags {
     #[arg(long, value_name = "FILE")]
     pub kubeconfig: Option<PathBuf>,
     /// Address of the API server; overrides the kubeconfig's
-    #[arg(long, value_name = "URL")]
+    #[arg(long, num_args = 0..=1, value_name = "URL")]
     pub master: Option<String>,
     /// KubeSchedulerConfiguration file; the leader election flags override it
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Write the configuration, with its defaults, to this file and exit
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, num_args = 0..=1, value_name = "FILE")]
     pub write_config_to: Option<PathBuf>,
     /// Retry an unschedulable pod after this time, even if no change of the cluster suggests it
     #[arg(long, default_value = "5m0s", value_parser = duration, value_name = "DURATION")]
+    #[arg(num_args = 0..=1, default_missing_value = "5m0s")]
     pub pod_max_in_unschedulable_pods_duration: Duration,
     /// Enable leader election: run only while holding a lease
     #[arg(long, num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
