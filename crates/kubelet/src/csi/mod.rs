@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 pub use crate::grpc::Plugin;
 
@@ -57,6 +59,27 @@ impl Capabilities {
 pub struct Driver {
     pub plugin: Plugin,
     pub capabilities: Capabilities,
+}
+
+/// The exclusive right to call the driver about one volume.
+struct Turn(Arc<tokio::sync::OwnedMutexGuard<()>>);
+
+impl Turn {
+    /// Runs a call to its end, and keeps the turn until then, even if the caller is dropped. A pod that ends drops its
+    /// setup, but the driver would go on, and might mount the volume after its teardown.
+    async fn complete<T: Send + 'static>(
+        &self,
+        tasks: &TaskTracker,
+        shutdown: &CancellationToken,
+        call: impl Future<Output = Result<T, String>> + Send + 'static,
+    ) -> Result<T, String> {
+        let turn = self.0.clone();
+        let task = tasks.spawn(shutdown.clone().run_until_cancelled_owned(async move {
+            let _turn = turn;
+            call.await
+        }));
+        task.await.map_err(|e| e.to_string())?.unwrap_or_else(|| Err("the kubelet is shutting down".into()))
+    }
 }
 
 /// The registered drivers, and whose turn it is with each volume.
@@ -109,14 +132,14 @@ impl Csi {
     }
 
     /// One call at a time for each volume, as CSI wants it.
-    async fn turn(&self, volume: &str) -> tokio::sync::OwnedMutexGuard<()> {
+    async fn turn(&self, volume: &str) -> Turn {
         let turn = {
             let mut turns = self.turns.lock();
             // Those that nobody holds or waits for are not needed.
             turns.retain(|_, turn| Arc::strong_count(turn) > 1);
             turns.entry(volume.to_owned()).or_default().clone()
         };
-        turn.lock_owned().await
+        Turn(Arc::new(turn.lock_owned().await))
     }
 
     /// The CSI volumes that pods on this node have or that are staged for them, as a node's status names them: none of these may be
@@ -138,7 +161,22 @@ impl Csi {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
+
     use super::*;
+
+    #[tokio::test]
+    async fn teardown_waits_for_the_call_of_an_aborted_setup() {
+        let (csi, tasks, shutdown) =
+            (Csi::new(Path::new("/data")), TaskTracker::new(), CancellationToken::new());
+        let (respond, response) = tokio::sync::oneshot::channel();
+        let call = async { response.await.map_err(|e| e.to_string()) };
+        let setup = async { csi.turn("v").await.complete(&tasks, &shutdown, call).await };
+        assert!(setup.now_or_never().is_none());
+        assert!(csi.turn("v").now_or_never().is_none(), "the call is still in flight");
+        respond.send(()).expect("the call was not dropped");
+        csi.turn("v").await;
+    }
 
     #[test]
     fn drivers_see_the_usual_paths() {

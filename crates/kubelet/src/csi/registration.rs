@@ -75,6 +75,21 @@ fn updates(old: &Value, name: &str, node: Option<&NodeGetInfoResponse>) -> Vec<V
     }
 }
 
+/// Refuses a driver that contradicts the node's labels: volumes and pods were placed by them.
+fn check_topology(
+    reported: &BTreeMap<&String, &String>,
+    labels: &BTreeMap<String, String>,
+) -> Result<(), String> {
+    for (key, value) in reported {
+        if let Some(old) = labels.get(*key).filter(|old| old != value) {
+            return Err(format!(
+                "detected topology value collision: driver reported {key:?}:{value:?} but existing label is {key:?}:{old:?}"
+            ));
+        }
+    }
+    Ok(())
+}
+
 /// Writes a driver into the node's annotation, its labels and its CSINode; `None` takes it out again.
 pub(super) async fn enter(
     kubelet: &Arc<Kubelet>,
@@ -95,6 +110,7 @@ pub(super) async fn enter(
     let ids = (!ids.is_empty()).then(|| json!(ids).to_string());
     let labels: BTreeMap<&String, &String> =
         info.iter().flat_map(|i| i.accessible_topology.iter()).flat_map(|t| &t.segments).collect();
+    check_topology(&labels, &node.metadata.labels.clone().unwrap_or_default())?;
     let patch = json!({"metadata": {"annotations": {NODE_IDS: ids}, "labels": labels}});
     nodes.patch(own, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
 
@@ -158,6 +174,15 @@ mod tests {
             assert_eq!(lists.iter().map(Vec::len).collect::<Vec<_>>(), lengths, "{entry}");
         }
         assert_eq!(updates(&json!([{"name": "x", "nodeID": "n"}]), "x", None).len(), 1);
+    }
+
+    #[test]
+    fn a_driver_may_add_topology_labels_but_not_change_them() {
+        let labels = BTreeMap::from([("zone".to_owned(), "a".to_owned())]);
+        for (key, value, accepted) in [("zone", "a", true), ("rack", "b", true), ("zone", "b", false)] {
+            let (key, value) = (key.to_owned(), value.to_owned());
+            assert_eq!(check_topology(&[(&key, &value)].into(), &labels).is_ok(), accepted, "{key}={value}");
+        }
     }
 
     #[test]

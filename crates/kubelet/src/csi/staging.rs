@@ -10,7 +10,8 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
 
-use super::api::{Empty, NodeUnstageVolumeRequest};
+use super::Plugin;
+use super::api::{Empty, NodeStageVolumeRequest, NodeUnstageVolumeRequest};
 use super::volumes::{DATA, records_to_unpublish};
 use crate::files::{entries, is_listed};
 use crate::grpc::describe;
@@ -110,6 +111,23 @@ pub fn record(directory: &Path, volume: &Volume) -> std::io::Result<()> {
     }
     let record = BTreeMap::from([("driverName", &volume.driver), ("volumeHandle", &volume.handle)]);
     crate::files::replace(&directory.with_file_name(DATA), &serde_json::to_vec(&record)?)
+}
+
+/// Has the driver stage a volume, and remembers what is certain afterwards.
+pub(super) async fn stage(
+    kubelet: Arc<Kubelet>,
+    plugin: Plugin,
+    request: NodeStageVolumeRequest,
+    directory: PathBuf,
+) -> Result<(), String> {
+    if let Err(status) = plugin.try_call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request).await {
+        if is_final(&status) {
+            kubelet.csi.staging.forget(&directory);
+        }
+        return Err(describe(&status));
+    }
+    kubelet.csi.staging.staged(&directory);
+    Ok(())
 }
 
 /// All volumes that are staged, or may be.

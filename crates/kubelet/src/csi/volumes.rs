@@ -18,7 +18,6 @@ use super::api::{
 use super::staging::{self, Volume};
 use super::{Capabilities, limits};
 use crate::files::{entries, is_listed};
-use crate::grpc::describe;
 use crate::kubelet::{Kubelet, api_message};
 use crate::mount_table::is_mount_point;
 use crate::pod::spec;
@@ -261,7 +260,7 @@ async fn set_up(
         }
         publish_context = status.attachment_metadata.unwrap_or_default();
     }
-    let _guard = csi.turn(&wanted.handle).await;
+    let turn = csi.turn(&wanted.handle).await;
     let by_driver = group.filter(|_| driver.capabilities.mount_group);
     let capability = VolumeCapability {
         block: wanted.block.then_some(Empty {}),
@@ -313,14 +312,8 @@ async fn set_up(
                 volume_context: wanted.context.clone(),
             };
             staging::record(&directory, &volume).map_err(io)?;
-            let staged = driver.plugin.try_call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request).await;
-            if let Err(status) = staged {
-                if staging::is_final(&status) {
-                    csi.staging.forget(&directory);
-                }
-                return Err(describe(&status).into());
-            }
-            csi.staging.staged(&directory);
+            let stage = staging::stage(kubelet.clone(), driver.plugin.clone(), request, directory);
+            turn.complete(&kubelet.tasks, &kubelet.shutdown, stage).await?;
         }
     }
     let mut context = wanted.context.clone();
@@ -352,7 +345,9 @@ async fn set_up(
         secrets: publish_secrets,
         volume_context: context,
     };
-    driver.plugin.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request).await?;
+    let publish =
+        async move { driver.plugin.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request).await };
+    turn.complete(&kubelet.tasks, &kubelet.shutdown, publish).await?;
     if let Some(ownership) = ownership {
         let applied = ownership.apply(&target).await;
         applied.map_err(|e| format!("applyFSGroup failed for vol {}: {e}", wanted.handle))?;
