@@ -12,6 +12,7 @@ pub mod handler;
 pub mod list;
 pub mod output;
 pub mod ownership;
+mod pod_binding;
 mod pod_status;
 pub mod selection;
 pub mod subresource;

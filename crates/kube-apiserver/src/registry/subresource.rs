@@ -272,10 +272,8 @@ async fn bind(
     let uid = meta::text(&binding, "uid").to_owned();
     let version = meta::text(&binding, "resourceVersion").to_owned();
     let now = registry.clock.now_rfc3339();
-    let labels = binding["metadata"]["labels"].clone();
-    let annotations = binding["metadata"]["annotations"].clone();
     write
-        .amend(&namespace, &name, &|pod| {
+        .bind_pod(&namespace, &name, &|pod| {
             let conflict = |why: String| Status::conflict("pods/binding", "", &name, why);
             for (what, wanted) in [("UID", &uid), ("ResourceVersion", &version)] {
                 let field = if what == "UID" { "uid" } else { "resourceVersion" };
@@ -301,8 +299,8 @@ async fn bind(
             }
             pod["spec"]["nodeName"] = node.as_str().into();
             api::value::Write::remove(pod, "status.nominatedNodeName");
-            for (what, values) in [("labels", &labels), ("annotations", &annotations)] {
-                for (k, v) in values.as_object().into_iter().flatten() {
+            for what in ["labels", "annotations"] {
+                for (k, v) in binding["metadata"][what].as_object().into_iter().flatten() {
                     pod["metadata"][what][k.as_str()] = v.clone();
                 }
             }
