@@ -44,6 +44,7 @@ use ::http::{Request, Response};
 use anyhow::Context;
 use apimachinery::user::UserInfo;
 use futures::Stream;
+use futures::future::BoxFuture;
 use storage::Store;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -89,7 +90,13 @@ pub struct Handle {
 impl Handle {
     /// Handles a request from an authenticated component.
     pub async fn call(&self, request: Request<Body>, user: UserInfo) -> Response<Body> {
-        filters::handle(&self.server, request, Caller::Known(user)).await
+        self.call_boxed(request, user).await
+    }
+
+    /// Boxed for the reason given at [`spawn_request_tasks`].
+    #[inline(never)]
+    fn call_boxed(&self, request: Request<Body>, user: UserInfo) -> BoxFuture<'_, Response<Body>> {
+        Box::pin(filters::handle(&self.server, request, Caller::Known(user)))
     }
 
     /// Lists and then watches the objects that `wanted` selects, indefinitely and without authorization.
@@ -224,6 +231,24 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     TcpListener::from_std(transport::socket::listen(address)?)
 }
 
+/// Starts the watch cache and the listener.
+///
+/// Not part of an `async fn`: those are compiled in the crate that awaits them, with all that they await. The whole path
+/// of a request would end up in the binary's crate, which is optimized for size.
+#[inline(never)]
+fn spawn_request_tasks(
+    server: &Arc<Server>,
+    listener: tokio::net::TcpListener,
+    tls: Arc<rustls::ServerConfig>,
+    grace: Duration,
+) -> [tokio::task::JoinHandle<()>; 2] {
+    let ending = &server.registry.ending;
+    [
+        tokio::spawn(server.registry.cache.clone().run(ending.clone())),
+        tokio::spawn(http::connection::serve(listener, tls, server.clone(), ending.clone(), grace)),
+    ]
+}
+
 impl Prepared {
     /// Serves until `shutdown`.
     pub async fn run(self, shutdown: CancellationToken) -> anyhow::Result<()> {
@@ -231,9 +256,7 @@ impl Prepared {
         let registry = server.registry.clone();
         let ending = registry.ending.clone();
         let registry_after = registry.clone();
-        let caches = tokio::spawn(registry.cache.clone().run(ending.clone()));
-        let accepting =
-            tokio::spawn(http::connection::serve(listener, tls, server.clone(), ending.clone(), grace));
+        let [caches, accepting] = spawn_request_tasks(&server, listener, tls, grace);
         let mut ready = bootstrap.ready();
         let starting = {
             let (registry, ending, server) = (registry.clone(), ending.clone(), server.clone());

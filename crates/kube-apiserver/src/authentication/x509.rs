@@ -63,7 +63,8 @@ struct CacheEntry {
 pub struct ClientCertificates {
     verifier: Verifier,
     clock: Clock,
-    cache: Mutex<HashMap<[u8; 32], CacheEntry>>,
+    /// By the certificate itself: computing its fingerprint would take a fiftieth of a request.
+    cache: Mutex<HashMap<Vec<u8>, CacheEntry>>,
     left: Arc<Timer>,
 }
 
@@ -87,22 +88,21 @@ impl ClientCertificates {
 
     pub fn user(&self, chain: &[Vec<u8>]) -> Result<UserInfo, String> {
         let leaf = chain.first().ok_or("no certificate")?;
-        let fingerprint = fingerprint(leaf);
         let now = self.clock.now().as_second();
-        if let Some(known) = self.cache.lock().get(&fingerprint)
+        if let Some(known) = self.cache.lock().get(leaf)
             && now < known.expires
         {
             self.observe_expiry(known.expires - now);
             return Ok(known.user.clone());
         }
         self.verifier.verify(chain, &self.clock)?;
-        let (user, expires) = read(leaf, &fingerprint)?;
+        let (user, expires) = read(leaf, &fingerprint(leaf))?;
         self.observe_expiry(expires - now);
         let mut cache = self.cache.lock();
         if cache.len() >= CACHE_ENTRIES_MAX {
             cache.clear();
         }
-        cache.insert(fingerprint, CacheEntry { user: user.clone(), expires });
+        cache.insert(leaf.clone(), CacheEntry { user: user.clone(), expires });
         Ok(user)
     }
 }
