@@ -3,6 +3,7 @@
 //! Sketch: an object costs one pointer in an ordered set (namespace, name), and one more per index entry; keys are read from the
 //! object itself, never copied. Readers take a read lock for the time of a lookup and clone the pointer.
 
+use std::any::Any;
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::collections::{BTreeSet, HashMap};
@@ -97,7 +98,8 @@ impl PartialOrd for dyn ByName + '_ {
 }
 impl Ord for dyn ByName + '_ {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.pair().cmp(&other.pair())
+        let (a, b) = (self.pair(), other.pair());
+        compare_names(a.0, b.0).then_with(|| compare_names(a.1, b.1))
     }
 }
 impl PartialEq for Entry {
@@ -196,6 +198,8 @@ struct Shared {
     /// Held while subscribers are notified, so that all get changes in order and a new subscriber misses none.
     subscribers: Mutex<Vec<Subscriber>>,
     synced: watch::Sender<bool>,
+    /// The last result of [`Informer::decode_shared`], until all subscribers have been notified.
+    decoded: Mutex<Option<(Arc<Encoded>, Arc<dyn Any + Send + Sync>)>>,
 }
 
 /// An informer without a type. Cheap to clone.
@@ -213,6 +217,7 @@ impl RawInformer {
                 state: RwLock::default(),
                 subscribers: Mutex::default(),
                 synced: watch::Sender::new(false),
+                decoded: Mutex::default(),
             }),
         }
     }
@@ -314,6 +319,7 @@ impl RawInformer {
             f(&Delta::Added(object));
         }
         subscribers.push(Arc::new(f));
+        self.shared.decoded.lock().take();
     }
 
     pub(crate) fn apply(&self, event: SourceEvent) {
@@ -352,6 +358,7 @@ impl RawInformer {
             }
             SourceEvent::Bookmark(_) => {}
         }
+        self.shared.decoded.lock().take();
     }
 
     fn put(&self, new: Arc<Encoded>) -> Delta {
@@ -427,6 +434,23 @@ impl<K: DeserializeOwned> Informer<K> {
             }
         }
     }
+
+    /// As [`Informer::decode`], for subscribers: however many read a change, it is decoded once.
+    pub fn decode_shared(&self, object: &Arc<Encoded>) -> Option<Arc<K>>
+    where
+        K: Send + Sync + 'static,
+    {
+        let mut last = self.raw.shared.decoded.lock();
+        if let Some((source, typed)) = &*last
+            && Arc::ptr_eq(source, object)
+            && let Ok(typed) = typed.clone().downcast()
+        {
+            return Some(typed);
+        }
+        let typed = Arc::new(self.decode(object)?);
+        *last = Some((object.clone(), typed.clone()));
+        Some(typed)
+    }
 }
 
 #[cfg(test)]
@@ -472,6 +496,24 @@ mod tests {
         let service: Service = object.decode().unwrap();
         assert_eq!(service.metadata.creation_timestamp, None);
         assert_eq!(service.status.unwrap().conditions.unwrap()[0].type_, "A");
+    }
+
+    #[test]
+    fn subscribers_share_one_decoded_object_for_each_change() {
+        let informer =
+            Informer::<ConfigMap>::new(RawInformer::new(Resource::of::<ConfigMap>(), Selection::all()));
+        let received = Arc::new(Mutex::new(Vec::new()));
+        for _ in 0..2 {
+            let (received, typed) = (received.clone(), informer.clone());
+            informer.subscribe(move |delta| received.lock().extend(typed.decode_shared(delta.object())));
+        }
+        for version in [1, 2] {
+            informer.apply(SourceEvent::Applied(object("a", "x", "u", version)));
+            let [first, second] = std::mem::take(&mut *received.lock()).try_into().unwrap();
+            assert!(Arc::ptr_eq(&first, &second));
+            assert_eq!(first.metadata.resource_version, Some(version.to_string()));
+            assert_eq!(Arc::strong_count(&first), 2, "the informer keeps no decoded object");
+        }
     }
 
     #[tokio::test]

@@ -8,12 +8,12 @@ use std::time::Duration;
 use client::{Delta, EventRecorder, Informer, reference, run_workers};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
-use kube::api::{Patch, PatchParams};
+use kube::api::Patch;
 use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::Context;
-use crate::support::errors::IgnoreNotFound;
+use crate::support::nodes::patch_node;
 
 /// Each waits for a durable write; concurrent writes share one fsync.
 const WORKERS: usize = 64;
@@ -101,6 +101,12 @@ impl Range {
     }
 
     fn allocate(&mut self, node: &str) -> Option<IpNet> {
+        // An earlier attempt may have been written although the cache, or its response, does not show it.
+        if let Some(index) = self.by_node.get(node)
+            && self.used.get(index).is_some_and(|user| user == node)
+        {
+            return self.part(*index);
+        }
         while self.used.contains_key(&self.search_from) {
             self.search_from += 1;
         }
@@ -157,7 +163,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             c.ranges.lock().iter_mut().for_each(|r| r.release(node.name()));
         }
         _ => {
-            let Some(node) = c.nodes.decode(delta.object()) else { return };
+            let Some(node) = c.nodes.decode_shared(delta.object()) else { return };
             let has = pod_cidrs(&node);
             if has.is_empty() {
                 q.add(delta.object().name().to_owned());
@@ -193,12 +199,7 @@ impl Controller {
         if !pod_cidrs(&node).is_empty() || node.metadata.deletion_timestamp.is_some() {
             return Ok(None);
         }
-        let parts: Option<Vec<IpNet>> = {
-            let mut ranges = self.ranges.lock();
-            // The allocation from an earlier failed attempt.
-            ranges.iter_mut().for_each(|r| r.release(name));
-            ranges.iter_mut().map(|r| r.allocate(name)).collect()
-        };
+        let parts: Option<Vec<IpNet>> = self.ranges.lock().iter_mut().map(|r| r.allocate(name)).collect();
         let Some(parts) = parts else {
             self.ranges.lock().iter_mut().for_each(|r| r.release(name));
             let text = format!("Node {name} status is now: CIDRNotAvailable");
@@ -207,8 +208,7 @@ impl Controller {
         };
         let parts: Vec<String> = parts.iter().map(ToString::to_string).collect();
         let patch = json!({"spec": {"podCIDR": parts.first(), "podCIDRs": parts}});
-        let api = self.ctx.client.all::<Node>();
-        api.patch(name, &PatchParams::default(), &Patch::Strategic(patch)).await.ignore_not_found()?;
+        patch_node(&self.ctx, name, &Patch::Strategic(patch)).await?;
         Ok(None)
     }
 }
@@ -216,6 +216,15 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_second_attempt_keeps_the_subnet_of_the_first() {
+        let mut range = Range::new("10.244.0.0/22".parse().unwrap(), 24).unwrap();
+        let (lower, first) = (range.allocate("gone"), range.allocate("a"));
+        range.release("gone");
+        assert_eq!(range.allocate("a"), first);
+        assert_eq!(range.allocate("b"), lower);
+    }
 
     #[test]
     fn allocates_the_lowest_free_subnet() {

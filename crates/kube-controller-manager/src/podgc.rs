@@ -91,7 +91,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         match delta {
             Delta::Deleted(_) => c.queue.add_after(Key::Node(name), QUARANTINE),
             _ => {
-                if c.nodes.decode(delta.object()).is_some_and(|n| is_out_of_service(&n)) {
+                if c.nodes.decode_shared(delta.object()).is_some_and(|n| is_out_of_service(&n)) {
                     c.queue.add(Key::Node(name));
                 }
             }

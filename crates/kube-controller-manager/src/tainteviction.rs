@@ -102,8 +102,8 @@ impl Controller {
             Delta::Deleted(_) => Vec::new(),
             _ => self
                 .nodes
-                .decode(object)
-                .and_then(|n| n.spec?.taints)
+                .decode_shared(object)
+                .and_then(|n| n.spec.as_ref()?.taints.clone())
                 .unwrap_or_default()
                 .into_iter()
                 .filter(|t| t.effect == "NoExecute")

@@ -131,14 +131,14 @@ impl Controller {
 
     /// Ignores changes that do not affect placement, such as heartbeats.
     fn node_changed(&self, delta: &Delta) {
-        if let Delta::Updated { old, new } = delta {
-            let placement = |o: &apimachinery::object::Encoded| {
-                let node = self.nodes.decode(o)?;
-                Some((node.metadata.labels, node.spec?.taints))
-            };
-            if placement(old) == placement(new) {
-                return;
-            }
+        let taints = |node: &Node| node.spec.as_ref()?.taints.clone();
+        if let Delta::Updated { old, new } = delta
+            && !self.sets.is_empty()
+            && old.attributes.labels == new.attributes.labels
+            && self.nodes.decode(old).and_then(|n| taints(&n))
+                == self.nodes.decode_shared(new).and_then(|n| taints(&n))
+        {
+            return;
         }
         self.sets.list(None).iter().for_each(|s| self.queue.add(s.key()));
     }

@@ -12,7 +12,7 @@ use client::{Delta, EventRecorder, Informer, Selection, WorkQueue, run_workers};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
-use kube::api::{Patch, PatchParams, PostParams};
+use kube::api::{Patch, PostParams};
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use self::metrics::Metrics;
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound};
+use crate::support::nodes::patch_node;
 use crate::support::pods;
 pub use zones::UnhealthyZones;
 use zones::{Change, Turn, Zones, zone_of};
@@ -108,7 +109,7 @@ impl Controller {
             self.recorder.normal(&reference(&name), "RemovingNode", text);
             return;
         }
-        let Some(node) = self.nodes.decode(object) else { return };
+        let Some(node) = self.nodes.decode_shared(object) else { return };
         let heartbeat =
             plan::condition(&node, "Ready").and_then(|c| c.last_heartbeat_time.as_ref()).map(|t| t.0);
         {
@@ -205,8 +206,7 @@ impl Controller {
         }
         if let Some(taints) = plan::taints(node, evict, now) {
             let patch = json!({"metadata": {"resourceVersion": node.metadata.resource_version}, "spec": {"taints": taints}});
-            let api = self.ctx.client.all::<Node>();
-            api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await.ignore_not_found()?;
+            patch_node(&self.ctx, name, &Patch::Merge(patch)).await?;
             if begins && evict {
                 self.metrics.evicted(&zone_of(node));
             }

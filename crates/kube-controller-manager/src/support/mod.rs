@@ -7,6 +7,7 @@ pub(crate) mod evictions;
 pub(crate) mod expectations;
 #[cfg(test)]
 pub(crate) mod fake_api;
+pub(crate) mod nodes;
 pub(crate) mod ownership;
 pub(crate) mod pod_control;
 pub(crate) mod pods;
