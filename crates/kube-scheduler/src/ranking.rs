@@ -59,6 +59,25 @@ impl Ranking {
         }
     }
 
+    /// The highest-scoring slots, in order.
+    pub(crate) fn best_slots(&self) -> Vec<usize> {
+        /// Scanning this many leaves is faster than descending further.
+        const RUN: usize = 64;
+        let Some(best) = self.tree.get(1).filter(|best| best.count > 0) else { return Vec::new() };
+        let run = RUN.min(self.leaves());
+        let runs = self.leaves() / run;
+        // One spare element, so that the scan needs no branch.
+        let (mut slots, mut found) = (vec![0; best.count as usize + 1], 0);
+        for start in (0..runs).filter(|i| self.tree[runs + i].score == best.score).map(|i| i * run) {
+            for (i, leaf) in self.tree[self.leaves() + start..][..run].iter().enumerate() {
+                slots[found] = start + i;
+                found += usize::from(leaf.score == best.score);
+            }
+        }
+        slots.truncate(found);
+        slots
+    }
+
     /// Among the highest-scoring slots, returns the one at index `tie` modulo their count.
     pub fn choose(&self, tie: u64) -> Option<usize> {
         let best = self.tree.get(1).filter(|best| best.count > 0)?;
@@ -79,6 +98,18 @@ impl Ranking {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_best_slots_are_those_that_ties_choose_from() {
+        for slots in [0, 1, 2, 63, 64, 65, 1000] {
+            let score = |slot: usize| (slot % 7 != 1).then_some((slot * slot % 191 / 8) as i32);
+            let ranking = Ranking::new((0..slots).map(score));
+            let best = (0..slots).filter_map(score).max();
+            let want: Vec<usize> = (0..slots).filter(|slot| score(*slot) == best).collect();
+            assert_eq!(ranking.best_slots(), want, "{slots} slots");
+            assert_eq!(ranking.choose(0), want.first().copied());
+        }
+    }
 
     #[test]
     fn ties_are_broken_in_the_order_of_slots() {

@@ -29,11 +29,13 @@ impl Tally {
         Tally { key: key.to_owned(), counts: vec![0; domains.count], domains }
     }
 
+    #[inline(always)]
     fn domain(&self, slot: usize) -> Option<usize> {
         self.domains.of.get(slot).copied().filter(|d| *d != NOWHERE).map(|d| d as usize)
     }
 
     /// `None` where the node has no such label.
+    #[inline(always)]
     fn get(&self, slot: usize) -> Option<i64> {
         self.domain(slot).map(|d| self.counts[d])
     }
@@ -42,6 +44,24 @@ impl Tally {
         let Some(domain) = self.domain(slot) else { return false };
         self.counts[domain] += n;
         true
+    }
+}
+
+/// A condition on the count in a node's domain.
+struct Check<'a> {
+    tally: &'a Tally,
+    /// The least and the greatest count.
+    allowed: [i64; 2],
+    outside: &'static Arc<Rejection>,
+    /// The rejection of nodes without the topology key, unless they pass.
+    unlabeled: Option<&'static Arc<Rejection>>,
+}
+
+impl Check<'_> {
+    #[inline(always)]
+    fn rejection(&self, slot: usize) -> Option<&'static Arc<Rejection>> {
+        let Some(count) = self.tally.get(slot) else { return self.unlabeled };
+        ((count < self.allowed[0]) | (count > self.allowed[1])).then_some(self.outside)
     }
 }
 
@@ -359,34 +379,51 @@ impl Relations {
         }
     }
 
+    /// What a node must satisfy, in the order of upstream's filters.
+    fn checks<'a>(&'a self, limits: &'a Limits) -> impl Iterator<Item = Check<'a>> {
+        let spread = self.hard.iter().zip(&limits.spread).map(|(spread, most)| Check {
+            tally: &spread.tally,
+            allowed: [i64::MIN, *most],
+            outside: &SKEWED,
+            unlabeled: Some(&NO_LABEL),
+        });
+        let together = self.affinity.iter().map(|tally| Check {
+            tally,
+            // The first of a set of pods with affinity to each other may use any node that has the topology keys.
+            allowed: [if limits.first { i64::MIN } else { 1 }, i64::MAX],
+            outside: &NOT_TOGETHER,
+            unlabeled: Some(&NOT_TOGETHER),
+        });
+        let empty = |outside: &'static Arc<Rejection>| {
+            move |tally| Check { tally, allowed: [i64::MIN, 0], outside, unlabeled: None }
+        };
+        let apart = self.anti_affinity.iter().map(empty(&NOT_APART));
+        let unwanted = self.forbidden.iter().filter(|_| self.filters).map(empty(&UNWANTED));
+        spread.chain(together).chain(apart).chain(unwanted)
+    }
+
     /// Filters the node of a slot.
     pub fn filter(&self, limits: &Limits, slot: usize) -> Result<(), &'static Arc<Rejection>> {
-        for (spread, most) in self.hard.iter().zip(&limits.spread) {
-            match spread.tally.get(slot) {
-                None => return Err(&NO_LABEL),
-                // Ineligible nodes belong to domains that may have no count.
-                Some(count) if count > *most => return Err(&SKEWED),
-                Some(_) => {}
+        self.checks(limits).find_map(|check| check.rejection(slot)).map_or(Ok(()), Err)
+    }
+
+    /// Keeps the slots that pass [`Relations::filter`]. One pass for each check is several times faster than that.
+    pub(crate) fn retain_feasible(&self, limits: &Limits, slots: &mut Vec<usize>) {
+        for check in self.checks(limits) {
+            let mut kept = 0;
+            // Without a branch, which could not be predicted.
+            for i in 0..slots.len() {
+                let slot = slots[i];
+                slots[kept] = slot;
+                kept += usize::from(check.rejection(slot).is_none());
             }
+            slots.truncate(kept);
         }
-        let mut together = true;
-        for tally in &self.affinity {
-            match tally.get(slot) {
-                None => return Err(&NOT_TOGETHER),
-                Some(count) => together &= count > 0,
-            }
-        }
-        // The first of a set of pods with affinity to each other may use any node that has the topology keys.
-        if !together && !limits.first {
-            return Err(&NOT_TOGETHER);
-        }
-        if self.anti_affinity.iter().any(|t| t.get(slot).is_some_and(|n| n > 0)) {
-            return Err(&NOT_APART);
-        }
-        if self.filters && self.forbidden.iter().any(|t| t.get(slot).is_some_and(|n| n > 0)) {
-            return Err(&UNWANTED);
-        }
-        Ok(())
+    }
+
+    /// Whether these only filter nodes, and add nothing to their scores.
+    pub(crate) fn only_filter(&self) -> bool {
+        self.soft.is_empty() && self.preferred.is_empty()
     }
 
     /// Scores from 0 to 100, higher for fewer matching pods in the domain. `None` if there is nothing to score.

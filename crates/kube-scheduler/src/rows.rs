@@ -164,7 +164,23 @@ impl Rows {
     /// Selects a highest-scoring slot for a pod that depends only on the rows. Also returns `None` if scores must be
     /// normalized across nodes.
     pub fn choose(&self, tie: u64) -> Option<usize> {
-        if self.relative > 0 || self.knows_images() { None } else { self.ranking.choose(tie) }
+        self.final_ranking()?.choose(tie)
+    }
+
+    /// The nodes by their scores, unless those must be normalized across nodes.
+    pub(crate) fn final_ranking(&self) -> Option<&Ranking> {
+        (self.relative == 0 && !self.knows_images()).then_some(&self.ranking)
+    }
+
+    /// The slots of the nodes that the pod fits on.
+    pub(crate) fn feasible_slots(&self) -> Vec<usize> {
+        let mut slots = Vec::with_capacity(self.rows.len());
+        for (slot, row) in self.rows.iter().enumerate() {
+            if row.rank().is_some() {
+                slots.push(slot);
+            }
+        }
+        slots
     }
 
     /// Each rejection with its number of nodes, if all nodes are rejected.
@@ -175,7 +191,7 @@ impl Rows {
 
     /// The node's ImageLocality score, 0 to 100.
     pub fn image_score(&self, slot: usize) -> i64 {
-        self.images.scores.get(&slot).copied().unwrap_or(0)
+        self.images.scores.get(slot).map_or(0, |score| i64::from(*score))
     }
 
     pub fn knows_images(&self) -> bool {
@@ -188,7 +204,8 @@ impl Rows {
 struct ImageScores {
     version: u64,
     nodes: usize,
-    scores: HashMap<usize, i64>,
+    /// By slot, up to the last node with a score.
+    scores: Vec<u8>,
 }
 
 impl ImageScores {
@@ -199,9 +216,13 @@ impl ImageScores {
         (self.version, self.nodes) = (snapshot.images_version, snapshot.known_nodes());
         self.scores.clear();
         for slot in pod.images.iter().filter_map(|image| snapshot.images.get(image)).flat_map(HashMap::keys) {
-            self.scores.entry(*slot).or_insert_with(|| image_score(pod, *slot, snapshot));
+            if self.scores.get(*slot).is_none_or(|score| *score == 0)
+                && let score @ 1.. = image_score(pod, *slot, snapshot)
+            {
+                self.scores.resize(self.scores.len().max(slot + 1), 0);
+                self.scores[*slot] = score as u8;
+            }
         }
-        self.scores.retain(|_, score| *score > 0);
     }
 }
 

@@ -14,7 +14,7 @@ use crate::node::Node;
 use crate::pod::Pod;
 use crate::profile::{Plugin, Profile};
 use crate::relations::{Limits, Relations, RelationsCache};
-use crate::rows::{self, Row, RowsCache};
+use crate::rows::{self, Row, Rows, RowsCache};
 use crate::snapshot::Snapshot;
 use crate::volumes::{self, PodVolumes};
 
@@ -275,7 +275,7 @@ pub fn decide(
     if let Some(node) = nominated(profile, pod, snapshot, memory) {
         return Decision::Node(node);
     }
-    if let Some(slot) = choose_alone(profile, pod, snapshot, memory, tie) {
+    if let Some(slot) = choose_from_caches(profile, pod, snapshot, memory, tie) {
         return Decision::Node(snapshot.nodes[slot].name.clone());
     }
     let feasible = feasible(profile, pod, snapshot, memory);
@@ -285,23 +285,44 @@ pub fn decide(
     }
 }
 
-/// A fast path for [`choose`], for pods without inter-pod constraints, volumes or devices: it does not visit every
-/// node. Returns `None` if all nodes must be evaluated.
-fn choose_alone(
+/// A fast path for [`choose`], for pods whose filters are all cached: it collects no rejections, and where the
+/// ranking has the final scores it visits only nodes that can win.
+/// Returns `None` if there are other filters, or no node is feasible.
+fn choose_from_caches(
     profile: &Profile,
     pod: &Arc<Pod>,
     snapshot: &Snapshot,
     memory: &mut Memory,
     tie: u64,
 ) -> Option<usize> {
-    let alone = pod.disks.is_empty()
+    let cached = pod.disks.is_empty()
         && pod.required_features.is_empty()
         && snapshot.nominated_nodes().is_empty()
         && named_nodes(pod).is_none()
         && matches!(volumes::of_pod(profile, pod, snapshot), Ok(None))
-        && matches!(devices::of_pod(profile, pod, &snapshot.devices), Ok(None))
-        && memory.relations.get(profile, pod, snapshot).is_none();
-    if alone { memory.rows.get(profile, pod, snapshot).choose(tie) } else { None }
+        && matches!(devices::of_pod(profile, pod, &snapshot.devices), Ok(None));
+    if !cached {
+        return None;
+    }
+    let rows = memory.rows.get(profile, pod, snapshot);
+    let relations = memory.relations.get(profile, pod, snapshot);
+    let Some(relations) = relations else {
+        return rows
+            .choose(tie)
+            .or_else(|| choose(&cached_totals(profile, &rows.feasible_slots(), rows, None), tie));
+    };
+    let limits = relations.for_pod(pod, snapshot);
+    // Usually one of the highest-scoring nodes passes, and then no other can win.
+    if let Some(ranking) = rows.final_ranking().filter(|_| relations.only_filter()) {
+        let mut best = ranking.best_slots();
+        relations.retain_feasible(&limits, &mut best);
+        if let Some(at) = tie.checked_rem(best.len() as u64) {
+            return Some(best[at as usize]);
+        }
+    }
+    let mut slots = rows.feasible_slots();
+    relations.retain_feasible(&limits, &mut slots);
+    choose(&cached_totals(profile, &slots, rows, Some(relations)), tie)
 }
 
 /// Explains why a pod is unschedulable without visiting every node, in the common case that per-node filters reject all
@@ -399,10 +420,11 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
     // A pod that names its nodes, as daemon pods do, is not filtered against the others.
     if let Some(names) = names {
         let nodes = names.iter().filter_map(|name| snapshot.node(name)).filter(|n| n.known);
-        let named: Vec<(usize, Row)> = nodes.map(|node| (node.slot, rows::row(profile, pod, node))).collect();
+        let named: BTreeMap<usize, Row> =
+            nodes.map(|node| (node.slot, rows::row(profile, pod, node))).collect();
         for (slot, row) in &named {
             match filter(*slot, row) {
-                Ok(()) => candidates.push((*slot, row)),
+                Ok(()) => candidates.push(*slot),
                 Err(refusal) if refusal.aborts => return refused.abort(&refusal),
                 Err(refusal) => refused.rejections.push((*slot, refusal)),
             }
@@ -411,21 +433,20 @@ pub fn feasible(profile: &Profile, pod: &Arc<Pod>, snapshot: &Snapshot, memory: 
         refused
             .counted
             .push((Arc::new(Rejection::new("NodeAffinity", reason, false)), refused.nodes - named.len()));
-        let mut scores =
-            totals(profile, &candidates, Some(&|slot| rows::image_score(pod, slot, snapshot)), relations);
+        let image_score = |slot| rows::image_score(pod, slot, snapshot);
+        let mut scores = totals(profile, &candidates, |slot| &named[&slot], Some(image_score), relations);
         add_device_scores(profile, &mut scores, &device_scores);
         return Feasible { scores, refused };
     }
     let rows = rows.get(profile, pod, snapshot);
     for (slot, row) in rows.rows.iter().enumerate().filter(|(_, row)| row.known) {
         match filter(slot, row) {
-            Ok(()) => candidates.push((slot, row)),
+            Ok(()) => candidates.push(slot),
             Err(refusal) if refusal.aborts => return refused.abort(&refusal),
             Err(refusal) => refused.rejections.push((slot, refusal)),
         }
     }
-    let image_score: &dyn Fn(usize) -> i64 = &|slot| rows.image_score(slot);
-    let mut scores = totals(profile, &candidates, rows.knows_images().then_some(image_score), relations);
+    let mut scores = cached_totals(profile, &candidates, rows, relations);
     add_device_scores(profile, &mut scores, &device_scores);
     Feasible { scores, refused }
 }
@@ -462,24 +483,38 @@ fn named_nodes(pod: &Pod) -> Option<BTreeSet<&str>> {
     (!terms.is_empty()).then_some(all)
 }
 
-/// The weighted total scores of the feasible nodes.
-fn totals(
+fn cached_totals(
     profile: &Profile,
-    candidates: &[(usize, &Row)],
-    image_score: Option<&dyn Fn(usize) -> i64>,
+    slots: &[usize],
+    rows: &Rows,
+    relations: Option<&Relations>,
+) -> Vec<(usize, i64)> {
+    let image_score = rows.knows_images().then_some(|slot| rows.image_score(slot));
+    totals(profile, slots, |slot| &rows.rows[slot], image_score, relations)
+}
+
+/// The weighted total scores of the feasible nodes.
+fn totals<'a>(
+    profile: &Profile,
+    slots: &[usize],
+    row: impl Fn(usize) -> &'a Row,
+    image_score: Option<impl Fn(usize) -> i64>,
     relations: Option<&Relations>,
 ) -> Vec<(usize, i64)> {
     const MAX: i64 = 100;
     // Scores that are normalized to the maximum among the candidates.
-    let greatest = |of: fn(&Row) -> i32| candidates.iter().map(|(_, row)| of(row)).max().unwrap_or(0).max(0);
-    let (taints, preferred) = (greatest(|row| row.soft_taints), greatest(|row| row.preferred));
+    let (taints, preferred) = slots
+        .iter()
+        .map(|slot| row(*slot))
+        .fold((0, 0), |(taints, preferred), row| (row.soft_taints.max(taints), row.preferred.max(preferred)));
     let (taint_weight, affinity_weight) =
         (profile.weight(Plugin::TaintToleration), profile.weight(Plugin::NodeAffinity));
     let share =
         |of: i32, greatest: i32| if greatest == 0 { 0 } else { MAX * i64::from(of) / i64::from(greatest) };
-    let mut totals: Vec<(usize, i64)> = candidates
+    let mut totals: Vec<(usize, i64)> = slots
         .iter()
-        .map(|(slot, row)| {
+        .map(|slot| {
+            let row = row(*slot);
             let score = i64::from(row.score)
                 + taint_weight * (MAX - share(row.soft_taints, taints))
                 + affinity_weight * share(row.preferred, preferred);
@@ -490,20 +525,19 @@ fn totals(
     if let Some(image_score) = image_score.filter(|_| images > 0) {
         totals.iter_mut().for_each(|(slot, total)| *total += images * image_score(*slot));
     }
-    let Some(relations) = relations.filter(|_| candidates.len() > 1) else { return totals };
-    let slots: Vec<usize> = candidates.iter().map(|(slot, _)| *slot).collect();
+    let Some(relations) = relations.filter(|_| slots.len() > 1) else { return totals };
     let mut add = |weight: i64, scores: Option<Vec<i64>>| {
-        for ((_, total), score) in totals.iter_mut().zip(scores.into_iter().flatten()) {
+        for ((_, total), score) in totals.iter_mut().zip(scores.unwrap_or_default()) {
             *total += weight * score;
         }
     };
     let weight = profile.weight(Plugin::PodTopologySpread);
     if weight > 0 {
-        add(weight, relations.score_spread(&slots));
+        add(weight, relations.score_spread(slots));
     }
     let weight = profile.weight(Plugin::InterPodAffinity);
     if weight > 0 {
-        add(weight, relations.score_affinity(&slots));
+        add(weight, relations.score_affinity(slots));
     }
     totals
 }

@@ -222,7 +222,7 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
             Delta::Deleted(object) => shared.state.lock().pod_gone(object.uid()),
             Delta::Updated { old, new } if update_conditions(&shared, old, new) => return,
             // Decoding takes longer than everything else, and others wait for the lock.
-            _ => match decode_pod(&template, delta) {
+            _ => match decode_pod(&shared, &template, delta) {
                 Ok(pod) => shared.state.lock().pod_changed(pod),
                 Err(error) => {
                     let pod = delta.key();
@@ -239,9 +239,15 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
 /// The last new pod that had to be decoded completely. Its replicas often follow.
 type Template = Mutex<Option<(Arc<Encoded>, Arc<Pod>)>>;
 
-fn decode_pod(template: &Template, delta: &Delta) -> Result<Arc<Pod>, serde_json::Error> {
+fn decode_pod(shared: &Shared, template: &Template, delta: &Delta) -> Result<Arc<Pod>, serde_json::Error> {
     let decode = || Ok(Arc::new(Pod::decode(delta.object())?.trimmed()));
-    let Delta::Added(new) = delta else { return decode() };
+    let new = delta.object();
+    if let Some(old) = delta.old() {
+        let assumed = shared.state.lock().assumed_pod(new.uid());
+        return assumed
+            .and_then(|pod| pod.decode_bound(old, new))
+            .map_or_else(decode, |pod| Ok(Arc::new(pod)));
+    }
     let mut template = template.lock();
     match template.as_ref().and_then(|(other, pod)| pod.decode_replica(other, new)) {
         Some(replica) => Ok(Arc::new(replica)),

@@ -4,7 +4,7 @@ use std::sync::{Arc, LazyLock};
 
 use apimachinery::codec::partial;
 use apimachinery::object::{Encoded, read};
-use memchr::memmem::Finder;
+use memchr::memmem::{Finder, find};
 
 use super::{Pod, RawStatus};
 
@@ -67,6 +67,40 @@ impl Pod {
         pod.created = read(new.metadata_field("creationTimestamp")?).ok()?;
         pod.generation = read(new.metadata_field("generation")?).ok()?;
         pod.resource_version = new.resource_version;
+        Some(pod)
+    }
+
+    /// Decodes only what a binding changes, if this is the pod `old` as it was assumed on the node of `new`.
+    pub(crate) fn decode_bound(&self, old: &Encoded, new: &Encoded) -> Option<Pod> {
+        let (a, b) = (&old.attributes, &new.attributes);
+        let applies = self.resource_version == old.resource_version
+            && (&a.uid, &a.owners, a.deleting) == (&b.uid, &b.owners, b.deleting)
+            && (a.field("spec.nodeName")?, b.field("spec.nodeName")?) == ("", &self.node_name);
+        if !applies {
+            return None;
+        }
+        let ([old_spec, old_status], [spec, status]) = (spec_and_status(old)?, spec_and_status(new)?);
+        // Spread constraints may refer to the pod's labels, and a binding adds those of the node's topology.
+        if !self.spread.is_empty() && a.labels != b.labels && find(spec, b"matchLabelKeys").is_some() {
+            return None;
+        }
+        let added = [r#","nodeName":""#, &self.node_name, "\""].concat();
+        let at = find(spec, added.as_bytes())?;
+        if old_spec.split_at_checked(at)? != (&spec[..at], &spec[at + added.len()..]) {
+            return None;
+        }
+        let (before, status): (RawStatus, RawStatus) = (read(old_status).ok()?, read(status).ok()?);
+        if before.has_resources() || status.has_resources() {
+            return None;
+        }
+        let mut pod = self.clone();
+        for (key, value) in b.labels.iter().filter(|(key, value)| a.label(key) != Some(value)) {
+            pod.labels.insert((**key).to_owned(), (**value).to_owned());
+        }
+        pod.labels.retain(|key, _| b.label(key).is_some());
+        (pod.offered_by_classes, pod.member) = Default::default();
+        pod.generation = read(new.metadata_field("generation")?).ok()?;
+        pod.set_status(status, new.resource_version);
         Some(pod)
     }
 }
@@ -133,6 +167,40 @@ mod tests {
             let want = only_status.then(|| Pod::decode(&new).unwrap());
             assert_eq!(format!("{:?}", updated(&old, &new)), format!("{want:?}"), "{field}");
             assert!(updated(&encode(&pod, 2), &new).is_none(), "a revision was missed");
+        }
+    }
+
+    #[test]
+    fn decoding_a_binding_equals_decoding_the_pod() {
+        let encode = |pod: &Value, version| {
+            let node = pod["spec"]["nodeName"].as_str().unwrap_or_default().to_owned();
+            Encoded::with_value(pod.to_string().into(), version, pod, vec![("spec.nodeName", node)])
+        };
+        let spread = json!([{"topologyKey": "z", "labelSelector": {}, "matchLabelKeys": ["zone"]}]);
+        let resized = json!([{"name": "c", "resources": {"requests": {"cpu": "1"}}}]);
+        for (constraints, part, field, value, reused) in [
+            (json!([]), "status", "conditions", json!([{"type": "PodScheduled", "status": "True"}]), true),
+            (json!([]), "metadata", "labels", json!({"a": "2", "zone": "a"}), true),
+            (json!([]), "metadata", "generation", json!(2), true),
+            (json!([{"topologyKey": "z"}]), "metadata", "labels", json!({"zone": "a"}), true),
+            (spread.clone(), "status", "phase", json!("Pending"), true),
+            (spread, "metadata", "labels", json!({"a": "1", "b": "1", "zone": "a"}), false),
+            (json!([]), "metadata", "deletionTimestamp", json!("2026-01-01T00:00:00Z"), false),
+            (json!([]), "spec", "nodeName", json!("other"), false),
+            (json!([]), "spec", "priority", json!(1), false),
+            (json!([]), "status", "containerStatuses", resized, false),
+        ] {
+            let mut pod = json!({"metadata": {"name": "p", "generation": 1, "labels": {"a": "1", "b": "1"}},
+                "spec": {"containers": [{"name": "c"}], "topologySpreadConstraints": constraints},
+                "status": {"nominatedNodeName": "n"}});
+            let (old, missed) = (encode(&pod, 1), encode(&pod, 2));
+            let assumed = Pod { node_name: "n".into(), ..Pod::decode(&old).unwrap() }.trimmed();
+            (pod["spec"]["nodeName"], pod["status"]) = (json!("n"), json!({}));
+            pod[part][field] = value;
+            let new = encode(&pod, 3);
+            let want = reused.then(|| Pod::decode(&new).unwrap().trimmed());
+            assert_eq!(format!("{:?}", assumed.decode_bound(&old, &new)), format!("{want:?}"), "{field}");
+            assert!(assumed.decode_bound(&missed, &new).is_none(), "a revision was missed");
         }
     }
 
