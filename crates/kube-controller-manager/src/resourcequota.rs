@@ -14,6 +14,7 @@ use apimachinery::quota_usage::{
 use client::{Delta, Informer, RawInformer, Resource, Selection, WorkQueue, run_workers};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::ResourceQuota;
+use k8s_openapi::api::resource::v1::ResourceClaim;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -137,7 +138,10 @@ impl Controller {
                 found.push(Resource::new("", "v1", name));
             }
         }
-        if hard.keys().any(|limit| tracks(CLAIMS.0, CLAIMS.1, limit)) {
+        // A quota on an extended resource must also work where the API of claims is disabled.
+        if hard.keys().any(|limit| tracks(CLAIMS.0, CLAIMS.1, limit))
+            && self.ctx.client.serves::<ResourceClaim>().await
+        {
             found.push(Resource::new(CLAIMS.0, "v1", CLAIMS.1));
         }
         for limit in hard.keys().filter_map(|l| l.strip_prefix("count/")) {

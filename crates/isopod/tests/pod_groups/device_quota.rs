@@ -62,3 +62,12 @@ async fn claims_and_pods_share_a_quota_on_an_extended_resource() {
     claims.delete("fits", &DeleteParams::default()).await.unwrap();
     usage_becomes(&plane, "2").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quota_on_an_extended_resource_works_without_the_api_of_claims() {
+    let plane = ControlPlane::start(&[("resource.k8s.io/v1", false)], Features::default()).await;
+    plane.start_controllers("");
+    let quota = json!({"metadata": {"name": "gpus"}, "spec": {"hard": {LIMITS[0]: "3", LIMITS[1]: "3"}}});
+    plane.create::<ResourceQuota>(quota).await;
+    usage_becomes(&plane, "0").await;
+}
