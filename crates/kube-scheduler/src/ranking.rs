@@ -61,7 +61,7 @@ impl Ranking {
 
     /// The highest-scoring slots, in order.
     pub(crate) fn best_slots(&self) -> Vec<usize> {
-        /// Scanning this many leaves is faster than descending further.
+        /// Leaves are scanned in runs of this many; a run without the best score is skipped.
         const RUN: usize = 64;
         let Some(best) = self.tree.get(1).filter(|best| best.count > 0) else { return Vec::new() };
         let run = RUN.min(self.leaves());

@@ -407,7 +407,7 @@ impl Relations {
         self.checks(limits).find_map(|check| check.rejection(slot)).map_or(Ok(()), Err)
     }
 
-    /// Keeps the slots that pass [`Relations::filter`]. One pass for each check is several times faster than that.
+    /// Keeps the slots that pass [`Relations::filter`]. One pass for each check keeps the loop over nodes small.
     pub(crate) fn retain_feasible(&self, limits: &Limits, slots: &mut Vec<usize>) {
         for check in self.checks(limits) {
             let mut kept = 0;

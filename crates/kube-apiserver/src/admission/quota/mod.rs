@@ -60,6 +60,7 @@ fn mask(amounts: &Amounts, keep: impl Fn(&str) -> bool) -> Amounts {
 }
 
 /// A quota's new `status.used` if it admits the object: `Ok(None)` if the quota does not apply, `Err` if it rejects the object.
+/// Kept for compatibility; admission also charges usage that depends on other objects.
 pub fn charge(
     group: &str,
     resource: &str,
