@@ -4,6 +4,7 @@ mod group_attempt;
 mod group_preemption;
 mod group_topology;
 mod status_patch;
+mod writes;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +18,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{DeleteParams, Patch, PatchParams, PostParams, Preconditions};
 use parking_lot::Mutex;
 use serde_json::json;
-use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinSet;
+use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::group_attempt::Due;
 use self::status_patch::NotScheduled;
+use self::writes::Writes;
 use crate::configuration::Configuration;
 use crate::devices::{self, Allocations};
 use crate::extender::{Extender, Extenders, Judged};
@@ -41,7 +42,6 @@ use crate::volumes::{self, Bindings};
 use crate::watch;
 use crate::{device_binding, volume_binding};
 
-const BINDINGS_MAX: usize = 64;
 /// Events that wait to be written. Pods are decided faster than that, and each pod of a burst should get its event.
 const EVENTS_MAX: usize = 10_000;
 /// No event of the cluster opens a gate.
@@ -397,14 +397,8 @@ pub async fn run(
     }
     let extenders = Extenders::connect(configuration.extenders).await?;
     watch::start(&client, &shared).await;
-    let scheduler = Scheduler {
-        client: Arc::new(client),
-        shared,
-        metrics,
-        recorders,
-        extenders: Arc::new(extenders),
-        bindings: Arc::new(Semaphore::new(BINDINGS_MAX)),
-    };
+    let scheduler =
+        Scheduler { client: Arc::new(client), shared, metrics, recorders, extenders: Arc::new(extenders) };
     scheduler.decide_until(shutdown).await;
     Ok(())
 }
@@ -416,12 +410,11 @@ struct Scheduler {
     /// By profile.
     recorders: HashMap<String, EventRecorder>,
     extenders: Arc<Extenders>,
-    bindings: Arc<Semaphore>,
 }
 
 impl Scheduler {
     async fn decide_until(&self, shutdown: CancellationToken) {
-        let mut tasks = JoinSet::new();
+        let mut writes = Writes::new();
         loop {
             let (next, deadline) = {
                 let mut state = self.shared.state.lock();
@@ -429,12 +422,16 @@ impl Scheduler {
             };
             if let Some(next) = next {
                 match next {
-                    Due::Pod(pod) => self.decide(pod, &mut tasks).await,
-                    Due::Group(group, pods) => self.decide_group(&group, pods, &mut tasks).await,
+                    Due::Pod(pod) => self.decide(pod, &mut writes).await,
+                    Due::Group(group, pods) => {
+                        writes.flush();
+                        self.decide_group(&group, pods, &mut writes).await
+                    }
                 }
-                while tasks.try_join_next().is_some() {}
+                writes.flush_if_due();
                 continue;
             }
+            writes.flush();
             let timer = async {
                 match deadline {
                     Some(at) => tokio::time::sleep_until(at).await,
@@ -445,21 +442,21 @@ impl Scheduler {
                 () = shutdown.cancelled() => break,
                 () = self.shared.wake.notified() => {}
                 () = timer => {}
-                Some(_) = tasks.join_next() => {}
+                Some(_) = writes.join_next() => {}
             }
         }
-        while tasks.join_next().await.is_some() {}
+        while writes.join_next().await.is_some() {}
     }
 
-    async fn decide(&self, pod: Arc<Pod>, tasks: &mut JoinSet<()>) {
-        let Ok(permit) = self.bindings.clone().acquire_owned().await else { return };
+    async fn decide(&self, pod: Arc<Pod>, writes: &mut Writes) {
+        let Some(permit) = writes.permit().await else { return };
         let began = Instant::now();
         let pod = devices::extended::with_classes(pod, &self.shared.state.lock().snapshot.devices);
         let Some(this) = self.reporter(&pod) else { return };
         if !pod.gates.is_empty() && this.profile.gates {
             let message = format!("Scheduling is blocked due to non-empty scheduling gates: {:?}", pod.gates);
             self.shared.state.lock().queue.unschedulable(&pod.uid, GATED.into(), Instant::now());
-            tasks.spawn(async move {
+            writes.spawn(async move {
                 this.condition(&pod, "SchedulingGated", &message, None).await;
                 drop(permit);
             });
@@ -470,8 +467,11 @@ impl Scheduler {
             self.shared.state.lock().queue.unschedulable(&pod.uid, [devices::NAME].into(), Instant::now());
             return;
         }
+        if self.extenders.interested(&pod) {
+            writes.flush();
+        }
         let outcome = self.find_node(&pod).await;
-        self.carry_out(this, pod, outcome, began, permit, tasks);
+        self.carry_out(this, pod, outcome, began, permit, writes);
     }
 
     async fn find_node(&self, pod: &Arc<Pod>) -> Outcome {
@@ -520,7 +520,7 @@ impl Scheduler {
         outcome: Outcome,
         began: Instant,
         permit: OwnedSemaphorePermit,
-        tasks: &mut JoinSet<()>,
+        writes: &mut Writes,
     ) {
         if matches!(outcome, Outcome::Nothing) {
             return;
@@ -529,7 +529,7 @@ impl Scheduler {
             self.metrics.ended(&pod.scheduler_name, Ended::Unschedulable, began.elapsed());
             // This task does not hold the pod, so that the queue can update it in place when the new condition comes back.
             let report = this.unschedulable(&pod, &why, nominated.as_deref());
-            tasks.spawn(async move {
+            writes.spawn(async move {
                 if let Some(claim) = misplaced {
                     Box::pin(device_binding::deallocate(&this.client, &claim)).await;
                 }
@@ -544,7 +544,7 @@ impl Scheduler {
             (queue.attempts(&pod.uid), queue.was_flushed(&pod.uid))
         };
         // The task is as large as its largest branch, so the large ones are boxed.
-        tasks.spawn(async move {
+        writes.spawn(async move {
             let ended = |ended: Ended| metrics.ended(&pod.scheduler_name, ended, began.elapsed());
             let point = |point: ExtensionPoint, succeeded: bool, since: Instant| {
                 let status = if succeeded { "Success" } else { "Error" };

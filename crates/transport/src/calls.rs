@@ -7,14 +7,13 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use futures::stream::{FuturesUnordered, Stream};
 use parking_lot::Mutex;
 
-type Call = Pin<Box<dyn Future<Output = ()> + Send>>;
+use crate::stages::{Request, Requests};
 
 /// The queue of calls that the connection has started.
 #[derive(Clone, Default)]
-pub struct Begun(Arc<Mutex<Vec<Call>>>);
+pub struct Begun(Arc<Mutex<Vec<Request>>>);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Begun {
     fn execute(&self, call: F) {
@@ -26,22 +25,18 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Begun {
 pub struct WithCalls<C> {
     pub connection: C,
     begun: Begun,
-    calls: FuturesUnordered<Call>,
+    calls: Requests,
 }
 
 impl<C> WithCalls<C> {
     pub fn new(connection: C, begun: Begun) -> WithCalls<C> {
-        WithCalls { connection, begun, calls: FuturesUnordered::new() }
+        WithCalls { connection, begun, calls: Requests::default() }
     }
 
     /// Polls the calls that are ready. Returns whether there were any.
     fn poll_calls(&mut self, cx: &mut Context<'_>) -> bool {
-        self.calls.extend(std::mem::take(&mut *self.begun.0.lock()));
-        let mut ended = false;
-        while let Poll::Ready(Some(())) = Pin::new(&mut self.calls).poll_next(cx) {
-            ended = true;
-        }
-        ended
+        let begun = std::mem::take(&mut *self.begun.0.lock());
+        self.calls.poll(begun, cx)
     }
 }
 

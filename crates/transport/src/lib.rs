@@ -6,4 +6,5 @@ pub mod gather;
 mod huffman;
 pub mod inbound;
 pub mod socket;
+pub mod stages;
 pub mod tls;

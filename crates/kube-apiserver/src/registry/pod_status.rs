@@ -14,6 +14,7 @@ use apimachinery::patch::PlainPatch;
 use apimachinery::status::Status;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
+use transport::stages::next_stage;
 
 use super::write::Write;
 use super::{SETTLE_MAX, Stored, ownership, unchanged};
@@ -52,6 +53,7 @@ impl Write<'_> {
     }
 
     async fn with_patched_status(&mut self, stored: &Encoded, patch: PlainPatch<'_>) -> Option<Encoded> {
+        next_stage().await;
         let (rules, strategy) = (self.entry.rules, &self.entry.strategy);
         let patch = patch.into_status(stored.uid(), stored.resource_version)?;
         // Any update may have to remove such a pod.
@@ -82,6 +84,7 @@ impl Write<'_> {
         })??;
         (old["spec"], new["spec"]) = (spec.clone(), spec);
 
+        next_stage().await;
         let (namespace, name) = (stored.namespace(), stored.name());
         self.admit(Operation::Update, namespace, name, &mut new, Some(&old), false).await.ok()?;
         (rules.prepare_for_status_update)(&mut new, &old);

@@ -6,6 +6,7 @@ use apimachinery::selector::LabelSelector;
 use apimachinery::status::{Cause, Status};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
+use transport::stages::next_stage;
 
 use super::delete::DeleteOptions;
 use super::output::{Show, partial};
@@ -269,6 +270,7 @@ async fn bind(
     let mut write = call.write(registry, pods, &user, "binding")?;
     connect(&mut write, Operation::Create, &namespace, &name, "Binding", &mut binding).await?;
     call.absorb(&mut write);
+    next_stage().await;
     let uid = meta::text(&binding, "uid").to_owned();
     let version = meta::text(&binding, "resourceVersion").to_owned();
     let now = registry.clock.now_rfc3339();

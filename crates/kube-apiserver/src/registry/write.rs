@@ -14,6 +14,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use storage::{Expect, LeaseId, Store};
+use transport::stages::next_stage;
 
 use super::list::not_a_number;
 use super::ownership::Owner;
@@ -181,6 +182,7 @@ impl Write<'_> {
             ownership::created(&self.owner(), &mut object);
             None
         });
+        next_stage().await;
         self.finish_create(namespace, object, managed, shown).await
     }
 
@@ -201,6 +203,7 @@ impl Write<'_> {
         let name = meta::text(&object, "name").to_owned();
         let namespace_seen = entry.namespace_of(namespace, &name).to_owned();
         self.admit(Operation::Create, &namespace_seen, &name, &mut object, None, false).await?;
+        next_stage().await;
         if shown {
             entry.strategy.defaults(&mut object);
         }
@@ -244,6 +247,7 @@ impl Write<'_> {
                 }
                 entry.strategy.to_stored(&mut object)?;
             }
+            next_stage().await;
             let reserved = self.reserve(&mut object, None).await?;
             let encoded = encode_with(entry, &mut object, managed.as_deref());
             let key = entry.key(namespace, &name);

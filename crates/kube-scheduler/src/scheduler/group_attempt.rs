@@ -8,9 +8,9 @@ use std::sync::Arc;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::writes::Writes;
 use super::{Outcome, Scheduler, State};
 use crate::devices::{self, Allocations};
 use crate::groups::{self, Condition, Found, Membership, Policy, SCHEDULED, Spec, Verdict};
@@ -242,7 +242,7 @@ impl Scheduler {
         Attempt { decided, error }
     }
 
-    pub(super) async fn decide_group(&self, key: &str, pods: Vec<Arc<Pod>>, tasks: &mut JoinSet<()>) {
+    pub(super) async fn decide_group(&self, key: &str, pods: Vec<Arc<Pod>>, writes: &mut Writes) {
         let began = Instant::now();
         let profile = pods.first().map(|pod| pod.scheduler_name.clone()).unwrap_or_default();
         let stranger = pods.iter().find(|pod| pod.scheduler_name != profile).map(|pod| &pod.scheduler_name);
@@ -292,27 +292,27 @@ impl Scheduler {
         };
         self.metrics.group_decided(began.elapsed());
         if let Some(eviction) = eviction {
-            self.evict_for_group(eviction, tasks);
+            self.evict_for_group(eviction, writes);
         }
         for (pod, outcome) in decided {
-            let Ok(permit) = self.bindings.clone().acquire_owned().await else { return };
+            let Some(permit) = writes.permit().await else { return };
             let Some(this) = self.reporter(&pod) else { continue };
-            self.carry_out(this, pod, outcome, began, permit, tasks);
+            self.carry_out(this, pod, outcome, began, permit, writes);
         }
         if comparable {
             self.metrics.group_ended(&profile, ended, began.elapsed());
-            self.report_group(key, condition, tasks);
+            self.report_group(key, condition, writes);
         }
     }
 
-    fn report_group(&self, key: &str, condition: Condition, tasks: &mut JoinSet<()>) {
+    fn report_group(&self, key: &str, condition: Condition, writes: &mut Writes) {
         let wanted =
             self.shared.state.lock().groups.as_mut().is_some_and(|groups| groups.want(key, condition));
         if !wanted {
             return;
         }
         let (client, shared, key) = (self.client.clone(), self.shared.clone(), key.to_owned());
-        tasks.spawn(async move {
+        writes.spawn(async move {
             let _turn = shared.group_reports.lock().await;
             let report = shared.state.lock().groups.as_mut().and_then(|groups| groups.report(&key));
             let Some(report) = report else { return };

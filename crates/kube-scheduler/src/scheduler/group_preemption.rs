@@ -5,10 +5,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::group_attempt::AWAITS_EVICTIONS;
+use super::writes::Writes;
 use super::{Outcome, Preemptor, Scheduler, State};
 use crate::groups::{self, Verdict};
 use crate::pod::Pod;
@@ -208,11 +208,11 @@ impl State {
 
 impl Scheduler {
     /// Until it is done the group's pods are in flight, so that they do not look for more victims.
-    pub(super) fn evict_for_group(&self, eviction: Eviction, tasks: &mut JoinSet<()>) {
+    pub(super) fn evict_for_group(&self, eviction: Eviction, writes: &mut Writes) {
         let Some(this) = eviction.members.first().and_then(|pod| self.reporter(pod)) else { return };
         self.metrics.preempted(eviction.victims.len());
         let shared = self.shared.clone();
-        tasks.spawn(async move {
+        writes.spawn(async move {
             let preemptor = Preemptor {
                 kind: "podgroup",
                 uid: &eviction.group_uid,
