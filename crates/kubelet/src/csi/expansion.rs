@@ -168,7 +168,7 @@ pub async fn expand(
         let secret = secret.map(|r| (r.namespace.unwrap_or_default(), r.name.unwrap_or_default()));
         let secrets = secrets(kubelet, &secret).await?;
         let staging = staging_directory(&kubelet.config.root_dir, &source.driver, &source.volume_handle);
-        let _guard = kubelet.csi.turn(&source.volume_handle).await;
+        let _guard = kubelet.csi.lock_volume(&source.volume_handle).await;
         let request = NodeExpandVolumeRequest {
             volume_id: source.volume_handle,
             volume_path: kubelet.csi.as_seen(path),

@@ -62,10 +62,10 @@ pub struct Driver {
 }
 
 /// The exclusive right to call the driver about one volume.
-struct Turn(Arc<tokio::sync::OwnedMutexGuard<()>>);
+struct VolumeLock(Arc<tokio::sync::OwnedMutexGuard<()>>);
 
-impl Turn {
-    /// Runs a call to its end, and keeps the turn until then, even if the caller is dropped. A pod that ends drops its
+impl VolumeLock {
+    /// Runs a call to its end, and keeps the lock until then, even if the caller is dropped. A pod that ends drops its
     /// setup, but the driver would go on, and might mount the volume after its teardown.
     async fn complete<T: Send + 'static>(
         &self,
@@ -73,21 +73,21 @@ impl Turn {
         shutdown: &CancellationToken,
         call: impl Future<Output = Result<T, String>> + Send + 'static,
     ) -> Result<T, String> {
-        let turn = self.0.clone();
+        let lock = self.0.clone();
         let task = tasks.spawn(shutdown.clone().run_until_cancelled_owned(async move {
-            let _turn = turn;
+            let _lock = lock;
             call.await
         }));
         task.await.map_err(|e| e.to_string())?.unwrap_or_else(|| Err("the kubelet is shutting down".into()))
     }
 }
 
-/// The registered drivers, and whose turn it is with each volume.
+/// The registered drivers, and a lock for each volume.
 pub struct Csi {
     root: PathBuf,
     usual_root: PathBuf,
     drivers: Mutex<HashMap<String, Driver>>,
-    turns: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     staging: staging::Staging,
     sizes: expansion::Sizes,
     tokens: tokens::Cache,
@@ -101,7 +101,7 @@ impl Csi {
             root: root.to_owned(),
             usual_root: USUAL_ROOT.into(),
             drivers: Mutex::default(),
-            turns: Mutex::default(),
+            locks: Mutex::default(),
             staging: staging::Staging::default(),
             sizes: expansion::Sizes::default(),
             tokens: tokens::Cache::default(),
@@ -132,14 +132,14 @@ impl Csi {
     }
 
     /// One call at a time for each volume, as CSI wants it.
-    async fn turn(&self, volume: &str) -> Turn {
-        let turn = {
-            let mut turns = self.turns.lock();
+    async fn lock_volume(&self, volume: &str) -> VolumeLock {
+        let lock = {
+            let mut locks = self.locks.lock();
             // Those that nobody holds or waits for are not needed.
-            turns.retain(|_, turn| Arc::strong_count(turn) > 1);
-            turns.entry(volume.to_owned()).or_default().clone()
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            locks.entry(volume.to_owned()).or_default().clone()
         };
-        Turn(Arc::new(turn.lock_owned().await))
+        VolumeLock(Arc::new(lock.lock_owned().await))
     }
 
     /// The CSI volumes that pods on this node have or that are staged for them, as a node's status names them: none of these may be
@@ -171,11 +171,11 @@ mod tests {
             (Csi::new(Path::new("/data")), TaskTracker::new(), CancellationToken::new());
         let (respond, response) = tokio::sync::oneshot::channel();
         let call = async { response.await.map_err(|e| e.to_string()) };
-        let setup = async { csi.turn("v").await.complete(&tasks, &shutdown, call).await };
+        let setup = async { csi.lock_volume("v").await.complete(&tasks, &shutdown, call).await };
         assert!(setup.now_or_never().is_none());
-        assert!(csi.turn("v").now_or_never().is_none(), "the call is still in flight");
+        assert!(csi.lock_volume("v").now_or_never().is_none(), "the call is still in flight");
         respond.send(()).expect("the call was not dropped");
-        csi.turn("v").await;
+        csi.lock_volume("v").await;
     }
 
     #[test]

@@ -169,7 +169,7 @@ pub fn release(kubelet: &Arc<Kubelet>, volume: Volume) {
 
 async fn unstage(kubelet: &Kubelet, volume: &Volume, directory: &Path, attempt: u64) -> Result<(), String> {
     let (csi, root) = (&kubelet.csi, &kubelet.config.root_dir);
-    let _guard = csi.turn(&volume.handle).await;
+    let _guard = csi.lock_volume(&volume.handle).await;
     if !csi.staging.is_latest(directory, attempt)
         || !is_listed(directory)
         || volume.is_used(root, is_mount_point)?

@@ -260,7 +260,7 @@ async fn set_up(
         }
         publish_context = status.attachment_metadata.unwrap_or_default();
     }
-    let turn = csi.turn(&wanted.handle).await;
+    let lock = csi.lock_volume(&wanted.handle).await;
     let by_driver = group.filter(|_| driver.capabilities.mount_group);
     let capability = VolumeCapability {
         block: wanted.block.then_some(Empty {}),
@@ -313,7 +313,7 @@ async fn set_up(
             };
             staging::record(&directory, &volume).map_err(io)?;
             let stage = staging::stage(kubelet.clone(), driver.plugin.clone(), request, directory);
-            turn.complete(&kubelet.tasks, &kubelet.shutdown, stage).await?;
+            lock.complete(&kubelet.tasks, &kubelet.shutdown, stage).await?;
         }
     }
     let mut context = wanted.context.clone();
@@ -347,7 +347,7 @@ async fn set_up(
     };
     let publish =
         async move { driver.plugin.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request).await };
-    turn.complete(&kubelet.tasks, &kubelet.shutdown, publish).await?;
+    lock.complete(&kubelet.tasks, &kubelet.shutdown, publish).await?;
     if let Some(ownership) = ownership {
         let applied = ownership.apply(&target).await;
         applied.map_err(|e| format!("applyFSGroup failed for vol {}: {e}", wanted.handle))?;
@@ -424,7 +424,7 @@ pub async fn tear_down(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> 
     for (directory, record) in records_to_unpublish(&csi.root, uid, is_mount_point)? {
         let volume = Volume::of(&record);
         let driver = csi.driver(&volume.driver)?;
-        let _guard = csi.turn(&volume.handle).await;
+        let _guard = csi.lock_volume(&volume.handle).await;
         let block = directory.join(BLOCK_TARGET);
         let target = if is_listed(&block) { block } else { directory.join(TARGET) };
         let staging = volume.directory(&csi.root);
