@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 
 use crate::pod::admission::{self, Claims, Refusal};
 use crate::pod::observed::Observed;
+use crate::pod::resize_admission::Request;
 use crate::pod::status::Verdict;
 use crate::volumes::Mounted;
 
@@ -44,6 +45,9 @@ struct State {
     ended: Vec<String>,
     /// The resources that the pod holds from admission to termination.
     claims: Option<Claims>,
+    /// The worker has not yet decided whether the pod holds resources.
+    awaits_admission: bool,
+    deferred_resize: Option<Request>,
     /// Mounted volumes, by name in the pod's spec.
     volumes: Arc<HashMap<String, Mounted>>,
 }
@@ -75,6 +79,8 @@ impl PodHandle {
                 mirror: None,
                 ended: vec![],
                 claims: None,
+                awaits_admission: true,
+                deferred_resize: None,
                 volumes: Arc::default(),
             }),
             wake: Notify::new(),
@@ -132,9 +138,15 @@ impl PodHandle {
         self.state.lock().claims.is_some()
     }
 
-    /// Releases the resources that the pod held.
-    pub fn release_claims(&self) {
-        self.state.lock().claims = None;
+    /// What the pod holds, or may turn out to hold: after a restart of the kubelet, running pods are admitted one by one.
+    fn possible_claims(&self) -> Option<(Claims, Option<Request>)> {
+        let state = self.state.lock();
+        let expected = || {
+            let pod: Pod = state.awaits_admission.then(|| state.pod.decode().ok())??;
+            let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
+            (!matches!(phase, Some("Failed" | "Succeeded"))).then(|| admission::claims(&pod))
+        };
+        Some((state.claims.clone().or_else(expected)?, state.deferred_resize.clone()))
     }
 
     pub fn set_gone(&self) {
@@ -267,6 +279,62 @@ impl Pods {
         }
         handle.state.lock().claims = Some(wanted);
         Ok(())
+    }
+
+    /// The pod has been admitted or rejected, or needs no admission.
+    pub fn admission_ended(&self, handle: &PodHandle) {
+        handle.state.lock().awaits_admission = false;
+        self.retry_deferred_resizes();
+    }
+
+    /// Changes what an admitted pod holds. Without room the request waits, and the pod's worker is woken to try again.
+    pub fn resize(
+        &self,
+        handle: &PodHandle,
+        request: Request,
+        allocatable: &crate::quantity::Resources,
+    ) -> Result<(), String> {
+        let _guard = self.admission.lock();
+        // Recorded first, so that a pod that frees resources during the check wakes this one.
+        let before = handle.state.lock().deferred_resize.replace(request.clone());
+        let held = handle.state.lock().claims.clone().unwrap_or_default();
+        let pods = self.list();
+        let others = pods.iter().filter(|other| other.uid != handle.uid);
+        let result =
+            request.check(&held, others.filter_map(|other| other.possible_claims()).collect(), allocatable);
+        if result.is_ok() {
+            let mut state = handle.state.lock();
+            (state.claims, state.deferred_resize) = (Some(request.claims.clone()), None);
+        }
+        // Others may have left room for the previous request.
+        if result.is_ok() || before.is_some_and(|before| before.claims != request.claims) {
+            self.retry_deferred_resizes();
+        }
+        result
+    }
+
+    pub fn withdraw_resize(&self, handle: &PodHandle) {
+        let withdrawn = handle.state.lock().deferred_resize.take();
+        if withdrawn.is_some() {
+            self.retry_deferred_resizes();
+        }
+    }
+
+    /// Releases the resources that the pod held.
+    pub fn release(&self, handle: &PodHandle) {
+        {
+            let mut state = handle.state.lock();
+            (state.claims, state.deferred_resize) = (None, None);
+        }
+        self.retry_deferred_resizes();
+    }
+
+    fn retry_deferred_resizes(&self) {
+        for handle in self.list() {
+            if handle.state.lock().deferred_resize.is_some() {
+                handle.notify();
+            }
+        }
     }
 
     /// Remembers the containers and sandboxes of a pod, so that the runtime's events reach it.

@@ -23,6 +23,7 @@ mod members;
 mod network;
 mod nodes;
 mod pods;
+mod resizing;
 mod runtimes;
 mod servers;
 mod several;
@@ -60,6 +61,7 @@ const SCENARIOS: &[Scenario] = &[
     ("pods_end_gracefully", pods::end_gracefully),
     ("static_pods_have_mirrors", pods::static_pods_have_mirrors),
     ("pods_are_limited_by_cgroups", pods::are_limited_by_cgroups),
+    ("resizes_wait_for_room_and_free_it", resizing::resizes_wait_for_room_and_free_it),
     ("unschedulable_pods_say_why", pods::unschedulable_pods_say_why),
     ("load_balancers_and_ingresses_reach_services", network::load_balancers_and_ingresses_reach_services),
     ("network_policies_are_enforced", network::network_policies_are_enforced),

@@ -18,7 +18,7 @@ const OS: &str = "linux";
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Claims {
     ports: Vec<HostPort>,
-    requests: pod_rules::Resources,
+    pub requests: pod_rules::Resources,
 }
 
 /// Why a pod is rejected.
@@ -56,6 +56,16 @@ pub fn admit_under(pressure: Pressure, pod: &Pod) -> Result<(), Refusal> {
     }
     let message = format!("Pod was rejected: The node had condition: [{}]. ", conditions.join(" "));
     Err(Refusal { reason: "Evicted".into(), message })
+}
+
+/// Checks a request against what other pods have left of a resource.
+pub fn check_room(name: &str, requested: i64, used: i64, capacity: i64) -> Result<(), String> {
+    if requested <= 0 || used + requested <= capacity {
+        return Ok(());
+    }
+    Err(format!(
+        "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {capacity}"
+    ))
 }
 
 /// Checks a pod against the node and the pods admitted before it.
@@ -98,10 +108,7 @@ pub fn admit(
     for name in names.chain(others_known) {
         let (requested, capacity) = (wanted.requests.get(name), known.get(name));
         let used: i64 = others.iter().map(|c| c.requests.get(name)).sum();
-        if requested > 0 && used + requested > capacity {
-            let text = format!(
-                "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {capacity}"
-            );
+        if let Err(text) = check_room(name, requested, used, capacity) {
             return refuse(&format!("OutOf{name}"), text);
         }
     }

@@ -15,6 +15,7 @@ pub mod plan;
 #[cfg(test)]
 mod plan_tests;
 pub mod resize;
+pub mod resize_admission;
 pub mod sandbox;
 pub mod security_context;
 pub mod spec;

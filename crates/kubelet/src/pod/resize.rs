@@ -6,7 +6,7 @@ use super::spec;
 use crate::alignment::Settings;
 use crate::quantity::{self, Resources};
 
-const RESIZABLE: [&str; 2] = ["cpu", "memory"];
+pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
 
 fn same(a: Option<&Resources>, b: Option<&Resources>, name: &str) -> bool {
     quantity::milli_of(a, name) == quantity::milli_of(b, name)

@@ -13,7 +13,6 @@ use super::plan::{self, Backoff, Knowledge, Unhealthy};
 use super::status::Verdict;
 use super::{resize, spec};
 use crate::cgroup;
-use crate::quantity::Resources;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
@@ -166,6 +165,7 @@ pub enum Event<'a> {
 
 /// The pod's state in the API, the runtime and the rest of the kubelet.
 pub struct View<'a> {
+    /// With its allocated resources in the spec.
     pub pod: &'a Pod,
     /// The status in the API.
     pub status: &'a PodStatus,
@@ -181,11 +181,8 @@ pub struct View<'a> {
     pub unhealthy: &'a HashMap<String, Unhealthy>,
     /// `None` while a volume operation is in progress.
     pub volumes: Option<Volumes>,
-    /// The policies of the CPU and memory managers.
-    pub alignment: &'a crate::alignment::Settings,
     /// An API object that a volume projects has changed.
     pub objects_changed: bool,
-    pub allocatable: &'a dyn Fn() -> Resources,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -235,7 +232,7 @@ pub struct State {
     pub applied: HashMap<String, ResourceRequirements>,
     /// The pod-level resources last applied to each container, by container ID.
     applied_pod_level: HashMap<String, ResourceRequirements>,
-    /// A resize under way or pending: type, reason and message of its condition.
+    /// A resize in progress: type, reason and message of its condition.
     pub resize: Option<(&'static str, &'static str, String)>,
     operations: BTreeMap<Target, Operation>,
     /// The earliest retry time after a failure, by container name; the empty name is the sandbox.
@@ -467,7 +464,7 @@ impl State {
         actions.extend(active_until(view.pod, view.status).map(Action::WakeAt));
     }
 
-    /// Resizes running containers to match a changed spec.
+    /// Resizes running containers to match their allocated resources.
     fn resize(&mut self, view: &View<'_>, now: Timestamp, actions: &mut Vec<Action>) {
         let mut differing = Vec::new();
         let whole = spec::spec(view.pod).resources.clone().unwrap_or_default();
@@ -495,12 +492,6 @@ impl State {
         self.applied_pod_level.retain(|id, _| view.observed.by_id(id).is_some());
         if differing.is_empty() {
             self.resize = None;
-            return;
-        }
-        let pinned =
-            differing.iter().find_map(|(.., old, new)| resize::pinned(view.pod, view.alignment, old, new));
-        if let Some(message) = pinned.or_else(|| resize::infeasible(view.pod, &(view.allocatable)())) {
-            self.resize = Some(("PodResizePending", "Infeasible", message));
             return;
         }
         for (instance, container, old, resources) in differing {

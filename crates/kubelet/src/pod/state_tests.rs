@@ -13,7 +13,6 @@ use super::plan;
 use super::spec::Kind;
 use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, View, Volumes, step};
 use super::status::Verdict;
-use crate::alignment::Settings;
 use crate::cri::api::container_state::{EXITED, RUNNING};
 
 /// A pod, its runtime state, and a fake clock.
@@ -24,7 +23,6 @@ struct World {
     shutting_down: bool,
     objects_changed: bool,
     verdict: Option<(Verdict, Option<i64>)>,
-    alignment: Settings,
     state: State,
     now: Timestamp,
 }
@@ -65,7 +63,6 @@ impl World {
             shutting_down: false,
             objects_changed: false,
             verdict: None,
-            alignment: Settings::default(),
             state,
             now: Timestamp::from_second(1_000_000).unwrap(),
         }
@@ -83,9 +80,7 @@ impl World {
             started: &|_, _| true,
             unhealthy: &HashMap::new(),
             volumes: Some(Volumes { mounted: 1, refresh_at: None }),
-            alignment: &self.alignment,
             objects_changed: std::mem::take(&mut self.objects_changed),
-            allocatable: &|| serde_json::from_value(json!({"cpu": "4", "memory": "4Gi"})).unwrap(),
         };
         step(&mut self.state, Event::Observed(view), self.now)
     }
@@ -370,9 +365,6 @@ fn changed_resources_reach_running_containers() {
             assert_eq!(world.observe(), []);
             assert_eq!(world.state.resize, None);
         }
-        world.pod = pod(with("8", policy));
-        world.observe();
-        assert_eq!(world.state.resize.as_ref().unwrap().1, "Infeasible", "the node has 4");
     }
 }
 
@@ -401,35 +393,4 @@ fn changed_resources_of_the_whole_pod_reach_running_containers() {
         matches!(&actions[..], [Action::Begin(Operation::Planned(plan::Action::Kill { .. }))]),
         "{actions:?}"
     );
-}
-
-#[test]
-fn static_policies_make_resizing_their_resource_infeasible_for_guaranteed_pods() {
-    let sized = |cpu: &str, memory: &str, is_guaranteed: bool| {
-        let size = json!({"cpu": cpu, "memory": memory});
-        let limits = is_guaranteed.then_some(&size);
-        json!({"containers": [{"name": "a", "resources": {"requests": size, "limits": limits}}]})
-    };
-    for (static_cpus, is_guaranteed, cpu, memory, refused_by) in [
-        (true, true, "2", "1Gi", Some(r#"CPU Manager policy "static""#)),
-        (true, true, "1", "2Gi", None),
-        (true, false, "2", "1Gi", None),
-        (false, true, "1", "2Gi", Some(r#"Memory Manager policy "Static""#)),
-        (false, true, "2", "1Gi", None),
-    ] {
-        let mut world = World::running(sized("1", "1Gi", is_guaranteed));
-        world.alignment = Settings { static_cpus, static_memory: !static_cpus, ..Settings::default() };
-        world.observe();
-        world.pod = pod(sized(cpu, memory, is_guaranteed));
-        world.observe();
-        let want = match refused_by {
-            Some(policy) => (
-                "PodResizePending",
-                "Infeasible",
-                format!("Resize is infeasible for Guaranteed Pods alongside {policy}"),
-            ),
-            None => ("PodResizeInProgress", "", String::new()),
-        };
-        assert_eq!(world.state.resize, Some(want));
-    }
 }

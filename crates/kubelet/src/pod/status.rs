@@ -42,8 +42,9 @@ pub struct Inputs<'a> {
     pub devices: &'a dyn Fn(&Container) -> Vec<ResourceStatus>,
     /// The pod's devices are still prepared, and must not be reallocated until they are unprepared.
     pub holds_devices: bool,
-    /// A resize in progress or pending: type, reason and message of the condition.
+    /// A resize in progress: type, reason and message of the condition.
     pub resize: Option<&'a (&'static str, &'static str, String)>,
+    pub resize_pending: Option<&'a super::resize_admission::Pending>,
     /// The prefix of container IDs, such as `containerd`.
     pub runtime: &'a str,
     /// Containers are not started any more.
@@ -121,6 +122,9 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     if i.verdict.is_some_and(|v| v.disruption) {
         let text = i.verdict.map(|v| v.message.clone()).unwrap_or_default();
         conditions.put("DisruptionTarget", true, "TerminationByKubelet", text);
+    }
+    if let Some((reason, message)) = i.resize_pending {
+        conditions.put("PodResizePending", true, reason, message.clone());
     }
     if let Some((kind, reason, message)) = i.resize {
         conditions.put(kind, true, reason, message.clone());

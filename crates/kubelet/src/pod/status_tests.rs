@@ -74,6 +74,7 @@ impl Case {
             devices: &|_| vec![],
             holds_devices: self.holds_devices,
             resize: None,
+            resize_pending: None,
             runtime: "containerd",
             terminating: self.terminating,
             verdict: self.verdict.as_ref(),

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::observed::{Instance, Observed, Observer, message_host_path};
 use super::operations::{PodContext, SandboxError, forbidden_sysctl};
+use super::resize_admission::{self, Resize};
 use super::starts::Starts;
 use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, View, Volumes, step};
 use super::status::{self, Verdict};
@@ -22,6 +23,9 @@ use crate::probes::Probes;
 
 type Ended = Result<(), Failure>;
 
+/// For changes of the node's allocatable resources. Other pods that free resources wake the worker at once.
+const RESIZE_RETRY: SignedDuration = SignedDuration::from_secs(30);
+
 struct Worker {
     context: PodContext,
     observer: Observer,
@@ -30,6 +34,7 @@ struct Worker {
     /// Set after the runtime's first response.
     state: Option<State>,
     probes: Probes,
+    resize: Resize,
     tasks: JoinSet<Ended>,
     operations: HashMap<Id, Operation>,
     /// Containers and sandboxes whose exit event has arrived but is not yet in the runtime's status, and the number of reads so far.
@@ -56,6 +61,7 @@ pub async fn run(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, stop: Cancellati
         observed: None,
         state: None,
         probes: Probes::default(),
+        resize: Resize::default(),
         tasks: JoinSet::new(),
         operations: HashMap::new(),
         expected: vec![],
@@ -123,21 +129,22 @@ impl Worker {
     /// Observes, acts and reports once. Returns when to do so again at the latest.
     async fn sync(&mut self) -> Option<Timestamp> {
         let update = self.handle().take();
-        match update.pod.decode::<Pod>() {
-            Ok(pod) => self.context.pod = Arc::new(pod),
-            Err(error) => tracing::error!(pod = self.handle().name, %error, "a pod cannot be read"),
-        }
         self.expected.extend(update.ended.iter().cloned());
         let observe_at = self.observe().await;
         let Some(observed) = self.observed.clone() else { return observe_at };
-        let pod = self.context.pod.clone();
-        let old = self.old_status(&update);
+        let desired = update.pod.decode::<Pod>().unwrap_or_else(|error| {
+            tracing::error!(pod = self.handle().name, %error, "a pod cannot be read");
+            Pod::clone(&self.context.pod)
+        });
+        let old = self.old_status(&update, &desired);
         let mut state = match self.state.take() {
             Some(state) => state,
-            None => self.take_over(&pod, &old, &observed, &update).await,
+            None => self.take_over(&desired, &old, &observed, &update).await,
         };
 
         let kubelet = self.context.kubelet.clone();
+        let pod = self.resize.admit(&kubelet, &self.context.handle, &self.context.pod, desired);
+        self.context.pod = pod.clone();
         let shutting_down = kubelet.going_down.load(Ordering::Acquire);
         let volumes = self.context.volumes.try_lock().ok();
         let volumes = volumes.map(|v| Volumes { mounted: v.mounted().len(), refresh_at: v.refresh_at() });
@@ -152,11 +159,15 @@ impl Worker {
             unhealthy: &self.probes.unhealthy(&pod, &observed),
             volumes,
             objects_changed: self.handle().volume_objects_changed.swap(false, Ordering::AcqRel),
-            allocatable: &|| kubelet.allocatable(),
-            alignment: &kubelet.config.alignment,
         };
         let actions = step(&mut state, Event::Observed(view), Timestamp::now());
         let mut wake_at = sooner(observe_at, self.carry_out(actions));
+        if state.stage == Stage::Running && state.resize.is_none() {
+            self.resize.applied(&kubelet, &pod);
+        }
+        if self.resize.pending.is_some() {
+            wake_at = sooner(wake_at, Some(Timestamp::now() + RESIZE_RETRY));
+        }
 
         let terminating = state.stage != Stage::Running || shutting_down;
         let handle = self.handle().clone();
@@ -206,11 +217,11 @@ impl Worker {
     }
 
     /// The pod's current status in the API.
-    fn old_status(&self, update: &Update) -> PodStatus {
+    fn old_status(&self, update: &Update, pod: &Pod) -> PodStatus {
         let source = if self.handle().is_static {
             update.mirror.as_ref().and_then(|m| m.decode::<Pod>().ok()).and_then(|p| p.status)
         } else {
-            self.context.pod.status.clone()
+            pod.status.clone()
         };
         source.unwrap_or_default()
     }
@@ -225,11 +236,14 @@ impl Worker {
                 self.probes.assume_ready(id, status.ready, status.started == Some(true));
             }
         }
+        let pod = Arc::new(resize_admission::as_reported(pod));
+        self.context.pod = pod.clone();
         let mut state = State::new(old, observed);
         state.crash_loop_max = self.context.kubelet.config.crash_loop_max;
         if state.stage == Stage::Running && update.verdict.is_none() {
-            state.verdict = self.admit(pod, old, observed).await;
+            state.verdict = self.admit(&pod, old, observed).await;
         }
+        self.context.kubelet.pods.admission_ended(self.handle());
         state
     }
 
@@ -284,7 +298,7 @@ impl Worker {
                 }
                 Action::Observe => self.handle().runtime_changed.store(true, Ordering::Release),
                 Action::ReleaseResources => {
-                    self.handle().release_claims();
+                    self.context.kubelet.pods.release(self.handle());
                     crate::allocation::release(&self.context.kubelet, &self.handle().uid);
                 }
                 Action::Warn { container, reason, message } => {
@@ -358,6 +372,7 @@ impl Worker {
             holds_devices: kubelet.dra.holds(uid),
             resources: &resources,
             resize: state.resize.as_ref(),
+            resize_pending: self.resize.pending.as_ref(),
             pod,
             old,
             observed,
@@ -396,7 +411,11 @@ async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operat
             context.sync_volumes(&observed).await.map_err(|_| Failure::Quiet)
         }
         Operation::Resize { id, name, .. } => match spec::find(&context.pod, &name) {
-            Some((_, container)) => context.resize(&id, &container).await.map_err(Failure::Other),
+            Some((_, container)) => context.resize(&id, &container).await.map_err(|error| {
+                let text = resize_admission::summary("error", &context.pod, &error);
+                kubelet.events.warning(&crate::events::pod_reference(&context.pod), "ResizeError", text);
+                Failure::Other(error)
+            }),
             None => Ok(()),
         },
         Operation::StopWithin { id, grace } => {

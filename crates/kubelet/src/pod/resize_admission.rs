@@ -1,0 +1,333 @@
+//! Admission of in-place resizes. A pod keeps its allocated resources, also for containers that restart, until the node has
+//! room for those of its spec.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Instant;
+
+use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+use serde_json::{Value, json};
+
+use super::admission::{self, Claims};
+use super::{resize, spec};
+use crate::alignment::Settings;
+use crate::events::pod_reference;
+use crate::kubelet::Kubelet;
+use crate::pods::PodHandle;
+use crate::quantity::Resources;
+
+/// A resize that waits for room on the node.
+#[derive(Clone)]
+pub struct Request {
+    pub claims: Claims,
+    /// Lower goes first: by priority, then Guaranteed pods, then the longest wait.
+    rank: (Reverse<i32>, bool, Instant),
+}
+
+impl Request {
+    pub fn new(pod: &Pod, since: Instant) -> Request {
+        let priority = spec::spec(pod).priority.unwrap_or(0);
+        // Without the status, whose resources would count where they are larger.
+        let claims = admission::claims(&Pod { spec: pod.spec.clone(), ..Pod::default() });
+        Request { claims, rank: (Reverse(priority), spec::qos(pod) != spec::Qos::Guaranteed, since) }
+    }
+
+    /// Checks whether a pod that holds `held` may be resized beside the `others` and their waiting resizes.
+    pub fn check(
+        &self,
+        held: &Claims,
+        mut others: Vec<(Claims, Option<Request>)>,
+        allocatable: &Resources,
+    ) -> Result<(), String> {
+        let mut used = pod_rules::Resources::default();
+        for claims in others.iter().map(|(claims, _)| claims).chain([held]) {
+            used.add(&claims.requests);
+        }
+        let capacity = pod_rules::Resources::from_typed(Some(allocatable));
+        others.retain(|(_, request)| request.as_ref().is_some_and(|other| other.rank < self.rank));
+        others.sort_by_key(|(_, request)| request.as_ref().map(|request| request.rank));
+        for (held, request) in &others {
+            if let Some(request) = request
+                && request.fits(held, &used, &capacity).is_ok()
+            {
+                // Reserved for that pod's worker, which frees what shrinks only when it accepts the resize.
+                used.milli_cpu += (request.claims.requests.milli_cpu - held.requests.milli_cpu).max(0);
+                used.memory += (request.claims.requests.memory - held.requests.memory).max(0);
+            }
+        }
+        self.fits(held, &used, &capacity)
+    }
+
+    /// `used` includes `held`.
+    fn fits(
+        &self,
+        held: &Claims,
+        used: &pod_rules::Resources,
+        capacity: &pod_rules::Resources,
+    ) -> Result<(), String> {
+        for name in resize::RESIZABLE {
+            let (requested, held) = (self.claims.requests.get(name), held.requests.get(name));
+            if requested > held {
+                admission::check_room(name, requested, used.get(name) - held, capacity.get(name))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Why a resize is not accepted: reason and message of the condition `PodResizePending`.
+pub type Pending = (&'static str, String);
+
+/// The resize of one pod.
+#[derive(Default)]
+pub struct Resize {
+    pub pending: Option<Pending>,
+    pending_since: Option<Instant>,
+    in_progress: bool,
+}
+
+impl Resize {
+    /// Returns the pod to run: `desired`, with the resources of `allocated` unless its own are accepted.
+    pub fn admit(
+        &mut self,
+        kubelet: &Kubelet,
+        handle: &PodHandle,
+        allocated: &Pod,
+        desired: Pod,
+    ) -> Arc<Pod> {
+        if !is_resized(allocated, &desired) || !handle.is_admitted() {
+            self.pending_since = None;
+            if self.pending.take().is_some() {
+                kubelet.pods.withdraw_resize(handle);
+            }
+            return Arc::new(desired);
+        }
+        let allocatable = kubelet.allocatable();
+        let pending = match infeasible(allocated, &desired, &kubelet.config.alignment, &allocatable) {
+            Some(message) => {
+                kubelet.pods.withdraw_resize(handle);
+                Some(("Infeasible", message))
+            }
+            None => {
+                let request = Request::new(&desired, *self.pending_since.get_or_insert_with(Instant::now));
+                kubelet.pods.resize(handle, request, &allocatable).err().map(|message| ("Deferred", message))
+            }
+        };
+        let before = std::mem::replace(&mut self.pending, pending);
+        let Some((reason, message)) = &self.pending else {
+            (self.pending_since, self.in_progress) = (None, true);
+            kubelet.events.normal(
+                &pod_reference(&desired),
+                "ResizeStarted",
+                summary("started", &desired, ""),
+            );
+            return Arc::new(desired);
+        };
+        if before.is_none_or(|(before, _)| before != *reason) {
+            let text = summary(reason, &desired, message);
+            kubelet.events.warning(&pod_reference(&desired), &format!("Resize{reason}"), text);
+        }
+        Arc::new(with_resources_of(desired, allocated))
+    }
+
+    /// All running containers have their allocated resources.
+    pub fn applied(&mut self, kubelet: &Kubelet, pod: &Pod) {
+        if std::mem::take(&mut self.in_progress) {
+            kubelet.events.normal(&pod_reference(pod), "ResizeCompleted", summary("completed", pod, ""));
+        }
+    }
+}
+
+/// The message of a resize's events.
+pub fn summary(outcome: &str, pod: &Pod, error: &str) -> String {
+    let mut summary = json!({"generation": pod.metadata.generation.unwrap_or(0)});
+    let lists = [("initContainers", spec::init_containers(pod)), ("containers", &spec::spec(pod).containers)];
+    for (field, containers) in lists.into_iter().filter(|(_, containers)| !containers.is_empty()) {
+        let entry = |c: &Container| json!({"name": c.name, "resources": resources(c)});
+        summary[field] = containers.iter().map(entry).collect::<Value>();
+    }
+    if !error.is_empty() {
+        summary["error"] = error.into();
+    }
+    format!("Pod resize {outcome}: {summary}")
+}
+
+static NO_RESOURCES: ResourceRequirements =
+    ResourceRequirements { claims: None, limits: None, requests: None };
+
+fn resources(container: &Container) -> &ResourceRequirements {
+    container.resources.as_ref().unwrap_or(&NO_RESOURCES)
+}
+
+fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+    spec::init_containers(pod).iter().chain(&spec::spec(pod).containers)
+}
+
+fn containers_mut(pod: &mut Pod) -> impl Iterator<Item = &mut Container> {
+    pod.spec.iter_mut().flat_map(|spec| spec.init_containers.iter_mut().flatten().chain(&mut spec.containers))
+}
+
+fn is_resized(old: &Pod, new: &Pod) -> bool {
+    let [old_level, new_level] =
+        [old, new].map(|pod| spec::spec(pod).resources.as_ref().unwrap_or(&NO_RESOURCES));
+    let pairs = containers(old).map(resources).zip(containers(new).map(resources));
+    pairs.chain([(old_level, new_level)]).any(|(old, new)| old != new && resize::differs(old, new))
+}
+
+/// Why the node will never accept this resize.
+fn infeasible(old: &Pod, new: &Pod, settings: &Settings, allocatable: &Resources) -> Option<String> {
+    let mut pairs = containers(old).map(resources).zip(containers(new).map(resources));
+    let pinned = pairs.find_map(|(before, after)| resize::pinned(new, settings, before, after));
+    pinned.or_else(|| resize::infeasible(new, allocatable))
+}
+
+fn with_resources_of(mut pod: Pod, allocated: &Pod) -> Pod {
+    for (container, old) in containers_mut(&mut pod).zip(containers(allocated)) {
+        container.resources.clone_from(&old.resources);
+    }
+    if let Some(own) = &mut pod.spec {
+        own.resources.clone_from(&spec::spec(allocated).resources);
+    }
+    pod
+}
+
+/// The pod with the resources in its status, which it had when the kubelet last ran.
+pub fn as_reported(desired: &Pod) -> Pod {
+    let mut pod = desired.clone();
+    let Some(status) = &desired.status else { return pod };
+    let statuses = || status.container_statuses.iter().chain(&status.init_container_statuses).flatten();
+    for container in containers_mut(&mut pod) {
+        if let Some(reported) =
+            statuses().find(|s| s.name == container.name).and_then(|s| s.resources.as_ref())
+            && resize::differs(reported, resources(container))
+        {
+            let own = container.resources.get_or_insert_default();
+            (own.requests, own.limits) = (reported.requests.clone(), reported.limits.clone());
+        }
+    }
+    // The status has totals, which include the overhead, so the spec is better unless it is known to be ahead.
+    let is_pending = status.conditions.iter().flatten().any(|c| c.type_ == "PodResizePending");
+    if let Some(own) = pod.spec.as_mut().and_then(|spec| spec.resources.as_mut())
+        && let Some(totals) = status.resources.as_ref().filter(|_| is_pending)
+    {
+        for (own, totals) in [(&mut own.requests, &totals.requests), (&mut own.limits, &totals.limits)] {
+            for (name, amount) in own.iter_mut().flatten() {
+                if let Some(total) = totals.as_ref().and_then(|totals| totals.get(name)) {
+                    amount.clone_from(total);
+                }
+            }
+        }
+    }
+    pod
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    fn pod(cpu: &str, memory: &str, is_guaranteed: bool) -> Pod {
+        let size = json!({"cpu": cpu, "memory": memory});
+        let resources = json!({"requests": size, "limits": is_guaranteed.then_some(&size)});
+        serde_json::from_value(json!({"spec": {"containers": [{"name": "a", "resources": resources}]}}))
+            .unwrap()
+    }
+
+    fn allocatable() -> Resources {
+        serde_json::from_value(json!({"cpu": "4", "memory": "4Gi"})).unwrap()
+    }
+
+    fn claims(cpu: &str) -> Claims {
+        admission::claims(&pod(cpu, "1Gi", false))
+    }
+
+    #[test]
+    fn only_resources_that_grow_need_room() {
+        let lacking = "Node didn't have enough resource: cpu, requested: 3000, used: 2000, capacity: 4000";
+        for (held, wanted, other, want) in
+            [("1", "2", "2", Ok(())), ("1", "3", "2", Err(lacking.to_owned())), ("3", "2", "4", Ok(()))]
+        {
+            let request = Request::new(&pod(wanted, "1Gi", false), Instant::now());
+            assert_eq!(request.check(&claims(held), vec![(claims(other), None)], &allocatable()), want);
+        }
+    }
+
+    #[test]
+    fn room_goes_to_the_higher_priority_then_to_guaranteed_pods_then_to_the_longest_wait() {
+        let now = Instant::now();
+        let request = |cpu, priority, is_guaranteed, seconds| {
+            let mut pod = pod(cpu, "1Gi", is_guaranteed);
+            pod.spec.as_mut().unwrap().priority = Some(priority);
+            Request::new(&pod, now + Duration::from_secs(seconds))
+        };
+        for (what, other, accepted) in [
+            ("higher priority", request("3", 1, false, 2), false),
+            ("lower priority", request("3", -1, true, 0), true),
+            ("guaranteed", request("3", 0, true, 2), false),
+            ("earlier", request("3", 0, false, 0), false),
+            ("later", request("3", 0, false, 2), true),
+            ("higher priority, but too large", request("4", 1, false, 0), true),
+        ] {
+            let result = request("3", 0, false, 1).check(
+                &claims("1"),
+                vec![(claims("1"), Some(other))],
+                &allocatable(),
+            );
+            assert_eq!(result.is_ok(), accepted, "{what}");
+        }
+    }
+
+    #[test]
+    fn a_resize_beyond_the_node_is_infeasible() {
+        let check = |cpu| {
+            infeasible(&pod("1", "1Gi", false), &pod(cpu, "1Gi", false), &Settings::default(), &allocatable())
+        };
+        assert_eq!(check("4"), None);
+        assert_eq!(
+            check("8").unwrap(),
+            "Node didn't have enough capacity: cpu, requested: 8000, capacity: 4000"
+        );
+    }
+
+    #[test]
+    fn static_policies_make_resizing_their_resource_infeasible_for_guaranteed_pods() {
+        for (static_cpus, is_guaranteed, cpu, memory, refused_by) in [
+            (true, true, "2", "1Gi", Some(r#"CPU Manager policy "static""#)),
+            (true, true, "1", "2Gi", None),
+            (true, false, "2", "1Gi", None),
+            (false, true, "1", "2Gi", Some(r#"Memory Manager policy "Static""#)),
+            (false, true, "2", "1Gi", None),
+        ] {
+            let settings = Settings { static_cpus, static_memory: !static_cpus, ..Settings::default() };
+            let (old, new) = (pod("1", "1Gi", is_guaranteed), pod(cpu, memory, is_guaranteed));
+            let want = refused_by
+                .map(|policy| format!("Resize is infeasible for Guaranteed Pods alongside {policy}"));
+            assert_eq!(infeasible(&old, &new, &settings, &allocatable()), want);
+        }
+    }
+
+    #[test]
+    fn a_pending_resize_stays_pending_after_a_restart_of_the_kubelet() {
+        let requests = |cpu: &str| json!({"requests": {"cpu": cpu}});
+        for (container, pod_level, condition, want) in [
+            ("2000m", "3", "Ready", ["2", "3"]),
+            ("1", "3", "Ready", ["1", "3"]),
+            ("2", "3100m", "Ready", ["2", "3"]),
+            ("2", "2", "PodResizePending", ["2", "2"]),
+        ] {
+            let desired: Pod = serde_json::from_value(json!({
+                "spec": {"resources": requests("3"), "containers": [{"name": "a", "resources": requests("2")}]},
+                "status": {"resources": requests(pod_level), "conditions": [{"type": condition, "status": "True"}],
+                    "containerStatuses": [{"name": "a", "resources": requests(container)}]}}))
+            .unwrap();
+            let allocated = as_reported(&desired);
+            assert_eq!(is_resized(&allocated, &desired), want != ["2", "3"]);
+            let spec = json!(with_resources_of(desired, &allocated).spec);
+            assert_eq!(
+                [&spec["containers"][0]["resources"], &spec["resources"]],
+                want.map(requests).each_ref()
+            );
+        }
+    }
+}
