@@ -3,7 +3,7 @@
 //!
 //! persistentvolume-expander-controller: reports that resizing a claim is left to an external controller.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,7 +52,7 @@ impl Volume {
         })
     }
 
-    /// The volume of an attachment whose PersistentVolume is gone, if its node still uses it. The attachment's name
+    /// The volume of an attachment whose PersistentVolume is gone or replaced, if its node still uses it. The attachment's name
     /// is a hash of the handle, so it identifies one of the node's volumes.
     fn in_use(attachment: &VolumeAttachment, node: &NodeState) -> Option<Volume> {
         let spec = &attachment.spec;
@@ -76,8 +76,8 @@ impl Volume {
     }
 
     /// Several persistent volumes may name one volume of a driver.
-    fn is_same(&self, other: &Volume) -> bool {
-        self.handle == other.handle && self.driver == other.driver
+    fn id(&self) -> (&str, &str) {
+        (&self.driver, &self.handle)
     }
 
     fn unique(&self) -> String {
@@ -89,6 +89,8 @@ impl Volume {
 #[derive(Clone, Debug, Default)]
 struct NodeState {
     in_use: BTreeSet<String>,
+    /// The volumes that its status lists as attached.
+    attached: BTreeSet<String>,
     ready: bool,
     /// The node is marked out of service, so it will no longer write.
     out_of_service: bool,
@@ -99,7 +101,10 @@ struct NodeState {
 struct Present {
     name: String,
     node: String,
+    /// The name of its PersistentVolume.
     volume: String,
+    /// What is attached. `None` if that is unknown and not mounted, or its driver needs no attachments.
+    source: Option<Volume>,
     attached: bool,
     deleting: bool,
     /// Whether this controller created it. Other creators delete theirs themselves.
@@ -129,21 +134,17 @@ enum Action {
 fn plan(
     wanted: &BTreeSet<(String, Volume)>,
     present: &[Present],
-    // Those that are attached by their drivers.
-    volumes: &HashMap<String, Volume>,
     nodes: &HashMap<String, NodeState>,
     unwanted: &mut HashMap<String, Timestamp>,
     now: Timestamp,
 ) -> Vec<Action> {
     let mut actions = Vec::new();
-    unwanted.retain(|name, _| present.iter().any(|p| p.name == *name));
-    // Looked up once, because the loops below compare every attachment with every wanted volume.
-    let present: Vec<_> = present.iter().map(|p| (p, volumes.get(&p.volume))).collect();
-    for (attachment, volume) in &present {
-        let needed = volume.is_some_and(|volume| {
-            wanted.iter().any(|(node, v)| *node == attachment.node && v.is_same(volume))
-        });
-        if needed {
+    let names: HashSet<&String> = present.iter().map(|p| &p.name).collect();
+    unwanted.retain(|name, _| names.contains(name));
+    let needed: HashSet<_> = wanted.iter().map(|(node, volume)| (node, volume.id())).collect();
+    for attachment in present {
+        let volume = attachment.source.as_ref();
+        if volume.is_some_and(|volume| needed.contains(&(&attachment.node, volume.id()))) {
             unwanted.remove(&attachment.name);
             continue;
         }
@@ -161,17 +162,22 @@ fn plan(
         actions.push(Action::Detach { name: attachment.name.clone(), forced });
     }
     // Includes the attachments planned here, or pods scheduled together would get an exclusive volume on two nodes.
-    let mut placed: Vec<(&String, &Volume)> =
-        present.iter().filter_map(|&(p, v)| Some((&p.node, v?))).collect();
+    let mut placed: HashMap<_, HashSet<&String>> = HashMap::new();
+    for attachment in present {
+        if let Some(volume) = &attachment.source {
+            placed.entry(volume.id()).or_default().insert(&attachment.node);
+        }
+    }
     for (node, volume) in wanted {
-        if placed.iter().any(|(n, v)| *n == node && v.is_same(volume)) {
+        let nodes = placed.entry(volume.id()).or_default();
+        if nodes.contains(node) {
             continue;
         }
-        if !volume.shared && placed.iter().any(|(_, v)| v.is_same(volume)) {
+        if !volume.shared && !nodes.is_empty() {
             actions.push(Action::Refuse { volume: volume.name.clone(), node: node.clone() });
         } else {
             actions.push(Action::Attach { volume: volume.clone(), node: node.clone() });
-            placed.push((node, volume));
+            nodes.insert(node);
         }
     }
     actions
@@ -270,7 +276,7 @@ impl Controller {
             let known = self.drivers.get_typed("", driver);
             known.and_then(|d| d.spec.attach_required).unwrap_or(true)
         };
-        let mut volumes: HashMap<String, Volume> = self
+        let volumes: HashMap<String, Volume> = self
             .volumes
             .list(None)
             .iter()
@@ -287,19 +293,17 @@ impl Controller {
         let (wanted, users) = self.wanted(&volumes);
         let nodes: HashMap<_, _> = self.nodes.list_typed(None).iter().map(node_state).collect();
         let attachments = self.attachments.list_typed(None);
-        // Detaching a mounted volume can corrupt it, so it must outlast its PersistentVolume. Added after `wanted`,
-        // because nothing can be attached without one.
-        for attachment in &attachments {
-            let spec = &attachment.spec;
-            if spec.source.persistent_volume_name.as_ref().is_some_and(|name| !volumes.contains_key(name))
-                && let Some(node) = nodes.get(&spec.node_name)
-                && let Some(volume) = Volume::in_use(attachment, node)
-                && attaches(&volume.driver)
-            {
-                volumes.insert(volume.name.clone(), volume);
-            }
-        }
-        let present: Vec<Present> = attachments.iter().filter_map(present).collect();
+        let resolve = |attachment: &VolumeAttachment| {
+            let found = present(attachment)?;
+            // A PersistentVolume may have been created again under its name, for another volume.
+            let is_its_own = |volume: &&Volume| !found.own || volume.attachment(&found.node) == found.name;
+            // Detaching a mounted volume can corrupt it, so it must outlast its PersistentVolume.
+            let mounted =
+                || Volume::in_use(attachment, nodes.get(&found.node)?).filter(|v| attaches(&v.driver));
+            let source = volumes.get(&found.volume).filter(is_its_own).cloned().or_else(mounted);
+            Some(Present { source, ..found })
+        };
+        let present: Vec<Present> = attachments.iter().filter_map(resolve).collect();
         let desired: Vec<&str> = wanted.iter().map(|(_, volume)| &*volume.driver).collect();
         let actual: Vec<&str> =
             attachments.iter().filter(|a| is_attached(a)).map(|a| &*a.spec.attacher).collect();
@@ -311,11 +315,10 @@ impl Controller {
                 // Restarts the timeouts at each sync, so none expires.
                 unwanted.clear();
             }
-            plan(&wanted, present, &volumes, &nodes, &mut unwanted, now)
+            plan(&wanted, present, &nodes, &mut unwanted, now)
         };
         let api = self.ctx.client.all::<VolumeAttachment>();
-        let live =
-            async { Ok(api.list(&ListParams::default()).await?.iter().filter_map(self::present).collect()) };
+        let live = async { Ok(api.list(&ListParams::default()).await?.iter().filter_map(resolve).collect()) };
         let actions = confirmed_plan(plan_for, &present, live).await?;
         let event = |node: &str, volume: &str, warning: bool, text: &str| {
             for pod in users.get(&(node.to_owned(), volume.to_owned())).into_iter().flatten() {
@@ -372,14 +375,15 @@ impl Controller {
                 }
             }
         }
-        self.reported.lock().retain(|name| present.iter().any(|p| p.name == *name));
+        let is_attached: HashMap<&String, bool> = present.iter().map(|p| (&p.name, p.attached)).collect();
+        self.reported.lock().retain(|name| is_attached.contains_key(name));
         for attachment in present.iter().filter(|p| p.attached) {
             if self.reported.lock().insert(attachment.name.clone()) {
                 let text = format!("AttachVolume.Attach succeeded for volume {:?} ", attachment.volume);
                 event(&attachment.node, &attachment.volume, false, &text);
             }
         }
-        self.failures.lock().retain(|name, _| present.iter().any(|p| p.name == *name && !p.attached));
+        self.failures.lock().retain(|name, _| is_attached.get(name) == Some(&false));
         for attachment in &attachments {
             let (Some(own), Some(why)) = (self::present(attachment), failure(attachment, now)) else {
                 continue;
@@ -390,7 +394,7 @@ impl Controller {
                 event(&own.node, &own.volume, true, &text);
             }
         }
-        self.report_attached(&present, &volumes).await?;
+        self.report_attached(&present, &nodes).await?;
         // Sync again when the timeout for an unresponsive node or a missing attacher expires.
         let waits = !self.unwanted.lock().is_empty() || present.iter().any(|p| !p.attached && !p.deleting);
         Ok(waits.then_some(Duration::from_secs(30)))
@@ -448,22 +452,21 @@ impl Controller {
     async fn report_attached(
         &self,
         present: &[Present],
-        volumes: &HashMap<String, Volume>,
+        nodes: &HashMap<String, NodeState>,
     ) -> kube::Result<()> {
-        for node in self.nodes.list_typed(None) {
-            let name = node.metadata.name.clone().unwrap_or_default();
-            let here = present.iter().filter(|p| p.node == name && p.attached && !p.deleting);
-            let attached: BTreeSet<String> =
-                here.filter_map(|p| volumes.get(&p.volume)).map(Volume::unique).collect();
-            let old = node.status.as_ref().and_then(|s| s.volumes_attached.as_ref());
-            let old: BTreeSet<String> = old.into_iter().flatten().map(|v| v.name.clone()).collect();
-            if old == attached {
+        let mut by_node: HashMap<&String, BTreeSet<String>> = HashMap::new();
+        for attachment in present.iter().filter(|p| p.attached && !p.deleting) {
+            by_node.entry(&attachment.node).or_default().extend(attachment.source.iter().map(Volume::unique));
+        }
+        for (name, node) in nodes {
+            let attached = by_node.remove(name).unwrap_or_default();
+            if node.attached == attached {
                 continue;
             }
             let list: Vec<Value> = attached.iter().map(|n| json!({"name": n, "devicePath": ""})).collect();
             let patch = Patch::Merge(json!({"status": {"volumesAttached": list}}));
             let api = self.ctx.client.all::<Node>();
-            api.patch_status(&name, &PatchParams::default(), &patch).await.ignore_not_found()?;
+            api.patch_status(name, &PatchParams::default(), &patch).await.ignore_not_found()?;
         }
         Ok(())
     }
@@ -505,6 +508,11 @@ fn node_state(node: &Node) -> (String, NodeState) {
     let taints = node.spec.as_ref().and_then(|s| s.taints.as_ref());
     let state = NodeState {
         in_use: status.and_then(|s| s.volumes_in_use.clone()).unwrap_or_default().into_iter().collect(),
+        attached: status
+            .iter()
+            .flat_map(|s| s.volumes_attached.iter().flatten())
+            .map(|v| v.name.clone())
+            .collect(),
         ready: ready.into_iter().any(|c| c.type_ == "Ready" && c.status == "True"),
         out_of_service: taints.into_iter().flatten().any(|t| t.key == OUT_OF_SERVICE),
     };
@@ -533,7 +541,7 @@ fn is_own_name(name: &str) -> bool {
     hash.len() == 64 && hash.bytes().all(|b| b.is_ascii_hexdigit())
 }
 
-/// Attachments without a PersistentVolume name are not managed here.
+/// Attachments without a PersistentVolume name are not managed here. Leaves `source` to the caller.
 fn present(attachment: &VolumeAttachment) -> Option<Present> {
     let name = attachment.metadata.name.clone()?;
     Some(Present {
@@ -541,6 +549,7 @@ fn present(attachment: &VolumeAttachment) -> Option<Present> {
         name,
         node: attachment.spec.node_name.clone(),
         volume: attachment.spec.source.persistent_volume_name.clone()?,
+        source: None,
         attached: is_attached(attachment),
         deleting: attachment.metadata.deletion_timestamp.is_some(),
     })
@@ -585,18 +594,18 @@ mod tests {
                 name: n.to_string(),
                 node: n.to_string(),
                 volume: "pv".into(),
+                source: Some(volume(shared)),
                 attached: true,
                 deleting: false,
                 own: *n != "foreign",
             })
             .collect();
-        let volumes = [("pv".to_owned(), volume(shared))].into();
         let nodes = [("a".to_owned(), state), ("b".to_owned(), NodeState::default())].into();
         let start: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let mut unwanted = HashMap::new();
-        plan(&wanted, &present, &volumes, &nodes, &mut unwanted, start);
+        plan(&wanted, &present, &nodes, &mut unwanted, start);
         let now = start + SignedDuration::from_mins(minutes);
-        plan(&wanted, &present, &volumes, &nodes, &mut unwanted, now)
+        plan(&wanted, &present, &nodes, &mut unwanted, now)
             .into_iter()
             .map(|action| match action {
                 Action::Attach { node, .. } => format!("attach {node}"),
@@ -613,6 +622,7 @@ mod tests {
             in_use: ["kubernetes.io/csi/d^h".to_owned()].into(),
             ready,
             out_of_service,
+            ..NodeState::default()
         };
         let idle = NodeState { ready: true, ..NodeState::default() };
         for (what, wanted, attached, shared, state, minutes, want) in [
@@ -637,18 +647,17 @@ mod tests {
     #[test]
     fn persistent_volumes_with_one_handle_share_their_attachment() {
         let alias = Volume { name: "alias".into(), ..volume(false) };
-        let volumes = [volume(false), alias.clone()].map(|v| (v.name.clone(), v)).into();
         let wanted = ["a", "b"].map(|node| (node.to_owned(), alias.clone())).into();
         let present = Present {
             name: "a".into(),
             node: "a".into(),
             volume: "pv".into(),
+            source: Some(volume(false)),
             attached: true,
             deleting: false,
             own: true,
         };
-        let actions =
-            plan(&wanted, &[present], &volumes, &HashMap::new(), &mut HashMap::new(), Timestamp::now());
+        let actions = plan(&wanted, &[present], &HashMap::new(), &mut HashMap::new(), Timestamp::now());
         assert_eq!(actions, [Action::Refuse { volume: "alias".into(), node: "b".into() }]);
     }
 
@@ -658,18 +667,19 @@ mod tests {
             name: "a".into(),
             node: "n".into(),
             volume: "pv".into(),
+            source: Some(volume(false)),
             attached: true,
             deleting: false,
             own: true,
         };
-        let node = NodeState { in_use: [volume(false).unique()].into(), ready: true, out_of_service: false };
-        let plan_with = |volumes: &HashMap<String, Volume>| {
+        let node = NodeState { in_use: [volume(false).unique()].into(), ready: true, ..NodeState::default() };
+        let plan_with = |source: Option<Volume>| {
             let nodes = [("n".to_owned(), node.clone())].into();
-            let (wanted, present) = (BTreeSet::new(), [present.clone()]);
-            plan(&wanted, &present, volumes, &nodes, &mut HashMap::new(), Timestamp::now())
+            let (wanted, present) = (BTreeSet::new(), [Present { source, ..present.clone() }]);
+            plan(&wanted, &present, &nodes, &mut HashMap::new(), Timestamp::now())
         };
-        assert_eq!(plan_with(&[("pv".to_owned(), volume(false))].into()), []);
-        assert_eq!(plan_with(&HashMap::new()), [Action::Detach { name: "a".into(), forced: None }]);
+        assert_eq!(plan_with(Some(volume(false))), []);
+        assert_eq!(plan_with(None), [Action::Detach { name: "a".into(), forced: None }]);
     }
 
     #[test]
@@ -702,15 +712,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_stale_cache_does_not_attach_an_exclusive_volume_twice() {
-        let volumes = [("pv".to_owned(), volume(false))].into();
         let wanted = ["a", "b"].map(|node| (node.to_owned(), volume(false))).into();
         let plan_for = |present: &[Present]| {
-            plan(&wanted, present, &volumes, &HashMap::new(), &mut HashMap::new(), Timestamp::now())
+            plan(&wanted, present, &HashMap::new(), &mut HashMap::new(), Timestamp::now())
         };
         let live = [Present {
             name: "b".into(),
             node: "b".into(),
             volume: "pv".into(),
+            source: Some(volume(false)),
             attached: false,
             deleting: false,
             own: true,
@@ -786,6 +796,21 @@ mod tests {
         // A sync detaches before it reports.
         let report = api.expect("PATCH /api/v1/nodes/a/status").await;
         assert_eq!(report.body["status"]["volumesAttached"][0]["name"], "kubernetes.io/csi/d^h");
+    }
+
+    #[tokio::test]
+    async fn a_persistent_volume_created_again_for_another_volume_does_not_take_over_the_attachment() {
+        let mut objects = without_persistent_volume("kubernetes.io/csi/d^h");
+        let source = json!({"csi": {"driver": "d", "volumeHandle": "new"}});
+        objects.push(("persistentvolumes", json!({"metadata": {"name": "pv"}, "spec": source})));
+        let api = FakeApi::with(objects).await;
+        tokio::spawn(super::run(api.ctx.clone()));
+        // The old volume is still mounted, so no detach precedes the report.
+        let report = api.expect("PATCH /api/v1/nodes/a/status").await;
+        assert_eq!(
+            report.body["status"]["volumesAttached"],
+            json!([{"name": "kubernetes.io/csi/d^h", "devicePath": ""}])
+        );
     }
 
     #[tokio::test]
