@@ -22,6 +22,9 @@ pub async fn allocate(kubelet: &Kubelet, pod: &Pod, observed: &Observed) -> Resu
     // Serialized, so that two pods cannot get the same device.
     let _guard = kubelet.allocation.lock().await;
     let (uid, alignment, devices) = (spec::uid(pod), &kubelet.alignment, &kubelet.devices);
+    for other in kubelet.pods.list().iter().filter(|other| other.is_inactive()) {
+        release(kubelet, &other.uid);
+    }
     let nodes = alignment.nodes();
     // Resources of init containers that will have completed when later containers start.
     let (mut reusable, mut reusable_cpus) = (Named::new(), CpuSet::new());

@@ -52,6 +52,17 @@ struct State {
     volumes: Arc<HashMap<String, Mounted>>,
 }
 
+impl State {
+    fn is_inactive(&self) -> bool {
+        let phase = self.status.as_ref().and_then(|status| status["phase"].as_str());
+        self.gone || matches!(phase, Some("Failed" | "Succeeded"))
+    }
+
+    fn active_claims(&self) -> Option<Claims> {
+        self.claims.clone().filter(|_| !self.is_inactive())
+    }
+}
+
 /// The input of a worker's sync.
 pub struct Update {
     pub pod: Arc<Encoded>,
@@ -138,6 +149,12 @@ impl PodHandle {
         self.state.lock().claims.is_some()
     }
 
+    /// Whether the pod has finished or is gone from the API. The scheduler has then given its resources to others, so they
+    /// must not count here either, although its sandbox may still be stopping.
+    pub fn is_inactive(&self) -> bool {
+        self.state.lock().is_inactive()
+    }
+
     /// What the pod holds, or may turn out to hold: after a restart of the kubelet, running pods are admitted one by one.
     fn possible_claims(&self) -> Option<(Claims, Option<Request>)> {
         let state = self.state.lock();
@@ -146,7 +163,7 @@ impl PodHandle {
             let phase = pod.status.as_ref().and_then(|status| status.phase.as_deref());
             (!matches!(phase, Some("Failed" | "Succeeded"))).then(|| admission::claims(&pod))
         };
-        Some((state.claims.clone().or_else(expected)?, state.deferred_resize.clone()))
+        Some((state.active_claims().or_else(expected)?, state.deferred_resize.clone()))
     }
 
     pub fn set_gone(&self) {
@@ -273,7 +290,7 @@ impl Pods {
                 .list()
                 .iter()
                 .filter(|other| other.uid != handle.uid)
-                .filter_map(|other| other.state.lock().claims.clone())
+                .filter_map(|other| other.state.lock().active_claims())
                 .collect();
             admission::admit(pod, &wanted, &others, allocatable, node)?;
         }
@@ -380,5 +397,42 @@ impl Pods {
 
     fn owner(&self, id: &str) -> Option<Arc<PodHandle>> {
         self.owners.read().get(id).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Adds a pod that requests 3 of the node's 4 CPUs.
+    fn admit(pods: &Pods, uid: &str) -> Result<Arc<PodHandle>, String> {
+        let pod = json!({"metadata": {"name": uid, "uid": uid},
+            "spec": {"containers": [{"name": "a", "resources": {"requests": {"cpu": "3"}}}]}});
+        let encoded = Encoded::new(pod.to_string().into(), 1, |_| vec![]).unwrap();
+        let handle = Arc::new(PodHandle::new(Arc::new(encoded), false));
+        pods.insert(handle.clone());
+        let allocatable = serde_json::from_value(json!({"cpu": "4"})).unwrap();
+        let admitted = pods.admit(&handle, &handle.decode().unwrap(), false, &allocatable, None);
+        admitted.map(|()| handle).map_err(|refusal| refusal.reason)
+    }
+
+    #[test]
+    fn pods_that_the_scheduler_no_longer_counts_leave_their_room_to_others() {
+        for (phase, gone, refusal) in [
+            ("Running", false, Some("OutOfcpu")),
+            ("Running", true, None),
+            ("Succeeded", false, None),
+            ("Failed", false, None),
+        ] {
+            let pods = Pods::default();
+            let first = admit(&pods, "first").unwrap();
+            first.set_status(Arc::new(json!({"phase": phase})));
+            if gone {
+                first.set_gone();
+            }
+            assert_eq!(admit(&pods, "second").err().as_deref(), refusal, "{phase}, gone: {gone}");
+        }
     }
 }

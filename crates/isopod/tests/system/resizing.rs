@@ -59,5 +59,9 @@ spec:
             .all(|e| events.contains(e))
             .then_some(())
     });
-    n.kubectl("delete pod first");
+
+    // The scheduler fills the room of a pod that is deleted by force while its containers still stop.
+    n.kubectl("delete pod first --force");
+    create("third", &large);
+    n.kubectl("delete pod third");
 }
