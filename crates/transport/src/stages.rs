@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Waker};
 
 use futures::stream::{FuturesUnordered, StreamExt};
 
-/// Larger batches measure no faster: their decoded objects crowd each other out of the data caches.
+/// Batches of 16 measured no faster, and keep more decoded objects in memory.
 pub const BATCH_MAX: usize = 8;
 
 /// A request's whole handling, or one call of an HTTP/2 connection.

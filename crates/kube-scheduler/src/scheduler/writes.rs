@@ -7,7 +7,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use transport::stages::{self, BATCH_MAX, Request};
 
-/// New writes start when a whole batch fits, so slow ones hold up the scheduler only from 65 on.
+/// At the limit the scheduler waits until a whole batch fits, so 64 slow writes do not block it.
 const PODS_IN_FLIGHT_MAX: usize = 64 + BATCH_MAX;
 /// A write waits for its batch no longer than this and one more decision.
 const DELAY_MAX: Duration = Duration::from_millis(2);
