@@ -5,6 +5,11 @@ use std::collections::BTreeMap;
 use crate::quantity::Quantity;
 use serde_json::Value;
 
+/// Each device class is also an extended resource: this prefix, then its name.
+pub const CLASS_RESOURCE_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
+/// Marks the claim that the scheduler creates for a pod's extended resources.
+pub const EXTENDED_CLAIM_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
+
 /// The elements of a list field; none where it is absent.
 pub(crate) fn items<'a>(value: &'a Value, field: &str) -> std::slice::Iter<'a, Value> {
     value[field].as_array().map(Vec::as_slice).unwrap_or_default().iter()

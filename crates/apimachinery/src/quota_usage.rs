@@ -9,7 +9,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 pub use self::claims::{ClaimContext, extended_resource_names};
-use crate::pod_resources::{Amounts, amounts, items, with_overhead};
+use crate::pod_resources::{Amounts, CLASS_RESOURCE_PREFIX, amounts, items, with_overhead};
 
 const POD_RESOURCES: [&str; 10] = [
     "cpu",
@@ -31,8 +31,6 @@ const PLAIN_COUNTS: [&str; 4] = ["configmaps", "resourcequotas", "replicationcon
 const CLASS_SUFFIX: &str = ".storageclass.storage.k8s.io/";
 /// The suffix after a device class name in a quota on its devices.
 const DEVICES_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
-/// Each device class is also an extended resource: this prefix, then its name.
-const CLASS_RESOURCE_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
 /// The usage of a request for all devices: the maximum per claim.
 const DEVICES_MAX: i64 = 32;
 

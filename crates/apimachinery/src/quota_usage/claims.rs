@@ -7,12 +7,9 @@ use std::sync::Arc;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::{CLASS_RESOURCE_PREFIX, DEVICES_SUFFIX, devices, usage};
+use super::{DEVICES_SUFFIX, devices, usage};
 use crate::object::Encoded;
-use crate::pod_resources::{Amounts, items};
-
-/// Marks the claim that the scheduler creates for a pod's extended resources.
-const GENERATED: &str = "resource.kubernetes.io/extended-resource-claim";
+use crate::pod_resources::{Amounts, CLASS_RESOURCE_PREFIX, EXTENDED_CLAIM_ANNOTATION, items};
 
 /// The other objects that the usage of a namespace's claims depends on.
 pub struct ClaimContext<'a> {
@@ -71,7 +68,7 @@ impl ClaimContext<'_> {
 fn controlling_pod(claim: &Value) -> Option<(&str, &str)> {
     let metadata = &claim["metadata"];
     let owner = items(metadata, "ownerReferences").find(|owner| owner["controller"] == true)?;
-    let marked = metadata["annotations"][GENERATED] == "true";
+    let marked = metadata["annotations"][EXTENDED_CLAIM_ANNOTATION] == "true";
     (marked && owner["apiVersion"] == "v1" && owner["kind"] == "Pod")
         .then_some((owner["name"].as_str()?, owner["uid"].as_str()?))
 }
@@ -95,7 +92,7 @@ mod tests {
         let mut claim = json!({"metadata": {"name": name, "creationTimestamp": "2030-01-01T00:00:00Z"},
             "spec": {"devices": {"requests": [{"exactly": {"deviceClassName": class, "count": count}}]}}});
         if let Some((pod, uid)) = owner {
-            claim["metadata"]["annotations"] = json!({GENERATED: "true"});
+            claim["metadata"]["annotations"] = json!({EXTENDED_CLAIM_ANNOTATION: "true"});
             claim["metadata"]["ownerReferences"] =
                 json!([{"apiVersion": "v1", "kind": "Pod", "name": pod, "uid": uid, "controller": true}]);
         }

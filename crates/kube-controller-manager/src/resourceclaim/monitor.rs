@@ -1,11 +1,9 @@
 //! The `resourceclaim_controller_*` metrics.
 
+use apimachinery::pod_resources::EXTENDED_CLAIM_ANNOTATION;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 use metrics::Families;
 use pod_rules::claims::{self, ENTRY_ANNOTATION};
-
-/// Marks the claims that the scheduler creates for extended resources.
-const EXTENDED_ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
 
 fn label(value: bool) -> &'static str {
     if value { "true" } else { "false" }
@@ -18,7 +16,7 @@ fn has_admin_access(claim: &ResourceClaim) -> bool {
 
 fn source(claim: &ResourceClaim) -> &'static str {
     let annotation = |key: &str| claim.metadata.annotations.as_ref()?.get(key).map(String::as_str);
-    if annotation(EXTENDED_ANNOTATION) == Some("true") {
+    if annotation(EXTENDED_CLAIM_ANNOTATION) == Some("true") {
         "extended_resource"
     } else if annotation(ENTRY_ANNOTATION).is_some_and(|entry| !entry.is_empty()) {
         "resource_claim_template"
@@ -78,7 +76,7 @@ mod tests {
             (json!({}), true, false, ""),
             (json!({ENTRY_ANNOTATION: "gpu"}), false, true, "resource_claim_template"),
             (
-                json!({EXTENDED_ANNOTATION: "true", ENTRY_ANNOTATION: "gpu"}),
+                json!({EXTENDED_CLAIM_ANNOTATION: "true", ENTRY_ANNOTATION: "gpu"}),
                 false,
                 false,
                 "extended_resource",

@@ -14,10 +14,9 @@ use super::inventory::Inventory;
 use crate::node::Node;
 use crate::pod::Pod;
 
-/// The prefix of each class's implicit extended resource; the class name follows.
-pub const CLASS_PREFIX: &str = "deviceclass.resource.kubernetes.io/";
-/// Marks the claims that the scheduler creates.
-pub const ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
+pub use apimachinery::pod_resources::{
+    CLASS_RESOURCE_PREFIX as CLASS_PREFIX, EXTENDED_CLAIM_ANNOTATION as ANNOTATION,
+};
 
 /// A container's extended resource requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
