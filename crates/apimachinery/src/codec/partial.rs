@@ -43,6 +43,22 @@ pub fn decode_masked(json: &str, mask: &Mask) -> Option<Value> {
     reader.end().ok().map(|()| value)
 }
 
+/// Names and JSON of fields, ordered by name.
+pub type Copied<'a> = Vec<(&'a str, &'a str)>;
+
+/// Decodes an object without the fields of these `names`, which it returns as text.
+pub fn decode_except<'a>(json: &'a str, names: &[&'a str]) -> Option<(Value, Copied<'a>)> {
+    let (mut reader, mut copied) = (Reader::new(json, false, false), Vec::new());
+    let decoded = read_fields(&mut reader, &mut |reader, name| {
+        let Some(name) = names.iter().find(|listed| **listed == name) else { return reader.any().map(Some) };
+        copied.push((*name, reader.raw()?));
+        Ok(None)
+    });
+    let decoded = decoded.ok().filter(|decoded| decoded.is_object() && reader.end().is_ok())?;
+    copied.sort_unstable();
+    Some((decoded, copied))
+}
+
 /// The path of each manager's fields of the spec.
 const OWNED_SPEC: &[&str] = &["metadata", "managedFields", "fieldsV1", "f:spec"];
 

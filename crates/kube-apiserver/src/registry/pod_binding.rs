@@ -3,14 +3,12 @@
 //! The large fields are copied as text. Everything but a successful change is left to [`Write::amend`]: errors, conflicts,
 //! dry runs, and pods that the cache does not have yet.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use apimachinery::codec::partial::{self, Mask, write_json, write_name};
+use apimachinery::codec::partial::{self, Copied, Mask, decode_except, write_json, write_name};
 use apimachinery::object::Encoded;
 use apimachinery::status::Status;
 use bytes::Bytes;
-use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::write::Write;
@@ -76,22 +74,6 @@ fn bound(
     body.push(b'}');
     // In its exact size: it stays in memory for as long as the pod does.
     Some(Encoded::with_value(Bytes::copy_from_slice(&body), 0, &pod, selectable_fields(&pod)))
-}
-
-/// Names and JSON of fields, ordered by name.
-type Copied<'a> = Vec<(&'a str, &'a str)>;
-
-/// Decodes an object without the fields of these `names`, which it returns as text.
-fn decode_except<'a>(json: &'a str, names: &[&str]) -> Option<(Value, Copied<'a>)> {
-    let (mut decoded, mut copied) = (Map::new(), Vec::new());
-    for (name, value) in serde_json::from_str::<BTreeMap<&str, &RawValue>>(json).ok()? {
-        if names.contains(&name) {
-            copied.push((name, value.get()));
-        } else {
-            decoded.insert(name.to_owned(), partial::decode_masked(value.get(), &Mask::ALL)?);
-        }
-    }
-    Some((Value::Object(decoded), copied))
 }
 
 /// The inverse of [`decode_except`].
