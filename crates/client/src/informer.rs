@@ -128,8 +128,8 @@ struct Index {
 impl Index {
     fn put(&mut self, object: &Arc<Encoded>, old: Option<&Arc<Encoded>>) {
         let keys = (self.extract)(object);
-        // Under the same keys the new revision replaces the old one.
-        if let Some(old) = old.filter(|old| (self.extract)(old) != keys) {
+        // Under the same keys the new revision replaces the old one. Indexes of rare features are mostly empty.
+        if let Some(old) = old.filter(|old| !self.entries.is_empty() && (self.extract)(old) != keys) {
             self.remove(old);
         }
         for key in keys {
