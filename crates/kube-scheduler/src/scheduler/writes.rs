@@ -1,8 +1,10 @@
 //! The scheduler's writes to the API, which run while it decides other pods.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use transport::stages::{self, BATCH_MAX, Request};
@@ -40,7 +42,8 @@ impl Writes {
         if self.batch.is_empty() {
             self.batch_began = Instant::now();
         }
-        self.batch.push(Box::pin(write));
+        // A panic, which its hook reports, must not end the other writes of the batch's task.
+        self.batch.push(Box::pin(AssertUnwindSafe(write).catch_unwind().map(drop)));
         self.flush_if_due();
     }
 
@@ -78,5 +81,15 @@ mod tests {
         writes.spawn(async move { drop(permits) });
         let permit = tokio::time::timeout(Duration::from_secs(30), writes.permit()).await;
         assert!(permit.unwrap().is_some());
+    }
+
+    #[tokio::test]
+    async fn a_write_that_panics_ends_no_other_of_its_batch() {
+        let mut writes = Writes::new();
+        let (sender, written) = tokio::sync::oneshot::channel();
+        writes.spawn(async { panic!("on purpose") });
+        writes.spawn(async { sender.send(()).unwrap() });
+        writes.flush();
+        assert_eq!(written.await, Ok(()));
     }
 }
