@@ -8,7 +8,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use k8s_openapi::api::core::v1::{Event, Node, Pod};
 use kube::Api;
 use kube::api::ListParams;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::load::connection::Connection;
 use crate::load::process::{Usage, resident};
@@ -85,8 +85,7 @@ pub async fn run(flags: Flags) -> Result<()> {
     }
     let before = Used::now(&flags)?;
     let began = Instant::now();
-    create(&connections, "/api/v1/namespaces/default/pods", (0..flags.pods).map(|i| pod(i, flags.kind)))
-        .await?;
+    create(&connections, "/api/v1/namespaces/default/pods", (0..flags.pods).map(pods_of(flags.kind))).await?;
     let created = began.elapsed();
     let unbound = || async {
         let some = ListParams::default().fields("spec.nodeName=").limit(1);
@@ -166,11 +165,11 @@ async fn none_left<F: Future<Output = Result<usize>>>(what: &str, mut left: impl
 }
 
 /// Creates objects, [`IN_FLIGHT`] at a time, at little cost for this process: it shares the machine with the server.
-async fn create(connections: &[Connection], path: &str, objects: impl Iterator<Item = Value>) -> Result<()> {
+async fn create(connections: &[Connection], path: &str, objects: impl Iterator<Item = String>) -> Result<()> {
     let requests = objects.enumerate().map(|(i, object)| {
         let connection = &connections[i % connections.len()];
         async move {
-            let (code, body) = connection.send(Request::create(path.to_owned(), &object)).await?;
+            let (code, body) = connection.send(Request::create_from_json(path.to_owned(), object)).await?;
             ensure!(code.is_success(), "create at {path}: {code} {}", String::from_utf8_lossy(&body));
             Ok(())
         }
@@ -178,7 +177,7 @@ async fn create(connections: &[Connection], path: &str, objects: impl Iterator<I
     stream::iter(requests).buffer_unordered(IN_FLIGHT).try_collect().await
 }
 
-fn node(i: usize) -> Value {
+fn node(i: usize) -> String {
     let now = k8s_openapi::jiff::Timestamp::now();
     let resources = json!({"cpu": "32", "memory": "256Gi", "pods": "110"});
     json!({
@@ -187,22 +186,24 @@ fn node(i: usize) -> Value {
             "topology.kubernetes.io/zone": format!("zone-{}", i % 3)}},
         "status": {"capacity": resources, "allocatable": resources, "conditions": [{"type": "Ready", "status": "True",
             "reason": "KubeletReady", "message": "", "lastHeartbeatTime": now, "lastTransitionTime": now}]},
-    })
+    }).to_string()
 }
 
-fn lease(i: usize) -> Value {
+fn lease(i: usize) -> String {
     let name = format!("node-{i}");
     let now = format!("{:.6}", k8s_openapi::jiff::Timestamp::now());
     json!({
         "apiVersion": "coordination.k8s.io/v1", "kind": "Lease", "metadata": {"name": name},
         "spec": {"holderIdentity": name, "leaseDurationSeconds": 40, "renewTime": now},
     })
+    .to_string()
 }
 
-fn pod(i: usize, kind: Kind) -> Value {
+/// Returns the JSON of a pod by its number. The pod is built once: this process takes its CPU time from the server.
+fn pods_of(kind: Kind) -> impl Fn(usize) -> String {
     let mut pod = json!({
         "apiVersion": "v1", "kind": "Pod",
-        "metadata": {"name": format!("pod-{i}"), "labels": {"app": "scheduled"}},
+        "metadata": {"name": "pod-NUMBER", "labels": {"app": "scheduled"}},
         "spec": {"containers": [{"name": "c", "image": "pause",
             "resources": {"requests": {"cpu": "100m", "memory": "100Mi"}}}]},
     });
@@ -219,5 +220,6 @@ fn pod(i: usize, kind: Kind) -> Value {
         }
         Kind::TooLarge => pod["spec"]["containers"][0]["resources"]["requests"]["cpu"] = "64".into(),
     }
-    pod
+    let template = pod.to_string();
+    move |i| template.replace("NUMBER", &i.to_string())
 }

@@ -108,8 +108,18 @@ impl Request {
     }
 
     pub(crate) fn create(path: String, body: &Value) -> Request {
-        let body = body.to_string().into();
-        Request { method: Method::POST, path, content_type: JSON, accept: JSON, gzip: false, body }
+        Request::create_from_json(path, body.to_string())
+    }
+
+    pub(crate) fn create_from_json(path: String, body: String) -> Request {
+        Request {
+            method: Method::POST,
+            path,
+            content_type: JSON,
+            accept: JSON,
+            gzip: false,
+            body: body.into(),
+        }
     }
 
     fn patch(path: String, body: &Value) -> Request {
