@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use ::metrics::{Families, Family};
 use serde_json::Value;
 
+use crate::pod::resize_metrics::ResizeMetrics;
 use crate::pod::spec::Kind;
 
 const DEFAULT_BOUNDS: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
@@ -114,6 +115,7 @@ pub struct Metrics {
     /// Probe metrics are served at a separate endpoint.
     pub probes: Families,
     pub runtime: RuntimeCalls,
+    pub resizes: ResizeMetrics,
     started_pods: Arc<Family>,
     failed_pods: Arc<Family>,
     started_containers: Arc<Family>,
@@ -135,6 +137,7 @@ impl Default for Metrics {
         let request: &[&str] = &["method", "path", "server_type", "long_running"];
         Metrics {
             runtime: RuntimeCalls::new(&f),
+            resizes: ResizeMetrics::new(&f),
             started_pods: f.counter(
                 "kubelet_started_pods_total",
                 "[ALPHA] Number of pod sandboxes started.",

@@ -48,6 +48,8 @@ struct State {
     /// The worker has not yet decided whether the pod holds resources.
     awaits_admission: bool,
     deferred_resize: Option<Request>,
+    /// Why the worker was woken to retry its deferred resize, as the label `retry_trigger`.
+    resize_trigger: Option<&'static str>,
     /// Mounted volumes, by name in the pod's spec.
     volumes: Arc<HashMap<String, Mounted>>,
 }
@@ -92,6 +94,7 @@ impl PodHandle {
                 claims: None,
                 awaits_admission: true,
                 deferred_resize: None,
+                resize_trigger: None,
                 volumes: Arc::default(),
             }),
             wake: Notify::new(),
@@ -164,6 +167,10 @@ impl PodHandle {
             (!matches!(phase, Some("Failed" | "Succeeded"))).then(|| admission::claims(&pod))
         };
         Some((state.active_claims().or_else(expected)?, state.deferred_resize.clone()))
+    }
+
+    pub fn take_resize_trigger(&self) -> Option<&'static str> {
+        self.state.lock().resize_trigger.take()
     }
 
     pub fn set_gone(&self) {
@@ -301,7 +308,7 @@ impl Pods {
     /// The pod has been admitted or rejected, or needs no admission.
     pub fn admission_ended(&self, handle: &PodHandle) {
         handle.state.lock().awaits_admission = false;
-        self.retry_deferred_resizes();
+        self.retry_deferred_resizes("pods_added");
     }
 
     /// Changes what an admitted pod holds. Without room the request waits, and the pod's worker is woken to try again.
@@ -325,7 +332,7 @@ impl Pods {
         }
         // Others may have left room for the previous request.
         if result.is_ok() || before.is_some_and(|before| before.claims != request.claims) {
-            self.retry_deferred_resizes();
+            self.retry_deferred_resizes("pod_resized");
         }
         result
     }
@@ -333,22 +340,25 @@ impl Pods {
     pub fn withdraw_resize(&self, handle: &PodHandle) {
         let withdrawn = handle.state.lock().deferred_resize.take();
         if withdrawn.is_some() {
-            self.retry_deferred_resizes();
+            self.retry_deferred_resizes("pod_updated");
         }
     }
 
     /// Releases the resources that the pod held.
     pub fn release(&self, handle: &PodHandle) {
-        {
+        let is_deleted = {
             let mut state = handle.state.lock();
             (state.claims, state.deferred_resize) = (None, None);
-        }
-        self.retry_deferred_resizes();
+            state.gone || state.pod.attributes.deleting
+        };
+        self.retry_deferred_resizes(if is_deleted { "pods_removed" } else { "pod_terminated" });
     }
 
-    fn retry_deferred_resizes(&self) {
+    fn retry_deferred_resizes(&self, trigger: &'static str) {
         for handle in self.list() {
-            if handle.state.lock().deferred_resize.is_some() {
+            let mut state = handle.state.lock();
+            if state.deferred_resize.is_some() {
+                state.resize_trigger = Some(trigger);
                 handle.notify();
             }
         }

@@ -37,6 +37,11 @@ spec:
         until(&format!("{field} of {pod} to be {want:?}"), || (n.field(pod, field) == want).then_some(()));
     };
 
+    let wait_for_metric = |series: &str| {
+        let metrics = || cluster.kubectl("get --raw /api/v1/nodes/node-1/proxy/metrics");
+        until(&format!("the metric {series}"), || metrics().contains(series).then_some(()));
+    };
+
     create("first", &large);
     resize("first", "16Mi");
     wait_for("pod/first", actual, "16Mi");
@@ -45,6 +50,7 @@ spec:
 
     resize("first", &large);
     wait_for("pod/first", pending, "Deferred");
+    wait_for_metric("kubelet_pod_pending_resizes{reason=\"deferred\"} 1\n");
     n.exec("first", "touch /tmp/exit");
     wait_for("pod/first", "{.status.containerStatuses[0].restartCount}", "1");
     assert_eq!(n.field("pod/first", actual), "16Mi", "a restart does not jump the queue");
@@ -59,6 +65,16 @@ spec:
             .all(|e| events.contains(e))
             .then_some(())
     });
+
+    for series in [
+        "kubelet_pod_pending_resizes{reason=\"deferred\"} 0\n",
+        "kubelet_pod_in_progress_resizes 0\n",
+        "kubelet_pod_deferred_accepted_resizes_total{retry_trigger=",
+        "kubelet_pod_resize_duration_milliseconds_count{success=\"true\"}",
+        "kubelet_container_requested_resizes_total{resource=\"memory\",requirement=\"requests\",operation=\"increase\"} 1\n",
+    ] {
+        wait_for_metric(series);
+    }
 
     // The scheduler fills the room of a pod that is deleted by force while its containers still stop.
     n.kubectl("delete pod first --force");

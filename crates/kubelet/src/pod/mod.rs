@@ -16,6 +16,7 @@ pub mod plan;
 mod plan_tests;
 pub mod resize;
 pub mod resize_admission;
+pub mod resize_metrics;
 pub mod sandbox;
 pub mod security_context;
 pub mod spec;

@@ -27,25 +27,45 @@ pub fn restarts(container: &Container, old: &ResourceRequirements, new: &Resourc
     policies.iter().any(|p| p.restart_policy == "RestartContainer" && changes(old, new, &p.resource_name))
 }
 
+/// Why a node can never accept a resize.
+pub struct Infeasible {
+    /// The label `reason_detail` of the metric.
+    pub cause: &'static str,
+    pub message: String,
+}
+
 /// Why a static policy rules out a container's resize: exclusive CPUs and memory are allocated once, at admission.
 pub fn pinned(
     pod: &Pod,
     settings: &Settings,
     old: &ResourceRequirements,
     new: &ResourceRequirements,
-) -> Option<String> {
+) -> Option<Infeasible> {
     let policies = [
-        (settings.static_cpus, "cpu", r#"CPU Manager policy "static""#),
-        (settings.static_memory, "memory", r#"Memory Manager policy "Static""#),
+        (
+            settings.static_cpus,
+            "cpu",
+            r#"CPU Manager policy "static""#,
+            "guaranteed_pod_cpu_manager_static_policy",
+        ),
+        (
+            settings.static_memory,
+            "memory",
+            r#"Memory Manager policy "Static""#,
+            "guaranteed_pod_memory_manager_static_policy",
+        ),
     ];
     let changed = |name: &str| !same(old.requests.as_ref(), new.requests.as_ref(), name);
-    let (.., policy) = policies.into_iter().find(|(is_static, name, _)| *is_static && changed(name))?;
-    (spec::qos(pod) == spec::Qos::Guaranteed)
-        .then(|| format!("Resize is infeasible for Guaranteed Pods alongside {policy}"))
+    let (.., policy, cause) =
+        policies.into_iter().find(|(is_static, name, ..)| *is_static && changed(name))?;
+    (spec::qos(pod) == spec::Qos::Guaranteed).then(|| Infeasible {
+        cause,
+        message: format!("Resize is infeasible for Guaranteed Pods alongside {policy}"),
+    })
 }
 
 /// Why the pod would never fit this node.
-pub fn infeasible(pod: &Pod, allocatable: &Resources) -> Option<String> {
+pub fn infeasible(pod: &Pod, allocatable: &Resources) -> Option<Infeasible> {
     let totals = crate::cgroup::pod_totals(pod);
     let cpu = quantity::milli_of(Some(allocatable), "cpu").unwrap_or(0);
     let memory = quantity::of(Some(allocatable), "memory").unwrap_or(0);
@@ -53,9 +73,10 @@ pub fn infeasible(pod: &Pod, allocatable: &Resources) -> Option<String> {
         [("cpu", totals.cpu_request, cpu), ("memory", totals.memory_request, memory)]
     {
         if requested > there {
-            return Some(format!(
+            let message = format!(
                 "Node didn't have enough capacity: {what}, requested: {requested}, capacity: {there}"
-            ));
+            );
+            return Some(Infeasible { cause: "insufficient_node_allocatable", message });
         }
     }
     None

@@ -9,7 +9,9 @@ use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use serde_json::{Value, json};
 
 use super::admission::{self, Claims};
-use super::{resize, spec};
+use super::resize::{self, Infeasible};
+use super::resize_metrics::GaugeGuard;
+use super::spec;
 use crate::alignment::Settings;
 use crate::events::pod_reference;
 use crate::kubelet::Kubelet;
@@ -77,16 +79,30 @@ impl Request {
 
 /// Why a resize is not accepted: reason and message of the condition `PodResizePending`.
 pub type Pending = (&'static str, String);
+const DEFERRED: &str = "Deferred";
+const INFEASIBLE: &str = "Infeasible";
+
+/// A resize that is not accepted.
+struct Waiting {
+    condition: Pending,
+    desired: Pod,
+    /// When the pod's resize was first deferred.
+    deferred_since: Option<Instant>,
+    counted: GaugeGuard,
+}
 
 /// The resize of one pod.
 #[derive(Default)]
 pub struct Resize {
-    pub pending: Option<Pending>,
-    pending_since: Option<Instant>,
-    in_progress: bool,
+    waiting: Option<Box<Waiting>>,
+    in_progress: Option<GaugeGuard>,
 }
 
 impl Resize {
+    pub fn pending(&self) -> Option<&Pending> {
+        self.waiting.as_ref().map(|waiting| &waiting.condition)
+    }
+
     /// Returns the pod to run: `desired`, with the resources of `allocated` unless its own are accepted.
     pub fn admit(
         &mut self,
@@ -95,27 +111,41 @@ impl Resize {
         allocated: &Pod,
         desired: Pod,
     ) -> Arc<Pod> {
+        let metrics = &kubelet.metrics.resizes;
+        let before = self.waiting.take();
+        let previous = before.as_ref().map_or(allocated, |before| &before.desired);
+        let is_new = is_resized(previous, &desired);
+        if is_new {
+            resource_pairs(previous, &desired).for_each(|(old, new)| metrics.requested(old, new));
+        }
         if !is_resized(allocated, &desired) || !handle.is_admitted() {
-            self.pending_since = None;
-            if self.pending.take().is_some() {
+            if before.is_some() {
                 kubelet.pods.withdraw_resize(handle);
             }
             return Arc::new(desired);
         }
         let allocatable = kubelet.allocatable();
+        let mut deferred_since = before.as_ref().and_then(|before| before.deferred_since);
+        let reason_before = before.as_ref().map(|before| before.condition.0);
         let pending = match infeasible(allocated, &desired, &kubelet.config.alignment, &allocatable) {
-            Some(message) => {
+            Some(Infeasible { cause, message }) => {
                 kubelet.pods.withdraw_resize(handle);
-                Some(("Infeasible", message))
+                if is_new || reason_before != Some(INFEASIBLE) {
+                    metrics.infeasible(cause);
+                }
+                Some((INFEASIBLE, message))
             }
             None => {
-                let request = Request::new(&desired, *self.pending_since.get_or_insert_with(Instant::now));
-                kubelet.pods.resize(handle, request, &allocatable).err().map(|message| ("Deferred", message))
+                let request = Request::new(&desired, *deferred_since.get_or_insert_with(Instant::now));
+                kubelet.pods.resize(handle, request, &allocatable).err().map(|message| (DEFERRED, message))
             }
         };
-        let before = std::mem::replace(&mut self.pending, pending);
-        let Some((reason, message)) = &self.pending else {
-            (self.pending_since, self.in_progress) = (None, true);
+        let trigger = handle.take_resize_trigger();
+        let Some((reason, message)) = pending else {
+            if reason_before == Some(DEFERRED) {
+                metrics.deferred_accepted(trigger.filter(|_| !is_new).unwrap_or("pod_updated"));
+            }
+            self.in_progress.get_or_insert_with(|| metrics.in_progress());
             kubelet.events.normal(
                 &pod_reference(&desired),
                 "ResizeStarted",
@@ -123,18 +153,28 @@ impl Resize {
             );
             return Arc::new(desired);
         };
-        if before.is_none_or(|(before, _)| before != *reason) {
-            let text = summary(reason, &desired, message);
+        if reason_before != Some(reason) {
+            let text = summary(reason, &desired, &message);
             kubelet.events.warning(&pod_reference(&desired), &format!("Resize{reason}"), text);
         }
-        Arc::new(with_resources_of(desired, allocated))
+        let pod = Arc::new(with_resources_of(desired.clone(), allocated));
+        let same = before.filter(|before| before.condition.0 == reason);
+        let counted = same.map_or_else(|| metrics.pending(reason == DEFERRED), |before| before.counted);
+        self.waiting =
+            Some(Box::new(Waiting { condition: (reason, message), desired, deferred_since, counted }));
+        pod
     }
 
     /// All running containers have their allocated resources.
     pub fn applied(&mut self, kubelet: &Kubelet, pod: &Pod) {
-        if std::mem::take(&mut self.in_progress) {
+        if self.in_progress.take().is_some() {
             kubelet.events.normal(&pod_reference(pod), "ResizeCompleted", summary("completed", pod, ""));
         }
+    }
+
+    /// The pod is terminating or has finished, so an accepted resize is not applied any more.
+    pub fn abandon(&mut self) {
+        self.in_progress = None;
     }
 }
 
@@ -167,17 +207,26 @@ fn containers_mut(pod: &mut Pod) -> impl Iterator<Item = &mut Container> {
     pod.spec.iter_mut().flat_map(|spec| spec.init_containers.iter_mut().flatten().chain(&mut spec.containers))
 }
 
+/// The resources of each container in two versions of a pod.
+fn resource_pairs<'a>(
+    old: &'a Pod,
+    new: &'a Pod,
+) -> impl Iterator<Item = (&'a ResourceRequirements, &'a ResourceRequirements)> {
+    containers(old).map(resources).zip(containers(new).map(resources))
+}
+
 fn is_resized(old: &Pod, new: &Pod) -> bool {
     let [old_level, new_level] =
         [old, new].map(|pod| spec::spec(pod).resources.as_ref().unwrap_or(&NO_RESOURCES));
-    let pairs = containers(old).map(resources).zip(containers(new).map(resources));
-    pairs.chain([(old_level, new_level)]).any(|(old, new)| old != new && resize::differs(old, new))
+    resource_pairs(old, new)
+        .chain([(old_level, new_level)])
+        .any(|(old, new)| old != new && resize::differs(old, new))
 }
 
 /// Why the node will never accept this resize.
-fn infeasible(old: &Pod, new: &Pod, settings: &Settings, allocatable: &Resources) -> Option<String> {
-    let mut pairs = containers(old).map(resources).zip(containers(new).map(resources));
-    let pinned = pairs.find_map(|(before, after)| resize::pinned(new, settings, before, after));
+fn infeasible(old: &Pod, new: &Pod, settings: &Settings, allocatable: &Resources) -> Option<Infeasible> {
+    let pinned =
+        resource_pairs(old, new).find_map(|(before, after)| resize::pinned(new, settings, before, after));
     pinned.or_else(|| resize::infeasible(new, allocatable))
 }
 
@@ -282,6 +331,7 @@ mod tests {
     fn a_resize_beyond_the_node_is_infeasible() {
         let check = |cpu| {
             infeasible(&pod("1", "1Gi", false), &pod(cpu, "1Gi", false), &Settings::default(), &allocatable())
+                .map(|why| why.message)
         };
         assert_eq!(check("4"), None);
         assert_eq!(
@@ -303,7 +353,7 @@ mod tests {
             let (old, new) = (pod("1", "1Gi", is_guaranteed), pod(cpu, memory, is_guaranteed));
             let want = refused_by
                 .map(|policy| format!("Resize is infeasible for Guaranteed Pods alongside {policy}"));
-            assert_eq!(infeasible(&old, &new, &settings, &allocatable()), want);
+            assert_eq!(infeasible(&old, &new, &settings, &allocatable()).map(|why| why.message), want);
         }
     }
 

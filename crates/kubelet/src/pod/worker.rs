@@ -162,10 +162,12 @@ impl Worker {
         };
         let actions = step(&mut state, Event::Observed(view), Timestamp::now());
         let mut wake_at = sooner(observe_at, self.carry_out(actions));
-        if state.stage == Stage::Running && state.resize.is_none() {
+        if state.stage != Stage::Running {
+            self.resize.abandon();
+        } else if state.resize.is_none() {
             self.resize.applied(&kubelet, &pod);
         }
-        if self.resize.pending.is_some() {
+        if self.resize.pending().is_some() {
             wake_at = sooner(wake_at, Some(Timestamp::now() + RESIZE_RETRY));
         }
 
@@ -372,7 +374,7 @@ impl Worker {
             holds_devices: kubelet.dra.holds(uid),
             resources: &resources,
             resize: state.resize.as_ref(),
-            resize_pending: self.resize.pending.as_ref(),
+            resize_pending: self.resize.pending(),
             pod,
             old,
             observed,
@@ -411,11 +413,16 @@ async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operat
             context.sync_volumes(&observed).await.map_err(|_| Failure::Quiet)
         }
         Operation::Resize { id, name, .. } => match spec::find(&context.pod, &name) {
-            Some((_, container)) => context.resize(&id, &container).await.map_err(|error| {
-                let text = resize_admission::summary("error", &context.pod, &error);
-                kubelet.events.warning(&crate::events::pod_reference(&context.pod), "ResizeError", text);
-                Failure::Other(error)
-            }),
+            Some((_, container)) => {
+                let began = Instant::now();
+                let outcome = context.resize(&id, &container).await;
+                kubelet.metrics.resizes.applied(outcome.is_ok(), began.elapsed());
+                outcome.map_err(|error| {
+                    let text = resize_admission::summary("error", &context.pod, &error);
+                    kubelet.events.warning(&crate::events::pod_reference(&context.pod), "ResizeError", text);
+                    Failure::Other(error)
+                })
+            }
             None => Ok(()),
         },
         Operation::StopWithin { id, grace } => {
