@@ -94,8 +94,8 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path) -> Result<
         Some(endpoint) => {
             print_line!("stopping pods");
             // The runtime may also run pods that are not this node's.
-            let own = config.root_dir.join("pods");
-            let is_own = |uid: &str| !uid.is_empty() && own.join(uid).exists();
+            let own = kubelet::pod_logs::known_pods(&config.root_dir);
+            let is_own = |uid: &str| own.iter().any(|own| own == uid);
             if let Err(error) = kubelet::runtime::end_pods(endpoint, is_own).await {
                 eprintln!("isopod: failed to stop the pods in {endpoint}: {error}");
             }

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 pub use kubelet::mount_table::as_mounted;
+use kubelet::pod_logs;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// The directories below which a node mounts. Excludes the user's own mounts of them or of the data directory.
@@ -64,26 +65,15 @@ fn remove_cgroup(path: &Path) {
 
 /// Removes the logs of the pods that a data directory knows, and the links to them.
 pub fn remove_pod_logs(data_dir: &Path) {
-    let pods = std::fs::read_dir(data_dir.join("kubelet/pods")).into_iter().flatten().flatten();
-    let uids: Vec<String> = pods.filter_map(|pod| pod.file_name().into_string().ok()).collect();
-    remove_logs_of(&uids, Path::new("/var/log/pods"), Path::new("/var/log/containers"));
+    let root = data_dir.join("kubelet");
+    remove_logs_of(&root, &pod_logs::known_pods(&root), Path::new("/var/log/pods"));
 }
 
-fn remove_logs_of(uids: &[String], logs: &Path, links: &Path) {
-    for entry in std::fs::read_dir(logs).into_iter().flatten().flatten() {
-        // namespace_name_uid
-        let name = entry.file_name().to_string_lossy().into_owned();
-        if name.rsplit_once('_').is_some_and(|(_, uid)| uids.iter().any(|u| u == uid)) {
-            let _ = std::fs::remove_dir_all(entry.path());
-        }
+fn remove_logs_of(root: &Path, uids: &[String], logs: &Path) {
+    if let Err(error) = pod_logs::remove(root, logs, uids) {
+        tracing::warn!(%error, "failed to remove the logs of pods");
     }
-    for entry in std::fs::read_dir(links).into_iter().flatten().flatten() {
-        let target = std::fs::read_link(entry.path()).unwrap_or_default();
-        if target.starts_with(logs) && !target.exists() {
-            let _ = std::fs::remove_file(entry.path());
-        }
-    }
-    for directory in [links, logs] {
+    for directory in [&logs.with_file_name("containers"), logs] {
         // Removed only if it holds no other logs.
         let _ = std::fs::remove_dir(directory);
     }
@@ -100,7 +90,7 @@ mod tests {
             std::fs::create_dir_all(&links).unwrap();
             std::os::unix::fs::symlink(logs.join(pod), links.join(pod)).unwrap();
         }
-        super::remove_logs_of(&["uid-1".into()], &logs, &links);
+        super::remove_logs_of(directory.path(), &["uid-1".into()], &logs);
         let left = |path: &std::path::Path| -> Vec<_> {
             std::fs::read_dir(path).unwrap().map(|e| e.unwrap().file_name()).collect()
         };
@@ -108,7 +98,7 @@ mod tests {
             (left(&logs), left(&links)),
             (vec!["default_b_uid-2".into()], vec!["default_b_uid-2".into()])
         );
-        super::remove_logs_of(&["uid-2".into()], &logs, &links);
+        super::remove_logs_of(directory.path(), &["uid-2".into()], &logs);
         assert!(!logs.exists() && !links.exists());
     }
 }

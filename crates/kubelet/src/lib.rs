@@ -28,6 +28,7 @@ mod node;
 mod outage;
 pub mod plugins;
 mod pod;
+pub mod pod_logs;
 pub mod pod_resources;
 mod pods;
 mod probes;

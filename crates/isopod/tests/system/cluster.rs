@@ -195,6 +195,15 @@ impl Drop for Cluster {
     }
 }
 
+/// For nodes that are stopped without `--purge`: their logs are outside the test's directory.
+pub fn remove_pod_logs(data_dir: &Path) {
+    let root = data_dir.join("kubelet");
+    let uids = kubelet::pod_logs::known_pods(&root);
+    if let Err(why) = kubelet::pod_logs::remove(&root, Path::new("/var/log/pods"), &uids) {
+        println!("the logs of pods: {why}");
+    }
+}
+
 fn directory_of(run: u32) -> PathBuf {
     std::env::temp_dir().join(format!("{PREFIX}{run}"))
 }

@@ -73,6 +73,7 @@ impl Drop for Joiner<'_> {
         if let Err(why) = try_output(self.isopod("down").args(["--node-name", self.name])) {
             println!("{}: {why}", self.name);
         }
+        crate::cluster::remove_pod_logs(&self.directory.join("data"));
         let line = ["delete", "node", self.name, "--ignore-not-found"];
         let _ = self.cluster.kubectl_command(&line).stdout(Stdio::null()).status();
     }

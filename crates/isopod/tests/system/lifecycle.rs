@@ -60,7 +60,14 @@ pub fn killed_server_leaves_pods_and_traffic_alone(cluster: &Cluster) {
 pub fn down_keeps_state_for_the_next_up(cluster: &Cluster) {
     cluster.down(false);
     nothing_is_left(cluster);
+    // What remains of a pod that was deleted while the kubelet was down.
+    let uid = format!("orphan-{}", std::process::id());
+    let orphans_logs = Path::new("/var/log/pods").join(format!("default_deleted_{uid}"));
+    for directory in [&cluster.data_dir().join("kubelet/pods").join(uid), &orphans_logs] {
+        std::fs::create_dir_all(directory).expect("create the orphan's directory");
+    }
     cluster.up();
+    until("the removal of the orphan's logs", || (!orphans_logs.exists()).then_some(()));
     assert_eq!(cluster.kubectl("get configmap kept -o jsonpath={.data.a}"), "b");
     for deployment in ["web-mongo", "web-redis", "client"] {
         cluster.kubectl(&format!("rollout status --timeout=180s deployment/{deployment}"));
@@ -73,9 +80,16 @@ pub fn down_keeps_state_for_the_next_up(cluster: &Cluster) {
 }
 
 pub fn down_leaves_nothing_behind(cluster: &Cluster) {
+    cluster.kubectl(&format!("run finished --image={} --restart=Never -- true", crate::cluster::BUSYBOX));
+    cluster.kubectl("wait --timeout=60s --for=jsonpath={.status.phase}=Succeeded pod/finished");
+    let uid = cluster.kubectl("get pod finished -o jsonpath={.metadata.uid}");
+    let volumes = cluster.data_dir().join("kubelet/pods").join(&uid);
+    until("the removal of the finished pod's volumes", || (!volumes.exists()).then_some(()));
+    let logs = Path::new("/var/log/pods").join(format!("default_finished_{uid}"));
+    assert!(logs.exists());
     cluster.down(true);
     nothing_is_left(cluster);
-    for path in [cluster.data_dir(), cluster.run_dir(), cluster.kubeconfig()] {
+    for path in [cluster.data_dir(), cluster.run_dir(), cluster.kubeconfig(), logs] {
         assert!(!path.exists(), "{} is still there", path.display());
     }
 }

@@ -161,6 +161,7 @@ impl Drop for SecondNode<'_> {
         if let Err(why) = try_output(&mut self.isopod("down")) {
             println!("{NAME}: {why}");
         }
+        crate::cluster::remove_pod_logs(&self.directory.join("data"));
         let line = ["delete", "node", NAME, "--ignore-not-found"];
         let _ = self.cluster.kubectl_command(&line).stdout(Stdio::null()).status();
     }

@@ -94,6 +94,13 @@ pub fn down_ends_the_pods_in_a_runtime_that_was_there_before(cluster: &Cluster) 
     let containers = || output(runtime.ctr().args(["containers", "list", "--quiet"])).lines().count();
     // The sandbox counts as a container too.
     assert_eq!(containers(), 2);
+    // A finished pod has containers, but no volumes any more.
+    kubectl("run done --image=isopod.local/examples/busybox:1 --restart=Never -- true");
+    kubectl("wait --timeout=60s --for=jsonpath={.status.phase}=Succeeded pod/done");
+    let volumes =
+        directory.join("data/kubelet/pods").join(kubectl("get pod done -o jsonpath={.metadata.uid}"));
+    until("the removal of the finished pod's volumes", || (!volumes.exists()).then_some(()));
+    assert_eq!(containers(), 4);
 
     output(isopod("down").arg("--purge"));
     assert_eq!(containers(), 0);

@@ -114,7 +114,11 @@ impl PodContext {
         }
         check_sysctls(&self.pod, &self.kubelet.config.allowed_unsafe_sysctls)?;
         let dir = sandbox::log_dir(&self.kubelet.config, &self.pod);
-        tokio::fs::create_dir_all(&dir).await.map_err(|e| format!("{}: {e}", dir.display()))?;
+        let (root, uid) = (self.kubelet.config.root_dir.clone(), self.handle.uid.clone());
+        crate::files::blocking(move || {
+            crate::pod_logs::create(&root, &uid, &dir).map_err(|e| format!("{}: {e}", dir.display()))
+        })
+        .await?;
         self.kubelet.cgroups.make_pod(&self.pod).map_err(|e| {
             let text = format!("unable to ensure pod container exists: {e}");
             self.warn("FailedCreatePodContainer", text.clone());
@@ -604,13 +608,7 @@ impl PodContext {
             self.kubelet.cri.stop_sandbox(&sandbox.id).await.or_else(ignore_missing)?;
             self.kubelet.cri.remove_sandbox(&sandbox.id).await.or_else(ignore_missing)?;
         }
-        let dir = sandbox::log_dir(&self.kubelet.config, &self.pod);
-        match tokio::fs::remove_dir_all(&dir).await {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error.to_string()),
-            _ => {}
-        }
-        log_links::sweep(&self.kubelet.config.pod_logs_dir);
-        Ok(())
+        crate::pod_logs::remove_async(&self.kubelet.config, vec![self.handle.uid.clone()]).await
     }
 
     /// Unmounts and removes the volumes and the control group.

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use crate::cri::{CriError, POD_UID_LABEL};
 use crate::dra::Dra;
 use crate::kubelet::Kubelet;
+use crate::pod_logs;
 use crate::volumes::{self, teardown};
 
 /// Time to read the static pods, which would otherwise be taken for orphans.
@@ -88,8 +89,14 @@ async fn clean_up(kubelet: &Arc<Kubelet>) -> bool {
     // A pod gets its cgroup first, so it may have any of these without the others.
     let with_claims = kubelet.dra.pods();
     let with_sandbox = sandboxes.iter().filter_map(|sandbox| sandbox.labels.get(POD_UID_LABEL));
-    for uid in with_sandbox.chain(&with_claims).chain(&uids).filter(|uid| is_stopped(uid)) {
+    for uid in with_sandbox.clone().chain(&with_claims).chain(&uids).filter(|uid| is_stopped(uid)) {
         kubelet.cgroups.remove_orphan(uid);
+    }
+    let with_logs = pod_logs::known_pods(root).into_iter().chain(with_sandbox.cloned());
+    if let Err(error) = pod_logs::remove_async(&kubelet.config, with_logs.filter(is_stopped).collect()).await
+    {
+        tracing::warn!(error, "failed to remove the logs of orphaned pods");
+        done = false;
     }
     done &= unprepare_claims(&kubelet.dra, is_stopped).await;
     for uid in &uids {
