@@ -78,23 +78,53 @@ pub fn peak<T: Default>(
 
 /// The [`peak`] of the containers' requests or limits (`field`).
 pub fn of_containers(spec: &Value, field: &str) -> Amounts {
-    let own = |container: &Value| amounts(&container["resources"][field]);
-    let init_containers = items(spec, "initContainers").map(|c| (own(c), c["restartPolicy"] == "Always"));
-    peak(items(spec, "containers").map(own), init_containers, add, raise)
+    containers_in_use(spec, &Value::Null, field)
+}
+
+/// During a resize a container counts with the larger of its old and new amounts. An infeasible resize does not count.
+fn containers_in_use(spec: &Value, status: &Value, field: &str) -> Amounts {
+    let is_infeasible =
+        items(status, "conditions").any(|c| c["type"] == "PodResizePending" && c["reason"] == "Infeasible");
+    let desired = |container: &Value| amounts(&container["resources"][field]);
+    let statuses = items(status, "containerStatuses").chain(items(status, "initContainerStatuses"));
+    let reported: BTreeMap<_, _> =
+        statuses.filter(|s| s["resources"].is_object()).map(|s| (s["name"].as_str(), s)).collect();
+    let in_use = |container: &Value| {
+        let Some(reported) = reported.get(&container["name"].as_str()) else { return desired(container) };
+        let mut own = if is_infeasible { Amounts::new() } else { desired(container) };
+        raise(&mut own, &amounts(&reported["resources"][field]));
+        if field == "requests" {
+            raise(&mut own, &amounts(&reported["allocatedResources"]));
+        }
+        own
+    };
+    let init_containers = items(spec, "initContainers")
+        .map(|c| if c["restartPolicy"] == "Always" { (in_use(c), true) } else { (desired(c), false) });
+    peak(items(spec, "containers").map(in_use), init_containers, add, raise)
 }
 
 /// [`of_containers`], with pod-level requests or limits in place of the sums.
 pub fn of_pod(spec: &Value, field: &str) -> Amounts {
-    let mut total = of_containers(spec, field);
-    for (name, amount) in amounts(&spec["resources"][field]) {
-        total.insert(name, amount);
-    }
-    total
+    with_pod_level(of_containers(spec, field), spec, field)
 }
 
 /// [`of_pod`] with the overhead of the pod's runtime class.
 pub fn with_overhead(spec: &Value, field: &str) -> Amounts {
-    let mut total = of_pod(spec, field);
+    add_overhead(of_pod(spec, field), spec, field)
+}
+
+/// As [`with_overhead`], but a container that is being resized counts with what its status says it still holds.
+pub fn in_use(pod: &Value, field: &str) -> Amounts {
+    let spec = &pod["spec"];
+    add_overhead(with_pod_level(containers_in_use(spec, &pod["status"], field), spec, field), spec, field)
+}
+
+fn with_pod_level(mut total: Amounts, spec: &Value, field: &str) -> Amounts {
+    total.extend(amounts(&spec["resources"][field]));
+    total
+}
+
+fn add_overhead(mut total: Amounts, spec: &Value, field: &str) -> Amounts {
     for (name, amount) in amounts(&spec["overhead"]) {
         match total.get_mut(&name) {
             Some(sum) => *sum += amount,
@@ -129,5 +159,28 @@ mod tests {
         let spec = json!({"containers": [c("1")], "overhead": {"cpu": "1"}, "resources": {"requests": {"cpu": "5"}}});
         assert_eq!(with_overhead(&spec, "requests")["cpu"], Quantity::parse("6").unwrap());
         assert!(with_overhead(&spec, "limits").is_empty());
+    }
+
+    #[test]
+    fn a_resized_container_counts_with_what_it_may_hold() {
+        let size = |cpu: &str| json!({"requests": {"cpu": cpu}, "limits": {"cpu": cpu}});
+        for (what, desired, allocated, actual, pending, want) in [
+            ("not started", "2", "2", None, "", ["2", "2"]),
+            ("growing", "3", "2", Some("2"), "Deferred", ["3", "3"]),
+            ("shrinking", "1", "1", Some("2"), "", ["2", "2"]),
+            ("changed again", "1", "3", Some("2"), "", ["3", "2"]),
+            ("infeasible", "99", "2", Some("2"), "Infeasible", ["2", "2"]),
+        ] {
+            let container = json!([{"name": "c", "restartPolicy": "Always", "resources": size(desired)}]);
+            let status = json!([{"name": "c", "allocatedResources": {"cpu": allocated}, "resources": actual.map(size)}]);
+            for (containers, statuses) in
+                [("containers", "containerStatuses"), ("initContainers", "initContainerStatuses")]
+            {
+                let pod = json!({"spec": {containers: container}, "status": {statuses: status,
+                    "conditions": [{"type": "PodResizePending", "reason": pending}]}});
+                let got = ["requests", "limits"].map(|field| in_use(&pod, field)["cpu"].to_string());
+                assert_eq!(got, want, "{what}, in {containers}");
+            }
+        }
     }
 }

@@ -2,14 +2,14 @@
 
 mod claims;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::quantity::{Format, Quantity};
 use jiff::Timestamp;
 use serde_json::Value;
 
 pub use self::claims::{ClaimContext, extended_resource_names};
-use crate::pod_resources::{Amounts, CLASS_RESOURCE_PREFIX, amounts, items, with_overhead};
+use crate::pod_resources::{Amounts, CLASS_RESOURCE_PREFIX, amounts, in_use, items};
 
 const POD_RESOURCES: [&str; 10] = [
     "cpu",
@@ -117,8 +117,11 @@ pub fn in_scope(
 ) -> bool {
     let spec = &object["spec"];
     if (group, resource) == ("", "persistentvolumeclaims") && scope == "VolumeAttributesClass" {
-        let class = spec["volumeAttributesClassName"].as_str().filter(|c| !c.is_empty());
-        return selected(class, operator, values);
+        let classes = attributes_classes(object);
+        return match classes.is_empty() {
+            true => selected(None, operator, values),
+            false => classes.into_iter().any(|class| selected(Some(class), operator, values)),
+        };
     }
     if (group, resource) != ("", "pods") {
         return false;
@@ -135,6 +138,16 @@ pub fn in_scope(
         "CrossNamespacePodAffinity" => crosses_namespaces(&spec["affinity"]),
         _ => false,
     }
+}
+
+/// The VolumeAttributesClasses that a claim has, asks for, or is being changed to.
+pub fn attributes_classes(claim: &Value) -> BTreeSet<&str> {
+    let names = [
+        &claim["spec"]["volumeAttributesClassName"],
+        &claim["status"]["currentVolumeAttributesClassName"],
+        &claim["status"]["modifyVolumeStatus"]["targetVolumeAttributesClassName"],
+    ];
+    names.into_iter().filter_map(Value::as_str).filter(|name| !name.is_empty()).collect()
 }
 
 /// Whether all scopes of a quota hold for the object.
@@ -223,7 +236,7 @@ pub fn usage(group: &str, resource: &str, object: &Value, now: Timestamp) -> Amo
     match (group, resource) {
         ("", "pods") if pod_counts(object, now) => {
             out.insert("pods".into(), one());
-            out.extend(compute(&with_overhead(spec, "requests"), &with_overhead(spec, "limits")));
+            out.extend(compute(&in_use(object, "requests"), &in_use(object, "limits")));
         }
         ("", "services") => {
             out.insert("services".into(), one());
@@ -383,6 +396,34 @@ mod tests {
             assert_eq!(in_scope("", "pods", &pod, scope, operator, &values), want, "{scope} {operator}");
         }
         assert!(!in_scope("", "services", &json!({}), "Terminating", "Exists", &[]));
+    }
+
+    #[test]
+    fn a_claim_is_in_the_scope_of_every_attributes_class_that_it_refers_to() {
+        let changing = json!({"spec": {"volumeAttributesClassName": "a"}, "status": {
+            "currentVolumeAttributesClassName": "b", "modifyVolumeStatus": {"targetVolumeAttributesClassName": "c"}}});
+        let classless = json!({"spec": {"volumeAttributesClassName": ""}});
+        for (operator, value, want) in [
+            ("In", "a", [true, false]),
+            ("In", "b", [true, false]),
+            ("In", "c", [true, false]),
+            ("In", "d", [false, false]),
+            ("NotIn", "a", [true, true]),
+            ("Exists", "", [true, false]),
+            ("DoesNotExist", "", [false, true]),
+        ] {
+            let got = [&changing, &classless].map(|claim| {
+                in_scope(
+                    "",
+                    "persistentvolumeclaims",
+                    claim,
+                    "VolumeAttributesClass",
+                    operator,
+                    &[value.into()],
+                )
+            });
+            assert_eq!(got, want, "{operator} {value}");
+        }
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! resourcequota-controller: recalculates quota usage. Admission charges for new objects; this controller accounts
-//! for deleted ones.
+//! for deleted and changed ones.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -170,16 +170,15 @@ impl Controller {
             let kind = resource.clone();
             informer.subscribe(move |delta| {
                 let Some(controller) = controller.upgrade() else { return };
-                let object = delta.object();
-                let matters = match delta {
-                    Delta::Added(_) => false,
-                    Delta::Deleted(_) => true,
-                    Delta::Updated { old, new } => changes_usage(&kind, old, new),
-                };
-                if matters {
-                    for quota in controller.quotas.list(Some(object.namespace())) {
-                        controller.queue.add(quota.key());
-                    }
+                if matches!(delta, Delta::Added(_)) {
+                    return;
+                }
+                let mut quotas = controller.quotas.list(Some(delta.object().namespace()));
+                if let Delta::Updated { old, new } = delta {
+                    quotas = affected(quotas, &kind, [old, new], controller.ctx.clock.now());
+                }
+                for quota in quotas {
+                    controller.queue.add(quota.key());
                 }
             });
         }
@@ -187,27 +186,30 @@ impl Controller {
     }
 }
 
-/// Whether an update may lower usage, or moves an object between scopes.
-fn changes_usage(resource: &Resource, old: &Encoded, new: &Encoded) -> bool {
-    if !resource.group.is_empty() {
-        return false;
+/// Whether the usage of a resource's objects depends on fields that can be updated.
+fn has_mutable_usage(resource: &Resource) -> bool {
+    resource.group.is_empty() && matches!(&*resource.plural, "pods" | "services" | "persistentvolumeclaims")
+}
+
+/// The quotas for which the old and the new revision of an object count differently.
+fn affected(
+    mut quotas: Vec<Arc<Encoded>>,
+    resource: &Resource,
+    revisions: [&Encoded; 2],
+    now: Timestamp,
+) -> Vec<Arc<Encoded>> {
+    if quotas.is_empty() || !has_mutable_usage(resource) {
+        return Vec::new();
     }
-    match resource.plural.as_str() {
-        "pods" => {
-            let phase = |o: &Encoded| o.attributes.field("status.phase").unwrap_or_default().to_owned();
-            let ended = |o: &Encoded| matches!(phase(o).as_str(), "Succeeded" | "Failed");
-            let deadline =
-                |o: &Encoded| o.to_value().map(|v| v["spec"]["activeDeadlineSeconds"].clone()).ok();
-            ended(old) != ended(new)
-                || old.attributes.deleting != new.attributes.deleting
-                || (old.body.len() != new.body.len() && deadline(old) != deadline(new))
-        }
-        "services" | "persistentvolumeclaims" => {
-            let spec = |o: &Encoded| o.to_value().map(|v| v["spec"].clone()).ok();
-            spec(old) != spec(new)
-        }
-        _ => false,
+    let (group, plural) = (resource.group.as_str(), resource.plural.as_str());
+    let [old, new] = revisions.map(|object| object.to_value().unwrap_or_default());
+    if usage(group, plural, &old, now) == usage(group, plural, &new, now) {
+        quotas.retain(|quota| {
+            let quota = quota.to_value().unwrap_or_default();
+            scopes_match(group, plural, &quota, &old) != scopes_match(group, plural, &quota, &new)
+        });
     }
+    quotas
 }
 
 /// The quota usage of one resource's objects. Pure.
@@ -215,8 +217,7 @@ fn count(resource: &Resource, quota: &Value, objects: &[Arc<Encoded>], now: Time
     let (group, plural) = (resource.group.as_str(), resource.plural.as_str());
     let scoped = quota["spec"]["scopes"].as_array().is_some_and(|s| !s.is_empty())
         || quota["spec"]["scopeSelector"]["matchExpressions"].as_array().is_some_and(|s| !s.is_empty());
-    let detailed = group.is_empty() && matches!(plural, "pods" | "services" | "persistentvolumeclaims")
-        || (group, plural) == CLAIMS;
+    let detailed = has_mutable_usage(resource) || (group, plural) == CLAIMS;
     let mut total = Amounts::new();
     if !detailed && !scoped {
         // All objects of such a kind count the same.
@@ -239,6 +240,28 @@ fn count(resource: &Resource, quota: &Value, objects: &[Arc<Encoded>], now: Time
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_updates_that_change_usage_or_scope_cause_a_recount() {
+        let encoded = |name: &str, mut value: Value| {
+            value["metadata"] = json!({"name": name, "namespace": "n"});
+            Arc::new(Encoded::new(value.to_string().into(), 1, |_| vec![]).unwrap())
+        };
+        let quotas =
+            vec![encoded("all", json!({})), encoded("scoped", json!({"spec": {"scopes": ["Terminating"]}}))];
+        let old = encoded("p", json!({}));
+        for (plural, new, want) in [
+            ("pods", json!({"status": {"phase": "Running"}}), &[][..]),
+            ("pods", json!({"status": {"phase": "Failed"}}), &["all", "scoped"]),
+            ("pods", json!({"spec": {"activeDeadlineSeconds": 5}}), &["scoped"]),
+            ("services", json!({"spec": {"type": "NodePort"}}), &["all", "scoped"]),
+            ("secrets", json!({"data": {"a": ""}}), &[]),
+        ] {
+            let (resource, new) = (Resource::new("", "v1", plural), encoded("p", new));
+            let got = affected(quotas.clone(), &resource, [&old, &new], Timestamp::UNIX_EPOCH);
+            assert_eq!(got.iter().map(|quota| quota.name()).collect::<Vec<_>>(), want, "{:?}", new.body);
+        }
+    }
 
     #[test]
     fn usage_counts_only_objects_in_scope() {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use api::features::Features;
 use component::accepted::FeatureGates;
 use etcd::{Directory, Engine, Options};
-use k8s_openapi::api::core::v1::{Node, Pod, ServiceAccount};
+use k8s_openapi::api::core::v1::{Node, Pod, ResourceQuota, ServiceAccount};
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
 use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
@@ -190,6 +190,20 @@ impl ControlPlane {
                 return;
             }
             assert!(tokio::time::Instant::now() < deadline, "{pods:#?}, not {want:#?}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// Waits until a quota's usage of each of `limits` is `want`.
+    pub async fn usage_becomes(&self, quota: &str, limits: &[&str], want: &str) {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
+        loop {
+            let quota = self.api::<ResourceQuota>().get(quota).await.unwrap();
+            let used = quota.status.and_then(|status| status.used).unwrap_or_default();
+            if limits.iter().all(|name| used.get(*name).is_some_and(|amount| amount.0 == want)) {
+                return;
+            }
+            assert!(tokio::time::Instant::now() < deadline, "{used:?}, not {want}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }

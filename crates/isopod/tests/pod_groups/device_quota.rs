@@ -1,29 +1,14 @@
 //! Quotas on extended resources that a device class provides.
 
-use std::time::Duration;
-
 use api::features::Features;
 use k8s_openapi::api::core::v1::ResourceQuota;
 use k8s_openapi::api::resource::v1::{DeviceClass, ResourceClaim, ResourceSlice};
 use kube::api::{Api, DeleteParams, PostParams};
 use serde_json::{from_value, json};
 
-use crate::control_plane::{ControlPlane, TIMEOUT};
+use crate::control_plane::ControlPlane;
 
 const LIMITS: [&str; 2] = ["requests.example.com/gpu", "requests.deviceclass.resource.kubernetes.io/gpu"];
-
-async fn usage_becomes(plane: &ControlPlane, want: &str) {
-    let deadline = tokio::time::Instant::now() + TIMEOUT;
-    loop {
-        let quota = plane.api::<ResourceQuota>().get("gpus").await.unwrap();
-        let used = quota.status.and_then(|status| status.used).unwrap_or_default();
-        if LIMITS.iter().all(|name| used.get(*name).is_some_and(|amount| amount.0 == want)) {
-            return;
-        }
-        assert!(tokio::time::Instant::now() < deadline, "{used:?}, not {want}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn claims_and_pods_share_a_quota_on_an_extended_resource() {
@@ -37,13 +22,13 @@ async fn claims_and_pods_share_a_quota_on_an_extended_resource() {
     Api::<ResourceSlice>::all(plane.client.clone()).create(&post, &from_value(slice).unwrap()).await.unwrap();
     let quota = json!({"metadata": {"name": "gpus"}, "spec": {"hard": {LIMITS[0]: "3", LIMITS[1]: "3"}}});
     plane.create::<ResourceQuota>(quota).await;
-    usage_becomes(&plane, "0").await;
+    plane.usage_becomes("gpus", &LIMITS, "0").await;
 
     // The claim that the scheduler creates for the pod would exceed the quota if its devices counted twice.
     let container = json!({"name": "c", "image": "i", "resources": {"limits": {"example.com/gpu": "2"}}});
     plane.create_pod("pod", "0", json!({"containers": [container]})).await;
     plane.pods_become(&["pod: node"]).await;
-    usage_becomes(&plane, "2").await;
+    plane.usage_becomes("gpus", &LIMITS, "2").await;
 
     let claims = plane.api::<ResourceClaim>();
     let claim = |name: &str| {
@@ -51,7 +36,7 @@ async fn claims_and_pods_share_a_quota_on_an_extended_resource() {
         from_value(json!({"metadata": {"name": name}, "spec": {"devices": {"requests": [request]}}})).unwrap()
     };
     claims.create(&post, &claim("fits")).await.unwrap();
-    usage_becomes(&plane, "3").await;
+    plane.usage_becomes("gpus", &LIMITS, "3").await;
     let refused = claims.create(&post, &claim("exceeds")).await.unwrap_err().to_string();
     assert!(
         refused.contains("exceeded quota: gpus") && refused.contains("requests.example.com/gpu=1"),
@@ -60,7 +45,7 @@ async fn claims_and_pods_share_a_quota_on_an_extended_resource() {
 
     // The controller's count agrees with that of admission.
     claims.delete("fits", &DeleteParams::default()).await.unwrap();
-    usage_becomes(&plane, "2").await;
+    plane.usage_becomes("gpus", &LIMITS, "2").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -69,5 +54,5 @@ async fn a_quota_on_an_extended_resource_works_without_the_api_of_claims() {
     plane.start_controllers("");
     let quota = json!({"metadata": {"name": "gpus"}, "spec": {"hard": {LIMITS[0]: "3", LIMITS[1]: "3"}}});
     plane.create::<ResourceQuota>(quota).await;
-    usage_becomes(&plane, "0").await;
+    plane.usage_becomes("gpus", &LIMITS, "0").await;
 }

@@ -1,4 +1,4 @@
-//! Tests of gang scheduling, extenders, eviction by device taints, quotas on devices and volume binding.
+//! Tests of gang scheduling, extenders, eviction by device taints, quotas on devices and resizes, and volume binding.
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
@@ -8,6 +8,7 @@ mod device_quota;
 mod device_taints;
 mod extenders;
 mod features;
+mod resize_quota;
 mod standalone;
 mod volume_binder;
 

@@ -46,6 +46,12 @@ fn concerns(request: &AdmissionRequest<'_>) -> bool {
         }
         ("", "pods", "resize", Operation::Update) => true,
         ("", "services" | "persistentvolumeclaims", "", Operation::Update) => true,
+        ("", "persistentvolumeclaims", "status", Operation::Update) => {
+            request.old_object.is_some_and(|old| {
+                old["status"]["allocatedResources"] != request.object["status"]["allocatedResources"]
+                    || usage::attributes_classes(old) != usage::attributes_classes(request.object)
+            })
+        }
         (_, _, "", Operation::Create) => true,
         _ => false,
     }
