@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::Pod;
-use pod_rules::Asks;
+use pod_rules::{Asks, Resources};
 
 use super::ranking::{Candidate, Container};
 use super::thresholds::Signal;
 use crate::kubelet::Kubelet;
-use crate::pod::spec;
+use crate::pod::{resize_admission, spec};
 use crate::pods::PodHandle;
 use crate::server::stats::{self, Usage, value};
 use crate::volumes::usage::files;
@@ -52,8 +52,9 @@ impl Measure {
         handle: Arc<PodHandle>,
         usage: &[Usage],
     ) -> Candidate<Victim> {
-        let spec = spec::spec(pod);
-        let requested = |name: &str| Some(u64::try_from(Asks::requests(pod).total().get(name)).unwrap_or(0));
+        let (pod, requests) = granted(pod);
+        let (pod, spec) = (&pod, spec::spec(&pod));
+        let requested = |name: &str| Some(u64::try_from(requests.get(name)).unwrap_or(0));
         let (used, requested, containers) = match self.signal {
             Signal::Memory => {
                 let containers = self.containers(pod, &handle, usage, |u| value(&u.memory.working_set_bytes));
@@ -126,6 +127,13 @@ impl Measure {
     }
 }
 
+/// The pod with the resources that it runs with, and their total. A resize that still waits must not protect it from eviction.
+fn granted(desired: &Pod) -> (Pod, Resources) {
+    let pod = resize_admission::as_reported(desired);
+    let requests = Asks::requests(&pod).total();
+    (pod, requests)
+}
+
 fn sum(containers: &[Container]) -> Option<u64> {
     (!containers.is_empty()).then(|| containers.iter().map(|container| container.used).sum())
 }
@@ -136,4 +144,22 @@ fn processes(kubelet: &Kubelet, pod: &Pod, handle: &PodHandle) -> u64 {
         std::fs::read_to_string(dir.join("pids.current")).ok()?.trim().parse().ok()
     };
     handle.observed().running().filter_map(|instance| count(&instance.id)).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_deferred_resize_does_not_raise_the_request_that_usage_is_compared_with() {
+        let memory = |amount: &str| json!({"requests": {"memory": amount}});
+        let pod = json!({"spec": {"containers": [{"name": "c", "resources": memory("8Gi")}]}, "status": {
+            "conditions": [{"type": "PodResizePending", "status": "True", "reason": "Deferred"}],
+            "containerStatuses": [{"name": "c", "allocatedResources": {"memory": "1Gi"}, "resources": memory("1Gi")}]}});
+        let (pod, requests) = granted(&serde_json::from_value(pod).unwrap());
+        assert_eq!(requests.memory, 1 << 30);
+        assert_eq!(json!(spec::spec(&pod).containers[0].resources), memory("1Gi"));
+    }
 }
