@@ -66,7 +66,14 @@ fn remove_cgroup(path: &Path) {
 /// Removes the logs of the pods that a data directory knows, and the links to them.
 pub fn remove_pod_logs(data_dir: &Path) {
     let root = data_dir.join("kubelet");
-    remove_logs_of(&root, &pod_logs::known_pods(&root), Path::new("/var/log/pods"));
+    let (uids, default) = (pod_logs::known_pods(&root), Path::new("/var/log/pods"));
+    // A configured directory may be the user's own, so it stays even if it is empty.
+    for logs in pod_logs::known_directories(&root).iter().filter(|logs| *logs != default) {
+        if let Err(error) = pod_logs::remove(&root, logs, &uids) {
+            tracing::warn!(%error, "failed to remove the logs of pods");
+        }
+    }
+    remove_logs_of(&root, &uids, default);
 }
 
 fn remove_logs_of(root: &Path, uids: &[String], logs: &Path) {

@@ -1,10 +1,13 @@
 //! Creates and removes the log directories of pods.
 //!
 //! Other kubelets of the machine may log to the same directory, so only the logs of known pods are removed. A finished pod
-//! has logs but no volumes and, after `isopod down`, no sandbox. An empty file in the kubelet's directory therefore records
-//! each pod that has logs.
+//! has logs but no volumes and, after `isopod down`, no sandbox. A file in the kubelet's directory therefore records
+//! each pod that has logs, and where.
 
+use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use crate::config::Config;
@@ -17,7 +20,7 @@ fn records(root: &Path) -> PathBuf {
 
 pub(crate) fn create(root: &Path, uid: &str, directory: &Path) -> io::Result<()> {
     std::fs::create_dir_all(records(root))?;
-    std::fs::File::create(records(root).join(uid))?;
+    std::fs::write(records(root).join(uid), directory.as_os_str().as_bytes())?;
     std::fs::create_dir_all(directory)
 }
 
@@ -27,19 +30,34 @@ pub fn known_pods(root: &Path) -> Vec<String> {
     paths.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect()
 }
 
-/// Removes these pods' directories below `logs`, the links to them, and their records.
+/// The values that `podLogsDir` had for the known pods. The records of earlier releases are empty and name none.
+pub fn known_directories(root: &Path) -> BTreeSet<PathBuf> {
+    let contents = entries(&records(root)).into_iter().flatten().flat_map(std::fs::read);
+    contents.filter_map(|path| Some(Path::new(&OsString::from_vec(path)).parent()?.to_owned())).collect()
+}
+
+/// Removes these pods' directories below `logs`, the links to them, and their records. A pod whose logs cannot be removed
+/// stays known, and does not keep the others from being removed.
 pub fn remove(root: &Path, logs: &Path, uids: &[String]) -> io::Result<()> {
     let ignore_missing =
         |error: io::Error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) };
+    let (mut outcome, mut remaining) = (Ok(()), Vec::new());
     for directory in entries(logs)? {
         // namespace_name_uid
-        let uid = directory.file_name().and_then(|name| name.to_str()?.rsplit_once('_'));
-        if uid.is_some_and(|(_, uid)| uids.iter().any(|wanted| wanted == uid)) {
-            std::fs::remove_dir_all(directory).or_else(ignore_missing)?;
+        let parts = directory.file_name().and_then(|name| name.to_str()?.rsplit_once('_'));
+        let Some(uid) = parts.and_then(|(_, uid)| uids.iter().find(|wanted| *wanted == uid)) else {
+            continue;
+        };
+        if let Err(error) = std::fs::remove_dir_all(&directory).or_else(ignore_missing) {
+            outcome = Err(io::Error::new(error.kind(), format!("{}: {error}", directory.display())));
+            remaining.push(uid);
         }
     }
     log_links::sweep(logs);
-    uids.iter().try_for_each(|uid| std::fs::remove_file(records(root).join(uid)).or_else(ignore_missing))
+    for uid in uids.iter().filter(|uid| !remaining.contains(uid)) {
+        outcome = outcome.and(std::fs::remove_file(records(root).join(uid)).or_else(ignore_missing));
+    }
+    outcome
 }
 
 /// As [`remove`], on a thread that may block.
@@ -62,5 +80,31 @@ mod tests {
         remove(&root, &logs, &["1".into(), "unknown".into()]).unwrap();
         assert_eq!(known_pods(&root), ["11"]);
         assert_eq!(entries(&logs).unwrap(), [logs.join("default_a_11")]);
+    }
+
+    #[test]
+    fn logs_that_cannot_be_removed_do_not_keep_those_of_other_pods() {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, logs) = (directory.path().join("kubelet"), directory.path().join("pods"));
+        let uids = ["1", "2", "3"].map(String::from);
+        for uid in &uids {
+            create(&root, uid, &logs.join(format!("default_a_{uid}"))).unwrap();
+        }
+        // Unlike missing permissions, a file in place of the directory also stops root.
+        let stuck = logs.join("default_a_2");
+        std::fs::remove_dir(&stuck).unwrap();
+        std::fs::write(&stuck, "").unwrap();
+        assert!(remove(&root, &logs, &uids).unwrap_err().to_string().contains("default_a_2"));
+        assert_eq!((known_pods(&root), entries(&logs).unwrap()), (vec!["2".into()], vec![stuck]));
+    }
+
+    #[test]
+    fn records_name_the_log_directory_unless_they_are_empty() {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, logs) = (directory.path().join("kubelet"), directory.path().join("custom"));
+        create(&root, "1", &logs.join("default_a_1")).unwrap();
+        std::fs::write(records(&root).join("earlier"), "").unwrap();
+        assert_eq!(known_directories(&root), [logs].into());
+        assert_eq!(known_pods(&root).len(), 2);
     }
 }
