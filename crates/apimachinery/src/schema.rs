@@ -570,7 +570,10 @@ pub fn kinds() -> &'static [(&'static str, &'static str, &'static str, &'static 
 
 /// The schema of a built-in kind; `group` is empty for the core group. Options and `Status` exist in every group.
 pub fn for_kind(group: &str, version: &str, kind: &str) -> Option<&'static Schema> {
-    if let Ok(i) = KINDS.binary_search_by(|(g, v, k, _)| (*g, *v, *k).cmp(&(group, version, kind))) {
+    let found = KINDS.binary_search_by(|(g, v, k, _)| {
+        compare_names(g, group).then_with(|| compare_names(v, version)).then_with(|| compare_names(k, kind))
+    });
+    if let Ok(i) = found {
         return Some(KINDS[i].3);
     }
     let meta = match kind {

@@ -11,6 +11,8 @@ mod approver;
 mod archive;
 mod archives;
 mod arguments;
+#[cfg(all(target_arch = "x86_64", target_env = "gnu"))]
+mod bcmp;
 mod certificates;
 mod cli;
 mod cluster_info;

@@ -34,7 +34,9 @@ impl hashbrown::Equivalent<Name> for NameRef<'_> {
 
 impl Table {
     pub fn find(&self, group: &str, version: &str, resource: &str) -> Option<&Arc<Entry>> {
-        self.groups.get(group)?.get(version)?.get(resource)
+        // Most requests are for the storage version, which takes one lookup.
+        let usual = self.find_any(group, resource).filter(|entry| entry.version == version);
+        usual.or_else(|| self.groups.get(group)?.get(version)?.get(resource))
     }
 
     /// A resource in its storage version, or else in any.
