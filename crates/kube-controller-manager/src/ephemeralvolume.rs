@@ -1,10 +1,13 @@
 //! ephemeral-volume-controller: creates the claims for the generic ephemeral volumes of pods.
 
+use std::sync::LazyLock;
+
 use apimachinery::object::Encoded;
 use client::{Delta, Informer, reference, run_workers};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::PostParams;
+use memchr::memmem::Finder;
 
 use crate::Context;
 use crate::support::errors::ApiError;
@@ -12,7 +15,8 @@ use crate::support::ownership::Owner;
 
 fn needs_claims(pod: &Encoded) -> bool {
     // Cheap enough to check without decoding: few pods have such volumes.
-    !pod.attributes.deleting && memchr::memmem::find(&pod.body, b"\"volumeClaimTemplate\"").is_some()
+    static FIELD: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"volumeClaimTemplate\""));
+    !pod.attributes.deleting && FIELD.find(&pod.body).is_some()
 }
 
 pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
