@@ -58,6 +58,7 @@ pub struct Registry {
     leaving: AtomicBool,
     /// Cancelled when the server begins to end.
     pub ending: CancellationToken,
+    last_status_patch: pod_status::LastPatch,
 }
 
 /// The outcome of a conditional write.
@@ -99,6 +100,7 @@ impl Registry {
             started: watch::Sender::new(false),
             leaving: AtomicBool::new(false),
             ending: CancellationToken::new(),
+            last_status_patch: Default::default(),
         })
     }
 

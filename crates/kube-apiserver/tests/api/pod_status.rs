@@ -1,6 +1,10 @@
 //! Updates of a pod's status. Its fast path must not differ from the general one.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+
 use apimachinery::clock::Clock;
+use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::{Pod, ServiceAccount};
 use kube::api::{Api, ListParams, Patch, PatchParams, PostParams};
 use rand::SeedableRng;
@@ -123,6 +127,70 @@ async fn random_status_patches_give_the_same_bytes_on_the_fast_path() {
 }
 
 #[tokio::test]
+async fn a_patch_reuses_the_result_of_the_one_before_only_if_it_would_get_the_same() {
+    let (data, start) = (tempfile::tempdir().unwrap(), jiff::Timestamp::now());
+    let elapsed = Arc::new(AtomicI64::new(0));
+    let seconds = elapsed.clone();
+    let clock = Clock::from_fn(move || start + SignedDuration::from_secs(seconds.load(Ordering::Relaxed)));
+    let cluster = cluster_on(engine(&data), |config| config.clock = clock).await;
+    let send = async |method: &str, path: &str, kind: &str, body: &Value| {
+        let request =
+            http::Request::builder().method(method).uri(format!("/api/v1/namespaces/default/pods{path}"));
+        let request = request.header("content-type", format!("application/{kind}"));
+        let response = cluster.client.request_text(request.body(body.to_string().into()).unwrap()).await;
+        // The resource version is the first field of the metadata.
+        response.map(|pod| pod.split_once("\"creationTimestamp\"").unwrap().1.to_owned()).map_err(code)
+    };
+    let condition = |message: &str| json!({"conditions": [{"type": "PodScheduled", "message": message}]});
+    let nominated = json!({"nominatedNodeName": "n"});
+    let claims = json!({"resourceClaimStatuses": [{"name": "claim"}]});
+    let usual = json!({"creator": "a", "node": "", "claim": "claim", "before": "Ready", "manager": "m",
+        "kind": "strategic-merge-patch+json", "seconds": 0, "status": condition("full")});
+    // The second of two pods differs from the first in one respect.
+    let cases = [
+        (condition("full"), "manager", json!("m")),
+        (condition("full"), "manager", json!("other")),
+        (condition("full"), "creator", json!("other")),
+        (condition("full"), "kind", json!("merge-patch+json")),
+        (condition("full"), "seconds", json!(1)),
+        (condition("full"), "status", condition("other")),
+        (condition("full"), "before", json!("other")),
+        (nominated, "node", json!("n")),
+        (claims, "claim", json!("other")),
+    ];
+    for (i, (status, field, value)) in cases.into_iter().enumerate() {
+        let mut pods = [usual.clone(), usual.clone()];
+        pods.iter_mut().for_each(|pod| pod["status"] = status.clone());
+        pods[1][field] = value;
+        elapsed.store(0, Ordering::Relaxed);
+        let text = |j: usize, field: &str| pods[j][field].as_str().unwrap();
+        for j in 0..2 {
+            let pod = json!({"metadata": {"name": format!("p{i}-{j}")}, "spec": {
+                "nodeName": text(j, "node"), "containers": [{"name": "c", "image": "i"}],
+                "resourceClaims": [{"name": text(j, "claim"), "resourceClaimTemplateName": "t"}]}});
+            send("POST", "", "json", &pod).await.unwrap();
+            // Equal managed fields, which would otherwise differ with the spec.
+            let managed = json!([{"manager": text(j, "creator"), "operation": "Update", "apiVersion": "v1",
+                "fieldsType": "FieldsV1", "fieldsV1": {"f:spec": {"f:dnsPolicy": {}}}}]);
+            let (path, patch) = (format!("/p{i}-{j}"), json!({"metadata": {"managedFields": managed}}));
+            send("PATCH", &path, "merge-patch+json", &patch).await.unwrap();
+            let patch = json!({"status": {"conditions": [{"type": "Ready", "message": text(j, "before")}]}});
+            send("PATCH", &format!("{path}/status"), "merge-patch+json", &patch).await.unwrap();
+        }
+        for (j, pod) in pods.iter().enumerate() {
+            elapsed.store(pod["seconds"].as_i64().unwrap(), Ordering::Relaxed);
+            let path = format!("/p{i}-{j}/status?fieldManager={}", text(j, "manager"));
+            let (kind, status) = (text(j, "kind"), &pod["status"]);
+            // A patch that names the kind takes no fast path.
+            let general = json!({"kind": "Pod", "status": status});
+            let general = send("PATCH", &format!("{path}&dryRun=All"), kind, &general).await;
+            assert_eq!(general.is_ok(), j == 0 || !matches!(field, "node" | "claim"), "{field}: {general:?}");
+            assert_eq!(send("PATCH", &path, kind, &json!({"status": status})).await, general, "{field}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn concurrent_status_patches_all_take_effect() {
     let cluster = cluster().await;
     let pods = create(&cluster, "p", json!({})).await;
@@ -143,6 +211,17 @@ async fn a_node_patches_the_status_of_its_own_pods_only() {
             assert_eq!(patch(&as_node, name, status).await, want, "{name}");
         }
     }
+}
+
+#[tokio::test]
+async fn a_patch_that_reuses_a_result_is_still_admitted() {
+    let (data, now) = (tempfile::tempdir().unwrap(), jiff::Timestamp::now());
+    let cluster = cluster_on(engine(&data), |config| config.clock = Clock::from_fn(move || now)).await;
+    let as_node = Api::namespaced(client(&cluster.handle, Some("node-token")), "default");
+    let pods = create(&cluster, "a", json!({})).await;
+    create(&cluster, "b", json!({})).await;
+    assert_eq!(patch(&pods, "a", json!({"phase": "Failed"})).await, Ok(()));
+    assert_eq!(patch(&as_node, "b", json!({"phase": "Failed"})).await, Err(403));
 }
 
 #[tokio::test]
