@@ -81,7 +81,14 @@ pub fn of_containers(spec: &Value, field: &str) -> Amounts {
     containers_in_use(spec, &Value::Null, field)
 }
 
-/// During a resize a container counts with the larger of its old and new amounts. An infeasible resize does not count.
+/// During a resize a container counts with the largest of the `desired` amounts and those that its status says it holds. An
+/// infeasible resize does not count.
+pub fn during_resize<T: Default>(desired: T, held: [&T; 2], infeasible: bool, raise: fn(&mut T, &T)) -> T {
+    let mut own = if infeasible { T::default() } else { desired };
+    held.into_iter().for_each(|amounts| raise(&mut own, amounts));
+    own
+}
+
 fn containers_in_use(spec: &Value, status: &Value, field: &str) -> Amounts {
     let is_infeasible =
         items(status, "conditions").any(|c| c["type"] == "PodResizePending" && c["reason"] == "Infeasible");
@@ -91,12 +98,9 @@ fn containers_in_use(spec: &Value, status: &Value, field: &str) -> Amounts {
         statuses.filter(|s| s["resources"].is_object()).map(|s| (s["name"].as_str(), s)).collect();
     let in_use = |container: &Value| {
         let Some(reported) = reported.get(&container["name"].as_str()) else { return desired(container) };
-        let mut own = if is_infeasible { Amounts::new() } else { desired(container) };
-        raise(&mut own, &amounts(&reported["resources"][field]));
-        if field == "requests" {
-            raise(&mut own, &amounts(&reported["allocatedResources"]));
-        }
-        own
+        let allocated = if field == "requests" { &reported["allocatedResources"] } else { &Value::Null };
+        let held = [&amounts(&reported["resources"][field]), &amounts(allocated)];
+        during_resize(desired(container), held, is_infeasible, raise)
     };
     let init_containers = items(spec, "initContainers")
         .map(|c| if c["restartPolicy"] == "Always" { (in_use(c), true) } else { (desired(c), false) });

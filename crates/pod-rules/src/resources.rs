@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use apimachinery::pod_resources::during_resize;
 use apimachinery::quantity::{Format, Quantity};
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
@@ -146,12 +147,8 @@ impl Ask {
     /// During a resize, a container counts with the larger of its old and new resources. An `infeasible` resize does
     /// not count.
     pub fn resized(&mut self, actual: &Resources, allocated: &Resources, infeasible: bool) {
-        if infeasible {
-            self.amounts = actual.clone();
-        } else {
-            self.amounts.at_least(actual);
-        }
-        self.amounts.at_least(allocated);
+        let desired = std::mem::take(&mut self.amounts);
+        self.amounts = during_resize(desired, [actual, allocated], infeasible, Resources::at_least);
         self.names_cpu = self.names_cpu && !infeasible || self.amounts.milli_cpu > 0;
         self.names_memory = self.names_memory && !infeasible || self.amounts.memory > 0;
     }
