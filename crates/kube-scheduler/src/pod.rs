@@ -13,7 +13,7 @@ use pod_rules::{Ask, Asks};
 pub use pod_rules::{HostPort, Resources};
 use serde::Deserialize;
 
-pub(crate) use self::reuse::ConditionUpdate;
+pub(crate) use self::reuse::{ConditionUpdate, StatusCache};
 use crate::affinity::PodTerms;
 use crate::devices::extended::{ContainerAsks, is_extended};
 use crate::features::Features;
@@ -392,7 +392,7 @@ impl RawContainer {
     }
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 struct RawResources {
     requests: BTreeMap<String, String>,
@@ -510,7 +510,7 @@ impl RawSpread {
     }
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct RawStatus {
     phase: String,
@@ -533,7 +533,7 @@ impl RawStatus {
     }
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct RawContainerStatus {
     name: String,
@@ -541,7 +541,7 @@ struct RawContainerStatus {
     allocated_resources: BTreeMap<String, String>,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 struct RawCondition {
     #[serde(rename = "type")]

@@ -13,7 +13,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::groups::Groups;
-use crate::pod::{ConditionUpdate, Pod};
+use crate::pod::{ConditionUpdate, Pod, StatusCache};
 use crate::preemption::Budget;
 use crate::queue::Event;
 use crate::scheduler::{Shared, State};
@@ -216,11 +216,13 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
     }
     let pods = informer(("", "pods"));
     let shared = shared.clone();
-    let template = Template::default();
+    let (template, statuses) = (Template::default(), Mutex::default());
     pods.subscribe(move |delta| {
         match delta {
             Delta::Deleted(object) => shared.state.lock().pod_gone(object.uid()),
-            Delta::Updated { old, new } if update_conditions(&shared, old, new) => return,
+            Delta::Updated { old, new } if update_conditions(&shared, old, new, &mut statuses.lock()) => {
+                return;
+            }
             // Decoding takes longer than everything else, and others wait for the lock.
             _ => match decode_pod(&shared, &template, delta) {
                 Ok(pod) => shared.state.lock().pod_changed(pod),
@@ -256,9 +258,11 @@ fn decode_pod(shared: &Shared, template: &Template, delta: &Delta) -> Result<Arc
 }
 
 /// Updates a pending pod in place; false if more than its conditions changed.
-fn update_conditions(shared: &Shared, old: &Encoded, new: &Encoded) -> bool {
+fn update_conditions(shared: &Shared, old: &Encoded, new: &Encoded, cache: &mut StatusCache) -> bool {
     let pending = shared.state.lock().is_waiting(new.uid());
-    let Some(update) = pending.then(|| ConditionUpdate::between(old, new)).flatten() else { return false };
+    let Some(update) = pending.then(|| ConditionUpdate::between(old, new, cache)).flatten() else {
+        return false;
+    };
     shared.state.lock().queue.get_mut(new.uid()).is_some_and(|pod| update.apply(pod))
 }
 

@@ -15,8 +15,28 @@ pub(crate) struct ConditionUpdate {
     status: RawStatus,
 }
 
+/// The JSON of the old and new status of the last [`ConditionUpdate`], and the new one decoded. Replicas get the same update.
+#[derive(Default)]
+pub(crate) struct StatusCache(Option<([Vec<u8>; 2], RawStatus)>);
+
+impl StatusCache {
+    /// The new status, if the change does not affect scheduling.
+    fn decode(&mut self, old: &[u8], new: &[u8]) -> Option<RawStatus> {
+        if let Some((_, status)) = self.0.as_ref().filter(|(json, _)| *json == [old, new]) {
+            return Some(status.clone());
+        }
+        let (before, status): (RawStatus, RawStatus) = (read(old).ok()?, read(new).ok()?);
+        let same = !before.has_resources()
+            && !status.has_resources()
+            && before.phase == status.phase
+            && before.nominated_node_name == status.nominated_node_name
+            && before.resource_claim_statuses == status.resource_claim_statuses;
+        same.then(|| self.0.insert(([old.to_vec(), new.to_vec()], status)).1.clone())
+    }
+}
+
 impl ConditionUpdate {
-    pub(crate) fn between(old: &Encoded, new: &Encoded) -> Option<ConditionUpdate> {
+    pub(crate) fn between(old: &Encoded, new: &Encoded, cache: &mut StatusCache) -> Option<ConditionUpdate> {
         if old.attributes != new.attributes {
             return None;
         }
@@ -24,16 +44,10 @@ impl ConditionUpdate {
         if old_spec != spec {
             return None;
         }
-        let (before, status): (RawStatus, RawStatus) = (read(old_status).ok()?, read(status).ok()?);
-        let same = !before.has_resources()
-            && !status.has_resources()
-            && before.phase == status.phase
-            && before.nominated_node_name == status.nominated_node_name
-            && before.resource_claim_statuses == status.resource_claim_statuses;
-        same.then_some(ConditionUpdate {
+        Some(ConditionUpdate {
             old_version: old.resource_version,
             new_version: new.resource_version,
-            status,
+            status: cache.decode(old_status, status)?,
         })
     }
 
@@ -144,9 +158,10 @@ mod tests {
             "spec": {"containers": [{"name": "c"}]}, "status": {"nominatedNodeName": "n"}});
         let old = encode(&pod, 1);
         let known = Arc::new(Pod::decode(&old).unwrap());
-        let updated = |old: &Encoded, new: &Encoded| {
+        let mut cache = StatusCache::default();
+        let mut updated = |old: &Encoded, new: &Encoded| {
             let mut pod = known.clone();
-            ConditionUpdate::between(old, new)?.apply(&mut pod).then_some(pod)
+            ConditionUpdate::between(old, new, &mut cache)?.apply(&mut pod).then_some(pod)
         };
         let condition = json!([{"type": "PodScheduled", "status": "False", "reason": "r", "message": "m"}]);
         let resized = json!([{"name": "c", "resources": {"requests": {"cpu": "1"}}}]);
@@ -165,7 +180,12 @@ mod tests {
             changed[part][field] = value;
             let new = encode(&changed, 3);
             let want = only_status.then(|| Pod::decode(&new).unwrap());
-            assert_eq!(format!("{:?}", updated(&old, &new)), format!("{want:?}"), "{field}");
+            for attempt in ["decoded", "cached"] {
+                assert_eq!(format!("{:?}", updated(&old, &new)), format!("{want:?}"), "{field}, {attempt}");
+            }
+            let mut other = pod.clone();
+            other["status"]["phase"] = "Running".into();
+            assert!(updated(&encode(&other, 1), &new).is_none(), "the same new status after another old one");
             assert!(updated(&encode(&pod, 2), &new).is_none(), "a revision was missed");
         }
     }
