@@ -31,7 +31,7 @@ pub mod webhooks;
 
 pub use configuration_file::PluginSettings;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use api::features::Features;
 use apimachinery::clock::Clock;
@@ -44,6 +44,8 @@ use crate::interfaces::{Admission, AdmissionRequest, Objects, Operation, Writer}
 use api::value::Read;
 use metrics::Step;
 use plugin_id::{PLUGIN_COUNT, PluginId, id};
+
+pub(crate) use service_account::TOKEN_VOLUME_PREFIX;
 
 pub use metrics::AdmissionMetrics;
 /// The former name, kept for compatibility.
@@ -82,9 +84,13 @@ const CREATES: &[Operation] = &[Operation::Create];
 const UPDATES: &[Operation] = &[Operation::Update];
 const CHANGES: &[Operation] = &[Operation::Create, Operation::Update, Operation::Delete];
 
-/// Plugins by upstream's name, in upstream's order, with the operations they are for.
+/// Runs in the mutating phase, but only rejects.
+const NODE_RESTRICTION: &[(PluginId, &[Operation], Plugin)] =
+    &[(id("NodeRestriction"), CHANGES, node_restriction::admit)];
+
+/// Plugins by upstream's name, in upstream's order, with the operations they are for. What they do to a new pod may depend
+/// only on that pod and on [`POD_DEFAULT_SOURCES`], because replicas reuse it.
 const MUTATING: &[(PluginId, &[Operation], Plugin)] = &[
-    (id("NodeRestriction"), CHANGES, node_restriction::admit),
     (id("TaintNodesByCondition"), CREATES, defaults::taint_new_nodes),
     (id("Priority"), WRITES, priority::admit),
     (id("DefaultTolerationSeconds"), WRITES, defaults::toleration_seconds),
@@ -94,6 +100,14 @@ const MUTATING: &[(PluginId, &[Operation], Plugin)] = &[
     (id("RuntimeClass"), CREATES, defaults::runtime_class),
     (id("DefaultIngressClass"), CREATES, defaults::ingress_class),
     (id("PodTopologyLabels"), CREATES, defaults::topology_labels),
+];
+
+/// The groups and resources from which mutating plugins fill in a new pod.
+const POD_DEFAULT_SOURCES: [(&str, &str); 4] = [
+    ("", "limitranges"),
+    ("", "serviceaccounts"),
+    ("scheduling.k8s.io", "priorityclasses"),
+    ("node.k8s.io", "runtimeclasses"),
 ];
 
 const VALIDATING: &[(PluginId, &[Operation], Plugin)] = &[
@@ -199,6 +213,7 @@ impl Chain {
             self.took(const { id("ServiceAccount") }, Step::Admit, request.operation, &outcome, began);
             outcome?;
         }
+        self.run(Step::Admit, NODE_RESTRICTION, request)?;
         self.run(Step::Admit, MUTATING, request)
     }
 
@@ -251,14 +266,36 @@ impl Chain {
         outcome
     }
 
-    async fn change(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        let operation = request.operation;
-        if self.on(const { id("NamespaceLifecycle") }) && CHANGES.contains(&operation) {
-            let began = Instant::now();
-            let outcome = namespace_lifecycle::admit(&self.context, request).await;
-            self.took(const { id("NamespaceLifecycle") }, Step::Admit, operation, &outcome, began);
-            outcome?;
+    async fn namespace_lifecycle(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+        const PLUGIN: PluginId = id("NamespaceLifecycle");
+        if !self.on(PLUGIN) || !CHANGES.contains(&request.operation) {
+            return Ok(());
         }
+        let began = Instant::now();
+        let outcome = namespace_lifecycle::admit(&self.context, request).await;
+        self.took(PLUGIN, Step::Admit, request.operation, &outcome, began);
+        outcome
+    }
+
+    /// Runs the plugins of the mutating phase that depend on the user or on the namespace's state.
+    async fn check_replica(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+        const OTHERS: [PluginId; 4] = [
+            id("LimitRanger"),
+            id("ServiceAccount"),
+            id("MutatingAdmissionPolicy"),
+            id("MutatingAdmissionWebhook"),
+        ];
+        self.namespace_lifecycle(request).await?;
+        self.run(Step::Admit, NODE_RESTRICTION, request)?;
+        // Metrics count every request for every plugin, also if its result is reused.
+        for plugin in MUTATING.iter().map(|plugin| plugin.0).chain(OTHERS).filter(|&plugin| self.on(plugin)) {
+            self.context.metrics.built_in(plugin, Step::Admit, Operation::Create, false, Duration::ZERO);
+        }
+        Ok(())
+    }
+
+    async fn change(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+        self.namespace_lifecycle(request).await?;
         self.fill_in(request).await?;
         let by_policy = self.mutating_policies(request, false)?;
         let mut round = webhooks::Round::default();
@@ -317,6 +354,18 @@ impl Admission for Chain {
 
     fn shows_objects(&self) -> bool {
         self.webhooks.any(&self.context) || self.policies.any(&self.context)
+    }
+
+    async fn admit_replica(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+        let began = Instant::now();
+        let outcome = self.check_replica(request).await;
+        self.context.metrics.step(Step::Admit, request.operation, outcome.is_err(), began.elapsed());
+        outcome
+    }
+
+    fn pod_defaults_revision(&self) -> Option<u64> {
+        let revision = |(group, resource)| self.context.objects.revision(group, resource);
+        (!self.shows_objects()).then(|| POD_DEFAULT_SOURCES.into_iter().map(revision).sum())
     }
 
     async fn validate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {

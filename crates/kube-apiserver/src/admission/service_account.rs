@@ -14,7 +14,7 @@ use crate::interfaces::AdmissionRequest;
 use crate::tokens::request::PROJECTED_EXPIRATION_SECONDS;
 
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-const VOLUME_PREFIX: &str = "kube-api-access-";
+pub(crate) const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
 /// The default account of a new namespace appears a moment after the namespace.
 const DEFAULT_ACCOUNT_WAIT: Duration = Duration::from_secs(1);
 
@@ -115,12 +115,12 @@ fn apply(pod: &mut Value, account: &Value) {
 fn mount_token(spec: &mut Value) {
     let existing = items(spec, "volumes").find_map(|volume| {
         let name = volume["name"].as_str()?;
-        let is_token = name.starts_with(VOLUME_PREFIX)
+        let is_token = name.starts_with(TOKEN_VOLUME_PREFIX)
             && items(&volume["projected"], "sources").any(|s| s["serviceAccountToken"].is_object());
         is_token.then(|| name.to_owned())
     });
     let is_new = existing.is_none();
-    let volume = existing.unwrap_or_else(|| apimachinery::names::generate(VOLUME_PREFIX));
+    let volume = existing.unwrap_or_else(|| apimachinery::names::generate(TOKEN_VOLUME_PREFIX));
     let mut used = false;
     for field in ["initContainers", "containers"] {
         for container in spec.list_mut(field) {

@@ -178,14 +178,7 @@ impl Call {
     }
 
     pub fn complain(&mut self, strictness: Strictness, complaints: Vec<String>) -> Result<(), Status> {
-        match strictness {
-            Strictness::Ignore => {}
-            Strictness::Warn => self.notes.warnings.extend(complaints),
-            Strictness::Strict if complaints.is_empty() => {}
-            Strictness::Strict => {
-                return Err(Status::bad_request(format!("strict decoding error: {}", complaints.join(", "))));
-            }
-        }
+        self.notes.warnings.extend(warnings_or_error(strictness, complaints)?);
         Ok(())
     }
 
@@ -200,5 +193,19 @@ impl Call {
             return Ok(());
         };
         Err(Status::invalid("PatchOptions", "meta.k8s.io", "", vec![error]))
+    }
+}
+
+/// What unknown and duplicate fields in a request's body lead to.
+pub(crate) fn warnings_or_error(
+    strictness: Strictness,
+    complaints: Vec<String>,
+) -> Result<Vec<String>, Status> {
+    match strictness {
+        Strictness::Warn => Ok(complaints),
+        Strictness::Strict if !complaints.is_empty() => {
+            Err(Status::bad_request(format!("strict decoding error: {}", complaints.join(", "))))
+        }
+        Strictness::Strict | Strictness::Ignore => Ok(Vec::new()),
     }
 }

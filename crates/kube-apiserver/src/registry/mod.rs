@@ -3,6 +3,7 @@
 //! in [`subresource`].
 
 pub mod access;
+mod burst_cache;
 pub mod compaction;
 pub mod component_status;
 pub mod definitions;
@@ -13,6 +14,7 @@ pub mod list;
 pub mod output;
 pub mod ownership;
 mod pod_binding;
+mod pod_replicas;
 mod pod_status;
 pub mod selection;
 pub mod subresource;
@@ -34,6 +36,7 @@ use storage::{Change, Expect, KeyRange, KeyValue, RangeRequest, Store, WriteOutc
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use self::burst_cache::BurstCache;
 use crate::cache::{Cache, ROOT, ResourceCache};
 use crate::http::respond;
 use crate::interfaces::Policy;
@@ -58,7 +61,8 @@ pub struct Registry {
     leaving: AtomicBool,
     /// Cancelled when the server begins to end.
     pub ending: CancellationToken,
-    last_status_patch: pod_status::LastPatch,
+    pod_templates: BurstCache<pod_replicas::Template>,
+    pod_status_patches: BurstCache<pod_status::Patched>,
 }
 
 /// The outcome of a conditional write.
@@ -100,7 +104,8 @@ impl Registry {
             started: watch::Sender::new(false),
             leaving: AtomicBool::new(false),
             ending: CancellationToken::new(),
-            last_status_patch: Default::default(),
+            pod_templates: BurstCache::default(),
+            pod_status_patches: BurstCache::default(),
         })
     }
 

@@ -10,20 +10,19 @@ use api::core_v1::pod::status_refers_to_spec;
 use apimachinery::codec::partial::{self, Mask, write_json};
 use apimachinery::managed_fields;
 use apimachinery::object::{Attributes, Encoded};
-use apimachinery::patch::{PlainPatch, StatusPatch};
+use apimachinery::patch::StatusPatch;
 use apimachinery::status::Status;
-use arc_swap::ArcSwapOption;
 use bytes::Bytes;
+use memchr::memmem;
 use serde_json::{Map, Value, json};
 use transport::stages::next_stage;
 
+use super::burst_cache::ENTRY_BYTES_MAX;
 use super::ownership::Owner;
-use super::write::Write;
+use super::write::{Phase, Write};
 use super::{SETTLE_MAX, Stored, ownership, unchanged};
+use crate::encode::patching::{self, PatchKind};
 use crate::interfaces::Operation;
-
-/// A larger result is not worth the memory that it would hold until the next patch.
-const REMEMBERED_BYTES_MAX: usize = 64 << 10;
 
 impl Write<'_> {
     /// Returns the new revision, or `None` if nothing was written.
@@ -31,12 +30,13 @@ impl Write<'_> {
         &mut self,
         namespace: &str,
         name: &str,
-        patch: PlainPatch<'_>,
+        patch: &[u8],
+        kind: PatchKind,
     ) -> Result<Option<Encoded>, Status> {
         let cache = self.registry.cache_of(self.entry)?;
         let key = self.entry.key(namespace, name);
         let Some(stored) = cache.get(&key) else { return Ok(None) };
-        if let Some(new) = self.with_patched_status(&stored, patch).await {
+        if let Some(new) = self.with_patched_status(&stored, patch, kind).await {
             match self.registry.put(cache, &key, unchanged(&stored), Arc::new(new.clone()), 0).await? {
                 Stored::Done { revision } => return Ok(Some(Encoded { resource_version: revision, ..new })),
                 Stored::Changed(None) => {}
@@ -57,22 +57,42 @@ impl Write<'_> {
             && !self.has_external_admission()
     }
 
-    async fn with_patched_status(&mut self, stored: &Encoded, patch: PlainPatch<'_>) -> Option<Encoded> {
+    async fn with_patched_status(
+        &mut self,
+        stored: &Encoded,
+        patch: &[u8],
+        kind: PatchKind,
+    ) -> Option<Encoded> {
         next_stage().await;
-        let patch = patch.into_status(stored.uid(), stored.resource_version)?;
         // Any update may have to remove such a pod.
         if stored.attributes.deleting && stored.metadata_field("deletionGracePeriodSeconds") == Some(b"0") {
             return None;
         }
         let parts = Parts::of(stored)?;
-        let (patched, mut new) = self.registry.last_status_patch.apply(&self.owner(), &parts, patch)?;
+        let (owner, cache) = (self.owner(), &self.registry.pod_status_patches);
+        // When a cluster is full, the scheduler sends the same patch for replica after replica.
+        let shared = parts.node_name.is_empty().then(|| without_uid(patch, stored.uid())).flatten();
+        let key = shared.map(|patch| Key { manager: owner.manager, status: parts.status, patch, kind });
+        let cached = key.and_then(|key| cache.take(&owner.now, |patched| patched.matches(key, &parts)));
+        let mut patched = match cached {
+            Some(patched) => patched,
+            None => {
+                let patch = patching::plain(patch, kind, self.entry.shape())?;
+                let patch = patch.into_status(stored.uid(), stored.resource_version)?;
+                let patched = patch_status(&owner, &parts, patch, key)?;
+                next_stage().await;
+                Box::new(patched)
+            }
+        };
+        let now = owner.now;
 
-        next_stage().await;
         // The built-in plugins leave status updates unchanged.
         let (namespace, name, old) = (stored.namespace(), stored.name(), Some(&patched.old));
-        self.admit(Operation::Update, namespace, name, &mut new, old, false).await.ok()?;
+        self.admit(Operation::Update, namespace, name, &mut patched.new, old, Phase::Mutating).await.ok()?;
         self.notes.warnings.extend_from_slice(&patched.warnings);
-        self.admit(Operation::Update, namespace, name, &mut new, old, true).await.ok()?;
+        self.admit(Operation::Update, namespace, name, &mut patched.new, old, Phase::Validating)
+            .await
+            .ok()?;
         // A webhook that was added meanwhile must see the whole pod.
         if self.has_external_admission() {
             return None;
@@ -80,13 +100,17 @@ impl Write<'_> {
 
         let (managed, status) = patched.json.split_at(patched.managed_length);
         let middle = &parts.from_managed.as_bytes()[patched.old_managed_length..];
-        Some(Encoded {
+        let new = Encoded {
             attributes: with_status_fields(&stored.attributes, &patched.selectable_fields),
             resource_version: 0,
             body: Bytes::from([parts.head.as_bytes(), managed, middle, status, b"}"].concat()),
             splice: stored.splice,
             message: Default::default(),
-        })
+        };
+        if patched.inputs.is_some() {
+            cache.put(&now, patched);
+        }
+        Some(new)
     }
 }
 
@@ -112,21 +136,61 @@ impl Parts<'_> {
 }
 
 /// A valid change of a status, not yet admitted.
-struct Patched {
-    /// The old pod as admission gets it.
+pub(super) struct Patched {
+    /// The old and the new pod as admission gets them.
     old: Value,
+    new: Value,
     old_managed_length: usize,
     /// The new managed fields, then the new status.
     json: Vec<u8>,
     managed_length: usize,
     warnings: Vec<String>,
     selectable_fields: Vec<(&'static str, String)>,
-    /// Whether it depends on more of the spec than the node's name.
-    refers_to_spec: bool,
+    /// Present if the result can be cached for other pods.
+    inputs: Option<Inputs>,
 }
 
-/// Also returns the new pod as admission gets it. Whatever this reads of its arguments must be compared in [`Remembered::matches`].
-fn patch_status(owner: &Owner<'_>, parts: &Parts<'_>, patch: StatusPatch<'_>) -> Option<(Patched, Value)> {
+/// With the managed fields and the time, all that the result depends on for a pod without a node.
+#[derive(Clone, Copy, PartialEq)]
+struct Key<'a> {
+    manager: &'a str,
+    status: &'a str,
+    patch: &'a [u8],
+    kind: PatchKind,
+}
+
+/// An owned [`Key`], and the managed fields.
+struct Inputs {
+    manager: String,
+    status: String,
+    patch: Vec<u8>,
+    kind: PatchKind,
+    managed: String,
+}
+
+impl Patched {
+    fn matches(&self, key: Key<'_>, parts: &Parts<'_>) -> bool {
+        self.inputs.as_ref().is_some_and(|Inputs { manager, status, patch, kind, managed }| {
+            key == Key { manager, status, patch, kind: *kind } && parts.from_managed.starts_with(managed)
+        })
+    }
+}
+
+/// The members of a patch that follow its precondition on the pod's UID, if it begins with one.
+fn without_uid<'a>(patch: &'a [u8], uid: &str) -> Option<&'a [u8]> {
+    match patch.strip_prefix(br#"{"metadata":{"uid":""#) {
+        Some(rest) => rest.strip_prefix(uid.as_bytes())?.strip_prefix(br#""},"#),
+        None => patch.strip_prefix(b"{"),
+    }
+}
+
+/// Whatever this reads of its arguments must be compared in [`Patched::matches`].
+fn patch_status(
+    owner: &Owner<'_>,
+    parts: &Parts<'_>,
+    patch: StatusPatch<'_>,
+    key: Option<Key<'_>>,
+) -> Option<Patched> {
     let (rules, strategy) = (owner.entry.rules, &owner.entry.strategy);
     let old_status = partial::decode_masked(parts.status, &Mask::ALL)?;
     let new_status = patch.apply(&old_status).filter(|new| *new != old_status)?;
@@ -153,73 +217,32 @@ fn patch_status(owner: &Owner<'_>, parts: &Parts<'_>, patch: StatusPatch<'_>) ->
     }
     let managed_length = json.len();
     write_json(&mut json, &new["status"]);
-    let patched = Patched {
+    let managed = &parts.from_managed[..parts.from_managed.len() - after_managed.len()];
+    let cacheable = |key: &Key<'_>| {
+        // Further preconditions, however they are spelled, would go unchecked.
+        let may_have_metadata =
+            [&b"metadata"[..], b"\\u"].iter().any(|text| memmem::find(key.patch, text).is_some());
+        !refers_to_spec
+            && !may_have_metadata
+            && json.len() + key.status.len() + key.patch.len() <= ENTRY_BYTES_MAX
+    };
+    let inputs = key.filter(cacheable).map(|Key { manager, status, patch, kind }| Inputs {
+        manager: manager.to_owned(),
+        status: status.to_owned(),
+        patch: patch.to_vec(),
+        kind,
+        managed: managed.to_owned(),
+    });
+    Some(Patched {
         warnings: strategy.warnings("status", &new, Some(&old)),
         selectable_fields: strategy.selectable_fields(&new),
         old,
-        old_managed_length: parts.from_managed.len() - after_managed.len(),
+        new,
+        old_managed_length: managed.len(),
         json,
         managed_length,
-        refers_to_spec,
-    };
-    Some((patched, new))
-}
-
-/// The last patch of a pod without a node. When a cluster is full, the scheduler sends the same patch for replica after replica.
-#[derive(Default)]
-pub(super) struct LastPatch(ArcSwapOption<Remembered>);
-
-/// The arguments and the result of [`patch_status`].
-struct Remembered {
-    manager: String,
-    now: String,
-    managed: String,
-    status: String,
-    patch: Map<String, Value>,
-    strategic: bool,
-    result: (Arc<Patched>, Value),
-}
-
-impl Remembered {
-    fn matches(&self, owner: &Owner<'_>, parts: &Parts<'_>, patch: &StatusPatch<'_>) -> bool {
-        (&*self.now, &*self.manager, &*self.status) == (&owner.now, owner.manager, parts.status)
-            && parts.from_managed.starts_with(&self.managed)
-            && (self.strategic, &self.patch) == (patch.is_strategic(), patch.fields())
-    }
-}
-
-impl LastPatch {
-    /// As [`patch_status`].
-    fn apply(
-        &self,
-        owner: &Owner<'_>,
-        parts: &Parts<'_>,
-        patch: StatusPatch<'_>,
-    ) -> Option<(Arc<Patched>, Value)> {
-        let compute =
-            |patch| patch_status(owner, parts, patch).map(|(patched, new)| (Arc::new(patched), new));
-        if !parts.node_name.is_empty() {
-            return compute(patch);
-        }
-        if let Some(last) = self.0.load().as_ref().filter(|last| last.matches(owner, parts, &patch)) {
-            return Some(last.result.clone());
-        }
-        let (fields, strategic) = (patch.fields().clone(), patch.is_strategic());
-        let result = compute(patch)?;
-        let (patched, _) = &result;
-        if !patched.refers_to_spec && patched.json.len() + parts.status.len() <= REMEMBERED_BYTES_MAX {
-            self.0.store(Some(Arc::new(Remembered {
-                manager: owner.manager.to_owned(),
-                now: owner.now.clone(),
-                managed: parts.from_managed[..patched.old_managed_length].to_owned(),
-                status: parts.status.to_owned(),
-                patch: fields,
-                strategic,
-                result: result.clone(),
-            })));
-        }
-        Some(result)
-    }
+        inputs,
+    })
 }
 
 /// Updates the selectable fields of the status. Revisions share their attributes unless one changes.

@@ -12,13 +12,14 @@ use serde_json::{Value, json};
 use super::delete::DeleteOptions;
 use super::list::{self, ListOptions};
 use super::output::{IncludeObject, Show};
+use super::pod_replicas::{CreateRequest, Replica, TemplateKey};
 use super::selection::Selection;
 use super::write::{Change, Write, Written};
 use super::{Entry, Registry, encoding, meta};
 use crate::encode::decoding::{self, Strictness};
 use crate::encode::patching::{self, PatchKind};
 use crate::http::Body;
-use crate::http::call::Call;
+use crate::http::call::{Call, warnings_or_error};
 use crate::http::negotiation::{self, Accept, Encoding, View};
 use crate::http::request_info::Query;
 use crate::http::respond;
@@ -38,6 +39,17 @@ impl Call {
         user: &'a UserInfo,
         sub: &'a str,
     ) -> Result<Write<'a>, Status> {
+        Ok(Write { options: self.options(), ..self.write_without_options(registry, entry, user, sub)? })
+    }
+
+    /// For the fast paths: only webhooks and policies read the options.
+    fn write_without_options<'a>(
+        &self,
+        registry: &'a Registry,
+        entry: &'a Entry,
+        user: &'a UserInfo,
+        sub: &'a str,
+    ) -> Result<Write<'a>, Status> {
         Ok(Write {
             registry,
             entry,
@@ -46,7 +58,7 @@ impl Call {
             policy: Some(registry.policy()?),
             dry_run: self.dry_run()?,
             manager: self.manager()?,
-            options: self.options(),
+            options: Value::Null,
             notes: Notes::default(),
         })
     }
@@ -201,11 +213,31 @@ pub async fn create(
     call: &mut Call,
 ) -> Result<Response<Body>, Status> {
     let show = call.show(entry, registry)?;
-    let mut object = call.decode(entry.shape()).await?;
+    let (encoding, strictness) = (call.encoding_of_body()?, call.strictness()?);
+    let body = call.take_body().await?;
+    let request = CreateRequest { namespace: &call.info.namespace, body: &body, encoding, strictness };
+    // An error in the body takes precedence over one in the options.
+    let mut write = call.write_without_options(registry, entry, &call.user, "");
+    let mut miss = None;
+    if let Ok(write) = &mut write {
+        match write.create_replica(&request).await {
+            Replica::Created(written) => {
+                call.notes.append(&mut write.notes);
+                return show.response(StatusCode::CREATED, &written?.object);
+            }
+            Replica::Miss(state) => miss = Some(state),
+            Replica::Ineligible => {}
+        }
+    }
+    let (mut object, complaints) = decoding::decode(&body, encoding, strictness, entry.shape())?;
+    let miss = miss.filter(|_| complaints.is_empty());
+    call.notes.warnings.extend(warnings_or_error(strictness, complaints)?);
     check_identity(entry, &call.info, &mut object)?;
     entry.strategy.read_request(&mut object);
-    let mut write = call.write(registry, entry, &call.user, "")?;
-    let written = write.create(&call.info.namespace, object).await;
+    let mut write = Write { options: call.options(), ..write? };
+    let template = miss.and_then(|miss| TemplateKey::new(miss, &request, &write.manager, &object));
+    drop(body);
+    let written = Box::pin(write.create_with_template(&call.info.namespace, object, template)).await;
     call.notes.append(&mut write.notes);
     show.response(StatusCode::CREATED, &written?.object)
 }
@@ -288,15 +320,14 @@ pub async fn patch(
         return Box::pin(finish(registry, entry, call, sub, Change::Apply { config, force }, show)).await;
     }
     let info = &call.info;
-    let mut write = call.write(registry, entry, &call.user, sub)?;
-    let plain = || patching::plain(&body, kind, entry.shape());
+    let mut write = call.write_without_options(registry, entry, &call.user, sub)?;
     if write.can_patch_pod_status()
-        && let Some(patch) = plain()
-        && let Some(pod) = write.patch_pod_status(&info.namespace, &info.name, patch).await?
+        && let Some(pod) = write.patch_pod_status(&info.namespace, &info.name, &body, kind).await?
     {
         call.notes.append(&mut write.notes);
         return show.response(StatusCode::OK, &pod);
     }
+    write.options = call.options();
     let compute = |old: &Value| {
         let apply = |target: &Value| {
             let patched = patching::apply_patch(target, &body, kind, entry.shape())?;
@@ -308,7 +339,9 @@ pub async fn patch(
                 let mut shown = old.clone();
                 entry.strategy.to_request(&mut shown);
                 apply(&shown)?
-            } else if let Some(new) = plain().and_then(|patch| patch.apply(old)) {
+            } else if let Some(new) =
+                patching::plain(&body, kind, entry.shape()).and_then(|patch| patch.apply(old))
+            {
                 check_name(info, &new)?;
                 (new, Vec::new())
             } else {

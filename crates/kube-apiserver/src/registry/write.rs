@@ -18,6 +18,7 @@ use transport::stages::next_stage;
 
 use super::list::not_a_number;
 use super::ownership::Owner;
+use super::pod_replicas::TemplateKey;
 use super::{Entry, Registry, Stored, meta, output, ownership, unchanged};
 use crate::admission::versions::VersionsOf;
 use crate::cache::ROOT;
@@ -57,6 +58,14 @@ pub enum Change<'a> {
     With(&'a (dyn Fn(&Value) -> Result<(Value, Vec<String>), Status> + Send + Sync)),
     /// Server-side apply.
     Apply { config: Value, force: bool },
+}
+
+/// A phase of admission.
+pub(super) enum Phase {
+    Mutating,
+    /// For a pod that has been through [`Phase::Mutating`] under another name.
+    MutatingReplica,
+    Validating,
 }
 
 /// An object as it was written.
@@ -121,7 +130,7 @@ impl Write<'_> {
         name: &str,
         object: &mut Value,
         old: Option<&Value>,
-        validating: bool,
+        phase: Phase,
     ) -> Result<(), Status> {
         let Some(policy) = self.policy.clone() else { return Ok(()) };
         if let Some(why) = self.entry.strategy.refuses_new()
@@ -151,16 +160,27 @@ impl Write<'_> {
             old_object: old,
             notes: &mut self.notes,
         };
-        if validating {
-            return policy.admission.validate(&mut request).await;
+        match phase {
+            Phase::Mutating => policy.admission.admit(&mut request).await?,
+            Phase::MutatingReplica => return policy.admission.admit_replica(&mut request).await,
+            Phase::Validating => return policy.admission.validate(&mut request).await,
         }
-        policy.admission.admit(&mut request).await?;
         self.entry.strategy.prune(object);
         Ok(())
     }
 
     /// Stores a new object, given in its [working form](crate::resource::Resource).
-    pub async fn create(&mut self, namespace: &str, mut object: Value) -> Result<Written, Status> {
+    pub async fn create(&mut self, namespace: &str, object: Value) -> Result<Written, Status> {
+        self.create_with_template(namespace, object, None).await
+    }
+
+    /// As [`Write::create`]. With a key, the result is cached for replicas.
+    pub(super) async fn create_with_template(
+        &mut self,
+        namespace: &str,
+        mut object: Value,
+        template: Option<TemplateKey>,
+    ) -> Result<Written, Status> {
         let entry = self.entry;
         let metadata = meta::metadata(&mut object);
         meta::wipe_system_fields(metadata);
@@ -183,7 +203,7 @@ impl Write<'_> {
             None
         });
         next_stage().await;
-        self.finish_create(namespace, object, managed, shown).await
+        self.finish_create(namespace, object, managed, shown, template).await
     }
 
     /// As [`Write::create`] where the managed fields are settled: in the object or, as JSON, beside it. `shown` says that others
@@ -194,6 +214,7 @@ impl Write<'_> {
         mut object: Value,
         managed: Option<String>,
         shown: bool,
+        template: Option<TemplateKey>,
     ) -> Result<Written, Status> {
         let (entry, registry) = (self.entry, self.registry);
         let cache = registry.cache_of(entry)?;
@@ -202,7 +223,7 @@ impl Write<'_> {
         }
         let name = meta::text(&object, "name").to_owned();
         let namespace_seen = entry.namespace_of(namespace, &name).to_owned();
-        self.admit(Operation::Create, &namespace_seen, &name, &mut object, None, false).await?;
+        self.admit(Operation::Create, &namespace_seen, &name, &mut object, None, Phase::Mutating).await?;
         next_stage().await;
         if shown {
             entry.strategy.defaults(&mut object);
@@ -226,68 +247,77 @@ impl Write<'_> {
         if entry.rules.named_by_uid && meta::text(&object, "name").is_empty() {
             meta::set(&mut object, "name", apimachinery::names::uid());
         }
-        let (mut attempt, mut given) = (0, 0);
-        loop {
-            if generated && attempt > 0 {
-                meta::set(&mut object, "name", apimachinery::names::generate(&base));
-            }
-            let name = meta::text(&object, "name").to_owned();
-            if attempt == 0 {
-                let mut errors = entry.strategy.validate(&object);
-                self.check_expressions(&object, None, &mut errors);
-                self.invalid(&name, errors)?;
-                self.notes.warnings.extend(entry.strategy.warnings("", &object, None));
-                self.admit(Operation::Create, &namespace_seen, &name, &mut object, None, true).await?;
-                // What is no number counts as none, and a rehearsal does not come as far as this.
-                given = meta::text(&object, "resourceVersion").parse::<u64>().unwrap_or(0);
-                if given != 0 && !self.dry_run {
-                    return Err(Status::unknown(
-                        "resourceVersion should not be set on objects to be created",
-                    ));
+        let name = meta::text(&object, "name").to_owned();
+        let mut errors = entry.strategy.validate(&object);
+        self.check_expressions(&object, None, &mut errors);
+        self.invalid(&name, errors)?;
+        self.notes.warnings.extend(entry.strategy.warnings("", &object, None));
+        // Those of the next step come again for each replica.
+        let template = template.filter(|_| !shown && self.notes.warnings.is_empty());
+        self.admit(Operation::Create, &namespace_seen, &name, &mut object, None, Phase::Validating).await?;
+        // What is no number counts as none, and a rehearsal does not come as far as this.
+        let given = meta::text(&object, "resourceVersion").parse::<u64>().unwrap_or(0);
+        if given != 0 && !self.dry_run {
+            return Err(Status::unknown("resourceVersion should not be set on objects to be created"));
+        }
+        entry.strategy.to_stored(&mut object)?;
+        next_stage().await;
+        let reserved = self.reserve(&mut object, None).await?;
+        let encoded = encode_with(entry, &mut object, managed.as_deref());
+        if self.dry_run {
+            self.release(reserved).await;
+            return match cache.get(&entry.key(namespace, &name)) {
+                Some(there) => Err(self.taken(&name, Some(&there))),
+                // A rehearsal shows the version that was sent.
+                None if given != 0 => {
+                    let object = Arc::new(Encoded { resource_version: given, ..encoded });
+                    Ok(Written { object, created: true })
                 }
-                entry.strategy.to_stored(&mut object)?;
-            }
-            next_stage().await;
-            let reserved = self.reserve(&mut object, None).await?;
-            let encoded = encode_with(entry, &mut object, managed.as_deref());
-            let key = entry.key(namespace, &name);
-            if self.dry_run {
-                self.release(reserved).await;
-                return match cache.get(&key) {
-                    Some(there) => Err(self.taken(&name, Some(&there))),
-                    // A rehearsal shows the version that was sent.
-                    None if given != 0 => {
-                        let object = Arc::new(Encoded { resource_version: given, ..encoded });
-                        Ok(Written { object, created: true })
-                    }
-                    None => Ok(Written { object: without_revision(encoded), created: true }),
-                };
-            }
+                None => Ok(Written { object: without_revision(encoded), created: true }),
+            };
+        }
+        match template {
+            Some(key) => key.cache(registry, object, &encoded),
             // A decoded object is ten times the size of its JSON. Freed before the wait for the disk, its memory serves
             // the next request while it is still in the CPU's cache.
-            drop(object);
-            let lease = self.lease().await?;
-            match registry.put(cache, &key, Expect::Absent, Arc::new(encoded.clone()), lease).await {
-                Ok(Stored::Done { revision }) => {
-                    let object = Arc::new(Encoded { resource_version: revision, ..encoded });
-                    return Ok(Written { object, created: true });
-                }
-                Ok(Stored::Changed(there)) => {
-                    self.release(reserved).await;
-                    attempt += 1;
-                    if !generated {
-                        return Err(self.taken(&name, there.as_deref()));
+            None => drop(object),
+        }
+        self.insert(namespace, encoded, reserved, generated.then_some(&base)).await
+    }
+
+    /// Stores an admitted new object. If its name is taken and was generated from `base`, others are tried.
+    pub(super) async fn insert(
+        &self,
+        namespace: &str,
+        mut encoded: Encoded,
+        mut reserved: Option<Reservation>,
+        base: Option<&str>,
+    ) -> Result<Written, Status> {
+        let (entry, registry) = (self.entry, self.registry);
+        let cache = registry.cache_of(entry)?;
+        let mut attempts = 0;
+        loop {
+            let (key, lease) = (entry.key(namespace, encoded.name()), self.lease().await?);
+            let there =
+                match registry.put(cache, &key, Expect::Absent, Arc::new(encoded.clone()), lease).await {
+                    Ok(Stored::Done { revision }) => {
+                        let object = Arc::new(Encoded { resource_version: revision, ..encoded });
+                        return Ok(Written { object, created: true });
                     }
-                    if attempt == NAMES_MAX {
-                        return Err(Status::generate_name_conflict(&entry.resource, &entry.group, &name));
-                    }
-                    object = encoded.to_value().map_err(Status::internal)?;
-                }
-                Err(error) => {
-                    self.release(reserved).await;
-                    return Err(error);
-                }
+                    Ok(Stored::Changed(there)) => Ok(there),
+                    Err(error) => Err(error),
+                };
+            self.release(reserved).await;
+            let there = there?;
+            let Some(base) = base else { return Err(self.taken(encoded.name(), there.as_deref())) };
+            attempts += 1;
+            if attempts == NAMES_MAX {
+                return Err(Status::generate_name_conflict(&entry.resource, &entry.group, encoded.name()));
             }
+            let (mut object, managed) = encoded.to_value_and_managed_fields().map_err(Status::internal)?;
+            meta::set(&mut object, "name", apimachinery::names::generate(base));
+            reserved = self.reserve(&mut object, None).await?;
+            encoded = encode_with(entry, &mut object, managed.as_deref());
         }
     }
 
@@ -473,7 +503,7 @@ impl Write<'_> {
                 let mut object = ownership::applied(&self.owner(), None, config, *force)?;
                 entry.strategy.defaults(&mut object);
                 meta::clear(&mut object, "resourceVersion");
-                self.finish_create(namespace, object, None, true).await
+                self.finish_create(namespace, object, None, true, None).await
             }
             _ => Err(missing()),
         }
@@ -545,7 +575,7 @@ impl Write<'_> {
         let namespace_seen = entry.namespace_of(namespace, name);
         // The built-in plugins leave status updates unchanged.
         let may_mutate = self.subresource != "status" || self.has_external_admission();
-        self.admit(Operation::Update, namespace_seen, name, &mut new, Some(old), false).await?;
+        self.admit(Operation::Update, namespace_seen, name, &mut new, Some(old), Phase::Mutating).await?;
         if may_mutate {
             entry.strategy.defaults(&mut new);
         }
@@ -558,7 +588,7 @@ impl Write<'_> {
         self.notes.warnings.extend(warnings);
         self.invalid(name, errors)?;
         self.notes.warnings.extend(entry.strategy.warnings(self.subresource, &new, Some(old)));
-        self.admit(Operation::Update, namespace_seen, name, &mut new, Some(old), true).await?;
+        self.admit(Operation::Update, namespace_seen, name, &mut new, Some(old), Phase::Validating).await?;
         Ok(new)
     }
 

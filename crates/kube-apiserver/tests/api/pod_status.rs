@@ -225,6 +225,31 @@ async fn a_patch_that_reuses_a_result_is_still_admitted() {
 }
 
 #[tokio::test]
+async fn a_patch_that_reuses_a_result_still_checks_its_preconditions() {
+    let (data, now) = (tempfile::tempdir().unwrap(), jiff::Timestamp::now());
+    let cluster = cluster_on(engine(&data), |config| config.clock = Clock::from_fn(move || now)).await;
+    let patches = [
+        r#"{"metadata":{"uid":"UID"},"status":{"phase":"Failed"}}"#,
+        r#"{"metadata":{"resourceVersion":"VERSION"},"status":{"phase":"Failed"}}"#,
+        r#"{"status":{"phase":"Failed"},"metadata":{"uid":"UID"}}"#,
+        r#"{"status":{"phase":"Failed"},"met\u0061data":{"uid":"UID"}}"#,
+    ];
+    for (i, patch) in patches.into_iter().enumerate() {
+        let names = ["a", "b"].map(|name| format!("{name}{i}"));
+        create(&cluster, &names[1], json!({})).await;
+        let first = create(&cluster, &names[0], json!({})).await.get(&names[0]).await.unwrap().metadata;
+        let patch =
+            patch.replace("UID", &first.uid.unwrap()).replace("VERSION", &first.resource_version.unwrap());
+        for (name, succeeds) in names.iter().zip([true, false]) {
+            let request = http::Request::patch(format!("/api/v1/namespaces/default/pods/{name}/status"))
+                .header("content-type", "application/strategic-merge-patch+json");
+            let response = cluster.client.request_text(request.body(patch.clone().into()).unwrap()).await;
+            assert_eq!(response.is_ok(), succeeds, "{patch}: {response:?}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_bound_pod_has_no_nominated_node() {
     let cluster = cluster().await;
     let pods = create(&cluster, "p", json!({})).await;
