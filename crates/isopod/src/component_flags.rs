@@ -123,7 +123,11 @@ impl NodeFlags {
             format!("--service-cidr={}", join(&cluster.service_cidr)),
         ];
         let matches = parse::<kube_proxy::Flags>("kube-proxy", KUBE_PROXY, defaults, &self.kube_proxy_arg)?;
-        kube_proxy::Flags::from_arg_matches(&matches)?.into_config(node)
+        let mut flags = kube_proxy::Flags::from_arg_matches(&matches)?;
+        flags.read_config_file()?;
+        // Reserved, like their flags.
+        (flags.hostname_override, flags.cluster_cidr) = (None, cluster.cluster_cidr.clone());
+        flags.into_config(node)
     }
 
     /// The flags as a command line for another node.
@@ -234,6 +238,20 @@ mod tests {
         let config = control_plane.kube_controller_manager(defaults, words("* x")).unwrap();
         assert_eq!(config.controllers, ["-cronjob-controller", "*", "x"]);
         assert_eq!((config.concurrent_gc_syncs, config.allocate_node_cidrs), (3, true));
+    }
+
+    #[test]
+    fn the_file_of_kube_proxy_overrides_no_reserved_setting() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let settings = "apiVersion: kubeproxy.config.k8s.io/v1alpha1\nkind: KubeProxyConfiguration\n\
+                        hostnameOverride: other\nclusterCIDR: 192.0.2.0/24\nconntrack: {min: 7}\n";
+        std::fs::write(&file, settings).unwrap();
+        let line = ["isopod".to_owned(), format!("--kube-proxy-arg=config={}", file.path().display())];
+        let matches = ServerFlags::augment_args(Command::new("isopod")).get_matches_from(line);
+        let flags = ServerFlags::from_arg_matches(&matches).unwrap();
+        let config = flags.node.kube_proxy(&flags, "node").unwrap();
+        assert_eq!((config.node_name.as_str(), config.conntrack_min), ("node", 7));
+        assert_eq!(config.local_traffic, kube_proxy::LocalTraffic::Cidrs(flags.cluster_cidr));
     }
 
     #[test]

@@ -101,7 +101,8 @@ pub async fn run(component: Component, flag_values: FlagValues) -> Result<()> {
             Box::pin(kubelet::run(config, client, shutdown)).await
         }
         Component::KubeProxy(flags) if flags.cleanup => kube_proxy::cleanup().await,
-        Component::KubeProxy(flags) => {
+        Component::KubeProxy(mut flags) => {
+            flags.read_config_file()?;
             let client = connect(flags.kubeconfig.as_deref(), "kube-proxy").await?;
             let config = flags.into_config(&host_name()?)?;
             Box::pin(kube_proxy::run(config, client, shutdown)).await

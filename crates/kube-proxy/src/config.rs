@@ -71,7 +71,7 @@ impl Conntrack {
 }
 
 /// A length of time in Go's notation, such as `1h0m0s`.
-fn duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     apimachinery::duration::read(text)?;
     apimachinery::duration::parse(text).ok_or_else(|| "expected a length of time that is not negative".into())
 }
@@ -102,6 +102,9 @@ impl Config {
 /// Flags of the stand-alone proxy, named as upstream's.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Flags {
+    /// Path to a KubeProxyConfiguration. Its settings override the flags, except for --hostname-override.
+    #[arg(long)]
+    pub config: Option<PathBuf>,
     /// Path to a kubeconfig.
     #[arg(long)]
     pub kubeconfig: Option<PathBuf>,
@@ -129,6 +132,12 @@ pub struct Flags {
     /// CIDR ranges whose local addresses accept node ports, or "primary".
     #[arg(long, value_delimiter = ',')]
     pub nodeport_addresses: Vec<String>,
+    /// Let node ports answer on 127.0.0.1, unless --nodeport-addresses is set.
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set, num_args = 0..=1, default_missing_value = "true")]
+    pub iptables_localhost_nodeports: bool,
+    /// The minimum interval between updates of the rules.
+    #[arg(long, default_value = "50ms", value_parser = duration)]
+    pub iptables_min_sync_period: Duration,
     /// The proxy mode: nftables.
     #[arg(long, default_value = "nftables")]
     pub proxy_mode: String,
@@ -164,7 +173,8 @@ pub struct Flags {
 }
 
 impl Flags {
-    pub fn into_config(self, host_name: &str) -> anyhow::Result<Config> {
+    pub fn into_config(mut self, host_name: &str) -> anyhow::Result<Config> {
+        self.read_config_file()?;
         let mode = self.proxy_mode.as_str();
         anyhow::ensure!(matches!(mode, "" | "nftables"), "proxy mode {mode:?} is not supported; nftables is");
         let local_traffic = match self.detect_local_mode.as_str() {
@@ -196,7 +206,9 @@ impl Flags {
         Ok(Config {
             local_traffic,
             masquerade_all: self.masquerade_all,
-            localhost_node_ports: node_port_addresses == NodePortAddresses::All,
+            min_sync_period: self.iptables_min_sync_period,
+            localhost_node_ports: self.iptables_localhost_nodeports
+                && node_port_addresses == NodePortAddresses::All,
             node_port_addresses,
             healthz_bind_address: address(&self.healthz_bind_address, "healthz-bind-address")?,
             metrics_bind_address: address(&self.metrics_bind_address, "metrics-bind-address")?,
@@ -234,7 +246,7 @@ pub async fn cleanup() -> anyhow::Result<()> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use clap::Parser;
 
     use super::*;
@@ -245,9 +257,24 @@ mod tests {
         flags: Flags,
     }
 
+    pub(crate) fn flags(line: &str) -> Flags {
+        Line::try_parse_from(format!("kube-proxy {line}").split_whitespace()).unwrap().flags
+    }
+
     fn parameters(line: &str) -> Vec<(&'static str, u64)> {
-        let line = Line::try_parse_from(format!("kube-proxy {line}").split_whitespace()).unwrap();
-        line.flags.into_config("node").unwrap().conntrack.parameters()
+        flags(line).into_config("node").unwrap().conntrack.parameters()
+    }
+
+    #[test]
+    fn node_ports_on_localhost_can_be_switched_off() {
+        for (line, want) in [
+            ("", true),
+            ("--iptables-localhost-nodeports", true),
+            ("--iptables-localhost-nodeports=false", false),
+            ("--nodeport-addresses=primary", false),
+        ] {
+            assert_eq!(flags(line).into_config("node").unwrap().localhost_node_ports, want, "{line}");
+        }
     }
 
     #[test]

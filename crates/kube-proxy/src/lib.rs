@@ -4,6 +4,7 @@
 
 mod categorize;
 mod config;
+mod config_file;
 mod conntrack;
 mod health;
 mod metrics;

@@ -211,7 +211,7 @@ impl Proxier {
             let pause = if fine {
                 retry = RETRY_MIN;
                 // After a slow transaction, pause equally long to leave CPU for other work.
-                begin.elapsed().clamp(self.config.min_sync_period, Duration::from_secs(1))
+                begin.elapsed().min(Duration::from_secs(1)).max(self.config.min_sync_period)
             } else {
                 let pause = retry;
                 retry = (retry * 2).min(RETRY_MAX);

@@ -52,14 +52,15 @@ impl<'a> SecondNode<'a> {
                 ("--cni-bin-dir", &node.path("data/cni/bin")),
             ],
         );
+        let proxy_config = node.path("kube-proxy.yaml");
+        let settings = format!(
+            "apiVersion: kubeproxy.config.k8s.io/v1alpha1\nkind: KubeProxyConfiguration\n\
+             clientConnection: {{kubeconfig: {admin}}}\nclusterCIDR: 10.244.0.0/16\n"
+        );
+        std::fs::write(&proxy_config, settings).expect("write kube-proxy's configuration");
         node.start(
             "kube-proxy",
-            &[
-                ("--kubeconfig", &admin),
-                ("--hostname-override", NAME),
-                ("--cluster-cidr", "10.244.0.0/16"),
-                ("--service-cidr", "10.96.0.0/16"),
-            ],
+            &[("--config", &proxy_config), ("--hostname-override", NAME), ("--service-cidr", "10.96.0.0/16")],
         );
         node.start(
             "kubelet",
