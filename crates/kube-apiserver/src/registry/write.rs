@@ -761,6 +761,26 @@ mod tests {
 
     use super::*;
 
+    #[tokio::test]
+    async fn a_generated_name_that_is_taken_is_replaced() {
+        let data = tempfile::tempdir().unwrap();
+        let disk = Arc::new(etcd::Directory::open(data.path()).unwrap());
+        let store = Arc::new(etcd::Engine::open(disk, etcd::Options::default()).unwrap());
+        let registry = Registry::new(store, Clock::system(), &|_| None, Duration::ZERO);
+        tokio::spawn(registry.cache.clone().run(registry.ending.clone()));
+        let (table, user) = (registry.table.load_full(), UserInfo::default());
+        let mut write = Write::own(&registry, table.find("", "v1", "configmaps").unwrap(), &user);
+        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "a-"}});
+        let first = write.create("n", object).await.unwrap().object;
+
+        let again = |base| write.insert("n", Encoded::clone(&first), None, base);
+        assert_eq!(again(None).await.err().unwrap().reason, "AlreadyExists");
+        let second = again(Some("a-")).await.unwrap().object;
+        assert!(second.name().starts_with("a-") && second.name() != first.name());
+        let json = |object: &Encoded| String::from_utf8_lossy(&object.body).replace(object.name(), "");
+        assert_eq!(json(&second), json(&first));
+    }
+
     #[test]
     fn managed_fields_are_serialized_in_field_order() {
         for metadata in [
