@@ -146,15 +146,6 @@ pub trait Admission: Send + Sync + 'static {
     fn shows_objects(&self) -> bool {
         true
     }
-    /// Equal pods come out of [`Admission::admit`] equal, except for the token volume's name, while this stays the same.
-    /// `None` if that is not certain, or if objects must be complete.
-    fn pod_defaults_revision(&self) -> Option<u64> {
-        None
-    }
-    /// As [`Admission::admit`], for a pod that has come out of it at the current [`Admission::pod_defaults_revision`].
-    async fn admit_replica(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        self.admit(request).await
-    }
 }
 
 /// Values a write reserves outside its object (cluster IPs, node ports). Called inside create, update and delete of

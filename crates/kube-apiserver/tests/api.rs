@@ -3,8 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod common;
-#[path = "api/pod_replicas.rs"]
-mod pod_replicas;
+#[path = "api/pod_creation.rs"]
+mod pod_creation;
 #[path = "api/pod_status.rs"]
 mod pod_status;
 

@@ -31,7 +31,7 @@ pub mod webhooks;
 
 pub use configuration_file::PluginSettings;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use api::features::Features;
 use apimachinery::clock::Clock;
@@ -44,8 +44,6 @@ use crate::interfaces::{Admission, AdmissionRequest, Objects, Operation, Writer}
 use api::value::Read;
 use metrics::Step;
 use plugin_id::{PLUGIN_COUNT, PluginId, id};
-
-pub(crate) use service_account::TOKEN_VOLUME_PREFIX;
 
 pub use metrics::AdmissionMetrics;
 /// The former name, kept for compatibility.
@@ -88,8 +86,7 @@ const CHANGES: &[Operation] = &[Operation::Create, Operation::Update, Operation:
 const NODE_RESTRICTION: &[(PluginId, &[Operation], Plugin)] =
     &[(id("NodeRestriction"), CHANGES, node_restriction::admit)];
 
-/// Plugins by upstream's name, in upstream's order, with the operations they are for. What they do to a new pod may depend
-/// only on that pod and on [`POD_DEFAULT_SOURCES`], because replicas reuse it.
+/// Plugins by upstream's name, in upstream's order, with the operations they are for.
 const MUTATING: &[(PluginId, &[Operation], Plugin)] = &[
     (id("TaintNodesByCondition"), CREATES, defaults::taint_new_nodes),
     (id("Priority"), WRITES, priority::admit),
@@ -100,14 +97,6 @@ const MUTATING: &[(PluginId, &[Operation], Plugin)] = &[
     (id("RuntimeClass"), CREATES, defaults::runtime_class),
     (id("DefaultIngressClass"), CREATES, defaults::ingress_class),
     (id("PodTopologyLabels"), CREATES, defaults::topology_labels),
-];
-
-/// The groups and resources from which mutating plugins fill in a new pod.
-const POD_DEFAULT_SOURCES: [(&str, &str); 4] = [
-    ("", "limitranges"),
-    ("", "serviceaccounts"),
-    ("scheduling.k8s.io", "priorityclasses"),
-    ("node.k8s.io", "runtimeclasses"),
 ];
 
 const VALIDATING: &[(PluginId, &[Operation], Plugin)] = &[
@@ -277,23 +266,6 @@ impl Chain {
         outcome
     }
 
-    /// Runs the plugins of the mutating phase that depend on the user or on the namespace's state.
-    async fn check_replica(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        const OTHERS: [PluginId; 4] = [
-            id("LimitRanger"),
-            id("ServiceAccount"),
-            id("MutatingAdmissionPolicy"),
-            id("MutatingAdmissionWebhook"),
-        ];
-        self.namespace_lifecycle(request).await?;
-        self.run(Step::Admit, NODE_RESTRICTION, request)?;
-        // Metrics count every request for every plugin, also if its result is reused.
-        for plugin in MUTATING.iter().map(|plugin| plugin.0).chain(OTHERS).filter(|&plugin| self.on(plugin)) {
-            self.context.metrics.built_in(plugin, Step::Admit, Operation::Create, false, Duration::ZERO);
-        }
-        Ok(())
-    }
-
     async fn change(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
         self.namespace_lifecycle(request).await?;
         self.fill_in(request).await?;
@@ -354,18 +326,6 @@ impl Admission for Chain {
 
     fn shows_objects(&self) -> bool {
         self.webhooks.any(&self.context) || self.policies.any(&self.context)
-    }
-
-    async fn admit_replica(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        let began = Instant::now();
-        let outcome = self.check_replica(request).await;
-        self.context.metrics.step(Step::Admit, request.operation, outcome.is_err(), began.elapsed());
-        outcome
-    }
-
-    fn pod_defaults_revision(&self) -> Option<u64> {
-        let revision = |(group, resource)| self.context.objects.revision(group, resource);
-        (!self.shows_objects()).then(|| POD_DEFAULT_SOURCES.into_iter().map(revision).sum())
     }
 
     async fn validate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {

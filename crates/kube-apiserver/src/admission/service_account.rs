@@ -14,7 +14,7 @@ use crate::interfaces::AdmissionRequest;
 use crate::tokens::request::PROJECTED_EXPIRATION_SECONDS;
 
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-pub(crate) const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
+const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
 /// The default account of a new namespace appears a moment after the namespace.
 const DEFAULT_ACCOUNT_WAIT: Duration = Duration::from_secs(1);
 

@@ -3,7 +3,6 @@
 //! in [`subresource`].
 
 pub mod access;
-mod burst_cache;
 pub mod compaction;
 pub mod component_status;
 pub mod definitions;
@@ -14,7 +13,6 @@ pub mod list;
 pub mod output;
 pub mod ownership;
 mod pod_binding;
-mod pod_replicas;
 mod pod_status;
 pub mod selection;
 pub mod subresource;
@@ -36,7 +34,6 @@ use storage::{Change, Expect, KeyRange, KeyValue, RangeRequest, Store, WriteOutc
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use self::burst_cache::BurstCache;
 use crate::cache::{Cache, ROOT, ResourceCache};
 use crate::http::respond;
 use crate::interfaces::Policy;
@@ -61,8 +58,6 @@ pub struct Registry {
     leaving: AtomicBool,
     /// Cancelled when the server begins to end.
     pub ending: CancellationToken,
-    pod_templates: BurstCache<pod_replicas::Template>,
-    pod_status_patches: BurstCache<pod_status::Patched>,
 }
 
 /// The outcome of a conditional write.
@@ -104,8 +99,6 @@ impl Registry {
             started: watch::Sender::new(false),
             leaving: AtomicBool::new(false),
             ending: CancellationToken::new(),
-            pod_templates: BurstCache::default(),
-            pod_status_patches: BurstCache::default(),
         })
     }
 

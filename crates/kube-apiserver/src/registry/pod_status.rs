@@ -13,11 +13,9 @@ use apimachinery::object::{Attributes, Encoded};
 use apimachinery::patch::StatusPatch;
 use apimachinery::status::Status;
 use bytes::Bytes;
-use memchr::memmem;
 use serde_json::{Map, Value, json};
 use transport::stages::next_stage;
 
-use super::burst_cache::ENTRY_BYTES_MAX;
 use super::ownership::Owner;
 use super::write::{Phase, Write};
 use super::{SETTLE_MAX, Stored, ownership, unchanged};
@@ -69,22 +67,10 @@ impl Write<'_> {
             return None;
         }
         let parts = Parts::of(stored)?;
-        let (owner, cache) = (self.owner(), &self.registry.pod_status_patches);
-        // When a cluster is full, the scheduler sends the same patch for replica after replica.
-        let shared = parts.node_name.is_empty().then(|| without_uid(patch, stored.uid())).flatten();
-        let key = shared.map(|patch| Key { manager: owner.manager, status: parts.status, patch, kind });
-        let cached = key.and_then(|key| cache.take(&owner.now, |patched| patched.matches(key, &parts)));
-        let mut patched = match cached {
-            Some(patched) => patched,
-            None => {
-                let patch = patching::plain(patch, kind, self.entry.shape())?;
-                let patch = patch.into_status(stored.uid(), stored.resource_version)?;
-                let patched = patch_status(&owner, &parts, patch, key)?;
-                next_stage().await;
-                Box::new(patched)
-            }
-        };
-        let now = owner.now;
+        let patch = patching::plain(patch, kind, self.entry.shape())?;
+        let patch = patch.into_status(stored.uid(), stored.resource_version)?;
+        let mut patched = patch_status(&self.owner(), &parts, patch)?;
+        next_stage().await;
 
         // The built-in plugins leave status updates unchanged.
         let (namespace, name, old) = (stored.namespace(), stored.name(), Some(&patched.old));
@@ -100,17 +86,13 @@ impl Write<'_> {
 
         let (managed, status) = patched.json.split_at(patched.managed_length);
         let middle = &parts.from_managed.as_bytes()[patched.old_managed_length..];
-        let new = Encoded {
+        Some(Encoded {
             attributes: with_status_fields(&stored.attributes, &patched.selectable_fields),
             resource_version: 0,
             body: Bytes::from([parts.head.as_bytes(), managed, middle, status, b"}"].concat()),
             splice: stored.splice,
             message: Default::default(),
-        };
-        if patched.inputs.is_some() {
-            cache.put(&now, patched);
-        }
-        Some(new)
+        })
     }
 }
 
@@ -136,7 +118,7 @@ impl Parts<'_> {
 }
 
 /// A valid change of a status, not yet admitted.
-pub(super) struct Patched {
+struct Patched {
     /// The old and the new pod as admission gets them.
     old: Value,
     new: Value,
@@ -146,51 +128,9 @@ pub(super) struct Patched {
     managed_length: usize,
     warnings: Vec<String>,
     selectable_fields: Vec<(&'static str, String)>,
-    /// Present if the result can be cached for other pods.
-    inputs: Option<Inputs>,
 }
 
-/// With the managed fields and the time, all that the result depends on for a pod without a node.
-#[derive(Clone, Copy, PartialEq)]
-struct Key<'a> {
-    manager: &'a str,
-    status: &'a str,
-    patch: &'a [u8],
-    kind: PatchKind,
-}
-
-/// An owned [`Key`], and the managed fields.
-struct Inputs {
-    manager: String,
-    status: String,
-    patch: Vec<u8>,
-    kind: PatchKind,
-    managed: String,
-}
-
-impl Patched {
-    fn matches(&self, key: Key<'_>, parts: &Parts<'_>) -> bool {
-        self.inputs.as_ref().is_some_and(|Inputs { manager, status, patch, kind, managed }| {
-            key == Key { manager, status, patch, kind: *kind } && parts.from_managed.starts_with(managed)
-        })
-    }
-}
-
-/// The members of a patch that follow its precondition on the pod's UID, if it begins with one.
-fn without_uid<'a>(patch: &'a [u8], uid: &str) -> Option<&'a [u8]> {
-    match patch.strip_prefix(br#"{"metadata":{"uid":""#) {
-        Some(rest) => rest.strip_prefix(uid.as_bytes())?.strip_prefix(br#""},"#),
-        None => patch.strip_prefix(b"{"),
-    }
-}
-
-/// Whatever this reads of its arguments must be compared in [`Patched::matches`].
-fn patch_status(
-    owner: &Owner<'_>,
-    parts: &Parts<'_>,
-    patch: StatusPatch<'_>,
-    key: Option<Key<'_>>,
-) -> Option<Patched> {
+fn patch_status(owner: &Owner<'_>, parts: &Parts<'_>, patch: StatusPatch<'_>) -> Option<Patched> {
     let (rules, strategy) = (owner.entry.rules, &owner.entry.strategy);
     let old_status = partial::decode_masked(parts.status, &Mask::ALL)?;
     let new_status = patch.apply(&old_status).filter(|new| *new != old_status)?;
@@ -217,31 +157,14 @@ fn patch_status(
     }
     let managed_length = json.len();
     write_json(&mut json, &new["status"]);
-    let managed = &parts.from_managed[..parts.from_managed.len() - after_managed.len()];
-    let cacheable = |key: &Key<'_>| {
-        // Further preconditions, however they are spelled, would go unchecked.
-        let may_have_metadata =
-            [&b"metadata"[..], b"\\u"].iter().any(|text| memmem::find(key.patch, text).is_some());
-        !refers_to_spec
-            && !may_have_metadata
-            && json.len() + key.status.len() + key.patch.len() <= ENTRY_BYTES_MAX
-    };
-    let inputs = key.filter(cacheable).map(|Key { manager, status, patch, kind }| Inputs {
-        manager: manager.to_owned(),
-        status: status.to_owned(),
-        patch: patch.to_vec(),
-        kind,
-        managed: managed.to_owned(),
-    });
     Some(Patched {
         warnings: strategy.warnings("status", &new, Some(&old)),
         selectable_fields: strategy.selectable_fields(&new),
         old,
         new,
-        old_managed_length: managed.len(),
+        old_managed_length: parts.from_managed.len() - after_managed.len(),
         json,
         managed_length,
-        inputs,
     })
 }
 

@@ -12,14 +12,13 @@ use serde_json::{Value, json};
 use super::delete::DeleteOptions;
 use super::list::{self, ListOptions};
 use super::output::{IncludeObject, Show};
-use super::pod_replicas::{CreateRequest, Replica, TemplateKey};
 use super::selection::Selection;
 use super::write::{Change, Write, Written};
 use super::{Entry, Registry, encoding, meta};
 use crate::encode::decoding::{self, Strictness};
 use crate::encode::patching::{self, PatchKind};
 use crate::http::Body;
-use crate::http::call::{Call, warnings_or_error};
+use crate::http::call::Call;
 use crate::http::negotiation::{self, Accept, Encoding, View};
 use crate::http::request_info::Query;
 use crate::http::respond;
@@ -213,31 +212,11 @@ pub async fn create(
     call: &mut Call,
 ) -> Result<Response<Body>, Status> {
     let show = call.show(entry, registry)?;
-    let (encoding, strictness) = (call.encoding_of_body()?, call.strictness()?);
-    let body = call.take_body().await?;
-    let request = CreateRequest { namespace: &call.info.namespace, body: &body, encoding, strictness };
-    // An error in the body takes precedence over one in the options.
-    let mut write = call.write_without_options(registry, entry, &call.user, "");
-    let mut miss = None;
-    if let Ok(write) = &mut write {
-        match write.create_replica(&request).await {
-            Replica::Created(written) => {
-                call.notes.append(&mut write.notes);
-                return show.response(StatusCode::CREATED, &written?.object);
-            }
-            Replica::Miss(state) => miss = Some(state),
-            Replica::Ineligible => {}
-        }
-    }
-    let (mut object, complaints) = decoding::decode(&body, encoding, strictness, entry.shape())?;
-    let miss = miss.filter(|_| complaints.is_empty());
-    call.notes.warnings.extend(warnings_or_error(strictness, complaints)?);
+    let mut object = call.decode(entry.shape()).await?;
     check_identity(entry, &call.info, &mut object)?;
     entry.strategy.read_request(&mut object);
-    let mut write = Write { options: call.options(), ..write? };
-    let template = miss.and_then(|miss| TemplateKey::new(miss, &request, &write.manager, &object));
-    drop(body);
-    let written = Box::pin(write.create_with_template(&call.info.namespace, object, template)).await;
+    let mut write = call.write(registry, entry, &call.user, "")?;
+    let written = Box::pin(write.create(&call.info.namespace, object)).await;
     call.notes.append(&mut write.notes);
     show.response(StatusCode::CREATED, &written?.object)
 }

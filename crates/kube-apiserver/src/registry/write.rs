@@ -18,7 +18,6 @@ use transport::stages::next_stage;
 
 use super::list::not_a_number;
 use super::ownership::Owner;
-use super::pod_replicas::TemplateKey;
 use super::{Entry, Registry, Stored, meta, output, ownership, unchanged};
 use crate::admission::versions::VersionsOf;
 use crate::cache::ROOT;
@@ -63,8 +62,6 @@ pub enum Change<'a> {
 /// A phase of admission.
 pub(super) enum Phase {
     Mutating,
-    /// For a pod that has been through [`Phase::Mutating`] under another name.
-    MutatingReplica,
     Validating,
 }
 
@@ -162,7 +159,6 @@ impl Write<'_> {
         };
         match phase {
             Phase::Mutating => policy.admission.admit(&mut request).await?,
-            Phase::MutatingReplica => return policy.admission.admit_replica(&mut request).await,
             Phase::Validating => return policy.admission.validate(&mut request).await,
         }
         self.entry.strategy.prune(object);
@@ -170,17 +166,7 @@ impl Write<'_> {
     }
 
     /// Stores a new object, given in its [working form](crate::resource::Resource).
-    pub async fn create(&mut self, namespace: &str, object: Value) -> Result<Written, Status> {
-        self.create_with_template(namespace, object, None).await
-    }
-
-    /// As [`Write::create`]. With a key, the result is cached for replicas.
-    pub(super) async fn create_with_template(
-        &mut self,
-        namespace: &str,
-        mut object: Value,
-        template: Option<TemplateKey>,
-    ) -> Result<Written, Status> {
+    pub async fn create(&mut self, namespace: &str, mut object: Value) -> Result<Written, Status> {
         let entry = self.entry;
         let metadata = meta::metadata(&mut object);
         meta::wipe_system_fields(metadata);
@@ -203,7 +189,7 @@ impl Write<'_> {
             None
         });
         next_stage().await;
-        self.finish_create(namespace, object, managed, shown, template).await
+        self.finish_create(namespace, object, managed, shown).await
     }
 
     /// As [`Write::create`] where the managed fields are settled: in the object or, as JSON, beside it. `shown` says that others
@@ -214,7 +200,6 @@ impl Write<'_> {
         mut object: Value,
         managed: Option<String>,
         shown: bool,
-        template: Option<TemplateKey>,
     ) -> Result<Written, Status> {
         let (entry, registry) = (self.entry, self.registry);
         let cache = registry.cache_of(entry)?;
@@ -252,8 +237,6 @@ impl Write<'_> {
         self.check_expressions(&object, None, &mut errors);
         self.invalid(&name, errors)?;
         self.notes.warnings.extend(entry.strategy.warnings("", &object, None));
-        // Those of the next step come again for each replica.
-        let template = template.filter(|_| !shown && self.notes.warnings.is_empty());
         self.admit(Operation::Create, &namespace_seen, &name, &mut object, None, Phase::Validating).await?;
         // What is no number counts as none, and a rehearsal does not come as far as this.
         let given = meta::text(&object, "resourceVersion").parse::<u64>().unwrap_or(0);
@@ -276,17 +259,13 @@ impl Write<'_> {
                 None => Ok(Written { object: without_revision(encoded), created: true }),
             };
         }
-        match template {
-            Some(key) => key.cache(registry, object, &encoded),
-            // A decoded object is ten times the size of its JSON. Freed before the wait for the disk, its memory serves
-            // the next request while it is still in the CPU's cache.
-            None => drop(object),
-        }
+        // A decoded object is ten times the size of its JSON, so it is not kept during the wait for the disk.
+        drop(object);
         self.insert(namespace, encoded, reserved, generated.then_some(&base)).await
     }
 
     /// Stores an admitted new object. If its name is taken and was generated from `base`, others are tried.
-    pub(super) async fn insert(
+    async fn insert(
         &self,
         namespace: &str,
         mut encoded: Encoded,
@@ -503,7 +482,7 @@ impl Write<'_> {
                 let mut object = ownership::applied(&self.owner(), None, config, *force)?;
                 entry.strategy.defaults(&mut object);
                 meta::clear(&mut object, "resourceVersion");
-                self.finish_create(namespace, object, None, true, None).await
+                self.finish_create(namespace, object, None, true).await
             }
             _ => Err(missing()),
         }

@@ -127,7 +127,7 @@ async fn random_status_patches_give_the_same_bytes_on_the_fast_path() {
 }
 
 #[tokio::test]
-async fn a_patch_reuses_the_result_of_the_one_before_only_if_it_would_get_the_same() {
+async fn similar_patches_of_two_pods_do_not_affect_each_other() {
     let (data, start) = (tempfile::tempdir().unwrap(), jiff::Timestamp::now());
     let elapsed = Arc::new(AtomicI64::new(0));
     let seconds = elapsed.clone();
@@ -214,7 +214,7 @@ async fn a_node_patches_the_status_of_its_own_pods_only() {
 }
 
 #[tokio::test]
-async fn a_patch_that_reuses_a_result_is_still_admitted() {
+async fn a_repeated_patch_is_admitted_again() {
     let (data, now) = (tempfile::tempdir().unwrap(), jiff::Timestamp::now());
     let cluster = cluster_on(engine(&data), |config| config.clock = Clock::from_fn(move || now)).await;
     let as_node = Api::namespaced(client(&cluster.handle, Some("node-token")), "default");
@@ -225,7 +225,7 @@ async fn a_patch_that_reuses_a_result_is_still_admitted() {
 }
 
 #[tokio::test]
-async fn a_patch_that_reuses_a_result_still_checks_its_preconditions() {
+async fn a_repeated_patch_checks_its_preconditions_again() {
     let (data, now) = (tempfile::tempdir().unwrap(), jiff::Timestamp::now());
     let cluster = cluster_on(engine(&data), |config| config.clock = Clock::from_fn(move || now)).await;
     let patches = [

@@ -1,4 +1,4 @@
-//! Creating replicas of a pod. Their fast path must not differ from the general one, which dry runs take.
+//! Creating pods, and replicas in particular: each is admitted on its own, and a dry run predicts the result.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::common::{Cluster, client, cluster_on, engine};
 
 const PODS: &str = "/api/v1/namespaces/default/pods?";
 
-/// A server whose clock stands still unless it is advanced, so that cached pods do not expire.
+/// A server whose clock stands still unless it is advanced, so that the timestamps of two responses are equal.
 struct Server {
     cluster: Cluster,
     client: kube::Client,
@@ -93,9 +93,9 @@ impl Server {
 
     /// Creates a pod and checks the response against that of a dry run. Returns the status code.
     async fn create_and_compare(&self, path: &str, pod: &Value) -> u16 {
-        let general = self.post(&format!("{path}&dryRun=All"), pod).await;
+        let dry_run = self.post(&format!("{path}&dryRun=All"), pod).await;
         let response = self.post(path, pod).await.normalized();
-        assert_eq!(response, general.normalized(), "{path} {pod}");
+        assert_eq!(response, dry_run.normalized(), "{path} {pod}");
         response.code
     }
 }
@@ -107,7 +107,7 @@ fn pod(name: &str, mut spec: Value) -> Value {
 }
 
 #[tokio::test]
-async fn replicas_equal_pods_of_the_general_path() {
+async fn a_dry_run_predicts_the_created_pod() {
     let server = Server::start().await;
     let spread = json!([{"maxSkew": 1, "topologyKey": "zone", "whenUnsatisfiable": "DoNotSchedule",
         "labelSelector": {}, "matchLabelKeys": ["app"]}]);
@@ -152,7 +152,7 @@ async fn each_replica_has_its_own_identity_and_is_stored_under_it() {
 }
 
 #[tokio::test]
-async fn a_request_that_differs_in_more_than_the_name_is_no_replica() {
+async fn similar_requests_do_not_affect_each_other() {
     let server = Server::start().await;
     server.add("/api/v1/namespaces", json!({"metadata": {"name": "other"}})).await;
     server.post("/api/v1/namespaces/other/serviceaccounts", &json!({"metadata": {"name": "default"}})).await;
