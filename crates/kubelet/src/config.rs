@@ -63,6 +63,10 @@ pub struct Config {
     /// The parent of the pod cgroups; empty for the root cgroup.
     pub cgroup_root: String,
     pub port: u16,
+    /// Serves pods, statistics and metrics over plain HTTP, to anybody.
+    pub read_only_port: Option<u16>,
+    /// Ends exec, attach and port-forward sessions that carry nothing for this long.
+    pub streaming_idle_timeout: Duration,
     pub address: IpAddr,
     pub register_node: bool,
     pub taints: Vec<Taint>,
@@ -176,6 +180,8 @@ impl Config {
             systemd_cgroup: false,
             cgroup_root: String::new(),
             port: 10250,
+            read_only_port: None,
+            streaming_idle_timeout: Duration::from_secs(4 * 3600),
             address: IpAddr::from([0, 0, 0, 0]),
             register_node: true,
             taints: vec![],
@@ -249,6 +255,21 @@ impl Config {
 }
 
 impl Config {
+    /// Fails, naming the setting, if one cannot be honoured on this machine. Changes nothing.
+    pub fn check(&self) -> Result<()> {
+        transport::tls::provider(&self.tls_cipher_suites).context("tlsCipherSuites")?;
+        if let Some(pattern) = crate::pod::sysctls::not_namespaced(&self.allowed_unsafe_sysctls) {
+            bail!("allowedUnsafeSysctls: the sysctls {pattern:?} are not known to be namespaced");
+        }
+        let requested = self.tls.iter().filter(|_| !self.server_tls_bootstrap);
+        let pair = requested
+            .flat_map(|(certificate, key)| [("tlsCertFile", certificate), ("tlsPrivateKeyFile", key)]);
+        for (setting, path) in pair.chain(self.client_ca_file.iter().map(|path| ("clientCAFile", path))) {
+            std::fs::File::open(path).with_context(|| format!("{setting} {}", path.display()))?;
+        }
+        crate::kernel::check(self)
+    }
+
     /// The shutdown grace period for each minimum priority, in ascending order of priority.
     pub fn shutdown_periods(&self) -> Vec<(i32, Duration)> {
         if !self.shutdown_grace_period_by_priority.is_empty() {
@@ -383,7 +404,7 @@ accepted_flags! {
     Accepted:
     "boot-id-file", "cloud-provider", "container-hints", "containerd", "containerd-namespace", "enable-load-reader",
     "event-storage-age-limit", "event-storage-event-limit", "experimental-allocatable-ignore-eviction",
-    "experimental-mounter-path", "feature-gates", "global-housekeeping-interval", "housekeeping-interval",
+    "experimental-mounter-path", "global-housekeeping-interval", "housekeeping-interval",
     "log-cadvisor-usage", "log-flush-frequency", "log-text-info-buffer-size", "log-text-split-stream", "logging-format",
     "machine-id-file", "max-housekeeping-interval", "maximum-dead-containers", "maximum-dead-containers-per-container",
     "minimum-container-ttl-duration", "runtime-cgroups", "storage-driver-buffer-duration", "storage-driver-db",
@@ -445,6 +466,10 @@ impl Flags {
             config.pod_pids_limit = Some(limit).filter(|limit| *limit > 0);
         }
         match self.authorization_mode.as_deref() {
+            Some("Webhook") if config.authorization == Authorization::AlwaysAllow => {
+                let (allowed_ttl, denied_ttl) = AUTHORIZATION_TTLS;
+                config.authorization = Authorization::Webhook { allowed_ttl, denied_ttl };
+            }
             None | Some("Webhook") => {}
             Some("AlwaysAllow") => config.authorization = Authorization::AlwaysAllow,
             Some(other) => bail!("--authorization-mode: {other:?} is neither Webhook nor AlwaysAllow"),
@@ -466,9 +491,7 @@ impl Flags {
                 pair.split_once('=').with_context(|| format!("--node-labels: {pair:?} is not key=value"))?;
             config.labels.insert(key.into(), value.into());
         }
-        if let (Some(cert), Some(key)) = (&self.tls_cert_file, &self.tls_private_key_file) {
-            config.tls = Some((cert.clone(), key.clone()));
-        }
+        set_tls(self.tls_cert_file.clone(), self.tls_private_key_file.clone(), config)?;
         if let (Some(file), Some(directory)) =
             (&self.image_credential_provider_config, &self.image_credential_provider_bin_dir)
         {
@@ -490,6 +513,17 @@ impl Flags {
         config.containerd.systemd_cgroup = config.systemd_cgroup;
         Ok(())
     }
+}
+
+fn set_tls(certificate: Option<PathBuf>, key: Option<PathBuf>, config: &mut Config) -> Result<()> {
+    match (certificate, key) {
+        (Some(certificate), Some(key)) => config.tls = Some((certificate, key)),
+        (None, None) => {}
+        _ => bail!(
+            "tlsCertFile (--tls-cert-file) and tlsPrivateKeyFile (--tls-private-key-file) must be set together"
+        ),
+    }
+    Ok(())
 }
 
 fn pairs(items: &[String], separator: char) -> Result<BTreeMap<String, String>> {
@@ -540,5 +574,43 @@ mod tests {
         assert_eq!((config.max_pods, config.port), (7, 1));
         assert_eq!(config.taints[0].value.as_deref(), Some("b"));
         assert_eq!(config.taints[1].value, None);
+    }
+
+    fn configured(file: &str, flags: Flags) -> Result<Config> {
+        let path = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&path, format!("kind: KubeletConfiguration\n{file}\n")).unwrap();
+        let mut config = Config::new("n", "/d", "/r");
+        Flags { config: Some(path.path().to_owned()), ..flags }.apply(&mut config)?;
+        config.check().map(|()| config)
+    }
+
+    #[test]
+    fn a_flag_turns_authorization_on_again() {
+        let flags = Flags { authorization_mode: Some("Webhook".into()), ..Flags::default() };
+        let config = configured("authorization: {mode: AlwaysAllow}", flags).unwrap();
+        assert_ne!(config.authorization, Authorization::AlwaysAllow);
+    }
+
+    #[test]
+    fn a_security_setting_works_or_is_named_in_an_error() {
+        let file = "readOnlyPort: 10255\nstreamingConnectionIdleTimeout: 5m\nallowedUnsafeSysctls: ['net.*', kernel.sem]\n\
+                    featureGates: {RotateKubeletServerCertificate: true}\nuserNamespaces: {idsPerPod: 65536}";
+        let config = configured(file, Flags::default()).unwrap();
+        assert_eq!((config.read_only_port, config.streaming_idle_timeout.as_secs()), (Some(10255), 300));
+        for (file, name) in [
+            ("tlsCipherSuites: [TLS_MADE_UP]", "tlsCipherSuites"),
+            ("tlsCurvePreferences: [23]", "tlsCurvePreferences"),
+            ("tlsCertFile: /nonexistent", "tlsCertFile"),
+            ("authentication: {x509: {clientCAFile: /nonexistent}}", "clientCAFile"),
+            ("authentication: {anonymus: {enabled: false}}", "anonymus"),
+            ("allowedUnsafeSysctls: ['kernel.*']", "allowedUnsafeSysctls"),
+            ("allowedUnsafeSysctls: ['*']", "allowedUnsafeSysctls"),
+            ("userNamespaces: {idsPerPod: 131072}", "userNamespaces"),
+            ("imageServiceEndpoint: unix:///images.sock", "imageServiceEndpoint"),
+            ("featureGates: {ProcMountType: false}", "ProcMountType"),
+        ] {
+            let error = configured(file, Flags::default()).err().map(|error| format!("{error:#}"));
+            assert!(error.as_ref().is_some_and(|error| error.contains(name)), "{file}: {error:?}");
+        }
     }
 }

@@ -179,7 +179,6 @@ fn read_all<T: DeserializeOwned>(directory: &Path) -> Result<Vec<T>> {
         let read = fs::read(&path).map_err(anyhow::Error::from);
         match read.and_then(|text| Ok(serde_json::from_slice(&text)?)) {
             Ok(record) => all.push(record),
-            // The record's image is unknown; without a record, it counts as preloaded.
             Err(error) => tracing::warn!(path = %path.display(), %error, "an image's record cannot be read"),
         }
     }
@@ -245,7 +244,9 @@ impl ImageAccess {
     /// Whether a pod with these credentials may use `image`, which is on the node under the id `reference`, without pulling it.
     pub fn may_use(&self, image: &str, reference: &str, credentials: &[Credential]) -> bool {
         let mut records = self.records.lock();
+        // A record that cannot be read still shows that the image was pulled.
         let pulled = records.pulled.contains_key(reference)
+            || self.path("pulled", reference).try_exists().unwrap_or(true)
             || records.pulling.contains_key(image)
             || records.interrupted.contains(image);
         if !self.policy.verifies(repository(image), pulled) {
@@ -319,9 +320,8 @@ impl ImageAccess {
 
     /// Drops the record of an image that was removed from the node.
     pub fn forget(&self, reference: &str) {
-        if self.records.lock().pulled.remove(reference).is_some() {
-            self.remove("pulled", reference);
-        }
+        self.records.lock().pulled.remove(reference);
+        self.remove("pulled", reference);
     }
 }
 
@@ -475,5 +475,13 @@ mod tests {
         ] {
             assert!(Policy::parse(Some(name), allowed.clone()).is_err(), "{name} {allowed:?}");
         }
+    }
+
+    #[test]
+    fn a_damaged_record_does_not_open_its_image_to_all_pods() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || ImageAccess::open(directory.path(), Policy::default()).unwrap();
+        fs::write(open().path("pulled", "id"), "{").unwrap();
+        assert!(!open().may_use(IMAGE, "id", &[]));
     }
 }

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
 use parking_lot::Mutex;
 
 use crate::cri::Cri;
-use crate::cri::api::{Image, PodSandboxConfig};
+use crate::cri::api::{AuthConfig, Image, PodSandboxConfig};
 use crate::events::go_duration;
 use crate::image_access::{Credential, ImageAccess, Pull};
 
@@ -111,33 +111,27 @@ impl Images {
             let _guard = self.serial.acquire().await;
             let begun = Instant::now();
             let pull = Pull::begin(&self.access, &name);
-            let mut result = Err(crate::cri::CriError::Failed("no credentials to try".into()));
-            let attempts = credentials.iter().map(Some).chain(std::iter::once(None));
-            for credential in attempts {
-                let login = credential.map(|c| c.login.clone());
-                result =
-                    self.cri.pull_image(&name, login, Some(sandbox.clone())).await.map(|r| (r, credential));
-                if result.is_ok() {
-                    break;
-                }
-            }
+            let attempt = |login| self.cri.pull_image(&name, login, Some(sandbox.clone()));
+            let result = first_accepted(&credentials, attempt).await;
             (pull, result.map(|(pulled, credential)| (pulled, credential, begun.elapsed())))
         };
-        let pulled = match result {
-            Ok((pulled, credential, took)) => match self.cri.image_status(&pulled).await.ok().flatten() {
-                Some(image) => Ok((image, credential, took)),
-                None => Err(format!("image {pulled} is not there after it was pulled")),
-            },
-            Err(e) => Err(e.to_string()),
+        // Recorded even if its status cannot be read: an image without a record is open to all pods.
+        let image = match &result {
+            Ok((pulled, ..)) => self.cri.image_status(pulled).await.ok().flatten(),
+            Err(_) => None,
         };
-        let ended = pulled.as_ref().ok().map(|(image, credential, _)| (image.id.as_str(), *credential));
-        pull.end(ended);
+        pull.end(result.as_ref().ok().map(|(pulled, credential, _)| {
+            (image.as_ref().map_or(pulled, |image| &image.id).as_str(), *credential)
+        }));
+        let pulled = result.map_err(|e| e.to_string()).and_then(|(pulled, _, took)| {
+            Ok((image.ok_or_else(|| format!("image {pulled} is not there after it was pulled"))?, took))
+        });
         let span = |d: std::time::Duration| {
             let ms = SignedDuration::from_millis(d.as_millis() as i64);
             go_duration(ms)
         };
         match pulled {
-            Ok((image, _, took)) => {
+            Ok((image, took)) => {
                 self.failed.lock().remove(&key);
                 self.events.normal(
                     reference,
@@ -177,6 +171,22 @@ impl Images {
     pub fn forget(&self, uid: &str) {
         self.failed.lock().retain(|key, _| !key.starts_with(uid));
     }
+}
+
+/// Pulls with each credential, and then with none. The error is that of the first, most specific credential: a private
+/// registry's answer to strangers says nothing about the image.
+async fn first_accepted<T, E, F: Future<Output = Result<T, E>>>(
+    credentials: &[Credential],
+    pull: impl Fn(Option<AuthConfig>) -> F,
+) -> Result<(T, Option<&Credential>), E> {
+    let mut first_error = None;
+    for credential in credentials {
+        match pull(Some(credential.login.clone())).await {
+            Ok(pulled) => return Ok((pulled, Some(credential))),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    pull(None).await.map(|pulled| (pulled, None)).map_err(|error| first_error.unwrap_or(error))
 }
 
 /// The full name of an image: with its registry and tag. `None` if it is no image name.
@@ -237,5 +247,15 @@ mod tests {
         ] {
             assert_eq!(normalize(image).as_deref(), want, "{image}");
         }
+    }
+
+    #[tokio::test]
+    async fn the_anonymous_attempt_does_not_hide_why_a_pull_failed() {
+        let credentials = [Credential { login: AuthConfig::default(), secret: None }];
+        let pull = |login: Option<AuthConfig>| {
+            std::future::ready(Err::<(), _>(login.map_or("401", |_| "not found")))
+        };
+        assert_eq!(first_accepted(&credentials, pull).await.err(), Some("not found"));
+        assert_eq!(first_accepted(&[], pull).await.err(), Some("401"));
     }
 }

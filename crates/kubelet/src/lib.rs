@@ -12,9 +12,10 @@ pub mod cri;
 pub mod csi;
 mod dbus;
 pub mod devices;
+mod directories;
 pub mod dra;
 pub mod events;
-mod files;
+pub mod files;
 pub mod grpc;
 pub mod image_access;
 mod images;
@@ -53,12 +54,14 @@ use tokio_util::task::TaskTracker;
 
 pub use component::inotify;
 pub use config::{Config, Flags, RuntimeReady};
+pub use volumes::in_memory::remove_from_disk as remove_secrets_from_disk;
 
 use crate::kubelet::Kubelet;
 
 /// Runs a kubelet until `shutdown`. Pods keep running, and the next kubelet adopts them.
 pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken) -> Result<()> {
-    kernel::check(&config)?;
+    config.check()?;
+    directories::prepare(&config)?;
     let endpoint = match &config.container_runtime_endpoint {
         Some(endpoint) => endpoint.clone(),
         None => {
@@ -93,9 +96,6 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     if config.node_ips.is_empty() {
         config.node_ips = node::machine::default_addresses();
     }
-    for dir in [&config.root_dir, &config.pod_logs_dir] {
-        std::fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
-    }
     // Paths below it are compared with the mount table, in which symbolic links are resolved.
     config.root_dir = config.root_dir.canonicalize().context("resolving the root directory")?;
     let mut cgroups =
@@ -121,6 +121,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     {
         image_access.settle_interrupted_pulls(&present);
     }
+    remove_secrets_of_stopped_pods(&cri, &config.root_dir).await;
     let events = client.recorder("kubelet", config.node_name.clone());
     let own_node = Selection::all().with_fields(format!("metadata.name={}", config.node_name));
     let kubelet = Arc::new(Kubelet {
@@ -166,13 +167,11 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     let own = |f: fn(Arc<Kubelet>) -> futures::future::BoxFuture<'static, ()>| {
         tasks.spawn(f(kubelet.clone()));
     };
+    // First, so that a node whose server cannot start does not become Ready.
+    server::start(&kubelet)?;
     own(|k| Box::pin(node::run(k)));
     if let Some(address) = kubelet.config.healthz {
         own_health(&kubelet, address).await;
-    }
-    if kubelet.config.serve {
-        let listener = server::listen(&kubelet)?;
-        tasks.spawn(Box::pin(server::serve(kubelet.clone(), listener)));
     }
     own(|k| Box::pin(plugins::run(k)));
     csi::staging::release_all(&kubelet);
@@ -193,6 +192,18 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
         tracing::warn!("some of the kubelet's tasks did not end in time");
     }
     Ok(())
+}
+
+async fn remove_secrets_of_stopped_pods(cri: &cri::Cri, root: &std::path::Path) {
+    let removed = async {
+        let containers = cri.list_containers(None).await?;
+        let running = containers.iter().filter(|c| c.state == cri::api::container_state::RUNNING);
+        let running: Vec<&String> = running.filter_map(|c| c.labels.get(cri::POD_UID_LABEL)).collect();
+        anyhow::Ok(remove_secrets_from_disk(root, |uid| running.iter().any(|other| *other == uid))?)
+    };
+    if let Err(error) = removed.await {
+        tracing::warn!(%error, "failed to look for secrets on the disk and delete them");
+    }
 }
 
 /// Serves healthz on a separate address, over plain HTTP without authentication. Node provisioning tools wait for it.

@@ -288,9 +288,8 @@ impl Metrics {
         self.evictions.inc(&[signal]);
     }
 
-    pub fn requested(&self, method: &http::Method, path: &str, took: Duration) {
-        let (path, long) = endpoint(path);
-        let labels = [method.as_str(), path, "readwrite", if long { "true" } else { "false" }];
+    pub fn requested(&self, method: &http::Method, path: &str, server: &str, took: Duration) {
+        let labels = request_labels(method, path, server);
         self.requests.inc(&labels);
         self.request_durations.took(&labels, took);
     }
@@ -306,6 +305,14 @@ impl Metrics {
         self.probe_durations
             .forget(|labels| labels.get(2..) == Some(&[name.to_owned(), namespace.to_owned()]));
     }
+}
+
+/// Strangers choose method and path, so each label has a fixed set of values.
+fn request_labels<'a>(method: &http::Method, path: &str, server: &'a str) -> [&'a str; 4] {
+    let known = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS"];
+    let method = known.into_iter().find(|known| *known == method.as_str()).unwrap_or("other");
+    let (path, long) = endpoint(path);
+    [method, path, server, if long { "true" } else { "false" }]
 }
 
 /// The endpoint label of a request path, and whether such requests are long-running.
@@ -456,5 +463,13 @@ mod tests {
         let plugin = crate::grpc::Plugin::new(&dir.path().join("missing")).with_metrics(calls);
         assert!(plugin.call::<(), ()>("/s/B", ()).await.is_err());
         assert_eq!(samples(&metrics.families, "csi_operations_seconds_count").len(), 3);
+    }
+
+    /// CVE-2020-8551.
+    #[test]
+    fn requests_cannot_invent_series() {
+        let labels = |method: &str, path| request_labels(&method.parse().unwrap(), path, "readonly");
+        assert_eq!(labels("ONE", "/one"), labels("TWO", "/two"));
+        assert_eq!(labels("GET", "/exec/a/b/c"), ["GET", "exec", "readonly", "true"]);
     }
 }

@@ -12,6 +12,8 @@ use tokio_rustls::TlsConnector;
 /// How much of a response body a probe reads.
 const BODY_BYTES_MAX: usize = 10 << 10;
 const REDIRECTS_MAX: usize = 10;
+/// The error of an HTTPS request to a server without TLS.
+pub const NOT_TLS: &str = "http: server gave HTTP response to HTTPS client";
 
 pub struct Target {
     pub https: bool,
@@ -112,7 +114,15 @@ async fn once(target: &Target, path: &str) -> Result<(u16, Option<String>, Strin
     let request = request.body(Empty::<Bytes>::new()).map_err(|e| e.to_string())?;
     if target.https {
         let name = rustls_pki_types::ServerName::try_from(target.host.clone()).map_err(|e| e.to_string())?;
-        let tls = TlsConnector::from(unchecked_tls()).connect(name, tcp).await.map_err(|e| e.to_string())?;
+        let tls =
+            TlsConnector::from(unchecked_tls()).connect(name, tcp).await.map_err(|error| {
+                match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+                    Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
+                        NOT_TLS.to_owned()
+                    }
+                    _ => error.to_string(),
+                }
+            })?;
         send(tls, request).await
     } else {
         send(tcp, request).await
@@ -226,5 +236,32 @@ impl rustls::client::danger::ServerCertVerifier for Unchecked {
 
     fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
         self.0.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redirects_are_followed_only_within_the_probed_server() {
+        let target = Target {
+            https: false,
+            host: "pod.test".into(),
+            port: 80,
+            path: "/".into(),
+            headers: vec![],
+            user_agent: String::new(),
+        };
+        for (location, want) in [
+            ("/next", Some("/next")),
+            ("http://pod.test/next", Some("/next")),
+            ("http://other.test/next", None),
+            ("//other.test/next", None),
+            ("http://pod.test@other.test/", None),
+            ("http://pod.test:10250/", None),
+        ] {
+            assert_eq!(next_path(&target, "/", location).as_deref(), want, "{location}");
+        }
     }
 }

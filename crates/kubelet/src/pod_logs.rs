@@ -11,7 +11,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 
 use crate::config::Config;
-use crate::files::{blocking, entries};
+use crate::files::{blocking, entries, make_private, remove_tree};
 use crate::pod::log_links;
 
 fn records(root: &Path) -> PathBuf {
@@ -21,7 +21,19 @@ fn records(root: &Path) -> PathBuf {
 pub(crate) fn create(root: &Path, uid: &str, directory: &Path) -> io::Result<()> {
     std::fs::create_dir_all(records(root))?;
     std::fs::write(records(root).join(uid), directory.as_os_str().as_bytes())?;
-    std::fs::create_dir_all(directory)
+    make_private(directory)
+}
+
+/// The UID at the end of a log directory's name, `namespace_name_uid`.
+fn uid_of(directory: &Path) -> Option<&str> {
+    Some(directory.file_name()?.to_str()?.rsplit_once('_')?.1)
+}
+
+/// Closes the log directories of known pods to other users: termination messages in them are writable by all.
+pub(crate) fn make_known_private(root: &Path, logs: &Path) -> io::Result<()> {
+    let uids = known_pods(root);
+    let is_known = |path: &&PathBuf| path.is_dir() && uids.iter().any(|uid| uid_of(path) == Some(uid));
+    entries(logs)?.iter().filter(is_known).try_for_each(|path| make_private(path))
 }
 
 /// The UIDs of the pods that may have logs or containers. Earlier releases wrote no records, so pods with volumes count too.
@@ -43,12 +55,8 @@ pub fn remove(root: &Path, logs: &Path, uids: &[String]) -> io::Result<()> {
         |error: io::Error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) };
     let (mut outcome, mut remaining) = (Ok(()), Vec::new());
     for directory in entries(logs)? {
-        // namespace_name_uid
-        let parts = directory.file_name().and_then(|name| name.to_str()?.rsplit_once('_'));
-        let Some(uid) = parts.and_then(|(_, uid)| uids.iter().find(|wanted| *wanted == uid)) else {
-            continue;
-        };
-        if let Err(error) = std::fs::remove_dir_all(&directory).or_else(ignore_missing) {
+        let Some(uid) = uids.iter().find(|uid| uid_of(&directory) == Some(uid)) else { continue };
+        if let Err(error) = remove_tree(&directory) {
             outcome = Err(io::Error::new(error.kind(), format!("{}: {error}", directory.display())));
             remaining.push(uid);
         }
@@ -90,11 +98,14 @@ mod tests {
         for uid in &uids {
             create(&root, uid, &logs.join(format!("default_a_{uid}"))).unwrap();
         }
-        // Unlike missing permissions, a file in place of the directory also stops root.
         let stuck = logs.join("default_a_2");
-        std::fs::remove_dir(&stuck).unwrap();
-        std::fs::write(&stuck, "").unwrap();
-        assert!(remove(&root, &logs, &uids).unwrap_err().to_string().contains("default_a_2"));
+        let tmpfs = Some("tmpfs");
+        if nix::mount::mount(tmpfs, &stuck, tmpfs, nix::mount::MsFlags::empty(), None::<&str>).is_err() {
+            return crate::volumes::teardown::tests::report_skipped();
+        }
+        let removed = remove(&root, &logs, &uids);
+        nix::mount::umount(&stuck).unwrap();
+        assert!(removed.unwrap_err().to_string().contains("default_a_2"));
         assert_eq!((known_pods(&root), entries(&logs).unwrap()), (vec!["2".into()], vec![stuck]));
     }
 

@@ -109,16 +109,18 @@ fn matches(pattern: &str, image: &str) -> bool {
         && parts.iter().zip(image_parts).all(|(p, part)| fits(p.as_bytes(), part.as_bytes()))
 }
 
-/// `*` for any text, `?` for any character.
+/// `*` for any text, `?` for any character. Users write the pattern, so only the last `*` is ever tried again.
 fn fits(pattern: &[u8], text: &[u8]) -> bool {
-    match (pattern.split_first(), text.split_first()) {
-        (None, None) => true,
-        (Some((b'*', rest)), _) => {
-            fits(rest, text) || text.split_first().is_some_and(|(_, t)| fits(pattern, t))
+    let (mut p, mut t, mut last_star) = (0, 0, None);
+    while t < text.len() {
+        match (pattern.get(p), last_star) {
+            (Some(b'*'), _) => (p, last_star) = (p + 1, Some((p + 1, t))),
+            (Some(c), _) if *c == b'?' || *c == text[t] => (p, t) = (p + 1, t + 1),
+            (_, Some((after, from))) => (p, t, last_star) = (after, from + 1, Some((after, from + 1))),
+            (_, None) => return false,
         }
-        (Some((p, rest)), Some((t, more))) => (*p == b'?' || p == t) && fits(rest, more),
-        _ => false,
     }
+    pattern[p..].iter().all(|c| *c == b'*')
 }
 
 /// The node's credential provider plugins, as upstream's `CredentialProviderConfig` names them.
@@ -359,5 +361,15 @@ mod tests {
         assert_eq!(std::fs::read_to_string(&calls).unwrap(), "x\n");
         std::fs::write(&config, text.replace("name: login", "name: absent")).unwrap();
         assert!(Plugins::read(&config, dir.path()).is_err());
+    }
+
+    #[test]
+    fn no_pattern_in_a_secret_exhausts_stack_or_time() {
+        let host = "a".repeat(200);
+        for (pattern, want) in
+            [("*".repeat(1 << 20), true), ("*a".repeat(50) + "b", false), ("*a".repeat(50), true)]
+        {
+            assert_eq!(fits(pattern.as_bytes(), host.as_bytes()), want);
+        }
     }
 }

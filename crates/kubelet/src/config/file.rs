@@ -54,6 +54,9 @@ struct FileConfig {
     pod_logs_dir: Option<PathBuf>,
     address: Option<IpAddr>,
     port: Option<u16>,
+    read_only_port: Option<u16>,
+    streaming_connection_idle_timeout: Period,
+    feature_gates: BTreeMap<String, bool>,
     tls_cert_file: Option<PathBuf>,
     tls_private_key_file: Option<PathBuf>,
     tls_cipher_suites: Vec<String>,
@@ -221,7 +224,6 @@ use Kind::{List, Number, Object, Switch, Text, Time};
 const UNSUPPORTED: &[(&str, Kind, &str)] = &[
     ("syncFrequency", Time, "1m"),
     ("fileCheckFrequency", Time, "20s"),
-    ("readOnlyPort", Number, ""),
     ("tlsCurvePreferences", List, ""),
     ("registryPullQPS", Number, ""),
     ("registryBurst", Number, ""),
@@ -229,7 +231,6 @@ const UNSUPPORTED: &[(&str, Kind, &str)] = &[
     ("eventBurst", Number, ""),
     ("enableContentionProfiling", Switch, ""),
     ("oomScoreAdj", Number, ""),
-    ("streamingConnectionIdleTimeout", Time, "4h"),
     ("nodeStatusUpdateFrequency", Time, "10s"),
     ("volumeStatsAggPeriod", Time, "1m"),
     ("kubeletCgroups", Text, ""),
@@ -251,7 +252,6 @@ const UNSUPPORTED: &[(&str, Kind, &str)] = &[
     ("makeIPTablesUtilChains", Switch, ""),
     ("iptablesMasqueradeBit", Number, "14"),
     ("iptablesDropBit", Number, "15"),
-    ("featureGates", Object, ""),
     ("containerLogMaxWorkers", Number, "1"),
     ("configMapAndSecretChangeDetectionStrategy", Text, "Watch"),
     ("showHiddenMetricsForVersion", Text, ""),
@@ -268,9 +268,16 @@ const UNSUPPORTED: &[(&str, Kind, &str)] = &[
     ("tracing", Object, ""),
     ("localStorageCapacityIsolation", Switch, "true"),
     ("imageServiceEndpoint", Text, ""),
-    ("userNamespaces", Object, ""),
+    ("userNamespaces", Object, r#"{"idsPerPod":65536}"#),
     ("failCgroupV1", Switch, ""),
 ];
+
+/// Settings that protect something. If one is unsupported or has an unknown field, that is an error and not a warning.
+const PROTECTIVE: [&str; 5] =
+    ["authentication", "authorization", "imageServiceEndpoint", "tlsCurvePreferences", "userNamespaces"];
+
+/// Features that are always on and let pods do more, so that turning them off must not seem to work.
+const PERMISSIVE_FEATURES: [&str; 4] = ["EnvFiles", "ImageVolume", "ProcMountType", "UserNamespacesSupport"];
 
 /// Drops empty strings, which mean the default. Only `resolvConf` may be empty on purpose.
 fn drop_empty(value: &mut Value) {
@@ -356,7 +363,21 @@ pub(super) fn apply(bytes: &[u8], flags: &Map<String, Value>, config: &mut Confi
             }
             problem.message = "this setting has no effect: this kubelet does not support it".to_owned();
         }
+        if problem.field.split('.').next().is_some_and(|setting| PROTECTIVE.contains(&setting)) {
+            return Err(problem.into());
+        }
         warnings.push(problem);
+    }
+    for (gate, on) in &decoded.value.feature_gates {
+        let field = format!("featureGates.{gate}");
+        ensure!(
+            *on || !PERMISSIVE_FEATURES.contains(&gate.as_str()),
+            "{field}: this kubelet cannot turn it off"
+        );
+        if !*on || gate != "RotateKubeletServerCertificate" {
+            let message = "this setting has no effect: this kubelet's features are fixed".to_owned();
+            warnings.push(Problem { field, message, ..Problem::default() });
+        }
     }
     apply_to(decoded.value, config).map(|()| warnings)
 }
@@ -407,6 +428,7 @@ fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
         ($($from:expr => $to:ident),* $(,)?) => { $(if let Some(v) = $from.set() { config.$to = v; })* };
     }
     set_period!(
+        file.streaming_connection_idle_timeout => streaming_idle_timeout,
         file.http_check_frequency => http_check_frequency,
         file.container_log_monitor_interval => container_log_monitor_interval,
         file.image_minimum_gc_age => image_minimum_gc_age,
@@ -496,9 +518,8 @@ fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
     let policy = file.image_pull_credentials_verification_policy.as_deref();
     config.image_access = Policy::parse(policy, file.preloaded_images_verification_allowlist)?;
     image_pulls(file.serialize_image_pulls, file.max_parallel_image_pulls, config)?;
-    if let (Some(cert), Some(key)) = (file.tls_cert_file, file.tls_private_key_file) {
-        config.tls = Some((cert, key));
-    }
+    super::set_tls(file.tls_cert_file, file.tls_private_key_file, config)?;
+    config.read_only_port = file.read_only_port.filter(|port| *port != 0);
     config.tls_min_version = match file.tls_min_version.as_deref() {
         None => config.tls_min_version,
         Some(name) => name.parse().map_err(|why: String| anyhow!(why)).context("tlsMinVersion")?,
@@ -691,7 +712,7 @@ mod tests {
             ("evictionHard: {memory: 1Gi}\n", "unsupported eviction signal memory"),
             ("maxPods: many\n", "line 3: maxPods: expected an integer that is not negative, found a string"),
             ("clusterDNS: 10.0.0.10\n", "line 3: clusterDNS: expected a list, found a string"),
-            ("readOnlyPort: x\n", "line 3: readOnlyPort: expected a number"),
+            ("eventBurst: x\n", "line 3: eventBurst: expected a number"),
             ("imageMaximumGCAge: 1m\n", "imageMaximumGCAge 60s must be greater than imageMinimumGCAge 120s"),
             (
                 "crashLoopBackOff: {maxContainerRestartPeriod: 6m}\n",

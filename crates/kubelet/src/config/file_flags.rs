@@ -15,13 +15,15 @@ enum Form {
     List,
     /// Names and values, separated by this character; pairs by commas.
     Pairs(char),
+    /// `name=true` or `name=false`, separated by commas; may be repeated.
+    Gates,
     /// `name:value`, separated by commas; a name may repeat.
     Headers,
     /// `node:resource=amount,…`, once for each NUMA node.
     Memory,
 }
 
-use Form::{Headers, List, Memory, Number, Pairs, Switch, Text};
+use Form::{Gates, Headers, List, Memory, Number, Pairs, Switch, Text};
 
 /// Each flag, and the setting's path in the file.
 const FLAGS: &[(&str, &str, Form)] = &[
@@ -53,6 +55,7 @@ const FLAGS: &[(&str, &str, Form)] = &[
     ("eviction-soft-grace-period", "evictionSoftGracePeriod", Pairs('=')),
     ("fail-cgroupv1", "failCgroupV1", Switch),
     ("fail-swap-on", "failSwapOn", Switch),
+    ("feature-gates", "featureGates", Gates),
     ("file-check-frequency", "fileCheckFrequency", Text),
     ("hairpin-mode", "hairpinMode", Text),
     ("healthz-bind-address", "healthzBindAddress", Text),
@@ -121,6 +124,13 @@ fn value(form: Form, text: &str) -> Result<Value, String> {
             let pairs: Option<Map<String, Value>> = parts().map(pair).collect();
             pairs.ok_or_else(|| format!("expected pairs such as name{separator}value"))?.into()
         }
+        Gates => {
+            let mut gates = value(Pairs('='), &text.replace(';', ","))?;
+            for on in gates.as_object_mut().into_iter().flat_map(|gates| gates.values_mut()) {
+                *on = value(Switch, on.as_str().unwrap_or_default())?;
+            }
+            gates
+        }
         Headers => {
             let mut headers: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
             for part in parts() {
@@ -160,7 +170,8 @@ pub(super) fn merge(file: &mut Value, flags: &Map<String, Value>) {
     for (name, value) in flags {
         match (members.get_mut(name), value.as_object()) {
             (Some(there), Some(inner))
-                if there.is_object() && matches!(&**name, "authentication" | "authorization") =>
+                if there.is_object()
+                    && matches!(&**name, "authentication" | "authorization" | "featureGates") =>
             {
                 merge(there, inner);
             }
@@ -198,7 +209,7 @@ impl Args for FileFlags {
                 Switch => {
                     flag.num_args(0..=1).require_equals(true).default_missing_value("true").value_name("BOOL")
                 }
-                Memory => flag.action(ArgAction::Append).value_name("VALUE"),
+                Memory | Gates => flag.action(ArgAction::Append).value_name("VALUE"),
                 _ => flag.allow_hyphen_values(true).value_name("VALUE"),
             }
         };

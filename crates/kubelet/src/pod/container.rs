@@ -60,6 +60,12 @@ pub fn check_non_root(
     }
     match image_user {
         (Some(0), _) => Err(format!("container has runAsNonRoot and image will run as root {}", describe())),
+        // A runtime that keeps 32 bits of it could make it 0.
+        (Some(uid), _) if !(1..=i64::from(i32::MAX)).contains(uid) => Err(format!(
+            "container has runAsNonRoot and image has an invalid user id ({uid}). (Must be 1-({})) {}",
+            i32::MAX,
+            describe()
+        )),
         (None, name) if !name.is_empty() => Err(format!(
             "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {}",
             describe()
@@ -84,7 +90,17 @@ const MASKED: [&str; 12] = [
 ];
 const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-fn security(parts: &Parts<'_>, config: &Config) -> LinuxContainerSecurityContext {
+/// Includes the processors' throttling counters, a side channel between containers.
+fn masked_paths() -> Vec<String> {
+    static PATHS: std::sync::LazyLock<Vec<String>> = std::sync::LazyLock::new(|| {
+        let cpus = crate::files::entries("/sys/devices/system/cpu".as_ref()).unwrap_or_default();
+        let counters = cpus.iter().map(|cpu| cpu.join("thermal_throttle")).filter(|path| path.exists());
+        MASKED.map(str::to_owned).into_iter().chain(counters.map(|path| path.display().to_string())).collect()
+    });
+    PATHS.clone()
+}
+
+fn security(parts: &Parts<'_>, config: &Config) -> Result<LinuxContainerSecurityContext, String> {
     let own = parts.container.security_context.as_ref();
     let of_pod = spec::spec(parts.pod).security_context.as_ref();
     let user = own.and_then(|c| c.run_as_user).or(of_pod.and_then(|c| c.run_as_user));
@@ -95,8 +111,6 @@ fn security(parts: &Parts<'_>, config: &Config) -> LinuxContainerSecurityContext
     let default = SeccompProfile { type_: "RuntimeDefault".into(), localhost_profile: None };
     let profile = profile.or(config.seccomp_default.then_some(&default));
     let unmasked = own.and_then(|c| c.proc_mount.as_deref()) == Some("Unmasked");
-    let paths =
-        |list: &[&str]| if unmasked { vec![] } else { list.iter().map(|p| (*p).to_owned()).collect() };
     let capabilities = own.and_then(|c| c.capabilities.as_ref());
     let mut namespaces = sandbox::namespaces(parts.pod, parts.users);
     if let Some(target) = &parts.target_id {
@@ -104,7 +118,7 @@ fn security(parts: &Parts<'_>, config: &Config) -> LinuxContainerSecurityContext
         namespaces.target_id.clone_from(target);
     }
     let (apparmor, apparmor_profile) = security_context::apparmor(parts.pod, parts.container);
-    LinuxContainerSecurityContext {
+    Ok(LinuxContainerSecurityContext {
         capabilities: capabilities.map(|c| Capability {
             add_capabilities: c.add.clone().unwrap_or_default(),
             drop_capabilities: c.drop.clone().unwrap_or_default(),
@@ -117,22 +131,20 @@ fn security(parts: &Parts<'_>, config: &Config) -> LinuxContainerSecurityContext
         run_as_username: if user.is_none() { image_name.clone() } else { String::new() },
         readonly_rootfs: own.and_then(|c| c.read_only_root_filesystem).unwrap_or(false),
         supplemental_groups: sandbox::supplemental_groups(parts.pod),
-        supplemental_groups_policy: sandbox::groups_policy(parts.pod),
+        supplemental_groups_policy: sandbox::has_strict_groups(parts.pod).into(),
         no_new_privs: own.and_then(|c| c.allow_privilege_escalation) == Some(false),
-        masked_paths: paths(&MASKED),
-        readonly_paths: paths(&READ_ONLY),
-        seccomp: sandbox::seccomp(profile, &config.root_dir),
+        masked_paths: if unmasked { vec![] } else { masked_paths() },
+        readonly_paths: if unmasked { vec![] } else { READ_ONLY.map(str::to_owned).into() },
+        seccomp: Some(sandbox::seccomp(profile, &config.root_dir)?),
         apparmor,
         apparmor_profile,
-    }
+    })
 }
 
-pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> ContainerConfig {
+pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Result<ContainerConfig, String> {
     let (pod, container) = (parts.pod, parts.container);
     let lookup = |name: &str| parts.env.iter().find(|(n, _)| n == name).map(|(_, v)| v.clone());
-    let expand = |list: &Option<Vec<String>>| -> Vec<String> {
-        list.iter().flatten().map(|t| super::env::expand(t, lookup)).collect()
-    };
+    let expand = |list: &Option<Vec<String>>| super::env::expand_all(list.iter().flatten(), lookup);
     let mut labels = spec::runtime_labels(pod);
     labels.insert(cri::CONTAINER_NAME_LABEL.into(), container.name.clone());
     let path = container.termination_message_path.clone().unwrap_or_default();
@@ -158,15 +170,15 @@ pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Container
         annotations.insert(cri::PORTS_ANNOTATION.into(), text);
     }
     let image = container.image.clone().unwrap_or_default();
-    ContainerConfig {
+    Ok(ContainerConfig {
         metadata: Some(ContainerMetadata { name: container.name.clone(), attempt: parts.restarts }),
         image: Some(ImageSpec {
             image: parts.image.clone(),
             user_specified_image: image,
             ..ImageSpec::default()
         }),
-        command: expand(&container.command),
-        args: expand(&container.args),
+        command: expand(&container.command)?,
+        args: expand(&container.args)?,
         working_dir: container.working_dir.clone().unwrap_or_default(),
         labels,
         annotations,
@@ -176,7 +188,7 @@ pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Container
         tty: container.tty.unwrap_or(false),
         linux: Some(LinuxContainerConfig {
             resources: Some(cgroups.container_resources(pod, container)),
-            security_context: Some(security(&parts, config)),
+            security_context: Some(security(&parts, config)?),
         }),
         stop_signal: container
             .lifecycle
@@ -205,7 +217,7 @@ pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Container
             .collect(),
         devices: parts.edits.devices,
         cdi_devices: parts.edits.cdi_devices.into_iter().map(|name| CdiDevice { name }).collect(),
-    }
+    })
 }
 
 /// CRI numbers the signals by their names in alphabetical order; these are the ones in use.
@@ -254,4 +266,79 @@ fn stop_signal_number(name: &str) -> i32 {
 /// The name of a stop signal that the runtime reports.
 pub fn stop_signal_name(number: i32) -> Option<&'static str> {
     SIGNALS.get(usize::try_from(number).ok()?.checked_sub(1)?).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn pod(context: Value) -> Pod {
+        serde_json::from_value(json!({"spec": {"containers": [{"name": "c", "securityContext": context}]}}))
+            .unwrap()
+    }
+
+    fn security_of(
+        pod: &Pod,
+        restarts: u32,
+        config: &Config,
+    ) -> Result<LinuxContainerSecurityContext, String> {
+        let parts = Parts {
+            pod,
+            container: &spec::spec(pod).containers[0],
+            restarts,
+            image: String::new(),
+            image_user: (Some(1000), String::new()),
+            env: vec![],
+            mounts: vec![],
+            users: Users::Host,
+            target_id: None,
+            edits: ContainerEdits::default(),
+        };
+        security(&parts, config)
+    }
+
+    /// CVE-2019-11245.
+    #[test]
+    fn a_restarted_container_still_runs_as_its_images_user() {
+        for restarts in [0, 1] {
+            let security = security_of(&pod(json!({})), restarts, &Config::new("n", "/d", "/r")).unwrap();
+            assert_eq!(security.run_as_user.map(|user| user.value), Some(1000));
+        }
+    }
+
+    /// CVE-2024-40635.
+    #[test]
+    fn run_as_non_root_refuses_every_user_that_may_be_root() {
+        let pod = pod(json!({"runAsNonRoot": true}));
+        for (uid, name, runs) in [
+            (Some(1000), "", true),
+            (Some(0), "", false),
+            (Some(1 << 32), "", false),
+            (Some(-1), "", false),
+            (None, "app", false),
+        ] {
+            let checked = check_non_root(&pod, &spec::spec(&pod).containers[0], &(uid, name.into()));
+            assert_eq!(checked.is_ok(), runs, "{uid:?} {name}");
+        }
+    }
+
+    /// CVE-2023-2431.
+    #[test]
+    fn a_container_is_unconfined_only_if_nobody_asks_for_seccomp() {
+        let local = |name: &str| json!({"type": "Localhost", "localhostProfile": name});
+        for (profile, seccomp_default, want) in [
+            (json!(null), false, Some(profile_type::UNCONFINED)),
+            (json!(null), true, Some(profile_type::RUNTIME_DEFAULT)),
+            (local("mine.json"), false, Some(profile_type::LOCALHOST)),
+            (local(""), false, None),
+            (local("../pods/u/open.json"), false, None),
+            (json!({"type": "Other"}), false, None),
+        ] {
+            let config = Config { seccomp_default, ..Config::new("n", "/d", "/r") };
+            let security = security_of(&pod(json!({"seccompProfile": profile})), 0, &config);
+            assert_eq!(security.ok().and_then(|s| s.seccomp).map(|s| s.profile_type), want, "{profile}");
+        }
+    }
 }

@@ -7,8 +7,32 @@ use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod, Service};
 use super::{env_file, spec};
 use crate::quantity;
 
+/// More than the kernel passes to a program. References to references would grow without bound.
+const BYTES_MAX: usize = 8 << 20;
+
+fn within_limit(bytes: usize) -> Result<(), String> {
+    match bytes <= BYTES_MAX {
+        true => Ok(()),
+        false => Err(format!("the command or environment is larger than {} MiB", BYTES_MAX >> 20)),
+    }
+}
+
+/// Expands the words of a command.
+pub fn expand_all<'a>(
+    words: impl Iterator<Item = &'a String>,
+    lookup: impl Fn(&str) -> Option<String>,
+) -> Result<Vec<String>, String> {
+    let mut bytes = 0;
+    let expanded = words.map(|word| {
+        let word = expand(word, &lookup)?;
+        bytes += word.len();
+        within_limit(bytes).map(|()| word)
+    });
+    expanded.collect()
+}
+
 /// Replaces `$(NAME)` with its value from `lookup`; `$$` stands for `$`, and unknown names stay as they are.
-pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
+pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> Result<String, String> {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find('$') {
@@ -26,6 +50,7 @@ pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
                     out.push(')');
                 }
             }
+            within_limit(out.len())?;
             rest = tail;
         } else {
             out.push('$');
@@ -33,7 +58,7 @@ pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> String {
         }
     }
     out.push_str(rest);
-    out
+    Ok(out)
 }
 
 /// The value of a downward API field; `None` if there is no such field.
@@ -211,12 +236,17 @@ pub fn variables(
 ) -> Result<Vec<(String, String)>, String> {
     let mut out: Vec<(String, String)> = Vec::new();
     let mut known: BTreeMap<String, String> = BTreeMap::new();
+    let (mut places, mut bytes) = (BTreeMap::new(), 0);
     let mut set = |known: &mut BTreeMap<String, String>, name: String, value: String| {
-        match out.iter_mut().find(|(n, _)| *n == name) {
+        // With `=` and the final zero.
+        bytes += name.len() + value.len() + 2;
+        let place = *places.entry(name.clone()).or_insert(out.len());
+        match out.get_mut(place) {
             Some(entry) => entry.1.clone_from(&value),
             None => out.push((name.clone(), value.clone())),
         }
         known.insert(name, value);
+        within_limit(bytes)
     };
     for from in container.env_from.iter().flatten() {
         let data = match (&from.config_map_ref, &from.secret_ref) {
@@ -226,19 +256,19 @@ pub fn variables(
         };
         let prefix = from.prefix.as_deref().unwrap_or_default();
         for (key, value) in data.into_iter().flatten() {
-            set(&mut known, format!("{prefix}{key}"), String::from_utf8_lossy(value).into_owned());
+            set(&mut known, format!("{prefix}{key}"), String::from_utf8_lossy(value).into_owned())?;
         }
     }
     for variable in container.env.iter().flatten() {
         let value = match &variable.value_from {
             None => {
                 let text = variable.value.as_deref().unwrap_or_default();
-                Some(expand(text, |n| known.get(n).or_else(|| services.get(n)).cloned()))
+                Some(expand(text, |n| known.get(n).or_else(|| services.get(n)).cloned())?)
             }
             Some(from) => from_source(pod, container, from, sources, facts)?,
         };
         if let Some(value) = value {
-            set(&mut known, variable.name.clone(), value);
+            set(&mut known, variable.name.clone(), value)?;
         }
     }
     for (name, value) in services {
@@ -312,7 +342,18 @@ mod tests {
             ("$$$(A)", "$x"),
             ("$(A", "$(A"),
         ] {
-            assert_eq!(expand(text, lookup), want, "{text}");
+            assert_eq!(expand(text, lookup).unwrap(), want, "{text}");
         }
+    }
+
+    #[test]
+    fn references_to_references_do_not_grow_without_bound() {
+        let mut env = vec![serde_json::json!({"name": "A", "value": "0123456789"})];
+        env.extend(std::iter::repeat_n(serde_json::json!({"name": "A", "value": "$(A)$(A)"}), 22));
+        let container = serde_json::from_value(serde_json::json!({"name": "c", "env": env})).unwrap();
+        let facts = Facts { host_ips: &[], pod_ips: &[], allocatable: &Default::default() };
+        let outcome = variables(&Pod::default(), &container, &BTreeMap::new(), &Sources::default(), &facts);
+        assert!(outcome.is_err());
+        assert!(expand_all(vec!["$(A)".to_owned(); 9].iter(), |_| Some("x".repeat(1 << 20))).is_err());
     }
 }

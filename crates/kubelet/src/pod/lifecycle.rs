@@ -51,6 +51,18 @@ pub fn http_target(
     })
 }
 
+/// Calls an HTTP hook. Any answer counts as success.
+async fn call(mut target: net::Target) -> Result<(), String> {
+    let mut result = net::get(&target, HOOK_TIMEOUT).await;
+    if result.as_ref().is_err_and(|error| error == net::NOT_TLS) {
+        // Hooks from older clusters declare HTTPS but serve HTTP. Credentials are not sent in the clear.
+        target.https = false;
+        target.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
+        result = net::get(&target, HOOK_TIMEOUT).await;
+    }
+    result.map(drop).map_err(|error| format!("HTTP lifecycle hook ({}) failed: {error}", target.path))
+}
+
 pub async fn run(
     cri: &Cri,
     id: &str,
@@ -74,24 +86,44 @@ pub async fn run(
         return Ok(());
     }
     if let Some(action) = &hook.http_get {
-        let mut target = http_target(action, container, pod_ip, "kube-lifecycle/1.36")?;
-        let mut result = net::get(&target, HOOK_TIMEOUT).await;
-        if target.https && result.is_err() {
-            // Fall back to HTTP: hooks from older clusters declare HTTPS but serve HTTP.
-            target.https = false;
-            result = net::get(&target, HOOK_TIMEOUT).await;
-        }
-        return match result {
-            Ok(answer) if answer.status < 400 => Ok(()),
-            Ok(answer) => {
-                Err(format!("HTTP lifecycle hook ({}) failed: status {}", target.path, answer.status))
-            }
-            Err(error) => Err(format!("HTTP lifecycle hook ({}) failed: {error}", target.path)),
-        };
+        return call(http_target(action, container, pod_ip, "kube-lifecycle/1.36")?).await;
     }
     if let Some(sleep) = &hook.sleep {
         tokio::time::sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0))).await;
         return Ok(());
     }
     Err("invalid lifecycle handler: none of exec, httpGet and sleep is given".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_hook_that_falls_back_to_http_leaves_its_credentials_out() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let target = net::Target {
+            https: true,
+            host: "127.0.0.1".into(),
+            port: listener.local_addr().unwrap().port(),
+            path: "/stop".into(),
+            headers: vec![("Authorization".into(), "Bearer secret".into())],
+            user_agent: "test".into(),
+        };
+        let server = async {
+            let (mut last, mut open) = (String::new(), Vec::new());
+            for _ in 0..2 {
+                let (mut stream, mut buffer) = (listener.accept().await.unwrap().0, [0; 4096]);
+                let length = stream.read(&mut buffer).await.unwrap();
+                last = String::from_utf8_lossy(&buffer[..length]).into_owned();
+                stream.write_all(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n").await.unwrap();
+                open.push(stream);
+            }
+            Ok::<_, String>(last)
+        };
+        let ((), request) = tokio::try_join!(call(target), server).unwrap();
+        assert!(request.starts_with("GET /stop") && !request.contains("secret"), "{request}");
+    }
 }

@@ -27,5 +27,6 @@ mod state_tests;
 pub mod status;
 #[cfg(test)]
 mod status_tests;
+pub mod sysctls;
 pub mod user_namespace;
 pub mod worker;

@@ -8,6 +8,9 @@ use super::spec;
 use crate::config::Config;
 use crate::cri::api::DnsConfig;
 
+/// The name of a pod's `/etc/hosts` in its directory.
+pub const HOSTS_FILE: &str = "etc-hosts";
+
 /// A hostname and the domain it is in; either may be empty.
 pub fn hostname(pod: &Pod, cluster_domain: &str) -> (String, String) {
     let spec = spec::spec(pod);

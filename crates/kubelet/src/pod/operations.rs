@@ -112,7 +112,10 @@ impl PodContext {
             let text = "Pod sandbox changed, it will be killed and re-created.";
             self.kubelet.events.normal(&pod_reference(&self.pod), "SandboxChanged", text);
         }
-        check_sysctls(&self.pod, &self.kubelet.config.allowed_unsafe_sysctls)?;
+        if let Some(refusal) = super::sysctls::refusal(&self.pod, &self.kubelet.config.allowed_unsafe_sysctls)
+        {
+            return Err(refusal.into());
+        }
         let dir = sandbox::log_dir(&self.kubelet.config, &self.pod);
         let (root, uid) = (self.kubelet.config.root_dir.clone(), self.handle.uid.clone());
         crate::files::blocking(move || {
@@ -240,7 +243,6 @@ impl PodContext {
             let part = match (mount.sub_path.as_deref(), mount.sub_path_expr.as_deref()) {
                 (Some(part), _) if !part.is_empty() => part.to_owned(),
                 (_, Some(text)) if !text.is_empty() => {
-                    let mut missing = false;
                     let known = |name: &str| {
                         env.iter().find(|(k, _)| k == name).map(|(_, v)| v.clone()).filter(|v| !v.is_empty())
                     };
@@ -249,9 +251,8 @@ impl PodContext {
                         let value = known(name);
                         missing_in.set(missing_in.get() || value.is_none());
                         value
-                    });
-                    missing |= missing_in.get();
-                    if missing {
+                    })?;
+                    if missing_in.get() {
                         return Err(format!("missing value for subPathExpr {text:?}"));
                     }
                     if part.starts_with('/') || part.split('/').any(|p| p == "..") {
@@ -340,7 +341,7 @@ impl PodContext {
     async fn hosts_file(&self, pod_ips: &[String]) -> Result<PathBuf, String> {
         let dir = volumes::pod_dir(&self.kubelet.config.root_dir, spec::uid(&self.pod));
         tokio::fs::create_dir_all(&dir).await.map_err(|e| e.to_string())?;
-        let path = dir.join("etc-hosts");
+        let path = dir.join(network::HOSTS_FILE);
         let (name, domain) = network::hostname(&self.pod, &self.kubelet.config.cluster_domain);
         let host = spec::host_network(&self.pod);
         let of_host = if host { std::fs::read("/etc/hosts").unwrap_or_default() } else { Vec::new() };
@@ -429,7 +430,8 @@ impl PodContext {
             },
             &kubelet.config,
             &kubelet.cgroups,
-        );
+        )
+        .map_err(config_error)?;
         if let Some(resources) = config.linux.as_mut().and_then(|l| l.resources.as_mut()) {
             kubelet.alignment.confine(spec::uid(&self.pod), name, resources);
         }
@@ -513,7 +515,8 @@ impl PodContext {
         let found = spec::find(&self.pod, &instance.name);
         let kind = found.as_ref().map_or(Kind::Main, |(k, _)| *k);
         let reference = container_reference(&self.pod, kind, &instance.name);
-        let mut left = grace.unwrap_or_else(|| spec::grace_seconds(&self.pod)).max(0);
+        let mut left =
+            grace.unwrap_or_else(|| spec::grace_seconds(&self.pod)).clamp(0, spec::GRACE_SECONDS_MAX);
         if let Some(deadline) = deadline {
             left = left.min(deadline.saturating_duration_since(Instant::now()).as_secs_f64().ceil() as i64);
         }
@@ -641,41 +644,4 @@ impl PodContext {
 
 fn ignore_missing(error: crate::cri::CriError) -> Result<(), String> {
     if error.is_not_found() { Ok(()) } else { Err(error.to_string()) }
-}
-
-/// Sysctls that are isolated per pod; others could affect the whole node.
-const SAFE_SYSCTLS: [&str; 9] = [
-    "kernel.shm_rmid_forced",
-    "net.ipv4.ip_local_port_range",
-    "net.ipv4.tcp_syncookies",
-    "net.ipv4.ping_group_range",
-    "net.ipv4.ip_unprivileged_port_start",
-    "net.ipv4.ip_local_reserved_ports",
-    "net.ipv4.tcp_keepalive_time",
-    "net.ipv4.tcp_fin_timeout",
-    "net.ipv4.tcp_keepalive_intvl",
-];
-
-/// The pod's first sysctl that is neither safe nor allowed by name or `prefix*`.
-pub fn forbidden_sysctl(pod: &Pod, allowed: &[String]) -> Option<String> {
-    let context = spec::spec(pod).security_context.as_ref();
-    let more = ["net.ipv4.tcp_keepalive_probes", "net.ipv4.tcp_rmem", "net.ipv4.tcp_wmem"];
-    context.and_then(|c| c.sysctls.as_ref()).into_iter().flatten().map(|s| s.name.replace('/', ".")).find(
-        |name| {
-            let is_allowed = |pattern: &String| match pattern.replace('/', ".").strip_suffix('*') {
-                Some(prefix) => name.starts_with(prefix),
-                None => pattern.replace('/', ".") == *name,
-            };
-            !SAFE_SYSCTLS.contains(&name.as_str())
-                && !more.contains(&name.as_str())
-                && !allowed.iter().any(is_allowed)
-        },
-    )
-}
-
-fn check_sysctls(pod: &Pod, allowed: &[String]) -> Result<(), String> {
-    match forbidden_sysctl(pod, allowed) {
-        Some(name) => Err(format!("forbidden sysctl: \"{name}\" not allowlisted")),
-        None => Ok(()),
-    }
 }

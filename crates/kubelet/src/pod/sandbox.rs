@@ -35,16 +35,26 @@ pub fn namespaces(pod: &Pod, users: Users) -> NamespaceOption {
     }
 }
 
-pub fn seccomp(profile: Option<&SeccompProfile>, root: &Path) -> Option<SecurityProfile> {
+/// A profile that cannot be applied is an error, never "unconfined".
+pub fn seccomp(profile: Option<&SeccompProfile>, root: &Path) -> Result<SecurityProfile, String> {
     let (profile_type, localhost_ref) = match profile.map(|p| p.type_.as_str()) {
+        None | Some("Unconfined") => (profile_type::UNCONFINED, String::new()),
         Some("RuntimeDefault") => (profile_type::RUNTIME_DEFAULT, String::new()),
         Some("Localhost") => {
             let name = profile.and_then(|p| p.localhost_profile.as_deref()).unwrap_or_default();
+            if name.is_empty() {
+                return Err("localhostProfile must be set if seccompProfile type is Localhost.".into());
+            }
+            if name.starts_with('/') || name.split('/').any(|part| part == "..") {
+                return Err(format!(
+                    "localhostProfile {name:?} is outside the directory of seccomp profiles"
+                ));
+            }
             (profile_type::LOCALHOST, root.join("seccomp").join(name).to_string_lossy().into_owned())
         }
-        _ => (profile_type::UNCONFINED, String::new()),
+        Some(other) => return Err(format!("unknown seccompProfile type {other:?}")),
     };
-    Some(SecurityProfile { profile_type, localhost_ref })
+    Ok(SecurityProfile { profile_type, localhost_ref })
 }
 
 pub fn supplemental_groups(pod: &Pod) -> Vec<i64> {
@@ -54,9 +64,9 @@ pub fn supplemental_groups(pod: &Pod) -> Vec<i64> {
     groups
 }
 
-pub fn groups_policy(pod: &Pod) -> i32 {
+pub fn has_strict_groups(pod: &Pod) -> bool {
     let context = spec::spec(pod).security_context.as_ref();
-    i32::from(context.and_then(|c| c.supplemental_groups_policy.as_deref()) == Some("Strict"))
+    context.and_then(|c| c.supplemental_groups_policy.as_deref()) == Some("Strict")
 }
 
 pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &Cgroups) -> PodSandboxConfig {
@@ -71,7 +81,7 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
         .any(|c| c.security_context.as_ref().and_then(|c| c.privileged) == Some(true));
     let mut sysctls = std::collections::BTreeMap::new();
     for sysctl in context.and_then(|c| c.sysctls.as_ref()).into_iter().flatten() {
-        sysctls.insert(sysctl.name.replace('/', "."), sysctl.value.clone());
+        sysctls.insert(super::sysctls::dotted(&sysctl.name), sysctl.value.clone());
     }
     let port_mappings = s
         .containers
@@ -112,13 +122,13 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
                 run_as_group: context.and_then(|c| c.run_as_group).map(|value| Int64Value { value }),
                 readonly_rootfs: false,
                 supplemental_groups: supplemental_groups(pod),
-                supplemental_groups_policy: groups_policy(pod),
+                supplemental_groups_policy: has_strict_groups(pod).into(),
                 privileged,
                 // The pause process does nothing, so it gets the runtime's default seccomp profile.
-                seccomp: seccomp(
-                    Some(&SeccompProfile { type_: "RuntimeDefault".into(), localhost_profile: None }),
-                    &config.root_dir,
-                ),
+                seccomp: Some(SecurityProfile {
+                    profile_type: profile_type::RUNTIME_DEFAULT,
+                    localhost_ref: String::new(),
+                }),
                 apparmor: None,
             }),
             sysctls,

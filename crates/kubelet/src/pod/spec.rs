@@ -29,6 +29,13 @@ pub fn uid(pod: &Pod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
+/// Whether a UID can be the name of a pod's directory and cgroup.
+pub fn is_plain_uid(uid: &str) -> bool {
+    !uid.is_empty()
+        && !uid.starts_with('.')
+        && uid.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+}
+
 pub fn init_containers(pod: &Pod) -> &[Container] {
     spec(pod).init_containers.as_deref().unwrap_or_default()
 }
@@ -146,6 +153,9 @@ pub fn never_restarts(pod: &Pod) -> bool {
     spec(pod).restart_policy.as_deref() == Some("Never")
 }
 
+/// As good as endless; the API accepts periods that no clock can add.
+pub const GRACE_SECONDS_MAX: i64 = i32::MAX as i64;
+
 /// The pod's effective termination grace period.
 pub fn grace_seconds(pod: &Pod) -> i64 {
     let grace = pod
@@ -154,7 +164,7 @@ pub fn grace_seconds(pod: &Pod) -> i64 {
         .or(spec(pod).termination_grace_period_seconds)
         .unwrap_or(30);
     // Zero would give the processes no time to exit.
-    grace.max(1)
+    grace.clamp(1, GRACE_SECONDS_MAX)
 }
 
 pub const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";

@@ -11,12 +11,12 @@ use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use super::observed::{Instance, Observed, Observer, message_host_path};
-use super::operations::{PodContext, SandboxError, forbidden_sysctl};
+use super::operations::{PodContext, SandboxError};
 use super::resize_admission::{self, Resize};
 use super::starts::Starts;
 use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, View, Volumes, step};
 use super::status::{self, Verdict};
-use super::{admission, plan, spec};
+use super::{admission, plan, sandbox, spec, sysctls};
 use crate::kubelet::Kubelet;
 use crate::pods::{PodHandle, Update};
 use crate::probes::Probes;
@@ -281,10 +281,19 @@ impl Worker {
         if !observed.sandboxes.is_empty() {
             return None;
         }
-        let name = forbidden_sysctl(pod, &kubelet.config.allowed_unsafe_sysctls)?;
-        let message = format!("Pod was rejected: forbidden sysctl: \"{name}\" not allowlisted");
-        kubelet.events.warning(&reference, "SysctlForbidden", message.clone());
-        Some(Verdict { reason: "SysctlForbidden".into(), message, disruption: false })
+        let (reason, why) = match sysctls::refusal(pod, &kubelet.config.allowed_unsafe_sysctls) {
+            Some(why) => ("SysctlForbidden", why),
+            None if !runs && sandbox::has_strict_groups(pod) && !runtime_has_strict_groups(kubelet).await => {
+                (
+                    "SupplementalGroupsPolicyNotSupported",
+                    "SupplementalGroupsPolicy=Strict is not supported in this node".to_owned(),
+                )
+            }
+            None => return None,
+        };
+        let message = format!("Pod was rejected: {why}");
+        kubelet.events.warning(&reference, reason, message.clone());
+        Some(Verdict { reason: reason.into(), message, disruption: false })
     }
 
     /// Returns when the next step is due.
@@ -402,6 +411,12 @@ impl Worker {
         kubelet.metrics.status_changed(before.as_deref().unwrap_or(&old), &new, self.handle().seen_since);
         (object, crate::status_patch::difference(&old, &new))
     }
+}
+
+/// An older runtime ignores the policy, and adds the groups that the image names.
+async fn runtime_has_strict_groups(kubelet: &Kubelet) -> bool {
+    let features = kubelet.cri.status(false).await.ok().and_then(|status| status.features);
+    features.is_some_and(|features| features.supplemental_groups_policy)
 }
 
 async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operation) -> Ended {

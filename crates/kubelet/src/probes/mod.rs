@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
-use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod, Probe};
+use k8s_openapi::api::core::v1::{Container, ExecAction, ObjectReference, Pod, Probe};
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -183,6 +183,14 @@ fn seconds(value: Option<i32>, default: u64) -> Duration {
     Duration::from_secs(value.and_then(|v| u64::try_from(v).ok()).filter(|v| *v > 0).unwrap_or(default))
 }
 
+/// An exec probe's command. Only variables that the spec states are expanded, so no secret reaches an event.
+fn command(exec: &ExecAction, container: &Container) -> Result<Vec<String>, String> {
+    crate::pod::env::expand_all(exec.command.iter().flatten(), |name| {
+        let variable = container.env.iter().flatten().rfind(|variable| variable.name == name)?;
+        Some(variable.value.clone().unwrap_or_default())
+    })
+}
+
 impl Task {
     async fn run(self) {
         let delay = Duration::from_secs(
@@ -278,8 +286,10 @@ impl Task {
     async fn probe(&self) -> Outcome {
         let timeout = seconds(self.probe.timeout_seconds, 1);
         if let Some(exec) = &self.probe.exec {
-            let command =
-                exec.command.iter().flatten().map(|a| crate::pod::env::expand(a, |_| None)).collect();
+            let command = match command(exec, &self.container) {
+                Ok(command) => command,
+                Err(error) => return Outcome::Unknown(error),
+            };
             return match self.kubelet.cri.exec_sync(&self.id, command, Some(timeout)).await {
                 Ok(answer) if answer.exit_code == 0 => Outcome::Success,
                 Ok(answer) => {
@@ -347,5 +357,20 @@ impl Task {
             };
         }
         Outcome::Unknown(format!("missing probe handler for {}", self.container.name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_exec_probe_sees_the_variables_of_the_spec() {
+        let env = json!([{"name": "A", "value": "old"}, {"name": "A", "value": "new"}]);
+        let container = serde_json::from_value(json!({"name": "c", "env": env})).unwrap();
+        let exec = serde_json::from_value(json!({"command": ["$(A)", "$(B)"]})).unwrap();
+        assert_eq!(command(&exec, &container).unwrap(), ["new", "$(B)"]);
     }
 }

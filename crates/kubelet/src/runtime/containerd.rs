@@ -2,7 +2,6 @@
 //! Isopod, found again through its socket and pid file, and stopped on request.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -50,6 +49,7 @@ impl Containerd {
 
     /// Ensures that containerd runs: adopts a responsive one, or starts one and waits until it responds.
     pub async fn ensure(&self) -> Result<()> {
+        self.make_private()?;
         if answers(&self.endpoint()).await {
             tracing::info!(socket = %self.socket().display(), "containerd is already running");
             return Ok(());
@@ -69,7 +69,6 @@ impl Containerd {
         for dir in [&self.root, &self.state, &self.cni_bin_dir, &self.cni_conf_dir, &self.registry_dir] {
             fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
         }
-        fs::set_permissions(&self.root, fs::Permissions::from_mode(0o711))?;
         let snapshotter = snapshotter::choose(&self.root);
         fs::write(self.config_file(), self.config(snapshotter))?;
         // For image imports that bypass CRI.
@@ -105,6 +104,17 @@ impl Containerd {
             bail!("containerd does not answer; see {}", self.root.join("containerd.log").display());
         }
         tracing::info!(pid, socket = %self.socket().display(), "containerd started");
+        Ok(())
+    }
+
+    /// containerd's database has the containers' environment, secrets included, and its CRI plugin keeps their shared
+    /// memory; some versions let every user read both. Pods with user namespaces must traverse the rest of `state`.
+    fn make_private(&self) -> Result<()> {
+        let of_plugin = |name: &str| self.state.join("state").join(name);
+        let plugins = ["io.containerd.grpc.v1.cri", "io.containerd.sandbox.controller.v1.shim"];
+        for dir in plugins.map(of_plugin).iter().chain([&self.root]) {
+            crate::files::make_private(dir).with_context(|| format!("creating {}", dir.display()))?;
+        }
         Ok(())
     }
 
@@ -318,6 +328,18 @@ mod tests {
             (&[], false),
         ] {
             assert_eq!(is_shim_of(&command(words), "/run/x.sock"), want, "{words:?}");
+        }
+    }
+
+    /// CVE-2024-25621.
+    #[test]
+    fn other_users_cannot_enter_the_runtimes_data() {
+        use std::os::unix::fs::PermissionsExt;
+        let directory = tempfile::tempdir().unwrap();
+        let containerd = crate::Config::new("n", directory.path(), directory.path().join("run")).containerd;
+        containerd.make_private().unwrap();
+        for path in [containerd.root, containerd.state.join("state/io.containerd.grpc.v1.cri")] {
+            assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o007, 0);
         }
     }
 }

@@ -5,6 +5,7 @@ use component::tls;
 use http::{Request, Response, StatusCode};
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReviewSpec};
 
+use super::route::Call;
 use super::{Body, text};
 use crate::config::{Authorization, Config};
 use crate::kubelet::{Kubelet, api_message};
@@ -31,22 +32,6 @@ pub struct Auth {
     allows_all: bool,
 }
 
-/// The node subresources that authorize a request; any one suffices. The newer, fine-grained ones come first; the
-/// legacy one covers each of them too.
-fn subresources(path: &str) -> &'static [&'static str] {
-    match path.trim_start_matches('/').split('/').next().unwrap_or_default() {
-        "stats" => &["stats"],
-        "metrics" => &["metrics"],
-        "logs" => &["log"],
-        "spec" => &["spec"],
-        "checkpoint" => &["checkpoint"],
-        "pods" | "runningpods" => &["pods", "proxy"],
-        "healthz" | "livez" | "readyz" => &["healthz", "proxy"],
-        "configz" => &["configz", "proxy"],
-        _ => &["proxy"],
-    }
-}
-
 impl Auth {
     pub fn new(kubelet: &Kubelet) -> Auth {
         let Config { anonymous_auth, authenticate_tokens, authentication_ttl, authorization, .. } =
@@ -70,6 +55,7 @@ impl Auth {
     pub async fn check<B>(
         &self,
         request: &Request<B>,
+        call: &Call,
         certificate: Option<User>,
     ) -> Result<(), Response<Body>> {
         let user = self.callers.user(request.headers(), certificate).await.map_err(|unknown| {
@@ -82,14 +68,7 @@ impl Auth {
         if self.allows_all {
             return Ok(());
         }
-        let verb = match request.method().as_str() {
-            "POST" => "create",
-            "PUT" => "update",
-            "PATCH" => "patch",
-            "DELETE" => "delete",
-            _ => "get",
-        };
-        let subresources = subresources(request.uri().path());
+        let Call { verb, subresources, .. } = *call;
         for subresource in subresources {
             let attributes = ResourceAttributes {
                 verb: Some(verb.to_owned()),

@@ -2,21 +2,23 @@
 
 mod auth;
 mod cadvisor;
+mod host_logs;
+mod idle;
 pub mod logs;
 mod metrics;
 pub mod rates;
+mod route;
 mod spdy;
 pub mod stats;
 mod streaming;
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
-use http::{Method, Request, Response, StatusCode, header};
+use http::{Request, Response, StatusCode, header};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
@@ -24,14 +26,16 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
-use tokio::net::TcpListener;
-use tokio::sync::mpsc;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Semaphore, mpsc};
 
 use crate::config::{Authorization, TlsVersion};
 use crate::cri::api::{AttachRequest, ExecRequest, PortForwardRequest};
 use crate::kubelet::Kubelet;
 use crate::pods::PodHandle;
 use crate::volumes::local_path;
+use route::{Call, Metrics, PodName, Route};
 use streaming::{Session, Streams};
 
 pub type Body = BoxBody<Bytes, std::io::Error>;
@@ -59,23 +63,32 @@ const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 /// Connections served at the same time; more wait.
 const CONNECTIONS_MAX: usize = 1024;
 
-pub fn listen(kubelet: &Kubelet) -> Result<TcpListener> {
-    let address = std::net::SocketAddr::from((kubelet.config.address, kubelet.config.port));
-    let listener =
-        transport::socket::listen(address).with_context(|| format!("the kubelet's server on {address}"))?;
-    Ok(TcpListener::from_std(listener)?)
+/// Starts the server and, if it is configured, the read-only one.
+pub fn start(kubelet: &Arc<Kubelet>) -> Result<()> {
+    let listen = |port: u16| -> Result<TcpListener> {
+        let address = std::net::SocketAddr::from((kubelet.config.address, port));
+        let listener = transport::socket::listen(address);
+        Ok(TcpListener::from_std(listener.with_context(|| format!("the kubelet's server on {address}"))?)?)
+    };
+    if kubelet.config.serve {
+        let mut tls = component::tls::Tls::new(auth::tls(kubelet)).context("the kubelet's server")?;
+        let (own, auth) = (kubelet.clone(), Arc::new(auth::Auth::new(kubelet)));
+        let serve = move |stream| serve_tls(own.clone(), auth.clone(), tls.acceptor().accept(stream));
+        kubelet.tasks.spawn(Box::pin(accept(kubelet.clone(), listen(kubelet.config.port)?, serve)));
+    }
+    if let Some(port) = kubelet.config.read_only_port {
+        let own = kubelet.clone();
+        let serve = move |stream| serve_http(own.clone(), stream, None);
+        kubelet.tasks.spawn(Box::pin(accept(kubelet.clone(), listen(port)?, serve)));
+    }
+    Ok(())
 }
 
-pub async fn serve(kubelet: Arc<Kubelet>, listener: TcpListener) {
-    let mut tls = match component::tls::Tls::new(auth::tls(&kubelet)) {
-        Ok(tls) => tls,
-        Err(error) => {
-            tracing::error!(error = format!("{error:#}"), "the kubelet's server cannot start");
-            return;
-        }
-    };
-    let auth = Arc::new(auth::Auth::new(&kubelet));
-    let slots = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
+async fn accept<F>(kubelet: Arc<Kubelet>, listener: TcpListener, mut serve: impl FnMut(TcpStream) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
         let stream = tokio::select! {
@@ -92,40 +105,58 @@ pub async fn serve(kubelet: Arc<Kubelet>, listener: TcpListener) {
             },
         };
         let _ = stream.set_nodelay(true);
-        let (kubelet, auth, tls) = (kubelet.clone(), auth.clone(), tls.acceptor());
-        let tasks = kubelet.tasks.clone();
-        tasks.spawn(async move {
+        let connection = serve(stream);
+        kubelet.tasks.spawn(async move {
             let _slot = slot;
-            let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_LIMIT, tls.accept(stream)).await else {
-                return;
-            };
-            let user = component::delegated::certificate_user(stream.get_ref().1);
-            let stop = kubelet.shutdown.clone();
-            let service = service_fn(move |request| {
-                let (kubelet, auth, user) = (kubelet.clone(), auth.clone(), user.clone());
-                async move {
-                    let (begun, method, path) =
-                        (Instant::now(), request.method().clone(), request.uri().path().to_owned());
-                    let response = match auth.check(&request, user).await {
-                        Ok(()) => Box::pin(route(kubelet.clone(), request)).await,
-                        Err(refusal) => refusal,
-                    };
-                    kubelet.metrics.requested(&method, &path, begun.elapsed());
-                    Ok::<_, Infallible>(response)
-                }
-            });
-            let connection = hyper::server::conn::http1::Builder::new()
-                .timer(TokioTimer::new())
-                .serve_connection(TokioIo::new(stream), service)
-                .with_upgrades();
-            tokio::select! {
-                _ = stop.cancelled() => {}
-                result = connection => if let Err(error) = result {
-                    tracing::debug!(%error, "a connection to the kubelet ended");
-                }
-            }
+            connection.await;
         });
     }
+}
+
+async fn serve_tls(kubelet: Arc<Kubelet>, auth: Arc<auth::Auth>, handshake: tokio_rustls::Accept<TcpStream>) {
+    let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_LIMIT, handshake).await else { return };
+    let user = component::delegated::certificate_user(stream.get_ref().1);
+    serve_http(kubelet, stream, Some((auth, user))).await;
+}
+
+/// How a connection's requests are authorized, and the user of its certificate. `None` on the read-only port.
+type Guard = Option<(Arc<auth::Auth>, Option<component::delegated::User>)>;
+
+async fn serve_http(
+    kubelet: Arc<Kubelet>,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    guard: Guard,
+) {
+    let stop = kubelet.shutdown.clone();
+    let service = service_fn(move |request| {
+        let answer = Box::pin(answer(kubelet.clone(), request, guard.clone()));
+        async move { Ok::<_, Infallible>(answer.await) }
+    });
+    let connection = hyper::server::conn::http1::Builder::new()
+        .timer(TokioTimer::new())
+        .serve_connection(TokioIo::new(stream), service)
+        .with_upgrades();
+    tokio::select! {
+        _ = stop.cancelled() => {}
+        result = connection => if let Err(error) = result {
+            tracing::debug!(%error, "a connection to the kubelet ended");
+        }
+    }
+}
+
+async fn answer(kubelet: Arc<Kubelet>, request: Request<Incoming>, guard: Guard) -> Response<Body> {
+    let (begun, method, path) = (Instant::now(), request.method().clone(), request.uri().path().to_owned());
+    let call = Call::read(&method, &path);
+    let (server, route) = match guard {
+        Some((auth, user)) => ("readwrite", auth.check(&request, &call, user).await.map(|()| call.route)),
+        None => ("readonly", Ok(if call.route.is_public() { call.route } else { Route::NotFound })),
+    };
+    let response = match route {
+        Ok(route) => handle(&kubelet, route, request).await.unwrap_or_else(|refusal| *refusal),
+        Err(refusal) => refusal,
+    };
+    kubelet.metrics.requested(&method, &path, server, begun.elapsed());
+    response
 }
 
 type Query = Vec<(String, String)>;
@@ -140,63 +171,38 @@ fn flag(query: &Query, names: &[&str]) -> bool {
         .any(|n| get(query, n).is_some_and(|v| matches!(v, "1" | "true" | "True" | "TRUE" | "t" | "T" | "")))
 }
 
-async fn route(kubelet: Arc<Kubelet>, request: Request<Incoming>) -> Response<Body> {
-    let path = percent_encoding::percent_decode_str(request.uri().path()).decode_utf8_lossy().into_owned();
+async fn handle(kubelet: &Arc<Kubelet>, route: Route, request: Request<Incoming>) -> Answer {
     let query: Query =
         form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes()).into_owned().collect();
-    let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
-    let reading = matches!(*request.method(), Method::GET | Method::HEAD);
     let config = &kubelet.config;
-    let is_off = match parts.first() {
-        Some(&("exec" | "attach" | "portForward" | "run" | "containerLogs" | "runningpods")) => {
-            !config.enable_debugging_handlers
-        }
-        Some(&"logs") => !config.enable_debugging_handlers || !config.enable_system_log_handler,
-        _ => false,
-    };
-    if is_off {
-        return text(StatusCode::METHOD_NOT_ALLOWED, "Debug endpoints are disabled.\n");
+    if route.is_for_debugging() && !config.enable_debugging_handlers
+        || matches!(route, Route::HostLogs(_)) && !config.enable_system_log_handler
+    {
+        return Err(refuse(StatusCode::METHOD_NOT_ALLOWED, "Debug endpoints are disabled.\n"));
     }
-    let result = match parts.as_slice() {
-        ["healthz" | "livez" | "readyz"] | ["healthz", "ping" | "log" | "syncloop"] => {
-            Ok(text(StatusCode::OK, "ok"))
+    let ok = |body: String| text(StatusCode::OK, body);
+    match route {
+        Route::Health => Ok(ok("ok".into())),
+        Route::Pods | Route::RunningPods => Ok(as_json(&pod_list(kubelet))),
+        Route::Config => Ok(as_json(&configz(kubelet))),
+        Route::Metrics(Metrics::Kubelet) => Ok(ok(metrics::own(kubelet).await)),
+        Route::Metrics(Metrics::Resource) => Ok(ok(metrics::resource(kubelet).await?)),
+        Route::Metrics(Metrics::Cadvisor) => Ok(ok(cadvisor::metrics(kubelet).await?)),
+        Route::Metrics(Metrics::Probes) => Ok(ok(metrics::probes(kubelet))),
+        Route::Summary => Ok(as_json(&stats::summary(kubelet).await?)),
+        Route::HostLogs(parts) => Ok(host_logs::serve(parts).await),
+        Route::ContainerLogs(pod, container) => container_logs(kubelet, &pod, &container, &query),
+        Route::Exec(pod, container) => exec(kubelet, request, &pod, &container, &query).await,
+        Route::Attach(pod, container) => attach(kubelet, request, &pod, &container, &query).await,
+        Route::PortForward(pod) => port_forward(kubelet, request, &pod, &query).await,
+        Route::Run(pod, container) => run(kubelet, &pod, &container, &query).await,
+        Route::CreateVolume(name) => {
+            local_volume(kubelet, true, &name, get(&query, "size").and_then(|size| size.parse().ok())).await
         }
-        ["pods"] | ["runningpods"] => Ok(as_json(&pod_list(&kubelet))),
-        ["configz"] => Ok(as_json(&configz(&kubelet))),
-        ["metrics"] => Ok(text(StatusCode::OK, metrics::own(&kubelet).await)),
-        ["metrics", "resource"] => {
-            metrics::resource(&kubelet).await.map_err(Box::new).map(|t| text(StatusCode::OK, t))
-        }
-        ["metrics", "cadvisor"] => {
-            cadvisor::metrics(&kubelet).await.map_err(Box::new).map(|t| text(StatusCode::OK, t))
-        }
-        ["metrics", "probes"] => Ok(text(StatusCode::OK, metrics::probes(&kubelet))),
-        ["stats", "summary"] | ["stats"] => {
-            stats::summary(&kubelet).await.map_err(Box::new).map(|v| as_json(&v))
-        }
-        ["logs", rest @ ..] if reading => host_logs(rest),
-        ["containerLogs", namespace, pod, container] if reading => {
-            container_logs(&kubelet, namespace, pod, container, &query)
-        }
-        ["exec", namespace, pod, rest @ ..] if matches!(rest.len(), 1 | 2) => {
-            return exec(&kubelet, request, namespace, pod, rest[rest.len() - 1], &query).await;
-        }
-        ["attach", namespace, pod, rest @ ..] if matches!(rest.len(), 1 | 2) => {
-            return attach(&kubelet, request, namespace, pod, rest[rest.len() - 1], &query).await;
-        }
-        ["portForward", namespace, pod, ..] => {
-            return port_forward(&kubelet, request, namespace, pod, &query).await;
-        }
-        ["localVolumes", name] if matches!(*request.method(), Method::PUT | Method::DELETE) => {
-            let size = get(&query, "size").and_then(|size| size.parse().ok());
-            local_volume(&kubelet, request.method() == Method::PUT, name, size).await
-        }
-        ["run", namespace, pod, rest @ ..] if matches!(rest.len(), 1 | 2) && !reading => {
-            run(&kubelet, namespace, pod, rest[rest.len() - 1], &query).await
-        }
-        _ => return text(StatusCode::NOT_FOUND, "404 page not found\n"),
-    };
-    result.unwrap_or_else(|refusal| *refusal)
+        Route::DeleteVolume(name) => local_volume(kubelet, false, &name, None).await,
+        Route::WrongMethod => Err(refuse(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed")),
+        Route::NotFound => Err(refuse(StatusCode::NOT_FOUND, "404 page not found\n")),
+    }
 }
 
 /// The error response is boxed: it is rare, and large.
@@ -210,21 +216,17 @@ fn failed(error: impl std::fmt::Display) -> Box<Response<Body>> {
     refuse(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
 }
 
-fn find_pod(kubelet: &Kubelet, namespace: &str, name: &str) -> Result<Arc<PodHandle>, Box<Response<Body>>> {
-    kubelet
-        .pods
-        .find(namespace, name)
+fn find_pod(kubelet: &Kubelet, pod: &PodName) -> Result<Arc<PodHandle>, Box<Response<Body>>> {
+    let PodName { namespace, name, uid } = pod;
+    let found = kubelet.pods.find(namespace, name);
+    found
+        .filter(|found| uid.as_ref().is_none_or(|uid| *uid == found.uid))
         .ok_or_else(|| refuse(StatusCode::NOT_FOUND, format!("pod \"{name}_{namespace}\" does not exist")))
 }
 
 /// The id of a container that runs.
-fn running(
-    kubelet: &Kubelet,
-    namespace: &str,
-    pod: &str,
-    container: &str,
-) -> Result<String, Box<Response<Body>>> {
-    let handle = find_pod(kubelet, namespace, pod)?;
+fn running(kubelet: &Kubelet, pod: &PodName, container: &str) -> Result<String, Box<Response<Body>>> {
+    let handle = find_pod(kubelet, pod)?;
     let observed = handle.observed();
     match observed.newest(container).filter(|i| i.running()) {
         Some(instance) => Ok(instance.id.clone()),
@@ -263,7 +265,7 @@ fn pod_list(kubelet: &Kubelet) -> Value {
 
 fn configz(kubelet: &Kubelet) -> Value {
     let c = &kubelet.config;
-    json!({"kubeletconfig": {
+    let mut settings = json!({
         "kind": "KubeletConfiguration",
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "enableServer": c.serve,
@@ -309,7 +311,25 @@ fn configz(kubelet: &Kubelet) -> Value {
         "imageGCHighThresholdPercent": c.image_gc_high_percent,
         "imageGCLowThresholdPercent": c.image_gc_low_percent,
         "containerRuntimeEndpoint": format!("unix://{}", kubelet.cri.socket().display()),
-    }})
+    });
+    // Apart, because `json!` recurses once for each member.
+    for (name, value) in [
+        ("readOnlyPort", json!(c.read_only_port.unwrap_or(0))),
+        ("streamingConnectionIdleTimeout", json!(apimachinery::duration::format(c.streaming_idle_timeout))),
+        ("tlsCipherSuites", json!(c.tls_cipher_suites)),
+        ("tlsCertFile", json!(c.tls.as_ref().map(|(certificate, _)| certificate))),
+        ("tlsPrivateKeyFile", json!(c.tls.as_ref().map(|(_, key)| key))),
+        ("rotateCertificates", json!(c.rotate_certificates)),
+        ("serverTLSBootstrap", json!(c.server_tls_bootstrap)),
+        (
+            "authentication",
+            json!({"anonymous": {"enabled": c.anonymous_auth}, "webhook": {"enabled": c.authenticate_tokens},
+                "x509": {"clientCAFile": c.client_ca_file}}),
+        ),
+    ] {
+        settings[name] = value;
+    }
+    json!({"kubeletconfig": settings})
 }
 
 fn number(query: &Query, key: &str) -> Result<Option<u64>, Box<Response<Body>>> {
@@ -321,14 +341,9 @@ fn number(query: &Query, key: &str) -> Result<Option<u64>, Box<Response<Body>>> 
     }
 }
 
-fn container_logs(
-    kubelet: &Arc<Kubelet>,
-    namespace: &str,
-    pod: &str,
-    container: &str,
-    query: &Query,
-) -> Answer {
-    let handle = find_pod(kubelet, namespace, pod)?;
+fn container_logs(kubelet: &Arc<Kubelet>, pod: &PodName, container: &str, query: &Query) -> Answer {
+    let handle = find_pod(kubelet, pod)?;
+    let PodName { namespace, name: pod, .. } = pod;
     let observed = handle.observed();
     let previous = flag(query, &["previous"]) && get(query, "previous").is_some();
     let known = handle.decode().is_some_and(|p| crate::pod::spec::find(&p, container).is_some());
@@ -355,7 +370,7 @@ fn container_logs(
         return Err(refuse(StatusCode::BAD_REQUEST, message));
     };
     let since = match (number(query, "sinceSeconds")?, get(query, "sinceTime")) {
-        (Some(seconds), _) => Some(Timestamp::now() - SignedDuration::from_secs(seconds.min(1 << 40) as i64)),
+        (Some(seconds), _) => Some(Timestamp::now() - SignedDuration::from_secs(seconds.min(1 << 32) as i64)),
         (None, Some(time)) => {
             Some(time.parse().map_err(|e| refuse(StatusCode::BAD_REQUEST, format!("sinceTime: {e}")))?)
         }
@@ -426,16 +441,11 @@ fn streams(query: &Query) -> Streams {
 async fn exec(
     kubelet: &Kubelet,
     request: Request<Incoming>,
-    namespace: &str,
-    pod: &str,
+    pod: &PodName,
     container: &str,
     query: &Query,
-) -> Response<Body> {
-    let streams = streams(query);
-    let id = match running(kubelet, namespace, pod, container) {
-        Ok(id) => id,
-        Err(refusal) => return *refusal,
-    };
+) -> Answer {
+    let (streams, id) = (streams(query), running(kubelet, pod, container)?);
     let requested = ExecRequest {
         container_id: id,
         cmd: commands(query),
@@ -444,27 +454,20 @@ async fn exec(
         stdout: streams.stdout,
         stderr: streams.stderr && !streams.tty,
     };
-    match kubelet.cri.exec(requested).await {
-        Ok(url) => streaming::connect(kubelet, request, &url, Session::Command(streams)).await,
-        Err(error) => *failed(error),
-    }
+    let url = kubelet.cri.exec(requested).await.map_err(failed)?;
+    Ok(streaming::connect(kubelet, request, &url, Session::Command(streams)).await)
 }
 
 async fn attach(
     kubelet: &Kubelet,
     request: Request<Incoming>,
-    namespace: &str,
-    pod: &str,
+    pod: &PodName,
     container: &str,
     query: &Query,
-) -> Response<Body> {
-    let mut streams = streams(query);
-    let id = match running(kubelet, namespace, pod, container) {
-        Ok(id) => id,
-        Err(refusal) => return *refusal,
-    };
+) -> Answer {
+    let (mut streams, id) = (streams(query), running(kubelet, pod, container)?);
     // The TTY setting was fixed when the container was created.
-    let pod = find_pod(kubelet, namespace, pod).ok().and_then(|h| h.decode());
+    let pod = find_pod(kubelet, pod)?.decode();
     if let Some((_, c)) = pod.as_ref().and_then(|p| crate::pod::spec::find(p, container)) {
         streams.tty = c.tty.unwrap_or(false);
     }
@@ -475,25 +478,14 @@ async fn attach(
         stdout: streams.stdout,
         stderr: streams.stderr && !streams.tty,
     };
-    match kubelet.cri.attach(requested).await {
-        Ok(url) => streaming::connect(kubelet, request, &url, Session::Command(streams)).await,
-        Err(error) => *failed(error),
-    }
+    let url = kubelet.cri.attach(requested).await.map_err(failed)?;
+    Ok(streaming::connect(kubelet, request, &url, Session::Command(streams)).await)
 }
 
-async fn port_forward(
-    kubelet: &Kubelet,
-    request: Request<Incoming>,
-    namespace: &str,
-    pod: &str,
-    query: &Query,
-) -> Response<Body> {
-    let handle = match find_pod(kubelet, namespace, pod) {
-        Ok(handle) => handle,
-        Err(refusal) => return *refusal,
-    };
-    let Some(sandbox) = handle.observed().current().map(|s| s.id.clone()) else {
-        return text(StatusCode::NOT_FOUND, format!("sandbox of pod \"{pod}_{namespace}\" does not run"));
+async fn port_forward(kubelet: &Kubelet, request: Request<Incoming>, pod: &PodName, query: &Query) -> Answer {
+    let Some(sandbox) = find_pod(kubelet, pod)?.observed().current().map(|s| s.id.clone()) else {
+        let message = format!("sandbox of pod \"{}_{}\" does not run", pod.name, pod.namespace);
+        return Err(refuse(StatusCode::NOT_FOUND, message));
     };
     let ports = query
         .iter()
@@ -501,14 +493,13 @@ async fn port_forward(
         .flat_map(|(_, v)| v.split(','))
         .filter_map(|p| p.parse().ok())
         .collect();
-    match kubelet.cri.port_forward(PortForwardRequest { pod_sandbox_id: sandbox, port: ports }).await {
-        Ok(url) => streaming::connect(kubelet, request, &url, Session::PortForward).await,
-        Err(error) => *failed(error),
-    }
+    let requested = PortForwardRequest { pod_sandbox_id: sandbox, port: ports };
+    let url = kubelet.cri.port_forward(requested).await.map_err(failed)?;
+    Ok(streaming::connect(kubelet, request, &url, Session::PortForward).await)
 }
 
-async fn run(kubelet: &Kubelet, namespace: &str, pod: &str, container: &str, query: &Query) -> Answer {
-    let id = running(kubelet, namespace, pod, container)?;
+async fn run(kubelet: &Kubelet, pod: &PodName, container: &str, query: &Query) -> Answer {
+    let id = running(kubelet, pod, container)?;
     let command: Vec<String> =
         get(query, "cmd").map(|c| c.split(' ').map(str::to_owned).collect()).unwrap_or_default();
     let limit = Duration::from_secs(60);
@@ -516,32 +507,4 @@ async fn run(kubelet: &Kubelet, namespace: &str, pod: &str, container: &str, que
     let mut output = answer.stdout;
     output.extend(answer.stderr);
     Ok(text(StatusCode::OK, String::from_utf8_lossy(&output).into_owned()))
-}
-
-/// Serves files and directory listings under /var/log.
-fn host_logs(parts: &[&str]) -> Answer {
-    const SHOWN_BYTES_MAX: u64 = 16 << 20;
-    if parts.iter().any(|p| *p == ".." || p.is_empty() && parts.len() > 1) {
-        return Err(refuse(StatusCode::BAD_REQUEST, "invalid path"));
-    }
-    let base = std::path::Path::new("/var/log");
-    let path = parts.iter().fold(base.to_path_buf(), |p, part| p.join(part));
-    let real = path.canonicalize().map_err(|_| refuse(StatusCode::NOT_FOUND, "404 page not found\n"))?;
-    if !real.starts_with(base) {
-        return Err(refuse(StatusCode::FORBIDDEN, "outside of /var/log"));
-    }
-    if real.is_dir() {
-        let mut names: BTreeMap<String, ()> = BTreeMap::new();
-        for entry in std::fs::read_dir(&real).map_err(failed)?.flatten() {
-            let slash = if entry.path().is_dir() { "/" } else { "" };
-            names.insert(format!("{}{slash}", entry.file_name().to_string_lossy()), ());
-        }
-        let lines: String = names.keys().map(|n| format!("<a href=\"{n}\">{n}</a>\n")).collect();
-        return Ok(text(StatusCode::OK, format!("<pre>\n{lines}</pre>\n")));
-    }
-    let mut bytes = Vec::new();
-    let file = std::fs::File::open(&real).map_err(failed)?;
-    std::io::Read::read_to_end(&mut std::io::Read::take(file, SHOWN_BYTES_MAX), &mut bytes)
-        .map_err(failed)?;
-    Ok(text(StatusCode::OK, String::from_utf8_lossy(&bytes).into_owned()))
 }

@@ -16,6 +16,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, frame::coding::CloseCode};
 
+use super::idle::IdleLimited;
 use super::spdy::{self, Event};
 use super::{Body, full, text};
 
@@ -89,7 +90,7 @@ async fn pass_through(
     let stop = kubelet.shutdown.clone();
     kubelet.tasks.spawn(async move {
         let Ok(client) = client.await else { return };
-        let (mut client, mut runtime) = (TokioIo::new(client), TokioIo::new(runtime));
+        let (mut client, mut runtime) = (TokioIo::new(client), runtime);
         tokio::select! {
             _ = stop.cancelled() => {}
             _ = tokio::io::copy_bidirectional(&mut client, &mut runtime) => {}
@@ -107,8 +108,10 @@ fn switching(headers: HeaderMap) -> Result<Response<Body>, String> {
 
 enum Answer {
     Refused(Response<Body>),
-    Upgraded(HeaderMap, Upgraded),
+    Upgraded(HeaderMap, Runtime),
 }
+
+type Runtime = IdleLimited<TokioIo<Upgraded>>;
 
 /// Upgrades a connection to the runtime and keeps it driven.
 async fn open(kubelet: &crate::kubelet::Kubelet, url: &str, headers: HeaderMap) -> Result<Answer, String> {
@@ -141,7 +144,8 @@ async fn open(kubelet: &crate::kubelet::Kubelet, url: &str, headers: HeaderMap) 
     }
     let headers = response.headers().clone();
     let upgraded = hyper::upgrade::on(response).await.map_err(|e| e.to_string())?;
-    Ok(Answer::Upgraded(headers, upgraded))
+    let limit = kubelet.config.streaming_idle_timeout;
+    Ok(Answer::Upgraded(headers, IdleLimited::new(TokioIo::new(upgraded), limit)))
 }
 
 fn spdy_headers(protocol: &'static str) -> HeaderMap {
@@ -190,13 +194,13 @@ async fn tunnel(
         let Some(socket) = socket(upgrade).await else { return };
         tokio::select! {
             _ = stop.cancelled() => {}
-            _ = relay(socket, TokioIo::new(runtime)) => {}
+            _ = relay(socket, runtime) => {}
         }
     });
     switching(headers)
 }
 
-async fn relay(socket: Socket, runtime: TokioIo<Upgraded>) {
+async fn relay(socket: Socket, runtime: Runtime) {
     let (mut to_client, mut from_client) = socket.split();
     let (mut from_runtime, mut to_runtime) = tokio::io::split(runtime);
     let inward = async {
@@ -259,7 +263,7 @@ async fn translate(
     let stop = kubelet.shutdown.clone();
     kubelet.tasks.spawn(async move {
         let Some(socket) = socket(upgrade).await else { return };
-        let work = session(socket, TokioIo::new(runtime), streams);
+        let work = session(socket, runtime, streams);
         tokio::select! {
             _ = stop.cancelled() => {}
             result = work => if let Err(error) = result {
@@ -327,10 +331,11 @@ where
                         if let Some(stream) = payload.first().and_then(|n| stream_of(*n)) {
                             writer.data(stream, &[], true).await?;
                         }
-                    } else if let Some(stream) = stream_of(*number)
-                        && !payload.is_empty()
-                    {
-                        writer.data(stream, payload, false).await?;
+                    } else if let Some(stream) = stream_of(*number) {
+                        // A message may be longer than a frame can say.
+                        for part in payload.chunks(32 << 10) {
+                            writer.data(stream, part, false).await?;
+                        }
                     }
                 }
                 Some(Ok(Message::Close(_)) | Err(_)) | None => {

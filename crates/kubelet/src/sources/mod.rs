@@ -79,6 +79,13 @@ fn present(kubelet: &Arc<Kubelet>, pod: Arc<Encoded>) {
         }
         return;
     }
+    if !crate::pod::spec::is_plain_uid(pod.uid()) {
+        return tracing::error!(
+            pod = pod.name(),
+            uid = pod.uid(),
+            "a pod is ignored: its UID cannot name a directory"
+        );
+    }
     kubelet.start_pod(Arc::new(PodHandle::new(pod, false)));
 }
 

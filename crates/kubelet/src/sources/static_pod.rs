@@ -107,7 +107,11 @@ fn settle(pod: &mut Pod, written: &Pod, name: &str, origin: Origin<'_>) -> Resul
     let meta = &mut pod.metadata;
     meta.name = Some(format!("{name}-{}", node.to_lowercase()));
     meta.namespace.get_or_insert_with(|| "default".into());
-    let uid = meta.uid.get_or_insert(uid).clone();
+    let uid =
+        meta.uid.insert(written.metadata.uid.clone().filter(|own| !own.is_empty()).unwrap_or(uid)).clone();
+    if !crate::pod::spec::is_plain_uid(&uid) {
+        return Err(format!("invalid pod: metadata.uid {uid:?} cannot name a directory"));
+    }
     let annotations = meta.annotations.get_or_insert_default();
     annotations.insert("kubernetes.io/config.source".into(), source.into());
     annotations.insert("kubernetes.io/config.hash".into(), uid);
@@ -172,7 +176,11 @@ fn api_reference(pod: &Value) -> Option<&'static str> {
     };
     items("volumes", spec).iter().find_map(|volume| {
         let sources = items("sources", &volume["projected"]);
-        among(&VOLUMES, volume).or_else(|| sources.iter().find_map(|source| among(&PROJECTED, source)))
+        let logs_in =
+            volume.as_object().is_some_and(|kinds| kinds.values().any(|kind| has(&kind["secretRef"])));
+        among(&VOLUMES, volume)
+            .or_else(|| sources.iter().find_map(|source| among(&PROJECTED, source)))
+            .or(logs_in.then_some("secrets"))
     })
 }
 
@@ -255,6 +263,15 @@ mod tests {
             (
                 format!("{POD}  volumes: [{{name: a, secret: {{secretName: x}}}}]\n").into_bytes(),
                 "static pods may not reference secrets (via secret volumes)",
+            ),
+            (
+                format!("{POD}  volumes: [{{name: a, cephfs: {{monitors: [m], secretRef: {{name: x}}}}}}]\n")
+                    .into_bytes(),
+                "static pods may not reference secrets",
+            ),
+            (
+                POD.replace("metadata:\n", "metadata:\n  uid: ../..\n").into_bytes(),
+                "invalid pod: metadata.uid \"../..\" cannot name a directory",
             ),
         ] {
             let manifest = read(&bytes, ORIGIN);

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use jiff::Timestamp;
@@ -37,11 +37,22 @@ pub fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result<bo
     }
     fs::create_dir_all(dir)?;
     let old = fs::read_link(dir.join(DATA)).ok();
-    if let Some(old) = &old
-        && same(&dir.join(old), payload)
-    {
-        return Ok(false);
-    }
+    // Only a name that this module chose: any other could lead out of the volume.
+    let is_own =
+        |name: &PathBuf| name.to_str().is_some_and(|n| n.starts_with("..") && n != ".." && !n.contains('/'));
+    let kept = old.filter(|name| is_own(name) && same(&dir.join(name), payload));
+    let changed = kept.is_none();
+    let current = match kept {
+        Some(name) => name,
+        None => replace_data(dir, payload, group)?,
+    };
+    // Also without a change: the last update may have been interrupted here.
+    show(dir, payload, &current)?;
+    Ok(changed)
+}
+
+/// Writes the files into a new subdirectory, points `..data` to it, and returns its name.
+fn replace_data(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result<PathBuf> {
     let stamp = Timestamp::now().strftime("..%Y_%m_%d_%H_%M_%S").to_string();
     let name = format!("{stamp}.{}", rand::random::<u32>());
     let fresh = dir.join(&name);
@@ -61,7 +72,13 @@ pub fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result<bo
                 }
             }
         }
-        fs::write(&target, &file.data)?;
+        fs::OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&target)?
+            .write_all(&file.data)?;
         let mode =
             if group.is_some() { file.mode | (file.mode & 0o700) >> 3 & 0o050 | 0o040 } else { file.mode };
         set(&target, mode, file.owner, group, false)?;
@@ -70,7 +87,11 @@ pub fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result<bo
     let _ = fs::remove_file(&staged);
     symlink(&name, &staged)?;
     fs::rename(&staged, dir.join(DATA))?;
+    Ok(name.into())
+}
 
+/// Links the payload's names, and removes other links and all subdirectories of data but `current`.
+fn show(dir: &Path, payload: &Payload, current: &Path) -> io::Result<()> {
     let tops: Vec<PathBuf> = payload
         .keys()
         .filter_map(|p| Path::new(p).components().find(|c| matches!(c, Component::Normal(_))))
@@ -84,17 +105,16 @@ pub fn write(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result<bo
     }
     for entry in fs::read_dir(dir)?.flatten() {
         let shown = PathBuf::from(entry.file_name());
-        let internal = shown.to_string_lossy().starts_with("..");
-        if !internal && !tops.contains(&shown) {
-            let _ = fs::remove_file(entry.path());
+        if !shown.to_string_lossy().starts_with("..") {
+            if !tops.contains(&shown) {
+                // Directories are mount points of nested volumes, and stay.
+                let _ = fs::remove_file(entry.path());
+            }
+        } else if shown != current && shown != Path::new(DATA) {
+            let _ = crate::files::remove_tree(&entry.path());
         }
     }
-    if let Some(old) = old
-        && old.components().count() == 1
-    {
-        let _ = fs::remove_dir_all(dir.join(old));
-    }
-    Ok(true)
+    Ok(())
 }
 
 fn set(path: &Path, mode: u32, owner: Option<u32>, group: Option<u32>, is_dir: bool) -> io::Result<()> {
@@ -150,5 +170,34 @@ mod tests {
         for bad in ["../x", "/x", "", "..x", "a/../b"] {
             assert!(!acceptable(bad), "{bad}");
         }
+    }
+
+    /// CVE-2017-1002102.
+    #[test]
+    fn an_update_deletes_nothing_outside_the_volume() {
+        let tmp = tempfile::tempdir().unwrap();
+        let [volume, other] = ["volume", "other"].map(|name| tmp.path().join(name));
+        fs::create_dir(&other).unwrap();
+        fs::write(other.join("file"), "kept").unwrap();
+        let payload = Payload::from([("a".into(), File { data: "1".into(), mode: 0o644, owner: None })]);
+        write(&volume, &payload, None).unwrap();
+        symlink(&other, volume.join("..link")).unwrap();
+        for target in [Path::new("..link"), Path::new(".."), Path::new("../other"), &other] {
+            fs::remove_file(volume.join(DATA)).unwrap();
+            symlink(target, volume.join(DATA)).unwrap();
+            write(&volume, &payload, None).unwrap();
+            assert!(other.join("file").exists() && volume.join("a").exists(), "{target:?}");
+        }
+    }
+
+    #[test]
+    fn an_interrupted_update_is_completed() {
+        let tmp = tempfile::tempdir().unwrap();
+        let payload = Payload::from([("a".into(), File { data: "1".into(), mode: 0o644, owner: None })]);
+        write(tmp.path(), &payload, None).unwrap();
+        fs::remove_file(tmp.path().join("a")).unwrap();
+        fs::create_dir(tmp.path().join("..earlier")).unwrap();
+        write(tmp.path(), &payload, None).unwrap();
+        assert!(tmp.path().join("a").exists() && !tmp.path().join("..earlier").exists());
     }
 }

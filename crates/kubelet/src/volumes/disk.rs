@@ -61,6 +61,10 @@ pub async fn mount_at(
     read_only: bool,
 ) -> Result<(), String> {
     let fs_type = fs_type.filter(|kind| !kind.is_empty()).unwrap_or(DEFAULT_TYPE);
+    // It becomes part of a program's name.
+    if !fs_type.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')) {
+        return Err(format!("{fs_type:?} is not a type of file system"));
+    }
     if !read_only {
         format(device, fs_type).await?;
     }
@@ -127,5 +131,12 @@ mod tests {
             std::fs::write(&path, content).unwrap();
             assert_eq!(is_empty(path.to_str().unwrap()).await, Ok(empty), "{name}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_file_system_type_is_not_a_path_to_a_program() {
+        let missing = Path::new("/nonexistent");
+        let refusal = mount_at(missing, missing, Some("d/../true"), &[], false).await.unwrap_err();
+        assert!(refusal.contains("not a type of file system"), "{refusal}");
     }
 }

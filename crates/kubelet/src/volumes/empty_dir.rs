@@ -34,8 +34,12 @@ pub fn set_up(
 
 fn create(path: &Path, backing: Option<FileSystem>, group: Option<u32>) -> std::io::Result<()> {
     fs::create_dir_all(path)?;
-    if let Some((kind, options)) = backing {
-        mount(Some(kind), path, Some(kind), MsFlags::empty(), Some(options.as_str()))?;
+    match backing {
+        Some((TMPFS, options)) => super::in_memory::mount_tmpfs(path, MsFlags::empty(), &options)?,
+        Some((kind, options)) => {
+            mount(Some(kind), path, Some(kind), MsFlags::empty(), Some(options.as_str()))?
+        }
+        None => {}
     }
     if group.is_some() {
         std::os::unix::fs::chown(path, None, group)?;

@@ -27,7 +27,8 @@ fn directory(root: &Path, name: &str) -> io::Result<PathBuf> {
 /// where the file system keeps project quotas.
 pub fn create(root: &Path, name: &str, size: Option<u64>) -> io::Result<PathBuf> {
     let path = directory(root, name)?;
-    fs::create_dir_all(root)?;
+    // Otherwise every user of the machine could, too.
+    crate::files::make_private(root)?;
     match fs::create_dir(&path) {
         Ok(()) => fs::set_permissions(&path, fs::Permissions::from_mode(0o777))?,
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
@@ -50,10 +51,7 @@ pub fn delete(root: &Path, name: &str) -> io::Result<()> {
         return Err(io::Error::other(format!("{} is a mount point", mount.display())));
     }
     let project = project_quota::project(&path);
-    match fs::remove_dir_all(&path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    crate::files::remove_tree(&path)?;
     if let Some(Err(error)) = project.map(|project| project_quota::release(root, project)) {
         tracing::warn!(volume = name, %error, "removing its project quota failed");
     }
@@ -70,6 +68,7 @@ mod tests {
         let root = dir.path().join("volumes");
         let path = create(&root, "pvc-1_default_data", Some(1 << 20)).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o777);
+        assert_eq!(fs::metadata(&root).unwrap().permissions().mode() & 0o007, 0);
         fs::write(path.join("file"), "kept").unwrap();
         create(&root, "pvc-1_default_data", Some(1 << 20)).unwrap();
         assert_eq!(fs::read_to_string(path.join("file")).unwrap(), "kept");

@@ -7,6 +7,7 @@ mod empty_dir;
 pub mod failure;
 pub mod host_path;
 pub mod image;
+pub mod in_memory;
 pub mod iscsi;
 pub mod local;
 pub mod local_path;
@@ -31,7 +32,6 @@ use k8s_openapi::api::core::v1::{
     DownwardAPIVolumeFile, KeyToPath, PersistentVolume, PersistentVolumeClaim, Pod, ProjectedVolumeSource,
     Volume,
 };
-use nix::mount::{MsFlags, mount};
 
 use crate::csi::{expansion, volumes as csi};
 use crate::events::pod_reference;
@@ -235,6 +235,7 @@ impl Setup<'_> {
     }
 
     async fn volume(&mut self, volume: &Volume, claim: Option<BoundClaim>) -> Outcome {
+        refuse_git_repo(volume)?;
         let name = &volume.name;
         let writable = |path: PathBuf| Ok(Mounted::new(path, false));
         if let Some(source) = &volume.empty_dir {
@@ -320,18 +321,14 @@ impl Setup<'_> {
     fn write(&self, plugin: &str, name: &str, payload: Payload) -> Outcome {
         let path = self.dir(plugin, name);
         let group = self.fs_group();
-        let fresh = !path.exists();
-        let secret = plugin == "secret" || plugin == "projected";
-        fs::create_dir_all(&path).map_err(|e| e.to_string())?;
-        if fresh && secret {
-            // Secrets stay off the disk.
-            let size: Option<&str> = None;
-            if let Err(error) =
-                mount(Some(TMPFS), &path, Some(TMPFS), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, size)
-            {
-                tracing::warn!(path = %path.display(), %error, "failed to mount a tmpfs for a secret");
-            }
-        }
+        let fresh = if in_memory::PLUGINS.contains(&plugin) {
+            let is_in_use = self.handle.observed().running().next().is_some();
+            in_memory::ensure(&path, is_in_use).map_err(|e| e.to_string())?
+        } else {
+            let fresh = !path.exists();
+            fs::create_dir_all(&path).map_err(|e| e.to_string())?;
+            fresh
+        };
         if fresh {
             fs::set_permissions(&path, fs::Permissions::from_mode(0o777)).map_err(|e| e.to_string())?;
             if let Some(group) = group {
@@ -342,6 +339,7 @@ impl Setup<'_> {
         atomic::write(&path, &payload, group).map_err(|e| e.to_string())?;
         nested::make_mountpoints(&path, self.pod, name)
             .map_err(|e| format!("unable to create nested volume mountpoints: {e}"))?;
+        // Read-only, whatever the pod asks for: a container could redirect the next update with links.
         Ok(Mounted::new(path, true))
     }
 
@@ -518,6 +516,7 @@ impl Setup<'_> {
             return Err(format!("PVC {namespace}/{name} is not bound"));
         };
         let volume: PersistentVolume = self.kubelet.client.all().get(&volume).await.map_err(api_error)?;
+        check_binding(&claim, &volume)?;
         let mode = volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref());
         check_mode(self.pod, &source.name, mode == Some("Block"))?;
         Ok(Some(Box::new((claim, volume))))
@@ -600,6 +599,26 @@ impl Setup<'_> {
         }
         Err("this kind of persistent volume is not supported by this kubelet".into())
     }
+}
+
+/// Cloning would run the repository's hooks as root on the node.
+fn refuse_git_repo(volume: &Volume) -> Result<(), String> {
+    match volume.git_repo {
+        Some(_) => {
+            Err("gitRepo volumes are not supported; clone into an emptyDir from an init container".into())
+        }
+        None => Ok(()),
+    }
+}
+
+/// Anybody may name a volume in a claim; the volume's own reference says whose it is.
+fn check_binding(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Result<(), String> {
+    let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_ref());
+    if owner.is_some() && owner == claim.metadata.uid.as_ref() {
+        return Ok(());
+    }
+    let name = volume.metadata.name.as_deref().unwrap_or_default();
+    Err(format!("PV {name} is not bound to PVC {}", claim.metadata.name.as_deref().unwrap_or_default()))
 }
 
 /// Refuses a device that a container wants as a directory, and the other way around.
@@ -728,5 +747,24 @@ mod tests {
         let pod: Pod = serde_json::from_value(pod).unwrap();
         let used: Vec<&str> = spec::used_volumes(&pod).iter().map(|volume| &*volume.name).collect();
         assert_eq!(used, ["mount", "device", "env", "debug"]);
+    }
+
+    /// CVE-2024-10220, CVE-2025-1767.
+    #[test]
+    fn repositories_are_never_cloned_on_the_node() {
+        let volume = json!({"name": "v", "gitRepo": {"repository": "/srv/other", "directory": "a/.git"}});
+        assert!(refuse_git_repo(&serde_json::from_value(volume).unwrap()).is_err());
+        assert!(refuse_git_repo(&Volume::default()).is_ok());
+    }
+
+    #[test]
+    fn a_claim_gets_only_a_volume_that_is_bound_to_it() {
+        let claim = serde_json::from_value(json!({"metadata": {"uid": "own"}})).unwrap();
+        for (reference, fits) in
+            [(json!({"uid": "own"}), true), (json!({"uid": "other"}), false), (json!(null), false)]
+        {
+            let volume = serde_json::from_value(json!({"spec": {"claimRef": reference}})).unwrap();
+            assert_eq!(check_binding(&claim, &volume).is_ok(), fits, "{reference}");
+        }
     }
 }

@@ -15,6 +15,10 @@ pub async fn set_up(
     options: &[String],
     path: &Path,
 ) -> Result<(), String> {
+    if server.starts_with('-') {
+        // `mount` would take it for an option.
+        return Err(format!("{server:?} is not the name of an NFS server"));
+    }
     if is_mount_point(path)? {
         return Ok(());
     }
@@ -42,5 +46,17 @@ pub async fn set_up(
             let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
             Err(format!("{}\nOutput: {said}", failed(output.status.to_string())))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_server_name_is_not_an_option_of_mount() {
+        let directory = tempfile::tempdir().unwrap();
+        let refusal = set_up("--version", "/", false, &[], directory.path()).await.unwrap_err();
+        assert!(refusal.contains("not the name of an NFS server"), "{refusal}");
     }
 }

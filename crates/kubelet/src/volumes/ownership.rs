@@ -1,16 +1,22 @@
 //! `fsGroup`: the files of a volume belong to a group that all containers of the pod are in.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::Pod;
+use nix::fcntl::{OFlag, open, openat};
+use nix::sys::stat::Mode;
 
+use crate::files::{names, path_of};
 use crate::pod::spec;
 
 /// The permissions added for owner and group. New files inherit the group of their directory.
 const FILE: u32 = 0o660;
 const DIRECTORY: u32 = 0o2770;
+/// Each level of a walk holds a descriptor and a stack frame.
+const DEPTH_MAX: usize = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ownership {
@@ -44,9 +50,9 @@ impl Ownership {
 
     fn apply_blocking(self, root: &Path) -> std::io::Result<()> {
         // A link stands for the directory that it leads to.
-        let root = root.canonicalize()?;
-        if !self.only_if_root_differs || !self.is_given(&fs::metadata(&root)?) {
-            self.give(&root)?;
+        let root = open(root, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+        if !self.only_if_root_differs || !self.is_given(&fs::metadata(path_of(&root))?) {
+            self.give(&root, 0)?;
         }
         Ok(())
     }
@@ -57,29 +63,31 @@ impl Ownership {
 
     /// Changes the root last, so that a matching root implies a complete walk. Files that cannot be changed are
     /// skipped, but a directory that cannot be read fails the walk.
-    fn give(self, path: &Path) -> std::io::Result<()> {
-        let report = |error: std::io::Error| {
-            tracing::warn!(path = %path.display(), group = self.group, %error, "failed to apply fsGroup to a file");
-        };
-        let meta = fs::symlink_metadata(path)?;
-        if meta.is_dir() {
-            for entry in fs::read_dir(path)? {
-                match self.give(&entry?.path()) {
-                    // Another pod may delete files meanwhile.
-                    Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-                    result => result?,
-                }
-            }
-        }
-        if let Err(error) = lchown(path, None, Some(self.group)) {
-            report(error);
-        }
+    ///
+    /// Works on open files: a pod that shares the volume could replace any name with a link to the host's files.
+    fn give(self, file: &OwnedFd, depth: usize) -> std::io::Result<()> {
+        let path = path_of(file);
+        let meta = fs::metadata(&path)?;
         if meta.is_symlink() {
             return Ok(());
         }
+        if depth > DEPTH_MAX {
+            return Err(std::io::Error::other(format!("directories are nested more than {DEPTH_MAX} deep")));
+        }
+        for name in if meta.is_dir() { names(file)? } else { Vec::new() } {
+            let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+            let inner = openat(file, name.as_os_str(), flags, Mode::empty()).map_err(std::io::Error::from);
+            match inner.and_then(|inner| self.give(&inner, depth + 1)) {
+                // Another pod may delete files meanwhile.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                result => result?,
+            }
+        }
         let mode = meta.mode() & 0o7777 | if meta.is_dir() { DIRECTORY } else { FILE };
-        if let Err(error) = fs::set_permissions(path, fs::Permissions::from_mode(mode)) {
-            report(error);
+        let owned = chown(&path, None, Some(self.group));
+        if let Err(error) = owned.and(fs::set_permissions(&path, fs::Permissions::from_mode(mode))) {
+            let path = fs::read_link(&path).unwrap_or(path);
+            tracing::warn!(path = %path.display(), group = self.group, %error, "failed to apply fsGroup to a file");
         }
         Ok(())
     }
@@ -112,14 +120,9 @@ mod tests {
     }
 
     fn unreadable_volume(directory: &tempfile::TempDir) -> std::path::PathBuf {
-        let [root, outer] = ["volume", "outer"].map(|name| directory.path().join(name));
+        let root = directory.path().join("volume");
         fs::create_dir(&root).unwrap();
-        // Not even root can read a path longer than PATH_MAX.
-        for _ in 0..20 {
-            fs::create_dir(&outer).unwrap();
-            fs::rename(&root, outer.join("d".repeat(250))).unwrap();
-            fs::rename(&outer, &root).unwrap();
-        }
+        crate::files::tests::bury(&root, DEPTH_MAX + 1);
         root
     }
 
@@ -145,5 +148,18 @@ mod tests {
         let ownership = Ownership { group: before.gid(), only_if_root_differs: false };
         assert!(ownership.apply_blocking(&root).is_err());
         assert_eq!(fs::metadata(&root).unwrap().mode(), before.mode());
+    }
+
+    #[test]
+    fn links_do_not_lead_the_walk_out_of_the_volume() {
+        let directory = tempfile::tempdir().unwrap();
+        let [root, host] = ["volume", "host"].map(|name| directory.path().join(name));
+        for path in [&root, &host] {
+            fs::create_dir(path).unwrap();
+        }
+        std::os::unix::fs::symlink(&host, root.join("link")).unwrap();
+        let before = fs::metadata(&host).unwrap();
+        Ownership { group: before.gid(), only_if_root_differs: false }.apply_blocking(&root).unwrap();
+        assert_eq!(fs::metadata(&host).unwrap().mode(), before.mode());
     }
 }

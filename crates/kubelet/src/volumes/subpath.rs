@@ -2,47 +2,48 @@
 //! and the opened file is bind-mounted to a path that the kubelet owns.
 
 use std::fs;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::{Component, Path, PathBuf};
 
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, mkdirat};
 
+use crate::files::{is_listed, path_of};
+
 /// Bind-mounts `part` of `volume` at `place` and returns that. A missing subpath is created as a directory.
 pub fn bind(volume: &Path, part: &str, place: &Path) -> Result<PathBuf, String> {
     if Path::new(part).components().any(|c| matches!(c, Component::ParentDir | Component::RootDir)) {
         return Err(format!("subPath {part:?} must be relative and must not contain '..'"));
     }
-    let fail =
-        |what: &str, e: &dyn std::fmt::Display| format!("failed to prepare subPath {part:?}: {what}: {e}");
-    let root = nix::fcntl::open(volume, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())
-        .map_err(|e| fail("volume", &e))?;
-    let fd = match beneath(&root, Path::new(part)) {
-        Ok(fd) => fd,
-        Err(nix::errno::Errno::ENOENT) => {
-            make(&root, Path::new(part)).map_err(|e| fail("creating", &e))?;
-            beneath(&root, Path::new(part)).map_err(|e| fail("opening", &e))?
-        }
-        Err(e) => return Err(fail("opening", &e)),
-    };
-    let source = PathBuf::from(format!("/proc/self/fd/{}", fd.as_raw_fd()));
-    let is_dir = fs::metadata(&source).map_err(|e| fail("inspecting", &e))?.is_dir();
-    if super::is_mount_point(place)? {
+    let fail = |e: std::io::Error| format!("failed to prepare subPath {part:?}: {e}");
+    attach(&open(volume, Path::new(part)).map_err(fail)?, place).map_err(fail)?;
+    Ok(place.to_path_buf())
+}
+
+fn open(volume: &Path, part: &Path) -> std::io::Result<OwnedFd> {
+    let root = nix::fcntl::open(volume, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+    Ok(match beneath(&root, part) {
+        Err(nix::errno::Errno::ENOENT) => make(&root, part).and_then(|()| beneath(&root, part))?,
+        opened => opened?,
+    })
+}
+
+fn attach(opened: &OwnedFd, place: &Path) -> std::io::Result<()> {
+    let source = path_of(opened);
+    if super::is_mount_point(place).map_err(std::io::Error::other)? {
         let _ = super::teardown::detach(place, true);
     }
     if let Some(parent) = place.parent() {
-        fs::create_dir_all(parent).map_err(|e| fail("place", &e))?;
+        fs::create_dir_all(parent)?;
     }
-    if is_dir {
-        fs::create_dir_all(place).map_err(|e| fail("place", &e))?;
-    } else if !crate::files::is_listed(place) {
+    if fs::metadata(&source)?.is_dir() {
+        fs::create_dir_all(place)?;
+    } else if !is_listed(place) {
         // An existing file may still be a mount of the volume's file, which this would truncate.
-        fs::write(place, b"").map_err(|e| fail("place", &e))?;
+        fs::write(place, b"")?;
     }
-    mount(Some(&source), place, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)
-        .map_err(|e| fail("binding", &e))?;
-    Ok(place.to_path_buf())
+    Ok(mount(Some(&source), place, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?)
 }
 
 fn beneath(root: &OwnedFd, part: &Path) -> nix::Result<OwnedFd> {
@@ -64,8 +65,8 @@ fn make(root: &OwnedFd, part: &Path) -> nix::Result<()> {
             Ok(()) => {
                 // As open as the volume itself: the container's user has to get in.
                 let fd = beneath(root, &so_far)?;
-                let path = format!("/proc/self/fd/{}", fd.as_raw_fd());
-                if let Ok(meta) = fs::metadata(format!("/proc/self/fd/{}", root.as_raw_fd())) {
+                let path = path_of(&fd);
+                if let Ok(meta) = fs::metadata(path_of(root)) {
                     let _ = fs::set_permissions(&path, meta.permissions());
                     use std::os::unix::fs::MetadataExt;
                     let _ = std::os::unix::fs::chown(&path, Some(meta.uid()), Some(meta.gid()));
@@ -76,4 +77,48 @@ fn make(root: &OwnedFd, part: &Path) -> nix::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::super::teardown;
+    use super::*;
+
+    /// CVE-2017-1002101.
+    #[test]
+    fn a_link_does_not_lead_out_of_the_volume() {
+        let directory = tempfile::tempdir().unwrap();
+        let [volume, host, place] = ["volume", "host", "place"].map(|name| directory.path().join(name));
+        for path in [&volume, &host] {
+            fs::create_dir(path).unwrap();
+        }
+        symlink(&host, volume.join("absolute")).unwrap();
+        symlink("../host", volume.join("relative")).unwrap();
+        symlink("../host/new", volume.join("dangling")).unwrap();
+        for part in ["absolute", "relative", "dangling", "absolute/new", "relative/new", "../host", "/"] {
+            assert!(bind(&volume, part, &place).is_err(), "{part}");
+        }
+        assert!(!place.exists() && !host.join("new").exists());
+    }
+
+    /// CVE-2021-25741.
+    #[test]
+    fn a_subpath_that_becomes_a_link_after_the_check_mounts_what_was_checked() {
+        let directory = tempfile::tempdir().unwrap();
+        let [volume, host, place] = ["volume", "host", "place"].map(|name| directory.path().join(name));
+        for path in [volume.join("sub/own"), host.join("foreign")] {
+            fs::create_dir_all(path).unwrap();
+        }
+        let checked = open(&volume, Path::new("sub")).unwrap();
+        fs::rename(volume.join("sub"), volume.join("moved")).unwrap();
+        symlink(&host, volume.join("sub")).unwrap();
+        if attach(&checked, &place).is_err() {
+            return teardown::tests::report_skipped();
+        }
+        let seen = (place.join("own").exists(), place.join("foreign").exists());
+        teardown::detach(&place, false).unwrap();
+        assert_eq!(seen, (true, false));
+    }
 }

@@ -1,19 +1,15 @@
 //! Unmounts and removes a pod's volumes. Works from the disk and the mount table alone, so it also handles pods that
 //! were deleted while the kubelet was down.
 
-use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use super::{block, iscsi, local, mount_points_below, pod_dir};
-use crate::files::blocking;
+use crate::files::{blocking, remove_tree};
 use crate::kubelet::Kubelet;
-
-/// The depth of `volumes/<plugin>/<name>/mount` and `volume-subpaths/<volume>/<container>/<index>`.
-const MOUNT_POINT_DEPTH: usize = 4;
 
 /// Unpublishes and unmounts a pod's volumes, and removes its directory.
 pub async fn pod(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> {
@@ -45,11 +41,8 @@ pub fn remove_pod_dir(root: &Path, uid: &str) -> io::Result<()> {
     }
     unmount_below(&dir)?;
     block::unlink(root, uid)?;
-    remove_mount_points(&dir, MOUNT_POINT_DEPTH)?;
-    match fs::remove_dir_all(&dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        other => other,
-    }
+    // A cancelled mount may still complete; this stops at it.
+    remove_tree(&dir)
 }
 
 fn unmount_below(dir: &Path) -> io::Result<()> {
@@ -76,24 +69,9 @@ pub(super) fn detach(target: &Path, has_submounts: bool) -> nix::Result<()> {
     umount2(target, MntFlags::MNT_DETACH)
 }
 
-/// Removes empty directories, and fails at one that is mounted. A cancelled mount may still complete, and the recursive
-/// removal would then delete the volume's data; without its mount point it cannot.
-fn remove_mount_points(dir: &Path, depth: usize) -> io::Result<()> {
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        match fs::remove_dir(&path).map_err(|error| error.kind()) {
-            Err(ErrorKind::ResourceBusy) => {
-                return Err(io::Error::other(format!("{} is still mounted", path.display())));
-            }
-            Err(ErrorKind::DirectoryNotEmpty) if depth > 1 => remove_mount_points(&path, depth - 1)?,
-            _ => {}
-        }
-    }
-    Ok(())
-}
-
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
+    use std::fs;
     use std::io::Write;
 
     use super::super::{disk, subpath};
@@ -119,7 +97,7 @@ pub(super) mod tests {
             assert!(error.contains("EPERM") || error.contains("EACCES"), "{error}");
             return report_skipped();
         }
-        let while_mounted = remove_mount_points(&pod, MOUNT_POINT_DEPTH);
+        let while_mounted = remove_tree(&pod);
         // The file twice, as when its container restarts.
         for (part, index) in [("sub", "0"), ("sub/file", "1"), ("sub/file", "1")] {
             subpath::bind(&volume, part, &pod.join("volume-subpaths/v/c").join(index)).unwrap();

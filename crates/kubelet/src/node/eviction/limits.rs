@@ -1,11 +1,12 @@
 //! Ephemeral storage limits of pods and containers.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
-use super::{empty_dirs, evict, runs_on};
+use super::{empty_dirs, evict, hosts_file, runs_on};
 use crate::kubelet::Kubelet;
 use crate::pod::spec;
 use crate::quantity;
@@ -35,26 +36,30 @@ pub async fn enforce(kubelet: &Kubelet) {
                 usage = stats::usage(kubelet).await.ok();
             }
             let logs = crate::pod::sandbox::log_dir(&kubelet.config, &pod);
-            for container in &spec::spec(&pod).containers {
-                let own = |u: &&Usage| u.uid == handle.uid && u.container == container.name;
-                let layer = usage.iter().flatten().find(own).map_or(0, |u| u.layer);
-                containers.insert(container.name.clone(), layer + files(&logs.join(&container.name)).0);
+            for instance in handle.observed().running() {
+                let layer = usage.iter().flatten().find(|u| u.id == instance.id).map_or(0, |u| u.layer);
+                containers.insert(instance.name.clone(), layer + files(&logs.join(&instance.name)).0);
             }
         }
-        let base = empty_dirs(kubelet, &handle.uid);
-        let on_disk = |v: &&Volume| {
-            v.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref().is_none_or(str::is_empty))
-        };
-        let volumes = spec::spec(&pod).volumes.iter().flatten().filter(on_disk);
-        let names: Vec<String> = volumes.map(|v| v.name.clone()).collect();
-        let measure =
-            move || Ok(names.iter().map(|name| (name.clone(), files(&base.join(name)).0)).collect::<Used>());
-        let volumes = crate::files::blocking(measure).await.unwrap_or_default();
+        let (root, measured) = (kubelet.config.root_dir.clone(), pod.clone());
+        let volumes =
+            crate::files::blocking(move || Ok(volume_usage(&root, &measured))).await.unwrap_or_default();
         if let Some((signal, message)) = over_limits(&pod, &volumes, &containers) {
             kubelet.metrics.evicted(signal);
             evict(kubelet, &handle, message, 1);
         }
     }
+}
+
+/// The pod's volumes on the node's disk, and its hosts file under a name that no volume can have.
+fn volume_usage(root: &Path, pod: &Pod) -> Used {
+    let on_disk = |v: &&Volume| {
+        v.empty_dir.as_ref().is_some_and(|source| source.medium.as_deref().is_none_or(str::is_empty))
+    };
+    let volumes = spec::spec(pod).volumes.iter().flatten().filter(on_disk);
+    let paths = volumes.map(|v| (v.name.clone(), empty_dirs(root, spec::uid(pod)).join(&v.name)));
+    let hosts = ("/etc/hosts".to_owned(), hosts_file(root, spec::uid(pod)));
+    paths.chain([hosts]).map(|(name, path)| (name, files(&path).0)).collect()
 }
 
 /// Returns the exceeded limit, starting with upstream's name for its kind: a volume's limit, the pod's total, or a
@@ -73,6 +78,11 @@ fn over_limits(pod: &Pod, volumes: &Used, containers: &Used) -> Option<(&'static
     let limits: Vec<(&str, Quantity)> = spec
         .containers
         .iter()
+        .chain(
+            spec::init_containers(pod)
+                .iter()
+                .filter(|c| spec::is_sidecar(c) || containers.contains_key(&c.name)),
+        )
         .filter_map(|c| {
             let limit = c.resources.as_ref()?.limits.as_ref()?.get("ephemeral-storage")?;
             Some((c.name.as_str(), Quantity::parse(&limit.0).ok()?))
@@ -128,5 +138,21 @@ mod tests {
             let reason = over_limits(&pod, &used(["v", "w"], volumes), &used(["a", "b"], containers));
             assert_eq!(reason.as_ref().map(|(_, message)| message.as_str()), want);
         }
+    }
+
+    /// CVE-2020-8557.
+    #[test]
+    fn the_hosts_file_counts_towards_the_limit_that_sidecars_share() {
+        let root = tempfile::tempdir().unwrap();
+        let resources = json!({"limits": {"ephemeral-storage": "64Ki"}});
+        let pod = json!({"metadata": {"uid": "u"}, "spec": {"containers": [{"name": "c"}],
+            "initContainers": [{"name": "s", "restartPolicy": "Always", "resources": resources}]}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let exceeded =
+            || over_limits(&pod, &volume_usage(root.path(), &pod), &Used::new()).map(|over| over.0);
+        assert_eq!(exceeded(), None);
+        let filling: Vec<u8> = std::iter::repeat_with(rand::random).take(128 << 10).collect();
+        crate::files::replace(&hosts_file(root.path(), "u"), &filling).unwrap();
+        assert_eq!(exceeded(), Some("ephemeralpodfs.limit"));
     }
 }

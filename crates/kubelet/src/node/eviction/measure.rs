@@ -117,8 +117,9 @@ impl Measure {
             sum += layers.map(|u| if inodes { u.inodes } else { u.layer }).sum::<u64>();
         }
         if self.one_disk || !is_runtimes {
-            let volumes = super::empty_dirs(kubelet, &handle.uid);
-            for dir in [crate::pod::sandbox::log_dir(&kubelet.config, pod), volumes] {
+            let volumes = super::empty_dirs(&kubelet.config.root_dir, &handle.uid);
+            let hosts = super::hosts_file(&kubelet.config.root_dir, &handle.uid);
+            for dir in [crate::pod::sandbox::log_dir(&kubelet.config, pod), volumes, hosts] {
                 let (bytes, files) = files(&dir);
                 sum += if inodes { files } else { bytes };
             }

@@ -181,8 +181,13 @@ fn evict(kubelet: &Kubelet, victim: &Arc<PodHandle>, message: String, grace: i64
 }
 
 /// The directory of a pod's emptyDir volumes.
-fn empty_dirs(kubelet: &Kubelet, uid: &str) -> PathBuf {
-    crate::volumes::pod_dir(&kubelet.config.root_dir, uid).join("volumes/kubernetes.io~empty-dir")
+fn empty_dirs(root: &Path, uid: &str) -> PathBuf {
+    crate::volumes::pod_dir(root, uid).join("volumes/kubernetes.io~empty-dir")
+}
+
+/// A pod's `/etc/hosts`, which its containers can fill like a volume.
+fn hosts_file(root: &Path, uid: &str) -> PathBuf {
+    crate::volumes::pod_dir(root, uid).join(crate::pod::network::HOSTS_FILE)
 }
 
 /// Whether the pod is running and not yet marked for termination: a stuck pod must not block other evictions.

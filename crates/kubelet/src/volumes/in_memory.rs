@@ -1,0 +1,91 @@
+//! Keeps secrets and tokens off the disk.
+
+use std::io;
+use std::path::Path;
+
+use nix::mount::{MsFlags, mount};
+
+use super::{TMPFS, pod_dir};
+use crate::files::{entries, remove_tree};
+use crate::mount_table::is_mount_point;
+
+/// The plugins whose volumes may hold secrets.
+pub const PLUGINS: [&str; 2] = ["secret", "projected"];
+
+/// Mounts a tmpfs that is not swapped out, where the kernel can promise that.
+pub fn mount_tmpfs(path: &Path, flags: MsFlags, options: &str) -> nix::Result<()> {
+    let attempt = |options: &str| mount(Some(TMPFS), path, Some(TMPFS), flags, Some(options));
+    attempt(format!("noswap,{options}").trim_end_matches(',')).or_else(|_| attempt(options))
+}
+
+/// Makes `path` a tmpfs unless it is one, after deleting what is on the disk there. Returns whether it is new.
+///
+/// An earlier release may have given the directory on the disk to containers. While they run (`is_in_use`), it stays.
+pub fn ensure(path: &Path, is_in_use: bool) -> io::Result<bool> {
+    if is_mount_point(path).map_err(io::Error::other)? {
+        return Ok(false);
+    }
+    if is_in_use && !entries(path)?.is_empty() {
+        tracing::warn!(volume = %path.display(), "these secrets stay on the disk until their pod is restarted");
+        return Ok(false);
+    }
+    remove_tree(path)?;
+    std::fs::create_dir_all(path)?;
+    mount_tmpfs(path, MsFlags::MS_NOSUID | MsFlags::MS_NODEV, "")
+        .map_err(|error| io::Error::other(format!("mounting a tmpfs at {}: {error}", path.display())))?;
+    Ok(true)
+}
+
+/// Deletes the secrets that earlier releases wrote to the disk, except those of pods that are running.
+pub fn remove_from_disk(root: &Path, is_running: impl Fn(&str) -> bool) -> io::Result<()> {
+    for pod in entries(&root.join("pods"))? {
+        let uid = pod.file_name().unwrap_or_default().to_string_lossy();
+        for plugin in PLUGINS.iter().filter(|_| !is_running(&uid)) {
+            for volume in entries(&pod_dir(root, &uid).join(format!("volumes/kubernetes.io~{plugin}")))? {
+                if !is_mount_point(&volume).map_err(io::Error::other)? {
+                    remove_tree(&volume)?;
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::super::teardown::{self, tests::report_skipped};
+    use super::super::volume_dir;
+    use super::*;
+
+    fn on_disk(root: &Path, uid: &str, plugin: &str) -> std::path::PathBuf {
+        let volume = volume_dir(root, uid, plugin, "v");
+        fs::create_dir_all(&volume).unwrap();
+        fs::write(volume.join("key"), "secret").unwrap();
+        volume
+    }
+
+    #[test]
+    fn a_directory_that_outlived_its_tmpfs_gets_a_new_one() {
+        let root = tempfile::tempdir().unwrap();
+        let volume = on_disk(root.path(), "u", "secret");
+        assert!(!ensure(&volume, true).unwrap() && volume.join("key").exists());
+        if !nix::unistd::geteuid().is_root() {
+            return report_skipped();
+        }
+        let (first, second) = (ensure(&volume, false), ensure(&volume, false));
+        teardown::detach(&volume, false).unwrap();
+        assert_eq!((first.unwrap(), second.unwrap()), (true, false));
+        assert!(entries(&volume).unwrap().is_empty(), "nothing is hidden below the tmpfs");
+    }
+
+    #[test]
+    fn secrets_on_the_disk_are_deleted_unless_their_pod_runs() {
+        let root = tempfile::tempdir().unwrap();
+        let volumes = [("a", "secret"), ("a", "projected"), ("a", "empty-dir"), ("running", "secret")]
+            .map(|(uid, plugin)| on_disk(root.path(), uid, plugin));
+        remove_from_disk(root.path(), |uid| uid == "running").unwrap();
+        assert_eq!(volumes.map(|volume| volume.exists()), [false, false, true, true]);
+    }
+}
