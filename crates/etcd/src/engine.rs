@@ -600,7 +600,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Gives unused space back to the file system. Writes continue meanwhile.
+    /// Rewrites all files without the values that were compacted. Writes continue meanwhile.
     pub async fn defragment(&self) -> Result<(), Error> {
         let (reply, answer) = oneshot::channel();
         self.messages.send(Message::Defragment(reply)).await.map_err(|_| self.stopped())?;

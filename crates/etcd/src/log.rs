@@ -128,6 +128,8 @@ struct Log {
     /// Removed files that may still have readers.
     removed: Vec<u32>,
     defragmenting: Vec<oneshot::Sender<Result<(), Error>>>,
+    /// Defragmentation rewrites the files with lower numbers; `None` until it has chosen them.
+    rewrite_below: Option<u32>,
     buffer: Vec<u8>,
     sweep_max: usize,
     /// Set once this is a member of a cluster.
@@ -183,6 +185,7 @@ pub(crate) fn start(
         bad: Vec::new(),
         removed: Vec::new(),
         defragmenting: Vec::new(),
+        rewrite_below: None,
         buffer: Vec::new(),
         sweep_max: SWEEP_EVENTS,
         replica: None,
@@ -554,6 +557,7 @@ impl Log {
     fn begin_defragment(&mut self) -> io::Result<()> {
         self.roll(1)?;
         self.bad.clear();
+        self.rewrite_below = None;
         Ok(())
     }
 
@@ -588,6 +592,13 @@ impl Log {
             return Ok(());
         }
         let segment_bytes = options.segment_bytes;
+        if thorough && self.rewrite_below.is_none() {
+            // An earlier file stays open while it has unapplied entries; with a leader they are applied soon.
+            if self.replay_from().0 < self.file_number && self.shared.leadership.borrow().leader != 0 {
+                return Ok(());
+            }
+            self.rewrite_below = Some(self.next_file.load(Ordering::Relaxed));
+        }
         let closed = self.closed();
         let empty: Vec<u32> = closed.iter().filter(|(_, _, used)| *used == 0).map(|(n, ..)| *n).collect();
         let empty_bytes: u64 = closed.iter().filter(|(_, _, used)| *used == 0).map(|(_, len, _)| len).sum();
@@ -604,10 +615,12 @@ impl Log {
             .into_iter()
             .filter(|_| thorough || wasteful)
             .filter(|(number, len, used)| {
-                // Cleaned files have almost no dead data, so defragmentation terminates.
-                let waste = len - used.min(len);
-                let much = if thorough { waste > 64 && waste > len / 10 } else { waste > len / 2 };
-                *used > 0 && much && !self.bad.contains(number)
+                // However little of a file is dead, it may be a secret that must leave the disk.
+                let due = match self.rewrite_below.filter(|_| thorough) {
+                    Some(below) => *number < below,
+                    None => len - used.min(len) > len / 2,
+                };
+                *used > 0 && due && !self.bad.contains(number)
             })
             .collect();
         victims.sort_unstable_by_key(|(_, len, used)| (used * 1000 / len.max(&1), *used));

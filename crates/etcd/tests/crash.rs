@@ -171,6 +171,28 @@ async fn old_files_are_removed_and_a_resumed_watch_misses_nothing() {
 }
 
 #[tokio::test]
+async fn defragmentation_leaves_no_compacted_value_on_the_disk() {
+    let disk = FakeDisk::default();
+    let engine = open(&disk, &Options::default()).unwrap();
+    let has_secret = || disk.names().iter().any(|name| disk.bytes(name).windows(6).any(|w| w == b"secret"));
+    // The second time, the value is in a file that defragmentation wrote.
+    for was_moved in [false, true] {
+        put(&engine, "/large", &"v".repeat(100_000)).await.unwrap();
+        put(&engine, "/small", "secret").await.unwrap();
+        if was_moved {
+            engine.compact_to(engine.current_revision(), true).await.unwrap();
+            engine.defragment().await.unwrap();
+        }
+        put(&engine, "/small", "sealed").await.unwrap();
+        assert!(has_secret());
+        engine.compact_to(engine.current_revision(), true).await.unwrap();
+        engine.defragment().await.unwrap();
+        assert!(!has_secret(), "{:?}", disk.names());
+        assert_eq!(dump(&engine).await.len(), 2);
+    }
+}
+
+#[tokio::test]
 async fn defragmentation_ends_however_little_there_is() {
     let disk = FakeDisk::default();
     let engine = open(&disk, &small()).unwrap();
