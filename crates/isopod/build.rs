@@ -1,18 +1,14 @@
-//! Links the binary at a fixed address. The schema tables are hundreds of thousands of pointers; in a
-//! position-independent binary each is relocated at every start, so their pages are no longer file-backed.
+//! Sets a release build's linker options, and records its commit.
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
     let is = |name: &str, value: &str| std::env::var(name).is_ok_and(|v| v == value);
-    if is("CARGO_CFG_TARGET_OS", "linux") && is("CARGO_CFG_TARGET_ENV", "gnu") {
-        println!("cargo:rustc-link-arg-bins=-no-pie");
+    if is("CARGO_CFG_TARGET_OS", "linux") && is("CARGO_CFG_TARGET_ENV", "gnu") && is("OPT_LEVEL", "s") {
         // Cargo does not strip a binary whose package has its own optimization level.
-        if is("OPT_LEVEL", "s") {
-            println!("cargo:rustc-link-arg-bins=-Wl,--strip-all");
-            // Generic code leaves many identical functions. lld, Rust's own linker, folds them; GNU ld cannot.
-            if linker_accepts("-Wl,--icf=all") {
-                println!("cargo:rustc-link-arg-bins=-Wl,--icf=all");
-            }
+        println!("cargo:rustc-link-arg-bins=-Wl,--strip-all");
+        // Generic code leaves many identical functions. lld, Rust's own linker, folds them; GNU ld cannot.
+        if linker_accepts("-Wl,--icf=all") {
+            println!("cargo:rustc-link-arg-bins=-Wl,--icf=all");
         }
     }
     // Development builds change more often than commits do, and would be linked anew for each.
