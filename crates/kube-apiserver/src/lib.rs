@@ -132,6 +132,11 @@ impl Handle {
         renewable.context("the server was started without this certificate")?.renew(chain, key)
     }
 
+    /// The encrypting store, if the server was started with an encryption configuration.
+    pub fn encryption(&self) -> Option<&Arc<encryption::Encrypted>> {
+        self.server.encrypted.as_ref()
+    }
+
     /// Serves an additional path, subject to authorization.
     pub fn extend(&self, path: &'static str, extension: server::Extension) {
         self.server.extensions.write().insert(path, Arc::new(extension));

@@ -8,7 +8,7 @@ use common::{cluster_on, engine};
 use futures::{StreamExt, TryStreamExt};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{Api, ListParams, PostParams, WatchEvent, WatchParams};
-use kube_apiserver::encryption::Config;
+use kube_apiserver::encryption::{Census, Config};
 use serde_json::json;
 use storage::{KeyRange, RangeRequest, Store};
 
@@ -92,4 +92,35 @@ async fn secrets_are_kept_encrypted() {
         let maps: Api<ConfigMap> = Api::namespaced(cluster.client.clone(), "default");
         assert!(!maps.list(&ListParams::default()).await.unwrap().items.is_empty());
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_running_server_moves_all_secrets_to_a_new_key() {
+    const SECRETS: &str = "/registry/secrets/";
+    // More than are read at a time.
+    const COUNT: usize = 105;
+    let data = tempfile::tempdir().unwrap();
+    let cluster = cluster_on(engine(&data), |c| c.encryption = configuration("{identity: {}}")).await;
+    let secrets: Api<Secret> = Api::namespaced(cluster.client.clone(), "default");
+    for i in 0..COUNT {
+        let secret = json!({"metadata": {"name": format!("s{i}")}, "stringData": {"k": "hidden"}});
+        secrets.create(&PostParams::default(), &serde_json::from_value(secret).unwrap()).await.unwrap();
+    }
+    let store = cluster.handle.encryption().unwrap();
+    let none = Census::default();
+    for (providers, before) in [
+        ("{secretbox: <a>}, {identity: {}}", Census { plain: COUNT, ..none }),
+        ("{secretbox: <ba>}", Census { outdated: COUNT, ..none }),
+    ] {
+        store.reconfigure(&configuration(providers).unwrap().text).await.unwrap();
+        assert_eq!(store.rewrite(SECRETS).await.unwrap(), before);
+        assert_eq!(store.census(SECRETS).await.unwrap(), Census { current: COUNT, ..none });
+        let listed = secrets.list(&ListParams::default()).await.unwrap().items;
+        assert_eq!(listed.iter().filter(|s| s.data.as_ref().unwrap()["k"].0 == b"hidden").count(), COUNT);
+    }
+    // What cannot be read is left as it is, for the key may come back.
+    store.reconfigure(&configuration("{secretbox: <a>}").unwrap().text).await.unwrap();
+    assert_eq!(store.rewrite(SECRETS).await.unwrap(), Census { unreadable: COUNT, ..none });
+    store.reconfigure(&configuration("{secretbox: <ba>}").unwrap().text).await.unwrap();
+    assert_eq!(store.census(SECRETS).await.unwrap(), Census { current: COUNT, ..none });
 }

@@ -4,8 +4,10 @@ mod ciphers;
 mod config;
 mod kms;
 mod kms_api;
+mod rewrite;
 
 pub use config::check;
+pub use rewrite::Census;
 
 use std::collections::HashSet;
 use std::path::PathBuf;
@@ -75,7 +77,9 @@ struct Shared {
     epoch: Arc<AtomicU64>,
     /// Keys whose values were written, or found to be current, in this epoch.
     fresh: Mutex<(u64, HashSet<Bytes>)>,
-    tasks: Tasks,
+    /// Shared by the writes that are under way.
+    writing: tokio::sync::RwLock<()>,
+    context: Context,
 }
 
 impl Encrypted {
@@ -86,9 +90,8 @@ impl Encrypted {
         families: &Families,
     ) -> anyhow::Result<Encrypted> {
         let epoch: Arc<AtomicU64> = Arc::default();
-        let tasks = Tasks::default();
         let context =
-            Context { clock, families: families.clone(), tasks: tasks.clone(), epoch: epoch.clone() };
+            Context { clock, families: families.clone(), tasks: Tasks::default(), epoch: epoch.clone() };
         let watch = config.follow.as_deref().map(FileWatch::new);
         let rules = Rules::start(&config.text, &context).await.context("error while parsing file")?;
         let shared = Arc::new(Shared {
@@ -97,12 +100,18 @@ impl Encrypted {
             stale: Mutex::default(),
             epoch,
             fresh: Mutex::default(),
-            tasks,
+            writing: tokio::sync::RwLock::default(),
+            context,
         });
         if let Some(watch) = watch {
-            shared.tasks.spawn(shared.clone().follow(watch, config.text.clone(), context));
+            shared.context.tasks.spawn(shared.clone().follow(watch, config.text.clone()));
         }
         Ok(Encrypted { inner, shared })
+    }
+
+    /// Replaces the configuration. When this returns, no write with the previous one is under way.
+    pub async fn reconfigure(&self, text: &[u8]) -> anyhow::Result<()> {
+        self.shared.replace(text).await
     }
 
     /// The health of the KMS plugins; `None` if there are none and automatic reload is off.
@@ -114,7 +123,7 @@ impl Encrypted {
 
     /// Stops the background tasks.
     pub fn end(&self) {
-        self.shared.tasks.end();
+        self.shared.context.tasks.end();
     }
 }
 
@@ -132,9 +141,9 @@ async fn health(rules: &Rules) -> Result<(), String> {
 
 impl Shared {
     /// Reloads the configuration whenever the file's content changes.
-    async fn follow(self: Arc<Self>, watch: FileWatch, mut last_content: Vec<u8>, context: Context) {
+    async fn follow(self: Arc<Self>, watch: FileWatch, mut last_content: Vec<u8>) {
         let reloads = Reloads::new(
-            &context.families,
+            &self.context.families,
             [
                 "apiserver_encryption_config_controller_automatic_reloads_total",
                 "apiserver_encryption_config_controller_automatic_reload_last_timestamp_seconds",
@@ -146,7 +155,7 @@ impl Shared {
             watch.changed().await;
             let fresh = match tokio::fs::read(watch.path()).await {
                 Ok(text) if text == last_content => continue,
-                Ok(text) => self.replace(&text, &context).await.map(|()| text),
+                Ok(text) => self.replace(&text).await.map(|()| text),
                 Err(error) => Err(error.into()),
             };
             match fresh {
@@ -164,8 +173,8 @@ impl Shared {
         }
     }
 
-    async fn replace(&self, text: &[u8], context: &Context) -> anyhow::Result<()> {
-        let rules = Rules::start(text, context).await?;
+    async fn replace(&self, text: &[u8]) -> anyhow::Result<()> {
+        let rules = Rules::start(text, &self.context).await?;
         let healthy = async {
             loop {
                 match health(&rules).await {
@@ -182,6 +191,7 @@ impl Shared {
         }
         self.rules.store(Arc::new(rules));
         self.epoch.fetch_add(1, Ordering::Release);
+        drop(self.writing.write().await);
         Ok(())
     }
 
@@ -246,6 +256,7 @@ impl Shared {
             }
             Event::Delete { key, revision, previous } => {
                 self.stale.lock().remove(&key);
+                self.fresh.lock().1.remove(&key);
                 Event::Delete { key, revision, previous: self.open_previous(previous).await? }
             }
         })
@@ -290,10 +301,10 @@ impl Store for Encrypted {
     }
 
     async fn write(&self, mut request: WriteRequest) -> Result<WriteOutcome, Error> {
+        let _writing = self.shared.writing.read().await;
         let (rules, epoch) = (self.shared.rules.load_full(), self.shared.epoch.load(Ordering::Acquire));
-        if let Change::Put { value, .. } = &mut request.change
-            && let Some(rule) = rules.of(&request.key)
-        {
+        let Some(rule) = rules.of(&request.key) else { return self.inner.write(request).await };
+        if let Change::Put { value, .. } = &mut request.change {
             let sealed =
                 rule.seal(value, &request.key).map_err(|e| Error::Unavailable(format!("encrypting: {e}")))?;
             if let Some(sealed) = sealed {
