@@ -19,6 +19,7 @@ pub struct RequestInfo {
     pub verb: String,
     /// Whether the path names an API resource.
     pub is_resource: bool,
+    /// Percent-decoded.
     pub path: String,
     /// Empty for the core group.
     pub group: String,
@@ -28,8 +29,25 @@ pub struct RequestInfo {
     pub namespace: String,
     /// Empty for collections.
     pub name: String,
+    /// The selectors that authorizers may rely on: those of a collection, unless the verb is in the path.
     pub label_selector: Option<String>,
     pub field_selector: Option<String>,
+    pub route: Route,
+}
+
+/// How the path of a resource request spells its attributes. Handlers serve only the spellings that their resource has.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Route {
+    /// As in `/api/v1/watch/pods`.
+    pub verb_in_path: bool,
+    /// Whether the resource follows `namespaces/NAME`.
+    pub below_namespace: bool,
+    /// Otherwise a name comes from the field selector.
+    pub name_in_path: bool,
+    /// Before the tail.
+    pub has_empty_segment: bool,
+    /// What follows the subresource, with its leading slash and still percent-encoded.
+    pub tail: String,
 }
 
 /// The credentials presented with a request.
@@ -68,6 +86,8 @@ pub trait Authenticator: Send + Sync + 'static {
     /// impersonation headers through [`Authorizer`].
     async fn authenticate(&self, credentials: Credentials<'_>, notes: &mut Notes)
     -> Result<UserInfo, Status>;
+    /// Removes every header that proves or claims an identity, so that no handler can pass one on.
+    fn remove_credentials(&self, headers: &mut http::HeaderMap);
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,6 +102,10 @@ pub enum Decision {
 #[async_trait]
 pub trait Authorizer: Send + Sync + 'static {
     async fn authorize(&self, user: &UserInfo, request: &RequestInfo) -> Decision;
+    /// As [`Authorizer::authorize`], and why a request is allowed, which is slower to find out.
+    async fn explain(&self, user: &UserInfo, request: &RequestInfo) -> (Decision, String) {
+        (self.authorize(user, request).await, String::new())
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

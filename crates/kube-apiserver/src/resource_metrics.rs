@@ -269,7 +269,7 @@ impl ResourceMetrics {
         }
         let info = call.info.clone();
         let kind = match info.resource.as_str() {
-            "nodes" => "NodeMetrics",
+            "nodes" if !info.route.below_namespace => "NodeMetrics",
             "pods" => "PodMetrics",
             _ => return Err(Status::no_such_resource()),
         };
@@ -280,8 +280,8 @@ impl ResourceMetrics {
             None => Ok(LabelSelector::everything()),
             Some(text) => LabelSelector::parse(text).map_err(|e| Status::bad_request(e.to_string())),
         };
-        let labels = selector(call.query.get("labelSelector"))?;
-        let fields = match call.query.non_empty("fieldSelector") {
+        let labels = selector(info.label_selector.as_deref())?;
+        let fields = match info.field_selector.as_deref() {
             None => FieldSelector::everything(),
             Some(text) => FieldSelector::parse(text).map_err(|e| Status::bad_request(e.to_string()))?,
         };

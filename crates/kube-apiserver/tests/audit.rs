@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod common;
+#[path = "audit/events.rs"]
+mod events;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,6 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod common;
+#[path = "authorizers/forwarding.rs"]
+mod forwarding;
+#[path = "authorizers/scope.rs"]
+mod scope;
 
 use std::sync::Arc;
 use std::time::Duration;

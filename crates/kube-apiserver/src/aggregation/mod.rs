@@ -97,8 +97,8 @@ impl Aggregator {
         call: &mut Call,
     ) -> Option<Result<Response<Body>, Status>> {
         let (group, version) = {
-            let mut parts = call.uri.path().split('/').filter(|p| !p.is_empty());
-            let open_api = call.uri.path().starts_with("/openapi/v3/");
+            let mut parts = call.info.path.split('/').filter(|p| !p.is_empty());
+            let open_api = call.info.path.starts_with("/openapi/v3/");
             let mut parts = parts.by_ref().skip(if open_api { 2 } else { 0 });
             let (Some("apis"), Some(group)) = (parts.next(), parts.next()) else { return None };
             let version = parts.next();
@@ -115,6 +115,12 @@ impl Aggregator {
             }
             (group.to_owned(), version.map(str::to_owned))
         };
+        // An extension server may resolve these, and arrive at a path that was not authorized.
+        if call.info.route.has_empty_segment
+            || call.info.path.split('/').any(|part| matches!(part, "." | ".."))
+        {
+            return Some(Err(Status::no_such_resource()));
+        }
         let Some(version) = version else {
             let group = group_value(&self.known(), &group)?;
             let accept = call.accept(false).unwrap_or_default();
@@ -126,7 +132,7 @@ impl Aggregator {
         let service: Value = serde_json::from_slice(&service.body).ok()?;
         if !service["spec"]["service"].is_object() {
             let ours = group == resource_metrics::GROUP && version == resource_metrics::VERSION;
-            return if ours && !call.uri.path().starts_with("/openapi/") {
+            return if ours && !call.info.path.starts_with("/openapi/") {
                 Some(resource_metrics.serve(registry, kubelets, call).await)
             } else {
                 None
@@ -143,29 +149,32 @@ impl Aggregator {
         spec: &Value,
         call: &mut Call,
     ) -> Result<Response<Body>, Status> {
-        let upgrading = call.headers.contains_key(header::UPGRADE);
         let mut request = Request::new(std::mem::take(&mut call.body));
         *request.method_mut() = call.method.clone();
-        let path = call.uri.path_and_query().map_or("/", |p| p.as_str());
+        let path = match call.info.field_selector.is_some() || call.info.label_selector.is_some() {
+            // The authorizers relied on the selectors, so the extension server must read the same ones.
+            true => format!("{}?{}", call.uri.path(), call.query.encode()),
+            false => call.uri.path_and_query().map_or("/", |p| p.as_str()).to_owned(),
+        };
         *request.uri_mut() = path.parse().map_err(|_| Status::bad_request("the path cannot be proxied"))?;
-        let mut headers = if upgrading { call.headers.clone() } else { proxy::without_hops(&call.headers) };
-        identify(&mut headers, &call.user);
-        if !upgrading {
+        let mut headers = proxy::headers::forwarded(call);
+        identify(&mut headers, &call.user)?;
+        if !headers.contains_key(header::UPGRADE) {
             // This server compresses for the client.
             headers.remove(header::ACCEPT_ENCODING);
         }
         *request.headers_mut() = headers;
         let answer = self.transport.send(objects, spec, request).await?;
-        if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-            let Some(client) = call.upgrade.take() else {
-                return Err(Status::bad_request("Upgrade request required"));
-            };
-            return proxy::splice(registry, tasks, client, answer).await;
+        if proxy::concerns_upgrade(call, &answer) {
+            return proxy::splice(registry, tasks, call, answer).await;
+        }
+        if answer.status().is_redirection() && answer.headers().contains_key(header::LOCATION) {
+            return Ok(crate::http::respond::text(StatusCode::BAD_GATEWAY, proxy::REDIRECT_REFUSED));
         }
         let (head, body) = answer.into_parts();
         let mut response = Response::new(Body::Incoming(body));
         *response.status_mut() = head.status;
-        *response.headers_mut() = proxy::without_hops(&head.headers);
+        *response.headers_mut() = proxy::headers::without_hops(&head.headers);
         Ok(response)
     }
 
@@ -294,7 +303,8 @@ impl Aggregator {
         let mut request = Request::new(Body::Empty);
         *request.uri_mut() = path.parse().map_err(|_| format!("{path} is not a path"))?;
         request.headers_mut().insert(header::ACCEPT, HeaderValue::from_static("application/json"));
-        identify(request.headers_mut(), &UserInfo::new("system:kube-aggregator", &[SYSTEM_MASTERS]));
+        identify(request.headers_mut(), &UserInfo::new("system:kube-aggregator", &[SYSTEM_MASTERS]))
+            .map_err(|e| e.message)?;
         let fetch = async {
             let answer = self.transport.send(objects, spec, request).await.map_err(|e| e.message)?;
             let status = answer.status();
@@ -381,33 +391,26 @@ async fn register_local(objects: &dyn Objects, writer: &dyn Writer, local: Vec<(
     }
 }
 
-/// Passes the user on to the extension server, and removes headers meant for this server alone.
-fn identify(headers: &mut HeaderMap, user: &UserInfo) {
-    let ours: Vec<HeaderName> = headers
-        .keys()
-        .filter(|name| {
-            let name = name.as_str();
-            name.starts_with("x-remote-") || name.starts_with("impersonate-")
-        })
-        .cloned()
-        .collect();
-    for name in ours.into_iter().chain([header::AUTHORIZATION]) {
-        headers.remove(name);
-    }
-    let mut add = |name: &str, value: &str| {
-        if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::from_str(value)) {
-            headers.append(name, value);
+/// Passes the user on to the extension server, exactly or not at all.
+fn identify(headers: &mut HeaderMap, user: &UserInfo) -> Result<(), Status> {
+    let mut add = |name: &str, value: &str| match (HeaderName::try_from(name), HeaderValue::from_str(value)) {
+        // The receiver trims values, which would make "admin " another user.
+        (Ok(name), Ok(exact)) if value.trim_ascii() == value => {
+            headers.append(name, exact);
+            Ok(())
         }
+        _ => Err(Status::internal(format!("{value:?} cannot be passed on in the header {name}"))),
     };
-    add("x-remote-user", &user.name);
+    add("x-remote-user", &user.name)?;
     if !user.uid.is_empty() {
-        add("x-remote-uid", &user.uid);
+        add("x-remote-uid", &user.uid)?;
     }
-    user.groups.iter().for_each(|g| add("x-remote-group", g));
+    user.groups.iter().try_for_each(|g| add("x-remote-group", g))?;
     for (key, values) in &user.extra {
         let key = percent_encoding::utf8_percent_encode(key, percent_encoding::NON_ALPHANUMERIC).to_string();
-        values.iter().for_each(|v| add(&format!("x-remote-extra-{key}"), v));
+        values.iter().try_for_each(|v| add(&format!("x-remote-extra-{key}"), v))?;
     }
+    Ok(())
 }
 
 fn with_condition(service: &Value, verdict: (&str, &str, String), now: &str) -> Option<Value> {
@@ -607,17 +610,17 @@ mod tests {
     }
 
     #[test]
-    fn identity_replaces_what_the_client_claims() {
+    fn an_identity_is_passed_on_exactly_or_refused() {
         let mut headers = HeaderMap::new();
-        headers.insert("x-remote-user", HeaderValue::from_static("root"));
-        headers.insert("authorization", HeaderValue::from_static("Bearer x"));
         let mut user = UserInfo::new("alice", &["dev"]);
         user.extra.insert("example.com/Scope".into(), vec!["a".into()]);
-        identify(&mut headers, &user);
+        identify(&mut headers, &user).unwrap();
         assert_eq!(headers["x-remote-user"], "alice");
         assert_eq!(headers.get_all("x-remote-group").iter().count(), 2);
         assert!(headers.keys().any(|k| k.as_str().starts_with("x-remote-extra-example%2ecom")));
-        assert!(!headers.contains_key("authorization"));
+        for user in [UserInfo::new("admin ", &[]), UserInfo::new("a", &["line\nbreak"])] {
+            assert!(identify(&mut HeaderMap::new(), &user).is_err(), "{user:?}");
+        }
     }
 
     #[test]

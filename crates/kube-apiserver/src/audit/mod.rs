@@ -18,6 +18,7 @@ use apimachinery::user::UserInfo;
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
 use http::{HeaderMap, Response, header};
+use http_body_util::BodyExt as _;
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
@@ -32,7 +33,7 @@ use event::Event;
 
 use crate::authorization::reviews::user_json;
 use crate::http::Body;
-use crate::interfaces::RequestInfo;
+use crate::interfaces::{self, Impersonated, RequestInfo};
 use crate::metrics::{Families, Family};
 
 /// Reads a policy file for [`Config`]. Warnings are logged.
@@ -64,8 +65,15 @@ pub struct Audit {
     rejected: Arc<Family>,
 }
 
-/// One audited request.
+/// Longer user agents are cut, so that a client cannot push its events over a size limit.
+const USER_AGENT_BYTES_MAX: usize = 1024;
+
+/// One audited request. Its last event is sent at the latest when it is dropped, as it is when the client disconnects.
 pub struct Record {
+    /// The stage of the last event, until that is sent.
+    last_stage: Option<&'static str>,
+    annotations: BTreeMap<String, String>,
+    received: Timestamp,
     audit: Arc<Audit>,
     decision: Decision,
     event: Map<String, Value>,
@@ -93,7 +101,8 @@ fn sources(headers: &HeaderMap, peer: Option<std::net::IpAddr>) -> Vec<String> {
     };
     header(headers, "x-forwarded-for").into_iter().flat_map(|v| v.split(',')).for_each(&mut add);
     header(headers, "x-real-ip").into_iter().for_each(&mut add);
-    peer.into_iter().for_each(|ip| add(&ip.to_canonical().to_string()));
+    // The client writes the headers, so only the last address can be trusted.
+    out.extend(peer.map(|ip| ip.to_canonical().to_string()).filter(|peer| out.last() != Some(peer)));
     out
 }
 
@@ -139,23 +148,21 @@ impl Audit {
         futures::future::join_all(self.backends.iter().map(Backend::end)).await;
     }
 
-    /// Starts the audit record of an authenticated request, with its impersonated user and constraint; `None` if the
-    /// policy logs nothing. An error fails the request.
-    pub async fn begin(
+    /// The record of a request; `None` if the policy logs nothing. `user` is empty if the caller is unknown.
+    pub fn record(
         self: &Arc<Self>,
         id: &str,
         uri: &http::Uri,
         headers: &HeaderMap,
         info: &RequestInfo,
         user: &UserInfo,
-        impersonated: Option<(&UserInfo, &str)>,
         peer: Option<std::net::IpAddr>,
         received: Timestamp,
-    ) -> Result<Option<Record>, NotKept> {
-        let decision = self.policy.decide(impersonated.map_or(user, |(other, _)| other), info);
+    ) -> Option<Record> {
+        let decision = self.policy.decide(user, info);
         self.levels[decision.level as usize].fetch_add(1, Ordering::Relaxed);
         if decision.level == Level::None {
-            return Ok(None);
+            return None;
         }
         let mut event = Map::new();
         let mut set = |name: &str, value: Value| {
@@ -168,15 +175,11 @@ impl Audit {
         set("requestURI", uri.path_and_query().map_or("/", |p| p.as_str()).into());
         set("verb", info.verb.as_str().into());
         set("user", user_json(user));
-        if let Some((impersonated, constraint)) = impersonated {
-            set("impersonatedUser", user_json(impersonated));
-            if !constraint.is_empty() {
-                set("authenticationMetadata", json!({"impersonationConstraint": constraint}));
-            }
-        }
         set("sourceIPs", sources(headers, peer).into());
-        if let Some(agent) = header(headers, "user-agent") {
-            set("userAgent", agent.into());
+        if let Some(agent) = headers.get(header::USER_AGENT) {
+            let (kept, cut) = agent.as_bytes().split_at(agent.len().min(USER_AGENT_BYTES_MAX));
+            let mark = if cut.is_empty() { "" } else { "...TRUNCATED" };
+            set("userAgent", format!("{}{mark}", String::from_utf8_lossy(kept)).into());
         }
         if info.is_resource {
             let mut object = Map::new();
@@ -195,14 +198,16 @@ impl Audit {
             set("objectRef", object.into());
         }
         set("requestReceivedTimestamp", micro_time(received).into());
-        let record = Record { audit: self.clone(), decision, event, request_body: None };
-        if let Some(event) = record.event("RequestReceived", received)
-            && !self.send(event).await
-        {
-            self.rejected.inc(&[]);
-            return Err(NotKept);
-        }
-        Ok(Some(record))
+        Some(Record {
+            // All that is logged of a request that is refused before it begins.
+            last_stage: Some("ResponseStarted"),
+            annotations: BTreeMap::new(),
+            received,
+            audit: self.clone(),
+            decision,
+            event,
+            request_body: None,
+        })
     }
 }
 
@@ -211,6 +216,57 @@ impl Audit {
 pub struct NotKept;
 
 impl Record {
+    /// Logs that an authenticated request was received. An error fails the request.
+    pub async fn begin(&mut self) -> Result<(), NotKept> {
+        self.last_stage = Some("ResponseComplete");
+        if let Some(event) = self.event("RequestReceived", self.received)
+            && !self.audit.send(event).await
+        {
+            self.last_stage = None;
+            self.audit.rejected.inc(&[]);
+            return Err(NotKept);
+        }
+        Ok(())
+    }
+
+    pub fn impersonates(&mut self, other: &Impersonated) {
+        self.event.insert("impersonatedUser".to_owned(), user_json(&other.user));
+        if !other.constraint.is_empty() {
+            let metadata = json!({"impersonationConstraint": other.constraint});
+            self.event.insert("authenticationMetadata".to_owned(), metadata);
+        }
+    }
+
+    /// Notes the authorizers' decision.
+    pub fn decided(&mut self, decision: &interfaces::Decision, allowed_because: &str) {
+        let (decision, reason) = match decision {
+            interfaces::Decision::Allow => (Some("allow"), allowed_because),
+            interfaces::Decision::Deny(reason) => (Some("forbid"), reason.as_str()),
+            interfaces::Decision::Failed(_) => (None, "internal error"),
+        };
+        self.annotations.extend(decision.map(|d| ("authorization.k8s.io/decision".to_owned(), d.to_owned())));
+        self.annotations.insert("authorization.k8s.io/reason".to_owned(), reason.to_owned());
+    }
+
+    /// Notes the decoded body, which names the object where the path does not.
+    pub fn requested(&mut self, object: &Value) {
+        if let Some(reference) = self.event.get_mut("objectRef").and_then(Value::as_object_mut) {
+            for field in ["name", "uid", "resourceVersion"] {
+                if let Some(text) = object["metadata"][field].as_str().filter(|text| !text.is_empty()) {
+                    reference.entry(field).or_insert_with(|| text.into());
+                }
+            }
+        }
+        if self.wants_request() {
+            self.request_body = None;
+            self.event.insert("requestObject".to_owned(), self.trimmed(object.clone()));
+        }
+    }
+
+    pub fn panicked(&mut self) {
+        self.last_stage = Some("Panic");
+    }
+
     pub fn wants_request(&self) -> bool {
         self.decision.level >= Level::Request
     }
@@ -221,6 +277,12 @@ impl Record {
             return None;
         }
         let mut event = self.event.clone();
+        if let Some(object) = self.request_body.as_ref().and_then(|body| self.shown(body)) {
+            event.insert("requestObject".to_owned(), object);
+        }
+        if !self.annotations.is_empty() {
+            event.insert("annotations".to_owned(), json!(self.annotations));
+        }
         event.insert("stage".to_owned(), stage.into());
         event.insert("stageTimestamp".to_owned(), micro_time(at).into());
         Some(Event::new(self.decision.level, event))
@@ -234,7 +296,10 @@ impl Record {
 
     /// An object as the event shows it.
     fn shown(&self, bytes: &[u8]) -> Option<Value> {
-        let mut value: Value = serde_json::from_slice(bytes).ok()?;
+        serde_json::from_slice(bytes).ok().map(|value| self.trimmed(value))
+    }
+
+    fn trimmed(&self, mut value: Value) -> Value {
         if self.decision.omit_managed_fields {
             let forget = |object: &mut Value| {
                 if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
@@ -244,13 +309,13 @@ impl Record {
             forget(&mut value);
             value.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten().for_each(forget);
         }
-        Some(value)
+        value
     }
 
     /// Completes the record with the response; for a streaming response, when the stream ends.
     pub async fn end(
         mut self,
-        mut response: Response<Body>,
+        response: Response<Body>,
         failure: Option<&Status>,
         annotations: &BTreeMap<String, String>,
         long: bool,
@@ -269,12 +334,6 @@ impl Record {
         };
         status["code"] = code.into();
         self.event.insert("responseStatus".to_owned(), status);
-        if self.wants_request()
-            && let Some(body) = self.request_body.take()
-            && let Some(object) = self.shown(&body)
-        {
-            self.event.insert("requestObject".to_owned(), object);
-        }
         if self.decision.level == Level::RequestResponse
             && let Body::Pieces(pieces) = response.body()
             && header(response.headers(), header::CONTENT_TYPE.as_str())
@@ -283,48 +342,45 @@ impl Record {
         {
             self.event.insert("responseObject".to_owned(), object);
         }
-        let mut all = annotations.clone();
-        let decided = if failure.is_some_and(|f| f.code == 403 && f.reason == "Forbidden") && all.is_empty() {
-            "forbid"
-        } else {
-            "allow"
-        };
-        all.entry("authorization.k8s.io/decision".to_owned()).or_insert_with(|| decided.to_owned());
-        all.entry("authorization.k8s.io/reason".to_owned()).or_default();
-        self.event.insert("annotations".to_owned(), json!(all));
-        if !long {
-            self.emit("ResponseComplete").await;
+        for (key, value) in annotations {
+            self.annotations.entry(key.clone()).or_insert_with(|| value.clone());
+        }
+        let Some(stage) = self.last_stage else { return response };
+        if !long || stage != "ResponseComplete" {
+            self.emit(stage).await;
+            self.last_stage = None;
             return response;
         }
         self.emit("ResponseStarted").await;
-        let ending = Ending(Some(self));
-        let body = std::mem::take(response.body_mut());
-        *response.body_mut() = match body {
-            Body::Stream(stream) => Body::stream(stream.map(move |chunk| {
-                // Dropped with the stream.
-                let _ = &ending;
-                chunk
+        // The record is dropped with the body.
+        response.map(|body| match body {
+            Body::Stream(stream) => Body::stream(stream.inspect(move |_| {
+                let _record = &self;
             })),
-            other => other,
-        };
-        response
+            Body::Incoming(body) => Body::wrap(body.map_frame(move |frame| {
+                let _record = &self;
+                frame
+            })),
+            whole => whole,
+        })
     }
 }
 
-/// Logs the end of a response when it is dropped.
-struct Ending(Option<Record>);
-
-impl Drop for Ending {
+impl Drop for Record {
     fn drop(&mut self) {
-        let Some(record) = self.0.take() else { return };
-        if record.audit.backends.iter().any(Backend::waits) {
-            if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-                // Bounded by the webhook's timeout.
-                runtime.spawn(async move { record.emit("ResponseComplete").await });
-            }
-            return;
+        let Some(stage) = self.last_stage else { return };
+        let abandoned =
+            json!({"metadata": {}, "status": "Success", "message": "Connection closed early", "code": 200});
+        self.event.entry("responseStatus").or_insert(abandoned);
+        let Some(event) = self.event(stage, Timestamp::now()) else { return };
+        let audit = self.audit.clone();
+        let sending = async move { audit.send(event).await };
+        if !self.audit.backends.iter().any(Backend::waits) {
+            sending.now_or_never();
+        } else if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            // Bounded by the webhook's timeout.
+            runtime.spawn(sending);
         }
-        record.emit("ResponseComplete").now_or_never();
     }
 }
 
@@ -355,19 +411,10 @@ mod tests {
         let uri: http::Uri = "/api/v1/namespaces/a/configmaps?x=y".parse().unwrap();
         let received: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         let peer = Some("::ffff:192.0.2.1".parse().unwrap());
-        let record = audit
-            .begin(
-                "id",
-                &uri,
-                &headers,
-                &info,
-                &user,
-                Some((&other, "impersonate:user-info")),
-                peer,
-                received,
-            )
-            .await;
-        let mut record = record.unwrap().unwrap();
+        let mut record = audit.record("id", &uri, &headers, &info, &user, peer, received).unwrap();
+        record.begin().await.unwrap();
+        record.impersonates(&Impersonated { user: other, constraint: "impersonate:user-info".into() });
+        record.decided(&interfaces::Decision::Allow, "");
         assert!(record.wants_request());
         record.request_body =
             Some(Bytes::from_static(b"{\"metadata\":{\"name\":\"m\",\"managedFields\":[]}}"));
@@ -396,5 +443,12 @@ mod tests {
                 "requestReceivedTimestamp": "2026-01-01T00:00:00.000000Z",
                 "annotations": {"authorization.k8s.io/decision": "allow", "authorization.k8s.io/reason": "", "p/k": "v"}})
         );
+    }
+
+    #[test]
+    fn the_last_source_is_the_peer_whatever_the_client_claims() {
+        let mut headers = HeaderMap::new();
+        headers.insert("x-forwarded-for", "192.0.2.1, 192.0.2.9".parse().unwrap());
+        assert_eq!(sources(&headers, Some([192, 0, 2, 1].into())), ["192.0.2.1", "192.0.2.9", "192.0.2.1"]);
     }
 }

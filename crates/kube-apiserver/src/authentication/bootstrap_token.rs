@@ -40,7 +40,8 @@ fn parse(token: &str) -> Option<(&str, &str)> {
 fn user(stored: &Value, id: &str, secret: &str, clock: &Clock) -> Option<UserInfo> {
     let data = |key: &str| {
         let encoded = stored["data"][key].as_str()?;
-        String::from_utf8(STANDARD.decode(encoded).ok()?).ok()
+        // An expiration that is no text must not count as none.
+        Some(String::from_utf8_lossy(&STANDARD.decode(encoded).ok()?).into_owned())
     };
     let valid = stored["type"] == "bootstrap.kubernetes.io/token"
         && same(data("token-secret")?.as_bytes(), secret.as_bytes())
@@ -60,12 +61,19 @@ fn user(stored: &Value, id: &str, secret: &str, clock: &Clock) -> Option<UserInf
         if group.is_empty() {
             continue;
         }
-        if !group.starts_with("system:bootstrappers:") {
+        if !is_bootstrap_group(group) {
             return None;
         }
         groups.push(group.to_owned());
     }
     Some(UserInfo { name: format!("system:bootstrap:{id}"), groups, ..UserInfo::default() })
+}
+
+fn is_bootstrap_group(group: &str) -> bool {
+    let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    group.strip_prefix("system:bootstrappers:").is_some_and(|rest| {
+        rest.len() <= 256 && rest.ends_with(plain) && rest.chars().all(|c| plain(c) || c == ':' || c == '-')
+    })
 }
 
 /// Compares in constant time.
@@ -98,6 +106,16 @@ mod tests {
             if let Some(user) = got {
                 assert_eq!(user.groups, ["system:bootstrappers", "system:bootstrappers:x"]);
             }
+        }
+        for (key, value) in [
+            ("expiration", &b"\xff"[..]),
+            ("auth-extra-groups", b"system:masters"),
+            ("auth-extra-groups", b"system:bootstrappers:"),
+            ("auth-extra-groups", b"system:bootstrappers:a b"),
+        ] {
+            let mut stored = stored("2031-01-01T00:00:00Z", "true");
+            stored["data"][key] = STANDARD.encode(value).into();
+            assert_eq!(user(&stored, "abcdef", "0123456789abcdef", &now), None, "{stored}");
         }
         assert!(parse("abcdef.0123456789abcdef").is_some());
         assert!(parse("abcdeF.0123456789abcdef").is_none());

@@ -9,6 +9,7 @@ use std::time::Instant;
 use apimachinery::field_path::Path;
 use apimachinery::status::Status;
 use apimachinery::user::{ALL_AUTHENTICATED, ALL_UNAUTHENTICATED, ANONYMOUS, SYSTEM_MASTERS, UserInfo};
+use apimachinery::validation::{is_dns1123_label, is_dns1123_subdomain};
 
 use super::{configuration, request_header};
 use crate::interfaces::{Authorizer, Decision, Impersonated, RequestInfo};
@@ -80,19 +81,14 @@ impl Mode {
 }
 
 fn node_name(name: &str) -> Option<&str> {
-    name.strip_prefix("system:node:").filter(|n| apimachinery::validation::is_dns1123_subdomain(n))
+    name.strip_prefix("system:node:").filter(|n| is_dns1123_subdomain(n))
 }
 
 /// The user to impersonate; `None` without impersonation headers.
 pub fn wanted(headers: &http::HeaderMap) -> Result<Option<UserInfo>, Status> {
-    let text = |name: &str| headers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default().to_owned();
+    let text = |name: &str| headers.get(name).map(request_header::text).unwrap_or_default();
     let (name, uid) = (text("impersonate-user"), text("impersonate-uid"));
-    let groups: Vec<String> = headers
-        .get_all("impersonate-group")
-        .iter()
-        .filter_map(|v| v.to_str().ok())
-        .map(str::to_owned)
-        .collect();
+    let groups: Vec<String> = headers.get_all("impersonate-group").iter().map(request_header::text).collect();
     let extra: BTreeMap<String, Vec<String>> =
         request_header::extra(headers, &["impersonate-extra-".to_owned()]);
     if name.is_empty() {
@@ -126,7 +122,7 @@ fn in_go(uid: &str, groups: &[String], extra: &BTreeMap<String, Vec<String>>) ->
 fn service_account(name: &str) -> Option<(&str, &str)> {
     name.strip_prefix("system:serviceaccount:")?
         .split_once(':')
-        .filter(|(ns, n)| !ns.is_empty() && !n.is_empty())
+        .filter(|(namespace, name)| is_dns1123_label(namespace) && is_dns1123_subdomain(name))
 }
 
 /// Runs authorization checks for the impersonating user.
@@ -476,6 +472,14 @@ mod tests {
         ] {
             let refusal = of(ON, &admin, &[jane, header]).await.0.unwrap_err();
             assert!(refusal.code == 403 && refusal.message.contains(why), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn only_a_well_formed_name_is_a_service_accounts() {
+        assert_eq!(service_account("system:serviceaccount:a:b.c"), Some(("a", "b.c")));
+        for name in ["a:b:c", "a:", "A:b", "a.b:c"] {
+            assert_eq!(service_account(&format!("system:serviceaccount:{name}")), None, "{name}");
         }
     }
 }

@@ -16,16 +16,18 @@ pub mod x509;
 use std::sync::Arc;
 
 use apimachinery::status::Status;
-use apimachinery::user::{ALL_AUTHENTICATED, UserInfo};
+use apimachinery::user::{ALL_AUTHENTICATED, ALL_UNAUTHENTICATED, UserInfo};
 use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::FutureExt;
+use http::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL};
 
+use crate::http::{request_info, websocket};
 use crate::interfaces::{Authenticator, Credentials, Notes};
 use token_cache::{Outcome, TokenCache};
 
-const WEBSOCKET_TOKEN_PREFIX: &str = "base64url.bearer.authorization.k8s.io.";
+const WEBSOCKET_TOKEN_PREFIX: &[u8] = b"base64url.bearer.authorization.k8s.io.";
 
 /// Tries each authenticator in turn; the first that recognizes the credentials decides.
 pub struct Chain {
@@ -108,24 +110,40 @@ impl Chain {
     }
 }
 
-fn bearer_token(headers: &http::HeaderMap) -> Option<String> {
-    if let Some(value) = headers.get(http::header::AUTHORIZATION).and_then(|v| v.to_str().ok()) {
-        let (scheme, token) = value.trim().split_once(' ')?;
-        let token = token.trim();
-        return (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then(|| token.to_owned());
+/// The request's token; an error if it has one that cannot be read.
+fn bearer_token(headers: &http::HeaderMap) -> Result<Option<String>, Status> {
+    if let Some(value) = headers.get(AUTHORIZATION)
+        && let Some((scheme, token)) = String::from_utf8_lossy(value.as_bytes()).trim().split_once(' ')
+        && scheme.eq_ignore_ascii_case("bearer")
+    {
+        return Ok(Some(token.trim().to_owned()));
+    }
+    if !websocket::asked_for(headers) {
+        return Ok(None);
     }
     // Browsers cannot set headers on WebSockets; they put the token among the subprotocols.
-    let protocols = headers.get_all(http::header::SEC_WEBSOCKET_PROTOCOL);
-    protocols.iter().filter_map(|v| v.to_str().ok()).flat_map(|v| v.split(',')).find_map(|protocol| {
-        let encoded = protocol.trim().strip_prefix(WEBSOCKET_TOKEN_PREFIX)?;
-        let bytes = URL_SAFE_NO_PAD.decode(encoded.trim_end_matches('=')).ok()?;
-        String::from_utf8(bytes).ok().filter(|t| !t.is_empty())
-    })
+    let (tokens, others) = subprotocols(headers);
+    match tokens[..] {
+        [] => Ok(None),
+        // A handshake names one of the client's subprotocols, which must not be the token.
+        [token] if !others.is_empty() => {
+            let bytes = URL_SAFE_NO_PAD.decode(&token[WEBSOCKET_TOKEN_PREFIX.len()..]).ok();
+            bytes.and_then(|bytes| String::from_utf8(bytes).ok()).map(Some).ok_or_else(Status::unauthorized)
+        }
+        _ => Err(Status::unauthorized()),
+    }
+}
+
+/// The WebSocket subprotocols that carry a token, and the others.
+fn subprotocols(headers: &http::HeaderMap) -> (Vec<&[u8]>, Vec<&[u8]>) {
+    request_info::items(headers, SEC_WEBSOCKET_PROTOCOL)
+        .partition(|item| item.starts_with(WEBSOCKET_TOKEN_PREFIX))
 }
 
 /// Adds the group every authenticated user is in.
 pub fn authenticated(mut user: UserInfo) -> UserInfo {
-    if !user.in_group(ALL_AUTHENTICATED) && user.name != apimachinery::user::ANONYMOUS {
+    let decided = user.in_group(ALL_AUTHENTICATED) || user.in_group(ALL_UNAUTHENTICATED);
+    if !decided && user.name != apimachinery::user::ANONYMOUS {
         user.groups.push(ALL_AUTHENTICATED.to_owned());
     }
     user
@@ -157,7 +175,7 @@ impl Authenticator for Chain {
                 }
             }
         }
-        if let Some(token) = bearer_token(credentials.headers) {
+        if let Some(token) = bearer_token(credentials.headers)? {
             return match self.authenticate_token(&token, &self.audiences, notes).await {
                 Ok((user, _)) => Ok(authenticated(user)),
                 Err(why) => {
@@ -170,6 +188,26 @@ impl Authenticator for Chain {
             return Err(Status::unauthorized());
         }
         Ok(UserInfo::anonymous())
+    }
+
+    fn remove_credentials(&self, headers: &mut http::HeaderMap) {
+        let claims_identity = |name: &str| {
+            name == AUTHORIZATION
+                || name.starts_with("impersonate-")
+                || name.starts_with("x-remote-")
+                || self.request_header.as_ref().is_some_and(|proxy| proxy.reads(name))
+        };
+        let names: Vec<_> = headers.keys().filter(|name| claims_identity(name.as_str())).cloned().collect();
+        for name in names {
+            headers.remove(name);
+        }
+        let (tokens, others) = subprotocols(headers);
+        if !tokens.is_empty() {
+            match http::HeaderValue::from_bytes(&others.join(&b", "[..])) {
+                Ok(others) if !others.is_empty() => headers.insert(SEC_WEBSOCKET_PROTOCOL, others),
+                _ => headers.remove(SEC_WEBSOCKET_PROTOCOL),
+            };
+        }
     }
 }
 
@@ -184,16 +222,37 @@ mod tests {
             ("authorization", "bearer  abc ", Some("abc")),
             ("authorization", "Basic abc", None),
             ("authorization", "Bearer ", None),
-            (
-                "sec-websocket-protocol",
-                "v5.channel.k8s.io, base64url.bearer.authorization.k8s.io.YWJj",
-                Some("abc"),
-            ),
-            ("sec-websocket-protocol", "v5.channel.k8s.io", None),
         ] {
             let mut headers = http::HeaderMap::new();
             headers.insert(http::HeaderName::from_static(name), value.parse().unwrap());
-            assert_eq!(bearer_token(&headers).as_deref(), want, "{value}");
+            assert_eq!(bearer_token(&headers).unwrap().as_deref(), want, "{value}");
         }
+    }
+
+    #[test]
+    fn a_subprotocol_carries_one_token_and_only_for_a_websocket() {
+        for (upgrade, protocols, want) in [
+            ("websocket", "chat, T.YWJj", Ok(Some("abc"))),
+            ("websocket", "chat", Ok(None)),
+            ("SPDY/3.1", "chat, T.YWJj", Ok(None)),
+            ("websocket", "T.YWJj", Err(401)),
+            ("websocket", "chat, T.YWJj, T.YWJk", Err(401)),
+            ("websocket", "chat, T.!", Err(401)),
+        ] {
+            let mut headers = http::HeaderMap::new();
+            headers.insert("connection", "Upgrade".parse().unwrap());
+            headers.insert("upgrade", upgrade.parse().unwrap());
+            let offered = protocols.replace("T.", "base64url.bearer.authorization.k8s.io.");
+            headers.insert(SEC_WEBSOCKET_PROTOCOL, offered.parse().unwrap());
+            let got = bearer_token(&headers).map_err(|status| status.code);
+            assert_eq!(got, want.map(|token| token.map(str::to_owned)), "{upgrade} {protocols}");
+        }
+    }
+
+    #[test]
+    fn a_user_who_is_marked_unauthenticated_stays_so() {
+        let user =
+            UserInfo { name: "a".into(), groups: vec![ALL_UNAUTHENTICATED.into()], ..UserInfo::default() };
+        assert!(!authenticated(user).in_group(ALL_AUTHENTICATED));
     }
 }

@@ -47,16 +47,23 @@ impl RequestHeader {
         Ok(RequestHeader { verifier: Verifier::new(ca_pem)?, clock, options })
     }
 
+    /// Whether a header is one of those that name the user.
+    pub fn reads(&self, header: &str) -> bool {
+        let Options { username_headers, uid_headers, group_headers, extra_header_prefixes, .. } =
+            &self.options;
+        username_headers
+            .iter()
+            .chain(uid_headers)
+            .chain(group_headers)
+            .any(|name| name.eq_ignore_ascii_case(header))
+            || extra_key(header, extra_header_prefixes).is_some()
+    }
+
     /// `Ok(None)` if the client is not a front proxy; `Err` if its name is not allowed.
     pub fn user(&self, credentials: &Credentials<'_>) -> Result<Option<UserInfo>, NotAllowed> {
         let Some(leaf) = credentials.peer_certificates.first() else { return Ok(None) };
         let first = |names: &[String]| {
-            names
-                .iter()
-                .filter_map(|n| credentials.headers.get(n.as_str()))
-                .filter_map(|v| v.to_str().ok())
-                .find(|v| !v.is_empty())
-                .map(str::to_owned)
+            names.iter().filter_map(|n| credentials.headers.get(n.as_str())).find(|v| !v.is_empty()).map(text)
         };
         let Some(name) = first(&self.options.username_headers) else { return Ok(None) };
         if self.verifier.verify(credentials.peer_certificates, &self.clock).is_err() {
@@ -67,24 +74,31 @@ impl RequestHeader {
             return Err(NotAllowed);
         }
         let groups = self.options.group_headers.iter().flat_map(|n| credentials.headers.get_all(n.as_str()));
-        let groups = groups.filter_map(|v| v.to_str().ok()).map(str::to_owned).collect();
+        let groups = groups.filter(|v| !v.is_empty()).map(text).collect();
         let extra = extra(credentials.headers, &self.options.extra_header_prefixes);
         Ok(Some(UserInfo { name, uid: first(&self.options.uid_headers).unwrap_or_default(), groups, extra }))
     }
+}
+
+/// A header's value. Names need not be ASCII, and one that cannot be read must not count as absent.
+pub fn text(value: &http::HeaderValue) -> String {
+    String::from_utf8_lossy(value.as_bytes()).into_owned()
+}
+
+fn extra_key<'a>(header: &'a str, prefixes: &[String]) -> Option<&'a str> {
+    prefixes.iter().find_map(|prefix| {
+        let (head, key) = header.split_at_checked(prefix.len())?;
+        head.eq_ignore_ascii_case(prefix).then_some(key)
+    })
 }
 
 /// The values of headers with one of the prefixes, by the percent-decoded, lower-case rest of their names.
 pub fn extra(headers: &http::HeaderMap, prefixes: &[String]) -> BTreeMap<String, Vec<String>> {
     let mut out: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for (name, value) in headers {
-        let name = name.as_str();
-        let rest = prefixes.iter().find_map(|p| {
-            let head = name.get(..p.len())?;
-            head.eq_ignore_ascii_case(p).then(|| &name[p.len()..])
-        });
-        if let (Some(rest), Ok(value)) = (rest.filter(|r| !r.is_empty()), value.to_str()) {
+        if let Some(rest) = extra_key(name.as_str(), prefixes).filter(|rest| !rest.is_empty()) {
             let key = percent_encoding::percent_decode_str(rest).decode_utf8_lossy().to_lowercase();
-            out.entry(key).or_default().push(value.to_owned());
+            out.entry(key).or_default().push(text(value));
         }
     }
     out

@@ -119,8 +119,10 @@ impl Policy {
     }
 
     fn is_about(&self, user: &UserInfo) -> bool {
-        let name = self.user.is_empty() || self.user == "*" || self.user == user.name;
-        let group = self.group.is_empty() || self.group == "*" || user.in_group(&self.group);
+        // A wildcard does not include anonymous requests.
+        let any = |pattern: &str| pattern.is_empty() || pattern == "*" && user.in_group(ALL_AUTHENTICATED);
+        let name = any(&self.user) || self.user == user.name;
+        let group = any(&self.group) || user.in_group(&self.group);
         name && group && !(self.user.is_empty() && self.group.is_empty())
     }
 
@@ -199,6 +201,18 @@ mod tests {
         ] {
             let error = Policies::parse("f", text).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
+        }
+    }
+
+    #[test]
+    fn wildcards_match_only_authenticated_users() {
+        let request = RequestInfo { verb: "get".into(), path: "/x".into(), ..RequestInfo::default() };
+        for field in ["user", "group"] {
+            let line = serde_json::json!({"apiVersion": API_VERSION, "kind": "Policy",
+                "spec": {field: "*", "nonResourcePath": "*"}});
+            let policies = Policies::parse("f", &line.to_string()).unwrap();
+            assert!(policies.allow(&UserInfo::new("x", &[]), &request));
+            assert!(!policies.allow(&UserInfo::anonymous(), &request), "{field}");
         }
     }
 }

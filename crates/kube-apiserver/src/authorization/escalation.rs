@@ -11,8 +11,13 @@ use super::rbac::{GROUP, RoleRef};
 use super::rule::{PolicyRule, describe, uncovered};
 use crate::interfaces::{AdmissionRequest, Operation, RequestInfo};
 
-fn rules_of(object: &Value) -> Vec<PolicyRule> {
-    serde_json::from_value(object["rules"].clone()).unwrap_or_default()
+/// A role with more single permissions is not compared with the user's: a few kilobytes of lists multiply to billions.
+const PERMISSIONS_MAX: usize = 100_000;
+
+fn rules_of(object: &Value) -> Result<Vec<PolicyRule>, Status> {
+    let rules: Option<Vec<PolicyRule>> =
+        serde_json::from_value(object["rules"].clone()).map_err(Status::internal)?;
+    Ok(rules.unwrap_or_default())
 }
 
 fn everything() -> Vec<PolicyRule> {
@@ -57,7 +62,7 @@ fn only_collects(object: &Value, old: &Value) -> bool {
 /// Rejects roles and bindings that grant permissions the user does not hold.
 pub fn check(chain: &Chain, request: &AdmissionRequest<'_>) -> Result<(), Status> {
     let writes = matches!(request.operation, Operation::Create | Operation::Update);
-    if request.group != GROUP || !writes || chain.rbac_is_off() || request.user.in_group(SYSTEM_MASTERS) {
+    if request.group != GROUP || !writes || request.user.in_group(SYSTEM_MASTERS) {
         return Ok(());
     }
     if request.old_object.is_some_and(|old| only_collects(request.object, old)) {
@@ -66,11 +71,13 @@ pub fn check(chain: &Chain, request: &AdmissionRequest<'_>) -> Result<(), Status
     let (user, object) = (request.user, &*request.object);
     match request.resource {
         "roles" | "clusterroles" => {
-            let escalate = access_request("escalate", request.resource, request.name, request.namespace);
+            // The name counts only if it is in the path, as for the request itself.
+            let name = if request.options["kind"] == "CreateOptions" { "" } else { request.name };
+            let escalate = access_request("escalate", request.resource, name, request.namespace);
             if chain.decide_now(user, &escalate).is_allowed() {
                 return Ok(());
             }
-            confirm(chain, request, &rules_of(object))?;
+            confirm(chain, request, &rules_of(object)?)?;
             if aggregates(object) || request.old_object.is_some_and(aggregates) {
                 let owned = chain.rbac.rules(user, "").0;
                 if !uncovered(&owned, &everything()).is_empty() {
@@ -107,6 +114,12 @@ fn refused(request: &AdmissionRequest<'_>, message: &str) -> Status {
 
 fn confirm(chain: &Chain, request: &AdmissionRequest<'_>, wanted: &[PolicyRule]) -> Result<(), Status> {
     let user: &UserInfo = request.user;
+    if wanted.iter().map(PolicyRule::permissions).fold(0, usize::saturating_add) > PERMISSIONS_MAX {
+        let why = format!(
+            "granting more than {PERMISSIONS_MAX} permissions at once needs the verb escalate or bind"
+        );
+        return Err(refused(request, &why));
+    }
     let (owned, unresolved) = chain.rbac.rules(user, request.namespace);
     let missing = uncovered(&owned, wanted);
     if missing.is_empty() {
@@ -151,7 +164,11 @@ mod tests {
             |name: &str| json!({"metadata": {"name": "b"}, "roleRef": {"kind": "ClusterRole", "name": name}});
         let everything = json!({"metadata": {"name": "r"}, "rules": [],
             "aggregationRule": {"clusterRoleSelectors": [{"matchLabels": {"a": "b"}}]}});
+        let many = vec!["a"; 1000];
+        let huge = json!([{"verbs": many, "apiGroups": many, "resources": many, "resourceNames": many}]);
         for (user, group, resource, object, want) in [
+            ("alice", "", "clusterroles", role("r", huge), Some("more than 100000 permissions")),
+            ("alice", "", "clusterroles", role("r", rules(json!(["*", null]))), Some("Internal error")),
             ("alice", "", "clusterroles", role("r", rules(json!(["get"]))), None),
             (
                 "alice",

@@ -215,11 +215,6 @@ impl Chain {
         Ok(())
     }
 
-    /// Without RBAC there is nothing that roles could grant.
-    pub fn rbac_is_off(&self) -> bool {
-        !self.modes.contains(&Mode::Rbac)
-    }
-
     /// A user's rules in a namespace, and the reasons why the list may be incomplete.
     pub fn rules(&self, user: &UserInfo, namespace: &str) -> (Vec<PolicyRule>, Vec<String>) {
         let all = || {
@@ -409,10 +404,14 @@ impl Authorizer for Chain {
                 return Decision::Allow;
             }
         }
-        match Box::pin(self.decide(user, request)).await {
-            Opinion { verdict: Verdict::Allow, .. } => Decision::Allow,
-            Opinion { error: Some(why), .. } => Decision::Failed(why),
-            Opinion { reason, .. } => Decision::Deny(reason),
+        self.explain(user, request).await.0
+    }
+
+    async fn explain(&self, user: &UserInfo, request: &RequestInfo) -> (Decision, String) {
+        match self.decide(user, request).await {
+            Opinion { verdict: Verdict::Allow, reason, .. } => (Decision::Allow, reason),
+            Opinion { error: Some(why), .. } => (Decision::Failed(why), String::new()),
+            Opinion { reason, .. } => (Decision::Deny(reason), String::new()),
         }
     }
 }

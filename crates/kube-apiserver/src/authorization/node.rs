@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use apimachinery::object::Encoded;
+use apimachinery::selector::FieldSelector;
 use apimachinery::user::UserInfo;
 use serde_json::Value;
 
@@ -151,8 +152,11 @@ impl NodeAuthorizer {
 
     fn related(&self, node: &str, kind: Kind, request: &RequestInfo) -> Result<(), String> {
         named(request)?;
-        let name = single_name(request);
-        if self.pods_refer(node, kind, &request.namespace, name) { Ok(()) } else { Err(unrelated(node)) }
+        if self.pods_refer(node, kind, &request.namespace, &request.name) {
+            Ok(())
+        } else {
+            Err(unrelated(node))
+        }
     }
 
     fn pods(&self, node: &str, namespace: &str) -> impl Iterator<Item = Arc<Encoded>> {
@@ -177,15 +181,7 @@ impl NodeAuthorizer {
     fn volume_secret(&self, node: &str, namespace: &str, name: &str) -> bool {
         self.objects.list("", "persistentvolumes", None).iter().filter_map(|v| value(v)).any(|volume| {
             let spec = &volume["spec"];
-            let claim_namespace = spec["claimRef"]["namespace"].as_str().unwrap_or_default();
-            let sources = spec.as_object().into_iter().flatten().map(|(_, source)| source);
-            let needs = sources.filter(|s| s.is_object()).any(|source| {
-                let refs = source.as_object().into_iter().flatten();
-                refs.filter(|(key, _)| key.ends_with("ecretRef")).any(|(_, r)| {
-                    r["name"] == name && r["namespace"].as_str().unwrap_or(claim_namespace) == namespace
-                })
-            });
-            needs && self.claim_on_node(node, spec)
+            node_secrets(spec).any(|secret| secret == (namespace, name)) && self.claim_on_node(node, spec)
         })
     }
 
@@ -261,32 +257,35 @@ fn only_get(request: &RequestInfo) -> Result<(), String> {
 }
 
 fn named(request: &RequestInfo) -> Result<(), String> {
-    if single_name(request).is_empty() { Err("No Object name found".into()) } else { Ok(()) }
-}
-
-/// The object a request is about: named in its path, or by a field selector on its name.
-fn single_name(request: &RequestInfo) -> &str {
-    if !request.name.is_empty() {
-        return &request.name;
-    }
-    let selector = request.field_selector.as_deref().unwrap_or_default();
-    selector.split(',').find_map(|part| equals(part, "metadata.name")).unwrap_or_default()
-}
-
-fn equals<'a>(part: &'a str, field: &str) -> Option<&'a str> {
-    let rest = part.strip_prefix(field)?;
-    rest.strip_prefix("==").or_else(|| rest.strip_prefix('='))
+    if request.name.is_empty() { Err("No Object name found".into()) } else { Ok(()) }
 }
 
 fn selects(request: &RequestInfo, field: &str, want: &str) -> bool {
-    let selector = request.field_selector.as_deref().unwrap_or_default();
-    selector.split(',').any(|part| equals(part, field) == Some(want))
+    let selector = request.field_selector.as_deref().and_then(|text| FieldSelector::parse(text).ok());
+    selector
+        .is_some_and(|s| s.terms().iter().any(|term| term.equal && term.field == field && term.value == want))
+}
+
+/// Namespace and name of the secrets that a node needs to mount a persistent volume. Those of a CSI driver's controller
+/// are not among them.
+fn node_secrets(spec: &Value) -> impl Iterator<Item = (&str, &str)> {
+    const REFERENCES: [&str; 4] =
+        ["secretRef", "nodeStageSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"];
+    let sources = spec.as_object().into_iter().flat_map(|spec| spec.values());
+    let references = sources
+        .flat_map(|source| REFERENCES.map(|field| (&source[field]["namespace"], &source[field]["name"])));
+    let azure = (&spec["azureFile"]["secretNamespace"], &spec["azureFile"]["secretName"]);
+    references.chain([azure]).filter_map(move |(namespace, name)| {
+        let namespace =
+            namespace.as_str().filter(|n| !n.is_empty()).or(spec["claimRef"]["namespace"].as_str());
+        Some((namespace?, name.as_str()?))
+    })
 }
 
 fn node_object(node: &str, request: &RequestInfo) -> Result<(), String> {
     match (request.subresource.as_str(), request.verb.as_str()) {
         ("", "create" | "update" | "patch") | ("status", "update" | "patch") => Ok(()),
-        ("", "get" | "list" | "watch") => match single_name(request) {
+        ("", "get" | "list" | "watch") => match request.name.as_str() {
             name if name == node => Ok(()),
             "" => Err(format!("node '{node}' cannot read all nodes, only its own Node object")),
             name => Err(format!("node '{node}' cannot read '{name}', only its own Node object")),
@@ -348,9 +347,13 @@ fn references(pod: &Value) -> impl Iterator<Item = (Kind, String)> {
     }
     for claim in list(&spec["resourceClaims"]) {
         add(Kind::ResourceClaim, &claim["resourceClaimName"]);
-    }
-    for claim in list(&pod["status"]["resourceClaimStatuses"]) {
-        add(Kind::ResourceClaim, &claim["resourceClaimName"]);
+        if claim["resourceClaimTemplateName"].is_string() {
+            for status in
+                list(&pod["status"]["resourceClaimStatuses"]).iter().filter(|s| s["name"] == claim["name"])
+            {
+                add(Kind::ResourceClaim, &status["resourceClaimName"]);
+            }
+        }
     }
     add(Kind::ResourceClaim, &pod["status"]["extendedResourceClaimStatus"]["resourceClaimName"]);
     out.into_iter()
@@ -375,8 +378,13 @@ mod tests {
         );
         let volume = json!({"metadata": {"name": "v"}, "spec": {
             "claimRef": {"namespace": "a", "name": "c"},
-            "csi": {"nodePublishSecretRef": {"namespace": "k", "name": "driver"}}}});
+            "csi": {"nodePublishSecretRef": {"namespace": "k", "name": "driver"},
+                "controllerPublishSecretRef": {"namespace": "k", "name": "controller"},
+                "controllerExpandSecretRef": {"namespace": "k", "name": "controller"}}}});
         objects.put("", "persistentvolumes", volume);
+        let azure = json!({"metadata": {"name": "azure"}, "spec": {
+            "claimRef": {"namespace": "a", "name": "c"}, "azureFile": {"secretName": "share"}}});
+        objects.put("", "persistentvolumes", azure);
         let authorizer = NodeAuthorizer::new(Arc::new(objects), vec![]);
         let user = |node: &str| UserInfo::new(format!("system:node:{node}"), &["system:nodes"]);
         for (node, verb, resource, sub, ns, name, want) in [
@@ -385,6 +393,8 @@ mod tests {
             ("n1", "get", "secrets", "", "b", "s", false),
             ("n2", "get", "secrets", "", "a", "s", false),
             ("n1", "get", "secrets", "", "k", "driver", true),
+            ("n1", "get", "secrets", "", "k", "controller", false),
+            ("n1", "get", "secrets", "", "a", "share", true),
             ("n1", "update", "secrets", "", "a", "s", false),
             ("n1", "list", "secrets", "", "a", "", false),
             ("n1", "watch", "configmaps", "", "a", "cm", true),
@@ -422,5 +432,14 @@ mod tests {
         assert!(authorizer.authorize(&user("n1"), &request).unwrap().is_ok());
         assert!(authorizer.authorize(&user("n2"), &request).unwrap().is_err());
         assert!(authorizer.authorize(&UserInfo::new("x", &[]), &request).is_none());
+    }
+
+    #[test]
+    fn a_status_names_only_claims_that_were_made_from_the_pods_templates() {
+        let pod = json!({"spec": {"resourceClaims": [
+                {"name": "made", "resourceClaimTemplateName": "t"}, {"name": "given", "resourceClaimName": "a"}]},
+            "status": {"resourceClaimStatuses": [
+                {"name": "made", "resourceClaimName": "b"}, {"name": "given", "resourceClaimName": "foreign"}]}});
+        assert_eq!(references(&pod).map(|(_, name)| name).collect::<Vec<_>>(), ["b", "a"]);
     }
 }

@@ -39,7 +39,9 @@ fn strings(value: &Value) -> Vec<String> {
 /// `authentication.k8s.io/v1` UserInfo.
 pub fn user_json(user: &UserInfo) -> Value {
     let mut out = Map::new();
-    out.insert("username".into(), json!(user.name));
+    if !user.name.is_empty() {
+        out.insert("username".into(), json!(user.name));
+    }
     if !user.uid.is_empty() {
         out.insert("uid".into(), json!(user.uid));
     }
@@ -59,42 +61,54 @@ fn described(spec: &Value) -> RequestInfo {
         return RequestInfo {
             verb: text(&resource["verb"]),
             is_resource: true,
-            path: String::new(),
             group: text(&resource["group"]),
-            version: text(&resource["version"]),
+            version: resource["version"].as_str().filter(|v| !v.is_empty()).unwrap_or("*").to_owned(),
             resource: text(&resource["resource"]),
             subresource: text(&resource["subresource"]),
             namespace: text(&resource["namespace"]),
             name: text(&resource["name"]),
-            label_selector: selector(&resource["labelSelector"]),
-            field_selector: selector(&resource["fieldSelector"]),
+            label_selector: selector(&resource["labelSelector"], label_term),
+            field_selector: selector(&resource["fieldSelector"], field_term),
+            ..RequestInfo::default()
         };
     }
     let path = &spec["nonResourceAttributes"];
     RequestInfo { verb: text(&path["verb"]), path: text(&path["path"]), ..RequestInfo::default() }
 }
 
-fn selector(value: &Value) -> Option<String> {
+/// A requirement in the syntax of a selector; `None` if that cannot say it.
+type Term = fn(&Value) -> Option<String>;
+
+fn selector(value: &Value, term: Term) -> Option<String> {
     if let Some(raw) = value["rawSelector"].as_str().filter(|r| !r.is_empty()) {
         return Some(raw.to_owned());
     }
-    let parts: Vec<String> = value["requirements"]
-        .as_array()?
-        .iter()
-        .filter_map(|r| {
-            let (key, values) = (r["key"].as_str()?, strings(&r["values"]));
-            match (r["operator"].as_str()?, values.as_slice()) {
-                ("In", [one]) => Some(format!("{key}={one}")),
-                ("In", many) => Some(format!("{key} in ({})", many.join(","))),
-                ("NotIn", [one]) => Some(format!("{key}!={one}")),
-                ("NotIn", many) => Some(format!("{key} notin ({})", many.join(","))),
-                ("Exists", _) => Some(key.to_owned()),
-                ("DoesNotExist", _) => Some(format!("!{key}")),
-                _ => None,
-            }
-        })
-        .collect();
-    Some(parts.join(","))
+    Some(value["requirements"].as_array()?.iter().filter_map(term).collect::<Vec<_>>().join(","))
+}
+
+fn label_term(requirement: &Value) -> Option<String> {
+    let (key, values) = (requirement["key"].as_str()?, strings(&requirement["values"]));
+    match (requirement["operator"].as_str()?, values.as_slice()) {
+        ("In", [one]) => Some(format!("{key}={one}")),
+        ("In", many) => Some(format!("{key} in ({})", many.join(","))),
+        ("NotIn", [one]) => Some(format!("{key}!={one}")),
+        ("NotIn", many) => Some(format!("{key} notin ({})", many.join(","))),
+        ("Exists", _) => Some(key.to_owned()),
+        ("DoesNotExist", _) => Some(format!("!{key}")),
+        _ => None,
+    }
+}
+
+/// Keys and values of fields are not validated, so they must not become further terms.
+fn field_term(requirement: &Value) -> Option<String> {
+    let key = requirement["key"].as_str().filter(|key| !key.contains(['\\', ',', '=', '!']))?;
+    let [value] = <[String; 1]>::try_from(strings(&requirement["values"])).ok()?;
+    let equal = FieldSelector::equal(key, &value).to_string();
+    match requirement["operator"].as_str()? {
+        "In" => Some(equal),
+        "NotIn" => Some(equal.replacen('=', "!=", 1)),
+        _ => None,
+    }
 }
 
 /// The attributes of a path as upstream shows them.
@@ -220,12 +234,10 @@ fn selector_problems(attributes: &Value) -> Vec<FieldError> {
 
 /// Messages for the selectors that had to be ignored.
 fn ignored(attributes: &Value, request: &RequestInfo) -> Vec<String> {
-    let unread = |name: &str, selector: &Option<String>, reads: &dyn Fn(&str) -> bool| {
+    let unread = |name: &str, selector: &Option<String>, term: Term, reads: &dyn Fn(&str) -> bool| {
         let text = selector.as_deref()?;
         let requirements = attributes[name]["requirements"].as_array().map_or(&[][..], Vec::as_slice);
-        let known =
-            |r: &&Value| matches!(r["operator"].as_str(), Some("In" | "NotIn" | "Exists" | "DoesNotExist"));
-        let taken = requirements.iter().filter(known).count();
+        let taken = requirements.iter().filter_map(term).count();
         let how = if !reads(text) || !requirements.is_empty() && taken == 0 {
             "ignored"
         } else if taken < requirements.len() {
@@ -235,8 +247,10 @@ fn ignored(attributes: &Value, request: &RequestInfo) -> Vec<String> {
         };
         Some(format!("spec.resourceAttributes.{name} {how} due to parse error"))
     };
-    let fields = unread("fieldSelector", &request.field_selector, &|s| FieldSelector::parse(s).is_ok());
-    let labels = unread("labelSelector", &request.label_selector, &|s| LabelSelector::parse(s).is_ok());
+    let fields =
+        unread("fieldSelector", &request.field_selector, field_term, &|s| FieldSelector::parse(s).is_ok());
+    let labels =
+        unread("labelSelector", &request.label_selector, label_term, &|s| LabelSelector::parse(s).is_ok());
     fields.into_iter().chain(labels).collect()
 }
 
@@ -266,7 +280,7 @@ impl Answers {
                 name: text(&spec["user"]),
                 uid: text(&spec["uid"]),
                 groups: strings(&spec["groups"]),
-                extra: extra.map(|(k, v)| (k.to_lowercase(), strings(v))).collect(),
+                extra: extra.map(|(k, v)| (k.clone(), strings(v))).collect(),
             }
         };
         let opinion = self.authorizers.decide(&subject, &request).await;
@@ -391,5 +405,25 @@ impl Reviews for Answers {
     ) -> Result<Option<Impersonated>, Status> {
         let authorizer = &*self.authorizers;
         authentication::impersonation::impersonate(authorizer, user, headers, request, &self.families).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_field_requirement_stays_one_term() {
+        for (key, operator, values, want) in [
+            ("a", "In", json!(["b,spec.nodeName=n"]), r"a=b\,spec.nodeName\=n"),
+            ("a", "NotIn", json!(["b"]), "a!=b"),
+            ("a=b,spec.nodeName", "In", json!(["n"]), ""),
+            ("a", "In", json!(["b", "c"]), ""),
+            ("a", "Exists", json!([]), ""),
+        ] {
+            let selector = json!({"requirements": [{"key": key, "operator": operator, "values": values}]});
+            let request = described(&json!({"resourceAttributes": {"fieldSelector": selector}}));
+            assert_eq!(request.field_selector.as_deref(), Some(want));
+        }
     }
 }

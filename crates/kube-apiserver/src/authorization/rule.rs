@@ -1,6 +1,6 @@
 //! Policy rules: what one allows, and whether one set of rules covers another.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use serde::{Deserialize, Serialize};
 
@@ -46,6 +46,13 @@ impl PolicyRule {
         has_or_all(&self.api_groups, &request.group)
             && self.resources.iter().any(|r| resource_matches(r, &request.resource, &request.subresource))
             && (self.resource_names.is_empty() || has(&self.resource_names, &request.name))
+    }
+
+    /// How many single permissions the rule grants: the product of its lists.
+    pub fn permissions(&self) -> usize {
+        let factors = [self.api_groups.len(), self.resources.len(), self.resource_names.len().max(1)];
+        let objects = factors.into_iter().fold(1, usize::saturating_mul);
+        objects.saturating_add(self.non_resource_urls.len()).saturating_mul(self.verbs.len())
     }
 
     /// The rule as rules of one verb, one group, one resource and at most one name each.
@@ -145,20 +152,15 @@ pub fn uncovered(owned: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule>
 
 /// Joins atoms that differ only in their verb and prints them, sorted, one per line.
 pub fn describe(rules: &[PolicyRule]) -> String {
-    let mut merged: Vec<PolicyRule> = Vec::new();
+    let mut merged: HashMap<PolicyRule, Vec<String>> = HashMap::new();
     for rule in rules {
-        let same = merged.iter_mut().find(|m| {
-            m.api_groups == rule.api_groups
-                && m.resources == rule.resources
-                && m.resource_names == rule.resource_names
-                && m.non_resource_urls == rule.non_resource_urls
-        });
-        match same {
-            Some(m) => m.verbs.extend(rule.verbs.iter().cloned()),
-            None => merged.push(rule.clone()),
-        }
+        merged
+            .entry(PolicyRule { verbs: Vec::new(), ..rule.clone() })
+            .or_default()
+            .extend(rule.verbs.iter().cloned());
     }
-    let lines: BTreeSet<String> = merged.iter().map(PolicyRule::compact).collect();
+    let lines: BTreeSet<String> =
+        merged.into_iter().map(|(rule, verbs)| PolicyRule { verbs, ..rule }.compact()).collect();
     lines.into_iter().collect::<Vec<_>>().join("\n")
 }
 

@@ -55,7 +55,7 @@ fn paths(server: &Server) -> Vec<String> {
 
 /// Whether a path accepts any HTTP method, as upstream's paths do unless they are routed by method.
 fn takes_any_method(server: &Server, call: &Call) -> bool {
-    let parts: Vec<&str> = call.uri.path().split('/').filter(|p| !p.is_empty()).collect();
+    let parts: Vec<&str> = call.info.path.split('/').filter(|p| !p.is_empty()).collect();
     match parts.as_slice() {
         ["healthz" | "livez" | "readyz" | "metrics" | "statusz" | "flagz", ..]
         | ["openapi", "v2" | "v3", ..]
@@ -80,7 +80,7 @@ static PROCESS_START: http::HeaderName = http::HeaderName::from_static("process-
 pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Body>, Status> {
     if call.method != Method::GET && call.method != Method::HEAD && !takes_any_method(server, call) {
         let table = server.registry.table.load();
-        let mut parts = call.uri.path().split('/').filter(|p| !p.is_empty());
+        let mut parts = call.info.path.split('/').filter(|p| !p.is_empty());
         return match (parts.next(), parts.next(), parts.next()) {
             (Some("api"), Some(version), _) if table.version("", version).is_none() => {
                 Err(Status::no_such_resource())
@@ -93,9 +93,9 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
             _ => Err(Status::no_such_method()),
         };
     }
-    let path = call.uri.path().trim_end_matches('/').to_owned();
+    let path = call.info.path.trim_end_matches('/').to_owned();
     let exact = ["/statusz", "/flagz", "/metrics", "/metrics/slis"];
-    if exact.contains(&path.as_str()) && call.uri.path() != path {
+    if exact.contains(&path.as_str()) && call.info.path != path {
         return Ok(no_such_page());
     }
     let parts: Vec<&str> = path.split('/').skip(1).collect();

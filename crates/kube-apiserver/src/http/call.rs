@@ -26,6 +26,8 @@ pub struct Call {
     pub info: RequestInfo,
     pub query: Query,
     pub user: UserInfo,
+    /// The client's address; none for components in this process.
+    pub peer: Option<std::net::IpAddr>,
     pub body: Body,
     pub upgrade: Option<hyper::upgrade::OnUpgrade>,
     pub notes: Notes,
@@ -173,8 +175,16 @@ impl Call {
         let (encoding, strictness) = (self.encoding_of_body()?, self.strictness()?);
         let body = self.take_body().await?;
         let (value, complaints) = decoding::decode(&body, encoding, strictness, shape)?;
+        self.audit_object(&value);
         self.complain(strictness, complaints)?;
         Ok(value)
+    }
+
+    /// Tells the audit record which object the body holds.
+    pub fn audit_object(&mut self, object: &Value) {
+        if let Some(record) = &mut self.record {
+            record.requested(object);
+        }
     }
 
     pub fn complain(&mut self, strictness: Strictness, complaints: Vec<String>) -> Result<(), Status> {

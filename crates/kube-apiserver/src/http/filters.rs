@@ -19,11 +19,10 @@ use super::body::Body;
 use super::negotiation::{self, Accept};
 use super::request_info::{self, Query};
 use super::{compression, respond, websocket};
-use crate::audit;
 use crate::discovery;
 use crate::flow_control::Permit;
 use crate::http::call::Call;
-use crate::interfaces::{Credentials, Decision, Notes, RequestInfo};
+use crate::interfaces::{Credentials, Decision, Notes, Policy, RequestInfo};
 use crate::metrics::requests::{self, RequestLabels};
 use crate::registry::handler;
 use crate::security::failure;
@@ -31,6 +30,9 @@ use crate::server::Server;
 
 /// How long a request may queue when the server is at its concurrency limit.
 const QUEUE_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// How long a request waits for a starting server to load what is stored.
+const LOADING_WAIT_MAX: Duration = Duration::from_secs(5);
 
 const EXTENSION_BODY_MAX: usize = 64 << 10;
 
@@ -76,6 +78,10 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
         info,
         query,
         user: UserInfo::default(),
+        peer: match &caller {
+            Caller::Wire { peer, .. } => peer.map(|p| p.ip()),
+            Caller::Known(_) => None,
+        },
         body,
         upgrade,
         notes: Notes::default(),
@@ -92,6 +98,9 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
             .or_else(|| panic.downcast_ref::<String>().cloned())
             .unwrap_or_default();
         tracing::error!(path = call.uri.path(), panic = what, "a request handler panicked");
+        if let Some(record) = &mut call.record {
+            record.panicked();
+        }
         Err(Status::internal("This request caused apiserver to panic. Look in the logs for details."))
     });
     let (mut response, failure) = match result {
@@ -236,57 +245,38 @@ async fn answer(
 ) -> Result<Response<Body>, Status> {
     let (received, started) = (Timestamp::now(), Instant::now());
     let trusted = matches!(caller, Caller::Known(_));
-    let unguarded = is_health(call.uri.path());
-    let policy = match server.registry.policy() {
-        Ok(policy) => policy,
-        // Health is served before there is a policy.
-        Err(_) if unguarded => return Box::pin(discovery::serve(server, call)).await,
-        Err(status) => return Err(status),
+    let policy = server.registry.policy()?;
+    let identified = async {
+        let limit = time_limit(call, server.request_timeout)?;
+        wait_until_loaded(server, &call.info).await?;
+        call.user = match caller {
+            Caller::Known(user) => user,
+            Caller::Wire { certificates, .. } => authenticate(server, &policy, call, &certificates).await?,
+        };
+        Ok::<_, Status>(limit)
     };
-    let peer = match &caller {
-        Caller::Wire { peer, .. } => peer.map(|p| p.ip()),
-        Caller::Known(_) => None,
-    };
-    let limit = match time_limit(call, server.request_timeout) {
-        Ok(limit) => limit,
-        Err(status) => {
-            return match record(server, call, None, audit_id, peer, received).await {
-                Some(response) => Ok(response),
-                None => Err(status),
-            };
-        }
-    };
-    let mut impersonator = None;
-    call.user = match caller {
-        Caller::Known(user) => user,
-        Caller::Wire { certificates, .. } => {
-            let credentials = Credentials {
-                headers: &call.headers,
-                peer_certificates: &certificates,
-                path: call.uri.path(),
-            };
-            let mut notes = Notes::default();
-            let began = Instant::now();
-            let user = policy.authenticator.authenticate(credentials, &mut notes).await;
-            let name = user.as_ref().ok().map(|u| u.name.as_str());
-            let with_credentials =
-                !certificates.is_empty() || call.headers.contains_key(header::AUTHORIZATION);
-            server.metrics.access.authenticated(name, with_credentials, began.elapsed());
-            call.notes.append(&mut notes);
-            let user = user?;
-            match policy.reviews.impersonate(&user, &call.headers, &call.info).await? {
-                Some(other) => {
-                    impersonator = Some((user, other.constraint));
-                    other.user
-                }
-                None => user,
-            }
-        }
-    };
-    call.headers.remove(header::AUTHORIZATION);
-    if let Some(response) = record(server, call, impersonator.as_ref(), audit_id, peer, received).await {
-        return Ok(response);
+    let identified = identified.await;
+    // The audit policy applies to the caller, who must not escape it by impersonating somebody.
+    if let Some(audit) = &server.audit {
+        let id = audit_id.to_str().unwrap_or_default();
+        call.record = audit
+            .record(id, &call.uri, &call.headers, &call.info, &call.user, call.peer, received)
+            .map(Box::new);
     }
+    let limit = identified?;
+    if let Some(record) = &mut call.record
+        && Box::pin(record.begin()).await.is_err()
+    {
+        return Ok(broken(call, "failed to store audit event"));
+    }
+    if !trusted && let Some(other) = policy.reviews.impersonate(&call.user, &call.headers, &call.info).await?
+    {
+        if let Some(record) = &mut call.record {
+            record.impersonates(&other);
+        }
+        call.user = other.user;
+    }
+    policy.authenticator.remove_credentials(&mut call.headers);
     let long = is_long(&call.info);
     let (mut _slot, mut _permit) = (None, None);
     if !long && !trusted {
@@ -306,9 +296,17 @@ async fn answer(
         let reads = matches!(call.info.verb.as_str(), "get" | "list" | "watch" | "head");
         server.metrics.at_work(reads)
     });
-    let open = unguarded && call.user.name == apimachinery::user::ANONYMOUS;
+    // Probes must work before the roles that allow them exist.
+    let open = is_health(&call.info.path) && !server.registry.is_started();
     let began = Instant::now();
-    let decision = policy.authorizer.authorize(&call.user, &call.info).await;
+    let decision = match &mut call.record {
+        Some(record) => {
+            let (decision, reason) = policy.authorizer.explain(&call.user, &call.info).await;
+            record.decided(&decision, &reason);
+            decision
+        }
+        None => policy.authorizer.authorize(&call.user, &call.info).await,
+    };
     server.metrics.access.authorized(&decision, began.elapsed());
     match decision {
         Decision::Allow => {}
@@ -343,27 +341,40 @@ fn time_limit(call: &Call, max: Duration) -> Result<Duration, Status> {
     })
 }
 
-/// Starts the request's audit record, if it is audited. Returns an error response if recording fails.
-async fn record(
+async fn authenticate(
     server: &Server,
+    policy: &Policy,
     call: &mut Call,
-    impersonator: Option<&(UserInfo, String)>,
-    audit_id: &HeaderValue,
-    peer: Option<std::net::IpAddr>,
-    received: Timestamp,
-) -> Option<Response<Body>> {
-    let audit = server.audit.as_ref()?;
-    let id = audit_id.to_str().unwrap_or_default();
-    let (user, other) = match impersonator {
-        Some((user, constraint)) => (user, Some((&call.user, constraint.as_str()))),
-        None => (&call.user, None),
-    };
-    match Box::pin(audit.begin(id, &call.uri, &call.headers, &call.info, user, other, peer, received)).await {
-        Ok(record) => {
-            call.record = record.map(Box::new);
-            None
+    certificates: &[Vec<u8>],
+) -> Result<UserInfo, Status> {
+    let credentials =
+        Credentials { headers: &call.headers, peer_certificates: certificates, path: &call.info.path };
+    let began = Instant::now();
+    let user = policy.authenticator.authenticate(credentials, &mut call.notes).await;
+    let name = user.as_ref().ok().map(|u| u.name.as_str());
+    let with_credentials = !certificates.is_empty() || call.headers.contains_key(header::AUTHORIZATION);
+    server.metrics.access.authenticated(name, with_credentials, began.elapsed());
+    user
+}
+
+/// Holds API requests back while a starting server would take what it has not loaded yet for absent: service accounts,
+/// roles, admission webhooks, custom resources.
+async fn wait_until_loaded(server: &Server, info: &RequestInfo) -> Result<(), Status> {
+    let registry = &server.registry;
+    if *registry.definitions_loaded.borrow() || !info.path.starts_with("/api") {
+        return Ok(());
+    }
+    let waiting = async {
+        let known = registry.table.load().find(&info.group, &info.version, &info.resource).is_some();
+        if known {
+            return registry.cache.wait_for(1, LOADING_WAIT_MAX).await;
         }
-        Err(audit::NotKept) => Some(broken(call, "failed to store audit event")),
+        let mut loaded = registry.definitions_loaded.subscribe();
+        tokio::time::timeout(LOADING_WAIT_MAX, loaded.wait_for(|loaded| *loaded)).await.is_ok()
+    };
+    match Box::pin(waiting).await {
+        true => Ok(()),
+        false => Err(Status::service_unavailable("the server is starting").retry_after(1)),
     }
 }
 
@@ -375,7 +386,7 @@ fn broken(call: &Call, why: &str) -> Response<Body> {
 }
 
 async fn dispatch(server: &Arc<Server>, call: &mut Call) -> Result<Response<Body>, Status> {
-    if (call.uri.path().starts_with("/apis/") || call.uri.path().starts_with("/openapi/v3/apis/"))
+    if (call.info.path.starts_with("/apis/") || call.info.path.starts_with("/openapi/v3/apis/"))
         && let Some(answer) = {
             let (registry, kubelets) = (&server.registry, &server.kubelets);
             Box::pin(server.aggregator.answer(registry, kubelets, &server.resource_metrics, call)).await
@@ -385,7 +396,7 @@ async fn dispatch(server: &Arc<Server>, call: &mut Call) -> Result<Response<Body
     }
     let extension = match call.info.is_resource {
         true => None,
-        false => server.extensions.read().get(call.uri.path()).cloned(),
+        false => server.extensions.read().get(call.info.path.as_str()).cloned(),
     };
     if let Some(extension) = extension {
         let body = Box::pin(std::mem::take(&mut call.body).collect(EXTENSION_BODY_MAX)).await?;

@@ -9,6 +9,6 @@ pub mod filters;
 pub mod negotiation;
 pub mod request_info;
 pub mod respond;
-mod websocket;
+pub(crate) mod websocket;
 
 pub use body::Body;

@@ -17,17 +17,14 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::Body;
+use super::{Body, request_info};
 
 /// An event longer than this ends the watch.
 const EVENT_BYTES_MAX: usize = 64 << 20;
 
 pub fn asked_for(headers: &HeaderMap) -> bool {
-    let names = |name: header::HeaderName, token: &str| {
-        let values = headers.get_all(name).into_iter().filter_map(|v| v.to_str().ok());
-        values.flat_map(|v| v.split(',')).any(|v| v.trim().eq_ignore_ascii_case(token))
-    };
-    names(header::UPGRADE, "websocket") && names(header::CONNECTION, "upgrade")
+    request_info::upgrade(headers)
+        .is_some_and(|protocol| protocol.as_bytes().eq_ignore_ascii_case(b"websocket"))
 }
 
 /// The payload format of messages.
@@ -61,7 +58,7 @@ pub fn carry(
         true => {
             let protobuf = content_type.is_some_and(|t| t.starts_with("application/vnd.kubernetes.protobuf"));
             let framing = if protobuf { Framing::ProtobufEvent } else { Framing::JsonEvent };
-            (offered.iter().find(|p| !p.starts_with("base64url.bearer.")).copied(), framing)
+            (offered.first().copied(), framing)
         }
         false => offered
             .iter()

@@ -1,5 +1,6 @@
 //! One HTTP/1.1 connection to a kubelet or a pod, over TLS or not, for one request.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,10 +25,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Target {
     pub tls: bool,
     pub host: String,
+    /// What `host` resolved to when it was checked; a second lookup could answer otherwise. Empty if it was not checked.
+    pub checked: Vec<SocketAddr>,
     pub port: u16,
 }
 
 impl Target {
+    pub fn new(tls: bool, host: impl Into<String>, port: u16) -> Target {
+        Target { tls, host: host.into(), checked: Vec::new(), port }
+    }
+
     pub fn authority(&self) -> String {
         if self.host.contains(':') {
             format!("[{}]:{}", self.host, self.port)
@@ -78,9 +85,11 @@ impl Dialer {
         let path = request.uri().path_and_query().map_or("/", |p| p.as_str()).to_owned();
         *request.uri_mut() = path.parse::<Uri>().map_err(|e| Status::bad_request(e.to_string()))?;
         let connecting = async {
-            let stream = TcpStream::connect((target.host.as_str(), target.port))
-                .await
-                .map_err(|e| unreachable(&format!("dial tcp {}: {e}", target.authority())))?;
+            let stream = match target.checked.as_slice() {
+                [] => TcpStream::connect((target.host.as_str(), target.port)).await,
+                checked => TcpStream::connect(checked).await,
+            };
+            let stream = stream.map_err(|e| unreachable(&format!("dial tcp {}: {e}", target.authority())))?;
             let _ = stream.set_nodelay(true);
             let wire: Box<dyn Wire> = if target.tls {
                 let config = if kubelet { &self.kubelet } else { &self.plain };

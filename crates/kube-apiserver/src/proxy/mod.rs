@@ -1,29 +1,35 @@
 //! Requests that are proxied to a kubelet, a pod or a service: logs, exec, attach, port-forward, proxying.
 
 pub mod dial;
+pub mod headers;
 mod rewrite;
 mod target;
 
 use std::sync::Arc;
 
 use apimachinery::status::Status;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
+use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use tokio_util::task::TaskTracker;
 
 use crate::admission::versions::VersionsOf;
 use crate::http::Body;
 use crate::http::call::Call;
-use crate::http::request_info::proxy_tail;
-use crate::interfaces::{AdmissionRequest, Operation};
+use crate::http::request_info;
+use crate::interfaces::{AdmissionRequest, Operation, RequestInfo};
 use crate::registry::Registry;
 use crate::registry::list::not_a_number;
+use crate::security::failure;
 use dial::{Dialer, Target};
 
 /// Bytes of a kubelet's error text that are passed on.
 const ERROR_TEXT_MAX: usize = 64 << 10;
+
+/// A client would follow the redirect with its credentials, to wherever the backend points.
+pub const REDIRECT_REFUSED: &str = "the backend attempted to redirect this request, which is not permitted";
 
 /// The client credentials for kubelets, as PEM.
 #[derive(Clone, Debug, Default)]
@@ -65,7 +71,7 @@ impl Kubelets {
 
     /// Sends a request to a server on this host without verifying its certificate.
     pub async fn ask_this_host(&self, port: u16, path: &str) -> Result<Response<Incoming>, Status> {
-        let target = Target { tls: true, host: "127.0.0.1".to_owned(), port };
+        let target = Target::new(true, "127.0.0.1", port);
         let request = Request::get(path).header(header::HOST, target.authority());
         let request = request.body(Body::Empty).map_err(Status::internal)?;
         self.dialer.send(&target, false, request).await
@@ -86,7 +92,7 @@ impl Kubelets {
     }
 }
 
-async fn admit(registry: &Registry, call: &mut Call, kind: &str, mut options: Value) -> Result<(), Status> {
+async fn admit(registry: &Registry, call: &mut Call, kind: &str, options: &mut Value) -> Result<(), Status> {
     let policy = registry.policy()?;
     let nothing = Value::Null;
     let info = call.info.clone();
@@ -103,7 +109,7 @@ async fn admit(registry: &Registry, call: &mut Call, kind: &str, mut options: Va
         user: &call.user,
         dry_run: false,
         options: &nothing,
-        object: &mut options,
+        object: options,
         old_object: None,
         notes: &mut call.notes,
     };
@@ -112,8 +118,23 @@ async fn admit(registry: &Registry, call: &mut Call, kind: &str, mut options: Va
 }
 
 /// The options of a connect request as an object, for admission.
-fn options_of(call: &Call, kind: &str) -> Value {
+fn options_of(call: &Call, kind: &str) -> Result<Value, Status> {
     let mut options = json!({"kind": kind, "apiVersion": "v1"});
+    if kind == "PodPortForwardOptions" {
+        let ports = call.query.all("ports").flat_map(|p| p.split(',')).map(|port| {
+            port.parse::<u16>().map_err(|error| {
+                Status::bad_request(format!(
+                    "cannot convert to []int32: {}",
+                    not_a_number("ParseUint", port, &error)
+                ))
+            })
+        });
+        let ports = ports.collect::<Result<Vec<u16>, Status>>()?;
+        if !ports.is_empty() {
+            options["ports"] = json!(ports);
+        }
+        return Ok(options);
+    }
     for name in ["stdin", "stdout", "stderr", "tty"] {
         if call.query.get(name).is_some() {
             options[name] = call.query.flag(name).into();
@@ -123,10 +144,10 @@ fn options_of(call: &Call, kind: &str) -> Value {
         options["container"] = container.into();
     }
     let command: Vec<&str> = call.query.all("command").collect();
-    if !command.is_empty() {
+    if kind == "PodExecOptions" && !command.is_empty() {
         options["command"] = json!(command);
     }
-    options
+    Ok(options)
 }
 
 fn encode_query(pairs: &[(&str, &str)]) -> String {
@@ -212,8 +233,11 @@ pub async fn log(
 /// The response, or the failure it reports.
 async fn checked(answer: Response<Incoming>) -> Result<Response<Incoming>, Status> {
     let code = answer.status();
-    if code.as_u16() < 400 {
+    if code.is_success() {
         return Ok(answer);
+    }
+    if code.is_redirection() {
+        return Err(Status::internal(REDIRECT_REFUSED));
     }
     let body = Body::Incoming(answer.into_body()).collect(ERROR_TEXT_MAX).await.unwrap_or_default();
     if let Ok(status) = serde_json::from_slice::<Status>(&body)
@@ -247,70 +271,79 @@ pub async fn stream(
         "attach" => "PodAttachOptions",
         _ => "PodPortForwardOptions",
     };
+    if call.info.verb != "create" {
+        // A WebSocket begins with a GET, but this is no read.
+        let create = RequestInfo { verb: "create".to_owned(), ..call.info.clone() };
+        failure::require(&*registry.policy()?.authorizer, &call.user, &create).await?;
+    }
+    let mut options = options_of(call, kind)?;
     let pod = target::pod(registry, &call.info).await?;
-    let options = options_of(call, kind);
-    admit(registry, call, kind, options).await?;
+    // The kubelet gets the options as they were admitted.
+    admit(registry, call, kind, &mut options).await?;
     let node = pod["spec"]["nodeName"].as_str().unwrap_or_default();
     if node.is_empty() {
         return Err(Status::bad_request(format!("pod {} does not have a host assigned", call.info.name)));
     }
     let (namespace, name) = (call.info.namespace.clone(), call.info.name.clone());
     let container = match kind {
-        "PodPortForwardOptions" => {
-            for port in call.query.all("ports").flat_map(|p| p.split(',')) {
-                if let Err(error) = port.parse::<u64>() {
-                    let why = crate::registry::list::not_a_number("ParseUint", port, &error);
-                    return Err(Status::bad_request(format!("cannot convert to []int32: {why}")));
-                }
-            }
-            String::new()
-        }
-        _ => target::container(&pod, call.query.non_empty("container"))?,
+        "PodPortForwardOptions" => String::new(),
+        _ => target::container(&pod, options["container"].as_str().filter(|name| !name.is_empty()))?,
     };
     let kubelet = target::kubelet_of_pod(registry, node, &kubelets.address_types).await?;
+    let list = |field: &str| options[field].as_array().into_iter().flatten();
+    let ports = list("ports").map(Value::to_string).collect::<Vec<_>>().join(",");
     let mut pairs: Vec<(&str, &str)> = Vec::new();
     let path = if kind == "PodPortForwardOptions" {
-        pairs.extend(call.query.all("ports").map(|p| ("port", p)));
+        pairs.extend((!ports.is_empty()).then_some(("port", ports.as_str())));
         format!("/portForward/{namespace}/{name}")
     } else {
         for (ours, theirs) in [("stdin", "input"), ("stdout", "output"), ("stderr", "error"), ("tty", "tty")]
         {
-            if call.query.flag(ours) {
+            if options[ours] == true {
                 pairs.push((theirs, "1"));
             }
         }
-        if kind == "PodExecOptions" {
-            pairs.extend(call.query.all("command").map(|c| ("command", c)));
-        }
+        pairs.extend(list("command").filter_map(Value::as_str).map(|c| ("command", c)));
         format!("/{}/{namespace}/{name}/{container}", call.info.subresource)
     };
     let query = encode_query(&pairs);
     let uri = if query.is_empty() { path } else { format!("{path}?{query}") };
-    let Some(client) = call.upgrade.take() else {
-        return Err(Status::bad_request("Upgrade request required"));
-    };
+    if call.upgrade.is_none() || request_info::upgrade(&call.headers).is_none() {
+        return Err(upgrade_required());
+    }
     let mut request = Request::new(Body::Empty);
     *request.method_mut() = call.method.clone();
     *request.uri_mut() =
         uri.parse().map_err(|_| Status::bad_request("the options do not form a valid URL"))?;
-    *request.headers_mut() = call.headers.clone();
+    *request.headers_mut() = headers::forwarded(call);
     let authority = HeaderValue::from_str(&kubelet.authority()).map_err(Status::internal)?;
     request.headers_mut().insert(header::HOST, authority);
     let answer = kubelets.dialer.send(&kubelet, true, request).await?;
-    splice(registry, &kubelets.tasks, client, answer).await
+    splice(registry, &kubelets.tasks, call, answer).await
+}
+
+fn upgrade_required() -> Status {
+    Status::bad_request("Upgrade request required")
+}
+
+/// Whether an answer is for [`splice`] to judge: all that a request to upgrade can get, except for errors.
+pub fn concerns_upgrade(call: &Call, answer: &Response<Incoming>) -> bool {
+    answer.status() == StatusCode::SWITCHING_PROTOCOLS
+        || request_info::upgrade(&call.headers).is_some() && answer.status().as_u16() < 400
 }
 
 /// Forwards a 101 response and splices the two connections; any other response is an error.
 pub async fn splice(
     registry: &Registry,
     tasks: &TaskTracker,
-    client: hyper::upgrade::OnUpgrade,
+    call: &mut Call,
     mut answer: Response<Incoming>,
 ) -> Result<Response<Body>, Status> {
     if answer.status() != StatusCode::SWITCHING_PROTOCOLS {
         let answer = checked(answer).await?;
         return Err(Status::internal(format!("unable to upgrade: unexpected response {}", answer.status())));
     }
+    let client = call.upgrade.take().ok_or_else(upgrade_required)?;
     let backend = hyper::upgrade::on(&mut answer);
     let ending = registry.ending.clone();
     tasks.spawn(async move {
@@ -334,47 +367,28 @@ pub async fn splice(
     Ok(response)
 }
 
-/// Headers that concern one connection only.
-const HOP_BY_HOP: [HeaderName; 8] = [
-    header::CONNECTION,
-    HeaderName::from_static("keep-alive"),
-    header::PROXY_AUTHENTICATE,
-    header::PROXY_AUTHORIZATION,
-    header::TE,
-    header::TRAILER,
-    header::TRANSFER_ENCODING,
-    header::UPGRADE,
-];
-
-pub fn without_hops(headers: &HeaderMap) -> HeaderMap {
-    let mut headers = headers.clone();
-    for name in &HOP_BY_HOP {
-        headers.remove(name);
-    }
-    headers
-}
-
 /// The `proxy` subresource of nodes, pods and services.
 pub async fn forward(
     registry: &Registry,
     kubelets: &Kubelets,
     call: &mut Call,
 ) -> Result<Response<Body>, Status> {
-    let path = call.uri.path().to_owned();
-    let tail = proxy_tail(&path, &call.info).to_owned();
+    let (path, tail) = (call.uri.path().to_owned(), call.info.route.tail.clone());
     let kind = match call.info.resource.as_str() {
         "nodes" => "NodeProxyOptions",
         "pods" => "PodProxyOptions",
         _ => "ServiceProxyOptions",
     };
-    let options = json!({"kind": kind, "apiVersion": "v1", "path": tail});
-    admit(registry, call, kind, options).await?;
+    let mut options =
+        json!({"kind": kind, "apiVersion": "v1", "path": percent_decode_str(&tail).decode_utf8_lossy()});
+    admit(registry, call, kind, &mut options).await?;
     let (target, kubelet): (Target, bool) = match call.info.resource.as_str() {
-        "nodes" => (target::node(registry, &call.info, &kubelets.address_types).await?, true),
+        "nodes" => target::node(registry, &call.info, &kubelets.address_types).await?,
         "pods" => (target::pod_port(registry, &call.info).await?, false),
         _ => (target::service(registry, &call.info)?, false),
     };
-    if tail.is_empty() && !path.ends_with('/') && matches!(call.method, Method::GET | Method::HEAD) {
+    let upgrading = request_info::upgrade(&call.headers).is_some();
+    if tail.is_empty() && !upgrading && matches!(call.method, Method::GET | Method::HEAD) {
         let query = call.uri.query().map(|q| format!("?{q}")).unwrap_or_default();
         let mut response = Response::new(Body::Empty);
         *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
@@ -383,12 +397,12 @@ pub async fn forward(
         return Ok(response);
     }
     let query = call.uri.query().map(|q| format!("?{q}")).unwrap_or_default();
-    let upgrading = call.headers.contains_key(header::UPGRADE);
     let mut request = Request::new(std::mem::take(&mut call.body));
     *request.method_mut() = call.method.clone();
+    let below = tail.strip_prefix('/').unwrap_or_default();
     *request.uri_mut() =
-        format!("/{tail}{query}").parse().map_err(|_| Status::bad_request("the path cannot be proxied"))?;
-    *request.headers_mut() = if upgrading { call.headers.clone() } else { without_hops(&call.headers) };
+        format!("/{below}{query}").parse().map_err(|_| Status::bad_request("the path cannot be proxied"))?;
+    *request.headers_mut() = headers::forwarded(call);
     let headers = request.headers_mut();
     let host = headers.get(header::HOST).cloned();
     headers.insert(header::HOST, HeaderValue::from_str(&target.authority()).map_err(Status::internal)?);
@@ -400,12 +414,11 @@ pub async fn forward(
         headers.insert(HeaderName::from_static("x-forwarded-uri"), path);
     }
     let answer = kubelets.dialer.send(&target, kubelet, request).await?;
-    if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let Some(client) = call.upgrade.take() else {
-            return Err(Status::bad_request("Upgrade request required"));
-        };
-        return splice(registry, &kubelets.tasks, client, answer).await;
+    if concerns_upgrade(call, &answer) {
+        return splice(registry, &kubelets.tasks, call, answer).await;
     }
-    let base = path.strip_suffix(&tail).unwrap_or(&path).trim_end_matches('/').to_owned();
+    let RequestInfo { namespace, resource, name, .. } = &call.info;
+    let scope = if namespace.is_empty() { String::new() } else { format!("/namespaces/{namespace}") };
+    let base = format!("/api/v1{scope}/{resource}/{name}/proxy");
     rewrite::response(answer, &base, &target).await
 }

@@ -20,7 +20,7 @@ pub async fn response(
     target: &Target,
 ) -> Result<Response<Body>, Status> {
     let (mut parts, body) = answer.into_parts();
-    parts.headers = super::without_hops(&parts.headers);
+    parts.headers = super::headers::without_hops(&parts.headers);
     if let Some(location) = parts.headers.get(header::LOCATION).and_then(|v| v.to_str().ok())
         && let Some(moved) = link(location, base, target)
         && let Ok(moved) = HeaderValue::from_str(&moved)
@@ -85,7 +85,7 @@ mod tests {
 
     #[test]
     fn rewrites_links() {
-        let target = Target { tls: false, host: "10.0.0.1".into(), port: 80 };
+        let target = Target::new(false, "10.0.0.1", 80);
         for (page, want) in [
             (r#"<a href="/rewriteme">test</a>"#, r#"<a href="/b/proxy/rewriteme">test</a>"#),
             (r#"<a href="rel">test</a>"#, r#"<a href="rel">test</a>"#),

@@ -1,9 +1,11 @@
 //! Resolves a node, pod or service name to an address.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use apimachinery::object::Encoded;
 use apimachinery::status::Status;
+use rand::seq::SliceRandom as _;
 use serde_json::Value;
 
 use super::dial::Target;
@@ -74,63 +76,100 @@ pub async fn kubelet(registry: &Registry, node: &str, types: &[String]) -> Resul
         .iter()
         .find_map(|t| addresses.iter().find(|a| a["type"] == t.as_str())?["address"].as_str())
         .ok_or_else(|| Status::internal(format!("no preferred addresses found for node {node:?}")))?;
-    let port = node_value["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64().unwrap_or(10250);
-    Ok(Target { tls: true, host: host.to_owned(), port: port as u16 })
+    let port = port_in(&node_value["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"]);
+    Ok(Target::new(true, host, port.unwrap_or(10250)))
 }
 
-/// `[scheme:]name[:port]`
-fn split(text: &str) -> (Option<&str>, &str, Option<&str>) {
-    let parts: Vec<&str> = text.split(':').collect();
-    let some = |t: &'_ str| !t.is_empty();
-    match parts.as_slice() {
-        [name] => (None, name, None),
-        [name, port] => (None, name, Some(*port).filter(|p| some(p))),
-        [scheme, name, port] => (Some(*scheme).filter(|s| some(s)), name, Some(*port).filter(|p| some(p))),
-        _ => (None, text, None),
+fn port_in(value: &Value) -> Option<u16> {
+    u16::try_from(value.as_u64()?).ok().filter(|port| *port != 0)
+}
+
+/// Reads `[scheme:]name[:port]` as whether to use TLS, the name and the port.
+fn split<'a>(kind: &str, text: &'a str) -> Result<(bool, &'a str, Option<&'a str>), Status> {
+    let (scheme, name, port) = match text.split(':').collect::<Vec<_>>()[..] {
+        [name] => ("", name, ""),
+        [name, port] => ("", name, port),
+        [scheme @ ("" | "http" | "https"), name, port] => (scheme, name, port),
+        _ => ("", "", ""),
+    };
+    if name.is_empty() {
+        return Err(Status::bad_request(format!("invalid {kind} request {text:?}")));
     }
+    Ok((scheme == "https", name, Some(port).filter(|port| !port.is_empty())))
 }
 
 fn number(port: &str) -> Result<u16, Status> {
     port.parse().map_err(|_| Status::bad_request(format!("invalid port {port:?}")))
 }
 
-pub async fn node(registry: &Registry, info: &RequestInfo, types: &[String]) -> Result<Target, Status> {
-    let (scheme, name, port) = split(&info.name);
-    let mut target = kubelet(registry, name, types).await?;
-    if let Some(port) = port {
-        let port = number(port)?;
-        target.tls = port == target.port;
-        target.port = port;
+/// Whether an address can be a node's or a pod's. Whoever writes their status must not reach what only this machine can.
+fn is_global_unicast(address: IpAddr) -> bool {
+    let address = address.to_canonical();
+    let on_link = match address {
+        IpAddr::V4(four) => four.is_link_local() || four.is_broadcast(),
+        IpAddr::V6(six) => six.is_unicast_link_local(),
+    };
+    !(on_link || address.is_loopback() || address.is_unspecified() || address.is_multicast())
+}
+
+fn not_allowed() -> Status {
+    Status::bad_request("address not allowed")
+}
+
+/// A port of a node, and whether it is the kubelet's. No other may see this server's client certificate.
+pub async fn node(
+    registry: &Registry,
+    info: &RequestInfo,
+    types: &[String],
+) -> Result<(Target, bool), Status> {
+    let (tls, name, port) = split("node", &info.name)?;
+    let (mut target, is_kubelet) =
+        on_node(kubelet(registry, name, types).await?, tls, port.map(number).transpose()?);
+    let found = tokio::net::lookup_host((target.host.clone(), target.port)).await;
+    target.checked =
+        found.map_err(|e| Status::bad_request(format!("lookup {}: {e}", target.host)))?.collect();
+    if target.checked.is_empty() || !target.checked.iter().all(|address| is_global_unicast(address.ip())) {
+        return Err(not_allowed());
     }
-    if let Some(scheme) = scheme {
-        target.tls = scheme == "https";
+    Ok((target, is_kubelet))
+}
+
+fn on_node(kubelet: Target, tls: bool, port: Option<u16>) -> (Target, bool) {
+    match port.filter(|port| *port != kubelet.port) {
+        Some(port) => (Target { tls, port, ..kubelet }, false),
+        None => (kubelet, true),
     }
-    Ok(target)
 }
 
 pub async fn pod_port(registry: &Registry, info: &RequestInfo) -> Result<Target, Status> {
-    let (scheme, name, port) = split(&info.name);
+    let (tls, name, port) = split("pod", &info.name)?;
     let pod = read(registry, "pods", &info.namespace, name).await?;
     let declared = || {
         let containers = pod["spec"]["containers"].as_array()?;
-        containers.iter().find_map(|c| c["ports"].as_array()?.first()?["containerPort"].as_u64())
+        containers.iter().find_map(|c| port_in(&c["ports"][0]["containerPort"]))
     };
     let port = match port {
         Some(port) => number(port)?,
-        None => declared().unwrap_or(80) as u16,
+        None => declared().unwrap_or(if tls { 443 } else { 80 }),
     };
     let ip = pod["status"]["podIP"].as_str().filter(|ip| !ip.is_empty());
     let ip = ip.ok_or_else(|| Status::bad_request("address not allowed: the pod has no address yet"))?;
-    let ip: std::net::IpAddr = ip.parse().map_err(|_| Status::bad_request("address not allowed"))?;
-    if (ip.is_loopback() || ip.is_unspecified()) && pod["spec"]["hostNetwork"] != true {
-        return Err(Status::bad_request("address not allowed"));
-    }
-    Ok(Target { tls: scheme == Some("https"), host: ip.to_string(), port })
+    let ip = ip.parse().ok().filter(|ip| is_global_unicast(*ip)).ok_or_else(not_allowed)?;
+    Ok(Target::new(tls, ip.to_string(), port))
 }
 
-/// A ready endpoint of a service, chosen at random.
+/// An endpoint's address, if it is that of the pod in `namespace` that the endpoint names. Whoever may write endpoints
+/// could otherwise send this server to any address.
+fn pod_address(endpoint: &Value, namespace: &str, pod: impl Fn(&str) -> Option<Value>) -> Option<IpAddr> {
+    let reference = Some(&endpoint["targetRef"]).filter(|reference| reference["namespace"] == namespace)?;
+    let (address, pod) = (endpoint["addresses"][0].as_str()?, pod(reference["name"].as_str()?)?);
+    let has_it = pod["status"]["podIPs"].as_array()?.iter().any(|own| own["ip"] == address);
+    address.parse().ok().filter(|address| has_it && is_global_unicast(*address))
+}
+
+/// A ready pod of a service, chosen at random.
 pub fn service(registry: &Registry, info: &RequestInfo) -> Result<Target, Status> {
-    let (scheme, name, port) = split(&info.name);
+    let (tls, name, port) = split("service", &info.name)?;
     let namespace = &info.namespace;
     let table = registry.table.load_full();
     let services = table.find("", "v1", "services").ok_or_else(Status::no_such_resource)?;
@@ -160,30 +199,24 @@ pub fn service(registry: &Registry, info: &RequestInfo) -> Result<Target, Status
     let slices = table.find("discovery.k8s.io", "v1", "endpointslices").ok_or_else(no_endpoints)?;
     let of_service = |o: &&Arc<Encoded>| o.attributes.label("kubernetes.io/service-name") == Some(name);
     let all = registry.cache_of(slices)?.snapshot(&format!("{namespace}/"), None).items;
-    let mut found = Vec::new();
+    let mut ready = Vec::new();
     for slice in all.iter().filter(of_service) {
         let slice = slice.to_value().map_err(Status::internal)?;
-        let port = slice["ports"]
-            .as_array()
-            .into_iter()
-            .flatten()
-            .find(|p| p["name"].as_str().unwrap_or_default() == wanted_name)
-            .and_then(|p| p["port"].as_u64());
-        let Some(port) = port else { continue };
-        for endpoint in slice["endpoints"].as_array().into_iter().flatten() {
-            if endpoint["conditions"]["ready"] == false {
-                continue;
-            }
-            if let Some(address) = endpoint["addresses"][0].as_str() {
-                found.push((address.to_owned(), port as u16));
-            }
-        }
+        let list = |field: &str| slice[field].as_array().into_iter().flatten();
+        let port = list("ports").find(|p| p["name"].as_str().unwrap_or_default() == wanted_name);
+        let Some(port) = port.and_then(|p| port_in(&p["port"])) else { continue };
+        ready.extend(
+            list("endpoints").filter(|e| e["conditions"]["ready"] != false).map(|e| (e.clone(), port)),
+        );
     }
-    if found.is_empty() {
-        return Err(no_endpoints());
-    }
-    let (host, port) = found.swap_remove(rand::random::<u32>() as usize % found.len());
-    Ok(Target { tls: scheme == Some("https"), host, port })
+    ready.shuffle(&mut rand::rng());
+    let pods = table.find("", "v1", "pods").ok_or_else(no_endpoints)?;
+    let cache = registry.cache_of(pods)?;
+    let pod = |name: &str| cache.get(&pods.key(namespace, name))?.to_value().ok();
+    let found =
+        ready.iter().find_map(|(endpoint, port)| Some((pod_address(endpoint, namespace, pod)?, *port)));
+    let (address, port) = found.ok_or_else(no_endpoints)?;
+    Ok(Target::new(tls, address.to_string(), port))
 }
 
 #[cfg(test)]
@@ -195,12 +228,55 @@ mod tests {
     #[test]
     fn splits_scheme_name_and_port() {
         for (text, want) in [
-            ("a", (None, "a", None)),
-            ("a:80", (None, "a", Some("80"))),
-            ("https:a:web", (Some("https"), "a", Some("web"))),
-            ("http:a:", (Some("http"), "a", None)),
+            ("a", Some((false, "a", None))),
+            ("a:80", Some((false, "a", Some("80")))),
+            ("https:a:web", Some((true, "a", Some("web")))),
+            ("http:a:", Some((false, "a", None))),
+            ("ftp:a:21", None),
+            (":80", None),
+            ("http:a:80:b", None),
         ] {
-            assert_eq!(split(text), want);
+            assert_eq!(split("pod", text).ok(), want);
+        }
+    }
+
+    #[test]
+    fn only_global_unicast_addresses_are_proxied_to() {
+        let allowed = |text: &str| is_global_unicast(text.parse().unwrap());
+        for text in ["10.0.0.1", "192.0.2.1", "fd00::1"] {
+            assert!(allowed(text), "{text}");
+        }
+        for text in
+            ["127.0.0.2", "::1", "::ffff:127.0.0.1", "0.0.0.0", "::", "169.254.0.1", "fe80::1", "224.0.0.1"]
+        {
+            assert!(!allowed(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_the_kubelets_port_gets_the_client_certificate_and_always_over_tls() {
+        for (tls, port, want) in [
+            (false, None, (true, true)),
+            (false, Some(10250), (true, true)),
+            (true, Some(6443), (true, false)),
+        ] {
+            let (target, is_kubelet) = on_node(Target::new(true, "n", 10250), tls, port);
+            assert_eq!((target.tls, is_kubelet), want, "{port:?}");
+        }
+    }
+
+    #[test]
+    fn a_service_is_proxied_only_to_pods_of_its_namespace() {
+        let pod = |name: &str| (name == "p").then(|| json!({"status": {"podIPs": [{"ip": "10.0.0.1"}]}}));
+        for (address, reference, want) in [
+            ("10.0.0.1", json!({"namespace": "a", "name": "p"}), true),
+            ("10.0.0.2", json!({"namespace": "a", "name": "p"}), false),
+            ("10.0.0.1", json!({"namespace": "b", "name": "p"}), false),
+            ("10.0.0.1", json!({"namespace": "a", "name": "gone"}), false),
+            ("10.0.0.1", Value::Null, false),
+        ] {
+            let endpoint = json!({"addresses": [address], "targetRef": reference});
+            assert_eq!(pod_address(&endpoint, "a", pod).is_some(), want, "{endpoint}");
         }
     }
 

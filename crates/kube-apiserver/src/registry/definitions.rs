@@ -64,6 +64,7 @@ impl Controller {
                 () = shutdown.cancelled() => return,
                 settled = self.reconcile() => settled,
             };
+            self.registry.definitions_loaded.send_replace(true);
             if !next_pass(&mut changes, settled, RETRY, &shutdown).await {
                 return;
             }

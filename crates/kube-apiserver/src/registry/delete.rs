@@ -47,6 +47,23 @@ impl DeleteOptions {
         Ok(options)
     }
 
+    /// Refuses an object that is not the one that the client means.
+    pub fn check_preconditions(&self, entry: &Entry, object: &Value) -> Result<(), Status> {
+        for (precondition, what, is, so) in [
+            (&self.uid, "UID", meta::text(object, "uid"), "deleted and then recreated"),
+            (&self.resource_version, "ResourceVersion", meta::text(object, "resourceVersion"), "modified"),
+        ] {
+            if let Some(precondition) = precondition.as_deref().filter(|s| *s != is) {
+                let why = format!(
+                    "the {what} in the precondition ({precondition}) does not match the {what} in record ({is}). The \
+                     object might have been {so}"
+                );
+                return Err(Status::conflict(&entry.kind, &entry.group, meta::text(object, "name"), why));
+            }
+        }
+        Ok(())
+    }
+
     fn check(&self, dry_run: &[&str]) -> Result<(), Status> {
         use apimachinery::field_path::Path;
         use apimachinery::status::FieldError;
@@ -235,23 +252,7 @@ impl Write<'_> {
         for _ in 0..ATTEMPTS_MAX {
             let stored = registry.read(cache, &key).await?.ok_or_else(missing)?;
             let old = output::working(entry, &stored)?;
-            for (precondition, what, is, so) in [
-                (&options.uid, "UID", meta::text(&old, "uid"), "deleted and then recreated"),
-                (
-                    &options.resource_version,
-                    "ResourceVersion",
-                    meta::text(&old, "resourceVersion"),
-                    "modified",
-                ),
-            ] {
-                if let Some(precondition) = precondition.as_deref().filter(|s| *s != is) {
-                    let why = format!(
-                        "the {what} in the precondition ({precondition}) does not match the {what} in record ({is}). The \
-                         object might have been {so}"
-                    );
-                    return Err(Status::conflict(&entry.kind, &entry.group, name, why));
-                }
-            }
+            options.check_preconditions(entry, &old)?;
             self.admit_deletion(namespace, name, &old).await?;
             let outcome = match plan(entry, &old, options, registry.clock.now()) {
                 Plan::Wait => return Ok(Deleted { object: stored, gone: false }),

@@ -3,21 +3,49 @@
 use std::sync::Arc;
 
 use apimachinery::status::Status;
+use apimachinery::validation::path_segment_name;
 use http::{Method, Response};
 
 use super::list::{self, ListOptions};
 use super::selection::Selection;
 use super::watching::WatchOptions;
-use super::{subresource, verbs};
-use crate::http::Body;
+use super::{Entry, subresource, verbs};
 use crate::http::call::Call;
+use crate::http::{Body, request_info};
+use crate::interfaces::RequestInfo;
 use crate::server::Server;
+
+/// Refuses paths that the resource does not have. They were authorized as something else than the handler would do: a
+/// cluster-scoped object by the roles of a namespace, or a write to a subresource as a watch.
+fn check_path(entry: &Entry, info: &RequestInfo) -> Result<(), Status> {
+    let route = &info.route;
+    if route.below_namespace && !entry.namespaced
+        || route.verb_in_path && (info.verb != "watch" || !info.subresource.is_empty())
+        || route.tail.len() > 1 && info.subresource != "proxy"
+    {
+        return Err(Status::no_such_resource());
+    }
+    if entry.namespaced && !route.below_namespace {
+        if route.name_in_path {
+            return Err(Status::no_such_resource());
+        }
+        if !matches!(info.verb.as_str(), "list" | "watch") && entry.has_verb("get") {
+            return Err(Status::no_such_method());
+        }
+    }
+    match path_segment_name(&info.name) {
+        wrong if wrong.is_empty() => Ok(()),
+        wrong => {
+            Err(Status::bad_request(format!("Name parameter invalid: {:?}: {}", info.name, wrong.join(";"))))
+        }
+    }
+}
 
 /// Answers a resource request.
 pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Body>, Status> {
     let registry = &server.registry;
     let info = &call.info;
-    if call.uri.path().contains("//") && info.subresource != "proxy" {
+    if info.route.has_empty_segment {
         return Err(Status::no_such_resource());
     }
     let table = registry.table.load_full();
@@ -29,19 +57,7 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
     };
     let deprecated = entry.strategy.deprecation_warning();
     let collection = matches!(info.verb.as_str(), "list" | "watch" | "deletecollection");
-    if entry.namespaced {
-        let everywhere = matches!(info.verb.as_str(), "list" | "watch")
-            || info.subresource.is_empty() && !entry.has_verb("get");
-        if info.namespace.is_empty() && !everywhere {
-            return Err(if info.name.is_empty() {
-                Status::no_such_method()
-            } else {
-                Status::no_such_resource()
-            });
-        }
-    } else if !info.namespace.is_empty() && !entry.rules.is_namespace {
-        return Err(Status::no_such_resource());
-    }
+    check_path(entry, info)?;
     call.routed = true;
     if !info.subresource.is_empty() {
         return Box::pin(subresource::serve(server, entry, call)).await;
@@ -70,12 +86,8 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
     }
     let namespace = if entry.namespaced { info.namespace.as_str() } else { "" };
     if collection {
-        let selection = Selection::parse(
-            entry,
-            namespace,
-            info.label_selector.as_deref(),
-            info.field_selector.as_deref(),
-        )?;
+        let (labels, fields) = request_info::selectors(info, &call.query)?;
+        let selection = Selection::parse(entry, namespace, labels.as_deref(), fields.as_deref())?;
         return match info.verb.as_str() {
             "list" => {
                 let show = call.show(entry, registry)?;
@@ -89,11 +101,6 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
                 let show = call.show(entry, registry)?;
                 ListOptions::check(&call.query)?;
                 let options = WatchOptions::parse(&call.query)?;
-                let mut selection = selection;
-                if call.uri.path().contains("/watch/") && !info.name.is_empty() {
-                    selection.fields =
-                        apimachinery::selector::FieldSelector::equal("metadata.name", &info.name);
-                }
                 Box::pin(registry.watch(entry, &selection, &options, show.accept, show.include)).await
             }
             _ => Box::pin(verbs::delete_collection(registry, entry, call, &selection)).await,

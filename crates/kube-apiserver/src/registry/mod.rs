@@ -8,6 +8,7 @@ pub mod component_status;
 pub mod definitions;
 pub mod delete;
 pub mod encoding;
+mod eviction;
 pub mod handler;
 pub mod list;
 pub mod output;
@@ -52,6 +53,8 @@ pub struct Registry {
     pub clock: Clock,
     pub policy: ArcSwapOption<Policy>,
     pub leases: write::Leases,
+    /// Whether the caches are filled and the table has the custom resources that were stored at the start.
+    pub definitions_loaded: watch::Sender<bool>,
     /// Whether the objects every cluster has are there.
     pub started: watch::Sender<bool>,
     /// Set by the signal to end, after which requests are still served for a while.
@@ -95,6 +98,7 @@ impl Registry {
             store,
             clock,
             policy: ArcSwapOption::empty(),
+            definitions_loaded: watch::Sender::new(false),
             leases: write::Leases::new(event_ttl),
             started: watch::Sender::new(false),
             leaving: AtomicBool::new(false),

@@ -2,16 +2,14 @@
 
 use std::sync::Arc;
 
-use apimachinery::selector::LabelSelector;
-use apimachinery::status::{Cause, Status};
-use http::{Response, StatusCode};
+use apimachinery::status::Status;
+use http::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 use transport::stages::next_stage;
 
-use super::delete::DeleteOptions;
 use super::output::{Show, partial};
 use super::write::{Change, Write};
-use super::{Entry, Registry, component_status, meta, verbs};
+use super::{Entry, Registry, component_status, eviction, meta, verbs};
 use crate::admission::versions::VersionsOf;
 use crate::encode::decoding::{self, Shape};
 use crate::encode::patching::{self, PatchKind};
@@ -19,9 +17,10 @@ use crate::http::Body;
 use crate::http::call::Call;
 use crate::http::negotiation::View;
 use crate::http::respond;
-use crate::interfaces::{AdmissionRequest, Notes, Operation};
+use crate::interfaces::{AdmissionRequest, Operation};
 use crate::proxy;
 use crate::server::Server;
+use crate::tokens::claims;
 
 /// Answers a request for a subresource.
 pub async fn serve(
@@ -34,8 +33,9 @@ pub async fn serve(
     let Some(sub) = entry.subresource(&info.subresource) else {
         return Err(Status::no_such_resource());
     };
-    // What is proxied takes any method, also those that are no verb here (OPTIONS).
-    if sub.name != "proxy" && !sub.verbs.contains(&info.verb) {
+    // OPTIONS has no verb.
+    let proxies_options = sub.name == "proxy" && call.method == Method::OPTIONS;
+    if !proxies_options && !sub.verbs.contains(&info.verb) {
         return Err(Status::no_such_method());
     }
     call.check_route(entry)?;
@@ -43,7 +43,7 @@ pub async fn serve(
     match (entry.resource.as_str(), name) {
         (_, "scale") => return Box::pin(scale(registry, entry, call)).await,
         ("pods", "binding") => return Box::pin(bind_one(registry, entry, call)).await,
-        ("pods", "eviction") => return Box::pin(evict(registry, entry, call)).await,
+        ("pods", "eviction") => return Box::pin(eviction::evict(registry, entry, call)).await,
         ("serviceaccounts", "token") => return Box::pin(token(registry, entry, call)).await,
         ("pods", "log") => return Box::pin(proxy::log(registry, &server.kubelets, call)).await,
         ("pods", "exec" | "attach" | "portforward") => {
@@ -72,13 +72,14 @@ pub async fn serve_unstored(
     match (entry.group.as_str(), entry.resource.as_str(), call.info.verb.as_str()) {
         ("", "bindings", "create") => {
             let body = call.decode(Shape::builtin("", "v1", "Binding")).await?;
+            verbs::check_namespace(&call.info, &body)?;
             let table = registry.table.load_full();
             let pods = table.find("", "v1", "pods").ok_or_else(Status::no_such_resource)?;
             call.info.name = meta::text(&body, "name").to_owned();
             bind(registry, pods, call, body).await
         }
         ("", "componentstatuses", "list") => {
-            let (labels, fields) = (call.query.get("labelSelector"), call.query.get("fieldSelector"));
+            let (labels, fields) = (call.info.label_selector.as_deref(), call.info.field_selector.as_deref());
             let found = component_status::list(&server.control_plane(), entry, labels, fields).await?;
             let show = call.show(entry, registry)?;
             let value = match show.accept.view {
@@ -181,6 +182,10 @@ async fn scale(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Resu
             let force = call.query.flag("force");
             let (applied, complaints) = decoding::decode_apply(&body, call.strictness()?, kind_of_scale)?;
             call.complain(call.strictness()?, complaints)?;
+            verbs::check_namespace(&call.info, &applied)?;
+            if !meta::text(&applied, "name").is_empty() {
+                verbs::check_name(&call.info, &applied)?;
+            }
             if let Some(error) = negative_replicas(&applied) {
                 return Err(Status::invalid("Scale", "autoscaling", &call.info.name, vec![error]));
             }
@@ -255,6 +260,10 @@ async fn bind(
 ) -> Result<Response<Body>, Status> {
     let user = call.user.clone();
     let (namespace, name) = (call.info.namespace.clone(), call.info.name.clone());
+    let mut write = call.write(registry, pods, &user, "binding")?;
+    let admitted = connect(&mut write, Operation::Create, &namespace, &name, "Binding", &mut binding).await;
+    call.absorb(&mut write);
+    admitted?;
     let node = binding["target"]["name"].as_str().unwrap_or_default().to_owned();
     let kind = binding["target"]["kind"].as_str().unwrap_or_default();
     if node.is_empty() || !(kind.is_empty() || kind == "Node") {
@@ -267,9 +276,6 @@ async fn bind(
         // Upstream does not dress these up as an invalid object.
         return Err(Status::unknown(error.to_string()));
     }
-    let mut write = call.write(registry, pods, &user, "binding")?;
-    connect(&mut write, Operation::Create, &namespace, &name, "Binding", &mut binding).await?;
-    call.absorb(&mut write);
     next_stage().await;
     let uid = meta::text(&binding, "uid").to_owned();
     let version = meta::text(&binding, "resourceVersion").to_owned();
@@ -318,7 +324,7 @@ async fn bind(
 }
 
 /// Sets a pod condition, keeping its transition time while its status stays.
-fn set_condition(pod: &mut Value, mut condition: Value) {
+pub(super) fn set_condition(pod: &mut Value, mut condition: Value) {
     let status = &mut pod["status"];
     if !status.is_object() {
         *status = json!({});
@@ -339,7 +345,7 @@ fn set_condition(pod: &mut Value, mut condition: Value) {
 }
 
 /// Admission of a subresource whose object is not the resource's own.
-async fn connect(
+pub(super) async fn connect(
     write: &mut Write<'_>,
     operation: Operation,
     namespace: &str,
@@ -378,162 +384,23 @@ async fn token(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Resu
         return Err(Status::not_found("serviceaccounts", "", &name));
     }
     let mut write = call.write(registry, entry, &user, "token")?;
-    connect(&mut write, Operation::Create, &namespace, &name, "TokenRequest", &mut request).await?;
+    let admitted =
+        connect(&mut write, Operation::Create, &namespace, &name, "TokenRequest", &mut request).await;
     call.absorb(&mut write);
+    admitted?;
+    let seconds = |request: &Value| request["spec"]["expirationSeconds"].as_i64();
+    let asked = seconds(&request);
     let answer = registry.policy()?.reviews.request_token(&user, &namespace, &name, request).await?;
+    if let Some((asked, given)) = asked.zip(seconds(&answer)).filter(|(asked, given)| given < asked) {
+        call.notes
+            .warnings
+            .push(format!("requested expiration of {asked} seconds shortened to {given} seconds"));
+    }
+    // Requests made with the token carry the same ID, which leads back to who had it issued.
+    if let Some(id) = answer["status"]["token"].as_str().and_then(claims::unverified_id) {
+        call.notes
+            .annotations
+            .insert("authentication.kubernetes.io/issued-credential-id".to_owned(), format!("JTI={id}"));
+    }
     Ok(respond::value(StatusCode::CREATED, &answer, call.accept(false)?))
-}
-
-/// Deletes a pod when the disruption budgets over it allow.
-async fn evict(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Result<Response<Body>, Status> {
-    let mut eviction = call.decode(Shape::builtin("policy", "v1", "Eviction")).await?;
-    let user = call.user.clone();
-    let (namespace, name) = (call.info.namespace.clone(), call.info.name.clone());
-    let said = meta::text(&eviction, "name");
-    if said != name {
-        return Err(Status::bad_request("name in URL does not match name in Eviction object"));
-    }
-    verbs::check_namespace(&call.info, &eviction)?;
-    if eviction["deleteOptions"]["ignoreStoreReadErrorWithClusterBreakingPotential"] == true {
-        let path = apimachinery::field_path::Path::new("deleteOptions")
-            .child("ignoreStoreReadErrorWithClusterBreakingPotential");
-        let why = "can not be set for pod eviction, try after removing the option";
-        let error = apimachinery::status::FieldError::invalid(&path, true, why);
-        return Err(Status::invalid("Eviction", "policy", &name, vec![error]));
-    }
-    let mut write = call.write(registry, entry, &user, "eviction")?;
-    let mut options = DeleteOptions::from_value(&eviction["deleteOptions"])?;
-    write.dry_run |= options.dry_run;
-    connect(&mut write, Operation::Create, &namespace, &name, "Eviction", &mut eviction).await?;
-    let cache = registry.cache_of(entry)?;
-    let pod = registry
-        .read(cache, &entry.key(&namespace, &name))
-        .await?
-        .ok_or_else(|| Status::not_found("pods", "", &name))?;
-    let pod = pod.to_value().map_err(Status::internal)?;
-    let phase = pod["status"]["phase"].as_str().unwrap_or_default();
-    let free = matches!(phase, "Succeeded" | "Failed" | "Pending" | "") || meta::is_deleting(&pod);
-    if !free {
-        take_from_budget(registry, &write, &namespace, &name, &pod).await?;
-        if options.resource_version.is_none() && options.uid.is_none() {
-            options.uid = Some(meta::text(&pod, "uid").to_owned());
-        }
-    }
-    write
-        .amend(&namespace, &name, &|pod| {
-            if meta::is_deleting(pod) {
-                return Ok(false);
-            }
-            set_condition(
-                pod,
-                json!({"type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
-                    "message": "Eviction API: evicting", "lastProbeTime": null,
-                    "lastTransitionTime": registry.clock.now_rfc3339()}),
-            );
-            Ok(true)
-        })
-        .await?;
-    write.subresource = "";
-    write.delete(&namespace, &name, &options).await?;
-    call.absorb(&mut write);
-    let success = respond::status_value(&Status { code: 201, ..Status::success() });
-    Ok(respond::value(StatusCode::CREATED, &success, call.accept(false)?))
-}
-
-fn blocked(message: &str, budget: &str, detail: Option<String>) -> Status {
-    let mut status = Status::too_many_requests(message, 0);
-    if let Some(detail) = detail {
-        let details = status.details.get_or_insert_default();
-        details.causes.push(Cause {
-            reason: "DisruptionBudget".to_owned(),
-            message: detail,
-            field: String::new(),
-        });
-        let _ = budget;
-    }
-    status
-}
-
-/// Counts one disruption against the budget that covers the pod.
-async fn take_from_budget(
-    registry: &Registry,
-    write: &Write<'_>,
-    namespace: &str,
-    name: &str,
-    pod: &Value,
-) -> Result<(), Status> {
-    let table = registry.table.load_full();
-    let Some(budgets) = table.find("policy", "v1", "poddisruptionbudgets") else { return Ok(()) };
-    let all = registry.cache_of(budgets)?.snapshot(&format!("{namespace}/"), None).items;
-    let mut covering = Vec::new();
-    for budget in all {
-        let value = budget.to_value().map_err(Status::internal)?;
-        let selector = LabelSelector::from_value(&value["spec"]["selector"]).map_err(Status::internal)?;
-        if selector.matches_map(&pod["metadata"]["labels"]) {
-            covering.push(value);
-        }
-    }
-    match covering.as_slice() {
-        [] => return Ok(()),
-        [_] => {}
-        _ => {
-            return Err(Status::internal(
-                "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.",
-            ));
-        }
-    }
-    let budget = meta::text(&covering[0], "name").to_owned();
-    let ready = pod["status"]["conditions"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .any(|c| c["type"] == "Ready" && c["status"] == "True");
-    let now = registry.clock.now_rfc3339();
-    let budget_write = Write {
-        registry,
-        entry: budgets,
-        subresource: "status",
-        user: write.user,
-        policy: None,
-        dry_run: write.dry_run,
-        manager: write.manager.clone(),
-        options: Value::Null,
-        notes: Notes::default(),
-    };
-    budget_write
-        .amend(namespace, &budget, &|stored| {
-            let status = &stored["status"];
-            let number = |field: &str| status[field].as_i64().unwrap_or(0);
-            let always = stored["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow";
-            let healthy_enough =
-                number("currentHealthy") >= number("desiredHealthy") && number("desiredHealthy") > 0;
-            if !ready && (always || healthy_enough) {
-                return Ok(false);
-            }
-            if number("observedGeneration") < stored["metadata"]["generation"].as_i64().unwrap_or(0) {
-                return Err(blocked(
-                    "Cannot evict pod as it would violate the pod's disruption budget.",
-                    &budget,
-                    Some(format!("The disruption budget {budget} is still being processed by the server.")),
-                )
-                .retry_after(10));
-            }
-            if number("disruptionsAllowed") <= 0 {
-                return Err(blocked(
-                    "Cannot evict pod as it would violate the pod's disruption budget.",
-                    &budget,
-                    Some(format!(
-                        "The disruption budget {budget} needs {} healthy pods and has {} currently",
-                        number("desiredHealthy"),
-                        number("currentHealthy")
-                    )),
-                ));
-            }
-            let allowed = number("disruptionsAllowed") - 1;
-            stored["status"]["disruptionsAllowed"] = allowed.into();
-            stored["status"]["disruptedPods"][name] = now.as_str().into();
-            Ok(true)
-        })
-        .await?;
-    Ok(())
 }

@@ -291,6 +291,7 @@ pub async fn patch(
     call.check_patch_options(kind)?;
     if kind == PatchKind::Apply {
         let (mut config, complaints) = decoding::decode_apply(&body, strictness, entry.shape())?;
+        call.audit_object(&config);
         call.complain(strictness, complaints)?;
         if meta::text(&config, "name").is_empty() {
             meta::set(&mut config, "name", call.info.name.as_str());

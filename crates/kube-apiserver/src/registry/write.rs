@@ -22,8 +22,9 @@ use super::{Entry, Registry, Stored, meta, output, ownership, unchanged};
 use crate::admission::versions::VersionsOf;
 use crate::cache::ROOT;
 use crate::http::respond;
-use crate::interfaces::{AdmissionRequest, Notes, Operation, Policy, Reservation};
+use crate::interfaces::{AdmissionRequest, Notes, Operation, Policy, RequestInfo, Reservation};
 use crate::resource::Findings;
+use crate::security::failure;
 
 /// Rounds of read, change and compare-and-put before a write gives up.
 const ATTEMPTS_MAX: usize = 8;
@@ -445,6 +446,33 @@ impl Write<'_> {
         Ok(Status::conflict(&entry.resource, &entry.group, name, why))
     }
 
+    /// The result of an apply, which must be the object that the request was authorized for.
+    fn applied(&self, name: &str, old: Option<&Value>, config: &Value, force: bool) -> Result<Value, Status> {
+        let new = ownership::applied(&self.owner(), old, config, force)?;
+        match meta::text(&new, "name") {
+            same if same == name => Ok(new),
+            other => Err(Status::bad_request(format!(
+                "the name of the object ({other}) does not match the name on the URL ({name})"
+            ))),
+        }
+    }
+
+    /// An update or patch that creates its object was authorized only to change one.
+    async fn authorize_create(&self, namespace: &str, name: &str) -> Result<(), Status> {
+        let Some(policy) = &self.policy else { return Ok(()) };
+        let request = RequestInfo {
+            verb: "create".to_owned(),
+            is_resource: true,
+            group: self.entry.group.clone(),
+            version: self.entry.version.clone(),
+            resource: self.entry.resource.clone(),
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            ..RequestInfo::default()
+        };
+        failure::require(&*policy.authorizer, self.user, &request).await
+    }
+
     async fn create_instead(
         &mut self,
         namespace: &str,
@@ -465,6 +493,7 @@ impl Write<'_> {
                 } else if meta::resource_version(&object).is_some() {
                     return Err(missing());
                 }
+                self.authorize_create(namespace, name).await?;
                 self.create(namespace, object).await
             }
             Change::Apply { config, force } if self.subresource.is_empty() => {
@@ -479,7 +508,8 @@ impl Write<'_> {
                         ),
                     ));
                 }
-                let mut object = ownership::applied(&self.owner(), None, config, *force)?;
+                let mut object = self.applied(name, None, config, *force)?;
+                self.authorize_create(namespace, name).await?;
                 entry.strategy.defaults(&mut object);
                 meta::clear(&mut object, "resourceVersion");
                 self.finish_create(namespace, object, None, true).await
@@ -504,14 +534,8 @@ impl Write<'_> {
                 self.notes.warnings.extend(warnings);
                 new
             }
-            Change::Apply { config, force } => ownership::applied(&self.owner(), Some(old), config, *force)?,
+            Change::Apply { config, force } => self.applied(name, Some(old), config, *force)?,
         };
-        if matches!(change, Change::Apply { .. }) && meta::text(&new, "name") != name {
-            return Err(Status::bad_request(format!(
-                "the name of the object ({}) does not match the name on the URL ({name})",
-                meta::text(&new, "name")
-            )));
-        }
         let current = meta::text(old, "resourceVersion").to_owned();
         match meta::text(&new, "resourceVersion") {
             "" | "0" if entry.rules.unconditional_update || matches!(change, Change::Apply { .. }) => {}

@@ -3,7 +3,7 @@
 use apimachinery::status::{Cause, Details, Status};
 use apimachinery::user::UserInfo;
 
-use crate::interfaces::RequestInfo;
+use crate::interfaces::{Authorizer, Decision, RequestInfo};
 
 fn failure(code: u16, reason: &str, message: String) -> Status {
     Status { status: "Failure".into(), code, reason: reason.into(), message, details: None }
@@ -75,6 +75,19 @@ pub fn invalid_cause(
             ..Details::default()
         })),
         ..failure(422, "Invalid", format!("{what} {name:?} is invalid: {field}: {message}"))
+    }
+}
+
+/// A further authorization, for a request that does more than its verb says.
+pub async fn require(
+    authorizer: &dyn Authorizer,
+    user: &UserInfo,
+    request: &RequestInfo,
+) -> Result<(), Status> {
+    match authorizer.authorize(user, request).await {
+        Decision::Allow => Ok(()),
+        Decision::Deny(reason) => Err(access_denied(user, request, &reason)),
+        Decision::Failed(why) => Err(Status::internal(why)),
     }
 }
 

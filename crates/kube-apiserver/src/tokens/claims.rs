@@ -75,6 +75,11 @@ impl Claims {
     }
 }
 
+/// The ID of a token that this server has just issued.
+pub fn unverified_id(token: &str) -> Option<String> {
+    serde_json::from_slice::<Claims>(&Parts::of(token)?.payload).ok().map(|claims| claims.jti)
+}
+
 /// Issuer of tokens that are kept in secrets.
 pub const LEGACY_ISSUER: &str = "kubernetes/serviceaccount";
 

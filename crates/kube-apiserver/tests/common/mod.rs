@@ -2,6 +2,7 @@
 #![allow(dead_code)]
 
 pub mod https;
+pub mod raw;
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,0 +1,163 @@
+//! What kubelets and extension servers get of a request, and what the client gets of their answer.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+
+use crate::common::https::{Answer, Https, Received};
+use crate::common::raw::{ADMIN, ALICE};
+use crate::common::{Cluster, cluster};
+
+const POD: &str = "/api/v1/namespaces/default/pods/p";
+const THINGS: &str = "/apis/example.com/v1/namespaces/default/things";
+const UPGRADE: &[(&str, &str)] = &[("connection", "Upgrade"), ("upgrade", "websocket")];
+
+/// A cluster whose node `n`, with the pod `p`, and whose group `example.com` are served by one mock.
+struct Backend {
+    cluster: Cluster,
+    port: u16,
+    received: Arc<Mutex<Vec<Received>>>,
+    _https: Https,
+}
+
+/// The mock answers everything but discovery with `code` and a Location header.
+async fn backend(code: u16) -> Backend {
+    let received = Arc::new(Mutex::new(Vec::new()));
+    let seen = received.clone();
+    let https = Https::serve(move |request| {
+        if request.path == "/apis/example.com/v1" {
+            return Answer::json(&json!({"resources": []}));
+        }
+        seen.lock().push(request);
+        Answer { headers: vec![("location", "/elsewhere".to_owned())], ..Answer::code(code) }
+    })
+    .await;
+    let port: u16 = https.url.rsplit(':').next().unwrap().parse().unwrap();
+    let cluster = cluster().await;
+    let status = json!({"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
+        "daemonEndpoints": {"kubeletEndpoint": {"Port": port}}});
+    cluster.add("/api/v1/nodes", json!({"metadata": {"name": "n"}, "status": status})).await;
+    cluster.add_pod("p", "n").await;
+    let service =
+        json!({"metadata": {"name": "s"}, "spec": {"type": "ExternalName", "externalName": "127.0.0.1"}});
+    cluster.add("/api/v1/namespaces/default/services", service).await;
+    let spec = json!({"group": "example.com", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1,
+        "insecureSkipTLSVerify": true, "service": {"namespace": "default", "name": "s", "port": port}});
+    let api_service = json!({"metadata": {"name": "v1.example.com"}, "spec": spec});
+    cluster.add("/apis/apiregistration.k8s.io/v1/apiservices", api_service).await;
+    Backend { cluster, port, received, _https: https }
+}
+
+#[tokio::test]
+async fn streams_into_a_pod_need_the_verb_create_also_over_websockets() {
+    let Backend { cluster, received, _https, .. } = backend(400).await;
+    for (verb, want, reached) in [("get", 403, 0), ("create", 400, 3)] {
+        cluster.grant(json!([{"verbs": [verb], "apiGroups": [""], "resources": ["*"]}])).await;
+        for stream in ["exec", "attach", "portforward"] {
+            let reply = cluster.send(ALICE, &format!("GET {POD}/{stream}"), UPGRADE, &Value::Null).await;
+            assert_eq!(reply.code, want, "{stream} with {verb}: {}", reply.text);
+        }
+        assert_eq!(received.lock().len(), reached);
+    }
+}
+
+#[tokio::test]
+async fn backends_get_no_credentials_of_the_caller() {
+    let Backend { cluster, received, _https, .. } = backend(400).await;
+    let headers = [
+        ("connection", "Upgrade, X-Remote-Group"),
+        ("upgrade", "websocket"),
+        ("sec-websocket-protocol", "chat, base64url.bearer.authorization.k8s.io.dA"),
+        ("impersonate-user", "root"),
+        ("impersonate-group", "system:masters"),
+        ("impersonate-extra-a", "b"),
+        ("x-remote-user", "forged"),
+        ("x-remote-extra-a", "forged"),
+    ];
+    for (token, path) in
+        [(ADMIN, format!("{POD}/exec")), ("", format!("{POD}/exec")), ("", THINGS.to_owned())]
+    {
+        assert_eq!(cluster.send(token, &format!("GET {path}"), &headers, &Value::Null).await.code, 400);
+        let got = received.lock().pop().unwrap().headers;
+        assert_eq!(got["sec-websocket-protocol"], "chat");
+        assert_eq!(got["connection"], "Upgrade");
+        assert_eq!(got["x-forwarded-for"], "127.0.0.1");
+        let all = format!("{got:?}");
+        assert!(!["impersonate", "authorization", "forged"].iter().any(|word| all.contains(word)), "{all}");
+        assert_eq!(got.get("x-remote-user").is_some_and(|user| user == "root"), path == THINGS);
+    }
+}
+
+/// CVE-2018-1002102, CVE-2020-8559, CVE-2022-3172
+#[tokio::test]
+async fn redirects_of_backends_are_neither_followed_nor_passed_on() {
+    let Backend { cluster, received, _https, .. } = backend(302).await;
+    for (path, headers, want) in [
+        (format!("{POD}/exec"), UPGRADE, 500),
+        (format!("{POD}/log"), &[], 500),
+        (THINGS.to_owned(), UPGRADE, 500),
+        (THINGS.to_owned(), &[], 502),
+    ] {
+        let reply = cluster.send(ADMIN, &format!("GET {path}"), headers, &Value::Null).await;
+        assert_eq!((reply.code, reply.headers.get("location")), (want, None), "{path}");
+        assert_eq!(std::mem::take(&mut *received.lock()).len(), 1, "{path}");
+    }
+}
+
+/// CVE-2018-1002105
+#[tokio::test]
+async fn a_failed_upgrade_leaves_no_connection_to_the_backend() {
+    let Backend { cluster, received, _https, .. } = backend(400).await;
+    for path in [&format!("{POD}/exec"), THINGS] {
+        // The client's one connection carries both requests, so the second shows who is at its other end.
+        let request =
+            UPGRADE.iter().fold(http::Request::get(path), |r, (name, value)| r.header(*name, *value));
+        cluster.client.request_text(request.body(Vec::new()).unwrap()).await.unwrap_err();
+        assert_eq!(cluster.client.apiserver_version().await.unwrap().major, "1");
+        assert_eq!(std::mem::take(&mut *received.lock()).len(), 1, "{path}");
+    }
+}
+
+/// CVE-2020-8562, CVE-2022-3294
+#[tokio::test]
+async fn proxies_do_not_reach_the_servers_loopback() {
+    let Backend { cluster, port, received, _https } = backend(200).await;
+    let status = json!({"addresses": [{"type": "Hostname", "address": "localhost"}]});
+    cluster.add("/api/v1/nodes", json!({"metadata": {"name": "named"}, "status": status})).await;
+    let spec = json!({"hostNetwork": true, "containers": [{"name": "c", "image": "i"}]});
+    cluster.add("/api/v1/namespaces/default/pods", json!({"metadata": {"name": "host"}, "spec": spec})).await;
+    let status = json!({"status": {"podIP": "127.0.0.1", "podIPs": [{"ip": "127.0.0.1"}]}});
+    let merge = [("content-type", "application/merge-patch+json")];
+    let patched =
+        cluster.send(ADMIN, "PATCH /api/v1/namespaces/default/pods/host/status", &merge, &status).await;
+    assert_eq!(patched.code, 200);
+    for target in [
+        "nodes/n".to_owned(),
+        format!("nodes/https:n:{port}"),
+        format!("nodes/https:named:{port}"),
+        format!("namespaces/default/pods/https:host:{port}"),
+    ] {
+        let reply = cluster.send(ADMIN, &format!("GET /api/v1/{target}/proxy/x"), &[], &Value::Null).await;
+        assert_eq!((reply.code, reply.text.contains("address not allowed")), (400, true), "{target}");
+    }
+    assert_eq!(cluster.code_of(ADMIN, "POST /api/v1/watch/nodes/n/proxy/x").await, 404);
+    assert_eq!(cluster.code_of(ADMIN, "TRACE /api/v1/nodes/n/proxy/x").await, 405);
+    assert!(received.lock().is_empty());
+}
+
+#[tokio::test]
+async fn extension_servers_get_the_request_that_was_authorized() {
+    let Backend { cluster, received, _https, .. } = backend(200).await;
+    let rule = json!({"verbs": ["get", "list"], "apiGroups": ["*"], "resources": ["things"], "resourceNames": ["a"]});
+    cluster.grant(json!([rule])).await;
+    assert_eq!(cluster.code_of(ALICE, &format!("GET {THINGS}/a%2Fsecret")).await, 403);
+    assert_eq!(cluster.code_of(ALICE, "GET /openapi/v3/apis/example.com/v1/../../../../metrics").await, 404);
+    assert!(received.lock().is_empty());
+    // Go drops a parameter with a bare semicolon.
+    assert_eq!(
+        cluster.code_of(ALICE, &format!("GET {THINGS}?fieldSelector=metadata.name=a,b!=;")).await,
+        200
+    );
+    assert!(received.lock()[0].path.ends_with("?fieldSelector=metadata.name%3Da%2Cb%21%3D%3B"));
+}
