@@ -2,49 +2,57 @@
 
 use serde_json::Value;
 
+use crate::limits::{BYTES_MAX, Extent};
 use crate::schema::{Kind, Schema};
 
 /// Applies declared defaults, top-down, to fields that are absent, or null but not nullable.
+///
+/// Defaults of list items multiply. Once they have added more than an object may hold, the rest are left out: such a
+/// value cannot be written, and a stored one stays readable.
 pub fn apply(value: &mut Value, schema: &Schema) {
+    fill(value, schema, &mut 0);
+}
+
+fn fill(value: &mut Value, schema: &Schema, added: &mut usize) {
     match (&schema.kind, value) {
         (Kind::Object(fields), Value::Object(object)) => {
             for field in fields.iter() {
+                if *added > BYTES_MAX {
+                    return;
+                }
                 let unset = match object.get(&*field.name) {
                     None => true,
                     Some(Value::Null) => !field.schema.nullable(),
                     Some(_) => false,
                 };
                 if unset && let Some(default) = field.default() {
+                    *added += field.name.len() + Extent::of(&default).bytes;
                     object.insert(field.name.clone().into_owned(), default);
                 }
                 if let Some(member) = object.get_mut(&*field.name) {
-                    apply(member, &field.schema);
+                    fill(member, &field.schema, added);
                 }
             }
         }
-        (Kind::Map(values), Value::Object(object)) => {
-            for member in object.values_mut() {
-                if member.is_null()
-                    && !values.nullable()
-                    && let Some(default) = values.default()
-                {
-                    *member = default.clone();
-                }
-                apply(member, values);
-            }
-        }
-        (Kind::List(items, _), Value::Array(list)) => {
-            for item in list {
-                if item.is_null()
-                    && !items.nullable()
-                    && let Some(default) = items.default()
-                {
-                    *item = default.clone();
-                }
-                apply(item, items);
-            }
-        }
+        (Kind::Map(values), Value::Object(object)) => fill_each(object.values_mut(), values, added),
+        (Kind::List(items, _), Value::Array(list)) => fill_each(list.iter_mut(), items, added),
         _ => {}
+    }
+}
+
+fn fill_each<'a>(values: impl Iterator<Item = &'a mut Value>, schema: &Schema, added: &mut usize) {
+    for value in values {
+        if *added > BYTES_MAX {
+            return;
+        }
+        if value.is_null()
+            && !schema.nullable()
+            && let Some(default) = schema.default()
+        {
+            *value = default.clone();
+            *added += Extent::of(value).bytes;
+        }
+        fill(value, schema, added);
     }
 }
 
@@ -73,5 +81,14 @@ mod tests {
             apply(&mut value, &schema);
             assert_eq!(value, after);
         }
+    }
+
+    #[test]
+    fn defaults_that_multiply_stop_just_beyond_the_size_limit() {
+        let around = |inner: Value, _| json!({"type": "object", "properties": {"list": {"type": "array", "default": vec![json!({}); 100], "items": inner}}});
+        let leaf = json!({"type": "object", "properties": {"text": {"type": "string", "default": "x".repeat(1000)}}});
+        let mut value = json!({});
+        apply(&mut value, &Schema::custom(&(0..8).fold(leaf, around)));
+        assert!((BYTES_MAX + 1..2 * BYTES_MAX).contains(&Extent::of(&value).bytes));
     }
 }

@@ -12,6 +12,7 @@ pub mod field_name;
 pub mod field_path;
 pub mod formats;
 pub mod go;
+pub mod limits;
 pub mod managed_fields;
 pub mod names;
 pub mod object;

@@ -11,7 +11,7 @@ use crate::status::Status;
 pub mod json;
 mod plain;
 
-use json::JsonPatch;
+use json::{JsonPatch, PatchError};
 pub use plain::{PlainPatch, StatusPatch};
 
 /// More operations in one JSON patch are refused.
@@ -41,7 +41,10 @@ pub fn json_patch(target: &Value, patch: &[u8]) -> Result<Value, Status> {
         )));
     }
     let mut value = target.clone();
-    patch.apply(&mut value).map_err(|_| unprocessable())?;
+    patch.apply(&mut value).map_err(|error| match error {
+        PatchError::Operation(_) => unprocessable(),
+        PatchError::Limit(exceeded) => exceeded.into(),
+    })?;
     Ok(value)
 }
 
@@ -610,5 +613,13 @@ mod tests {
         ] {
             assert_eq!(unrestorable(&value, pod).as_deref(), want, "{value}");
         }
+    }
+
+    /// CVE-2019-1002100.
+    #[test]
+    fn the_operations_of_a_json_patch_are_limited_in_number() {
+        let patch = |count| json!(vec![json!({"op": "test", "path": "/a"}); count]).to_string();
+        let code = |count| json_patch(&json!({}), patch(count).as_bytes()).err().map(|status| status.code);
+        assert_eq!((code(MAX_JSON_PATCH_OPERATIONS), code(MAX_JSON_PATCH_OPERATIONS + 1)), (None, Some(413)));
     }
 }

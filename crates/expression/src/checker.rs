@@ -53,6 +53,9 @@ pub fn check(
     Ok(checker.facts)
 }
 
+/// A type with more parts is left to the evaluation to find out. Types double as easily as values do.
+const TYPE_PARTS_MAX: usize = 512;
+
 struct Checker<'a> {
     variables: &'a [(String, Type)],
     open: bool,
@@ -170,6 +173,25 @@ impl Checker<'_> {
             }
             Kind::Struct { .. } => self.check_struct(expr),
             Kind::Comprehension(_) => self.check_comprehension(expr),
+        }
+        if self.is_huge(&self.facts.types[expr.id]) {
+            self.set(expr, Type::Dyn);
+        }
+    }
+
+    fn is_huge(&self, ty: &Type) -> bool {
+        self.parts_left(ty, TYPE_PARTS_MAX).is_none()
+    }
+
+    fn parts_left(&self, ty: &Type, parts: usize) -> Option<usize> {
+        let parts = parts.checked_sub(1)?;
+        match ty {
+            Type::Var(n) => {
+                self.solved[*n].as_ref().map_or(Some(parts), |known| self.parts_left(known, parts))
+            }
+            Type::List(a) | Type::Optional(a) | Type::Type(Some(a)) => self.parts_left(a, parts),
+            Type::Map(a, b) => self.parts_left(b, self.parts_left(a, parts)?),
+            _ => Some(parts),
         }
     }
 
@@ -530,7 +552,7 @@ impl Checker<'_> {
 
     /// Whether variable `n` can be bound to `ty`, and whether it was already bound.
     fn stands_for(&mut self, ty: &Type, n: usize) -> (bool, bool) {
-        if matches!(ty, Type::Var(m) if *m == n) {
+        if matches!(ty, Type::Var(m) if *m == n) || self.is_huge(ty) {
             return (true, true);
         }
         if let Some(known) = self.solved[n].clone() {
@@ -563,16 +585,20 @@ impl Checker<'_> {
 
     /// Substitutes bound type variables. With `close`, unbound ones become dyn.
     fn substitute(&self, ty: &Type, close: bool) -> Type {
+        if self.is_huge(ty) { Type::Dyn } else { self.substitute_in(ty, close) }
+    }
+
+    fn substitute_in(&self, ty: &Type, close: bool) -> Type {
         match ty {
             Type::Var(n) => match &self.solved[*n] {
-                Some(known) => self.substitute(known, close),
+                Some(known) => self.substitute_in(known, close),
                 None if close => Type::Dyn,
                 None => ty.clone(),
             },
-            Type::List(a) => Type::list(self.substitute(a, close)),
-            Type::Map(a, b) => Type::map(self.substitute(a, close), self.substitute(b, close)),
-            Type::Optional(a) => Type::optional(self.substitute(a, close)),
-            Type::Type(Some(a)) => Type::Type(Some(Arc::new(self.substitute(a, close)))),
+            Type::List(a) => Type::list(self.substitute_in(a, close)),
+            Type::Map(a, b) => Type::map(self.substitute_in(a, close), self.substitute_in(b, close)),
+            Type::Optional(a) => Type::optional(self.substitute_in(a, close)),
+            Type::Type(Some(a)) => Type::Type(Some(Arc::new(self.substitute_in(a, close)))),
             other => other.clone(),
         }
     }

@@ -723,6 +723,16 @@ pub fn of_call(function: &str, overload: &str, args: &[Value<'_>], result: &Valu
     }
 }
 
+/// The cost of a call that compares every element with every other, which must be paid before the call is made.
+pub fn of_quadratic_call(function: &str, args: &[Value<'_>]) -> Option<u64> {
+    match (function, args) {
+        ("distinct", _) => of_list_call("list_distinct", args, &Value::Null),
+        ("sets.contains" | "sets.intersects", [a, b]) => Some(1 + size(a) * size(b)),
+        ("sets.equivalent", [a, b]) => Some(1 + 2 * size(a) * size(b)),
+        _ => None,
+    }
+}
+
 fn of_list_call(overload: &str, args: &[Value<'_>], result: &Value<'_>) -> Option<u64> {
     let allocating = |factor: f64, n: u64| Some((n as f64 * factor) as u64 + 1 + LIST);
     match overload {

@@ -2,6 +2,7 @@
 
 use smallvec::SmallVec;
 
+use crate::allowance::Allowance;
 use crate::checker::Facts;
 use crate::cost;
 use crate::library;
@@ -43,6 +44,7 @@ pub(crate) struct Evaluation<'a, 'v> {
     locals: Vec<(&'a str, Result<Value<'a>, Error>)>,
     pub cost: u64,
     limit: u64,
+    allowance: Allowance,
 }
 
 impl<'a, 'v> Evaluation<'a, 'v> {
@@ -52,12 +54,25 @@ impl<'a, 'v> Evaluation<'a, 'v> {
         lazy: Option<(&'v str, &'v dyn Lazy<'a>)>,
         limit: u64,
     ) -> Self {
-        Evaluation { facts, variables, lazy, locals: Vec::new(), cost: 0, limit }
+        Evaluation {
+            facts,
+            variables,
+            lazy,
+            locals: Vec::new(),
+            cost: 0,
+            limit,
+            allowance: Allowance::default(),
+        }
     }
 
     fn charge(&mut self, cost: u64) -> Result<(), Error> {
         self.cost = self.cost.saturating_add(cost);
         if self.cost > self.limit { Err(Error::Cancelled) } else { Ok(()) }
+    }
+
+    /// Every value that is made of others passes through here.
+    fn built(&mut self, value: Value<'a>) -> Result<Value<'a>, Error> {
+        self.allowance.admit(&value).map(|()| value)
     }
 
     pub fn eval(&mut self, expr: &'a Expr) -> Result<Value<'a>, Error> {
@@ -94,7 +109,7 @@ impl<'a, 'v> Evaluation<'a, 'v> {
                 }
                 let constant = entries.iter().all(|e| is_literal(&e.key) && is_literal(&e.value));
                 self.charge(if constant { 0 } else { cost::MAP })?;
-                Ok(Value::map(out))
+                self.built(Value::map(out))
             }
             Kind::Struct { name, fields } => self.eval_struct(name, fields),
             Kind::Comprehension(c) => self.eval_comprehension(c),
@@ -201,15 +216,23 @@ impl<'a, 'v> Evaluation<'a, 'v> {
             self.charge(1)?;
             return library::call(function, &values, None);
         }
-        let result = library::call(function, &values, self.facts.patterns.get(&expr.id));
         let overload = match self.facts.overloads.get(&expr.id).map(|o| &o[..]) {
             Some([only]) => only.id,
             _ => "",
         };
+        if let Some(cost) = cost::of_quadratic_call(function, &values) {
+            self.charge(cost)?;
+            return self.built(library::call(function, &values, None)?);
+        }
+        let result = library::call(function, &values, self.facts.patterns.get(&expr.id));
         // A failed call has a cost too, but no result to measure.
         let cost = cost::of_call(function, overload, &values, result.as_ref().unwrap_or(&Value::Null));
         self.charge(cost)?;
-        result
+        match function {
+            // These return an argument, or a part of one.
+            "dyn" | "value" | "first" | "last" => result,
+            _ => self.built(result?),
+        }
     }
 
     /// `&&` (`decides` is false) and `||`: an operand that determines the result suppresses an error in the other.
@@ -244,7 +267,7 @@ impl<'a, 'v> Evaluation<'a, 'v> {
         }
         let constant = !elements.is_empty() && elements.iter().all(is_literal);
         self.charge(if constant { 0 } else { cost::LIST })?;
-        Ok(Value::list(out))
+        self.built(Value::list(out))
     }
 
     fn eval_struct(&mut self, name: &'a str, fields: &'a [Field]) -> Result<Value<'a>, Error> {
@@ -260,7 +283,7 @@ impl<'a, 'v> Evaluation<'a, 'v> {
             out.push((Value::from(unescape(&field.name)), value));
         }
         self.charge(cost::MESSAGE)?;
-        Ok(Value::Map(Map::Message(name.into(), out.into())))
+        self.built(Value::Map(Map::Message(name.into(), out.into())))
     }
 
     fn eval_comprehension(&mut self, c: &'a Comprehension) -> Result<Value<'a>, Error> {
@@ -272,7 +295,7 @@ impl<'a, 'v> Evaluation<'a, 'v> {
         self.locals.truncate(depth + 1);
         let result = outcome.and_then(|()| self.eval(&c.result));
         self.locals.truncate(depth);
-        result
+        self.built(result?)
     }
 
     fn run_loop(&mut self, c: &'a Comprehension, range: &Value<'a>, depth: usize) -> Result<(), Error> {
@@ -352,7 +375,8 @@ impl<'a, 'v> Evaluation<'a, 'v> {
                 ("cel.@mapInsert", [first, rest @ ..]) if is_accu(first) => {
                     let mut added: SmallVec<[Value<'a>; 2]> = SmallVec::new();
                     for arg in rest {
-                        added.push(self.eval(arg)?);
+                        let value = self.eval(arg)?;
+                        added.push(self.built(value)?);
                     }
                     self.charge(2)?;
                     if let Ok(Value::Map(Map::Owned(entries))) = &mut self.locals[at].1 {

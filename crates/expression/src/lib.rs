@@ -2,8 +2,9 @@
 //! evaluation within a budget, Kubernetes' function libraries, and CRD validation rules.
 //!
 //! Pure: no I/O, no clock. JSON data is accessed in place. Expressions are bounded in length and depth, evaluation in
-//! cost.
+//! cost, and in the depth and size of the values that it builds.
 
+mod allowance;
 mod checker;
 mod cost;
 mod declarations;
@@ -82,6 +83,11 @@ impl Program {
         let checked = checker::check(&mut root, ids, &environment.variables, environment.open_messages);
         let facts = checked.map_err(|problems| syntax::render(source, problems))?;
         Ok(Program { root, facts })
+    }
+
+    /// The height of its tree, which is how deep its evaluation recurses.
+    pub fn height(&self) -> usize {
+        self.root.depth.into()
     }
 
     /// The result type.

@@ -225,8 +225,9 @@ impl Loop<'_> {
 }
 
 fn optional(parser: &mut Parser, at: Offset, target: Expr, flat: bool, var: String, body: Expr) -> Expr {
+    let Some(copy) = parser.copy(&target) else { return target };
     let mut make = Loop { parser, at };
-    let has = make.on(target.clone(), "hasValue", Vec::new());
+    let has = make.on(copy, "hasValue", Vec::new());
     let value = make.on(target, "value", Vec::new());
     let bound = make.bind(&var, value, body);
     let some = if flat { bound } else { make.call("optional.of", vec![bound]) };

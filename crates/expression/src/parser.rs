@@ -47,7 +47,7 @@ pub fn parse(source: &str, bindings: bool) -> Result<Parsed, String> {
     }
     let mut problems = Vec::new();
     let tokens = tokens(source, &mut problems);
-    let mut parser = Parser { tokens, at: 0, ids: 1, depth: 0, problems, bindings };
+    let mut parser = Parser { tokens, at: 0, ids: 1, depth: 0, copied: 0, problems, bindings };
     let root = parser.whole();
     match root {
         Some(root) if parser.problems.is_empty() => Ok(Parsed { root, ids: parser.ids }),
@@ -60,6 +60,8 @@ pub(crate) struct Parser {
     at: usize,
     ids: usize,
     depth: usize,
+    /// Nodes that macros have copied.
+    copied: usize,
     problems: Vec<Problem>,
     pub(crate) bindings: bool,
 }
@@ -76,6 +78,22 @@ impl Parser {
         let id = self.ids;
         self.ids += 1;
         Expr::new(id, at, kind)
+    }
+
+    /// A second copy of a tree for a macro. Copies of copies double, so together they may be as long as a source.
+    pub(crate) fn copy(&mut self, expr: &Expr) -> Option<Expr> {
+        fn nodes(expr: &Expr) -> usize {
+            1 + expr.kind.children().map(nodes).sum::<usize>()
+        }
+        if self.copied > SOURCE_CHARS_MAX {
+            return None;
+        }
+        self.copied += nodes(expr);
+        if self.copied > SOURCE_CHARS_MAX {
+            self.problem(expr.at, "expression is too large after expanding its macros");
+            return None;
+        }
+        Some(expr.clone())
     }
 
     /// Builds a node with a reserved id, unless the tree is too deep.

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::types::{Decl, DeclKind, ListType, Object, ObjectField, escape};
 
 /// The maximum request size, which bounds values that the schema leaves unbounded.
-const REQUEST_BYTES_MAX: u64 = 3 << 20;
+const REQUEST_BYTES_MAX: u64 = apimachinery::limits::BYTES_MAX as u64;
 const DURATION_MAX: u64 = 32;
 const DATE: u64 = 12;
 const TIME_MAX: u64 = 32;

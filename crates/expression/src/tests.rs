@@ -225,3 +225,32 @@ fn checks_types() {
         assert_eq!(Program::compile(source, &environment()).unwrap().output().to_string(), want, "{source}");
     }
 }
+
+#[test]
+fn short_expressions_cannot_build_huge_values() {
+    let chain = |first: &str, step: &str, times: usize| format!("{first}{}", step.repeat(times));
+    let long = chain("['0123456789']", ".map(t, t + t)", 15);
+    for source in [
+        chain("[1]", ".map(v, [v, v])", 40),
+        chain("[1]", ".map(v, {1: v, 2: v})", 40),
+        chain("[[s]]", ".map(v, v + v)", 40),
+        chain("[1]", ".map(v, [[[[[[[[[[v]]]]]]]]]])", 30),
+        chain("[1]", ".map(v, optional.of(optional.of(optional.of(optional.of(v)))))", 40),
+        format!("{long}.map(t, t.replace('', t))"),
+        format!("{long}.map(t, lists.range(1000).map(i, '').join(t))"),
+        format!("{long}.map(t, lists.range(1000).transformMap(i, v, t))"),
+        "lists.range(100000).distinct()".to_owned(),
+        "sets.contains(lists.range(100000), lists.range(100000))".to_owned(),
+    ] {
+        assert_eq!(run(&source), Err(Error::Cancelled.to_string()), "{source}");
+    }
+    assert_eq!(run(&format!("{long}[0].size()")), Ok(json!(10 << 15)));
+}
+
+#[test]
+fn short_expressions_cannot_expand_to_huge_trees_or_types() {
+    let macros = format!("optional.of(1){}", ".optMap(v, v)".repeat(40));
+    assert!(run(&macros).unwrap_err().contains("too large after expanding its macros"));
+    let types = format!("false && [1]{}.size() == 1", ".map(v, {v: v})".repeat(40));
+    assert_eq!(run(&types), Ok(json!(false)));
+}

@@ -4,6 +4,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a tool of developers may panic")]
 
+mod growth;
 mod mutate;
 mod targets;
 

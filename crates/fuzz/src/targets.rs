@@ -3,6 +3,7 @@
 use apimachinery::codec::{self, MediaType, Strictness, protobuf};
 use apimachinery::continue_token::Continue;
 use apimachinery::field_path::Path;
+use apimachinery::limits::Extent;
 use apimachinery::managed_fields::{self, Writer};
 use apimachinery::schema::{self, Schema};
 use apimachinery::selector::{FieldSelector, LabelSelector};
@@ -274,6 +275,7 @@ pub static TARGETS: &[Target] = &[
         PATCH_WORDS,
         json_patch,
     ),
+    target("growth", &["0abcdefgh", "1abcdefgh", "2abcdefg", "3abcdefgh"], &["bbbbbbbb"], crate::growth::run),
     target(
         "merge-patch",
         &[POD, "{\"metadata\":{\"labels\":{\"x\":null}},\"spec\":null}"],
@@ -499,7 +501,13 @@ fn protobuf(bytes: &[u8]) -> Outcome {
 
 fn json_patch(bytes: &[u8]) -> Outcome {
     let target = json!({"a": [1, {"b": null}], "a/b": "x", "spec": {"containers": [{"name": "c"}]}, "": 0});
-    Ok(outcome("patched", &patch::json_patch(&target, bytes).map_err(|e| e.message)))
+    let patched = patch::json_patch(&target, bytes).map_err(|e| e.message);
+    if let Ok(value) = &patched {
+        Extent::of(value).check().map_err(|e| e.to_string())?;
+        codec::decode_any(&codec::encode_json(value), MediaType::Json)
+            .map_err(|e| format!("the result: {e}"))?;
+    }
+    Ok(outcome("patched", &patched))
 }
 
 fn merge_patch(bytes: &[u8]) -> Outcome {

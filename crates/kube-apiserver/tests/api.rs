@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod common;
+#[path = "api/limits.rs"]
+mod limits;
 #[path = "api/pod_creation.rs"]
 mod pod_creation;
 #[path = "api/pod_status.rs"]

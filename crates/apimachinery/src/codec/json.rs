@@ -7,11 +7,10 @@ use serde_json::{Map, Number, Value};
 
 use super::inlined::inlined;
 use super::{DecodeError, Decoded, normalize_micro_time, normalize_time, numbers};
+use crate::limits::DEPTH_MAX;
 use crate::schema::{Field, Kind, Schema};
 use crate::{prune, quantity, text};
 
-/// Deeper nesting is rejected; the readers of stored objects have a limit of 128.
-const MAX_DEPTH: usize = 120;
 /// The maximum number of warnings collected.
 const MAX_WARNINGS: usize = 100;
 
@@ -195,7 +194,7 @@ impl<'a> Reader<'a> {
 
     pub(crate) fn deeper(&mut self) -> Result<()> {
         self.depth += 1;
-        if self.depth > MAX_DEPTH { Err(DecodeError::new("exceeded max depth")) } else { Ok(()) }
+        if self.depth > DEPTH_MAX { Err(DecodeError::new("exceeded max depth")) } else { Ok(()) }
     }
 
     pub(crate) fn shallower(&mut self) {

@@ -17,6 +17,7 @@ pub mod yaml;
 
 use serde_json::Value;
 
+use crate::limits::{DEPTH_MAX, Extent};
 use crate::schema::Schema;
 use crate::status::{Status, quote};
 
@@ -148,7 +149,14 @@ pub fn decode(
             }
             decoded
         }
-        MediaType::Protobuf => Decoded { value: protobuf::decode(bytes, schema)?, complaints: vec![] },
+        MediaType::Protobuf => {
+            // A level of messages is up to two of JSON, and embedded JSON comes on top.
+            let value = protobuf::decode(bytes, schema)?;
+            if Extent::of(&value).depth > DEPTH_MAX {
+                return Err(DecodeError::new("exceeded max depth"));
+            }
+            Decoded { value, complaints: vec![] }
+        }
     };
     if strictness == Strictness::Strict && !decoded.complaints.is_empty() {
         return Err(DecodeError::new(format!("strict decoding error: {}", decoded.complaints.join(", "))));

@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 use smallvec::SmallVec;
 
 use super::{DecodeError, time};
+use crate::limits::DEPTH_MAX;
 use crate::schema::{self, Field, Kind, Schema};
 use crate::{duration, quantity};
 
@@ -16,7 +17,6 @@ const VARINT: u64 = 0;
 const FIXED64: u64 = 1;
 const BYTES: u64 = 2;
 const FIXED32: u64 = 5;
-const MAX_DEPTH: usize = 120;
 
 type Result<T> = std::result::Result<T, DecodeError>;
 
@@ -136,12 +136,15 @@ pub fn unwrap(bytes: &[u8]) -> Result<Unknown<'_>> {
 
 /// Decodes an object in its envelope.
 pub fn decode(bytes: &[u8], schema: &Schema) -> Result<Value> {
-    let unknown = unwrap(bytes)?;
-    let mut value = decode_message(unknown.raw, schema)?;
+    enveloped(&unwrap(bytes)?, schema, 0)
+}
+
+fn enveloped(unknown: &Unknown<'_>, schema: &Schema, depth: usize) -> Result<Value> {
+    let mut value = message(unknown.raw, schema, depth)?;
     if let Value::Object(object) = &mut value {
-        for (name, text) in [("apiVersion", unknown.api_version), ("kind", unknown.kind)] {
+        for (name, text) in [("apiVersion", &unknown.api_version), ("kind", &unknown.kind)] {
             if !text.is_empty() && schema.field(name).is_some() {
-                object.insert(name.to_owned(), Value::String(text));
+                object.insert(name.to_owned(), Value::String(text.clone()));
             }
         }
     }
@@ -154,7 +157,7 @@ pub fn decode_message(bytes: &[u8], schema: &Schema) -> Result<Value> {
 }
 
 fn message(bytes: &[u8], schema: &Schema, depth: usize) -> Result<Value> {
-    if depth > MAX_DEPTH {
+    if depth > DEPTH_MAX {
         return Err(error("exceeded max depth"));
     }
     let mut object = Map::new();
@@ -365,7 +368,7 @@ fn single(item: &Item<'_>, schema: &Schema, depth: usize) -> Result<Value> {
                     raw = b;
                 }
             }
-            embedded(raw)?
+            embedded(raw, depth)?
         }
         Kind::SchemaOrArray | Kind::SchemaOrBool | Kind::SchemaOrStringArray => {
             let (mut object, mut list, mut allows) = (None, None::<Vec<Value>>, None);
@@ -416,7 +419,7 @@ fn each<'a>(bytes: &'a [u8], mut see: impl FnMut(u64, Item<'a>)) -> Result<()> {
 }
 
 /// An object within an object: JSON, or protobuf in an envelope.
-fn embedded(raw: &[u8]) -> Result<Value> {
+fn embedded(raw: &[u8], depth: usize) -> Result<Value> {
     if raw.is_empty() {
         return Ok(Value::Null);
     }
@@ -425,7 +428,7 @@ fn embedded(raw: &[u8]) -> Result<Value> {
         let (group, version) = unknown.api_version.split_once('/').unwrap_or(("", &unknown.api_version));
         let schema = schema::for_kind(group, version, &unknown.kind)
             .ok_or_else(|| DecodeError::new(format!("no kind {:?} is registered", unknown.kind)))?;
-        return decode(raw, schema);
+        return enveloped(&unknown, schema, depth + 1);
     }
     super::json::decode_any(raw)
 }
@@ -877,5 +880,22 @@ mod tests {
         ] {
             assert!(decode(bytes, pod).is_err(), "{bytes:?}");
         }
+    }
+
+    #[test]
+    fn objects_within_objects_count_towards_the_depth() {
+        let schema = schema::for_kind("apps", "v1", "ControllerRevision").unwrap();
+        let field = |tag: u8, content: &[u8]| {
+            let mut out = vec![tag];
+            put_varint(&mut out, content.len() as u64);
+            [&out, content].concat()
+        };
+        let nested = |levels: usize| {
+            let around =
+                |inner: Vec<u8>, _| wrap("apps/v1", "ControllerRevision", &field(0x12, &field(0x0a, &inner)));
+            decode(&(0..levels).fold(b"{}".to_vec(), around), schema)
+        };
+        assert_eq!(nested(2).unwrap()["data"]["kind"], "ControllerRevision");
+        assert!(nested(5000).unwrap_err().message.ends_with("exceeded max depth"));
     }
 }

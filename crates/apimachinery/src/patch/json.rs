@@ -7,9 +7,34 @@ use serde::de::{Deserialize, Deserializer, IgnoredAny, MapAccess, SeqAccess, Vis
 use serde_json::{Map, Value};
 
 use crate::codec::{self, MediaType};
+use crate::limits::{BYTES_MAX, Exceeded, Extent};
 
-/// The total size that one patch's `copy` operations may add, in bytes of JSON.
-const COPIED_BYTES_MAX: usize = 3 << 20;
+/// The total size of the values that one patch may move to deeper places, each of which has to be measured.
+const SUNK_BYTES_MAX: usize = 4 * BYTES_MAX;
+/// The most warnings about a patch's fields.
+const COMPLAINTS_MAX: usize = 100;
+
+/// Why a patch was not applied.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PatchError {
+    #[error("{0}")]
+    Operation(String),
+    #[error(transparent)]
+    Limit(#[from] Exceeded),
+}
+
+impl From<String> for PatchError {
+    fn from(why: String) -> PatchError {
+        PatchError::Operation(why)
+    }
+}
+
+/// Bytes of JSON that the operations so far have copied, and moved to deeper places.
+#[derive(Default)]
+struct Spent {
+    copied: usize,
+    sunk: usize,
+}
 
 /// A list of operations.
 pub struct JsonPatch(Vec<Map<String, Value>>);
@@ -55,28 +80,44 @@ impl JsonPatch {
     }
 
     /// Applies the operations in order, stopping at the first failure.
-    pub fn apply(&self, target: &mut Value) -> Result<(), String> {
-        let mut copied = 0;
-        self.0.iter().try_for_each(|operation| apply(operation, target, &mut copied))
+    pub fn apply(&self, target: &mut Value) -> Result<(), PatchError> {
+        let (before, mut spent) = (Extent::of(target), Spent::default());
+        self.0.iter().try_for_each(|operation| apply(operation, target, &mut spent))?;
+        Ok(Extent::of(target).check_change(|| before)?)
     }
 }
 
-fn apply(operation: &Map<String, Value>, target: &mut Value, copied: &mut usize) -> Result<(), String> {
+/// How many objects and lists surround the value at a path.
+fn level(path: &str) -> usize {
+    path.matches('/').count()
+}
+
+/// Refuses to put a value where it would be too deep. The result alone cannot be checked: later operations copy and
+/// drop what earlier ones built, and both recurse.
+fn fits(value: &Value, path: &str) -> Result<Extent, Exceeded> {
+    let extent = Extent::of(value);
+    Extent { depth: level(path) + extent.depth, bytes: 0 }.check().map(|()| extent)
+}
+
+fn apply(operation: &Map<String, Value>, target: &mut Value, spent: &mut Spent) -> Result<(), PatchError> {
     let kind = operation.get("op").and_then(Value::as_str).unwrap_or("unknown");
     let text = |name: &str| {
         let missing = || format!("{kind} operation failed to decode {name}: missing value");
         operation.get(name).and_then(Value::as_str).ok_or_else(missing)
     };
-    let value = || operation.get("value").cloned().unwrap_or_default();
+    let value = |path: &str| {
+        let value = operation.get("value").cloned().unwrap_or_default();
+        fits(&value, path).map(|_| value)
+    };
     let nowhere = |what: &str, path: &str| {
         format!("{kind} operation does not apply: doc is missing {what}: {path}: missing value")
     };
     let within = |path: &str, why: String| format!("error in {kind} for path: '{path}': {why}");
-    match kind {
+    let done = match kind {
         "add" => {
             let path = text("path")?;
             let place = Place::find(target, path).ok_or_else(|| nowhere("path", &format!("{path:?}")))?;
-            place.add(value()).map_err(|why| within(path, why))
+            place.add(value(path)?).map_err(|why| within(path, why))
         }
         "remove" => {
             let path = text("path")?;
@@ -86,15 +127,15 @@ fn apply(operation: &Map<String, Value>, target: &mut Value, copied: &mut usize)
         "replace" => {
             let path = text("path")?;
             if path.is_empty() {
-                let whole = value();
+                let whole = value(path)?;
                 if !whole.is_object() && !whole.is_array() {
-                    return Err("replace operation value must be object or array".into());
+                    return Err("replace operation value must be object or array".to_owned().into());
                 }
                 *target = whole;
                 return Ok(());
             }
             let place = Place::find(target, path).ok_or_else(|| nowhere("path", path))?;
-            place.set(value()).map_err(|_| nowhere("key", path))
+            place.set(value(path)?).map_err(|_| nowhere("key", path))
         }
         "move" => {
             let (from, path) = (text("from")?, text("path"));
@@ -102,6 +143,12 @@ fn apply(operation: &Map<String, Value>, target: &mut Value, copied: &mut usize)
             let moved = place.remove().map_err(|why| within(from, why))?;
             let path = path?;
             let place = Place::find(target, path).ok_or_else(|| nowhere("destination path", path))?;
+            if level(path) > level(from) {
+                spent.sunk += fits(&moved, path)?.bytes;
+                if spent.sunk > SUNK_BYTES_MAX {
+                    return Err(Exceeded::Size.into());
+                }
+            }
             place.add(moved).map_err(|why| within(path, why))
         }
         "copy" => {
@@ -109,12 +156,13 @@ fn apply(operation: &Map<String, Value>, target: &mut Value, copied: &mut usize)
             let place = Place::find(target, from).ok_or_else(|| nowhere("from path", from))?;
             let copy = place.get().map_err(|why| within(from, why))?.cloned().unwrap_or_default();
             let path = path?;
-            *copied += size(&copy);
-            if *copied > COPIED_BYTES_MAX {
-                return Err(format!(
+            spent.copied += fits(&copy, path)?.bytes;
+            let copied = spent.copied;
+            if copied > BYTES_MAX {
+                return Err(PatchError::Operation(format!(
                     "Unable to complete the copy, the accumulated size increase of copy is {copied}, exceeding the limit \
-                     {COPIED_BYTES_MAX}"
-                ));
+                     {BYTES_MAX}"
+                )));
             }
             let place = Place::find(target, path).ok_or_else(|| nowhere("destination path", path))?;
             place.add(copy).map_err(|why| format!("error while adding value during copy: {why}"))
@@ -124,7 +172,7 @@ fn apply(operation: &Map<String, Value>, target: &mut Value, copied: &mut usize)
             let failed = || format!("testing value {path} failed: test failed");
             let wanted = operation.get("value");
             if path.is_empty() {
-                return if wanted == Some(target) { Ok(()) } else { Err(failed()) };
+                return if wanted == Some(target) { Ok(()) } else { Err(failed().into()) };
             }
             let place = Place::find(target, path).ok_or_else(|| {
                 format!("test operation does not apply: is missing path: {path}: missing value")
@@ -136,7 +184,8 @@ fn apply(operation: &Map<String, Value>, target: &mut Value, copied: &mut usize)
             }
         }
         other => Err(format!("Unexpected kind: {other}")),
-    }
+    };
+    Ok(done?)
 }
 
 /// An operation's target: the parent container and the last path segment.
@@ -265,24 +314,6 @@ fn unescaped(segment: &str) -> String {
     out
 }
 
-/// Bytes of the JSON of a value.
-fn size(value: &Value) -> usize {
-    struct Counted(usize);
-    impl std::io::Write for Counted {
-        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0 += bytes.len();
-            Ok(bytes.len())
-        }
-        fn flush(&mut self) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
-    let mut counted = Counted(0);
-    // Counting cannot fail.
-    let _ = serde_json::to_writer(&mut counted, value);
-    counted.0
-}
-
 /// Field validation warnings for a well-formed patch: unknown and duplicate fields in its operations.
 pub fn complaints(bytes: &[u8]) -> Vec<String> {
     serde_json::from_slice::<Vec<Members>>(bytes)
@@ -299,6 +330,7 @@ pub fn complaints(bytes: &[u8]) -> Vec<String> {
                 Some(format!("json patch {what} field \"[{i}].{name}\""))
             })
         })
+        .take(COMPLAINTS_MAX)
         .collect()
 }
 
@@ -343,7 +375,7 @@ mod tests {
 
     fn applied(target: &Value, patch: &str) -> Result<Value, String> {
         let mut target = target.clone();
-        JsonPatch::decode(patch.as_bytes())?.apply(&mut target).map(|()| target)
+        JsonPatch::decode(patch.as_bytes())?.apply(&mut target).map(|()| target).map_err(|e| e.to_string())
     }
 
     #[test]
@@ -449,7 +481,7 @@ mod tests {
         }
     }
 
-    /// Exponentially growing copies hit a limit long before memory runs out.
+    /// Exponentially growing copies hit a limit long before memory runs out (CVE-2019-1002100).
     #[test]
     fn copies_are_bounded() {
         let operations = vec![json!({"op": "copy", "from": "/a", "path": "/a/-"}); 60];
@@ -469,5 +501,40 @@ mod tests {
             complaints(br#"[{"op":"add","path":"/a","value":1,"value":2,"extra":3},null]"#),
             ["json patch duplicate field \"[0].value\"", "json patch unknown field \"[0].extra\""]
         );
+    }
+
+    #[test]
+    fn no_operation_nests_a_value_deeper_than_a_request_may() {
+        let nest = |levels: usize| (1..levels).fold(json!([]), |inner, _| json!([inner]));
+        let target = json!({"a": nest(60), "b": nest(60)});
+        let (fitting, deeper) = (format!("/a{}/-", "/0".repeat(58)), format!("/a{}/-", "/0".repeat(59)));
+        for op in ["add", "move", "copy"] {
+            let patch = |path: &str| json!([{"op": op, "from": "/b", "path": path, "value": nest(60)}, {"op": "remove", "path": "/a"}]);
+            assert!(applied(&target, &patch(&fitting).to_string()).is_ok(), "{op}");
+            assert_eq!(
+                applied(&target, &patch(&deeper).to_string()),
+                Err(Exceeded::Depth.to_string()),
+                "{op}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_result_and_the_work_of_a_patch_are_bounded_in_size() {
+        let target = json!({"a": "x".repeat(2 << 20), "b": {}});
+        let to_and_fro = [("/a", "/b/c"), ("/b/c", "/a")]
+            .map(|(from, to)| json!({"op": "move", "from": from, "path": to}));
+        for (patch, fits) in [
+            (json!([{"op": "copy", "from": "/a", "path": "/c"}]), false),
+            (json!(to_and_fro), true),
+            (to_and_fro.iter().cycle().take(100).cloned().collect(), false),
+        ] {
+            assert_eq!(
+                applied(&target, &patch.to_string()).err(),
+                (!fits).then(|| Exceeded::Size.to_string())
+            );
+        }
+        let repeated = format!("[{{{}\"op\":1}}]", "\"op\":1,".repeat(1000));
+        assert_eq!(complaints(repeated.as_bytes()).len(), COMPLAINTS_MAX);
     }
 }

@@ -3,6 +3,7 @@
 use regex::Regex;
 
 use super::{str_of, strings_of};
+use crate::allowance::BUILT_BYTES_MAX;
 use crate::value::{Error, List, Value, fail, no_overload};
 
 pub fn call<'a>(
@@ -142,6 +143,10 @@ fn last_index_of(text: &str, needle: &str, from: usize) -> i64 {
 }
 
 fn replace<'a>(text: &str, old: &str, new: &str, most: i64) -> Result<Value<'a>, Error> {
+    let count = text.matches(old).take(usize::try_from(most).unwrap_or(usize::MAX)).count();
+    if count.saturating_mul(new.len()) > BUILT_BYTES_MAX {
+        return Err(Error::Cancelled);
+    }
     let out = if most < 0 { text.replace(old, new) } else { text.replacen(old, new, most as usize) };
     Ok(out.into())
 }
@@ -188,6 +193,9 @@ fn join<'a>(args: &[Value<'a>]) -> Result<Value<'a>, Error> {
         },
         _ => return no_overload(),
     };
+    if list.len().saturating_sub(1).saturating_mul(separator.len()) > BUILT_BYTES_MAX {
+        return Err(Error::Cancelled);
+    }
     let mut out = String::new();
     for (i, value) in list.iter().enumerate() {
         let Some(text) = str_of(&value) else {

@@ -11,7 +11,7 @@ use crate::schema::{declare, embedded};
 const RULE_COST_MAX: u64 = 10_000_000;
 /// The most all rules of a schema may cost.
 const SCHEMA_COST_MAX: u64 = 100_000_000;
-const REQUEST_BYTES_MAX: u64 = 3 << 20;
+const REQUEST_BYTES_MAX: u64 = apimachinery::limits::BYTES_MAX as u64;
 const DEPTH_MAX: usize = 100;
 const REASONS: [&str; 4] =
     ["FieldValueDuplicate", "FieldValueForbidden", "FieldValueInvalid", "FieldValueRequired"];

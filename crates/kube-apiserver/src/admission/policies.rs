@@ -4,6 +4,7 @@ mod compiled;
 mod params;
 pub mod type_checking;
 
+use apimachinery::limits::Extent;
 use apimachinery::status::{Cause, FieldError, Status};
 use apimachinery::{managed_fields, patch, schema};
 use serde_json::{Value, json};
@@ -433,6 +434,9 @@ fn apply(
         } else {
             merged(&activation.object, value, presented)?
         };
+        Extent::of(&patched)
+            .check_change(|| Extent::of(&activation.object))
+            .map_err(|why| why.to_string())?;
         *request.object =
             request.versions.restore(&patched, request.object).map_err(|status| status.message)?;
     }

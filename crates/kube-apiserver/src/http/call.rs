@@ -16,7 +16,7 @@ use crate::metrics::Metrics;
 use crate::metrics::requests::RequestLabels;
 
 /// Largest request body.
-pub const BODY_BYTES_MAX: usize = 3 << 20;
+pub const BODY_BYTES_MAX: usize = apimachinery::limits::BYTES_MAX;
 
 /// An in-flight request.
 pub struct Call {

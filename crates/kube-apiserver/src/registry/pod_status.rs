@@ -35,6 +35,7 @@ impl Write<'_> {
         let key = self.entry.key(namespace, name);
         let Some(stored) = cache.get(&key) else { return Ok(None) };
         if let Some(new) = self.with_patched_status(&stored, patch, kind).await {
+            super::write::check_limits(&new, Some(&stored))?;
             match self.registry.put(cache, &key, unchanged(&stored), Arc::new(new.clone()), 0).await? {
                 Stored::Done { revision } => return Ok(Some(Encoded { resource_version: revision, ..new })),
                 Stored::Changed(None) => {}

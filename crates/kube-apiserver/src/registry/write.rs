@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use apimachinery::clock::Clock;
 use apimachinery::codec::partial::{write_fields, write_json, write_name};
+use apimachinery::limits::Extent;
 use apimachinery::managed_fields::Unusual;
 use apimachinery::object::{Encoded, in_order};
 use apimachinery::status::{FieldError, Status};
@@ -248,6 +249,10 @@ impl Write<'_> {
         next_stage().await;
         let reserved = self.reserve(&mut object, None).await?;
         let encoded = encode_with(entry, &mut object, managed.as_deref());
+        if let Err(status) = check_limits(&encoded, None) {
+            self.release(reserved).await;
+            return Err(status);
+        }
         if self.dry_run {
             self.release(reserved).await;
             return match cache.get(&entry.key(namespace, &name)) {
@@ -395,6 +400,10 @@ impl Write<'_> {
                 entry.strategy.to_stored(&mut new)?;
             }
             let mut encoded = encode(entry, &mut new);
+            if !removing && let Err(status) = check_limits(&encoded, Some(&stored)) {
+                self.release(reserved).await;
+                return Err(status);
+            }
             // The watch cache keeps recent revisions, and few updates change labels or selectable fields.
             if encoded.attributes == stored.attributes {
                 encoded.attributes = stored.attributes.clone();
@@ -656,6 +665,12 @@ pub fn should_remove(entry: &Entry, new: &Value) -> bool {
         Some(held) => !held(new),
         None => new["metadata"]["deletionGracePeriodSeconds"].as_i64() == Some(0),
     }
+}
+
+/// Refuses to store what could not be sent back in a request, with its defaults and managed fields.
+pub(super) fn check_limits(new: &Encoded, stored: Option<&Encoded>) -> Result<(), Status> {
+    let before = || stored.map(|stored| Extent::of_json(&stored.body)).unwrap_or_default();
+    Ok(Extent::of_json(&new.body).check_change(before)?)
 }
 
 /// Encodes an object for storage; removes its resource version.

@@ -118,6 +118,25 @@ mod tests {
     }
 
     #[test]
+    fn aliases_of_long_texts_add_no_more_than_a_request_holds() {
+        let long = "x".repeat(100_000);
+        for (anchor, used) in [
+            (format!("&a {long}"), "*a"),
+            (format!("&a {long}"), "{*a : 1}"),
+            (format!("&a {{k: {long}}}"), "{<<: *a}"),
+        ] {
+            let read =
+                |times: usize| to_json(format!("[{anchor}, {}]", vec![used; times].join(",")).as_bytes());
+            assert!(read(20).is_ok(), "{used}");
+            assert!(
+                read(40).unwrap_err().message.ends_with("document contains excessive aliasing"),
+                "{used}"
+            );
+        }
+    }
+
+    /// CVE-2019-11253.
+    #[test]
     fn alias_expansion_is_bounded() {
         let chain = |first: &str, next: &dyn Fn(usize) -> String| -> String {
             (1..400)

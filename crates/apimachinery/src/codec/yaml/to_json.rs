@@ -6,6 +6,7 @@ use std::cmp::Reverse;
 use super::document::{Document, Id, Kind, Node, Problem};
 use super::scalar::{self, Scalar};
 use crate::codec::numbers;
+use crate::limits::BYTES_MAX;
 use crate::status::quote;
 
 const MERGE: &str = "tag:yaml.org,2002:merge";
@@ -28,6 +29,8 @@ struct Writer<'d> {
     /// Nodes written, and how many of them through aliases.
     written: u64,
     aliased: u64,
+    /// How much more may be written: aliases may add as much to a document as a request may hold.
+    room: usize,
     /// The aliases that are being followed.
     followed: Vec<Id>,
     depth: usize,
@@ -49,6 +52,7 @@ impl Document {
             repeated: Vec::new(),
             written: 0,
             aliased: 0,
+            room: self.nodes.iter().map(weight).sum::<usize>() + BYTES_MAX,
             followed: Vec::new(),
             depth: 0,
         };
@@ -56,6 +60,14 @@ impl Document {
         let mut repeated = writer.repeated;
         repeated.sort_by_key(|(last, first, _)| (*last, *first));
         Ok((writer.out, repeated.into_iter().map(|(_, _, repeated)| repeated).collect()))
+    }
+}
+
+/// Roughly the bytes of a node without its children.
+fn weight(node: &Node) -> usize {
+    match &node.kind {
+        Kind::Scalar { text, .. } => text.len() + 1,
+        _ => 1,
     }
 }
 
@@ -81,9 +93,19 @@ impl<'d> Writer<'d> {
         self.aliased += u64::from(!self.followed.is_empty());
         let many = self.aliased > 100 && self.written > 1000;
         if many && self.aliased as f64 / self.written as f64 > aliases_max(self.written) {
-            return Err(self.wrong(id, "document contains excessive aliasing"));
+            return Err(self.excessive(id));
         }
+        self.spend(id)
+    }
+
+    /// Counting nodes alone would miss aliases of long texts, and the values that merges bring in.
+    fn spend(&mut self, id: Id) -> Result<(), Problem> {
+        self.room = self.room.checked_sub(weight(self.node(id))).ok_or_else(|| self.excessive(id))?;
         Ok(())
+    }
+
+    fn excessive(&self, id: Id) -> Problem {
+        self.wrong(id, "document contains excessive aliasing")
     }
 
     /// Calls `act` on the target of an alias.
@@ -266,7 +288,10 @@ impl<'d> Writer<'d> {
 
     fn key(&mut self, key: Id, value: Id) -> Result<Scalar<'d>, Problem> {
         match &self.node(key).kind {
-            Kind::Alias { name, of } => self.follow(key, name, *of, |writer, of| writer.key(of, value)),
+            Kind::Alias { name, of } => self.follow(key, name, *of, |writer, of| {
+                writer.spend(of)?;
+                writer.key(of, value)
+            }),
             Kind::Scalar { .. } => {
                 let found = self.scalar(key)?;
                 let (kind, shown) = match &found {

@@ -160,6 +160,11 @@ fn members(variables: &[(String, Expression)]) -> Type {
     Type::Object(Arc::new(Object { name: "kubernetes.variables".into(), fields }))
 }
 
+/// How deep an evaluation may recurse, through all the variables that it is computing at once.
+const HEIGHT_MAX: usize = 320;
+/// What computing a variable adds to that, besides its expression.
+const VARIABLE_HEIGHT: usize = 2;
+
 /// One evaluation of a policy: the inputs of its expressions, its lazily evaluated variables, and the remaining cost
 /// budget.
 pub struct Evaluation<'a> {
@@ -167,6 +172,7 @@ pub struct Evaluation<'a> {
     activation: Variables<'a>,
     computed: RefCell<HashMap<&'a str, Result<expression::Value<'a>, Error>>>,
     budget: Cell<u64>,
+    height: Cell<usize>,
 }
 
 impl<'a> Lazy<'a> for Evaluation<'a> {
@@ -198,6 +204,7 @@ impl<'a> Evaluation<'a> {
             activation,
             computed: RefCell::default(),
             budget: Cell::new(TOTAL_COST_MAX),
+            height: Cell::new(0),
         }
     }
 
@@ -208,7 +215,14 @@ impl<'a> Evaluation<'a> {
             Err(why) => return Err(Error::Failed(why.clone().into())),
         };
         let limit = self.budget.get().min(CALL_COST_MAX);
+        let below = self.height.get();
+        let height = below + VARIABLE_HEIGHT + program.height();
+        if height > HEIGHT_MAX {
+            return Err(Error::Failed("variables are nested too deeply".into()));
+        }
+        self.height.set(height);
         let evaluated = program.evaluate_lazily(&self.activation, "variables", self, limit);
+        self.height.set(below);
         self.budget.set(self.budget.get().saturating_sub(evaluated.cost));
         evaluated.value
     }

@@ -109,3 +109,38 @@ fn params_are_resolved_and_missing_ones_deny() {
     assert_eq!(run(5), Ok(()));
     assert!(run(6).unwrap_err().contains("failed expression: object.spec.replicas <= int(params.data.max)"));
 }
+
+#[test]
+fn mutations_cannot_grow_an_object_beyond_the_limits() {
+    let objects = Arc::new(FakeObjects::default());
+    let copy = |i: usize| {
+        let annotations = format!("{{'k{i}': object.metadata.annotations.long}}");
+        let expression = format!("Object{{metadata: Object.metadata{{annotations: {annotations}}}}}");
+        json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": expression}})
+    };
+    let mutations: Value = (0..4).map(copy).collect();
+    put_policy(&objects, "mutating", json!({"mutations": mutations}), json!({}));
+    let mut request = deployment(1);
+    request.object["metadata"]["annotations"] = json!({"long": "x".repeat(1 << 20)});
+    let refused = request.with(|r| Policies::default().mutate(&context(&objects), r, false)).unwrap_err();
+    assert!(refused.message.contains("would be larger than"), "{}", refused.message);
+}
+
+#[test]
+fn a_long_chain_of_variables_fails_instead_of_overflowing_the_stack() {
+    for (length, allowed) in [(50, true), (1000, false)] {
+        let objects = Arc::new(FakeObjects::default());
+        let variable = |i: usize| {
+            let expression = if i == 0 { "true".to_owned() } else { format!("variables.v{}", i - 1) };
+            json!({"name": format!("v{i}"), "expression": expression})
+        };
+        let spec = json!({"variables": (0..=length).map(variable).collect::<Value>(),
+            "validations": [{"expression": format!("variables.v{length}")}]});
+        put_policy(&objects, "validating", spec, json!({"validationActions": ["Deny"]}));
+        let outcome = deployment(1).with(|r| Policies::default().validate(&context(&objects), r));
+        assert_eq!(
+            outcome.err().map(|s| s.message.contains("nested too deeply")),
+            (!allowed).then_some(true)
+        );
+    }
+}

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use apimachinery::limits::Extent;
 use apimachinery::status::Status;
 use serde_json::{Value, json};
 
@@ -122,6 +123,10 @@ fn converted(object: &Value, to: &str, uid: &str, answer: &Value) -> Result<Valu
         }
     }
     out["metadata"] = metadata;
+    // A stored object that is beyond the limits must stay readable, whatever its other versions add to it.
+    if Extent::of(object).check().is_ok() {
+        Extent::of(&out).check().map_err(|why| format!("invalid converted object at index 0: {why}"))?;
+    }
     Ok(out)
 }
 
@@ -139,7 +144,10 @@ mod tests {
         assert_eq!(out["metadata"]["labels"], json!({"c": "d"}));
         let mut renamed = good.clone();
         renamed["metadata"]["name"] = json!("other");
+        let mut huge = good.clone();
+        huge["x"] = "x".repeat(apimachinery::limits::BYTES_MAX).into();
         for (answer, want) in [
+            (answer(huge), "would be larger than"),
             (json!({}), "no response provided"),
             (json!({"response": {"uid": "x"}}), "expected response.uid"),
             (json!({"response": {"uid": "u", "result": {"status": "Failure", "message": "no"}}}), "no"),

@@ -1,0 +1,112 @@
+//! Requests that make more of themselves, and connections that flood: they are refused, and the server goes on.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kube::client::ConfigExt as _;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use crate::common::{Cluster, cluster, code};
+
+const JSON: &str = "application/json";
+const MERGE: &str = "application/merge-patch+json";
+
+/// The response, or the code of the refusal.
+async fn send(cluster: &Cluster, method: &str, path: &str, kind: &str, body: &Value) -> Result<Value, u16> {
+    let request = http::Request::builder().method(method).uri(path).header("content-type", kind);
+    cluster.client.request(request.body(body.to_string().into_bytes()).unwrap()).await.map_err(|e| code(e).0)
+}
+
+fn nested(levels: usize) -> Value {
+    (0..levels).fold(json!(1), |inner, _| json!({"a": inner}))
+}
+
+#[tokio::test]
+async fn whatever_is_stored_can_be_sent_back() {
+    const THINGS: &str = "/apis/example.com/v1/things";
+    let cluster = cluster().await;
+    let item =
+        json!({"type": "object", "properties": {"text": {"type": "string", "default": "x".repeat(10_000)}}});
+    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true,
+        "properties": {"list": {"type": "array", "items": item}}});
+    let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": "things.example.com"}, "spec": {"group": "example.com", "scope": "Cluster",
+        "names": {"plural": "things", "kind": "Thing"},
+        "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}]}});
+    let definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    send(&cluster, "POST", definitions, JSON, &definition).await.unwrap();
+    let thing = json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "t"},
+        "first": "x".repeat(2 << 20), "deep": nested(114)});
+    let served = async {
+        while send(&cluster, "POST", THINGS, JSON, &thing)
+            .await
+            .inspect_err(|code| assert_eq!(*code, 404))
+            .is_err()
+        {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), served).await.unwrap();
+
+    let path = format!("{THINGS}/t");
+    let sink = json!([{"op": "add", "path": "/b", "value": nested(100)},
+        {"op": "move", "from": "/deep", "path": format!("/b{}", "/a".repeat(100))}]);
+    let applied = json!({"apiVersion": "example.com/v1", "kind": "Thing", "metadata": {"name": "t"},
+        "second": "x".repeat(2 << 20)});
+    for (what, query, kind, patch, want) in [
+        ("moves", "", "application/json-patch+json", sink, 400),
+        ("managed fields", "", MERGE, json!({"other": nested(119)}), 400),
+        ("a merge", "?dryRun=All", MERGE, json!({"second": "x".repeat(2 << 20)}), 413),
+        ("an apply", "?fieldManager=m", "application/apply-patch+yaml", applied, 413),
+        ("defaults", "", MERGE, json!({"list": vec![json!({}); 2000]}), 413),
+    ] {
+        let outcome = send(&cluster, "PATCH", &format!("{path}{query}"), kind, &patch).await;
+        assert_eq!(outcome.err(), Some(want), "{what}");
+    }
+    let mut another = thing.clone();
+    (another["metadata"]["name"], another["deep"]) = (json!("u"), nested(119));
+    assert_eq!(send(&cluster, "POST", THINGS, JSON, &another).await.err(), Some(400));
+
+    let stored = send(&cluster, "PATCH", &path, MERGE, &json!({"first": null})).await.unwrap();
+    send(&cluster, "PUT", &path, JSON, &stored).await.unwrap();
+}
+
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+/// Rapid reset is CVE-2023-44487 and CVE-2019-9514, empty frames CVE-2019-9518, endless headers CVE-2023-45288.
+#[tokio::test]
+async fn http2_floods_end_their_own_connection() {
+    let cluster = cluster().await;
+    let mut config = kube::Config::new(format!("https://{}", cluster.handle.address()).parse().unwrap());
+    config.accept_invalid_certs = true;
+    let mut tls = config.rustls_client_config().unwrap();
+    tls.alpn_protocols = vec![b"h2".to_vec()];
+    let connector = tokio_rustls::TlsConnector::from(Arc::new(tls));
+
+    // GET https://x/, from HPACK's static table.
+    let get = [0x82, 0x87, 0x84, 0x01, 0x01, b'x'];
+    let streams = || (0..2000).map(|i| 2 * i + 1);
+    let resets = streams().flat_map(|id| [frame(1, 5, id, &get), frame(3, 0, id, &[0, 0, 0, 8])].concat());
+    let provoked = streams().flat_map(|id| frame(1, 5, id, &get[..1]));
+    let endless = |payload: &[u8]| [frame(1, 1, 1, &get), frame(9, 0, 1, payload).repeat(2000)].concat();
+    for (what, flood) in [
+        ("resets", resets.collect()),
+        ("provoked resets", provoked.collect()),
+        ("empty frames", endless(&[])),
+        ("headers", endless(&[0, 1, b'a', 1, b'b'].repeat(20))),
+    ] {
+        let socket = tokio::net::TcpStream::connect(cluster.handle.address()).await.unwrap();
+        let stream = connector.connect("127.0.0.1".try_into().unwrap(), socket).await.unwrap();
+        let (mut reader, mut writer) = tokio::io::split(stream);
+        let bytes = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, &[]), flood].concat();
+        let mut answers = Vec::new();
+        // Either may fail, as the server does not read on.
+        let write = async { writer.write_all(&bytes).await.and(writer.flush().await) };
+        let closed = async { tokio::join!(write, reader.read_to_end(&mut answers)) };
+        assert!(tokio::time::timeout(Duration::from_secs(30), closed).await.is_ok(), "{what}");
+        cluster.client.apiserver_version().await.unwrap();
+    }
+}
