@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound};
 use crate::support::expectations::Expectations;
-use crate::support::ownership::{self, Owner};
+use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slow_start};
 use crate::support::pods;
 use crate::support::revisions::{self, POD_REVISION};
@@ -219,7 +219,9 @@ impl Controller {
         owner: &Owner,
         selector: &apimachinery::selector::LabelSelector,
     ) -> anyhow::Result<BTreeMap<String, Vec<Pod>>> {
-        let owned = ownership::claim::<DaemonSet, Pod>(&self.ctx, &self.pods, owner, selector).await?;
+        let owned =
+            ownership::claim::<DaemonSet, Pod>(&self.ctx, &self.pods, owner, selector, Terms::default())
+                .await?;
         let mut by_node: BTreeMap<String, Vec<Pod>> = BTreeMap::new();
         for pod in owned.iter().filter_map(|p| self.pods.decode(p)) {
             if let Some(node) = plan::target(&pod) {
@@ -312,9 +314,7 @@ impl Controller {
             .map(|pod| {
                 let regarding = &regarding;
                 async move {
-                    let name = pods::name(pod);
-                    let result =
-                        delete_pod(&self.ctx, &self.recorder, regarding, &owner.namespace, name).await;
+                    let result = delete_pod(&self.ctx, &self.recorder, regarding, pod).await;
                     if result.is_err() {
                         self.expectations.deletion_observed(key, pods::uid(pod));
                     }

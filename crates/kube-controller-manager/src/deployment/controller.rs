@@ -18,7 +18,7 @@ use super::replica_sets::{
 use super::template;
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
-use crate::support::ownership::{self, Owner};
+use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pods;
 use crate::support::selectors;
 use crate::support::status::update_status;
@@ -120,8 +120,14 @@ impl Controller {
             return Ok(None);
         }
         let owner = Owner::of(&deployment);
-        let owned =
-            ownership::claim::<Deployment, ReplicaSet>(&self.ctx, &self.sets, &owner, &selector).await?;
+        let owned = ownership::claim::<Deployment, ReplicaSet>(
+            &self.ctx,
+            &self.sets,
+            &owner,
+            &selector,
+            Terms::default(),
+        )
+        .await?;
         let owned: Vec<ReplicaSet> = owned.iter().filter_map(|s| self.sets.decode(s)).collect();
         let mut sets = split_new_and_old(&deployment, owned);
         if owner.deleting {
@@ -524,7 +530,7 @@ fn new_set(deployment: &Deployment, sets: &Sets, revision: i64) -> ReplicaSet {
     let owner = Owner::of(deployment);
     let mut set = ReplicaSet {
         metadata: ObjectMeta {
-            name: Some(format!("{}-{hash}", owner.name)),
+            name: Some(template::hashed_name(&owner.name, &hash)),
             namespace: Some(owner.namespace.clone()),
             labels: Some(labels),
             owner_references: Some(vec![owner.reference()]),

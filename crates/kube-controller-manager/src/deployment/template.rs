@@ -41,6 +41,13 @@ pub(crate) fn hash(template: &PodTemplateSpec, collisions: Option<i32>) -> Strin
     apimachinery::names::safe_encode(&hash.to_string())
 }
 
+/// `owner-hash`, with the owner's name shortened if the whole would be too long for a name.
+pub(crate) fn hashed_name(owner: &str, hash: &str) -> String {
+    const NAME_MAX: usize = 253;
+    let prefix = owner.get(..NAME_MAX - 1 - hash.len()).unwrap_or(owner);
+    format!("{}-{hash}", prefix.trim_end_matches('.'))
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -64,5 +71,11 @@ mod tests {
         assert_ne!(canonical(&a), canonical(&c));
         assert_ne!(hash(&a, None), hash(&c, None));
         assert_ne!(hash(&a, None), hash(&a, Some(1)));
+    }
+
+    #[test]
+    fn the_longest_owner_name_leaves_room_for_the_hash() {
+        assert_eq!(hashed_name("web", "5f"), "web-5f");
+        assert_eq!(hashed_name(&"a".repeat(253), "5f"), "a".repeat(250) + "-5f");
     }
 }

@@ -4,37 +4,46 @@
 //! show whether an owner exists. Cache misses are checked against the API before anything is deleted.
 
 mod plan;
+mod resources;
+#[cfg(test)]
+mod tests;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
-use client::{Delta, EventRecorder, RawInformer, Resource, Selection, WorkQueue, run_workers};
+use client::{Delta, EventRecorder, Resource, Selection, WorkQueue, run_workers};
 use futures::StreamExt;
 use k8s_openapi::api::core::v1::ObjectReference;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 
 use crate::Context;
-use crate::support::discovery::{Discovered, discover};
+use crate::support::discovery::discover;
 use crate::support::dynamic;
 use crate::support::errors::ApiError;
 use plan::{Action, Observed, OwnerState, plan};
+use resources::{Kind, Resources, Served};
 
 pub(crate) const FOREGROUND: &str = "foregroundDeletion";
 pub(crate) const ORPHAN: &str = "orphan";
-/// Owners known to be gone; bounds how often the same absence is checked.
-const ABSENT_OWNER_CACHE_SIZE: usize = 500;
+/// Bounds the memory of owners that are gone.
+const GONE_OWNERS_MAX: usize = 10_000;
 /// Discovery lags behind a changed CRD, so it is read again after this.
 const REDISCOVER_AFTER: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(4)];
+/// An aggregated API can change its resources without a change of its APIService.
+const REDISCOVER_EVERY: Duration = Duration::from_secs(30);
+/// How often an owner is looked for whose deletion no informer would report.
+const RECHECK_OWNER: Duration = Duration::from_secs(10);
+const RECHECK_LISTS: Duration = Duration::from_millis(200);
 
-/// A queued object.
+/// Identifies an object. The UID alone does not: a wrong reference can name it with another kind, name or namespace.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct Item {
-    resource: Resource,
+    kind: Kind,
     namespace: String,
     name: String,
     uid: String,
@@ -42,237 +51,177 @@ struct Item {
 
 impl std::fmt::Debug for Item {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} {}/{}", self.resource, self.namespace, self.name)
+        write!(f, "{} {}/{}", self.kind.1, self.namespace, self.name)
     }
 }
 
-struct Watched {
-    found: Discovered,
-    informer: RawInformer,
+/// How the collector knows that an owner is gone.
+#[derive(Clone, Copy, PartialEq)]
+enum Gone {
+    /// From an informer, which a stale list can mislead. Trusted only if the kind is gone too, as with its CRD.
+    Reported,
+    Confirmed,
 }
 
 struct Collector {
     ctx: Context,
-    /// By group and resource.
-    watched: RwLock<HashMap<(String, String), Arc<Watched>>>,
+    resources: Resources,
     queue: WorkQueue<Item>,
-    absent: Mutex<HashSet<String>>,
+    /// One key: discovery is one piece of work.
+    discovery: WorkQueue<()>,
+    gone: Mutex<HashMap<Item, Gone>>,
     recorder: EventRecorder,
 }
 
 pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let collector = Arc::new(Collector {
-        watched: RwLock::default(),
+        resources: Resources::default(),
         queue: ctx.queue("garbage_collector_attempt_to_delete"),
-        absent: Mutex::default(),
+        discovery: ctx.queue("garbage_collector_discovery"),
+        gone: Mutex::default(),
         recorder: ctx.client.recorder("garbage-collector-controller", ""),
         ctx: ctx.clone(),
     });
-    // One key: discovery is one piece of work.
-    let rediscover = ctx.queue("garbage_collector_discovery");
     for (group, resource) in
         [("apiextensions.k8s.io", "customresourcedefinitions"), ("apiregistration.k8s.io", "apiservices")]
     {
         let informer = ctx.client.raw_informer(Resource::new(group, "v1", resource), Selection::all());
-        let queue = rediscover.clone();
-        informer.synced().await;
+        let queue = collector.discovery.clone();
         informer.subscribe(move |_| queue.add_after((), REDISCOVER_AFTER[0]));
     }
-    let c = collector.clone();
-    rediscover.add(());
-    let discovering = {
-        let (queue, shutdown) = (rediscover.clone(), ctx.shutdown.clone());
-        let mut last = Vec::new();
-        async move {
-            while let Some(Some(())) = shutdown.run_until_cancelled(queue.next()).await {
-                let found = c.refresh().await;
-                queue.done(&());
-                match found {
-                    Ok(found) => {
-                        queue.forget(&());
-                        if found != last {
-                            queue.add_after((), REDISCOVER_AFTER[1]);
-                            last = found;
-                        }
-                    }
-                    Err(error) => {
-                        tracing::debug!(error = format!("{error:#}"), "discovery failed");
-                        queue.add_after((), REDISCOVER_AFTER[1]);
-                    }
-                }
-            }
-        }
-    };
-    let workers = {
-        let (queue, shutdown) = (collector.queue.clone(), ctx.shutdown.clone());
-        let collector = collector.clone();
-        run_workers(queue, ctx.config.concurrent_gc_syncs, shutdown, move |item| {
-            let collector = collector.clone();
-            async move { collector.sync(item).await }
-        })
-    };
-    tokio::join!(discovering, workers);
+    collector.discovery.add(());
+    let (shutdown, workers) = (&ctx.shutdown, ctx.config.concurrent_gc_syncs);
+    tokio::join!(
+        run_workers(collector.discovery.clone(), 1, shutdown.clone(), |()| collector.clone().refresh()),
+        run_workers(collector.queue.clone(), workers, shutdown.clone(), |item| collector.clone().sync(item)),
+    );
     Ok(())
 }
 
 impl Collector {
-    /// Starts and stops informers to match discovery. Returns the resources.
-    async fn refresh(self: &Arc<Self>) -> anyhow::Result<Vec<(String, String)>> {
-        let discovery = discover(&self.ctx.client.kube()).await?;
-        let wanted: HashMap<(String, String), Discovered> = discovery
-            .resources
-            .into_iter()
-            .filter(|r| ["delete", "list", "watch"].iter().all(|v| r.can(v)))
-            .filter(|r| r.resource.plural != "events")
-            .map(|r| ((r.resource.group.clone(), r.resource.plural.clone()), r))
-            .collect();
-        let mut keys: Vec<_> = wanted.keys().cloned().collect();
-        keys.sort();
-        if discovery.failures.is_empty() {
-            let gone: Vec<_> = {
-                let mut watched = self.watched.write();
-                let gone: Vec<_> = watched.keys().filter(|k| !wanted.contains_key(*k)).cloned().collect();
-                gone.into_iter().filter_map(|k| watched.remove(&k)).collect()
-            };
-            for watched in gone {
-                self.ctx.client.informers().stop(&watched.found.resource, &Selection::all());
+    /// Starts and stops informers to match discovery.
+    async fn refresh(self: Arc<Self>) -> anyhow::Result<Option<Duration>> {
+        let discovery = match discover(&self.ctx.client.kube()).await {
+            Ok(discovery) => discovery,
+            Err(error) => {
+                tracing::debug!(error = format!("{error:#}"), "discovery failed");
+                return Ok(Some(REDISCOVER_AFTER[1]));
             }
-        }
-        for (key, found) in wanted {
-            if self.watched.read().contains_key(&key) {
-                continue;
-            }
-            let informer = self.ctx.client.raw_informer(found.resource.clone(), Selection::all());
-            let watched = Arc::new(Watched { found, informer: informer.clone() });
-            self.watched.write().insert(key, watched.clone());
-            let collector = Arc::downgrade(self);
+        };
+        // Subscribing queues objects, so every resource must be known first: any may hold their dependents.
+        let (added, removed) = self.resources.update(&self.ctx.client, &discovery);
+        let unchanged = added.is_empty() && removed.is_empty();
+        for served in added {
+            let Some(informer) = &served.informer else { continue };
+            let (collector, kind) = (Arc::downgrade(&self), served.kind());
             informer.subscribe(move |delta| {
                 if let Some(collector) = collector.upgrade() {
-                    collector.changed(&watched.found.resource, delta);
+                    collector.changed(&kind, delta);
                 }
             });
         }
-        Ok(keys)
+        // No informer reports the objects that are deleted between the end of one and the list of the next.
+        for owner in removed.iter().flat_map(|served| &served.informer).flat_map(|i| i.list(None)) {
+            self.wake_dependents(owner.uid());
+            self.wake_owners(&owner);
+        }
+        Ok(Some(if unchanged { REDISCOVER_EVERY } else { REDISCOVER_AFTER[1] }))
     }
 
-    fn changed(&self, resource: &Resource, delta: &Delta) {
+    fn changed(&self, kind: &Kind, delta: &Delta) {
         let object = delta.object();
         match delta {
             Delta::Added(_) => {
                 if !object.attributes.owners.is_empty() || object.attributes.deleting {
-                    self.queue.add(item(resource, object));
+                    self.queue.add(item(kind.clone(), object));
                 }
             }
             Delta::Updated { old, new } => {
                 if new.attributes.deleting || old.attributes.owners != new.attributes.owners {
-                    self.queue.add(item(resource, new));
+                    self.queue.add(item(kind.clone(), new));
                 }
                 self.wake_owners(old);
             }
             Delta::Deleted(_) => {
-                self.record_absent(object.uid());
-                for (dependent, resource) in self.dependents(object.uid()) {
-                    self.queue.add(item(&resource, &dependent));
+                if self.wake_dependents(object.uid()) {
+                    self.record_gone(item(kind.clone(), object), Gone::Reported);
                 }
                 self.wake_owners(object);
             }
         }
     }
 
+    /// Returns whether there are any.
+    fn wake_dependents(&self, uid: &str) -> bool {
+        let dependents = self.resources.dependents(uid);
+        for (dependent, served) in &dependents {
+            self.queue.add(item(served.kind(), dependent));
+        }
+        !dependents.is_empty()
+    }
+
     /// Requeues owners in foreground deletion when a dependent is deleted or no longer blocks them.
     fn wake_owners(&self, object: &Encoded) {
         for owner in &object.attributes.owners {
-            if let Some(watched) = self.by_kind(group_of(&owner.api_version), &owner.kind) {
-                let namespace = if watched.found.namespaced { object.namespace() } else { "" };
-                let owner = watched.informer.get(namespace, &owner.name);
-                if let Some(owner) = owner.filter(|o| o.attributes.deleting) {
-                    self.queue.add(item(&watched.found.resource, &owner));
-                }
+            if let Some(cached) = self.cached_owner(object, owner).filter(|o| o.attributes.deleting) {
+                self.queue.add(item(resources::kind(&owner.api_version, &owner.kind), &cached));
             }
         }
     }
 
-    fn record_absent(&self, uid: &str) {
-        let mut absent = self.absent.lock();
-        if absent.len() >= ABSENT_OWNER_CACHE_SIZE {
-            absent.clear();
+    fn cached_owner(&self, object: &Encoded, owner: &apimachinery::object::Owner) -> Option<Arc<Encoded>> {
+        let served = self.resources.get(&resources::kind(&owner.api_version, &owner.kind))?;
+        served.cached(object.namespace(), &owner.name, &owner.uid)
+    }
+
+    fn record_gone(&self, owner: Item, how: Gone) {
+        let mut gone = self.gone.lock();
+        if gone.len() >= GONE_OWNERS_MAX {
+            gone.clear();
         }
-        absent.insert(uid.to_owned());
+        gone.insert(owner, how);
     }
 
-    fn by_kind(&self, group: &str, kind: &str) -> Option<Arc<Watched>> {
-        let watched = self.watched.read();
-        watched.values().find(|w| w.found.kind == kind && w.found.resource.group == group).cloned()
-    }
-
-    fn dependents(&self, uid: &str) -> Vec<(Arc<Encoded>, Resource)> {
-        let watched: Vec<Arc<Watched>> = self.watched.read().values().cloned().collect();
-        let of = |w: &Arc<Watched>| {
-            let resource = w.found.resource.clone();
-            w.informer.by_owner(uid).into_iter().map(move |o| (o, resource.clone()))
+    async fn sync(self: Arc<Self>, item: Item) -> anyhow::Result<Option<Duration>> {
+        let Some(served) = self.resources.get(&item.kind) else { return Ok(None) };
+        let Some(object) = served.cached(&item.namespace, &item.name, &item.uid) else { return Ok(None) };
+        let result = match object.attributes.deleting {
+            true => self.finalize(&served, &item, &object).await,
+            false => self.collect(&served, &item, &object).await,
         };
-        watched.iter().flat_map(of).collect()
+        // A missing object is no error, so this is a version that is not served any more.
+        if result.as_ref().is_err_and(|e| e.downcast_ref::<kube::Error>().is_some_and(ApiError::is_not_found))
+        {
+            self.discovery.add_after((), REDISCOVER_AFTER[0]);
+        }
+        result
     }
 
-    async fn sync(&self, item: Item) -> anyhow::Result<Option<Duration>> {
-        let key = (item.resource.group.clone(), item.resource.plural.clone());
-        let Some(watched) = self.watched.read().get(&key).cloned() else { return Ok(None) };
-        let Some(object) = watched.informer.get(&item.namespace, &item.name) else { return Ok(None) };
-        if object.uid() != item.uid {
+    /// Deletes an object whose owners are all gone, or removes its references to those that are.
+    async fn collect(
+        &self,
+        served: &Served,
+        item: &Item,
+        object: &Encoded,
+    ) -> anyhow::Result<Option<Duration>> {
+        let cached: Vec<_> = object.attributes.owners.iter().map(|o| self.cached_owner(object, o)).collect();
+        if cached.iter().all(|owner| owner.as_ref().is_some_and(|owner| !owner.attributes.deleting)) {
             return Ok(None);
         }
-        if !self.all_synced() {
-            return Ok(Some(Duration::from_millis(200)));
-        }
-        let finalizers = if object.attributes.deleting { finalizers(&object) } else { Vec::new() };
-        if finalizers.iter().any(|f| f == ORPHAN) {
-            self.orphan(&item).await?;
-            return Ok(None);
-        }
-        let waits = finalizers.iter().any(|f| f == FOREGROUND);
-        if object.attributes.deleting && !waits {
-            return Ok(None);
-        }
-        if waits {
-            return self.wait_for_dependents(&item).await;
-        }
-        if object.attributes.owners.iter().all(|o| self.is_cached(&object, o)) {
-            return Ok(None);
-        }
-        self.collect(&item).await
-    }
-
-    fn all_synced(&self) -> bool {
-        // A resource that cannot be listed must not stop the others permanently: its objects are read from the API.
-        let watched = self.watched.read();
-        let waiting = watched.values().filter(|w| !w.informer.has_synced()).count();
-        !watched.is_empty() && (waiting == 0 || waiting * 20 < watched.len())
-    }
-
-    /// Whether an owner is in the informer cache and not being deleted.
-    fn is_cached(&self, object: &Encoded, owner: &apimachinery::object::Owner) -> bool {
-        let Some(watched) = self.by_kind(group_of(&owner.api_version), &owner.kind) else { return false };
-        let namespace = if watched.found.namespaced { object.namespace() } else { "" };
-        watched
-            .informer
-            .get(namespace, &owner.name)
-            .is_some_and(|o| o.uid() == &*owner.uid && !o.attributes.deleting)
-    }
-
-    async fn collect(&self, item: &Item) -> anyhow::Result<Option<Duration>> {
-        let kube = self.ctx.client.kube();
-        let Some(live) = dynamic::get(&kube, &item.resource, &item.namespace, &item.name).await? else {
-            return Ok(None);
-        };
-        if live.uid.as_deref() != Some(&item.uid) || live.deletion_timestamp.is_some() {
-            return Ok(None);
-        }
+        let (kube, resource) = (self.ctx.client.kube(), &served.found.resource);
+        let live = dynamic::get(&kube, resource, &item.namespace, &item.name).await?;
+        let live =
+            live.filter(|live| live.uid.as_deref() == Some(&item.uid) && live.deletion_timestamp.is_none());
+        let Some(live) = live else { return Ok(None) };
         let owners = live.owner_references.clone().unwrap_or_default();
         let mut states = Vec::with_capacity(owners.len());
         for owner in &owners {
-            states.push(self.owner_state(item, owner).await?);
+            states.push(self.owner_state(served, item, owner).await?);
         }
-        let dependents = self.dependents(&item.uid);
+        if states.contains(&OwnerState::WaitsForDependents) && self.resources.are_listing() {
+            return Ok(Some(RECHECK_LISTS));
+        }
+        let dependents = self.resources.dependents(&item.uid);
         let observed = Observed {
             finalizers: live.finalizers.as_deref().unwrap_or_default(),
             owners: &owners,
@@ -283,63 +232,55 @@ impl Collector {
                 .iter()
                 .any(|(d, _)| d.attributes.deleting && finalizers(d).iter().any(|f| f == FOREGROUND)),
         };
-        match plan(&observed) {
-            Action::Keep => {}
+        let set_owners = |owners: Vec<OwnerReference>| {
+            let patch = json!({"metadata": {"uid": item.uid, "resourceVersion": live.resource_version,
+                "ownerReferences": owners}});
+            dynamic::merge(&kube, resource, &item.namespace, &item.name, patch)
+        };
+        let (preconditions, propagation) = match plan(&observed) {
+            Action::Keep => return Ok(cached.iter().any(Option::is_none).then_some(RECHECK_OWNER)),
             Action::DropOwners(rest) => {
-                let patch = json!({"metadata": {"uid": item.uid, "resourceVersion": live.resource_version,
-                    "ownerReferences": rest}});
-                dynamic::merge(&kube, &item.resource, &item.namespace, &item.name, patch).await?;
+                set_owners(rest).await?;
+                return Ok(None);
             }
             Action::UnblockAndDelete => {
-                let owners: Vec<OwnerReference> = owners
-                    .iter()
-                    .map(|o| OwnerReference { block_owner_deletion: Some(false), ..o.clone() })
-                    .collect();
-                let patch = json!({"metadata": {"uid": item.uid, "resourceVersion": live.resource_version,
-                    "ownerReferences": owners}});
-                dynamic::merge(&kube, &item.resource, &item.namespace, &item.name, patch).await?;
-                let preconditions = json!({"uid": item.uid});
-                dynamic::delete(
-                    &kube,
-                    &item.resource,
-                    &item.namespace,
-                    &item.name,
-                    preconditions,
-                    "Foreground",
-                )
-                .await?;
+                let unblocked =
+                    |o: &OwnerReference| OwnerReference { block_owner_deletion: Some(false), ..o.clone() };
+                set_owners(owners.iter().map(unblocked).collect()).await?;
+                (json!({"uid": item.uid}), "Foreground")
             }
             Action::Delete(propagation) => {
-                tracing::debug!(?item, propagation, "deleting");
-                let preconditions = json!({"uid": item.uid, "resourceVersion": live.resource_version});
-                dynamic::delete(
-                    &kube,
-                    &item.resource,
-                    &item.namespace,
-                    &item.name,
-                    preconditions,
-                    propagation,
-                )
-                .await?;
+                (json!({"uid": item.uid, "resourceVersion": live.resource_version}), propagation)
             }
-        }
+        };
+        tracing::debug!(?item, propagation, "deleting");
+        dynamic::delete(&kube, resource, &item.namespace, &item.name, preconditions, propagation).await?;
         Ok(None)
     }
 
-    async fn owner_state(&self, item: &Item, owner: &OwnerReference) -> anyhow::Result<OwnerState> {
-        let group = group_of(&owner.api_version);
-        let watched = self.by_kind(group, &owner.kind);
-        // Kinds that are served and not watched look like kinds that are not served; either way nothing
-        // is deleted on a guess.
-        let Some(watched) = watched else {
-            tracing::debug!(?item, kind = owner.kind, "owner of an unknown kind");
-            return Ok(OwnerState::Present);
+    async fn owner_state(
+        &self,
+        of: &Served,
+        item: &Item,
+        owner: &OwnerReference,
+    ) -> kube::Result<OwnerState> {
+        let kind = resources::kind(&owner.api_version, &owner.kind);
+        let owner_in = |namespace: &str| Item {
+            kind: kind.clone(),
+            namespace: namespace.to_owned(),
+            name: owner.name.clone(),
+            uid: owner.uid.clone(),
         };
-        if watched.found.namespaced && item.namespace.is_empty() {
+        let Some(served) = self.resources.get(&kind) else {
+            // The kind may be served again, with its objects, so nothing is deleted on a guess.
+            let is_gone = ["", &item.namespace].iter().any(|n| self.gone.lock().contains_key(&owner_in(n)));
+            return Ok(if is_gone { OwnerState::Absent } else { OwnerState::Present });
+        };
+        if served.found.namespaced && item.namespace.is_empty() {
             self.recorder.warning(
                 &ObjectReference {
-                    kind: self.kind_of(item),
-                    api_version: Some(item.resource.api_version()),
+                    kind: Some(of.found.kind.clone()),
+                    api_version: Some(of.found.resource.api_version()),
                     name: Some(item.name.clone()),
                     uid: Some(item.uid.clone()),
                     ..ObjectReference::default()
@@ -352,14 +293,15 @@ impl Collector {
             );
             return Ok(OwnerState::Present);
         }
-        if self.absent.lock().contains(&owner.uid) {
+        let owner = owner_in(served.scope(&item.namespace));
+        if self.gone.lock().get(&owner) == Some(&Gone::Confirmed) {
             return Ok(OwnerState::Absent);
         }
-        let namespace = if watched.found.namespaced { item.namespace.as_str() } else { "" };
         let live =
-            dynamic::get(&self.ctx.client.kube(), &watched.found.resource, namespace, &owner.name).await?;
+            dynamic::get(&self.ctx.client.kube(), &served.found.resource, &owner.namespace, &owner.name)
+                .await?;
         let Some(live) = live.filter(|l| l.uid.as_deref() == Some(&owner.uid)) else {
-            self.record_absent(&owner.uid);
+            self.record_gone(owner, Gone::Confirmed);
             return Ok(OwnerState::Absent);
         };
         let waits =
@@ -367,46 +309,57 @@ impl Collector {
         Ok(if waits { OwnerState::WaitsForDependents } else { OwnerState::Present })
     }
 
-    fn kind_of(&self, item: &Item) -> Option<String> {
-        let key = (item.resource.group.clone(), item.resource.plural.clone());
-        self.watched.read().get(&key).map(|w| w.found.kind.clone())
-    }
-
-    /// Completes a foreground deletion once no blocking dependent is left.
-    async fn wait_for_dependents(&self, item: &Item) -> anyhow::Result<Option<Duration>> {
-        let dependents = self.dependents(&item.uid);
-        if !dependents.iter().any(|(d, _)| blocks(d, &item.uid)) {
-            self.remove_finalizer(item, FOREGROUND).await?;
+    /// Carries out the propagation policy of an object that is being deleted.
+    async fn finalize(
+        &self,
+        served: &Served,
+        item: &Item,
+        object: &Encoded,
+    ) -> anyhow::Result<Option<Duration>> {
+        let finalizers = finalizers(object);
+        let Some(policy) = [ORPHAN, FOREGROUND].into_iter().find(|p| finalizers.iter().any(|f| f == p))
+        else {
+            return Ok(None);
+        };
+        if self.resources.are_listing() {
+            return Ok(Some(RECHECK_LISTS));
         }
-        for (dependent, resource) in dependents {
-            if !dependent.attributes.deleting {
-                self.queue.add(self::item(&resource, &dependent));
+        let dependents = self.resources.dependents(&item.uid);
+        if policy == ORPHAN {
+            let kube = self.ctx.client.kube();
+            let released = futures::stream::iter(dependents)
+                .map(|(dependent, served)| {
+                    let (kube, owner) = (kube.clone(), item.uid.clone());
+                    async move { release(&kube, &served.found.resource, &dependent, &owner).await }
+                })
+                .buffer_unordered(8)
+                .collect::<Vec<_>>()
+                .await;
+            released.into_iter().collect::<anyhow::Result<()>>()?;
+        } else {
+            for (dependent, served) in dependents.iter().filter(|(d, _)| !d.attributes.deleting) {
+                self.queue.add(self::item(served.kind(), dependent));
+            }
+            // A reference from outside the owner's namespace is invalid.
+            let in_scope = |d: &Encoded| served.scope(d.namespace()) == item.namespace;
+            if dependents.iter().any(|(d, _)| in_scope(d) && blocks(d, &item.uid)) {
+                // The deletion of each dependent requeues the owner.
+                return Ok(None);
             }
         }
-        // The deletion of the last dependent requeues the owner.
+        self.remove_finalizer(&served.found.resource, item, policy).await?;
         Ok(None)
     }
 
-    async fn orphan(&self, item: &Item) -> anyhow::Result<()> {
-        let kube = self.ctx.client.kube();
-        let released = futures::stream::iter(self.dependents(&item.uid))
-            .map(|(dependent, resource)| {
-                let kube = kube.clone();
-                async move { release(&kube, &resource, &dependent, &item.uid).await }
-            })
-            .buffer_unordered(8)
-            .collect::<Vec<_>>()
-            .await;
-        for result in released {
-            result?;
-        }
-        self.remove_finalizer(item, ORPHAN).await
-    }
-
-    async fn remove_finalizer(&self, item: &Item, finalizer: &str) -> anyhow::Result<()> {
+    async fn remove_finalizer(
+        &self,
+        resource: &Resource,
+        item: &Item,
+        finalizer: &str,
+    ) -> anyhow::Result<()> {
         let kube = self.ctx.client.kube();
         for _ in 0..5 {
-            let Some(live) = dynamic::get(&kube, &item.resource, &item.namespace, &item.name).await? else {
+            let Some(live) = dynamic::get(&kube, resource, &item.namespace, &item.name).await? else {
                 return Ok(());
             };
             let mut finalizers = live.finalizers.clone().unwrap_or_default();
@@ -416,7 +369,7 @@ impl Collector {
             finalizers.retain(|f| f != finalizer);
             let patch =
                 json!({"metadata": {"resourceVersion": live.resource_version, "finalizers": finalizers}});
-            match dynamic::merge(&kube, &item.resource, &item.namespace, &item.name, patch).await {
+            match dynamic::merge(&kube, resource, &item.namespace, &item.name, patch).await {
                 Err(error) if error.is_conflict() => continue,
                 result => return Ok(result?),
             }
@@ -447,17 +400,13 @@ async fn release(
     anyhow::bail!("{} changes too fast to be orphaned", dependent.key())
 }
 
-fn item(resource: &Resource, object: &Encoded) -> Item {
+fn item(kind: Kind, object: &Encoded) -> Item {
     Item {
-        resource: resource.clone(),
+        kind,
         namespace: object.namespace().to_owned(),
         name: object.name().to_owned(),
         uid: object.uid().to_owned(),
     }
-}
-
-fn group_of(api_version: &str) -> &str {
-    api_version.split_once('/').map_or("", |(group, _)| group)
 }
 
 #[derive(Deserialize)]

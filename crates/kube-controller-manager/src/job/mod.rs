@@ -26,7 +26,7 @@ use self::metrics::{Metrics, SyncLabels};
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound};
 use crate::support::expectations::Expectations;
-use crate::support::ownership::{self, Owner};
+use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slow_start};
 use crate::support::pods;
 use crate::support::selectors;
@@ -215,7 +215,12 @@ impl Controller {
         let owner = Owner::of(&job);
         let settled = self.expectations.satisfied(key);
         let selector = selectors::from_optional(spec.selector.as_ref());
-        let owned = ownership::claim::<Job, Pod>(&self.ctx, &self.pods, &owner, &selector).await?;
+        let terms = Terms { finalizer: Some(FINALIZER), ..Terms::default() };
+        let owned = ownership::claim::<Job, Pod>(&self.ctx, &self.pods, &owner, &selector, terms).await?;
+        if owned.iter().any(|pod| pod.attributes.controller().is_none()) {
+            // An adopted pod counts once the informer shows it with the finalizer, which queues the job again.
+            return Ok(None);
+        }
         let all: Vec<Pod> = owned.iter().filter_map(|p| self.pods.decode(p)).collect();
         let counted = {
             let mut counted = self.counted.lock();
@@ -268,7 +273,7 @@ impl Controller {
     ) -> anyhow::Result<()> {
         if plan.finish.is_some() {
             let doomed = plan.active.clone();
-            let result = self.delete(key, job, owner, plan, doomed).await;
+            let result = self.delete(key, job, plan, doomed).await;
             if !plan.active.is_empty() || !settled {
                 plan.finish = None;
                 plan.again = Some(Duration::from_secs(1));
@@ -277,7 +282,7 @@ impl Controller {
         }
         match std::mem::take(&mut plan.work) {
             Work::Nothing => Ok(()),
-            Work::Delete(doomed) => self.delete(key, job, owner, plan, doomed).await,
+            Work::Delete(doomed) => self.delete(key, job, plan, doomed).await,
             Work::Create(wanted) => self.create(key, job, owner, plan, wanted).await,
         }
     }
@@ -286,7 +291,6 @@ impl Controller {
         &self,
         key: &str,
         job: &Job,
-        owner: &Owner,
         plan: &mut Plan,
         doomed: Vec<Pod>,
     ) -> anyhow::Result<()> {
@@ -300,9 +304,7 @@ impl Controller {
             .map(|pod| {
                 let regarding = &regarding;
                 async move {
-                    let name = pods::name(pod);
-                    let result =
-                        delete_pod(&self.ctx, &self.recorder, regarding, &owner.namespace, name).await;
+                    let result = delete_pod(&self.ctx, &self.recorder, regarding, pod).await;
                     if result.is_err() {
                         self.expectations.deletion_observed(key, pods::uid(pod));
                     }

@@ -16,7 +16,7 @@ use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
 use crate::support::expectations::Expectations;
-use crate::support::ownership::{self, Owner};
+use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slow_start};
 use crate::support::pods;
 use crate::support::status::update_status_with_retry;
@@ -128,7 +128,9 @@ impl<K: Replicated> Controller<K> {
         };
         let owner = Owner::of(&set);
         let settled = self.expectations.satisfied(key);
-        let owned = ownership::claim::<K, Pod>(&self.ctx, &self.pods, &owner, &set.selector()).await?;
+        let owned =
+            ownership::claim::<K, Pod>(&self.ctx, &self.pods, &owner, &set.selector(), Terms::default())
+                .await?;
         let owned: Vec<Pod> = owned.iter().filter_map(|p| self.pods.decode(p)).collect();
         let terminating = owned.iter().filter(|p| pods::is_deleting(p) && !pods::is_terminal(p)).count();
         let active: Vec<Pod> = owned.into_iter().filter(pods::is_active).collect();
@@ -190,14 +192,7 @@ impl<K: Replicated> Controller<K> {
                     .map(|pod| {
                         let regarding = &regarding;
                         async move {
-                            let result = delete_pod(
-                                &self.ctx,
-                                &self.recorder,
-                                regarding,
-                                &owner.namespace,
-                                pods::name(pod),
-                            )
-                            .await;
+                            let result = delete_pod(&self.ctx, &self.recorder, regarding, pod).await;
                             if result.is_err() {
                                 self.expectations.deletion_observed(key, pods::uid(pod));
                             }

@@ -1,6 +1,9 @@
 //! statefulset-controller: manages ordered pods with stable names and volume claims.
 
 mod plan;
+mod retention;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,11 +11,13 @@ use std::time::Duration;
 use client::{Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
-use kube::api::{DeleteParams, PostParams, Preconditions};
+use kube::api::{Patch, PatchParams, PostParams};
+use serde_json::json;
 
 use crate::Context;
-use crate::support::errors::{ApiError, message};
-use crate::support::ownership::{self, Owner};
+use crate::support::deletion;
+use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pods;
 use crate::support::revisions;
 use crate::support::selectors;
@@ -50,6 +55,8 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.pods.subscribe(move |delta| c.pod_changed(delta));
     controller.pods.synced().await;
     controller.revisions.synced().await;
+    let c = controller.clone();
+    controller.claims.subscribe(move |delta| c.claim_changed(delta));
     controller.claims.synced().await;
     let queue = controller.queue.clone();
     run_workers(queue, ctx.workers("concurrent-statefulset-syncs"), ctx.shutdown.clone(), move |key| {
@@ -62,27 +69,25 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
 
 impl Controller {
     fn pod_changed(&self, delta: &Delta) {
-        let mut owned = false;
-        for pod in [Some(delta.object()), delta.old()].into_iter().flatten() {
-            if let Some(owner) = pod.attributes.controller() {
-                owned = true;
-                if *owner.kind == *"StatefulSet" {
-                    self.queue.add(format!("{}/{}", pod.namespace(), owner.name));
-                }
-            }
-        }
+        // By name rather than by owner: a set also adopts such a pod, or waits for it to make room.
         let pod = delta.object();
-        if owned || matches!(delta, Delta::Deleted(_)) {
-            return;
+        if let Some(set) =
+            pod.name().rsplit_once('-').and_then(|(set, _)| self.sets.get(pod.namespace(), set))
+        {
+            self.queue.add(set.key());
         }
-        if delta.old().is_some_and(|old| old.attributes.labels == pod.attributes.labels) {
-            return;
+        if let Some(owner) = pod.attributes.controller().filter(|owner| *owner.kind == *"StatefulSet") {
+            self.queue.add(format!("{}/{}", pod.namespace(), owner.name));
         }
-        for object in self.sets.list(Some(pod.namespace())) {
-            let spec = self.sets.decode(&object).and_then(|s| s.spec);
-            if spec.is_some_and(|s| selectors::from_typed(&s.selector).matches(&pod.attributes)) {
-                self.queue.add(object.key());
-            }
+    }
+
+    /// Claims are named `<template>-<set>-<ordinal>`.
+    fn claim_changed(&self, delta: &Delta) {
+        let claim = delta.object();
+        let Some((stem, _)) = claim.name().rsplit_once('-') else { return };
+        let names = stem.match_indices('-').map(|(at, _)| &stem[at + 1..]);
+        for set in names.filter_map(|name| self.sets.get(claim.namespace(), name)) {
+            self.queue.add(set.key());
         }
     }
 
@@ -105,12 +110,10 @@ impl Controller {
             old_status.collision_count,
         )
         .await?;
-        let owned = ownership::claim::<StatefulSet, Pod>(&self.ctx, &self.pods, &owner, &selector).await?;
-        let all: Vec<Pod> = owned
-            .iter()
-            .filter_map(|p| self.pods.decode(p))
-            .filter(|p| plan::ordinal(&owner.name, p).is_some())
-            .collect();
+        let terms = Terms { named: Some(|set, pod| plan::ordinal(set, pod).is_some()), ..Terms::default() };
+        let owned =
+            ownership::claim::<StatefulSet, Pod>(&self.ctx, &self.pods, &owner, &selector, terms).await?;
+        let all: Vec<Pod> = owned.iter().filter_map(|p| self.pods.decode(p)).collect();
         let current = old_status.current_revision.as_deref().unwrap_or_default();
         let current = history.all.iter().find(|r| revisions::name(r) == current).unwrap_or(&history.update);
         let revision = |r| Revision {
@@ -121,11 +124,25 @@ impl Controller {
         let (current, update) = (revision(current), revision(&history.update));
         let plan = plan::plan(&set, &current, &update, &all, history.collisions, now);
         let mut failure = None;
+        let mut unprepared = Vec::new();
+        for pod in all.iter().filter(|_| !owner.deleting) {
+            if let Err(error) = self.apply_retention(&set, pod).await {
+                unprepared.push(pods::name(pod));
+                failure = Some(error);
+            }
+        }
         let mut undone = 0;
         for step in plan.steps {
             let result = match &step {
                 Step::Create(pod) => self.create(&set, &owner, pod).await,
+                // A surplus pod must own its claims before it goes.
+                Step::Delete(pod)
+                    if unprepared.contains(&pods::name(pod)) && !plan::is_wanted(&set, pods::name(pod)) =>
+                {
+                    continue;
+                }
                 Step::Delete(pod) => self.delete(&set, &owner, pod).await,
+                Step::Label(pod) => self.label(&owner, pod).await,
                 Step::Claims(pod) => self.make_claims(&set, pod).await,
             };
             if let Err(error) = result {
@@ -161,8 +178,14 @@ impl Controller {
     }
 
     async fn create(&self, set: &StatefulSet, owner: &Owner, pod: &Pod) -> anyhow::Result<()> {
-        self.make_claims(set, pod).await?;
         let name = pods::name(pod);
+        for claim in self.claims_of(set, pod) {
+            let owners = claim.metadata.owner_references.unwrap_or_default();
+            let collected = retention::goes_with_earlier_pod(set, pod, &owners);
+            anyhow::ensure!(!collected, "a claim of the earlier pod {name} has yet to be deleted");
+        }
+        self.make_claims(set, pod).await?;
+        self.apply_retention(set, pod).await?;
         let api = self.ctx.client.namespaced::<Pod>(&owner.namespace);
         match api.create(&PostParams::default(), pod).await {
             Ok(_) => {
@@ -187,12 +210,7 @@ impl Controller {
     async fn delete(&self, set: &StatefulSet, owner: &Owner, pod: &Pod) -> anyhow::Result<()> {
         let name = pods::name(pod);
         let api = self.ctx.client.namespaced::<Pod>(&owner.namespace);
-        // Names are reused, so the uid decides whether this is the pod or its successor.
-        let delete = DeleteParams {
-            preconditions: Some(Preconditions { uid: pod.metadata.uid.clone(), resource_version: None }),
-            ..DeleteParams::default()
-        };
-        match api.delete(name, &delete).await {
+        match api.delete(name, &deletion::of_uid(pod.metadata.uid.as_deref())).await {
             Ok(_) => {
                 let text = format!("delete Pod {name} in StatefulSet {} successful", owner.name);
                 self.recorder.normal(&reference(set), "SuccessfulDelete", text);
@@ -209,6 +227,51 @@ impl Controller {
                 Err(error.into())
             }
         }
+    }
+
+    async fn label(&self, owner: &Owner, pod: &Pod) -> anyhow::Result<()> {
+        let name = pods::name(pod);
+        let labels = plan::ordinal(&owner.name, name).map(|ordinal| plan::identity(name, ordinal));
+        let patch = json!({"metadata": {"uid": pods::uid(pod), "labels": labels.unwrap_or_default()}});
+        let api = self.ctx.client.namespaced::<Pod>(&owner.namespace);
+        api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await.ignore_not_found()?;
+        Ok(())
+    }
+
+    /// Those of a pod's claims that the informer knows.
+    fn claims_of(&self, set: &StatefulSet, pod: &Pod) -> Vec<PersistentVolumeClaim> {
+        let cached = |wanted: PersistentVolumeClaim| {
+            self.claims.get_typed(&wanted.metadata.namespace?, &wanted.metadata.name?)
+        };
+        plan::claims(set, pod).into_iter().filter_map(cached).collect()
+    }
+
+    async fn apply_retention(&self, set: &StatefulSet, pod: &Pod) -> anyhow::Result<()> {
+        for PersistentVolumeClaim { metadata, .. } in self.claims_of(set, pod) {
+            let (namespace, name) =
+                (metadata.namespace.unwrap_or_default(), metadata.name.unwrap_or_default());
+            let present = metadata.owner_references.unwrap_or_default();
+            let wanted = retention::retention(set, pod, &present);
+            if wanted.conflict {
+                let text = format!(
+                    "PersistentVolumeClaim {name} has another controller; the retention policy is ignored for it"
+                );
+                self.recorder.warning(&reference(set), "ConflictingController", text);
+            }
+            if wanted.owners == present {
+                continue;
+            }
+            // A new owner can cost the data, and the cache may not know that the set was changed, or is being deleted
+            // with its claims orphaned.
+            let sets = self.ctx.client.namespaced::<StatefulSet>(&namespace);
+            let live = sets.get(set.metadata.name.as_deref().unwrap_or_default()).await?.metadata;
+            let same = live.uid == set.metadata.uid && live.generation == set.metadata.generation;
+            anyhow::ensure!(same && live.deletion_timestamp.is_none(), "the StatefulSet has changed");
+            let patch = json!({"metadata": {"resourceVersion": metadata.resource_version, "ownerReferences": wanted.owners}});
+            let api = self.ctx.client.namespaced::<PersistentVolumeClaim>(&namespace);
+            api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await.ignore_not_found()?;
+        }
+        Ok(())
     }
 
     async fn make_claims(&self, set: &StatefulSet, pod: &Pod) -> anyhow::Result<()> {

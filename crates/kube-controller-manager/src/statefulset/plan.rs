@@ -33,6 +33,8 @@ pub(super) enum Step {
     Delete(Box<Pod>),
     /// Makes sure that a pending pod's claims exist.
     Claims(Box<Pod>),
+    /// Gives an adopted or edited pod the labels of its ordinal.
+    Label(Box<Pod>),
 }
 
 pub(super) struct Plan {
@@ -41,10 +43,23 @@ pub(super) struct Plan {
 }
 
 /// The ordinal in a pod's name, if it is one of `set`.
-pub(super) fn ordinal(set: &str, pod: &Pod) -> Option<i32> {
-    let text = pods::name(pod).strip_prefix(set)?.strip_prefix('-')?;
+pub(super) fn ordinal(set: &str, pod: &str) -> Option<i32> {
+    let text = pod.strip_prefix(set)?.strip_prefix('-')?;
     let number: i32 = text.parse().ok()?;
-    (number.to_string() == text).then_some(number)
+    (number >= 0 && number.to_string() == text).then_some(number)
+}
+
+/// Whether the set's replicas include a pod of this name.
+pub(super) fn is_wanted(set: &StatefulSet, pod: &str) -> bool {
+    let Some(spec) = &set.spec else { return false };
+    let start = spec.ordinals.as_ref().and_then(|o| o.start).unwrap_or(0);
+    let ordinal = ordinal(set.metadata.name.as_deref().unwrap_or_default(), pod);
+    ordinal.is_some_and(|n| n >= start && n - start < spec.replicas.unwrap_or(1))
+}
+
+/// The labels by which Services select one pod of a set.
+pub(super) fn identity(pod: &str, ordinal: i32) -> BTreeMap<String, String> {
+    [(POD_NAME.to_owned(), pod.to_owned()), (POD_INDEX.to_owned(), ordinal.to_string())].into()
 }
 
 fn revision(pod: &Pod) -> &str {
@@ -58,11 +73,12 @@ fn runs_ready(pod: &Pod) -> bool {
 
 /// The claim that a template makes for a pod.
 pub(super) fn claims(set: &StatefulSet, pod: &Pod) -> Vec<PersistentVolumeClaim> {
-    let spec = set.spec.clone().unwrap_or_default();
-    let matching = spec.selector.match_labels.unwrap_or_default();
+    let Some(spec) = &set.spec else { return Vec::new() };
+    let matching = spec.selector.match_labels.clone().unwrap_or_default();
     spec.volume_claim_templates
-        .unwrap_or_default()
-        .into_iter()
+        .iter()
+        .flatten()
+        .cloned()
         .map(|mut claim| {
             let template = claim.metadata.name.take().unwrap_or_default();
             claim.metadata.name = Some(format!("{template}-{}", pods::name(pod)));
@@ -79,8 +95,7 @@ fn new_pod(set: &StatefulSet, owner: &Owner, from: &Revision<'_>, ordinal: i32) 
     let name = format!("{}-{ordinal}", owner.name);
     let meta = from.template.metadata.clone().unwrap_or_default();
     let mut labels = meta.labels.unwrap_or_default();
-    labels.insert(POD_NAME.to_owned(), name.clone());
-    labels.insert(POD_INDEX.to_owned(), ordinal.to_string());
+    labels.extend(identity(&name, ordinal));
     labels.insert(POD_REVISION.to_owned(), from.name.to_owned());
     let mut pod = Pod {
         metadata: ObjectMeta {
@@ -142,7 +157,7 @@ pub(super) fn plan(
     let mut replicas = Replicas { wanted, present: BTreeMap::new() };
     let mut condemned: Vec<(i32, &Pod)> = Vec::new();
     for pod in pods_all {
-        match ordinal(&owner.name, pod) {
+        match ordinal(&owner.name, pods::name(pod)) {
             Some(n) if n >= start && n - start < wanted => {
                 replicas.present.insert(n - start, pod);
             }
@@ -205,7 +220,6 @@ impl View<'_> {
         mut room: usize,
         steps: &mut Vec<Step>,
     ) -> bool {
-        let mut blocked = false;
         let mut next = 0;
         while next < replicas.wanted {
             let i = next;
@@ -215,7 +229,7 @@ impl View<'_> {
                     // Only existing pods matter from here on.
                     match replicas.present.range(i..).next() {
                         Some((present, _)) => next = *present,
-                        None => return blocked,
+                        None => return false,
                     }
                     continue;
                 }
@@ -230,7 +244,6 @@ impl View<'_> {
                 if !pods::is_deleting(pod) {
                     steps.push(Step::Delete(Box::new((*pod).clone())));
                 }
-                blocked = true;
                 if self.ordered {
                     return true;
                 }
@@ -242,8 +255,12 @@ impl View<'_> {
             if self.ordered && (pods::is_deleting(pod) || !self.is_available(pod)) {
                 return true;
             }
+            let labelled = pod.metadata.labels.as_ref().and_then(|labels| labels.get(POD_NAME));
+            if labelled != pod.metadata.name.as_ref() {
+                steps.push(Step::Label(Box::new((*pod).clone())));
+            }
         }
-        blocked
+        false
     }
 
     /// Deletes surplus pods, highest ordinal first.
@@ -277,19 +294,31 @@ impl View<'_> {
         let rolling = self.spec.update_strategy.as_ref().and_then(|s| s.rolling_update.as_ref());
         let limit = rolling.and_then(|r| r.max_unavailable.as_ref());
         let mut room = limit.map_or(1, |l| scaled(Some(l), replicas.wanted, false)).max(1);
-        let mut above = replicas.wanted;
-        for (i, pod) in replicas.present.iter().rev() {
-            // Those missing in between are unavailable, too.
-            room = room.saturating_sub(above - i - 1);
-            if *i < partition || room <= 0 {
+        let is_outdated = |pod: &Pod| revision(pod) != update && pods::is_active(pod);
+        if room > 1 {
+            // Unavailable pods count wherever they are. Replacing one of them makes nothing worse.
+            let healthy = replicas.present.values().filter(|pod| self.is_healthy(pod)).count() as i32;
+            room -= replicas.wanted - healthy;
+            let outdated = replicas.present.range(partition..).rev().filter(|(_, pod)| is_outdated(pod));
+            for (_, pod) in outdated {
+                if self.is_healthy(pod) {
+                    if room <= 0 {
+                        return;
+                    }
+                    room -= 1;
+                }
+                steps.push(Step::Delete(Box::new((*pod).clone())));
+            }
+            return;
+        }
+        for i in (partition..replicas.wanted).rev() {
+            let Some(pod) = replicas.present.get(&i) else { return };
+            if is_outdated(pod) {
+                steps.push(Step::Delete(Box::new((*pod).clone())));
                 return;
             }
-            above = *i;
-            if revision(pod) != update && !pods::is_deleting(pod) {
-                steps.push(Step::Delete(Box::new((*pod).clone())));
-                room -= 1;
-            } else if !self.is_healthy(pod) {
-                room -= 1;
+            if !self.is_healthy(pod) {
+                return;
             }
         }
     }
@@ -392,7 +421,7 @@ mod tests {
         let text = |s: &Step| match s {
             Step::Create(p) => Some(format!("+{}:{}", pods::name(p), revision(p))),
             Step::Delete(p) => Some(format!("-{}", pods::name(p))),
-            Step::Claims(_) => None,
+            Step::Claims(_) | Step::Label(_) => None,
         };
         let steps: Vec<String> = plan.steps.iter().filter_map(text).collect();
         (steps.join(" "), plan.status)
@@ -425,6 +454,8 @@ mod tests {
             (3, "", "+w-0:2 +w-1:2 +w-2:2"),
             (3, "1:2:p", "+w-0:2 +w-2:2"),
             (1, "0:2:p 1:2:r 2:2:p", "-w-2 -w-1"),
+            (1, "0:2:f 1:2:r", "-w-0 -w-1"),
+            (1, "0:1:f", "-w-0"),
         ] {
             let (steps, _) = run(&parallel(replicas), pods);
             assert_eq!(steps, want, "{replicas} {pods}");
@@ -469,5 +500,19 @@ mod tests {
         assert_eq!((status.current_revision.as_deref(), status.current_replicas), (Some("2"), Some(2)));
         let (_, status) = run(&set(2, json!({})), "0:2:r 1:2:p");
         assert_eq!(status.current_revision.as_deref(), Some("1"));
+    }
+
+    #[test]
+    fn max_unavailable_counts_lower_ordinals_too() {
+        let strategy = json!({"type": "RollingUpdate", "rollingUpdate": {"maxUnavailable": 2}});
+        let set = set(4, json!({"podManagementPolicy": "Parallel", "updateStrategy": strategy}));
+        for (pods, want) in [
+            ("0:1:r 1:1:r 2:1:r 3:1:r", "-w-3 -w-2"),
+            ("0:1:p 1:1:r 2:1:r 3:1:r", "-w-3"),
+            ("0:1:p 1:1:d 2:1:r 3:1:r", ""),
+            ("0:1:p 1:1:p 2:2:r 3:2:r", "-w-1 -w-0"),
+        ] {
+            assert_eq!(run(&set, pods).0, want, "{pods}");
+        }
     }
 }

@@ -30,6 +30,12 @@ pub(crate) struct Discovery {
     pub(crate) failures: Vec<String>,
 }
 
+impl Discovery {
+    pub(crate) fn failed_for(&self, group: &str) -> bool {
+        self.failures.iter().any(|failure| failure.split('/').next() == Some(group))
+    }
+}
+
 #[derive(Deserialize)]
 struct Groups {
     #[serde(default)]

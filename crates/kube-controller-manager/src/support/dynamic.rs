@@ -1,4 +1,4 @@
-//! Objects of any resource, by their metadata.
+//! Objects of any resource, by their metadata. A missing object is no error; a resource that is not served is one.
 
 use client::Resource;
 use http::Request;
@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
-use crate::support::errors::IgnoreNotFound;
+use crate::support::errors::ApiError;
 
 const METADATA: &str = "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1,application/json";
 
@@ -32,10 +32,10 @@ pub(crate) async fn get(
         .header(http::header::ACCEPT, METADATA)
         .body(Vec::new())
         .map_err(kube::Error::HttpError)?;
-    Ok(kube.request::<Partial>(request).await.ignore_not_found()?.map(|p| p.metadata))
+    Ok(unless_missing(kube.request::<Partial>(request).await)?.map(|p| p.metadata))
 }
 
-/// Deletes an object with a precondition on its identity; NotFound is ignored.
+/// Deletes an object with a precondition on its identity.
 pub(crate) async fn delete(
     kube: &kube::Client,
     resource: &Resource,
@@ -50,11 +50,11 @@ pub(crate) async fn delete(
         .header(http::header::CONTENT_TYPE, "application/json")
         .body(options.to_string().into_bytes())
         .map_err(kube::Error::HttpError)?;
-    kube.request::<IgnoredAny>(request).await.ignore_not_found()?;
+    unless_missing(kube.request::<IgnoredAny>(request).await)?;
     Ok(())
 }
 
-/// Applies a merge patch; NotFound is ignored.
+/// Applies a merge patch.
 pub(crate) async fn merge(
     kube: &kube::Client,
     resource: &Resource,
@@ -67,6 +67,13 @@ pub(crate) async fn merge(
         .header(http::header::ACCEPT, METADATA)
         .body(patch.to_string().into_bytes())
         .map_err(kube::Error::HttpError)?;
-    kube.request::<IgnoredAny>(request).await.ignore_not_found()?;
+    unless_missing(kube.request::<IgnoredAny>(request).await)?;
     Ok(())
+}
+
+fn unless_missing<T>(result: kube::Result<T>) -> kube::Result<Option<T>> {
+    match result {
+        Err(error) if error.is_object_missing() => Ok(None),
+        result => result.map(Some),
+    }
 }

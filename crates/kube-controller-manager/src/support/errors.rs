@@ -13,6 +13,9 @@ pub(crate) trait ApiError {
 
     fn is_already_exists(&self) -> bool;
 
+    /// The resource is served and has no such object. Any other 404 says nothing about the object.
+    fn is_object_missing(&self) -> bool;
+
     /// The namespace is terminating, so nothing can be created in it.
     fn is_namespace_terminating(&self) -> bool;
 }
@@ -27,6 +30,11 @@ impl ApiError for kube::Error {
 
     fn is_already_exists(&self) -> bool {
         matches!(self, kube::Error::Api(status) if status.reason == "AlreadyExists")
+    }
+
+    fn is_object_missing(&self) -> bool {
+        let kube::Error::Api(status) = self else { return false };
+        status.code == 404 && status.details.as_ref().is_some_and(|details| !details.name.is_empty())
     }
 
     fn is_namespace_terminating(&self) -> bool {

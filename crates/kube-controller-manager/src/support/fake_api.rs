@@ -32,6 +32,8 @@ struct Source {
     /// By plural.
     objects: Vec<(&'static str, Value)>,
     watches: Mutex<HashMap<String, UnboundedSender<SourceEvent>>>,
+    /// Plurals whose informers get no list until the test sends one.
+    withheld: Mutex<Vec<&'static str>>,
 }
 
 pub(crate) struct Request {
@@ -42,7 +44,11 @@ pub(crate) struct Request {
 }
 
 fn encoded(object: &Value) -> Arc<Encoded> {
-    Arc::new(Encoded::new(object.to_string().into(), 1, |_| Vec::new()).unwrap())
+    let fields =
+        [("spec.nodeName", &object["spec"]["nodeName"]), ("status.phase", &object["status"]["phase"])];
+    let fields =
+        fields.iter().filter_map(|(path, value)| Some((*path, value.as_str()?.to_owned()))).collect();
+    Arc::new(Encoded::new(object.to_string().into(), 1, |_| fields).unwrap())
 }
 
 impl WatchSource for Source {
@@ -50,7 +56,9 @@ impl WatchSource for Source {
         let (sender, events): (_, UnboundedReceiver<SourceEvent>) = unbounded();
         let listed = self.objects.iter().filter(|(plural, _)| resource.plural == *plural);
         let items = listed.map(|(_, object)| encoded(object)).collect();
-        sender.unbounded_send(SourceEvent::Replace { items, resource_version: 1 }).unwrap();
+        if !self.withheld.lock().contains(&resource.plural.as_str()) {
+            sender.unbounded_send(SourceEvent::Replace { items, resource_version: 1 }).unwrap();
+        }
         self.watches.lock().insert(resource.plural.clone(), sender);
         events.boxed()
     }
@@ -62,7 +70,7 @@ impl FakeApi {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let kube = client::connect(kube::Config::new(url.parse().unwrap())).unwrap();
-        let source = Arc::new(Source { objects, watches: Mutex::default() });
+        let source = Arc::new(Source { objects, watches: Mutex::default(), withheld: Mutex::default() });
         let shutdown = CancellationToken::new();
         let ctx = Context {
             client: Client::new(kube, source.clone(), Informers::new(shutdown.clone()), "test"),
@@ -77,6 +85,33 @@ impl FakeApi {
     /// Tells a running informer that an object is gone.
     pub(crate) fn delete(&self, plural: &str, object: &Value) {
         self.source.watches.lock()[plural].unbounded_send(SourceEvent::Deleted(encoded(object))).unwrap();
+    }
+
+    /// Tells a running informer of a new or changed object.
+    pub(crate) fn apply(&self, plural: &str, object: &Value) {
+        self.source.watches.lock()[plural].unbounded_send(SourceEvent::Applied(encoded(object))).unwrap();
+    }
+
+    /// Keeps an informer that has yet to start waiting for [`FakeApi::list`].
+    pub(crate) fn withhold(&self, plural: &'static str) {
+        self.source.withheld.lock().push(plural);
+    }
+
+    pub(crate) fn list(&self, plural: &str, objects: &[Value]) {
+        let list = SourceEvent::Replace { items: objects.iter().map(encoded).collect(), resource_version: 1 };
+        self.source.watches.lock()[plural].unbounded_send(list).unwrap();
+    }
+
+    /// As [`FakeApi::expect`], but accepts the events that come first.
+    pub(crate) async fn next(&self, line: &str) -> Request {
+        loop {
+            let request = self.request().await;
+            if !request.line.ends_with("/events") {
+                assert_eq!(request.line, line, "{}", request.body);
+                return request;
+            }
+            request.accept().await;
+        }
     }
 
     pub(crate) async fn request(&self) -> Request {
@@ -117,6 +152,13 @@ impl Request {
         let status =
             json!({"kind": "Status", "status": "Failure", "code": code, "reason": reason, "message": reason});
         self.answer(code, &status).await;
+    }
+
+    /// Answers that the resource has no object of the requested name.
+    pub(crate) async fn missing(self) {
+        let status = json!({"kind": "Status", "status": "Failure", "code": 404, "reason": "NotFound",
+            "details": {"name": self.line.rsplit('/').next()}});
+        self.answer(404, &status).await;
     }
 
     /// Answers with the object that was sent, and returns it.

@@ -1,5 +1,6 @@
 //! Code shared by several controllers.
 
+pub(crate) mod deletion;
 pub(crate) mod discovery;
 pub(crate) mod dynamic;
 pub(crate) mod errors;

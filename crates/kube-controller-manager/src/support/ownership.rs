@@ -79,11 +79,26 @@ pub(crate) struct Claims {
     pub(crate) release: Vec<Arc<Encoded>>,
 }
 
+/// What an owner requires of its objects beyond its selector.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Terms {
+    /// Given the names of the owner and of the object.
+    pub(crate) named: Option<fn(&str, &str) -> bool>,
+    /// Added on adoption and removed on release.
+    pub(crate) finalizer: Option<&'static str>,
+}
+
 /// Sorts objects by whether `owner` owns, adopts or releases them; all others are ignored.
-pub(crate) fn claims(owner: &Owner, selector: &LabelSelector, candidates: Vec<Arc<Encoded>>) -> Claims {
+pub(crate) fn claims(
+    owner: &Owner,
+    selector: &LabelSelector,
+    terms: Terms,
+    candidates: Vec<Arc<Encoded>>,
+) -> Claims {
     let mut claims = Claims::default();
     for object in candidates {
-        let matches = selector.matches(&object.attributes);
+        let matches = selector.matches(&object.attributes)
+            && terms.named.is_none_or(|named| named(&owner.name, object.name()));
         match object.attributes.controller() {
             Some(controller) if *controller.uid != *owner.uid => {}
             Some(_) if matches => claims.owned.push(object),
@@ -110,6 +125,7 @@ pub(crate) async fn claim<O, K>(
     informer: &RawInformer,
     owner: &Owner,
     selector: &LabelSelector,
+    terms: Terms,
 ) -> anyhow::Result<Vec<Arc<Encoded>>>
 where
     O: kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>
@@ -121,7 +137,7 @@ where
         + Clone
         + std::fmt::Debug,
 {
-    let Claims { mut owned, adopt, release } = claims(owner, selector, candidates(informer, owner));
+    let Claims { mut owned, adopt, release } = claims(owner, selector, terms, candidates(informer, owner));
     let api: Api<K> = ctx.client.namespaced(&owner.namespace);
     if !adopt.is_empty() {
         let live = ctx.client.namespaced::<O>(&owner.namespace).get_opt(&owner.name).await?;
@@ -130,7 +146,11 @@ where
         });
         anyhow::ensure!(may, "{} {}/{} is deleted or being deleted", owner.kind, owner.namespace, owner.name);
         for object in adopt {
-            let patch = json!({"metadata": {"uid": object.uid(), "ownerReferences": [owner.reference()]}});
+            let mut patch =
+                json!({"metadata": {"uid": object.uid(), "ownerReferences": [owner.reference()]}});
+            if let Some(finalizer) = terms.finalizer {
+                patch["metadata"]["finalizers"] = json!([finalizer]);
+            }
             match api.patch(object.name(), &PatchParams::default(), &Patch::Strategic(patch)).await {
                 Ok(_) => owned.push(object),
                 Err(error) if error.is_not_found() => {}
@@ -139,7 +159,10 @@ where
         }
     }
     for object in release {
-        let patch = json!({"metadata": {"uid": object.uid(), "ownerReferences": [{"$patch": "delete", "uid": owner.uid}]}});
+        let mut patch = json!({"metadata": {"uid": object.uid(), "ownerReferences": [{"$patch": "delete", "uid": owner.uid}]}});
+        if let Some(finalizer) = terms.finalizer {
+            patch["metadata"]["$deleteFromPrimitiveList/finalizers"] = json!([finalizer]);
+        }
         match api
             .patch(object.name(), &PatchParams::default(), &Patch::Strategic(patch))
             .await
@@ -199,7 +222,7 @@ mod tests {
                 uid: "me".into(),
                 deleting: owner_deleting,
             };
-            let c = claims(&owner, &selector, vec![object(label, controller, deleting)]);
+            let c = claims(&owner, &selector, Terms::default(), vec![object(label, controller, deleting)]);
             assert_eq!((c.owned.len(), c.adopt.len(), c.release.len()), want, "{label} {controller:?}");
         }
     }

@@ -7,11 +7,12 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::{DeleteParams, PostParams};
+use kube::api::PostParams;
 
 use crate::Context;
 use crate::support::errors::{ApiError, message};
 use crate::support::ownership::Owner;
+use crate::support::{deletion, pods};
 
 /// A pod of `template`, named after and controlled by `owner`.
 pub(crate) fn pod_from_template(template: &PodTemplateSpec, owner: &Owner) -> Pod {
@@ -61,10 +62,11 @@ pub(crate) async fn delete_pod(
     ctx: &Context,
     recorder: &EventRecorder,
     regarding: &ObjectReference,
-    namespace: &str,
-    name: &str,
+    pod: &Pod,
 ) -> kube::Result<()> {
-    match ctx.client.namespaced::<Pod>(namespace).delete(name, &DeleteParams::default()).await {
+    let (namespace, name) = (pod.metadata.namespace.as_deref().unwrap_or_default(), pods::name(pod));
+    let same = deletion::of_uid(pod.metadata.uid.as_deref());
+    match ctx.client.namespaced::<Pod>(namespace).delete(name, &same).await {
         Ok(_) => {
             recorder.normal(regarding, "SuccessfulDelete", format!("Deleted pod: {name}"));
             Ok(())

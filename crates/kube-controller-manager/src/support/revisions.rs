@@ -7,7 +7,7 @@ use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::apimachinery::pkg::runtime::RawExtension;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams, PostParams};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -15,9 +15,10 @@ use apimachinery::selector::LabelSelector;
 use client::Informer;
 
 use crate::Context;
-use crate::deployment::template::{canonical, hash};
+use crate::deployment::template::{canonical, hash, hashed_name};
+use crate::support::deletion;
 use crate::support::errors::{ApiError, IgnoreNotFound};
-use crate::support::ownership::{self, Owner};
+use crate::support::ownership::{self, Owner, Terms};
 
 /// On pods: the revision they were made from.
 pub(crate) const POD_REVISION: &str = "controller-revision-hash";
@@ -31,6 +32,21 @@ pub(crate) fn template(revision: &ControllerRevision) -> Option<PodTemplateSpec>
     let mut template = revision.data.as_ref()?.0.pointer("/spec/template")?.clone();
     template.as_object_mut()?.remove("$patch");
     apimachinery::object::typed(&template).ok()
+}
+
+fn holds(revision: &ControllerRevision, canonical_template: &Value) -> bool {
+    template(revision).is_some_and(|held| canonical(&held) == *canonical_template)
+}
+
+/// Whether a revision differs from `wanted` only by defaults. The API server adds the defaults of a new release to
+/// sets but not to revisions, and that must not replace pods.
+fn holds_with_defaults(revision: &ControllerRevision, wanted: &PodTemplateSpec) -> bool {
+    let defaulted = |template: &PodTemplateSpec| {
+        let mut set = json!({"spec": {"template": template}});
+        api::strategy("apps", "statefulsets").defaults(&mut set);
+        apimachinery::object::typed::<PodTemplateSpec>(&set["spec"]["template"]).ok().map(|t| canonical(&t))
+    };
+    template(revision).and_then(|held| defaulted(&held)).is_some_and(|held| Some(held) == defaulted(wanted))
 }
 
 fn data(template: &PodTemplateSpec) -> Value {
@@ -65,7 +81,7 @@ impl Source<'_> {
         labels.insert(self.hash_label.to_owned(), hash.to_owned());
         ControllerRevision {
             metadata: ObjectMeta {
-                name: Some(format!("{}-{hash}", owner.name)),
+                name: Some(hashed_name(&owner.name, hash)),
                 namespace: Some(owner.namespace.clone()),
                 labels: Some(labels),
                 annotations: self.annotations.cloned(),
@@ -94,17 +110,20 @@ where
         + std::fmt::Debug,
 {
     let template = source.template;
-    let owned = ownership::claim::<O, ControllerRevision>(ctx, informer, owner, selector).await?;
+    let owned =
+        ownership::claim::<O, ControllerRevision>(ctx, informer, owner, selector, Terms::default()).await?;
     let mut all: Vec<ControllerRevision> = owned.iter().filter_map(|r| informer.decode(r)).collect();
     all.sort_by_key(|r| (r.revision, r.metadata.creation_timestamp.as_ref().map(|t| t.0)));
     let wanted = canonical(template);
-    let same = |r: &ControllerRevision| self::template(r).is_some_and(|t| canonical(&t) == wanted);
+    let same = |r: &ControllerRevision| holds(r, &wanted);
     let newest = all.last().map_or(0, |r| r.revision);
     let api = ctx.client.namespaced::<ControllerRevision>(&owner.namespace);
-    if let Some(at) = all.iter().rposition(same) {
+    let latest_with_defaults =
+        || all.last().filter(|r| holds_with_defaults(r, template)).map(|_| all.len() - 1);
+    if let Some(at) = all.iter().rposition(same).or_else(latest_with_defaults) {
         if at + 1 != all.len() {
             // The template was rolled back to an earlier revision.
-            let patch = json!({"revision": newest + 1});
+            let patch = json!({"metadata": {"uid": all[at].metadata.uid}, "revision": newest + 1});
             let moved = api.patch(name(&all[at]), &PatchParams::default(), &Patch::Merge(patch)).await?;
             all.remove(at);
             all.push(moved);
@@ -113,7 +132,8 @@ where
         return Ok(History { all, update, collisions });
     }
     loop {
-        let hash = hash(template, collisions);
+        // The status turns an absent count into zero, which must not give the same template a second name.
+        let hash = hash(template, collisions.filter(|count| *count != 0));
         let revision = source.revision(owner, &hash, newest + 1);
         match api.create(&PostParams::default(), &revision).await {
             Ok(created) => {
@@ -122,8 +142,10 @@ where
             }
             Err(error) if error.is_already_exists() => {
                 let taken = api.get(name(&revision)).await?;
-                let ours = taken.metadata.owner_references.iter().flatten().any(|r| r.uid == owner.uid);
-                if ours && same(&taken) {
+                // It may still belong to a deleted set of this name. Another name would replace that set's pods.
+                let labelled =
+                    taken.metadata.labels.as_ref().is_some_and(|l| l.contains_key(source.hash_label));
+                if labelled && same(&taken) {
                     all.push(taken.clone());
                     return Ok(History { all, update: taken, collisions });
                 }
@@ -139,7 +161,7 @@ where
     }
 }
 
-/// Deletes revisions beyond `limit`, oldest first, except those in use.
+/// Deletes revisions beyond `limit`, oldest first, except those in use. A negative limit keeps all.
 pub(crate) async fn clean_up(
     ctx: &Context,
     owner: &Owner,
@@ -149,10 +171,12 @@ pub(crate) async fn clean_up(
 ) -> anyhow::Result<()> {
     let idle: Vec<&ControllerRevision> =
         history.all.iter().filter(|r| name(r) != name(&history.update) && !in_use(r)).collect();
-    let surplus = idle.len().saturating_sub(limit.max(0) as usize);
+    let surplus = idle.len().saturating_sub(usize::try_from(limit).unwrap_or(usize::MAX));
     let api = ctx.client.namespaced::<ControllerRevision>(&owner.namespace);
     for revision in idle.into_iter().take(surplus) {
-        api.delete(name(revision), &DeleteParams::default()).await.ignore_not_found()?;
+        api.delete(name(revision), &deletion::of_uid(revision.metadata.uid.as_deref()))
+            .await
+            .ignore_not_found()?;
     }
     Ok(())
 }
@@ -182,5 +206,18 @@ mod tests {
         assert_eq!(encoded["metadata"]["annotations"], json!({"kubernetes.io/change-cause": "apply"}));
         assert_eq!(encoded["revision"], 3);
         assert_eq!(encoded["data"]["spec"]["template"]["$patch"], "replace");
+    }
+
+    #[test]
+    fn a_new_default_does_not_outdate_a_revision() {
+        let template = |container: Value| -> PodTemplateSpec {
+            serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap()
+        };
+        let held = data(&template(json!({"name": "c", "image": "i:1"})));
+        let revision = ControllerRevision { data: Some(RawExtension(held)), ..ControllerRevision::default() };
+        for (policy, want) in [("IfNotPresent", true), ("Always", false)] {
+            let wanted = template(json!({"name": "c", "image": "i:1", "imagePullPolicy": policy}));
+            assert_eq!(holds_with_defaults(&revision, &wanted), want, "{policy}");
+        }
     }
 }

@@ -1,0 +1,110 @@
+//! The resources that the collector knows from discovery, with an informer for each that it can collect.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use apimachinery::object::Encoded;
+use client::{Client, RawInformer, Resource, Selection};
+use parking_lot::RwLock;
+use tokio::time::Instant;
+
+use crate::support::discovery::{Discovered, Discovery};
+
+/// How long the first list of a resource may delay deletions that must know all dependents. A resource that cannot
+/// be listed must not stop them for good.
+const LIST_PATIENCE: Duration = Duration::from_secs(30);
+
+/// Group and kind: what owner references name, in whatever version.
+pub(super) type Kind = (String, String);
+
+pub(super) struct Served {
+    pub(super) found: Discovered,
+    pub(super) informer: Option<RawInformer>,
+    since: Instant,
+}
+
+#[derive(Default)]
+pub(super) struct Resources(RwLock<HashMap<Kind, Arc<Served>>>);
+
+pub(super) fn kind(api_version: &str, kind: &str) -> Kind {
+    (api_version.split_once('/').map_or("", |(group, _)| group).to_owned(), kind.to_owned())
+}
+
+fn is_built_in(resource: &Resource) -> bool {
+    apimachinery::resources::find(&resource.group, &resource.version, &resource.plural).is_some()
+}
+
+/// Selects everything. Informers of resources that come and go are stopped again, so they must not be the ones that
+/// other components share.
+fn selection(resource: &Resource) -> Selection {
+    if is_built_in(resource) { Selection::all() } else { Selection::all().with_labels("") }
+}
+
+impl Served {
+    pub(super) fn kind(&self) -> Kind {
+        (self.found.resource.group.clone(), self.found.kind.clone())
+    }
+
+    /// Where an object of this resource is, if one in `namespace` refers to it.
+    pub(super) fn scope<'a>(&self, namespace: &'a str) -> &'a str {
+        if self.found.namespaced { namespace } else { "" }
+    }
+
+    pub(super) fn cached(&self, namespace: &str, name: &str, uid: &str) -> Option<Arc<Encoded>> {
+        self.informer.as_ref()?.get(self.scope(namespace), name).filter(|object| object.uid() == uid)
+    }
+}
+
+impl Resources {
+    pub(super) fn get(&self, kind: &Kind) -> Option<Arc<Served>> {
+        self.0.read().get(kind).cloned()
+    }
+
+    /// Follows discovery. Returns the resources that are new or changed, and those that they replace or that are gone.
+    pub(super) fn update(
+        &self,
+        client: &Client,
+        discovery: &Discovery,
+    ) -> (Vec<Arc<Served>>, Vec<Arc<Served>>) {
+        let wanted: HashMap<Kind, &Discovered> =
+            discovery.resources.iter().map(|r| ((r.resource.group.clone(), r.kind.clone()), r)).collect();
+        let mut all = self.0.write();
+        let is_outdated = |kind: &Kind, served: &mut Arc<Served>| match wanted.get(kind) {
+            Some(found) => **found != served.found,
+            None => !discovery.failed_for(&kind.0),
+        };
+        let removed: Vec<Arc<Served>> = all.extract_if(is_outdated).map(|(_, served)| served).collect();
+        for resource in removed.iter().map(|served| &served.found.resource).filter(|r| !is_built_in(r)) {
+            client.informers().stop(resource, &selection(resource));
+        }
+        let mut added = Vec::new();
+        for (kind, found) in wanted {
+            all.entry(kind).or_insert_with(|| {
+                let resource = &found.resource;
+                let is_event = is_built_in(resource) && resource.plural == "events";
+                let collected = !is_event && ["delete", "list", "watch"].iter().all(|verb| found.can(verb));
+                let informer = collected.then(|| client.raw_informer(resource.clone(), selection(resource)));
+                let served = Arc::new(Served { found: found.clone(), informer, since: Instant::now() });
+                added.push(served.clone());
+                served
+            });
+        }
+        (added, removed)
+    }
+
+    /// Whether dependents may be unknown because a resource is still being listed.
+    pub(super) fn are_listing(&self) -> bool {
+        let is_listing = |served: &Arc<Served>| served.informer.as_ref().is_some_and(|i| !i.has_synced());
+        self.0.read().values().any(|served| is_listing(served) && served.since.elapsed() < LIST_PATIENCE)
+    }
+
+    pub(super) fn dependents(&self, uid: &str) -> Vec<(Arc<Encoded>, Arc<Served>)> {
+        let mut found = Vec::new();
+        for served in self.0.read().values() {
+            let owned = served.informer.iter().flat_map(|informer| informer.by_owner(uid));
+            found.extend(owned.map(|object| (object, served.clone())));
+        }
+        found
+    }
+}

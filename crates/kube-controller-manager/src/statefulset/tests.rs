@@ -1,0 +1,71 @@
+//! The controller against an API server that the test plays.
+
+use serde_json::{Value, json};
+
+use crate::support::fake_api::FakeApi;
+
+const SET: &str = "/apis/apps/v1/namespaces/default/statefulsets/db";
+const REVISE: &str = "POST /apis/apps/v1/namespaces/default/controllerrevisions";
+
+fn set() -> Value {
+    json!({"metadata": {"namespace": "default", "name": "db", "uid": "set"}, "spec": {"replicas": 0,
+        "selector": {"matchLabels": {"app": "db"}}, "template": {"metadata": {"labels": {"app": "db"}}},
+        "persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"},
+        "volumeClaimTemplates": [{"metadata": {"name": "data"}}]}})
+}
+
+fn pod(name: &str, owned: bool) -> (&'static str, Value) {
+    let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": "db", "uid": "set", "controller": true});
+    let pod = json!({"metadata": {"namespace": "default", "name": name, "uid": name, "labels": {"app": "db"},
+        "ownerReferences": owned.then_some([owner])}});
+    ("pods", pod)
+}
+
+async fn start(mut objects: Vec<(&'static str, Value)>) -> FakeApi {
+    objects.push(("statefulsets", set()));
+    objects
+        .push(("persistentvolumeclaims", json!({"metadata": {"namespace": "default", "name": "data-db-0"}})));
+    let api = FakeApi::with(objects).await;
+    tokio::spawn(super::run(api.ctx.clone()));
+    api.next(REVISE).await.accept().await;
+    api
+}
+
+#[tokio::test]
+async fn pods_of_other_names_are_released_and_not_adopted() {
+    let api = start(vec![pod("db-restore", false), pod("debug", true)]).await;
+    let release = api.next("PATCH /api/v1/namespaces/default/pods/debug").await;
+    assert_eq!(release.body["metadata"]["ownerReferences"][0]["$patch"], "delete");
+}
+
+#[tokio::test]
+async fn a_surplus_pod_owns_its_claim_before_it_is_deleted() {
+    let api = start(vec![pod("db-0", true)]).await;
+    api.next(&format!("GET {SET}")).await.answer(200, &set()).await;
+    let claim =
+        api.next("PATCH /api/v1/namespaces/default/persistentvolumeclaims/data-db-0").await.accept().await;
+    assert_eq!(claim["metadata"]["ownerReferences"][0]["uid"], "db-0");
+    api.next("DELETE /api/v1/namespaces/default/pods/db-0").await;
+}
+
+#[tokio::test]
+async fn a_stale_set_gives_no_claim_an_owner() {
+    let api = start(vec![pod("db-0", true)]).await;
+    let mut live = set();
+    live["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    api.next(&format!("GET {SET}")).await.answer(200, &live).await;
+    api.next(&format!("PUT {SET}/status")).await;
+}
+
+#[tokio::test]
+async fn a_revision_that_the_cache_lacks_is_not_created_under_a_second_name() {
+    let mut counted = set();
+    counted["status"] = json!({"replicas": 0, "collisionCount": 0});
+    let mut names = Vec::new();
+    for set in [set(), counted] {
+        let api = FakeApi::with(vec![("statefulsets", set)]).await;
+        tokio::spawn(super::run(api.ctx.clone()));
+        names.push(api.next(REVISE).await.body["metadata"]["name"].clone());
+    }
+    assert_eq!(names[0], names[1]);
+}
