@@ -216,8 +216,11 @@ fn end(volume: &PersistentVolume) -> End {
         return End::None;
     }
     let delete = spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
+    // The phase is out of date if the volume was just reserved for another claim, or for none.
+    let was_claimed = spec.claim_ref.is_some_and(|claim| claim.uid.is_some_and(|uid| !uid.is_empty()));
     match (delete, phase, deleting) {
-        (true, "Released" | "Failed", _) | (true, _, true) => End::Delete,
+        (true, "Released" | "Failed", false) if was_claimed => End::Delete,
+        (true, _, true) => End::Delete,
         (false, _, true) => End::Release,
         _ => End::None,
     }
@@ -314,10 +317,17 @@ impl Provisioner {
     }
 
     async fn sync_volume(&self, name: &str) -> anyhow::Result<Option<Duration>> {
-        let Some(volume) = self.volumes.get_typed("", name) else { return Ok(None) };
+        if self.volumes.get_typed("", name).is_none_or(|volume| end(&volume) == End::None) {
+            return Ok(None);
+        }
+        // Data is deleted on the word of the API server, not of the cache: the policy may be Retain by now.
+        let volumes = self.ctx.client.all::<PersistentVolume>();
+        let Some(mut volume) = volumes.get_opt(name).await? else { return Ok(None) };
         match end(&volume) {
             End::None => return Ok(None),
             End::Release => {}
+            // The binder changes the phase when the claim is deleted, which queues the volume again.
+            End::Delete if self.is_claimed(&volume).await? => return Ok(None),
             End::Delete => {
                 if let Err(error) = self.delete_directory(&volume).await {
                     self.recorder.warning(&reference(&volume), "VolumeFailedDelete", message(&error));
@@ -325,8 +335,6 @@ impl Provisioner {
                 }
             }
         }
-        let volumes = self.ctx.client.all::<PersistentVolume>();
-        let mut volume = volume;
         if let Some(finalizers) = &mut volume.metadata.finalizers
             && finalizers.iter().any(|f| f == FINALIZER)
         {
@@ -339,6 +347,16 @@ impl Provisioner {
             volumes.delete(name, &params).await.ignore_not_found()?;
         }
         Ok(None)
+    }
+
+    async fn is_claimed(&self, volume: &PersistentVolume) -> kube::Result<bool> {
+        let Some(target) = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()) else {
+            return Ok(false);
+        };
+        let (Some(namespace), Some(name)) = (&target.namespace, &target.name) else { return Ok(false) };
+        let claim = self.ctx.client.namespaced::<PersistentVolumeClaim>(namespace).get_opt(name).await?;
+        let spec = claim.filter(|claim| claim.metadata.uid == target.uid).and_then(|claim| claim.spec);
+        Ok(spec.is_some_and(|spec| spec.volume_name == volume.metadata.name))
     }
 
     /// If the node has left the cluster, the directory is unreachable and counts as deleted.
@@ -421,7 +439,7 @@ mod tests {
             serde_json::from_value(json!({
                 "metadata": {"name": "v", "annotations": {PROVISIONED_BY: by},
                     "deletionTimestamp": deleted.then_some("2026-01-01T00:00:00Z")},
-                "spec": {"persistentVolumeReclaimPolicy": policy}, "status": {"phase": phase}}))
+                "spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": {"uid": "u1"}}, "status": {"phase": phase}}))
             .unwrap()
         };
         for (policy, phase, deleted, by, want) in [
@@ -488,5 +506,30 @@ mod tests {
         let want = "Warning ParametersIgnored ignoring unsupported parameters of StorageClass \"local-path\": \
             nodePath, pathPattern";
         assert_eq!(events, [want]);
+    }
+
+    #[tokio::test]
+    async fn a_directory_is_deleted_only_if_the_live_volume_and_claim_allow_it() {
+        const READ: &str = "GET /api/v1/persistentvolumes/v";
+        const READ_CLAIM: &str = "GET /api/v1/namespaces/default/persistentvolumeclaims/data";
+        let released = |policy: &str, uid: Option<&str>| {
+            json!({"metadata": {"name": "v", "annotations": {PROVISIONED_BY: PROVISIONER, VOLUME_NODE: "a"}},
+                "spec": {"persistentVolumeReclaimPolicy": policy,
+                    "claimRef": {"namespace": "default", "name": "data", "uid": uid}},
+                "status": {"phase": "Released"}})
+        };
+        let cached = released("Delete", Some("u1"));
+        let api = FakeApi::with(vec![("persistentvolumes", cached.clone())]).await;
+        tokio::spawn(run(api.ctx.clone()));
+        for live in [released("Retain", Some("u1")), released("Delete", None)] {
+            api.next(READ).await.answer(200, &live).await;
+            api.apply("persistentvolumes", &cached);
+        }
+        api.next(READ).await.answer(200, &cached).await;
+        api.next(READ_CLAIM).await.answer(200, &json!(claim(json!({"volumeName": "v"}), json!({})))).await;
+        api.apply("persistentvolumes", &cached);
+        api.next(READ).await.answer(200, &cached).await;
+        api.next(READ_CLAIM).await.missing().await;
+        api.next("GET /api/v1/nodes/a").await;
     }
 }

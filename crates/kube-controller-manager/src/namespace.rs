@@ -19,6 +19,9 @@ use crate::support::errors::{ApiError, IgnoreNotFound, message};
 const FINALIZER: &str = "kubernetes";
 /// The estimated time for the content's finalizers to finish.
 const FINALIZER_ESTIMATE_SECONDS: i64 = 15;
+/// Creations that were admitted just before the deletion of a namespace get this long to be stored. What the last
+/// pass misses would reappear in the next namespace of that name.
+const LATE_CREATIONS: Duration = Duration::from_secs(2);
 /// The number of resource types deleted concurrently.
 const CONCURRENCY: usize = 8;
 const METADATA_LIST: &str =
@@ -193,6 +196,7 @@ async fn sync(ctx: &Context, name: &str) -> anyhow::Result<Option<Duration>> {
     if !ours(&namespace) {
         return Ok(None);
     }
+    let too_early = deleted_at.0.duration_until(ctx.clock.now()).unsigned_abs() < LATE_CREATIONS;
     let remains = empty(ctx, name, deleted_at.0).await?;
     if update_conditions(&mut namespace, &remains, ctx.clock.now()) {
         match api.replace_status(name, &PostParams::default(), &namespace).await.ignore_not_found()? {
@@ -209,6 +213,9 @@ async fn sync(ctx: &Context, name: &str) -> anyhow::Result<Option<Duration>> {
         remains.objects,
         remains.failures
     );
+    if too_early {
+        return Ok(Some(LATE_CREATIONS / 2));
+    }
     finalize(ctx, namespace).await?;
     Ok(None)
 }
@@ -412,5 +419,26 @@ mod tests {
         let then = Timestamp::UNIX_EPOCH;
         assert_eq!(remains(&resource, std::slice::from_ref(&item), then, then).estimate_seconds, 30);
         assert_eq!(remains(&resource, &[item], then, then + Duration::from_secs(31)).estimate_seconds, 1);
+    }
+
+    #[tokio::test]
+    async fn a_namespace_that_was_just_deleted_is_emptied_again_before_it_is_finalized() {
+        let api = crate::support::fake_api::FakeApi::with(Vec::new()).await;
+        let mut namespace: Namespace = serde_json::from_value(serde_json::json!({"metadata": {"name": "n"},
+            "spec": {"finalizers": [FINALIZER]}, "status": {"phase": "Terminating"}}))
+        .unwrap();
+        update_conditions(&mut namespace, &Remains::default(), Timestamp::UNIX_EPOCH);
+        let answers = async {
+            let read = api.next("GET /api/v1/namespaces/n").await;
+            // Up to a second ahead, like the clock of another server.
+            namespace.metadata.deletion_timestamp = Some(Time(Timestamp::now() + Duration::from_secs(1)));
+            read.answer(200, &serde_json::json!(namespace)).await;
+            for line in ["GET /api", "GET /apis"] {
+                api.next(line).await.answer(200, &serde_json::json!({})).await;
+            }
+        };
+        let both = async { tokio::join!(sync(&api.ctx, "n"), answers).0 };
+        let again = tokio::time::timeout(Duration::from_secs(20), both).await.expect("it was finalized");
+        assert!(again.unwrap().is_some());
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use client::{Delta, Informer, run_workers};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
-use kube::api::PostParams;
+use kube::api::{ListParams, PostParams};
 
 use crate::Context;
 use crate::support::errors::IgnoreNotFound;
@@ -39,6 +39,32 @@ fn claims_of(pod: &Pod) -> Vec<String> {
         .collect()
 }
 
+/// Whether a pod keeps a deleted claim. One without a node does not: the scheduler gives it none while the claim is
+/// being deleted. A finished one does, because its node may not have unmounted the volume yet.
+fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
+    let name = claim.metadata.name.as_deref().unwrap_or_default();
+    // Such a pod is only waiting for its ephemeral claims to go, if it is deleted in the foreground.
+    let stopped = pods::is_deleting(pod) && pod.metadata.deletion_grace_period_seconds == Some(0);
+    let owns = claim.metadata.owner_references.iter().flatten().any(|owner| owner.uid == pods::uid(pod));
+    let mut volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
+    !pods::node_name(pod).is_empty()
+        && volumes.any(|v| match (&v.persistent_volume_claim, &v.ephemeral) {
+            (Some(source), _) => source.claim_name == name,
+            (None, Some(_)) => owns && !stopped && format!("{}-{}", pods::name(pod), v.name) == name,
+            _ => false,
+        })
+}
+
+async fn is_used(ctx: &Context, cache: &Informer<Pod>, claim: &PersistentVolumeClaim) -> kube::Result<bool> {
+    let namespace = claim.metadata.namespace.as_deref().unwrap_or_default();
+    if cache.list_typed(Some(namespace)).iter().any(|pod| uses(pod, claim)) {
+        return Ok(true);
+    }
+    // The cache may lack a pod that has just started.
+    let live = ctx.client.namespaced::<Pod>(namespace).list(&ListParams::default()).await?;
+    Ok(live.items.iter().any(|pod| uses(pod, claim)))
+}
+
 pub(crate) async fn run_claims(ctx: Context) -> anyhow::Result<()> {
     let claims: Informer<PersistentVolumeClaim> = ctx.client.informer();
     let all: Informer<Pod> = ctx.client.informer();
@@ -54,8 +80,7 @@ pub(crate) async fn run_claims(ctx: Context) -> anyhow::Result<()> {
     all.subscribe(move |delta| {
         // Without claims, no deletion is waiting for this pod.
         let pod = delta.object();
-        let ended = matches!(delta, Delta::Deleted(_))
-            || matches!(pod.attributes.field("status.phase"), Some("Succeeded" | "Failed"));
+        let ended = matches!(delta, Delta::Deleted(_)) || pod.attributes.deleting;
         if !ended || known.is_empty() {
             return;
         }
@@ -70,9 +95,9 @@ pub(crate) async fn run_claims(ctx: Context) -> anyhow::Result<()> {
             let Some(claim) = claims.get_key_typed(&key) else { return Ok(None) };
             let (namespace, name) = key.split_once('/').unwrap_or_default();
             let deleting = claim.metadata.deletion_timestamp.is_some();
-            let uses = |p: &Pod| !pods::is_terminal(p) && claims_of(p).iter().any(|c| c == name);
-            let in_use = deleting && all.list_typed(Some(namespace)).iter().any(uses);
             let finalizers = claim.metadata.finalizers.clone().unwrap_or_default();
+            let in_use =
+                deleting && finalizers.iter().any(|f| f == CLAIM) && is_used(&ctx, &all, &claim).await?;
             if let Some(wanted) = plan(&finalizers, CLAIM, deleting, in_use) {
                 let mut claim = claim;
                 claim.metadata.finalizers = Some(wanted);
@@ -189,7 +214,10 @@ pub(crate) async fn run_attributes_classes(ctx: Context) -> anyhow::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
+    use crate::support::fake_api::FakeApi;
 
     #[test]
     fn finalizer_is_kept_until_the_object_is_deleted_and_unused() {
@@ -214,5 +242,48 @@ mod tests {
         .unwrap();
         assert_eq!(classes_of_claim(&claim), ["new", "old", "next"]);
         assert!(classes_of_claim(&PersistentVolumeClaim::default()).is_empty());
+    }
+
+    fn deleted_claim(name: &str) -> Value {
+        json!({"metadata": {"namespace": "default", "name": name, "finalizers": [CLAIM],
+            "deletionTimestamp": "2026-01-01T00:00:00Z",
+            "ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": "web", "uid": "own"}]}})
+    }
+
+    fn user(uid: &str, node: &str, phase: &str, grace: Option<i64>) -> Value {
+        let volumes = json!([{"name": "a", "persistentVolumeClaim": {"claimName": "data"}}, {"name": "tmp", "ephemeral": {}}]);
+        json!({"metadata": {"name": "web", "uid": uid, "deletionGracePeriodSeconds": grace,
+                "deletionTimestamp": grace.map(|_| "2026-01-01T00:00:00Z")},
+            "spec": {"nodeName": node, "containers": [], "volumes": volumes}, "status": {"phase": phase}})
+    }
+
+    #[test]
+    fn pods_with_a_node_keep_their_claims() {
+        for (claim, pod, want) in [
+            ("data", user("own", "n", "Running", None), true),
+            ("data", user("own", "n", "Succeeded", None), true),
+            ("data", user("own", "", "Pending", None), false),
+            ("other", user("own", "n", "Running", None), false),
+            ("web-tmp", user("own", "n", "Running", Some(30)), true),
+            ("web-tmp", user("own", "n", "Running", Some(0)), false),
+            ("web-tmp", user("successor", "n", "Pending", None), false),
+        ] {
+            let deleted = serde_json::from_value(deleted_claim(claim)).unwrap();
+            assert_eq!(uses(&serde_json::from_value(pod.clone()).unwrap(), &deleted), want, "{claim} {pod}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_the_cache_lacks_keeps_its_claim() {
+        const LIST: &str = "GET /api/v1/namespaces/default/pods";
+        let api = FakeApi::with(vec![("persistentvolumeclaims", deleted_claim("data"))]).await;
+        tokio::spawn(run_claims(api.ctx.clone()));
+        api.next(LIST)
+            .await
+            .answer(200, &json!({"metadata": {}, "items": [user("own", "n", "Running", None)]}))
+            .await;
+        api.apply("persistentvolumeclaims", &deleted_claim("data"));
+        api.next(LIST).await.answer(200, &json!({"metadata": {}, "items": []})).await;
+        api.next("PUT /api/v1/namespaces/default/persistentvolumeclaims/data").await;
     }
 }

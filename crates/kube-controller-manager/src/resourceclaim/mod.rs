@@ -15,13 +15,14 @@ use k8s_openapi::api::core::v1::{Pod, PodResourceClaim};
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference, ResourceClaimTemplate};
 use k8s_openapi::api::scheduling::v1alpha2::{PodGroup, PodGroupResourceClaim};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::api::{DeleteParams, Patch, PatchParams, PostParams};
+use kube::api::{Patch, PatchParams, PostParams};
 use memchr::memmem::Finder;
 use pod_rules::claims::{self, ClaimOf, FINALIZER};
 use serde_json::{Value, json};
 
 use self::unobserved::Unobserved;
 use crate::Context;
+use crate::support::deletion;
 use crate::support::errors::{IgnoreNotFound, message};
 use crate::support::pods;
 
@@ -441,7 +442,7 @@ impl Controller {
                 self.has_group(namespace, consumer).await?
             } else if is_pod {
                 let mut pod = self.pods.get_typed(namespace, &consumer.name);
-                if pod.is_none() {
+                if pod.as_ref().is_none_or(|pod| pods::uid(pod) != consumer.uid) {
                     // Perhaps it is too new for the informer.
                     pod = self.ctx.client.namespaced::<Pod>(namespace).get_opt(&consumer.name).await?;
                 }
@@ -463,7 +464,7 @@ impl Controller {
     ) -> anyhow::Result<bool> {
         let Some(groups) = &self.groups else { return Ok(true) };
         let mut group = groups.get_typed(namespace, &consumer.name);
-        if group.is_none() {
+        if group.as_ref().is_none_or(|group| group.metadata.uid.as_ref() != Some(&consumer.uid)) {
             group = self.ctx.client.namespaced::<PodGroup>(namespace).get_opt(&consumer.name).await?;
         }
         Ok(group.is_some_and(|group| group.metadata.uid.as_ref() == Some(&consumer.uid)))
@@ -497,12 +498,13 @@ impl Controller {
         }
         let mut owners = claim.metadata.owner_references.iter().flatten();
         let owner = owners.find(|o| o.controller == Some(true) && o.api_version == "v1" && o.kind == "Pod");
-        // Claims of deleted pods are left to the garbage collector.
+        // Claims of deleted pods are left to the garbage collector. A cached pod with another UID may be the earlier one.
         if let Some(owner) = owner
             && let Some(pod) = self.pods.get_typed(namespace, &owner.name)
-            && (pods::uid(&pod) != owner.uid || is_done(&pod))
+            && pods::uid(&pod) == owner.uid
+            && is_done(&pod)
         {
-            api.delete(name, &DeleteParams::default()).await.ignore_not_found()?;
+            api.delete(name, &deletion::if_unchanged(&claim.metadata)).await.ignore_not_found()?;
         }
         Ok(())
     }
@@ -572,5 +574,16 @@ mod tests {
         let (api, _) = with_unrecorded_claim().await;
         api.expect(&format!("GET {CLAIMS}/first")).await.fail(404, "NotFound").await;
         api.expect(&format!("POST {CLAIMS}")).await;
+    }
+
+    #[tokio::test]
+    async fn an_earlier_pod_in_the_cache_does_not_cost_its_successor_the_reservation() {
+        let earlier = json!({"metadata": {"namespace": "default", "name": "web", "uid": "earlier"}});
+        let claim = json!({"metadata": {"namespace": "default", "name": "c"}, "spec": {},
+            "status": {"allocation": {}, "reservedFor": [{"resource": "pods", "name": "web", "uid": "u"}]}});
+        let api = FakeApi::with(vec![("pods", earlier), ("resourceclaims", claim)]).await;
+        tokio::spawn(run(api.ctx.clone()));
+        api.expect("GET /apis/scheduling.k8s.io/v1alpha2").await.fail(404, "NotFound").await;
+        api.expect("GET /api/v1/namespaces/default/pods/web").await;
     }
 }
