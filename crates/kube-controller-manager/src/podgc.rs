@@ -60,8 +60,7 @@ impl Reason {
     fn disruption(self) -> Option<&'static str> {
         match self {
             Reason::NodeGone => Some("PodGC: node no longer exists"),
-            Reason::NodeOutOfService => Some("PodGC: node is out of service"),
-            Reason::Finished | Reason::NeverScheduled => None,
+            Reason::Finished | Reason::NodeOutOfService | Reason::NeverScheduled => None,
         }
     }
 }
@@ -162,19 +161,18 @@ impl Controller {
         let mut aged: Vec<_> = finished
             .into_iter()
             .map(|p| {
-                let created = self.pods.decode(&p).and_then(|p| p.metadata.creation_timestamp).map(|t| t.0);
-                (created, p)
+                let pod = self.pods.decode(&p).unwrap_or_default();
+                // Evicted pods go first: they hold no result.
+                let evicted = pod.status.and_then(|s| s.reason).is_some_and(|reason| reason == "Evicted");
+                ((!evicted, pod.metadata.creation_timestamp.map(|t| t.0)), p)
             })
             .collect();
         aged.sort_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.name().cmp(b.1.name())));
-        for (_, pod) in aged.into_iter().take(surplus) {
-            self.delete(&pod, Reason::Finished).await?;
-        }
-        Ok(None)
+        self.delete_all(aged.into_iter().take(surplus).map(|(_, pod)| pod).collect(), Reason::Finished).await
     }
 
     async fn collect_node(&self, name: &str) -> anyhow::Result<Option<Duration>> {
-        let pods = self.pods.by_index(pods::NODE_INDEX, name);
+        let mut pods = self.pods.by_index(pods::NODE_INDEX, name);
         if pods.is_empty() {
             return Ok(None);
         }
@@ -182,19 +180,20 @@ impl Controller {
             Some(node) => {
                 let ready = node.status.iter().flat_map(|s| s.conditions.iter().flatten());
                 let ready = ready.into_iter().any(|c| c.type_ == "Ready" && c.status == "True");
-                if is_out_of_service(&node) && !ready {
-                    for pod in pods.into_iter().filter(|p| p.attributes.deleting) {
-                        self.delete(&pod, Reason::NodeOutOfService).await?;
-                    }
-                }
+                pods.retain(|pod| is_out_of_service(&node) && !ready && pod.attributes.deleting);
+                self.delete_all(pods, Reason::NodeOutOfService).await
             }
-            None => {
-                for pod in pods {
-                    self.delete(&pod, Reason::NodeGone).await?;
-                }
-            }
+            None => self.delete_all(pods, Reason::NodeGone).await,
         }
-        Ok(None)
+    }
+
+    /// A pod that cannot be deleted does not keep the others.
+    async fn delete_all(&self, pods: Vec<Arc<Encoded>>, reason: Reason) -> anyhow::Result<Option<Duration>> {
+        let mut result = Ok(None);
+        for pod in pods {
+            result = self.delete(&pod, reason).await.and(result);
+        }
+        result
     }
 
     async fn collect_pod(&self, key: &str) -> anyhow::Result<Option<Duration>> {
@@ -237,5 +236,25 @@ impl Controller {
         let api = self.ctx.client.namespaced::<Pod>(pod.namespace());
         api.delete(pod.name(), &delete).await.ignore_not_found()?;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::support::fake_api::FakeApi;
+
+    #[tokio::test]
+    async fn a_refused_deletion_does_not_keep_the_other_pods_of_a_node() {
+        let node = json!({"metadata": {"name": "n"}, "spec": {"taints": [{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]}});
+        let pod = |name: &str| {
+            json!({"metadata": {"namespace": "default", "name": name, "deletionTimestamp": "2026-01-01T00:00:00Z"},
+                "spec": {"nodeName": "n", "containers": []}, "status": {"phase": "Failed"}})
+        };
+        let api = FakeApi::with(vec![("nodes", node.clone()), ("pods", pod("a")), ("pods", pod("b"))]).await;
+        tokio::spawn(run(api.ctx.clone()));
+        api.next("GET /api/v1/nodes/n").await.answer(200, &node).await;
+        api.next("DELETE /api/v1/namespaces/default/pods/a").await.fail(403, "Forbidden").await;
+        api.next("DELETE /api/v1/namespaces/default/pods/b").await;
     }
 }

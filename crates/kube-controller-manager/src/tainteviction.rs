@@ -78,16 +78,11 @@ enum Verdict {
 fn evaluate(taints: &[Taint], tolerations: &[Toleration]) -> Verdict {
     let mut seconds: Option<i64> = None;
     for taint in taints {
-        let mut tolerated = false;
-        for toleration in tolerations.iter().filter(|t| tolerates(t, taint)) {
-            tolerated = true;
-            if let Some(limit) = toleration.toleration_seconds {
-                seconds = Some(seconds.map_or(limit, |s| s.min(limit)));
-            }
-        }
-        if !tolerated {
+        // Only the first counts, so a pod's own toleration prevails over those that admission appends.
+        let Some(toleration) = tolerations.iter().find(|t| tolerates(t, taint)) else {
             return Verdict::EvictAfter(Duration::ZERO);
-        }
+        };
+        seconds = seconds.into_iter().chain(toleration.toleration_seconds).min();
     }
     match seconds {
         Some(seconds) => Verdict::EvictAfter(Duration::from_secs(seconds.max(0) as u64)),
@@ -195,6 +190,11 @@ mod tests {
             (vec![taint("a", "1")], vec![toleration("a", "Equal", "2", None)], leave(0)),
             (vec![taint("a", "1")], vec![toleration("", "Exists", "", None)], Verdict::Stay),
             (vec![taint("a", "1")], vec![toleration("a", "Exists", "", Some(7))], leave(7)),
+            (
+                vec![taint("a", "1")],
+                vec![toleration("", "Exists", "", None), toleration("a", "Exists", "", Some(7))],
+                Verdict::Stay,
+            ),
             (
                 vec![taint("a", "1"), taint("b", "1")],
                 vec![toleration("a", "Exists", "", Some(7)), toleration("b", "Exists", "", Some(3))],

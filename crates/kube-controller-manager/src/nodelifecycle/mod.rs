@@ -63,7 +63,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let c = controller.clone();
     leases.subscribe(move |delta| {
         // Only record the heartbeat: the node's timer checks it.
-        if let Delta::Updated { new, .. } = delta
+        if let Delta::Added(new) | Delta::Updated { new, .. } = delta
             && let Some(health) = c.health.lock().get_mut(new.name())
         {
             health.last_heartbeat = Instant::now();

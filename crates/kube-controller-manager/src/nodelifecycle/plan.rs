@@ -88,15 +88,12 @@ pub(super) fn taints(node: &Node, evict: bool, now: Timestamp) -> Option<Vec<Tai
     (taints != present).then_some(taints)
 }
 
-/// Whether the node should have a NoExecute taint it does not have yet.
+/// Whether the node should have a NoExecute taint and has none. Replacing one by the other begins nothing: a gap
+/// between them would restart the timers of its pods.
 pub(super) fn begins_eviction(node: &Node) -> bool {
-    let key = match condition(node, "Ready").map(|c| c.status.as_str()) {
-        Some("False") => NOT_READY,
-        Some("Unknown") => UNREACHABLE,
-        _ => return false,
-    };
     let mut taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
-    !taints.any(|t| t.key == key && t.effect == "NoExecute")
+    condition(node, "Ready").is_some_and(|c| c.status == "False" || c.status == "Unknown")
+        && !taints.any(|t| t.effect == "NoExecute" && (t.key == NOT_READY || t.key == UNREACHABLE))
 }
 
 #[cfg(test)]
@@ -164,5 +161,19 @@ mod tests {
         n.status.as_mut().unwrap().conditions = Some(conditions);
         assert_eq!(silence(&n, now), None);
         assert_eq!(ready(&n), "Unknown");
+    }
+
+    #[test]
+    fn swapping_eviction_taints_is_not_rate_limited() {
+        for (status, key, want) in [
+            ("Unknown", NOT_READY, false),
+            ("False", UNREACHABLE, false),
+            ("False", "mine", true),
+            ("True", "mine", false),
+        ] {
+            let taints = json!([{"key": key, "effect": "NoExecute"}]);
+            let node = node(json!([{"type": "Ready", "status": status}]), taints, false);
+            assert_eq!(begins_eviction(&node), want, "{status} {key}");
+        }
     }
 }
