@@ -9,10 +9,11 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use client::{Delta, Selection, run_workers};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
-use kube::api::{DeleteParams, PostParams, Preconditions};
+use kube::api::PostParams;
 use ring::hmac;
 
 use crate::Context;
+use crate::support::deletion;
 use crate::support::errors::{ApiError as _, IgnoreNotFound as _};
 
 const TOKENS: &str = "kube-system";
@@ -122,10 +123,8 @@ pub(crate) async fn run_cleaner(ctx: Context) -> anyhow::Result<()> {
             if !left.is_zero() {
                 return Ok(Some(left));
             }
-            let delete = DeleteParams {
-                preconditions: Some(Preconditions { uid: secret.metadata.uid, resource_version: None }),
-                ..DeleteParams::default()
-            };
+            // Its expiration may have been extended.
+            let delete = deletion::if_unchanged(&secret.metadata);
             let name = secret.metadata.name.unwrap_or_default();
             ctx.client.namespaced::<Secret>(TOKENS).delete(&name, &delete).await.ignore_not_found()?;
             Ok::<_, kube::Error>(None)

@@ -26,14 +26,21 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         let (ctx, roles) = (ctx.clone(), roles.clone());
         async move {
             let all = roles.list_typed(None);
-            for (name, rules) in plan(&all) {
+            let mut result = Ok(None::<Duration>);
+            for (role, rules) in plan(&all) {
+                let name = role.metadata.name.as_deref().unwrap_or_default();
+                // Without these preconditions, a stale cache would grant the rules through a role that was just
+                // deleted or no longer aggregates.
+                let metadata =
+                    json!({"name": name, "uid": role.metadata.uid, "resourceVersion": role.metadata.resource_version});
                 let patch = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole",
-                    "metadata": {"name": name}, "rules": rules});
+                    "metadata": metadata, "rules": rules});
                 let parameters = PatchParams::apply("clusterrole-aggregation-controller").force();
                 let api = ctx.client.all::<ClusterRole>();
-                api.patch(&name, &parameters, &Patch::Apply(patch)).await.ignore_not_found()?;
+                // One role that cannot be written must not keep revoked rules in the others.
+                result = api.patch(name, &parameters, &Patch::Apply(patch)).await.ignore_not_found().and(result);
             }
-            Ok::<_, kube::Error>(None)
+            result
         }
     })
     .await;
@@ -41,7 +48,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
 }
 
 /// The aggregated roles whose rules are out of date. Aggregation may be nested.
-fn plan(roles: &[ClusterRole]) -> Vec<(String, Vec<PolicyRule>)> {
+fn plan(roles: &[ClusterRole]) -> Vec<(&ClusterRole, Vec<PolicyRule>)> {
     let mut changes = Vec::new();
     for role in roles {
         let Some(aggregation) = &role.aggregation_rule else { continue };
@@ -62,7 +69,7 @@ fn plan(roles: &[ClusterRole]) -> Vec<(String, Vec<PolicyRule>)> {
         // Ignore the order: the API server orders the rules of its bootstrap roles differently.
         let present = role.rules.as_deref().unwrap_or_default();
         if present.len() != rules.len() || !rules.iter().all(|r| present.contains(r)) {
-            changes.push((role.metadata.name.clone().unwrap_or_default(), rules));
+            changes.push((role, rules));
         }
     }
     changes
@@ -91,5 +98,21 @@ mod tests {
         assert_eq!(verbs, ["get", "list"]);
         roles[0].rules = Some(changes[0].1.clone());
         assert!(plan(&roles).is_empty());
+    }
+
+    #[tokio::test]
+    async fn every_role_is_written_and_only_if_it_is_unchanged() {
+        let role = |name: &str| {
+            let role = json!({"metadata": {"name": name, "uid": name}, "aggregationRule": {}, "rules": [{"verbs": ["*"]}]});
+            ("clusterroles", role)
+        };
+        let api = crate::support::fake_api::FakeApi::with(vec![role("a"), role("b")]).await;
+        tokio::spawn(run(api.ctx.clone()));
+        for name in ["a", "b"] {
+            let write =
+                api.next(&format!("PATCH /apis/rbac.authorization.k8s.io/v1/clusterroles/{name}")).await;
+            assert_eq!(write.body["metadata"], json!({"name": name, "uid": name, "resourceVersion": "1"}));
+            write.fail(403, "Forbidden").await;
+        }
     }
 }

@@ -36,11 +36,8 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     let q = queue.clone();
-    published.subscribe(move |delta| {
-        if !matches!(delta, Delta::Added(_)) {
-            q.add(delta.object().namespace().to_owned());
-        }
-    });
+    // Also when one is added: somebody else may have been first, with another certificate.
+    published.subscribe(move |delta| q.add(delta.object().namespace().to_owned()));
     namespaces.synced().await;
     published.synced().await;
     let syncs = ctx.families().counter(
@@ -135,5 +132,22 @@ mod tests {
         let mut changed = wanted.clone();
         changed.data.as_mut().unwrap().insert("x".into(), "y".into());
         assert_eq!(plan("n", Some(&changed), "PEM").unwrap().data, wanted.data);
+    }
+
+    #[tokio::test]
+    async fn a_certificate_that_another_client_published_first_is_replaced() {
+        use serde_json::json;
+        const ALL: &str = "/api/v1/namespaces/n/configmaps";
+        let api =
+            crate::support::fake_api::FakeApi::with(vec![("namespaces", json!({"metadata": {"name": "n"}}))])
+                .await;
+        let config = crate::Config { root_ca: Some("PEM".to_owned()), ..crate::Config::default() };
+        tokio::spawn(run(Context { config: config.into(), ..api.ctx.clone() }));
+        api.next(&format!("POST {ALL}")).await.fail(409, "AlreadyExists").await;
+        api.apply(
+            "configmaps",
+            &json!({"metadata": {"namespace": "n", "name": NAME}, "data": {KEY: "other"}}),
+        );
+        assert_eq!(api.next(&format!("PUT {ALL}/{NAME}")).await.body["data"][KEY], "PEM");
     }
 }

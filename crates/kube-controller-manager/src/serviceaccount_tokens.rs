@@ -13,10 +13,11 @@ use client::{Delta, Informer, Selection, run_workers};
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{Secret, ServiceAccount};
-use kube::api::{DeleteParams, PostParams, Preconditions};
+use kube::api::PostParams;
 use sha2::Digest as _;
 
 use crate::Context;
+use crate::support::deletion;
 use crate::support::errors::ApiError;
 
 const TYPE: &str = "kubernetes.io/service-account-token";
@@ -187,11 +188,7 @@ async fn sync(
     let done = match planned {
         Plan::Nothing => return Ok(None),
         Plan::Fill(wanted) => api.replace(name, &PostParams::default(), &wanted).await.map(drop),
-        Plan::Delete => {
-            let preconditions = Preconditions { uid: secret.metadata.uid.clone(), resource_version: None };
-            let params = DeleteParams { preconditions: Some(preconditions), ..DeleteParams::default() };
-            api.delete(name, &params).await.map(drop)
-        }
+        Plan::Delete => api.delete(name, &deletion::if_unchanged(&secret.metadata)).await.map(drop),
     };
     match done {
         Err(e) if e.is_not_found() => Ok(None),
