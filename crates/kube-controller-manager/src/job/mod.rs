@@ -5,11 +5,15 @@ mod indexes;
 mod metrics;
 mod plan;
 mod policy;
+mod retries;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use apimachinery::object::Encoded;
 use client::{Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -18,6 +22,7 @@ use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{Patch, PatchParams};
+use memchr::memmem::Finder;
 use parking_lot::Mutex;
 use serde_json::json;
 use tokio::time::Instant;
@@ -25,17 +30,18 @@ use tokio::time::Instant;
 use self::metrics::{Metrics, SyncLabels};
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound};
-use crate::support::expectations::Expectations;
+use crate::support::expectations::{Expectations, OwnWrites, RECHECK};
 use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slow_start};
 use crate::support::pods;
 use crate::support::selectors;
 use crate::support::status::update_status;
 use gang::Gangs;
-use plan::{Backoff, FINALIZER, INDEX, INDEX_FAILURES, Plan, Work, has_finalizer, plan};
+use plan::{FINALIZER, INDEX, Plan, Work, has_finalizer, plan};
+use retries::{Backoff, Failures};
 
-/// Put on pods of jobs; identifies orphans without decoding.
-const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
+/// Pods counted in one sync. Their UIDs pass through the status, which must stay small.
+const UNCOUNTED_MAX: usize = 500;
 const OURS: &str = "kubernetes.io/job-controller";
 /// Pod changes are batched for this long into one status update.
 const BATCH_PERIOD: Duration = Duration::from_millis(100);
@@ -48,6 +54,7 @@ struct Controller {
     /// Orphaned pods that still have the tracking finalizer.
     orphan_queue: WorkQueue<String>,
     expectations: Expectations,
+    statuses: OwnWrites,
     backoffs: Mutex<HashMap<String, Backoff>>,
     /// UIDs of pods whose finalizer was removed and which the informer may still show with it, by job UID.
     counted: Mutex<HashMap<String, HashSet<String>>>,
@@ -65,6 +72,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         queue: ctx.queue("job"),
         orphan_queue: ctx.queue("job_orphan_pod"),
         expectations: Expectations::default(),
+        statuses: OwnWrites::default(),
         backoffs: Mutex::default(),
         counted: Mutex::default(),
         recorder: ctx.client.recorder("job-controller", ""),
@@ -76,9 +84,8 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let c = controller.clone();
     controller.jobs.subscribe(move |delta| {
         if let Delta::Deleted(job) = delta {
-            for pod in ownership::controlled_by(&c.pods, job.uid()) {
-                c.orphan_queue.add(pod.key());
-            }
+            c.queue_tracked_pods(job.uid());
+            c.statuses.forget(job.uid());
             c.counted.lock().remove(job.uid());
             c.backoffs.lock().remove(job.uid());
             c.expectations.forget(&delta.key());
@@ -127,29 +134,30 @@ impl Controller {
         if let Some(was) = was.filter(|w| job.as_ref() != Some(w)) {
             self.queue.add(was);
         }
-        match (&job, delta) {
-            (Some(key), Delta::Added(_)) if !pod.attributes.deleting => {
-                self.expectations.creation_observed(key);
-            }
-            (Some(key), _) if pod.attributes.deleting || matches!(delta, Delta::Deleted(_)) => {
-                self.expectations.deletion_observed(key, pod.uid());
-            }
-            _ => {}
-        }
-        match job {
-            Some(key) => self.queue.add_after(key, BATCH_PERIOD),
-            None if pod.attributes.label(CONTROLLER_UID).is_some() || owner.is_some() => {
+        if let Some(key) = job {
+            self.expectations.observe(&key, delta);
+            self.queue.add_after(key, BATCH_PERIOD);
+        } else if !matches!(delta, Delta::Deleted(_)) {
+            if may_be_tracked(pod) {
                 self.orphan_queue.add(pod.key());
-                if owner.is_none() && !matches!(delta, Delta::Deleted(_)) {
-                    self.offer(pod);
-                }
             }
-            None => {}
+            let same = |old: &Arc<Encoded>| {
+                old.attributes.labels == pod.attributes.labels && old.attributes.controller().is_none()
+            };
+            if pod.attributes.controller().is_none() && !delta.old().is_some_and(same) {
+                self.offer(pod);
+            }
+        }
+    }
+
+    fn queue_tracked_pods(&self, job_uid: &str) {
+        for pod in ownership::controlled_by(&self.pods, job_uid).iter().filter(|pod| may_be_tracked(pod)) {
+            self.orphan_queue.add(pod.key());
         }
     }
 
     /// Orphans that a job's selector matches may be adopted.
-    fn offer(&self, pod: &apimachinery::object::Encoded) {
+    fn offer(&self, pod: &Encoded) {
         for object in self.jobs.list(Some(pod.namespace())) {
             let Some(job) = self.jobs.decode(&object) else { continue };
             let selector = selectors::from_optional(job.spec.as_ref().and_then(|s| s.selector.as_ref()));
@@ -163,14 +171,18 @@ impl Controller {
     async fn sync_orphan(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(pod) = self.pods.get_key_typed(key).filter(has_finalizer) else { return Ok(None) };
         let controller = pod.metadata.owner_references.iter().flatten().find(|o| o.controller == Some(true));
-        if let Some(owner) = controller.filter(|o| o.kind == "Job") {
+        if let Some(owner) = controller {
+            if owner.api_version != "batch/v1" || owner.kind != "Job" {
+                return Ok(None);
+            }
             let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
             // The informer of jobs may be behind that of pods.
             let job = self.ctx.client.namespaced::<Job>(namespace).get_opt(&owner.name).await?;
-            if job.is_some_and(|j| j.metadata.uid.as_ref() == Some(&owner.uid) && !plan::is_finished(&j)) {
+            let job = job.filter(|job| job.metadata.uid.as_ref() == Some(&owner.uid));
+            if job.is_some_and(|job| !plan::is_finished(&job) || external_controller(&job).is_some()) {
                 return Ok(None);
             }
-        } else if controller.is_none() {
+        } else {
             // Give a job time to adopt the pod.
             let old =
                 pod.metadata.creation_timestamp.as_ref().map(|t| self.ctx.clock.now().duration_since(t.0));
@@ -183,18 +195,29 @@ impl Controller {
     }
 
     async fn remove_finalizer(&self, pod: &Pod) -> kube::Result<()> {
-        let rest: Vec<&String> =
-            pod.metadata.finalizers.iter().flatten().filter(|f| *f != FINALIZER).collect();
-        let patch = json!({"metadata": {"uid": pods::uid(pod), "finalizers": rest}});
+        // Not by replacing the list: the cached pod may lack a finalizer that another controller has just added.
+        let patch =
+            json!({"metadata": {"uid": pods::uid(pod), "$deleteFromPrimitiveList/finalizers": [FINALIZER]}});
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let api = self.ctx.client.namespaced::<Pod>(namespace);
-        api.patch(pods::name(pod), &PatchParams::default(), &Patch::Merge(patch)).await.ignore_not_found()?;
+        api.patch(pods::name(pod), &PatchParams::default(), &Patch::Strategic(patch))
+            .await
+            .ignore_not_found()?;
         Ok(())
     }
 
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
         let Some(job) = self.jobs.get_key_typed(key) else { return Ok(None) };
-        if plan::is_finished(&job) || external_controller(&job).is_some() {
+        let uid = job.metadata.uid.as_deref().unwrap_or_default();
+        // An old status lacks pods whose finalizer is gone by now, and their work would be done again.
+        if self.statuses.is_stale(uid, &job.metadata) {
+            return Ok(Some(RECHECK));
+        }
+        if external_controller(&job).is_some() {
+            return Ok(None);
+        }
+        if plan::is_finished(&job) {
+            self.queue_tracked_pods(uid);
             return Ok(None);
         }
         let (start, mut sync) = (Instant::now(), None);
@@ -258,7 +281,7 @@ impl Controller {
         self.track(&mut job, &owner, &all, &counted, &plan, before, now).await?;
         self.backoffs.lock().insert(owner.uid.clone(), plan.backoff);
         failure?;
-        Ok(plan.again)
+        Ok(plan.again.into_iter().chain((!self.expectations.satisfied(key)).then_some(RECHECK)).min())
     }
 
     /// Creates and deletes pods. Afterwards `plan` holds the active pods, and `finish` is cleared if finishing must
@@ -287,24 +310,25 @@ impl Controller {
         }
     }
 
-    async fn delete(
-        &self,
-        key: &str,
-        job: &Job,
-        plan: &mut Plan,
-        doomed: Vec<Pod>,
-    ) -> anyhow::Result<()> {
+    async fn delete(&self, key: &str, job: &Job, plan: &mut Plan, doomed: Vec<Pod>) -> anyhow::Result<()> {
         if doomed.is_empty() {
             return Ok(());
         }
         self.expectations.expect_deletions(key, doomed.iter().map(|p| pods::uid(p).to_owned()));
-        let regarding = reference(job);
+        let (regarding, finishing) = (reference(job), plan.finish.is_some());
         let mut deletions: FuturesUnordered<_> = doomed
             .iter()
             .map(|pod| {
                 let regarding = &regarding;
                 async move {
-                    let result = delete_pod(&self.ctx, &self.recorder, regarding, pod).await;
+                    let result = async {
+                        // A pod that a running job no longer needs has not failed, so it must not be counted.
+                        if !finishing && has_finalizer(pod) {
+                            self.remove_finalizer(pod).await?;
+                        }
+                        delete_pod(&self.ctx, &self.recorder, regarding, pod).await
+                    }
+                    .await;
                     if result.is_err() {
                         self.expectations.deletion_observed(key, pods::uid(pod));
                     }
@@ -332,7 +356,7 @@ impl Controller {
         job: &Job,
         owner: &Owner,
         plan: &mut Plan,
-        wanted: Vec<Option<(i32, u32)>>,
+        wanted: Vec<Option<(i32, Failures)>>,
     ) -> anyhow::Result<()> {
         let spec = job.spec.clone().unwrap_or_default();
         self.expectations.expect_creations(key, wanted.len());
@@ -417,7 +441,12 @@ impl Controller {
         let (good, bad) =
             (uncounted.succeeded.get_or_insert_default(), uncounted.failed.get_or_insert_default());
         let mut release: Vec<&Pod> = Vec::new();
+        let mut all_counted = true;
         for &pod in &tracked {
+            if release.len() == UNCOUNTED_MAX {
+                all_counted = false;
+                break;
+            }
             let uid = pods::uid(pod).to_owned();
             let failed = policy::has_failed(&spec, pod);
             if pods::phase(pod) == "Succeeded" {
@@ -425,7 +454,7 @@ impl Controller {
                 if !indexed && !good.contains(&uid) && !bad.contains(&uid) {
                     good.push(uid);
                 }
-            } else if failed || plan.finish.is_some() || deleting {
+            } else if (failed && !plan.awaiting_retry.contains(&uid)) || plan.finish.is_some() || deleting {
                 let known = bad.contains(&uid);
                 let counts =
                     policy::failure_action(spec.pod_failure_policy.as_ref(), pod) != policy::Failure::Ignore;
@@ -474,7 +503,7 @@ impl Controller {
         let status = job.status.get_or_insert_default();
         // Unfinished pods would change the counters afterwards.
         let mut event = None;
-        if let Some(condition) = finished.filter(|_| plan.terminating <= 0) {
+        if let Some(condition) = finished.filter(|_| plan.terminating <= 0 && all_counted) {
             if condition.type_ == "Complete" {
                 status.completion_time = Some(Time(now));
             }
@@ -501,6 +530,7 @@ impl Controller {
 
     async fn write(&self, job: &mut Job) -> kube::Result<()> {
         if let Some(updated) = update_status(&self.ctx, &*job).await? {
+            self.statuses.record(updated.metadata.uid.as_deref().unwrap_or_default(), &updated.metadata);
             *job = updated;
         }
         Ok(())
@@ -521,6 +551,12 @@ impl Controller {
         }
         failure.map_or(Ok(()), Err)
     }
+}
+
+/// Rules out nearly all pods without the tracking finalizer, without decoding them.
+fn may_be_tracked(pod: &Encoded) -> bool {
+    static NAME: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new(FINALIZER));
+    NAME.find(&pod.body).is_some()
 }
 
 /// The controller that manages a job in place of this one, if one does.
@@ -545,7 +581,12 @@ fn count_those_without_finalizer(status: &mut JobStatus, tracked: &[&Pod], index
     status.failed = Some(status.failed.unwrap_or(0) + bad).filter(|n| *n > 0 || status.failed.is_some());
 }
 
-fn new_pod(template: &PodTemplateSpec, owner: &Owner, index: Option<(i32, u32)>, per_index: bool) -> Pod {
+fn new_pod(
+    template: &PodTemplateSpec,
+    owner: &Owner,
+    index: Option<(i32, Failures)>,
+    per_index: bool,
+) -> Pod {
     let mut pod = pod_from_template(template, owner);
     let finalizers = pod.metadata.finalizers.get_or_insert_default();
     if !finalizers.iter().any(|f| f == FINALIZER) {
@@ -561,7 +602,7 @@ fn new_pod(template: &PodTemplateSpec, owner: &Owner, index: Option<(i32, u32)>,
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(INDEX.to_owned(), text);
     if per_index {
-        annotations.insert(INDEX_FAILURES.to_owned(), failures.to_string());
+        failures.annotate(annotations);
     }
     if let Some(spec) = &mut pod.spec {
         spec.hostname = Some(format!("{}-{index}", owner.name));

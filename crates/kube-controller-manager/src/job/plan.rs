@@ -1,6 +1,6 @@
 //! Computes a job's state and the pods to create or delete. Pure.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::time::Duration;
 
 use jiff::Timestamp;
@@ -10,38 +10,20 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 use super::indexes::{self, Indexes};
 use super::policy::{self, Failure};
+use super::retries::{self, Backoff, Failures, finished_at};
 use crate::support::pods;
 
 pub(super) const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 pub(super) const INDEX: &str = "batch.kubernetes.io/job-completion-index";
-pub(super) const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
-const BACKOFF_BASE: Duration = Duration::from_secs(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// Maximum number of pods created or deleted per sync.
 const BURST: usize = 500;
-
-/// Failures since the last success, which determine the backoff for new pods.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct Backoff {
-    pub(super) failures: u32,
-    pub(super) last: Option<Timestamp>,
-}
-
-impl Backoff {
-    fn left(&self, now: Timestamp) -> Duration {
-        let Some(last) = self.last.filter(|_| self.failures > 0) else { return Duration::ZERO };
-        let wait = BACKOFF_BASE.saturating_mul(1u32.checked_shl(self.failures - 1).unwrap_or(u32::MAX));
-        let at = last + wait.min(BACKOFF_MAX);
-        Duration::try_from(at.duration_since(now)).unwrap_or_default()
-    }
-}
 
 #[derive(Debug, Default, PartialEq)]
 pub(super) enum Work {
     #[default]
     Nothing,
     /// New pods, by index where the job has indexes: (index, failures of the index so far).
-    Create(Vec<Option<(i32, u32)>>),
+    Create(Vec<Option<(i32, Failures)>>),
     Delete(Vec<Pod>),
 }
 
@@ -55,6 +37,8 @@ pub(super) struct Plan {
     pub(super) terminating: i32,
     pub(super) succeeded_indexes: Option<Indexes>,
     pub(super) failed_indexes: Option<Indexes>,
+    /// UIDs of failed pods that keep their finalizer until a replacement has taken over their index's failure count.
+    pub(super) awaiting_retry: HashSet<String>,
     pub(super) backoff: Backoff,
     pub(super) again: Option<Duration>,
     /// A change to report in the Suspended condition: suspended or resumed.
@@ -91,17 +75,6 @@ pub(super) fn has_finalizer(pod: &Pod) -> bool {
 pub(super) fn index_of(pod: &Pod, completions: i32) -> Option<i32> {
     let index: i32 = pod.metadata.annotations.as_ref()?.get(INDEX)?.parse().ok()?;
     (0..completions).contains(&index).then_some(index)
-}
-
-fn index_failures(pod: &Pod) -> u32 {
-    let text = pod.metadata.annotations.as_ref().and_then(|a| a.get(INDEX_FAILURES));
-    text.and_then(|t| t.parse().ok()).unwrap_or(0)
-}
-
-fn finished_at(pod: &Pod, now: Timestamp) -> Timestamp {
-    let statuses = pod.status.iter().flat_map(|s| s.container_statuses.iter().flatten());
-    let ends = statuses.filter_map(|c| c.state.as_ref()?.terminated.as_ref()?.finished_at.as_ref());
-    ends.map(|t| t.0).max().or(pod.metadata.deletion_timestamp.as_ref().map(|t| t.0)).unwrap_or(now).min(now)
 }
 
 /// `counted` holds the UIDs whose finalizer was already removed; `settled` is whether the expectations are
@@ -175,11 +148,12 @@ pub(super) fn plan(
         } else if let (Some(deadline), Some(start), false) =
             (spec.active_deadline_seconds, &status.start_time, suspended)
         {
-            let at = start.0 + Duration::from_secs(deadline.max(0) as u64);
-            if now >= at {
+            let active_for = Duration::try_from(now.duration_since(start.0)).unwrap_or_default();
+            let left = Duration::from_secs(deadline.max(0) as u64).saturating_sub(active_for);
+            if left.is_zero() {
                 finish = target("DeadlineExceeded", "Job was active longer than specified deadline");
             } else {
-                again = Duration::try_from(at.duration_since(now)).ok();
+                again = Some(left);
             }
         }
     }
@@ -189,16 +163,17 @@ pub(super) fn plan(
     let mut failed_indexes = None;
     if is_indexed(&spec) {
         let mut done = indexes::parse(status.completed_indexes.as_deref().unwrap_or_default(), completions);
-        done.extend(new_succeeded.iter().filter_map(|p| index_of(p, completions)));
+        // The API server refuses a status in which an index is both completed and failed.
+        let mut lost = indexes::parse(status.failed_indexes.as_deref().unwrap_or_default(), completions);
+        done.extend(
+            new_succeeded.iter().filter_map(|p| index_of(p, completions)).filter(|i| !lost.contains(*i)),
+        );
         succeeded = done.len() as i32;
         if let Some(limit) = spec.backoff_limit_per_index {
-            let text = status.failed_indexes.as_deref().unwrap_or_default();
-            let mut lost = indexes::parse(text, completions);
-            for pod in pods_all.iter().filter(|p| policy::has_failed(&spec, p)) {
-                let Some(index) = index_of(pod, completions) else { continue };
+            for pod in &new_failed {
+                let Some(index) = index_of(pod, completions).filter(|i| !done.contains(*i)) else { continue };
                 let verdict = policy::failure_action(failure_policy, pod);
-                let exhausted =
-                    verdict != Failure::Ignore && index_failures(pod) as i64 + 1 > i64::from(limit);
+                let exhausted = i64::from(Failures::through(&spec, pod).counted) > i64::from(limit);
                 if verdict == Failure::FailIndex || exhausted {
                     lost.insert(index);
                 }
@@ -233,6 +208,14 @@ pub(super) fn plan(
         finish,
         ..Plan::default()
     };
+    let running: HashSet<i32> = active.iter().filter_map(|p| index_of(p, completions)).collect();
+    for (index, last) in retries::last_failures(&spec, pods_all, now) {
+        let ended =
+            [&plan.succeeded_indexes, &plan.failed_indexes].into_iter().flatten().any(|i| i.contains(index));
+        if !ended && !running.contains(&index) {
+            plan.awaiting_retry.insert(pods::uid(last.pod).to_owned());
+        }
+    }
     if plan.finish.is_none() {
         if settled && job.metadata.deletion_timestamp.is_none() {
             plan.suspended = Some(suspended);
@@ -271,7 +254,7 @@ fn restarts_exceed(spec: &JobSpec, pods_all: &[Pod], limit: i32) -> bool {
 fn manage(spec: &JobSpec, pods_all: &[Pod], active: &[Pod], succeeded: i32, now: Timestamp, plan: &mut Plan) {
     if plan.suspended == Some(true) {
         if !active.is_empty() {
-            plan.work = Work::Delete(active.to_vec());
+            plan.work = Work::Delete(active.iter().take(BURST).cloned().collect());
         }
         return;
     }
@@ -313,17 +296,7 @@ fn manage(spec: &JobSpec, pods_all: &[Pod], active: &[Pod], succeeded: i32, now:
         .filter(|p| !pods::is_terminal(p) && (only_failed || !pods::is_deleting(p)))
         .filter_map(|p| index_of(p, completions))
         .collect();
-    // Failures per index so far, and the last of them.
-    let mut history: BTreeMap<i32, Backoff> = BTreeMap::new();
-    if per_index {
-        for pod in pods_all.iter().filter(|p| policy::has_failed(spec, p)) {
-            let Some(index) = index_of(pod, completions) else { continue };
-            let ignored = policy::failure_action(spec.pod_failure_policy.as_ref(), pod) == Failure::Ignore;
-            let entry = history.entry(index).or_default();
-            entry.failures = entry.failures.max(index_failures(pod) + u32::from(!ignored));
-            entry.last = entry.last.max(Some(finished_at(pod, now)));
-        }
-    }
+    let history = retries::last_failures(spec, pods_all, now);
     let mut create = Vec::new();
     let mut next = 0;
     while next < completions && create.len() < missing {
@@ -337,10 +310,11 @@ fn manage(spec: &JobSpec, pods_all: &[Pod], active: &[Pod], succeeded: i32, now:
         if taken.contains(&index) {
             continue;
         }
-        let past = history.get(&index).copied().unwrap_or_default();
-        let left = past.left(now);
+        let (failures, backoff) =
+            history.get(&index).map(|last| (last.failures, last.backoff)).unwrap_or_default();
+        let left = backoff.left(now);
         if left.is_zero() {
-            create.push(Some((index, past.failures)));
+            create.push(Some((index, failures)));
         } else {
             plan.again = Some(plan.again.map_or(left, |a| a.min(left)));
         }
@@ -388,6 +362,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::job::retries::INDEX_FAILURES;
 
     fn job(spec: Value, status: Value) -> Job {
         let mut full = json!({"template": {"spec": {"restartPolicy": "Never", "containers": []}}});
@@ -459,7 +434,7 @@ mod tests {
         let j = job(spec, json!({"completedIndexes": "2", "succeeded": 1}));
         let p = run(&j, &[pod("a", "Failed", Some(0), 0)]);
         assert_eq!(indexes::format(p.failed_indexes.as_ref().unwrap()), "0");
-        assert_eq!(p.work, Work::Create(vec![Some((1, 0))]));
+        assert_eq!(p.work, Work::Create(vec![Some((1, Failures::default()))]));
         let p = run(&j, &[pod("a", "Failed", Some(0), 0), pod("b", "Succeeded", Some(1), 0)]);
         assert_eq!(indexes::format(p.succeeded_indexes.as_ref().unwrap()), "1,2");
         assert_eq!(reason(&p), Some("FailedIndexes"));
@@ -471,6 +446,42 @@ mod tests {
         let p = run(&j, &[pod("a", "Running", Some(1), 0), pod("b", "Running", Some(1), 0)]);
         assert!(matches!(p.work, Work::Delete(d) if d.len() == 1));
         let p = run(&j, &[pod("a", "Running", Some(1), 0)]);
-        assert_eq!(p.work, Work::Create(vec![Some((0, 0)), Some((2, 0)), Some((3, 0))]));
+        assert_eq!(
+            p.work,
+            Work::Create(vec![
+                Some((0, Failures::default())),
+                Some((2, Failures::default())),
+                Some((3, Failures::default()))
+            ])
+        );
+    }
+
+    #[test]
+    fn a_failed_pod_is_kept_until_its_index_has_a_new_one() {
+        let j =
+            job(json!({"completionMode": "Indexed", "completions": 1, "backoffLimitPerIndex": 1}), json!({}));
+        let mut failed = pod("a", "Failed", Some(0), 0);
+        failed.metadata.creation_timestamp = Some(Time(now() - Duration::from_secs(60)));
+        let p = run(&j, &[failed.clone()]);
+        assert_eq!(p.work, Work::Create(vec![Some((0, Failures { counted: 1, ignored: 0 }))]));
+        assert_eq!(p.awaiting_retry, HashSet::from(["a".to_owned()]));
+        assert!(run(&j, &[failed.clone(), pod("b", "Pending", Some(0), 1)]).awaiting_retry.is_empty());
+        assert_eq!(reason(&run(&j, &[failed, pod("b", "Failed", Some(0), 1)])), Some("FailedIndexes"));
+    }
+
+    #[test]
+    fn an_index_fails_neither_by_an_untracked_pod_nor_after_its_success() {
+        let j =
+            job(json!({"completionMode": "Indexed", "completions": 2, "backoffLimitPerIndex": 0}), json!({}));
+        let mut suspended = pod("a", "Failed", Some(0), 0);
+        suspended.metadata.finalizers = None;
+        let p = run(&j, &[suspended, pod("b", "Succeeded", Some(1), 0), pod("c", "Failed", Some(1), 0)]);
+        assert_eq!(p.failed_indexes, Some(Indexes::default()));
+    }
+
+    #[test]
+    fn a_deadline_beyond_the_calendar_never_passes() {
+        let j = job(json!({"activeDeadlineSeconds": i64::MAX}), json!({"startTime": "2025-12-31T23:59:00Z"}));
+        assert_eq!(run(&j, &[]).work, Work::Create(vec![None]));
     }
 }

@@ -1,14 +1,19 @@
-//! Expectations: creations and deletions that the informers have not observed yet. Syncing before they do would
-//! repeat them.
+//! Expectations: a controller's own writes that the informers have not observed yet. Syncing before they do would
+//! repeat them, or miss that they are out of date.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use client::Delta;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// After this long an expectation counts as met: the informer may have missed an add and its delete.
 const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// How often a controller whose expectations are not met looks again, since no event announces the timeout.
+pub(crate) const RECHECK: Duration = Duration::from_secs(30);
 
 struct Expected {
     creations: usize,
@@ -50,6 +55,16 @@ impl Expectations {
         }
     }
 
+    /// A pod can be new to the informer and terminating at once, after a watch was interrupted.
+    pub(crate) fn observe(&self, key: &str, delta: &Delta) {
+        if matches!(delta, Delta::Added(_)) {
+            self.creation_observed(key);
+        }
+        if matches!(delta, Delta::Deleted(_)) || delta.object().attributes.deleting {
+            self.deletion_observed(key, delta.object().uid());
+        }
+    }
+
     pub(crate) fn satisfied(&self, key: &str) -> bool {
         let by_key = self.by_key.lock();
         by_key
@@ -60,6 +75,35 @@ impl Expectations {
     pub(crate) fn forget(&self, key: &str) {
         self.by_key.lock().remove(key);
     }
+}
+
+/// The revision of the last write of each object, until its informer has caught up.
+#[derive(Default)]
+pub(crate) struct OwnWrites(Mutex<HashMap<String, (u64, Instant)>>);
+
+impl OwnWrites {
+    pub(crate) fn record(&self, key: &str, written: &ObjectMeta) {
+        self.0.lock().insert(key.to_owned(), (revision(written), Instant::now()));
+    }
+
+    /// Whether `cached` is older than the last write.
+    pub(crate) fn is_stale(&self, key: &str, cached: &ObjectMeta) -> bool {
+        let mut writes = self.0.lock();
+        let stale =
+            writes.get(key).is_some_and(|(wrote, at)| revision(cached) < *wrote && at.elapsed() < TIMEOUT);
+        if !stale {
+            writes.remove(key);
+        }
+        stale
+    }
+
+    pub(crate) fn forget(&self, key: &str) {
+        self.0.lock().remove(key);
+    }
+}
+
+pub(crate) fn revision(metadata: &ObjectMeta) -> u64 {
+    metadata.resource_version.as_deref().and_then(|v| v.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -80,6 +124,16 @@ mod tests {
         assert!(!e.satisfied("a"));
         e.deletion_observed("a", "u");
         e.deletion_observed("a", "u");
+        assert!(e.satisfied("a"));
+    }
+
+    #[test]
+    fn a_pod_that_is_first_seen_terminating_was_created() {
+        let body = r#"{"metadata":{"name":"p","deletionTimestamp":"2026-01-01T00:00:00Z"}}"#;
+        let pod = apimachinery::object::Encoded::new(body.into(), 1, |_| Vec::new()).unwrap();
+        let e = Expectations::default();
+        e.expect_creations("a", 1);
+        e.observe("a", &Delta::Added(pod.into()));
         assert!(e.satisfied("a"));
     }
 }

@@ -48,7 +48,10 @@ fn encoded(object: &Value) -> Arc<Encoded> {
         [("spec.nodeName", &object["spec"]["nodeName"]), ("status.phase", &object["status"]["phase"])];
     let fields =
         fields.iter().filter_map(|(path, value)| Some((*path, value.as_str()?.to_owned()))).collect();
-    Arc::new(Encoded::new(object.to_string().into(), 1, |_| fields).unwrap())
+    let mut object = object.clone();
+    let version = object["metadata"].as_object_mut().and_then(|metadata| metadata.remove("resourceVersion"));
+    let version = version.and_then(|version| version.as_str()?.parse().ok()).unwrap_or(1);
+    Arc::new(Encoded::new(object.to_string().into(), version, |_| fields).unwrap())
 }
 
 impl WatchSource for Source {

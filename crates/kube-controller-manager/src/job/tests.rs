@@ -1,0 +1,78 @@
+//! The controller against an API server that the test plays.
+
+use serde_json::{Value, json};
+
+use super::plan::FINALIZER;
+use crate::support::fake_api::FakeApi;
+
+const POD: &str = "/api/v1/namespaces/default/pods/p";
+const STATUS: &str = "PUT /apis/batch/v1/namespaces/default/jobs/j/status";
+
+fn job() -> Value {
+    json!({"metadata": {"namespace": "default", "name": "j", "uid": "j"},
+        "spec": {"completions": 1, "selector": {"matchLabels": {"job": "j"}}, "template": {}}})
+}
+
+fn pod(phase: &str) -> Value {
+    let owner = json!({"apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "j", "controller": true});
+    json!({"metadata": {"namespace": "default", "name": "p", "uid": "p", "labels": {"job": "j"},
+        "ownerReferences": [owner], "finalizers": [FINALIZER]}, "status": {"phase": phase}})
+}
+
+async fn start(job: &Value, pod: Value) -> FakeApi {
+    let api = FakeApi::with(vec![("jobs", job.clone()), ("pods", pod)]).await;
+    tokio::spawn(super::run(api.ctx.clone()));
+    api
+}
+
+async fn expect_release(api: &FakeApi) {
+    let release = api.next(&format!("PATCH {POD}")).await;
+    assert_eq!(
+        release.body,
+        json!({"metadata": {"uid": "p", "$deleteFromPrimitiveList/finalizers": [FINALIZER]}})
+    );
+    release.answer(200, &json!({})).await;
+}
+
+#[tokio::test]
+async fn a_pod_that_the_job_does_not_need_is_untracked_before_it_is_deleted() {
+    for (field, value) in [("suspend", json!(true)), ("parallelism", json!(0))] {
+        let mut job = job();
+        job["spec"][field] = value;
+        let api = start(&job, pod("Running")).await;
+        expect_release(&api).await;
+        assert_eq!(api.next(&format!("DELETE {POD}")).await.body["preconditions"]["uid"], "p");
+    }
+}
+
+#[tokio::test]
+async fn a_finished_job_keeps_no_pod() {
+    let mut job = job();
+    job["status"] = json!({"conditions": [{"type": "Complete", "status": "True"}]});
+    let api = start(&job, pod("Succeeded")).await;
+    api.next("GET /apis/batch/v1/namespaces/default/jobs/j").await.answer(200, &job).await;
+    expect_release(&api).await;
+}
+
+#[tokio::test]
+async fn a_status_that_the_cache_lacks_does_not_run_a_completed_pod_again() {
+    let mut cached = job();
+    let api = start(&cached, pod("Succeeded")).await;
+    for step in 0..2 {
+        let write = api.next(STATUS).await;
+        let mut written = write.body.clone();
+        written["metadata"]["resourceVersion"] = json!("9");
+        if step == 0 {
+            write.answer(200, &written).await;
+            expect_release(&api).await;
+        } else {
+            api.apply("jobs", &cached);
+            write.answer(200, &written).await;
+        }
+    }
+    // Only the requests for another job may follow.
+    cached["metadata"] = json!({"namespace": "other", "name": "k", "uid": "k"});
+    api.apply("jobs", &cached);
+    api.next("POST /api/v1/namespaces/other/pods").await.accept().await;
+    api.next("PUT /apis/batch/v1/namespaces/other/jobs/k/status").await;
+}
