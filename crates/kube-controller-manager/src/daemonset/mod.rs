@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound};
-use crate::support::expectations::Expectations;
+use crate::support::expectations::{Expectations, RECHECK};
 use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slow_start};
 use crate::support::pods;
@@ -101,14 +101,8 @@ impl Controller {
         if let Some(former) = delta.old().and_then(|o| set_of(o)).filter(|f| set.as_ref() != Some(f)) {
             self.queue.add(former);
         }
-        match (&set, delta) {
-            (Some(key), Delta::Added(_)) if !pod.attributes.deleting => {
-                self.expectations.creation_observed(key)
-            }
-            (Some(key), _) if pod.attributes.deleting || matches!(delta, Delta::Deleted(_)) => {
-                self.expectations.deletion_observed(key, pod.uid());
-            }
-            _ => {}
+        if let Some(key) = &set {
+            self.expectations.observe(key, delta);
         }
         match set {
             Some(key) => self.queue.add(key),
@@ -211,7 +205,8 @@ impl Controller {
         let min_ready = spec.min_ready_seconds.unwrap_or(0);
         let waits = by_node.values().flatten().filter_map(|p| pods::available_in(p, min_ready, now));
         let soon = waits.filter(|d| !d.is_zero()).min().map(|d| d + Duration::from_millis(10));
-        Ok([again, soon].into_iter().flatten().min())
+        let unmet = (!self.expectations.satisfied(key)).then_some(RECHECK);
+        Ok([again, soon, unmet].into_iter().flatten().min())
     }
 
     async fn pods_by_node(
@@ -239,8 +234,10 @@ impl Controller {
             let node = pods::node_name(&pod).to_owned();
             let mut failed = self.failed.lock();
             let now = Instant::now();
-            let (at, wait) =
-                failed.get(&(key.to_owned(), node.clone())).copied().unwrap_or((now, Duration::ZERO));
+            let recent = failed
+                .get(&(key.to_owned(), node.clone()))
+                .filter(|(at, _)| at.elapsed() < 2 * FAILED_BACKOFF.1);
+            let (at, wait) = recent.copied().unwrap_or((now, Duration::ZERO));
             let left = wait.saturating_sub(at.elapsed());
             if !left.is_zero() {
                 again = Some(again.map_or(left, |a| a.min(left)));

@@ -164,7 +164,8 @@ pub(super) fn manage(o: &Observed<'_>) -> Plan {
         let name = node.metadata.name.clone().unwrap_or_default();
         let (should, may) = fits(&spec, node);
         let here = o.on(node);
-        if should && here.is_empty() {
+        // A finalizer can keep a pod long after its containers have stopped.
+        if should && here.iter().all(|p| pods::is_deleting(p) && pods::is_terminal(p)) {
             plan.create.push(name);
         } else if may {
             let mut running: Vec<&Pod> = Vec::new();
@@ -374,5 +375,16 @@ mod tests {
         let plan = roll(&o);
         assert_eq!((plan.create, plan.delete.len()), (vec!["b".to_owned()], 0));
         assert!(manage(&o).delete.is_empty());
+    }
+
+    #[test]
+    fn a_deleted_pod_is_replaced_once_it_has_stopped() {
+        let (set, nodes) = (set(json!({})), [node("a", "yes", None)]);
+        for (phase, want) in [("Running", 0), ("Failed", 1)] {
+            let pod = json!({"metadata": {"deletionTimestamp": "2026-01-01T00:00:00Z"}, "status": {"phase": phase}});
+            let pods = BTreeMap::from([("a".to_owned(), vec![serde_json::from_value(pod).unwrap()])]);
+            let o = Observed { set: &set, nodes: &nodes, pods: &pods, hash: "1", now: Timestamp::UNIX_EPOCH };
+            assert_eq!(manage(&o).create.len(), want, "{phase}");
+        }
     }
 }

@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet, Repli
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector as MetaSelector, ObjectMeta};
 use kube::Api;
-use kube::api::{DeleteParams, PostParams, Preconditions};
+use kube::api::PostParams;
 
 use super::math::{self, Size, Targets};
 use super::progress;
@@ -17,6 +17,7 @@ use super::replica_sets::{
 };
 use super::template;
 use crate::Context;
+use crate::support::deletion;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
 use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pods;
@@ -100,7 +101,11 @@ impl Controller {
 
     /// A Deployment with the Recreate strategy waits for the last pod of its old ReplicaSets.
     fn pod_changed(&self, delta: &Delta) {
-        let Delta::Deleted(pod) = delta else { return };
+        let pod = delta.object();
+        let stopped = matches!(pod.attributes.field("status.phase"), Some("Succeeded" | "Failed"));
+        if !stopped && !matches!(delta, Delta::Deleted(_)) {
+            return;
+        }
         let Some(owner) = pod.attributes.controller().filter(|o| *o.kind == *"ReplicaSet") else { return };
         let Some(set) = self.sets.get(pod.namespace(), &owner.name) else { return };
         if let Some(owner) = set.attributes.controller() {
@@ -370,10 +375,8 @@ impl Controller {
             if status.replicas != 0 || replicas(set) != 0 || !settled {
                 continue;
             }
-            let delete = DeleteParams {
-                preconditions: Some(Preconditions { uid: set.metadata.uid.clone(), resource_version: None }),
-                ..DeleteParams::background()
-            };
+            // A rollback may have scaled it up again.
+            let delete = deletion::if_unchanged(&set.metadata);
             self.sets_api(deployment).delete(name(set), &delete).await.ignore_not_found()?;
         }
         Ok(())
@@ -426,11 +429,9 @@ impl Controller {
         if annotations.get(REVISION) == Some(&revision) {
             return Ok(());
         }
-        // Upstream's role for this controller allows updates, not patches.
         annotations.insert(REVISION.to_owned(), revision);
-        let api: Api<Deployment> = self.api(deployment);
-        let name = deployment.metadata.name.clone().unwrap_or_default();
-        *deployment = api.replace(&name, &PostParams::default(), deployment).await?;
+        // Through the status: an update would raise the generation, and is subject to the policies for users' changes.
+        *deployment = self.replace_status(deployment).await?;
         Ok(())
     }
 
@@ -546,4 +547,23 @@ fn new_set(deployment: &Deployment, sets: &Sets, revision: i64) -> ReplicaSet {
     };
     annotate_new(deployment, &mut set, revision, false);
     set
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::support::fake_api::FakeApi;
+
+    #[tokio::test]
+    async fn the_revision_is_recorded_through_the_status() {
+        let deployment = json!({"metadata": {"namespace": "n", "name": "d", "uid": "d"},
+            "spec": {"selector": {"matchLabels": {"a": "b"}}, "template": {}}});
+        let api = FakeApi::with(vec![("deployments", deployment)]).await;
+        tokio::spawn(run(api.ctx.clone()));
+        api.next("POST /apis/apps/v1/namespaces/n/replicasets").await.accept().await;
+        let write = api.next("PUT /apis/apps/v1/namespaces/n/deployments/d/status").await;
+        assert_eq!(write.body["metadata"]["annotations"][REVISION], "1");
+    }
 }

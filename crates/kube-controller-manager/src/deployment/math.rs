@@ -54,7 +54,7 @@ impl Targets {
     }
 
     pub(crate) fn max_total(&self) -> i32 {
-        self.replicas + self.max_surge
+        self.replicas.saturating_add(self.max_surge)
     }
 }
 
@@ -85,7 +85,9 @@ pub(crate) fn old_sizes(t: Targets, old: &[Size], new: Size) -> Vec<i32> {
     if old_total == 0 {
         return sizes;
     }
-    let unavailable_new = new.wanted - new.available;
+    // A set that was scaled down may still report the pods that it is about to delete.
+    let staying = |set: &Size| set.available.min(set.wanted);
+    let unavailable_new = new.wanted - staying(&new);
     let max_down = old_total + new.wanted - t.min_available() - unavailable_new;
     if max_down <= 0 {
         return sizes;
@@ -100,7 +102,7 @@ pub(crate) fn old_sizes(t: Targets, old: &[Size], new: Size) -> Vec<i32> {
         *size -= step;
         down += step;
     }
-    let available: i32 = old.iter().map(|s| s.available).sum::<i32>() + new.available;
+    let available: i32 = old.iter().map(staying).sum::<i32>() + staying(&new);
     let mut spare = available - t.min_available();
     for size in &mut sizes {
         if spare <= 0 {
@@ -224,6 +226,8 @@ mod tests {
             (t(10, 0, 2), vec![s(10, 10)], s(0, 0), vec![8]),
             // Unhealthy replicas are removed first, from any set.
             (t(10, 0, 2), vec![s(5, 5), s(5, 2)], s(0, 0), vec![5, 3]),
+            // The old set's status is behind its spec.
+            (t(6, 3, 0), vec![s(5, 6)], s(4, 2), vec![4]),
             (t(3, 1, 1), vec![s(1, 1)], s(3, 3), vec![0]),
             (t(3, 1, 1), vec![s(0, 0)], s(3, 3), vec![0]),
         ] {

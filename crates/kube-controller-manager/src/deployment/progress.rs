@@ -204,11 +204,13 @@ pub(crate) fn requeue_after(
     now: Timestamp,
 ) -> Option<Duration> {
     let (deadline, condition) = (deadline(deployment)?, condition(status, PROGRESSING)?);
-    if is_complete(deployment, status) || condition.reason.as_deref() == Some(TIMED_OUT) {
+    if is_complete(deployment, status)
+        || matches!(condition.reason.as_deref(), Some(TIMED_OUT | NEW_SET_AVAILABLE))
+    {
         return None;
     }
     let at = condition.last_update_time.as_ref()?.0 + deadline + Duration::from_secs(1);
-    Some(Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO).max(Duration::from_millis(10)))
+    Some(Duration::try_from(at.duration_since(now)).unwrap_or(Duration::ZERO).max(Duration::from_secs(1)))
 }
 
 #[cfg(test)]
@@ -263,5 +265,9 @@ mod tests {
         assert_eq!(requeue_after(&d, &status, now), Some(Duration::from_secs(61)));
         let done = rollout_status(&d, &[&set(2, 2)], Some(&set(2, 2)), now);
         assert_eq!(requeue_after(&d, &done, now), None);
+        // The deadline does not apply to pods that fail after the rollout.
+        let (d, later) = (deployment(json!(done)), now + Duration::from_secs(600));
+        let degraded = rollout_status(&d, &[&set(2, 1)], Some(&set(2, 1)), later);
+        assert_eq!(requeue_after(&d, &degraded, later), None);
     }
 }

@@ -1,10 +1,13 @@
 //! disruption-controller: how many pods of each PodDisruptionBudget may be disrupted now.
 
+mod stale_targets;
+
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use apimachinery::object::Encoded;
+use anyhow::Context as _;
+use apimachinery::object::{Encoded, Owner};
 use apimachinery::selector::LabelSelector;
 use client::{
     Delta, EventRecorder, Informer, RawInformer, Resource, Selection, WorkQueue, reference, run_workers,
@@ -17,13 +20,15 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::Context;
 use crate::deployment::math::scaled;
-use crate::support::errors::IgnoreNotFound;
+use crate::support::errors::{IgnoreNotFound, message};
 use crate::support::pods;
 use crate::support::selectors;
 use crate::support::status::update_status;
 
 /// An evicted pod that is still there after this long was not deleted after all.
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
+/// No event tells when the scale of a custom resource becomes readable.
+const RETRY_SCALES: Duration = Duration::from_secs(30);
 const ALLOWED: &str = "DisruptionAllowed";
 /// Kinds whose scale is read from informers.
 const SCALED: [(&str, &str, &str); 4] = [
@@ -85,11 +90,11 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         informer.synced().await;
     }
     let queue = controller.queue.clone();
-    run_workers(queue, 2, ctx.shutdown.clone(), move |key| {
+    let budgets = run_workers(queue, 2, ctx.shutdown.clone(), move |key| {
         let controller = controller.clone();
         async move { controller.sync(&key).await }
-    })
-    .await;
+    });
+    tokio::join!(budgets, stale_targets::run(&ctx));
     Ok(())
 }
 
@@ -112,7 +117,7 @@ struct Counts {
 
 /// `scales` maps the UID of each pod's controller to its scale.
 fn counts(spec: &PodDisruptionBudgetSpec, pod_count: usize, scales: &[i32], unmanaged: usize) -> Counts {
-    let total: i32 = scales.iter().sum();
+    let total = scales.iter().copied().fold(0, i32::saturating_add);
     match (&spec.max_unavailable, &spec.min_available) {
         (Some(limit), _) => {
             let desired = (total - scaled(Some(limit), total, true)).max(0);
@@ -201,7 +206,11 @@ impl Controller {
         let mut status =
             PodDisruptionBudgetStatus { observed_generation: budget.metadata.generation, ..old.clone() };
         let mut again = None;
-        match self.scales(&namespace, &objects).await? {
+        let counts_pods =
+            spec.max_unavailable.is_none() && !matches!(spec.min_available, Some(IntOrString::String(_)));
+        let scales =
+            if counts_pods { Ok(Default::default()) } else { self.scales(&namespace, &objects).await };
+        match scales {
             Ok((scales, unmanaged)) => {
                 let counts = counts(&spec, all.len(), &scales, unmanaged);
                 if counts.unmanaged > 0 {
@@ -230,9 +239,10 @@ impl Controller {
                     false => set_condition(&mut status, "False", "InsufficientPods", "", now),
                 }
             }
-            Err(pod) => {
+            Err(error) => {
                 // Fail safe: allow no disruptions.
-                let text = format!("found no controllers for pod {pod:?}");
+                let text = error.downcast_ref().map_or_else(|| error.to_string(), message);
+                again = Some(RETRY_SCALES);
                 self.recorder.warning(
                     &regarding,
                     "CalculateExpectedPodCountFailed",
@@ -253,13 +263,8 @@ impl Controller {
         Ok(again)
     }
 
-    /// The scales of the pods' controllers and the number of pods without one, or the pod whose controller has no
-    /// scale.
-    async fn scales(
-        &self,
-        namespace: &str,
-        pods_all: &[Arc<Encoded>],
-    ) -> anyhow::Result<Result<(Vec<i32>, usize), String>> {
+    /// The scales of the pods' controllers, and the number of pods without a controller.
+    async fn scales(&self, namespace: &str, pods_all: &[Arc<Encoded>]) -> anyhow::Result<(Vec<i32>, usize)> {
         let mut by_uid: HashMap<String, i32> = HashMap::new();
         let mut unmanaged = 0;
         for pod in pods_all {
@@ -270,44 +275,30 @@ impl Controller {
             if by_uid.contains_key(&*owner.uid) {
                 continue;
             }
-            let find = |kind: &str, name: &str, uid: &str| {
-                let informer = self.scaled.get(kind)?;
-                informer.get(namespace, name).filter(|o| o.uid() == uid)
+            let find = |owner: &Owner| {
+                self.scaled.get(&*owner.kind)?.get(namespace, &owner.name).filter(|o| *o.uid() == *owner.uid)
             };
-            let found = match find(&owner.kind, &owner.name, &owner.uid) {
-                // If a Deployment owns the ReplicaSet, use the Deployment's scale.
-                Some(set) => match set.attributes.controller() {
-                    Some(above) => find(&above.kind, &above.name, &above.uid)
-                        .map(|d| (d.uid().to_owned(), scale(&d)))
-                        .or_else(|| Some((set.uid().to_owned(), scale(&set)))),
-                    None => Some((set.uid().to_owned(), scale(&set))),
-                },
-                None => {
-                    let (group, version) =
-                        owner.api_version.split_once('/').unwrap_or(("", &owner.api_version));
-                    let scale = self.get_scale(namespace, group, version, &owner.kind, &owner.name).await?;
-                    scale.map(|s| (owner.uid.to_string(), Some(s)))
+            let found = match find(owner) {
+                Some(set) => {
+                    // If a Deployment owns the ReplicaSet, use the Deployment's scale.
+                    let deployment =
+                        set.attributes.controller().filter(|o| *o.kind == *"Deployment").and_then(find);
+                    let scaled = deployment.unwrap_or(set);
+                    scale(&scaled).map(|scale| (scaled.uid().to_owned(), scale))
                 }
+                None => self.get_scale(namespace, owner).await?.map(|scale| (owner.uid.to_string(), scale)),
             };
-            match found {
-                Some((uid, Some(scale))) => {
-                    by_uid.insert(uid, scale);
-                }
-                _ => return Ok(Err(pod.name().to_owned())),
-            }
+            let (uid, scale) =
+                found.with_context(|| format!("found no controllers for pod {:?}", pod.name()))?;
+            by_uid.insert(uid, scale);
         }
-        Ok(Ok((by_uid.into_values().collect(), unmanaged)))
+        Ok((by_uid.into_values().collect(), unmanaged))
     }
 
     /// The scale subresource of any other kind.
-    async fn get_scale(
-        &self,
-        namespace: &str,
-        group: &str,
-        version: &str,
-        kind: &str,
-        name: &str,
-    ) -> anyhow::Result<Option<i32>> {
+    async fn get_scale(&self, namespace: &str, owner: &Owner) -> anyhow::Result<Option<i32>> {
+        let (group, version) = owner.api_version.split_once('/').unwrap_or(("", &owner.api_version));
+        let (kind, name) = (&*owner.kind, &*owner.name);
         let kube = self.ctx.client.kube();
         let found = crate::support::discovery::discover(&kube).await?;
         let of = |r: &crate::support::discovery::Discovered| r.resource.group == group && r.kind == kind;
@@ -316,7 +307,9 @@ impl Controller {
         let path = format!("{}/{name}/scale", resource.path(Some(namespace)));
         let request = http::Request::get(path).body(Vec::new())?;
         let scale = kube.request::<serde_json::Value>(request).await.ignore_not_found()?;
-        Ok(scale.and_then(|s| i32::try_from(s["spec"]["replicas"].as_i64()?).ok()))
+        let scale = scale.filter(|scale| scale["metadata"]["uid"] == *owner.uid);
+        // Zero is left out.
+        Ok(scale.and_then(|s| i32::try_from(s["spec"]["replicas"].as_i64().unwrap_or(0)).ok()))
     }
 }
 
@@ -325,6 +318,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::support::fake_api::FakeApi;
 
     #[test]
     fn computes_expected_and_desired_healthy_pods() {
@@ -357,5 +351,33 @@ mod tests {
         let (kept, next) = disrupted(&status, &[pod("a"), pod("late")], now);
         assert_eq!(kept.keys().collect::<Vec<_>>(), ["a"]);
         assert_eq!(next, Some(Duration::from_secs(60)));
+    }
+
+    const STATUS: &str = "PUT /apis/policy/v1/namespaces/n/poddisruptionbudgets/b/status";
+
+    /// Starts with a budget that allows a disruption of the one ready pod of a Job.
+    async fn start(limit: &str) -> FakeApi {
+        let owner =
+            json!({"apiVersion": "batch/v1", "kind": "Job", "name": "j", "uid": "j", "controller": true});
+        let pod = json!({"metadata": {"namespace": "n", "name": "p", "ownerReferences": [owner]},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+        let budget = json!({"metadata": {"namespace": "n", "name": "b"}, "spec": {"selector": {}, limit: 0},
+            "status": {"disruptionsAllowed": 1}});
+        let api = FakeApi::with(vec![("pods", pod), ("poddisruptionbudgets", budget)]).await;
+        tokio::spawn(run(api.ctx.clone()));
+        api
+    }
+
+    #[tokio::test]
+    async fn a_number_of_available_pods_needs_no_scale() {
+        let status = start("minAvailable").await.next(STATUS).await.body["status"].clone();
+        assert_eq!([&status["expectedPods"], &status["disruptionsAllowed"]], [1, 1]);
+    }
+
+    #[tokio::test]
+    async fn a_scale_that_cannot_be_read_allows_no_disruption() {
+        let api = start("maxUnavailable").await;
+        api.next("GET /api").await.fail(500, "InternalError").await;
+        assert_eq!(api.next(STATUS).await.body["status"]["disruptionsAllowed"], 0);
     }
 }

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{Pod, ReplicationController};
 
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
-use crate::support::expectations::Expectations;
+use crate::support::expectations::{Expectations, RECHECK};
 use crate::support::ownership::{self, Owner, Terms};
 use crate::support::pod_control::{create_pod, delete_pod, pod_from_template, slow_start};
 use crate::support::pods;
@@ -81,25 +81,11 @@ impl<K: Replicated> Controller<K> {
             (set.uid() == &*owner.uid).then(|| set.key())
         };
         let set = set_of(pod);
-        match delta {
-            Delta::Added(_) if !pod.attributes.deleting => {
-                if let Some(key) = &set {
-                    self.expectations.creation_observed(key);
-                }
-            }
-            Delta::Updated { old, .. } => {
-                if let Some(former) = set_of(old).filter(|former| set.as_ref() != Some(former)) {
-                    self.queue.add(former);
-                }
-                if let (Some(key), true) = (&set, pod.attributes.deleting) {
-                    self.expectations.deletion_observed(key, pod.uid());
-                }
-            }
-            _ => {
-                if let Some(key) = &set {
-                    self.expectations.deletion_observed(key, pod.uid());
-                }
-            }
+        if let Some(former) = delta.old().and_then(|old| set_of(old)).filter(|f| set.as_ref() != Some(f)) {
+            self.queue.add(former);
+        }
+        if let Some(key) = &set {
+            self.expectations.observe(key, delta);
         }
         match set {
             Some(key) => self.queue.add(key),
@@ -148,12 +134,13 @@ impl<K: Replicated> Controller<K> {
         }
         // Ready pods become available after `minReadySeconds` without any event.
         let waits = active.iter().filter_map(|p| pods::available_in(p, set.min_ready_seconds(), now));
-        Ok(waits.filter(|d| !d.is_zero()).min().map(|d| d + Duration::from_millis(10)))
+        let soon = waits.filter(|d| !d.is_zero()).map(|d| d + Duration::from_millis(10));
+        Ok(soon.chain((!self.expectations.satisfied(key)).then_some(RECHECK)).min())
     }
 
     async fn manage(&self, key: &str, set: &K, owner: &Owner, active: &[Pod]) -> kube::Result<()> {
         let regarding = reference(set);
-        match plan::replicas(set, active, || self.related(owner, set)) {
+        match plan::replicas(set, active, self.ctx.clock.now(), || self.related(owner, set)) {
             plan::Replicas::Enough => {
                 if active.len() < usize::try_from(set.replicas()).unwrap_or_default() {
                     let text = "Too many pods wait for a node; more are created when these have one";

@@ -25,6 +25,7 @@ pub(crate) enum Replicas {
 pub(crate) fn replicas<K: Replicated>(
     set: &K,
     active: &[Pod],
+    now: Timestamp,
     related: impl FnOnce() -> Vec<Pod>,
 ) -> Replicas {
     let wanted = set.replicas().max(0) as usize;
@@ -35,7 +36,7 @@ pub(crate) fn replicas<K: Replicated>(
         }
     } else if active.len() > wanted {
         let count = (active.len() - wanted).min(BURST);
-        Replicas::Delete(choose(active, &related(), count))
+        Replicas::Delete(choose(active, &related(), count, now))
     } else {
         Replicas::Enough
     }
@@ -102,13 +103,22 @@ mod tests {
     #[test]
     fn creates_and_deletes_pods_to_match_replicas() {
         let active = [pod("a", "1", None), pod("b", "1", Some("2026-01-01T00:00:00Z"))];
-        assert_eq!(replicas(&set(2, 0), &active, Vec::new), Replicas::Enough);
-        assert_eq!(replicas(&set(5, 0), &active, Vec::new), Replicas::Create(3));
-        assert_eq!(replicas(&set(1000, 0), &active, Vec::new), Replicas::Create(BURST));
-        assert_eq!(replicas(&set(1, 0), &active, Vec::new), Replicas::Delete(vec![active[0].clone()]));
+        assert_eq!(replicas(&set(2, 0), &active, Timestamp::UNIX_EPOCH, Vec::new), Replicas::Enough);
+        assert_eq!(replicas(&set(5, 0), &active, Timestamp::UNIX_EPOCH, Vec::new), Replicas::Create(3));
+        assert_eq!(
+            replicas(&set(1000, 0), &active, Timestamp::UNIX_EPOCH, Vec::new),
+            Replicas::Create(BURST)
+        );
+        assert_eq!(
+            replicas(&set(1, 0), &active, Timestamp::UNIX_EPOCH, Vec::new),
+            Replicas::Delete(vec![active[0].clone()])
+        );
         let waiting: Vec<Pod> = vec![Pod::default(); 5000];
-        assert_eq!(replicas(&set(i32::MAX, 0), &waiting, Vec::new), Replicas::Enough);
-        assert_eq!(replicas(&set(i32::MAX, 0), &waiting[..4990], Vec::new), Replicas::Create(10));
+        assert_eq!(replicas(&set(i32::MAX, 0), &waiting, Timestamp::UNIX_EPOCH, Vec::new), Replicas::Enough);
+        assert_eq!(
+            replicas(&set(i32::MAX, 0), &waiting[..4990], Timestamp::UNIX_EPOCH, Vec::new),
+            Replicas::Create(10)
+        );
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Ranks pods for deletion when scaling down.
 
-use std::cmp::Ordering;
+use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use jiff::Timestamp;
@@ -8,15 +8,8 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::support::pods;
 
-/// The sort key of a pod.
-struct Rank<'a> {
-    pod: &'a Pod,
-    /// Active related pods on the same node.
-    colocated: usize,
-}
-
 /// The `count` pods whose deletion is least disruptive.
-pub(crate) fn choose(active: &[Pod], related: &[Pod], count: usize) -> Vec<Pod> {
+pub(crate) fn choose(active: &[Pod], related: &[Pod], count: usize, now: Timestamp) -> Vec<Pod> {
     if count >= active.len() {
         return active.to_vec();
     }
@@ -24,51 +17,30 @@ pub(crate) fn choose(active: &[Pod], related: &[Pod], count: usize) -> Vec<Pod> 
     for pod in related.iter().filter(|p| pods::is_active(p)) {
         *crowds.entry(pods::node_name(pod)).or_default() += 1;
     }
-    let mut ranks: Vec<Rank<'_>> = active
-        .iter()
-        .map(|pod| Rank { pod, colocated: crowds.get(pods::node_name(pod)).copied().unwrap_or(0) })
-        .collect();
-    ranks.sort_by(order);
-    ranks.into_iter().take(count).map(|r| r.pod.clone()).collect()
+    // Only the order of magnitude counts. Always taking the youngest would undo each recovery of a failed zone.
+    let age = |since: Option<Timestamp>| now.duration_since(since?).as_nanos().checked_ilog2();
+    let mut ranked: Vec<&Pod> = active.iter().collect();
+    ranked.sort_by_cached_key(|&pod| {
+        (
+            !pods::node_name(pod).is_empty(),
+            phase_order(pod),
+            pods::is_ready(pod),
+            pods::deletion_cost(pod),
+            Reverse(crowds.get(pods::node_name(pod)).copied()),
+            age(pods::ready_since(pod)),
+            Reverse(pods::restarts(pod)),
+            age(pod.metadata.creation_timestamp.as_ref().map(|t| t.0)),
+            pods::uid(pod),
+        )
+    });
+    ranked.into_iter().take(count).cloned().collect()
 }
 
 fn phase_order(pod: &Pod) -> u8 {
     match pods::phase(pod) {
-        "Pending" => 0,
         "Unknown" => 1,
-        _ => 2,
-    }
-}
-
-fn order(a: &Rank<'_>, b: &Rank<'_>) -> Ordering {
-    let assigned = |r: &Rank<'_>| !pods::node_name(r.pod).is_empty();
-    let both_ready = pods::is_ready(a.pod) && pods::is_ready(b.pod);
-    assigned(a)
-        .cmp(&assigned(b))
-        .then_with(|| phase_order(a.pod).cmp(&phase_order(b.pod)))
-        .then_with(|| pods::is_ready(a.pod).cmp(&pods::is_ready(b.pod)))
-        .then_with(|| pods::deletion_cost(a.pod).cmp(&pods::deletion_cost(b.pod)))
-        .then_with(|| b.colocated.cmp(&a.colocated))
-        .then_with(|| match both_ready {
-            true => younger_first(pods::ready_since(a.pod), pods::ready_since(b.pod)),
-            false => Ordering::Equal,
-        })
-        .then_with(|| pods::restarts(b.pod).cmp(&pods::restarts(a.pod)))
-        .then_with(|| younger_first(created(a.pod), created(b.pod)))
-        .then_with(|| pods::uid(a.pod).cmp(pods::uid(b.pod)))
-}
-
-fn created(pod: &Pod) -> Option<Timestamp> {
-    pod.metadata.creation_timestamp.as_ref().map(|t| t.0)
-}
-
-fn younger_first(a: Option<Timestamp>, b: Option<Timestamp>) -> Ordering {
-    // Unknown counts as just now.
-    match (a, b) {
-        (None, None) => Ordering::Equal,
-        (None, _) => Ordering::Less,
-        (_, None) => Ordering::Greater,
-        (Some(a), Some(b)) => b.cmp(&a),
+        "Running" => 2,
+        _ => 0,
     }
 }
 
@@ -102,8 +74,13 @@ mod tests {
         ];
         let colocated: Vec<Pod> =
             (0..9).map(|i| pod(&format!("r{i}"), "n3", "Running", Some(&t(1)), 0, &t(0))).collect();
-        let names: Vec<String> =
-            choose(&all, &colocated, 6).iter().map(|p| pods::name(p).to_owned()).collect();
+        let names: Vec<String> = choose(&all, &colocated, 6, t(6).parse().unwrap())
+            .iter()
+            .map(|p| pods::name(p).to_owned())
+            .collect();
         assert_eq!(names, ["unassigned", "pending", "unready", "crowded", "young", "old"]);
+        // A day later their ages are alike, and the UID decides.
+        let later = choose(&all[..3], &[], 1, "2026-01-02T00:00:00Z".parse().unwrap());
+        assert_eq!(pods::name(&later[0]), "old");
     }
 }
