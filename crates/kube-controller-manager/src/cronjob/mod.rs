@@ -1,6 +1,6 @@
 //! cronjob-controller: creates Jobs on a schedule.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use apimachinery::cron::Schedule;
@@ -14,6 +14,7 @@ use kube::api::{DeleteParams, PostParams};
 use metrics::Family;
 
 use crate::Context;
+use crate::support::deletion;
 use crate::support::errors::{ApiError, message};
 use crate::support::ownership::{self, Owner};
 use crate::support::status::update_status;
@@ -75,10 +76,22 @@ fn ended(status: Option<&JobStatus>) -> Option<&str> {
 
 /// The zone a schedule is read in. Zones beyond UTC come from the system's database.
 fn zone(spec: &CronJobSpec) -> Result<TimeZone, String> {
-    let Some(name) = spec.time_zone.as_deref().filter(|z| !matches!(*z, "UTC" | "Etc/UTC")) else {
-        return Ok(TimeZone::UTC);
+    static LOCAL: LazyLock<TimeZone> = LazyLock::new(|| local_zone(std::env::var("TZ").ok().as_deref()));
+    match spec.time_zone.as_deref() {
+        None => Ok(LOCAL.clone()),
+        Some("UTC" | "Etc/UTC") => Ok(TimeZone::UTC),
+        Some(name) => apimachinery::clock::time_zone(name).ok_or_else(|| format!("unknown time zone {name}")),
+    }
+}
+
+/// The zone of this process, given its variable `TZ`: a name or a file. UTC if there is no such zone.
+fn local_zone(variable: Option<&str>) -> TimeZone {
+    let name = variable.unwrap_or("/etc/localtime").trim_start_matches(':');
+    let zone = match name.starts_with('/') {
+        true => std::fs::read(name).ok().and_then(|data| TimeZone::tzif("Local", &data).ok()),
+        false => apimachinery::clock::time_zone(name),
     };
-    apimachinery::clock::time_zone(name).ok_or_else(|| format!("unknown time zone {name}"))
+    zone.unwrap_or(TimeZone::UTC)
 }
 
 /// The state of a schedule at the current time.
@@ -93,23 +106,33 @@ struct Due {
 fn due(cron: &CronJob, schedule: &Schedule, zone: &TimeZone, now: Timestamp) -> Due {
     let last = cron.status.as_ref().and_then(|s| s.last_schedule_time.as_ref());
     let mut from = last.or(cron.metadata.creation_timestamp.as_ref()).map_or(now, |t| t.0);
-    if let Some(limit) = cron.spec.starting_deadline_seconds {
-        from = from.max(now - Duration::from_secs(limit.max(0) as u64));
+    let earliest = |limit: i64| now.checked_sub(Duration::from_secs(limit.max(0) as u64)).ok();
+    if let Some(earliest) = cron.spec.starting_deadline_seconds.and_then(earliest) {
+        from = from.max(earliest);
     }
-    let mut due = Due::default();
-    let mut time = schedule.next(from, zone);
-    while let Some(at) = time.filter(|at| *at <= now) {
-        (due.at, due.missed) = (Some(at), due.missed + 1);
-        time = if due.missed > 10 * MISSED_MAX {
-            // Far behind schedule: only recent times matter.
-            due.missed += 1;
-            schedule.next(at.max(now - Duration::from_secs(3600)), zone)
-        } else {
-            schedule.next(at, zone)
-        };
+    let times = std::iter::successors(schedule.next(from, zone), |at| schedule.next(*at, zone));
+    let missed: Vec<Timestamp> = times.take_while(|at| *at <= now).take(MISSED_MAX + 1).collect();
+    let at = missed.last().map(|at| latest(schedule, zone, *at, now));
+    Due { at, missed: missed.len(), next: schedule.next(at.unwrap_or(from), zone) }
+}
+
+/// The last schedule time up to `now`, given an earlier one. There may be millions in between.
+fn latest(schedule: &Schedule, zone: &TimeZone, mut known: Timestamp, now: Timestamp) -> Timestamp {
+    let seconds = |from: Timestamp, to: Timestamp| to.duration_since(from).as_secs().unsigned_abs();
+    if let Schedule::Every(period) = schedule {
+        let behind = seconds(known, now);
+        return known + Duration::from_secs(behind - behind % period.as_secs().max(1));
     }
-    due.next = time;
-    due
+    // There is none after `end`.
+    let mut end = now;
+    while seconds(known, end) > 1 {
+        let middle = known + Duration::from_secs(seconds(known, end) / 2);
+        match schedule.next(middle, zone).filter(|at| *at <= now) {
+            Some(at) => known = at,
+            None => end = middle,
+        }
+    }
+    known
 }
 
 impl Controller {
@@ -210,19 +233,24 @@ impl Controller {
                 .collect();
             ended.sort_by_key(|j| {
                 let start = j.status.as_ref().and_then(|s| s.start_time.as_ref()).map(|t| t.0);
-                (start, j.metadata.name.clone())
+                (start.is_none(), start, j.metadata.name.clone())
             });
             let surplus = ended.len().saturating_sub(limit.max(0) as usize);
             for job in ended.into_iter().take(surplus) {
-                self.delete(cron, owner, job.metadata.name.as_deref().unwrap_or_default()).await?;
+                self.delete(cron, owner, &reference(job)).await?;
             }
         }
         Ok(())
     }
 
-    async fn delete(&self, cron: &CronJob, owner: &Owner, job: &str) -> anyhow::Result<()> {
+    async fn delete(&self, cron: &CronJob, owner: &Owner, job: &ObjectReference) -> anyhow::Result<()> {
+        let same = DeleteParams {
+            preconditions: deletion::of_uid(job.uid.as_deref()).preconditions,
+            ..DeleteParams::background()
+        };
+        let job = job.name.as_deref().unwrap_or_default();
         let api = self.ctx.client.namespaced::<Job>(&owner.namespace);
-        match api.delete(job, &DeleteParams::background()).await {
+        match api.delete(job, &same).await {
             Ok(_) => self.recorder.normal(&reference(cron), "SuccessfulDelete", format!("Deleted job {job}")),
             Err(error) if error.is_not_found() => {}
             Err(error) => {
@@ -279,9 +307,7 @@ impl Controller {
                 "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew",
             );
         }
-        if let Some(limit) = spec.starting_deadline_seconds
-            && at + Duration::from_secs(limit.max(0) as u64) < now
-        {
+        if spec.starting_deadline_seconds.is_some_and(|limit| now.duration_since(at).as_secs() > limit) {
             let text = format!("Missed scheduled time to start a job: {at}");
             self.recorder.warning(&regarding, "MissSchedule", text);
             return Ok(again);
@@ -304,7 +330,7 @@ impl Controller {
             }
             Some("Replace") => {
                 for entry in &active {
-                    self.delete(cron, owner, entry.name.as_deref().unwrap_or_default()).await?;
+                    self.delete(cron, owner, entry).await?;
                 }
                 cron.status.get_or_insert_default().active = None;
             }
@@ -354,7 +380,7 @@ fn new_job(owner: &Owner, spec: &CronJobSpec, name: &str, at: Timestamp, zone: &
     let meta = template.metadata.unwrap_or_default();
     let mut annotations = meta.annotations.unwrap_or_default();
     let local = at.to_zoned(zone.clone());
-    let text = match zone == &TimeZone::UTC {
+    let text = match local.offset().seconds() == 0 {
         true => apimachinery::clock::rfc3339_seconds(at),
         false => local.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string(),
     };
@@ -401,6 +427,36 @@ mod tests {
             let due = due(&cron, &minute, &TimeZone::UTC, now);
             assert_eq!((due.at, due.missed), want, "{last:?} {deadline:?}");
             assert_eq!(due.next, t("11:00"));
+        }
+    }
+
+    #[test]
+    fn only_the_last_of_thousands_of_missed_times_is_due() {
+        let cron: CronJob =
+            serde_json::from_value(json!({"metadata": {"creationTimestamp": "2025-01-01T00:00:00Z"},
+            "spec": {"schedule": "", "jobTemplate": {}, "startingDeadlineSeconds": i64::MAX}}))
+            .unwrap();
+        let at = |time: &str| format!("2026-01-01T{time}:00Z").parse::<Timestamp>().unwrap();
+        for (schedule, want) in [("* 3 * * *", "03:59"), ("* * * * *", "15:10"), ("@every 30m", "15:00")] {
+            let due = due(&cron, &Schedule::parse(schedule).unwrap(), &TimeZone::UTC, at("15:10"));
+            assert_eq!(due.at, Some(at(want)), "{schedule}");
+            assert!(due.missed > MISSED_MAX && due.next > Some(at("15:10")), "{schedule}");
+        }
+    }
+
+    #[test]
+    fn the_local_zone_is_the_one_that_tz_names() {
+        // Version 1 of the format: no transitions, and one offset of an hour.
+        let counts = [0u32, 0, 0, 0, 1, 4].map(u32::to_be_bytes).concat();
+        let data = [&b"TZif"[..], &[0; 16], &counts, &3600u32.to_be_bytes(), &[0, 0], b"CET\0"].concat();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, data).unwrap();
+        for (variable, want) in [(&*format!(":{}", file.path().display()), 3600), ("", 0), ("No/Where", 0)] {
+            assert_eq!(
+                local_zone(Some(variable)).to_offset(Timestamp::UNIX_EPOCH).seconds(),
+                want,
+                "{variable}"
+            );
         }
     }
 }
