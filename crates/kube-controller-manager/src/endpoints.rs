@@ -9,16 +9,19 @@ use k8s_openapi::api::core::v1::{
     EndpointAddress, EndpointPort, EndpointSubset, Endpoints, ObjectReference, Pod, Service,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::api::{DeleteParams, PostParams};
+use kube::api::PostParams;
 
 use crate::Context;
+use crate::support::deletion;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::support::expectations::OwnWrites;
 use crate::support::services::{PodView, ServiceSelectors, has_address, selector, view};
 
 const MANAGED_BY: (&str, &str) = ("endpoints.kubernetes.io/managed-by", "endpoint-controller");
 const HEADLESS: &str = "service.kubernetes.io/headless";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const MAX_ADDRESSES: usize = 1000;
+const CACHE_LAG: Duration = Duration::from_millis(50);
 /// Endpoints that serve as leases of old leader elections are left alone.
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 
@@ -28,6 +31,7 @@ struct Controller {
     pods: Informer<Pod>,
     endpoints: Informer<Endpoints>,
     selectors: ServiceSelectors,
+    written: OwnWrites,
     recorder: EventRecorder,
 }
 
@@ -37,6 +41,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         pods: ctx.client.informer(),
         endpoints: ctx.client.informer_selected(Selection::all()),
         selectors: ServiceSelectors::default(),
+        written: OwnWrites::default(),
         recorder: ctx.client.recorder("endpoint-controller", ""),
         ctx: ctx.clone(),
     });
@@ -71,11 +76,16 @@ impl Controller {
         let (namespace, name) = key.split_once('/').unwrap_or_default();
         let api = self.ctx.client.namespaced::<Endpoints>(namespace);
         let present = self.endpoints.get_key_typed(key);
+        // The pods may be back in the state that an old copy shows, and then nothing would undo the last write.
+        if present.as_ref().is_some_and(|present| self.written.is_stale(key, &present.metadata)) {
+            return Ok(Some(CACHE_LAG));
+        }
         let Some(service) = self.services.get_key_typed(key) else {
+            self.written.forget(key);
             if let Some(present) = present
                 && is_ours(&present)
             {
-                api.delete(name, &DeleteParams::default()).await.ignore_not_found()?;
+                api.delete(name, &deletion::if_unchanged(&present.metadata)).await.ignore_not_found()?;
             }
             return Ok(None);
         };
@@ -105,7 +115,10 @@ impl Controller {
                 }
                 Err(error.into())
             }
-            Ok(_) => Ok(None),
+            Ok(written) => {
+                self.written.record(key, &written.metadata);
+                Ok(None)
+            }
         }
     }
 }
@@ -308,5 +321,29 @@ mod tests {
         assert_eq!(subset.addresses.as_ref().unwrap().len(), 600);
         assert_eq!(subset.not_ready_addresses.as_ref().unwrap().len(), 400);
         assert_eq!(endpoints.metadata.annotations.unwrap()[OVER_CAPACITY], "truncated");
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_is_ready_again_before_the_cache_has_the_last_write_is_listed_again() {
+        const WRITE: &str = "PUT /api/v1/namespaces/n/endpoints/s";
+        let pod = |ready: &str| {
+            json!({"metadata": {"namespace": "n", "name": "p", "labels": {"a": "b"}},
+                "status": {"podIP": "10.0.0.2", "conditions": [{"type": "Ready", "status": ready}]}})
+        };
+        let service = service(json!({"clusterIP": "None", "selector": {"a": "b"}}));
+        let listed = plan(&service, &[serde_json::from_value(pod("True")).unwrap()], None);
+        let objects =
+            vec![("services", json!(service)), ("endpoints", json!(listed)), ("pods", pod("False"))];
+        let api = crate::support::fake_api::FakeApi::with(objects).await;
+        tokio::spawn(run(api.ctx.clone()));
+        let write = api.next(WRITE).await;
+        let mut written = write.body.clone();
+        written["metadata"]["resourceVersion"] = json!("2");
+        api.apply("pods", &pod("True"));
+        write.answer(200, &written).await;
+        // Lets the sync run on the old copy.
+        tokio::time::sleep(CACHE_LAG).await;
+        api.apply("endpoints", &written);
+        assert_eq!(api.next(WRITE).await.body["subsets"][0]["addresses"][0]["ip"], "10.0.0.2");
     }
 }

@@ -1,6 +1,7 @@
 //! endpointslice-controller: the slices of every service with a selector.
 
 mod plan;
+mod topology;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -16,7 +17,9 @@ use tokio::time::Instant;
 
 use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
+use crate::support::expectations::revision;
 use crate::support::services::{PodView, ServiceSelectors, selector, view};
+use topology::Capacities;
 
 pub(crate) const MANAGER: &str = "endpointslice-controller.k8s.io";
 pub(crate) const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
@@ -33,6 +36,9 @@ struct Controller {
     slices: Informer<EndpointSlice>,
     selectors: ServiceSelectors,
     written: Written,
+    capacities: Mutex<Capacities>,
+    /// The services whose hints depend on `capacities`.
+    balanced: Mutex<HashSet<String>>,
     recorder: EventRecorder,
 }
 
@@ -44,6 +50,8 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         slices: ctx.client.informer(),
         selectors: ServiceSelectors::default(),
         written: Written::default(),
+        capacities: Mutex::default(),
+        balanced: Mutex::default(),
         recorder: ctx.client.recorder("endpoint-slice-controller", ""),
         ctx: ctx.clone(),
     });
@@ -60,6 +68,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         c.selectors.observe(&c.services, delta);
         if matches!(delta, Delta::Deleted(_)) {
             c.written.forget(&delta.key());
+            c.balanced.lock().remove(&delta.key());
         }
         q.add(delta.key());
     });
@@ -68,6 +77,13 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let delay = ctx.config.endpoints.endpointslice_updates_batch_period;
     controller.pods.subscribe(move |delta| c.selectors.enqueue(&c.pods, delta, &q, delay));
     controller.pods.synced().await;
+    let (c, q) = (controller.clone(), queue.clone());
+    controller.nodes.subscribe(move |delta| {
+        let node = c.nodes.decode_shared(delta.object()).filter(|_| !matches!(delta, Delta::Deleted(_)));
+        if c.capacities.lock().set(delta.object().name(), node.as_deref()) {
+            c.balanced.lock().iter().for_each(|service| q.add(service.clone()));
+        }
+    });
     controller.nodes.synced().await;
     let q = queue.clone();
     controller.slices.subscribe(move |delta| {
@@ -112,7 +128,19 @@ impl Controller {
             node.attributes.label(ZONE).filter(|z| !z.is_empty()).map(str::to_owned)
         };
         let max = usize::from(self.ctx.config.endpoints.max_endpoints_per_slice);
-        let plan = plan::plan(&service, &pods, &slices, max, zone);
+        let mut shares = topology::Shares::new();
+        if topology::is_requested(&service) {
+            self.balanced.lock().insert(key.to_owned());
+            shares = self.capacities.lock().shares();
+        } else {
+            self.balanced.lock().remove(key);
+        }
+        // Those that a finalizer keeps can be neither reused nor deleted again.
+        slices.retain(|slice| slice.metadata.deletion_timestamp.is_none());
+        let plan = plan::plan(&service, &pods, &slices, max, &shares, zone);
+        for why in &plan.unbalanced {
+            self.recorder.warning(&reference(&service), "TopologyAwareHintsDisabled", why);
+        }
         let api: Api<EndpointSlice> = self.ctx.client.namespaced(namespace);
         for slice in &plan.create {
             match api.create(&PostParams::default(), slice).await {
@@ -130,8 +158,10 @@ impl Controller {
             }
         }
         for name in &plan.delete {
-            self.written.deleted(key, name);
-            api.delete(name, &DeleteParams::default()).await.ignore_not_found()?;
+            match api.delete(name, &DeleteParams::default()).await.ignore_not_found() {
+                Ok(_) => self.written.deleted(key, name),
+                Err(error) => return Err(self.failed(&service, "FailedToUpdateEndpointSlices", error)),
+            }
         }
         Ok(None)
     }
@@ -161,16 +191,12 @@ struct Writes {
     deleted: HashSet<String>,
 }
 
-fn revision(slice: &EndpointSlice) -> u64 {
-    slice.metadata.resource_version.as_deref().and_then(|v| v.parse().ok()).unwrap_or(0)
-}
-
 impl Written {
     fn wrote(&self, service: &str, slice: &EndpointSlice) {
         let name = slice.metadata.name.clone().unwrap_or_default();
         let mut all = self.by_service.lock();
         let writes = all.entry(service.to_owned()).or_default();
-        writes.revisions.insert(name, (revision(slice), Instant::now()));
+        writes.revisions.insert(name, (revision(&slice.metadata), Instant::now()));
     }
 
     fn deleted(&self, service: &str, slice: &str) {
@@ -186,8 +212,10 @@ impl Written {
     fn observed(&self, service: &str, slices: &mut Vec<EndpointSlice>) -> bool {
         let mut all = self.by_service.lock();
         let Some(writes) = all.get_mut(service) else { return true };
-        let present: HashMap<String, u64> =
-            slices.iter().map(|s| (s.metadata.name.clone().unwrap_or_default(), revision(s))).collect();
+        let present: HashMap<String, u64> = slices
+            .iter()
+            .map(|s| (s.metadata.name.clone().unwrap_or_default(), revision(&s.metadata)))
+            .collect();
         writes.deleted.retain(|name| present.contains_key(name));
         slices.retain(|s| !s.metadata.name.as_ref().is_some_and(|n| writes.deleted.contains(n)));
         writes.revisions.retain(|name, (wrote, at)| {
@@ -196,5 +224,33 @@ impl Written {
             !fresh && at.elapsed() < Duration::from_secs(5)
         });
         writes.revisions.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::support::fake_api::FakeApi;
+
+    #[tokio::test]
+    async fn a_failed_deletion_is_tried_again() {
+        const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/n/endpointslices";
+        let service = json!({"metadata": {"namespace": "n", "name": "s", "uid": "s"},
+            "spec": {"selector": {"a": "b"}, "ipFamilies": ["IPv4"]}});
+        let placeholder = |name: &str| {
+            let labels =
+                json!({MANAGED_BY: MANAGER, SERVICE_NAME: "s", "service.kubernetes.io/headless": ""});
+            let owner = json!({"apiVersion": "v1", "kind": "Service", "name": "s", "uid": "s"});
+            let metadata =
+                json!({"namespace": "n", "name": name, "labels": labels, "ownerReferences": [owner]});
+            ("endpointslices", json!({"metadata": metadata, "addressType": "IPv4"}))
+        };
+        let api = FakeApi::with(vec![("services", service), placeholder("a"), placeholder("b")]).await;
+        tokio::spawn(run(api.ctx.clone()));
+        for _ in 0..2 {
+            api.next(&format!("DELETE {SLICES}/b")).await.fail(500, "InternalError").await;
+        }
     }
 }

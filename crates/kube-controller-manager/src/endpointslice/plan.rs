@@ -8,6 +8,7 @@ use k8s_openapi::api::discovery::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
+use super::topology::{self, Shares, Unbalanced};
 use super::{MANAGED_BY, MANAGER, SERVICE_NAME};
 use crate::support::services::{PodView, has_address};
 
@@ -19,6 +20,8 @@ pub(super) struct Plan {
     pub(super) update: Vec<EndpointSlice>,
     /// Names.
     pub(super) delete: Vec<String>,
+    /// Why the hints that the service asks for are missing.
+    pub(super) unbalanced: Vec<String>,
 }
 
 /// Ports in an order that can be compared: (name, protocol, port, application protocol).
@@ -54,16 +57,19 @@ pub(super) fn plan(
     pods: &[PodView],
     present: &[EndpointSlice],
     max: usize,
+    shares: &Shares,
     zone: impl Fn(&str) -> Option<String>,
 ) -> Plan {
     let spec = service.spec.clone().unwrap_or_default();
     let families = families(&spec);
     let mut plan = Plan::default();
-    for slice in present {
-        if !families.contains(&slice.address_type.as_str()) {
-            plan.delete.push(slice.metadata.name.clone().unwrap_or_default());
-        }
-    }
+    // A slice of an earlier service of this name is about to be collected.
+    let (present, useless): (Vec<&EndpointSlice>, Vec<_>) = present.iter().partition(|slice| {
+        let mut owners = slice.metadata.owner_references.iter().flatten();
+        families.contains(&slice.address_type.as_str())
+            && owners.any(|o| Some(&o.uid) == service.metadata.uid.as_ref())
+    });
+    plan.delete.extend(useless.iter().filter_map(|slice| slice.metadata.name.clone()));
     for family in families {
         let mut wanted: BTreeMap<Ports, Vec<Endpoint>> = BTreeMap::new();
         for pod in pods.iter().filter(|p| p.is_endpoint(true)) {
@@ -72,7 +78,13 @@ pub(super) fn plan(
                 wanted.entry(ports).or_default().push(endpoint);
             }
         }
-        let here: Vec<&EndpointSlice> = present.iter().filter(|s| s.address_type == family).collect();
+        if topology::is_requested(service)
+            && let Err(Unbalanced(why)) = topology::hint(wanted.values_mut().flatten(), shares)
+        {
+            plan.unbalanced.push(format!("{why}, addressType: {family}"));
+        }
+        let here: Vec<&EndpointSlice> =
+            present.iter().copied().filter(|s| s.address_type == family).collect();
         plan_family(service, &spec, family, wanted, &here, max, &mut plan);
     }
     plan
@@ -129,6 +141,7 @@ fn endpoint(
     let zone = node.as_deref().and_then(zone);
     let for_zone = || zone.clone().map(|name| vec![ForZone { name }]);
     let hints = match spec.traffic_distribution.as_deref() {
+        _ if topology::is_requested(service) => None,
         Some("PreferClose" | "PreferSameZone") if zone.is_some() && ready => {
             Some(EndpointHints { for_zones: for_zone(), for_nodes: None })
         }
@@ -371,7 +384,7 @@ mod tests {
             (false, false, true, (true, false, false)),
         ] {
             let s = service(json!({"publishNotReadyAddresses": publish}));
-            let plan = plan(&s, &[pod(0, ready, deleting)], &[], 100, no_zone);
+            let plan = plan(&s, &[pod(0, ready, deleting)], &[], 100, &Shares::new(), no_zone);
             let c = plan.create[0].endpoints.as_ref().unwrap()[0].conditions.clone().unwrap();
             assert_eq!((c.ready.unwrap(), c.serving.unwrap(), c.terminating.unwrap()), want);
         }
@@ -380,13 +393,14 @@ mod tests {
     #[test]
     fn a_placeholder_until_there_are_endpoints() {
         let s = service(json!({}));
-        let empty = apply(vec![], plan(&s, &[], &[], 100, no_zone));
+        let empty = apply(vec![], plan(&s, &[], &[], 100, &Shares::new(), no_zone));
         assert_eq!(sizes(&empty), [0]);
-        assert_eq!(plan(&s, &[], &empty, 100, no_zone), Plan::default());
-        let one = apply(empty.clone(), plan(&s, &[pod(0, true, false)], &empty, 100, no_zone));
+        assert_eq!(plan(&s, &[], &empty, 100, &Shares::new(), no_zone), Plan::default());
+        let one =
+            apply(empty.clone(), plan(&s, &[pod(0, true, false)], &empty, 100, &Shares::new(), no_zone));
         assert_eq!(sizes(&one), [1]);
-        assert_eq!(plan(&s, &[pod(0, true, false)], &one, 100, no_zone), Plan::default());
-        let none = apply(one.clone(), plan(&s, &[], &one, 100, no_zone));
+        assert_eq!(plan(&s, &[pod(0, true, false)], &one, 100, &Shares::new(), no_zone), Plan::default());
+        let none = apply(one.clone(), plan(&s, &[], &one, 100, &Shares::new(), no_zone));
         assert_eq!(sizes(&none), [0]);
     }
 
@@ -394,16 +408,16 @@ mod tests {
     fn slices_are_bounded_and_stable() {
         let s = service(json!({}));
         let pods: Vec<PodView> = (0..250).map(|i| pod(i, true, false)).collect();
-        let slices = apply(vec![], plan(&s, &pods, &[], 100, no_zone));
+        let slices = apply(vec![], plan(&s, &pods, &[], 100, &Shares::new(), no_zone));
         assert_eq!(sizes(&slices), [100, 100, 50]);
-        assert_eq!(plan(&s, &pods, &slices, 100, no_zone), Plan::default());
+        assert_eq!(plan(&s, &pods, &slices, 100, &Shares::new(), no_zone), Plan::default());
         // One pod more changes one slice only.
         let more: Vec<PodView> = (0..251).map(|i| pod(i, true, false)).collect();
-        let step = plan(&s, &more, &slices, 100, no_zone);
+        let step = plan(&s, &more, &slices, 100, &Shares::new(), no_zone);
         assert_eq!((step.create.len(), step.update.len(), step.delete.len()), (0, 1, 0));
         assert_eq!(sizes(&apply(slices.clone(), step)), [100, 100, 51]);
         // Removing pods empties slices; endpoints are not rebalanced.
-        let fewer = plan(&s, &pods[..10], &slices, 100, no_zone);
+        let fewer = plan(&s, &pods[..10], &slices, 100, &Shares::new(), no_zone);
         assert_eq!(sizes(&apply(slices, fewer)).iter().sum::<usize>(), 10);
     }
 
@@ -412,10 +426,19 @@ mod tests {
         let s = service(json!({"ipFamilies": ["IPv4", "IPv6"]}));
         let mut p = pod(0, true, false);
         p.status.pod_ips.push(crate::support::services::IpView { ip: "fd00::1".into() });
-        let slices = apply(vec![], plan(&s, &[p.clone()], &[], 100, no_zone));
+        let slices = apply(vec![], plan(&s, &[p.clone()], &[], 100, &Shares::new(), no_zone));
         let families: Vec<_> = slices.iter().map(|s| s.address_type.as_str()).collect();
         assert_eq!(families, ["IPv4", "IPv6"]);
-        let single = plan(&service(json!({})), &[p], &slices, 100, no_zone);
+        let single = plan(&service(json!({})), &[p], &slices, 100, &Shares::new(), no_zone);
         assert_eq!((single.create.len(), single.update.len(), single.delete.len()), (0, 0, 1));
+    }
+
+    #[test]
+    fn the_slices_of_an_earlier_service_are_replaced() {
+        let mut s = service(json!({}));
+        let earlier = apply(vec![], plan(&s, &[], &[], 100, &Shares::new(), no_zone));
+        s.metadata.uid = Some("new".to_owned());
+        let step = plan(&s, &[], &earlier, 100, &Shares::new(), no_zone);
+        assert_eq!((step.create.len(), step.delete.len()), (1, 1));
     }
 }
