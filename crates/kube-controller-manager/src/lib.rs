@@ -38,6 +38,7 @@ mod servicecidrs;
 mod statefulset;
 mod support;
 mod tainteviction;
+mod ttl;
 mod ttlafterfinished;
 mod volume_metrics;
 mod volume_settings;

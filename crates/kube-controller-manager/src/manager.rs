@@ -108,6 +108,7 @@ const CONTROLLERS: &[(&str, Start)] = controllers! {
     "statefulset-controller" => crate::statefulset::run,
     "cronjob-controller" => crate::cronjob::run,
     "job-controller" => crate::job::run,
+    "ttl-controller" => crate::ttl::run,
     "ttl-after-finished-controller" => crate::ttlafterfinished::run,
     "resourcequota-controller" => crate::resourcequota::run,
     "disruption-controller" => crate::disruption::run,
