@@ -234,19 +234,19 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         let queue = queue.clone();
         move |_: &Delta| queue.add_after((), PAUSE)
     };
-    controller.drivers.subscribe(wake(&queue));
-    controller.attachments.subscribe(wake(&queue));
-    controller.volumes.subscribe(wake(&queue));
-    controller.claims.subscribe(wake(&queue));
+    ctx.subscribe(&controller.drivers, wake(&queue));
+    ctx.subscribe(&controller.attachments, wake(&queue));
+    ctx.subscribe(&controller.volumes, wake(&queue));
+    ctx.subscribe(&controller.claims, wake(&queue));
     let (q, attachments) = (queue.clone(), controller.attachments.clone());
-    controller.nodes.subscribe(move |_| {
+    ctx.subscribe(&controller.nodes, move |_| {
         // Nodes update their status constantly, usually with nothing attached.
         if !attachments.is_empty() {
             q.add_after((), PAUSE);
         }
     });
     let (q, claims) = (queue.clone(), controller.claims.clone());
-    controller.pods.subscribe(move |_| {
+    ctx.subscribe(&controller.pods, move |_| {
         if !claims.is_empty() {
             q.add_after((), PAUSE);
         }
@@ -559,7 +559,7 @@ pub(crate) async fn run_expander(ctx: Context) -> anyhow::Result<()> {
     let claims: Informer<PersistentVolumeClaim> = ctx.client.informer();
     let recorder = ctx.client.recorder("volume_expand", "");
     let decoder = claims.clone();
-    claims.subscribe(move |delta| {
+    ctx.subscribe(&claims, move |delta| {
         let Delta::Updated { old, new } = delta else { return };
         let (Some(old), Some(new)) = (decoder.decode(old), decoder.decode(new)) else { return };
         let requested = |claim: &PersistentVolumeClaim| {

@@ -68,9 +68,9 @@ pub(crate) async fn run_signer(ctx: Context) -> anyhow::Result<()> {
     let info = ctx.client.informer_selected::<ConfigMap>(selection);
     let secrets = ctx.client.informer_selected::<Secret>(token_secrets());
     let q = queue.clone();
-    info.subscribe(move |_| q.add(()));
+    ctx.subscribe(&info, move |_| q.add(()));
     let q = queue.clone();
-    secrets.subscribe(move |_| q.add(()));
+    ctx.subscribe(&secrets, move |_| q.add(()));
     info.synced().await;
     secrets.synced().await;
     run_workers(queue, 1, ctx.shutdown.clone(), move |()| {
@@ -106,7 +106,7 @@ pub(crate) async fn run_cleaner(ctx: Context) -> anyhow::Result<()> {
     let queue = ctx.queue("token_cleaner");
     let secrets = ctx.client.informer_selected::<Secret>(token_secrets());
     let q = queue.clone();
-    secrets.subscribe(move |delta| {
+    ctx.subscribe(&secrets, move |delta| {
         if !matches!(delta, Delta::Deleted(_)) {
             q.add(delta.key());
         }

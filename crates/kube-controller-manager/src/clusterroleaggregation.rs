@@ -19,7 +19,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let roles: Informer<ClusterRole> = ctx.client.informer();
     let queue = ctx.queue("ClusterRoleAggregator");
     let q = queue.clone();
-    roles.subscribe(move |_| q.add_after((), BATCH_PERIOD));
+    ctx.subscribe(&roles, move |_| q.add_after((), BATCH_PERIOD));
     roles.synced().await;
     let roles = Arc::new(roles);
     run_workers(queue, 1, ctx.shutdown.clone(), move |()| {

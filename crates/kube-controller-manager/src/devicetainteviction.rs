@@ -92,22 +92,22 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         scheduled: Mutex::default(),
         recorder: ctx.client.recorder(NAME, ""),
         evictions: Evictions::by_device_taints(ctx.families()),
-        ctx,
+        ctx: ctx.clone(),
     });
     controller.slices.add_index(POOL_INDEX, pool_of_slice);
     controller.claims.add_index(POOL_INDEX, pools_of_claim);
     controller.pods.synced().await;
     if let Some(rules) = &controller.rules {
         let c = controller.clone();
-        rules.subscribe(move |delta| c.rule_changed(delta));
+        ctx.subscribe(rules, move |delta| c.rule_changed(delta));
         rules.synced().await;
     }
     let queue = controller.queue.clone();
     let q = queue.clone();
-    controller.claims.subscribe(move |delta| q.add(Work::Claim(delta.key())));
+    ctx.subscribe(&controller.claims, move |delta| q.add(Work::Claim(delta.key())));
     controller.claims.synced().await;
     let (q, claims) = (queue.clone(), controller.claims.clone());
-    controller.slices.subscribe(move |delta| {
+    ctx.subscribe(&controller.slices, move |delta| {
         for pool in pool_of_slice(delta.object()) {
             claims.by_index(POOL_INDEX, &pool).iter().for_each(|claim| q.add(Work::Claim(claim.key())));
         }

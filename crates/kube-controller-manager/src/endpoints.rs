@@ -47,17 +47,17 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     let queue = ctx.queue("endpoint");
     let (c, q) = (controller.clone(), queue.clone());
-    controller.services.subscribe(move |delta| {
+    ctx.subscribe(&controller.services, move |delta| {
         c.selectors.observe(&c.services, delta);
         q.add(delta.key());
     });
     controller.services.synced().await;
     let (c, q) = (controller.clone(), queue.clone());
     let delay = ctx.config.endpoints.endpoint_updates_batch_period;
-    controller.pods.subscribe(move |delta| c.selectors.enqueue(&c.pods, delta, &q, delay));
+    ctx.subscribe(&controller.pods, move |delta| c.selectors.enqueue(&c.pods, delta, &q, delay));
     controller.pods.synced().await;
     let q = queue.clone();
-    controller.endpoints.subscribe(move |delta| match delta {
+    ctx.subscribe(&controller.endpoints, move |delta| match delta {
         // Recreate Endpoints that this controller did not delete, and delete those left over from deleted services.
         Delta::Added(_) | Delta::Deleted(_) => q.add(delta.key()),
         Delta::Updated { .. } => {}

@@ -36,13 +36,13 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let queue = ctx.queue("endpoint_slice_mirroring");
     let q = queue.clone();
     let delay = ctx.config.endpoints.mirroring_endpointslice_updates_batch_period;
-    endpoints.subscribe(move |delta| q.add_after(delta.key(), delay));
+    ctx.subscribe(&endpoints, move |delta| q.add_after(delta.key(), delay));
     let q = queue.clone();
-    services.subscribe(move |delta| q.add(delta.key()));
+    ctx.subscribe(&services, move |delta| q.add(delta.key()));
     endpoints.synced().await;
     services.synced().await;
     let q = queue.clone();
-    slices.subscribe(move |delta| {
+    ctx.subscribe(&slices, move |delta| {
         let a = &delta.object().attributes;
         if let (Some(MANAGER), Some(service)) = (a.label(MANAGED_BY), a.label(SERVICE_NAME)) {
             q.add(format!("{}/{service}", a.namespace));

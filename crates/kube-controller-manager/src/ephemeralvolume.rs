@@ -36,14 +36,14 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     );
     claims.synced().await;
     let q = queue.clone();
-    all.subscribe(move |delta| {
+    ctx.subscribe(&all, move |delta| {
         let pod = delta.object();
         if !matches!(delta, Delta::Deleted(_)) && needs_claims(pod) {
             q.add(pod.key());
         }
     });
     let (q, pods) = (queue.clone(), all.clone());
-    claims.subscribe(move |delta| {
+    ctx.subscribe(&claims, move |delta| {
         let Delta::Deleted(claim) = delta else { return };
         // Claims are named `<pod>-<volume>`. Unlike the owner, the name also leads to a pod that waits for another's
         // claim to go, and unlike an index it costs nothing when pods change.

@@ -49,14 +49,14 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let queue = ctx.queue("local_path");
     provisioner.classes.synced().await;
     let q = queue.clone();
-    provisioner.volumes.subscribe(move |delta| {
+    ctx.subscribe(&provisioner.volumes, move |delta| {
         if !matches!(delta, Delta::Deleted(_)) {
             q.add(Key::Volume(delta.object().name().to_owned()));
         }
     });
     provisioner.volumes.synced().await;
     let q = queue.clone();
-    provisioner.claims.subscribe(move |delta| {
+    ctx.subscribe(&provisioner.claims, move |delta| {
         if !matches!(delta, Delta::Deleted(_)) {
             q.add(Key::Claim(delta.key()));
         }

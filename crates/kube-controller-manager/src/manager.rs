@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use apimachinery::clock::Clock;
-use client::{Client, LeaderElection, LeaderElector, QueueMetrics, WorkQueue};
+use client::{Client, Delta, LeaderElection, LeaderElector, QueueMetrics, RawInformer, WorkQueue};
 use component::Diagnostics;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use metrics::{Families, Family};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
@@ -25,9 +26,32 @@ pub(crate) struct Context {
     pub(crate) clock: Clock,
     pub(crate) shutdown: CancellationToken,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) subscribers: Arc<Subscribers>,
+}
+
+/// Owns the subscribers of the controllers. Informers outlive a lost lease, and must neither call nor keep the
+/// controllers that ran under it.
+#[derive(Default)]
+pub(crate) struct Subscribers(Mutex<Vec<Arc<dyn Fn(&Delta) + Send + Sync>>>);
+
+/// Subscribers hold their context, so they never end by themselves.
+struct Unsubscribe(Arc<Subscribers>);
+
+impl Drop for Unsubscribe {
+    fn drop(&mut self) {
+        self.0.0.lock().clear();
+    }
 }
 
 impl Context {
+    /// As [`RawInformer::subscribe`], until the controllers stop.
+    pub(crate) fn subscribe(&self, informer: &RawInformer, f: impl Fn(&Delta) + Send + Sync + 'static) {
+        let subscriber: Arc<dyn Fn(&Delta) + Send + Sync> = Arc::new(f);
+        let weak = Arc::downgrade(&subscriber);
+        self.subscribers.0.lock().push(subscriber);
+        informer.subscribe(move |delta| weak.upgrade().into_iter().for_each(|f| f(delta)));
+    }
+
     /// A work queue whose metrics use upstream's queue name.
     pub(crate) fn queue<K: Clone + Eq + Hash + Send + Sync + 'static>(
         &self,
@@ -175,6 +199,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
         clock: Clock::system(),
         shutdown: shutdown.clone(),
         metrics: metrics.clone(),
+        subscribers: Arc::default(),
     };
     let reviewer = client.clone();
     let work = async {
@@ -230,6 +255,7 @@ fn service_account(controller: &'static str) -> &'static str {
 }
 
 async fn run_all(ctx: Context) {
+    let _unsubscribe = Unsubscribe(ctx.subscribers.clone());
     let mut running = JoinSet::new();
     for (name, start) in CONTROLLERS {
         if !ctx.config.enables(name, !ON_REQUEST.contains(name)) {
@@ -241,10 +267,11 @@ async fn run_all(ctx: Context) {
             Some(credentials) => Context { client: (credentials.0)(service_account(name)), ..ctx.clone() },
             None => ctx.clone(),
         };
-        let (metrics, controller) = (ctx.metrics.clone(), start(ctx));
+        let (metrics, shutdown, controller) = (ctx.metrics.clone(), ctx.shutdown.clone(), start(ctx));
         running.spawn(async move {
             metrics.running.set(&[NAME, name], 1.0);
-            if let Err(error) = controller.await {
+            // One that still waits for its informers would not notice the shutdown.
+            if let Some(Err(error)) = shutdown.run_until_cancelled(controller).await {
                 tracing::error!(controller = name, error = format!("{error:#}"), "controller failed");
             }
             metrics.running.set(&[NAME, name], 0.0);
@@ -254,5 +281,35 @@ async fn run_all(ctx: Context) {
         if let Err(error) = ended {
             tracing::error!(%error, "a controller crashed");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::support::fake_api::FakeApi;
+
+    #[tokio::test]
+    async fn informers_keep_no_controller_that_has_stopped() {
+        let api = FakeApi::with(vec![("nodes", json!({"metadata": {"name": "n"}}))]).await;
+        let config = Arc::new(Config {
+            controllers: vec!["node-lifecycle-controller".to_owned()],
+            ..Config::default()
+        });
+        let leading = CancellationToken::new();
+        let running = tokio::spawn(run_all(Context {
+            config: config.clone(),
+            shutdown: leading.clone(),
+            ..api.ctx.clone()
+        }));
+        assert!(api.event().await.starts_with("Normal RegisteredNode"));
+        leading.cancel();
+        running.await.unwrap();
+        let released = async {
+            while Arc::strong_count(&config) > 1 {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(std::time::Duration::from_secs(20), released).await.unwrap();
     }
 }

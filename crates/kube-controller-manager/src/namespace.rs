@@ -31,14 +31,14 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let queue = ctx.queue("namespace");
     let namespaces = ctx.client.informer::<Namespace>();
     let q = queue.clone();
-    namespaces.subscribe(move |delta| {
+    ctx.subscribe(&namespaces, move |delta| {
         if delta.object().attributes.deleting {
             q.add(delta.object().name().to_owned());
         }
     });
     // Most namespaces are waiting for their last pod to be deleted.
     let (q, known) = (queue.clone(), namespaces.clone());
-    ctx.client.informer::<Pod>().subscribe(move |delta| {
+    ctx.subscribe(&ctx.client.informer::<Pod>(), move |delta| {
         if let Delta::Deleted(pod) = delta
             && known.get("", pod.namespace()).is_some_and(|n| n.attributes.deleting)
         {

@@ -158,7 +158,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     let queue = ctx.queue("cidrallocator_node");
     let (c, q) = (controller.clone(), queue.clone());
-    controller.nodes.subscribe(move |delta| match delta {
+    ctx.subscribe(&controller.nodes, move |delta| match delta {
         Delta::Deleted(node) => {
             c.ranges.lock().iter_mut().for_each(|r| r.release(node.name()));
         }

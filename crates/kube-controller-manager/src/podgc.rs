@@ -85,7 +85,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     pods::index_by_node(&controller.pods);
     controller.nodes.synced().await;
     let c = controller.clone();
-    controller.nodes.subscribe(move |delta| {
+    ctx.subscribe(&controller.nodes, move |delta| {
         let name = delta.object().name().to_owned();
         match delta {
             Delta::Deleted(_) => c.queue.add_after(Key::Node(name), QUARANTINE),
@@ -97,7 +97,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     let c = controller.clone();
-    controller.pods.subscribe(move |delta| c.pod_changed(delta));
+    ctx.subscribe(&controller.pods, move |delta| c.pod_changed(delta));
     controller.pods.synced().await;
     let queue = controller.queue.clone();
     run_workers(queue, 2, ctx.shutdown.clone(), move |key| {

@@ -34,14 +34,14 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let all: Informer<Pod> = ctx.client.informer();
     let queue = ctx.queue("podgroupprotection");
     let q = queue.clone();
-    groups.subscribe(move |delta| {
+    ctx.subscribe(&groups, move |delta| {
         if delta.object().attributes.deleting && !matches!(delta, Delta::Deleted(_)) {
             q.add(delta.key());
         }
     });
     groups.synced().await;
     let (q, known, decoder) = (queue.clone(), groups.clone(), all.clone());
-    all.subscribe(move |delta| {
+    ctx.subscribe(&all, move |delta| {
         let pod = delta.object();
         let ended = matches!(delta, Delta::Deleted(_))
             || matches!(pod.attributes.field("status.phase"), Some("Succeeded" | "Failed"));

@@ -24,6 +24,7 @@ use crate::support::status::update_status;
 
 /// The full resync period, in case a deletion raced with a charge.
 const RECOUNT: Duration = Duration::from_secs(300);
+const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Resources that quotas count under names of their own.
 const NAMED: [&str; 7] = [
     "pods",
@@ -54,7 +55,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         ctx: ctx.clone(),
     });
     let c = controller.clone();
-    controller.quotas.subscribe(move |delta| {
+    ctx.subscribe(&controller.quotas, move |delta| {
         let spec = |o: &Encoded| c.quotas.decode(o).map(|q| q.spec);
         match delta {
             // Admission updates only the status, which needs no recalculation.
@@ -81,7 +82,9 @@ impl Controller {
         let mut used = Amounts::new();
         for resource in self.counted(&hard).await? {
             let informer = self.watch(&resource);
-            informer.synced().await;
+            // A custom resource that cannot be listed must not hold a worker for good.
+            let listed = tokio::time::timeout(LIST_TIMEOUT, informer.synced()).await;
+            anyhow::ensure!(listed.is_ok(), "{resource} cannot be listed");
             let objects = informer.list(Some(object.namespace()));
             add(&mut used, &count(&resource, &quota, &objects, self.ctx.clock.now()));
             if (resource.group.as_str(), resource.plural.as_str()) == CLAIMS && !objects.is_empty() {
@@ -168,7 +171,7 @@ impl Controller {
         if self.watched.lock().insert(resource.clone()) {
             let controller = Arc::downgrade(self);
             let kind = resource.clone();
-            informer.subscribe(move |delta| {
+            self.ctx.subscribe(&informer, move |delta| {
                 let Some(controller) = controller.upgrade() else { return };
                 if matches!(delta, Delta::Added(_)) {
                     return;

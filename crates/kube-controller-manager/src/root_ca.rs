@@ -30,14 +30,14 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         .client
         .informer_selected::<ConfigMap>(Selection::all().with_fields(format!("metadata.name={NAME}")));
     let q = queue.clone();
-    namespaces.subscribe(move |delta| {
+    ctx.subscribe(&namespaces, move |delta| {
         if !matches!(delta, Delta::Deleted(_)) && !delta.object().attributes.deleting {
             q.add(delta.object().name().to_owned());
         }
     });
     let q = queue.clone();
     // Also when one is added: somebody else may have been first, with another certificate.
-    published.subscribe(move |delta| q.add(delta.object().namespace().to_owned()));
+    ctx.subscribe(&published, move |delta| q.add(delta.object().namespace().to_owned()));
     namespaces.synced().await;
     published.synced().await;
     let syncs = ctx.families().counter(

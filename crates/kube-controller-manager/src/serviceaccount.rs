@@ -17,13 +17,13 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         .client
         .informer_selected::<ServiceAccount>(Selection::all().with_fields(format!("metadata.name={NAME}")));
     let q = queue.clone();
-    namespaces.subscribe(move |delta| {
+    ctx.subscribe(&namespaces, move |delta| {
         if !matches!(delta, Delta::Deleted(_)) {
             q.add(delta.object().name().to_owned());
         }
     });
     let q = queue.clone();
-    accounts.subscribe(move |delta| {
+    ctx.subscribe(&accounts, move |delta| {
         if matches!(delta, Delta::Deleted(_)) {
             q.add(delta.object().namespace().to_owned());
         }

@@ -87,9 +87,9 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let secrets: Informer<Secret> = ctx.client.informer_selected(of_type);
     let accounts: Informer<ServiceAccount> = ctx.client.informer();
     let q = queue.clone();
-    secrets.subscribe(move |delta| q.add(delta.object().key()));
+    ctx.subscribe(&secrets, move |delta| q.add(delta.object().key()));
     let (q, all) = (queue.clone(), secrets.clone());
-    accounts.subscribe(move |delta| {
+    ctx.subscribe(&accounts, move |delta| {
         if matches!(delta, Delta::Updated { .. }) {
             return;
         }

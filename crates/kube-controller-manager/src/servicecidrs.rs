@@ -32,11 +32,11 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         all.list(None).iter().filter(|r| r.attributes.deleting).for_each(|r| q.add(r.name().to_owned()))
     };
     let (q, woken) = (queue.clone(), wake.clone());
-    ranges.subscribe(move |delta| {
+    ctx.subscribe(&ranges, move |delta| {
         q.add(delta.object().name().to_owned());
         woken();
     });
-    addresses.subscribe(move |delta| {
+    ctx.subscribe(&addresses, move |delta| {
         if matches!(delta, Delta::Deleted(_)) {
             wake();
         }

@@ -44,10 +44,10 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     pods::index_by_node(&controller.pods);
     controller.pods.synced().await;
     let c = controller.clone();
-    controller.nodes.subscribe(move |delta| c.node_changed(delta));
+    ctx.subscribe(&controller.nodes, move |delta| c.node_changed(delta));
     controller.nodes.synced().await;
     let c = controller.clone();
-    controller.pods.subscribe(move |delta| {
+    ctx.subscribe(&controller.pods, move |delta| {
         let pod = delta.object();
         if let Delta::Deleted(_) = delta {
             c.since.lock().remove(pod.uid());

@@ -30,7 +30,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     nodes.synced().await;
     let (q, known, ttl) = (queue.clone(), nodes.clone(), wanted.clone());
     // Other nodes follow a new step at their next status report, which spreads the writes.
-    nodes.subscribe(move |delta| {
+    ctx.subscribe(&nodes, move |delta| {
         let mut ttl = ttl.lock();
         *ttl = seconds(known.len(), *ttl);
         let present = known

@@ -15,7 +15,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let queue = ctx.queue("ttl_jobs_to_delete");
     let jobs = ctx.client.informer::<Job>();
     let q = queue.clone();
-    jobs.subscribe(move |delta| {
+    ctx.subscribe(&jobs, move |delta| {
         if !matches!(delta, Delta::Deleted(_)) {
             q.add(delta.key());
         }

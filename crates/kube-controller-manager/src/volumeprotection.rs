@@ -70,14 +70,14 @@ pub(crate) async fn run_claims(ctx: Context) -> anyhow::Result<()> {
     let all: Informer<Pod> = ctx.client.informer();
     let queue = ctx.queue("pvcprotection");
     let q = queue.clone();
-    claims.subscribe(move |delta| {
+    ctx.subscribe(&claims, move |delta| {
         if !matches!(delta, Delta::Deleted(_)) {
             q.add(delta.key());
         }
     });
     claims.synced().await;
     let (q, known, decoder) = (queue.clone(), claims.clone(), all.clone());
-    all.subscribe(move |delta| {
+    ctx.subscribe(&all, move |delta| {
         // Without claims, no deletion is waiting for this pod.
         let pod = delta.object();
         let ended = matches!(delta, Delta::Deleted(_)) || pod.attributes.deleting;
@@ -115,7 +115,7 @@ pub(crate) async fn run_volumes(ctx: Context) -> anyhow::Result<()> {
     let volumes: Informer<PersistentVolume> = ctx.client.informer();
     let queue = ctx.queue("pvprotection");
     let q = queue.clone();
-    volumes.subscribe(move |delta| {
+    ctx.subscribe(&volumes, move |delta| {
         if !matches!(delta, Delta::Deleted(_)) {
             q.add(delta.key());
         }
@@ -162,7 +162,7 @@ pub(crate) async fn run_attributes_classes(ctx: Context) -> anyhow::Result<()> {
     let volumes: Informer<PersistentVolume> = ctx.client.informer();
     let queue = ctx.queue("vacprotection");
     let q = queue.clone();
-    classes.subscribe(move |delta| {
+    ctx.subscribe(&classes, move |delta| {
         if !matches!(delta, Delta::Deleted(_)) {
             q.add(delta.key());
         }
@@ -170,7 +170,7 @@ pub(crate) async fn run_attributes_classes(ctx: Context) -> anyhow::Result<()> {
     classes.synced().await;
     // The object may have been the last user of the class.
     let (q, known, decoder) = (queue.clone(), classes.clone(), claims.clone());
-    claims.subscribe(move |delta| {
+    ctx.subscribe(&claims, move |delta| {
         let before = match delta {
             Delta::Added(_) => return,
             Delta::Updated { old, .. } | Delta::Deleted(old) => old,
@@ -181,7 +181,7 @@ pub(crate) async fn run_attributes_classes(ctx: Context) -> anyhow::Result<()> {
     });
     claims.synced().await;
     let (q, known, decoder) = (queue.clone(), classes.clone(), volumes.clone());
-    volumes.subscribe(move |delta| {
+    ctx.subscribe(&volumes, move |delta| {
         let before = match delta {
             Delta::Added(_) => return,
             Delta::Updated { old, .. } | Delta::Deleted(old) => old,

@@ -38,7 +38,7 @@ where
     let queue = ctx.queue("certificate");
     let requests = ctx.client.informer::<CertificateSigningRequest>();
     let q = queue.clone();
-    requests.subscribe(move |delta| {
+    ctx.subscribe(&requests, move |delta| {
         if !matches!(delta, Delta::Deleted(_)) {
             q.add(delta.key());
         }

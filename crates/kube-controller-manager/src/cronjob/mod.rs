@@ -48,10 +48,10 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ownership::index_by_controller(&controller.jobs);
     let queue = ctx.queue("cronjob");
     let q = queue.clone();
-    controller.crons.subscribe(move |delta| q.add(delta.key()));
+    ctx.subscribe(&controller.crons, move |delta| q.add(delta.key()));
     controller.crons.synced().await;
     let q = queue.clone();
-    controller.jobs.subscribe(move |delta| {
+    ctx.subscribe(&controller.jobs, move |delta| {
         for job in [Some(delta.object()), delta.old()].into_iter().flatten() {
             if let Some(owner) = job.attributes.controller().filter(|o| *o.kind == *"CronJob") {
                 q.add(format!("{}/{}", job.namespace(), owner.name));

@@ -57,7 +57,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ownership::index_by_controller(&controller.pods);
     ownership::index_by_controller(&controller.revisions);
     let c = controller.clone();
-    controller.sets.subscribe(move |delta| {
+    ctx.subscribe(&controller.sets, move |delta| {
         if matches!(delta, Delta::Deleted(_)) {
             c.expectations.forget(&delta.key());
             let key = delta.key();
@@ -67,16 +67,16 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     controller.sets.synced().await;
     let c = controller.clone();
-    controller.pods.subscribe(move |delta| c.pod_changed(delta));
+    ctx.subscribe(&controller.pods, move |delta| c.pod_changed(delta));
     let c = controller.clone();
-    controller.revisions.subscribe(move |delta| {
+    ctx.subscribe(&controller.revisions, move |delta| {
         let object = delta.object();
         if let Some(owner) = object.attributes.controller().filter(|o| *o.kind == *"DaemonSet") {
             c.queue.add(format!("{}/{}", object.namespace(), owner.name));
         }
     });
     let c = controller.clone();
-    controller.nodes.subscribe(move |delta| c.node_changed(delta));
+    ctx.subscribe(&controller.nodes, move |delta| c.node_changed(delta));
     controller.pods.synced().await;
     controller.revisions.synced().await;
     controller.nodes.synced().await;

@@ -45,12 +45,12 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ownership::index_by_controller(&controller.sets);
     ownership::index_by_controller(&controller.pods);
     let queue = controller.queue.clone();
-    controller.deployments.subscribe(move |delta| queue.add(delta.key()));
+    ctx.subscribe(&controller.deployments, move |delta| queue.add(delta.key()));
     controller.deployments.synced().await;
     let c = controller.clone();
-    controller.sets.subscribe(move |delta| c.set_changed(delta));
+    ctx.subscribe(&controller.sets, move |delta| c.set_changed(delta));
     let c = controller.clone();
-    controller.pods.subscribe(move |delta| c.pod_changed(delta));
+    ctx.subscribe(&controller.pods, move |delta| c.pod_changed(delta));
     controller.sets.synced().await;
     controller.pods.synced().await;
     let queue = controller.queue.clone();

@@ -61,14 +61,14 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         ctx: ctx.clone(),
     });
     let c = controller.clone();
-    controller.budgets.subscribe(move |delta| {
+    ctx.subscribe(&controller.budgets, move |delta| {
         if !matches!(delta, Delta::Deleted(_)) {
             c.queue.add(delta.key());
         }
     });
     controller.budgets.synced().await;
     let c = controller.clone();
-    controller.pods.subscribe(move |delta| {
+    ctx.subscribe(&controller.pods, move |delta| {
         for pod in [Some(delta.object()), delta.old()].into_iter().flatten() {
             c.enqueue_for(pod);
         }
@@ -77,7 +77,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     for (kind, informer) in &controller.scaled {
         let (c, kind) = (controller.clone(), *kind);
         // Scaling changes the result of percentages before any pod changes.
-        informer.subscribe(move |delta| {
+        ctx.subscribe(informer, move |delta| {
             if let Delta::Updated { old, new } = delta
                 && scale(old) != scale(new)
                 && kind != "Deployment"
@@ -205,7 +205,7 @@ impl Controller {
         let old = budget.status.clone().unwrap_or_default();
         let mut status =
             PodDisruptionBudgetStatus { observed_generation: budget.metadata.generation, ..old.clone() };
-        let mut again = None;
+        let again;
         let counts_pods =
             spec.max_unavailable.is_none() && !matches!(spec.min_available, Some(IntOrString::String(_)));
         let scales =

@@ -23,7 +23,7 @@ pub(super) async fn run(ctx: &Context) {
     let all: Informer<Pod> = ctx.client.informer();
     let queue = ctx.queue("stale_pod_disruption");
     let q = queue.clone();
-    all.subscribe(move |delta| {
+    ctx.subscribe(&all, move |delta| {
         if !delta.object().attributes.deleting && NAME.find(&delta.object().body).is_some() {
             q.add(delta.key());
         }

@@ -64,7 +64,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     let queue = ctx.queue("endpoint_slice");
     let (c, q) = (controller.clone(), queue.clone());
-    controller.services.subscribe(move |delta| {
+    ctx.subscribe(&controller.services, move |delta| {
         c.selectors.observe(&c.services, delta);
         if matches!(delta, Delta::Deleted(_)) {
             c.written.forget(&delta.key());
@@ -75,10 +75,10 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.services.synced().await;
     let (c, q) = (controller.clone(), queue.clone());
     let delay = ctx.config.endpoints.endpointslice_updates_batch_period;
-    controller.pods.subscribe(move |delta| c.selectors.enqueue(&c.pods, delta, &q, delay));
+    ctx.subscribe(&controller.pods, move |delta| c.selectors.enqueue(&c.pods, delta, &q, delay));
     controller.pods.synced().await;
     let (c, q) = (controller.clone(), queue.clone());
-    controller.nodes.subscribe(move |delta| {
+    ctx.subscribe(&controller.nodes, move |delta| {
         let node = c.nodes.decode_shared(delta.object()).filter(|_| !matches!(delta, Delta::Deleted(_)));
         if c.capacities.lock().set(delta.object().name(), node.as_deref()) {
             c.balanced.lock().iter().for_each(|service| q.add(service.clone()));
@@ -86,7 +86,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     controller.nodes.synced().await;
     let q = queue.clone();
-    controller.slices.subscribe(move |delta| {
+    ctx.subscribe(&controller.slices, move |delta| {
         for slice in [Some(delta.object()), delta.old()].into_iter().flatten() {
             let a = &slice.attributes;
             if let (Some(MANAGER), Some(service)) = (a.label(MANAGED_BY), a.label(SERVICE_NAME)) {

@@ -87,7 +87,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     {
         let informer = ctx.client.raw_informer(Resource::new(group, "v1", resource), Selection::all());
         let queue = collector.discovery.clone();
-        informer.subscribe(move |_| queue.add_after((), REDISCOVER_AFTER[0]));
+        ctx.subscribe(&informer, move |_| queue.add_after((), REDISCOVER_AFTER[0]));
     }
     collector.discovery.add(());
     let (shutdown, workers) = (&ctx.shutdown, ctx.config.concurrent_gc_syncs);

@@ -82,7 +82,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     ownership::index_by_controller(&controller.pods);
     let c = controller.clone();
-    controller.jobs.subscribe(move |delta| {
+    ctx.subscribe(&controller.jobs, move |delta| {
         if let Delta::Deleted(job) = delta {
             c.queue_tracked_pods(job.uid());
             c.statuses.forget(job.uid());
@@ -99,7 +99,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     controller.jobs.synced().await;
     let c = controller.clone();
-    controller.pods.subscribe(move |delta| c.pod_changed(delta));
+    ctx.subscribe(&controller.pods, move |delta| c.pod_changed(delta));
     controller.pods.synced().await;
     let (c, s) = (controller.clone(), controller.clone());
     tokio::join!(

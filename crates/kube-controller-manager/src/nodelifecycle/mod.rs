@@ -61,7 +61,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     pods::index_by_node(&controller.pods);
     let leases = ctx.client.informer_selected::<Lease>(Selection::namespace("kube-node-lease"));
     let c = controller.clone();
-    leases.subscribe(move |delta| {
+    ctx.subscribe(&leases, move |delta| {
         // Only record the heartbeat: the node's timer checks it.
         if let Delta::Added(new) | Delta::Updated { new, .. } = delta
             && let Some(health) = c.health.lock().get_mut(new.name())
@@ -71,7 +71,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     controller.pods.synced().await;
     let c = controller.clone();
-    controller.nodes.subscribe(move |delta| c.node_changed(delta));
+    ctx.subscribe(&controller.nodes, move |delta| c.node_changed(delta));
     controller.nodes.synced().await;
     leases.synced().await;
     let queue = controller.queue.clone();

@@ -111,7 +111,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     let queue = ctx.queue("horizontalpodautoscaler");
     let (q, c) = (queue.clone(), controller.clone());
-    controller.autoscalers.subscribe(move |delta| match delta {
+    ctx.subscribe(&controller.autoscalers, move |delta| match delta {
         Delta::Deleted(object) => {
             c.memory.lock().remove(&object.key());
             c.monitor.removed(object.namespace(), object.name());

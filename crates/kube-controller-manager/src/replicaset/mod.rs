@@ -53,7 +53,7 @@ async fn run<K: Replicated>(ctx: Context, workers_flag: &'static str) -> anyhow:
         ctx: ctx.clone(),
     });
     let c = controller.clone();
-    controller.sets.subscribe(move |delta| {
+    ctx.subscribe(&controller.sets, move |delta| {
         if matches!(delta, Delta::Deleted(_)) {
             c.expectations.forget(&delta.key());
         }
@@ -61,7 +61,7 @@ async fn run<K: Replicated>(ctx: Context, workers_flag: &'static str) -> anyhow:
     });
     controller.sets.synced().await;
     let c = controller.clone();
-    controller.pods.subscribe(move |delta| c.pod_changed(delta));
+    ctx.subscribe(&controller.pods, move |delta| c.pod_changed(delta));
     controller.pods.synced().await;
     let queue = controller.queue.clone();
     run_workers(queue, ctx.workers(workers_flag), ctx.shutdown.clone(), move |key| {

@@ -89,11 +89,11 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         unobserved: Arc::default(),
         templates: ctx.client.informer(),
         recorder: ctx.client.recorder("resource_claim", ""),
-        ctx,
+        ctx: ctx.clone(),
     });
     controller.pods.add_index(NAMED_INDEX, named);
     let (q, pods, groups) = (queue.clone(), controller.pods.clone(), controller.groups.clone());
-    controller.templates.subscribe(move |delta| {
+    ctx.subscribe(&controller.templates, move |delta| {
         let template = delta.object();
         for group in groups.iter().flat_map(|groups| groups.list_typed(Some(template.namespace()))) {
             let mut entries = group.spec.resource_claims.iter().flatten();
@@ -106,7 +106,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     let (q, pods, unobserved) = (queue.clone(), controller.pods.clone(), controller.unobserved.clone());
-    controller.claims.subscribe(move |delta| {
+    ctx.subscribe(&controller.claims, move |delta| {
         if delta.old().is_none() {
             unobserved.forget(&delta.key());
         }
@@ -125,7 +125,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         }
     });
     let families = controller.ctx.families().clone();
-    controller.claims.subscribe(move |delta| {
+    ctx.subscribe(&controller.claims, move |delta| {
         let change = if matches!(delta, Delta::Deleted(_)) { -1.0 } else { 1.0 };
         for (claim, change) in [(Some(delta.object()), change), (delta.old(), -1.0)] {
             if let Some(claim) = claim.and_then(|claim| claim.decode::<ResourceClaim>().ok()) {
@@ -136,11 +136,11 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.templates.synced().await;
     controller.claims.synced().await;
     if let Some(groups) = &controller.groups {
-        follow_groups(groups, &queue, &controller.pods);
+        follow_groups(&ctx, groups, &queue, &controller.pods);
         groups.synced().await;
     }
     let q = queue.clone();
-    controller.pods.subscribe(move |delta| {
+    ctx.subscribe(&controller.pods, move |delta| {
         let encoded = delta.object();
         if !has_claims(encoded) {
             return;
@@ -179,9 +179,9 @@ fn is_done(pod: &Pod) -> bool {
     pods::is_terminal(pod) || pods::is_deleting(pod) && pods::node_name(pod).is_empty()
 }
 
-fn follow_groups(groups: &Informer<PodGroup>, queue: &WorkQueue<Key>, pods: &Informer<Pod>) {
+fn follow_groups(ctx: &Context, groups: &Informer<PodGroup>, queue: &WorkQueue<Key>, pods: &Informer<Pod>) {
     let (q, pods, decoder) = (queue.clone(), pods.clone(), groups.clone());
-    groups.subscribe(move |delta| {
+    ctx.subscribe(groups, move |delta| {
         let object = delta.object();
         let Some(group) = decoder.decode(object) else { return };
         let entries = group.spec.resource_claims.as_deref().unwrap_or_default();

@@ -49,14 +49,14 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ownership::index_by_controller(&controller.pods);
     ownership::index_by_controller(&controller.revisions);
     let queue = controller.queue.clone();
-    controller.sets.subscribe(move |delta| queue.add(delta.key()));
+    ctx.subscribe(&controller.sets, move |delta| queue.add(delta.key()));
     controller.sets.synced().await;
     let c = controller.clone();
-    controller.pods.subscribe(move |delta| c.pod_changed(delta));
+    ctx.subscribe(&controller.pods, move |delta| c.pod_changed(delta));
     controller.pods.synced().await;
     controller.revisions.synced().await;
     let c = controller.clone();
-    controller.claims.subscribe(move |delta| c.claim_changed(delta));
+    ctx.subscribe(&controller.claims, move |delta| c.claim_changed(delta));
     controller.claims.synced().await;
     let queue = controller.queue.clone();
     run_workers(queue, ctx.workers("concurrent-statefulset-syncs"), ctx.shutdown.clone(), move |key| {

@@ -81,6 +81,7 @@ impl FakeApi {
             clock: Clock::system(),
             shutdown,
             metrics: Arc::default(),
+            subscribers: Arc::default(),
         };
         FakeApi { ctx, source, listener }
     }

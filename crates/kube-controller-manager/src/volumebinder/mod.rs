@@ -78,14 +78,14 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         claim.decode::<PersistentVolumeClaim>().iter().map(|claim| volume_name(claim).to_owned()).collect()
     });
     let c = controller.clone();
-    controller.volumes.subscribe(move |delta| c.volume_changed(delta));
+    ctx.subscribe(&controller.volumes, move |delta| c.volume_changed(delta));
     controller.volumes.synced().await;
     let c = controller.clone();
     // An unbound claim may wait for its class, or for a default one.
-    controller.classes.subscribe(move |_| c.enqueue_claims_of(""));
+    ctx.subscribe(&controller.classes, move |_| c.enqueue_claims_of(""));
     controller.classes.synced().await;
     let c = controller.clone();
-    controller.claims.subscribe(move |delta| c.claim_changed(delta));
+    ctx.subscribe(&controller.claims, move |delta| c.claim_changed(delta));
     controller.claims.synced().await;
     controller.pods.synced().await;
     let c = controller.clone();
