@@ -120,6 +120,9 @@ async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path) -> Result<
     for path in node_cleanup::unmount_below(&node_cleanup::of_node(data_dir, run_dir))? {
         eprintln!("isopod: {} could not be unmounted", path.display());
     }
+    if let Err(error) = kubelet::remove_secrets_from_disk(&config.root_dir, |_| false) {
+        eprintln!("isopod: failed to delete the secrets that pods have on the disk: {error}");
+    }
     node_cleanup::remove_cgroups(&node.cgroup_root);
     Ok(())
 }

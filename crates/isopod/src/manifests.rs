@@ -79,9 +79,11 @@ struct Wanted {
 pub async fn run(data_dir: PathBuf, admin: Client, shutdown: CancellationToken) -> Result<()> {
     let directory = data_dir.join("manifests");
     let record = data_dir.join(RECORD);
-    if !record.exists() {
-        // A directory that disappeared may mean a missing disk, so do not prune everything.
-        std::fs::create_dir_all(&directory).with_context(|| format!("create {}", directory.display()))?;
+    // A directory that disappeared may mean a missing disk, so do not prune everything.
+    if !record.exists() || directory.exists() {
+        // Manifests may hold secrets.
+        kubelet::files::make_private(&directory)
+            .with_context(|| format!("create {}", directory.display()))?;
     }
     let mut retry = RETRY_FIRST;
     while !shutdown.is_cancelled() {

@@ -159,6 +159,8 @@ pub fn start(
     config.manifest_path = flags.pod_manifest_path.clone();
     config.client_ca_file = Some(node.pki.join("ca.crt"));
     config.tls = Some((node.pki.join("kubelet.crt"), node.pki.join("kubelet.key")));
+    // This process renews the node's certificates itself.
+    config.rotate_certificates = true;
     node.kubelet.apply(&mut config)?;
     if flags.container_runtime_endpoint.is_none() {
         // Import the sandbox image and the user's images before the first pod needs them.

@@ -180,7 +180,24 @@ fn previous_cluster_is_gone(flags: &ServerFlags) -> Result<()> {
     Ok(())
 }
 
+/// Reads the kubelet's settings as it will, so that one that cannot be honoured stops the start.
+fn kubelet_settings(flags: &ServerFlags) -> Result<()> {
+    // Mistakes in the flags themselves are reported with those of the other components.
+    let Ok(given) = flags.node.kubelet() else { return Ok(()) };
+    let mut config = kubelet::Config::new("", &flags.data_dir, &flags.run_dir);
+    // The kubelet logs the warnings when it starts.
+    let silent = tracing::subscriber::NoSubscriber::default();
+    tracing::subscriber::with_default(silent, || given.apply(&mut config))?;
+    // The node's own certificates are issued during the start.
+    config.tls.take_if(|(certificate, _)| certificate.starts_with(flags.pki_dir()));
+    config.client_ca_file.take_if(|authority| authority.starts_with(flags.pki_dir()));
+    config.check()
+}
+
 fn node(flags: &ServerFlags, problems: &mut Vec<String>) {
+    if let Err(error) = kubelet_settings(flags) {
+        problems.push(format!("kubelet: {error:#}"));
+    }
     // Some features work without the modules, so failing to load them is not fatal.
     for missing in [flannel::modules::load_bridge_filter(), flannel::modules::load_overlay()] {
         if let Err(warning) = missing {
