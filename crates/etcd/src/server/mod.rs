@@ -5,6 +5,7 @@ mod clients;
 mod compaction;
 mod gateway;
 mod http;
+mod peer_trust;
 mod rejection_log;
 mod tls;
 mod websocket;
@@ -456,9 +457,10 @@ pub async fn run_member(config: Config, peering: Peering, shutdown: Cancellation
 
 /// The TLS configurations of inbound and outbound peer connections.
 pub(crate) fn peer_tls(tls: &Tls, any: bool) -> Result<(rustls::ServerConfig, rustls::ClientConfig)> {
-    let mut server = tls::config(tls, &Access::default())?;
-    server.alpn_protocols.clear();
-    Ok((server, tls::client_config(&tls.certificate, &tls.key, tls.client_ca.as_deref().filter(|_| !any))?))
+    Ok((
+        tls::peer_config(tls)?,
+        tls::client_config(&tls.certificate, &tls.key, tls.client_ca.as_deref().filter(|_| !any))?,
+    ))
 }
 
 async fn accept(

@@ -19,6 +19,7 @@ use transport::tls::Unusable;
 
 use super::access::Access;
 use super::clients::Clients;
+use super::peer_trust::PeerTrust;
 
 /// Where the certificates are.
 #[derive(Clone, Debug, Default)]
@@ -74,7 +75,7 @@ fn provider(names: &[String]) -> Result<CryptoProvider> {
     })
 }
 
-fn authorities(path: &Path) -> Result<RootCertStore> {
+pub(super) fn authorities(path: &Path) -> Result<RootCertStore> {
     let mut roots = RootCertStore::empty();
     let certificates =
         CertificateDer::pem_file_iter(path).with_context(|| format!("read {}", path.display()))?;
@@ -84,6 +85,20 @@ fn authorities(path: &Path) -> Result<RootCertStore> {
     Ok(roots)
 }
 
+/// The configuration for answering other members.
+pub fn peer_config(tls: &Tls) -> Result<rustls::ServerConfig> {
+    let builder = rustls::ServerConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()?;
+    let builder = match &tls.client_ca {
+        Some(path) => builder.with_client_cert_verifier(PeerTrust::open(path)?),
+        None => builder.with_no_client_auth(),
+    };
+    let mut config = builder.with_cert_resolver(Arc::new(Reloaded::new(&tls.certificate, &tls.key)?));
+    // A resumed session is not verified again, and would outlive its CA.
+    config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+    Ok(config)
+}
+
 /// The configuration for calling other members, whose certificates `ca` must have signed; without `ca`, any certificate
 /// is accepted.
 pub fn client_config(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<rustls::ClientConfig> {
@@ -91,12 +106,14 @@ pub fn client_config(certificate: &Path, key: &Path, ca: Option<&Path>) -> Resul
     let builder = rustls::ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?;
     let builder = match ca {
-        Some(path) => builder.with_root_certificates(authorities(path)?),
+        Some(path) => builder.dangerous().with_custom_certificate_verifier(PeerTrust::open(path)?),
         None => {
             builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
         }
     };
-    Ok(builder.with_client_cert_resolver(Arc::new(Reloaded::new(certificate, key)?)))
+    let mut config = builder.with_client_cert_resolver(Arc::new(Reloaded::new(certificate, key)?));
+    config.resumption = rustls::client::Resumption::disabled();
+    Ok(config)
 }
 
 /// Accepts any certificate, for members with self-signed ones.

@@ -1,0 +1,123 @@
+//! Verifies other members against a CA file that may change, so that the CA can be replaced without a restart.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::ring::default_provider;
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+
+use super::clients::Clients;
+use super::tls::authorities;
+
+#[derive(Debug)]
+pub struct PeerTrust {
+    path: PathBuf,
+    algorithms: WebPkiSupportedAlgorithms,
+    held: Mutex<Arc<Verifiers>>,
+}
+
+#[derive(Debug)]
+struct Verifiers {
+    /// The file's content.
+    pem: Vec<u8>,
+    callers: Clients,
+    called: Arc<WebPkiServerVerifier>,
+}
+
+impl Verifiers {
+    fn read(path: &Path) -> anyhow::Result<Arc<Verifiers>> {
+        let (pem, provider) = (std::fs::read(path).unwrap_or_default(), Arc::new(default_provider()));
+        let callers = Clients::new(path, None, provider.clone())?;
+        let called =
+            WebPkiServerVerifier::builder_with_provider(authorities(path)?.into(), provider).build()?;
+        Ok(Arc::new(Verifiers { pem, callers, called }))
+    }
+}
+
+impl PeerTrust {
+    pub fn open(path: &Path) -> anyhow::Result<Arc<PeerTrust>> {
+        let (held, algorithms) =
+            (Verifiers::read(path)?, default_provider().signature_verification_algorithms);
+        Ok(Arc::new(PeerTrust { path: path.to_owned(), algorithms, held: Mutex::new(held) }))
+    }
+
+    /// Members connect rarely, so each handshake compares the file.
+    fn newest(&self) -> Arc<Verifiers> {
+        let mut held = self.held.lock();
+        if !std::fs::read(&self.path).is_ok_and(|pem| pem == held.pem) {
+            match Verifiers::read(&self.path) {
+                Ok(new) => *held = new,
+                Err(error) => {
+                    tracing::warn!(error = format!("{error:#}"), "keeping the previous CAs of members")
+                }
+            }
+        }
+        held.clone()
+    }
+}
+
+/// The methods that both of rustls' verifier traits have.
+macro_rules! handshake_signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls12_signature(message, certificate, signed, &self.algorithms)
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls13_signature(message, certificate, signed, &self.algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.algorithms.supported_schemes()
+        }
+    };
+}
+
+impl ClientCertVerifier for PeerTrust {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        // A member has one certificate and needs no help to choose.
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        shown: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.newest().callers.verify_client_cert(shown, between, now)
+    }
+
+    handshake_signatures!();
+}
+
+impl ServerCertVerifier for PeerTrust {
+    fn verify_server_cert(
+        &self,
+        shown: &CertificateDer<'_>,
+        between: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.newest().called.verify_server_cert(shown, between, name, ocsp, now)
+    }
+
+    handshake_signatures!();
+}
