@@ -25,6 +25,7 @@ pub mod metrics;
 mod outbound;
 pub mod proxy;
 pub mod registry;
+mod reload;
 mod renewable;
 pub mod resource;
 pub mod resource_metrics;
@@ -47,6 +48,7 @@ use futures::Stream;
 use futures::future::BoxFuture;
 use storage::Store;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// The former name of [`interfaces`], kept for compatibility.
@@ -71,11 +73,13 @@ pub use crate::registry::component_status::Component;
 pub use crate::renewable::Certificate;
 
 use crate::bootstrap::live_servers::LiveServers;
+use crate::http::connection::Admitting;
 use crate::http::filters::{self, Caller};
 use crate::metrics::Metrics;
 use crate::registry::Registry;
 use crate::registry::access::Access;
-use crate::renewable::{ByName, Renewable};
+use crate::renewable::Renewable;
+use crate::security::keys::Keys;
 use crate::server::Server;
 use crate::tasks::Tasks;
 
@@ -85,6 +89,8 @@ pub struct Handle {
     server: Arc<Server>,
     address: SocketAddr,
     serving: Arc<Renewable>,
+    keys: Keys,
+    admitting: watch::Sender<Admitting>,
 }
 
 impl Handle {
@@ -157,7 +163,7 @@ impl Handle {
 pub struct Prepared {
     server: Arc<Server>,
     listener: TcpListener,
-    tls: Arc<rustls::ServerConfig>,
+    tls: watch::Receiver<Admitting>,
     bootstrap: bootstrap::Bootstrap,
     live_servers: LiveServers,
     grace: Duration,
@@ -168,11 +174,12 @@ pub struct Prepared {
 pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     let serving = Renewable::new(&config.tls_certificate, &config.tls_key)
         .context("the serving certificate and key")?;
-    let bundles = [&config.security.client_ca, &config.security.request_header_ca];
-    let authorities = authentication::x509::subjects(bundles.into_iter().flatten().map(Vec::as_slice));
-    let (min_version, suites) = (config.tls_min_version, &config.tls_cipher_suites);
-    let certificates = Arc::new(ByName { named: config.named_certificates.clone(), others: serving.clone() });
-    let tls = http::connection::tls_config(certificates, authorities, min_version, suites)?;
+    let metrics = Metrics::default();
+    let keys = Keys::new(
+        &security::Config { clock: config.clock.clone(), ..config.security.clone() },
+        &metrics.families,
+    )?;
+    let (admitting, tls) = watch::channel(reload::admitting(&config, &serving, &keys)?);
     let wanted = SocketAddr::new(config.bind_address, config.secure_port);
     let listener = listen(wanted).with_context(|| format!("cannot listen on {wanted}"))?;
     let address = listener.local_addr()?;
@@ -184,7 +191,6 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
             configured(&format!("api/{}", stage.unwrap_or("ga"))).or_else(|| configured("api/all"))
         })
     };
-    let metrics = Metrics::default();
     let encrypted = match &config.encryption {
         Some(encryption) => {
             let (store, clock) = (config.store.clone(), config.clock.clone());
@@ -217,7 +223,8 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     security.clock = config.clock.clone();
     let tasks = Tasks::new(server.kubelets.tasks.clone(), registry.ending.clone());
     let families = &server.metrics.families;
-    let (policy, bootstrap) = security::build(security, access.clone(), access, families, &tasks).await?;
+    let (policy, bootstrap) =
+        security::build_with_keys(security, keys.clone(), access.clone(), access, families, &tasks).await?;
     registry.policy.store(Some(Arc::new(policy)));
     let live_servers = LiveServers::new(config.store.clone(), config.security.advertise_address);
     let table = registry.table.load();
@@ -226,8 +233,8 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
         .with_pod_groups(table.find("scheduling.k8s.io", "v1alpha2", "podgroups").is_some())
         .with_device_taint_rules(table.find("resource.k8s.io", "v1beta2", "devicetaintrules").is_some());
     drop(table);
-    let handle = Handle { server: server.clone(), address, serving };
-    let (tls, grace, delay) = (Arc::new(tls), config.shutdown_grace, config.shutdown_delay);
+    let handle = Handle { server: server.clone(), address, serving, keys, admitting };
+    let (grace, delay) = (config.shutdown_grace, config.shutdown_delay);
     let prepared = Prepared { server, listener, tls, bootstrap, live_servers, grace, delay };
     Ok((handle, prepared))
 }
@@ -244,7 +251,7 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
 fn spawn_request_tasks(
     server: &Arc<Server>,
     listener: tokio::net::TcpListener,
-    tls: Arc<rustls::ServerConfig>,
+    tls: watch::Receiver<Admitting>,
     grace: Duration,
 ) -> [tokio::task::JoinHandle<()>; 2] {
     let ending = &server.registry.ending;

@@ -1,6 +1,7 @@
 //! Builds the server's authentication, authorization and admission.
 
 pub mod failure;
+pub mod keys;
 #[cfg(test)]
 pub mod testing;
 
@@ -13,6 +14,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use api::features::Features;
 use apimachinery::clock::Clock;
+use apimachinery::user::UserInfo;
 use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 
@@ -20,8 +22,9 @@ use crate::admission::{self, PluginSettings, TolerationSeconds};
 use crate::allocators::ServiceAllocators;
 use crate::authentication::configuration::{Anonymous, AuthenticationConfiguration};
 use crate::authentication::token_cache::TokenCache;
+use crate::authentication::trust::Revocable;
 use crate::authentication::{
-    self, bootstrap_token, jwt, legacy_token, request_header, service_account, token_file, webhook, x509,
+    self, bootstrap_token, jwt, legacy_token, request_header, service_account, webhook,
 };
 use crate::authorization::abac::Policies;
 use crate::authorization::configuration::AuthorizationConfiguration;
@@ -30,7 +33,8 @@ use crate::bootstrap::{self, Bootstrap};
 use crate::interfaces::{Objects, Policy, Writer};
 use crate::metrics::Families;
 use crate::tasks::Tasks;
-use crate::tokens::{Issuer, KeySet, SigningKey};
+use crate::tokens::Issuer;
+use keys::Keys;
 
 /// Cache TTL for users authenticated by JWT.
 const JWT_CACHE_TTL: Duration = Duration::from_secs(10);
@@ -55,6 +59,10 @@ pub struct Config {
     pub proxy_client_key: Option<Vec<u8>>,
     /// Content of the static token file.
     pub tokens: Option<String>,
+    /// Static tokens of the embedding program, and their users.
+    pub own_tokens: Vec<(String, UserInfo)>,
+    /// Without it, no certificate counts as revoked.
+    pub revocable: Option<Revocable>,
     pub bootstrap_tokens: bool,
     /// Whether anonymous requests are accepted, unless `authentication` configures that.
     pub anonymous: bool,
@@ -102,6 +110,8 @@ impl Default for Config {
             proxy_client_certificate: None,
             proxy_client_key: None,
             tokens: None,
+            own_tokens: Vec::new(),
+            revocable: None,
             bootstrap_tokens: true,
             anonymous: true,
             authentication: None,
@@ -140,9 +150,21 @@ pub async fn build(
     families: &Families,
     tasks: &Tasks,
 ) -> anyhow::Result<(Policy, Bootstrap)> {
+    let keys = Keys::new(&config, families)?;
+    build_with_keys(config, keys, objects, writer, families, tasks).await
+}
+
+/// [`build`] with keys that the caller may replace later.
+pub async fn build_with_keys(
+    config: Config,
+    keys: Keys,
+    objects: Arc<dyn Objects>,
+    writer: Arc<dyn Writer>,
+    families: &Families,
+    tasks: &Tasks,
+) -> anyhow::Result<(Policy, Bootstrap)> {
     let clock = config.clock.clone();
-    let pems = config.service_account_signing_key.iter().chain(&config.service_account_keys);
-    let keys = KeySet::from_pems(pems.map(Vec::as_slice))?;
+    let Keys { trust, verifying: keys, signing: signing_key } = keys;
     let audiences = if config.api_audiences.is_empty() {
         config.service_account_issuers.clone()
     } else {
@@ -162,21 +184,9 @@ pub async fn build(
         }
         None => None,
     };
-    let request_header = match &config.request_header_ca {
-        Some(ca) => {
-            Some(request_header::RequestHeader::new(ca, config.request_header.clone(), clock.clone())?)
-        }
-        None => None,
-    };
-    let x509 = match &config.client_ca {
-        Some(ca) => Some(x509::ClientCertificates::new(ca, clock.clone(), families)?),
-        None => None,
-    };
     let authenticators = Arc::new(authentication::Chain {
-        request_header,
-        x509,
+        trust,
         rejections: Default::default(),
-        token_file: config.tokens.as_deref().map(token_file::TokenFile::parse).transpose()?,
         legacy_tokens: Some(legacy_token::LegacyTokens::new(
             objects.clone(),
             writer.clone(),
@@ -213,7 +223,6 @@ pub async fn build(
         let address = std::net::SocketAddr::new(config.advertise_address, config.secure_port);
         format!("https://{address}/openid/v1/jwks")
     });
-    let signing_key = config.service_account_signing_key.as_deref().map(SigningKey::from_pem).transpose()?;
     let issuer = Arc::new(Issuer {
         objects: objects.clone(),
         clock: clock.clone(),
@@ -301,7 +310,7 @@ fn issuers(
 }
 
 /// What extension API servers read to trust the same clients.
-fn extension_authentication(config: &Config) -> Map<String, Value> {
+pub(crate) fn extension_authentication(config: &Config) -> Map<String, Value> {
     let mut data = Map::new();
     let pem = |bytes: &[u8]| json!(String::from_utf8_lossy(bytes));
     if let Some(ca) = &config.client_ca {

@@ -10,6 +10,7 @@ pub mod request_header;
 pub mod service_account;
 pub mod token_cache;
 pub mod token_file;
+pub mod trust;
 pub mod webhook;
 pub mod x509;
 
@@ -17,6 +18,7 @@ use std::sync::Arc;
 
 use apimachinery::status::Status;
 use apimachinery::user::{ALL_AUTHENTICATED, ALL_UNAUTHENTICATED, UserInfo};
+use arc_swap::ArcSwap;
 use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -31,10 +33,8 @@ const WEBSOCKET_TOKEN_PREFIX: &[u8] = b"base64url.bearer.authorization.k8s.io.";
 
 /// Tries each authenticator in turn; the first that recognizes the credentials decides.
 pub struct Chain {
-    pub request_header: Option<request_header::RequestHeader>,
-    pub x509: Option<x509::ClientCertificates>,
+    pub trust: Arc<ArcSwap<trust::Trust>>,
     pub rejections: rejections::Rejections,
-    pub token_file: Option<token_file::TokenFile>,
     pub legacy_tokens: Option<legacy_token::LegacyTokens>,
     pub service_accounts: Option<Arc<service_account::ServiceAccounts>>,
     pub bootstrap_tokens: Option<bootstrap_token::BootstrapTokens>,
@@ -55,7 +55,8 @@ impl Chain {
     ) -> Result<(UserInfo, Vec<String>), String> {
         // Tokens without audiences are valid only for this server.
         let own: Vec<String> = audiences.iter().filter(|a| self.audiences.contains(a)).cloned().collect();
-        if let Some(user) = self.token_file.as_ref().and_then(|t| t.user(token))
+        let known = self.trust.load().token_user(token);
+        if let Some(user) = known
             && !own.is_empty()
         {
             return Ok((user, own));
@@ -157,22 +158,27 @@ impl Authenticator for Chain {
         notes: &mut Notes,
     ) -> Result<UserInfo, Status> {
         let mut rejected = false;
-        if let Some(request_header) = &self.request_header {
-            match request_header.user(&credentials) {
-                Ok(Some(user)) => return Ok(authenticated(user)),
-                Ok(None) => {}
-                Err(request_header::NotAllowed) => rejected = true,
-            }
-        }
-        if let Some(x509) = &self.x509
-            && !credentials.peer_certificates.is_empty()
         {
-            match x509.user(credentials.peer_certificates) {
-                Ok(user) => return Ok(authenticated(user)),
-                Err(why) => {
-                    self.rejections.log("client certificate", &why);
-                    rejected = true;
+            let trust = self.trust.load();
+            if let Some(request_header) = &trust.request_header {
+                match request_header.user(&credentials) {
+                    Ok(Some(user)) => return Ok(authenticated(user)),
+                    Ok(None) => {}
+                    Err(request_header::NotAllowed) => rejected = true,
                 }
+            }
+            if let Some(x509) = &trust.x509
+                && !credentials.peer_certificates.is_empty()
+            {
+                let why = match x509.user(credentials.peer_certificates) {
+                    Ok(user) if trust.is_revoked(&user) => {
+                        format!("this certificate of {} is revoked", user.name)
+                    }
+                    Ok(user) => return Ok(authenticated(user)),
+                    Err(why) => why,
+                };
+                self.rejections.log("client certificate", &why);
+                rejected = true;
             }
         }
         if let Some(token) = bearer_token(credentials.headers)? {
@@ -191,11 +197,12 @@ impl Authenticator for Chain {
     }
 
     fn remove_credentials(&self, headers: &mut http::HeaderMap) {
+        let trust = self.trust.load();
         let claims_identity = |name: &str| {
             name == AUTHORIZATION
                 || name.starts_with("impersonate-")
                 || name.starts_with("x-remote-")
-                || self.request_header.as_ref().is_some_and(|proxy| proxy.reads(name))
+                || trust.request_header.as_ref().is_some_and(|proxy| proxy.reads(name))
         };
         let names: Vec<_> = headers.keys().filter(|name| claims_identity(name.as_str())).cloned().collect();
         for name in names {

@@ -59,6 +59,11 @@ impl RequestHeader {
             || extra_key(header, extra_header_prefixes).is_some()
     }
 
+    /// Whether the front-proxy CA signed this chain.
+    pub fn is_proxy(&self, chain: &[Vec<u8>]) -> bool {
+        self.verifier.verify(chain, &self.clock).is_ok()
+    }
+
     /// `Ok(None)` if the client is not a front proxy; `Err` if its name is not allowed.
     pub fn user(&self, credentials: &Credentials<'_>) -> Result<Option<UserInfo>, NotAllowed> {
         let Some(leaf) = credentials.peer_certificates.first() else { return Ok(None) };

@@ -25,7 +25,8 @@ pub struct ServiceAccounts {
     clock: Clock,
     issuers: Vec<String>,
     keys: KeySet,
-    verified: Mutex<HashMap<[u8; 32], Arc<Claims>>>,
+    /// By the token's hash and the number of revocations of keys before it was verified.
+    verified: Mutex<HashMap<([u8; 32], u64), Arc<Claims>>>,
     valid: Arc<AtomicU64>,
     stale: Arc<AtomicU64>,
 }
@@ -58,7 +59,7 @@ impl ServiceAccounts {
 
     /// The account a token is for and those of `audiences` it is valid for; `None` for tokens of other issuers.
     pub fn authenticate(&self, token: &str, audiences: &[String], notes: &mut Notes) -> Outcome {
-        let digest: [u8; 32] = sha2::Sha256::digest(token.as_bytes()).into();
+        let digest = (sha2::Sha256::digest(token.as_bytes()).into(), self.keys.revocations());
         let known = self.verified.lock().get(&digest).cloned();
         let claims = match known {
             Some(claims) => claims,

@@ -283,6 +283,11 @@ impl Answers {
                 extra: extra.map(|(k, v)| (k.clone(), strings(v))).collect(),
             }
         };
+        if self.authenticators.trust.load().is_revoked(&subject) {
+            object["status"] =
+                json!({"allowed": false, "denied": true, "reason": "the certificate is revoked"});
+            return Ok(());
+        }
         let opinion = self.authorizers.decide(&subject, &request).await;
         let mut status = json!({"allowed": opinion.is_allowed()});
         if opinion.verdict == Verdict::Deny {

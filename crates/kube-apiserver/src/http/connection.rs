@@ -20,6 +20,8 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName};
 use rustls_pki_types::{CertificateDer, UnixTime};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use transport::calls::{Begun, WithCalls};
@@ -43,15 +45,39 @@ const H2_SEND_BUFFER: usize = 128 << 10;
 /// The idle time before TCP keepalive probes start, as upstream.
 const QUIET: Duration = Duration::from_secs(180);
 
+/// How connections are admitted; changes with the server's keys.
+pub struct Admitting {
+    pub tls: Arc<rustls::ServerConfig>,
+    /// Whether a client certificate is valid.
+    pub accepts: Arc<dyn Fn(&[Vec<u8>]) -> bool + Send + Sync>,
+    /// How often keys of tokens were revoked.
+    pub token_revocations: u64,
+}
+
+/// Returns when a change of keys may have revoked a connection's credentials, which a watch would otherwise outlive.
+async fn revoked(mut admitting: watch::Receiver<Admitting>, certificates: &[Vec<u8>]) {
+    let before = admitting.borrow().token_revocations;
+    while admitting.changed().await.is_ok() {
+        let now = admitting.borrow_and_update();
+        let holds = match certificates {
+            [] => now.token_revocations == before,
+            chain => (now.accepts)(chain),
+        };
+        if !holds {
+            return;
+        }
+    }
+    std::future::pending().await
+}
+
 /// Accepts until `shutdown`, then waits up to `grace` for in-flight requests.
 pub async fn serve(
     listener: TcpListener,
-    tls: Arc<rustls::ServerConfig>,
+    admitting: watch::Receiver<Admitting>,
     server: Arc<Server>,
     shutdown: CancellationToken,
     grace: Duration,
 ) {
-    let acceptor = tokio_rustls::TlsAcceptor::from(tls);
     let tasks = TaskTracker::new();
     let cut = CancellationToken::new();
     let slots = Arc::new(tokio::sync::Semaphore::new(CONNECTIONS_MAX));
@@ -69,12 +95,12 @@ pub async fn serve(
                 }
             },
         };
-        let (acceptor, server, shutdown, cut) =
-            (acceptor.clone(), server.clone(), shutdown.clone(), cut.clone());
+        let (admitting, server, shutdown, cut) =
+            (admitting.clone(), server.clone(), shutdown.clone(), cut.clone());
         tasks.spawn(async move {
             tokio::select! {
                 () = cut.cancelled() => {}
-                () = connection(stream, acceptor, server, shutdown) => {}
+                () = connection(stream, admitting, server, shutdown) => {}
             }
             drop(slot);
         });
@@ -90,13 +116,14 @@ pub async fn serve(
 
 async fn connection(
     stream: TcpStream,
-    acceptor: tokio_rustls::TlsAcceptor,
+    mut admitting: watch::Receiver<Admitting>,
     server: Arc<Server>,
     shutdown: CancellationToken,
 ) {
     transport::socket::tune(&stream, QUIET);
     // A socket for both IP families shows IPv4 addresses as IPv6 ones.
     let peer = stream.peer_addr().ok().map(|a| SocketAddr::new(a.ip().to_canonical(), a.port()));
+    let acceptor = tokio_rustls::TlsAcceptor::from(admitting.borrow_and_update().tls.clone());
     let stream = match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => {
@@ -111,6 +138,19 @@ async fn connection(
         .peer_certificates()
         .map(|certs| certs.iter().map(|c| c.to_vec()).collect())
         .unwrap_or_default();
+    tokio::select! {
+        () = revoked(admitting, &certificates) => tracing::debug!(?peer, "closed a connection after a revocation"),
+        () = requests(stream, certificates.clone(), peer, server, shutdown) => {}
+    }
+}
+
+async fn requests(
+    stream: TlsStream<TcpStream>,
+    certificates: Arc<[Vec<u8>]>,
+    peer: Option<SocketAddr>,
+    server: Arc<Server>,
+    shutdown: CancellationToken,
+) {
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
     // Cancelled at shutdown, or earlier to make the client reconnect.
     let leaving = shutdown.child_token();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::status::Status;
+use arc_swap::ArcSwap;
 use http::{Request, Response, Uri};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
@@ -49,26 +50,39 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
 
 /// TLS settings for kubelets (with the server's certificate) and for others (without).
 pub struct Dialer {
-    kubelet: Arc<rustls::ClientConfig>,
+    kubelet: ArcSwap<rustls::ClientConfig>,
     /// The client certificate presented to kubelets.
     pub identity: Option<Arc<Renewable>>,
     plain: Arc<rustls::ClientConfig>,
     tasks: TaskTracker,
 }
 
+fn for_kubelets(
+    ca: Option<&[u8]>,
+    identity: Option<&Arc<Renewable>>,
+) -> anyhow::Result<Arc<rustls::ClientConfig>> {
+    let verified = server_certificates::checked_by(ca)?;
+    Ok(Arc::new(match identity {
+        Some(identity) => verified.with_client_cert_resolver(identity.clone()),
+        None => verified.with_no_client_auth(),
+    }))
+}
+
 impl Dialer {
     pub fn new(client: &KubeletClient, tasks: TaskTracker) -> anyhow::Result<Dialer> {
-        let verified = server_certificates::checked_by(client.ca.as_deref())?;
         let identity = match (&client.certificate, &client.key) {
             (Some(certificate), Some(key)) => Some(Renewable::new(certificate, key)?),
             _ => None,
         };
-        let kubelet = match &identity {
-            Some(identity) => verified.with_client_cert_resolver(identity.clone()),
-            None => verified.with_no_client_auth(),
-        };
+        let kubelet = ArcSwap::new(for_kubelets(client.ca.as_deref(), identity.as_ref())?);
         let plain = server_certificates::checked_by(None)?.with_no_client_auth();
-        Ok(Dialer { kubelet: Arc::new(kubelet), identity, plain: Arc::new(plain), tasks })
+        Ok(Dialer { kubelet, identity, plain: Arc::new(plain), tasks })
+    }
+
+    /// Verifies kubelets by these CAs from now on.
+    pub fn trust(&self, ca: Option<&[u8]>) -> anyhow::Result<()> {
+        self.kubelet.store(for_kubelets(ca, self.identity.as_ref())?);
+        Ok(())
     }
 
     /// Sends one request and returns the response head; the connection lives as long as the response.
@@ -92,9 +106,9 @@ impl Dialer {
             let stream = stream.map_err(|e| unreachable(&format!("dial tcp {}: {e}", target.authority())))?;
             let _ = stream.set_nodelay(true);
             let wire: Box<dyn Wire> = if target.tls {
-                let config = if kubelet { &self.kubelet } else { &self.plain };
+                let config = if kubelet { self.kubelet.load_full() } else { self.plain.clone() };
                 let name = ServerName::try_from(target.host.clone()).map_err(|e| unreachable(&e))?;
-                let connector = tokio_rustls::TlsConnector::from(config.clone());
+                let connector = tokio_rustls::TlsConnector::from(config);
                 Box::new(connector.connect(name, stream).await.map_err(|e| unreachable(&e))?)
             } else {
                 Box::new(stream)

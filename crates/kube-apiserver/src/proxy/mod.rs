@@ -69,6 +69,11 @@ impl Kubelets {
         self.dialer.identity.as_ref()
     }
 
+    /// Verifies kubelets by these CAs from now on.
+    pub fn trust(&self, ca: Option<&[u8]>) -> anyhow::Result<()> {
+        self.dialer.trust(ca)
+    }
+
     /// Sends a request to a server on this host without verifying its certificate.
     pub async fn ask_this_host(&self, port: u16, path: &str) -> Result<Response<Incoming>, Status> {
         let target = Target::new(true, "127.0.0.1", port);

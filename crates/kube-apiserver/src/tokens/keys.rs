@@ -1,5 +1,8 @@
 //! Keys of service account tokens: P-256 (ES256) and RSA (RS256), read from PEM in any of the usual encodings.
 
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::rand::SystemRandom;
@@ -100,9 +103,15 @@ impl VerifyingKey {
     }
 }
 
-/// The keys tokens may be signed with.
+/// The keys tokens may be signed with. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct KeySet(Vec<VerifyingKey>);
+pub struct KeySet(Arc<ArcSwap<Verifying>>);
+
+#[derive(Debug, Default)]
+struct Verifying {
+    keys: Vec<VerifyingKey>,
+    revocations: u64,
+}
 
 impl KeySet {
     /// Reads every key of every PEM; private keys and certificates give their public half.
@@ -116,26 +125,39 @@ impl KeySet {
                 }
             }
         }
-        Ok(KeySet(keys))
+        Ok(KeySet(Arc::new(ArcSwap::from_pointee(Verifying { keys, revocations: 0 }))))
+    }
+
+    /// Takes over the keys of `new`.
+    pub fn replace(&self, new: &KeySet) {
+        let (old, keys) = (self.0.load(), new.0.load().keys.clone());
+        let drops = old.keys.iter().any(|old| keys.iter().all(|key| key.id != old.id));
+        self.0.store(Arc::new(Verifying { keys, revocations: old.revocations + u64::from(drops) }));
+    }
+
+    /// How often keys were dropped. A token that was verified at a lower count may be invalid now.
+    pub fn revocations(&self) -> u64 {
+        self.0.load().revocations
     }
 
     /// Whether one of the keys (that with the id, if the token names one that is known) verifies the signature.
     pub fn verifies(&self, algorithm: &str, key_id: Option<&str>, message: &[u8], signature: &[u8]) -> bool {
-        let named = self.0.iter().find(|k| Some(k.id.as_str()) == key_id);
+        let set = self.0.load();
+        let named = set.keys.iter().find(|k| Some(k.id.as_str()) == key_id);
         let candidates = match named {
             Some(key) => std::slice::from_ref(key),
-            None => self.0.as_slice(),
+            None => set.keys.as_slice(),
         };
         candidates.iter().any(|k| k.algorithm.name() == algorithm && k.verifies(message, signature))
     }
 
     /// As served at `/openid/v1/jwks`.
     pub fn jwks(&self) -> Value {
-        json!({"keys": self.0.iter().map(VerifyingKey::jwk).collect::<Vec<_>>()})
+        json!({"keys": self.0.load().keys.iter().map(VerifyingKey::jwk).collect::<Vec<_>>()})
     }
 
     pub fn algorithms(&self) -> Vec<&'static str> {
-        let mut names: Vec<_> = self.0.iter().map(|k| k.algorithm.name()).collect();
+        let mut names: Vec<_> = self.0.load().keys.iter().map(|k| k.algorithm.name()).collect();
         names.sort_unstable();
         names.dedup();
         names
@@ -147,8 +169,11 @@ enum Secret {
     Rsa(RsaKeyPair),
 }
 
-/// The key that signs new tokens.
-pub struct SigningKey {
+/// The key that signs new tokens. Clones share it.
+#[derive(Clone)]
+pub struct SigningKey(Arc<ArcSwap<Signing>>);
+
+struct Signing {
     secret: Secret,
     id: String,
     random: SystemRandom,
@@ -161,11 +186,23 @@ impl SigningKey {
             .find(|b| b.label.ends_with("PRIVATE KEY"))
             .ok_or_else(|| anyhow::anyhow!("no private key in the service account signing key file"))?;
         let id = VerifyingKey::from_spki(&block.spki()?)?.id;
-        Ok(SigningKey { secret: block.secret()?, id, random: SystemRandom::new() })
+        let signing = Signing { secret: block.secret()?, id, random: SystemRandom::new() };
+        Ok(SigningKey(Arc::new(ArcSwap::from_pointee(signing))))
+    }
+
+    /// Takes over the key of `new`.
+    pub fn replace(&self, new: &SigningKey) {
+        self.0.store(new.0.load_full());
     }
 
     /// The compact form of a JWT with these claims.
     pub fn sign(&self, claims: &Value) -> anyhow::Result<String> {
+        self.0.load().sign(claims)
+    }
+}
+
+impl Signing {
+    fn sign(&self, claims: &Value) -> anyhow::Result<String> {
         let algorithm = match self.secret {
             Secret::Ec(_) => Algorithm::Es256,
             Secret::Rsa(_) => Algorithm::Rs256,
@@ -315,11 +352,11 @@ mod tests {
         for (pem, want) in [(&private, true), (&public, true), (&other.public_key_pem(), false)] {
             let set = KeySet::from_pems([pem.as_bytes()]).unwrap();
             assert_eq!(set.verifies("ES256", None, message.as_bytes(), &signature), want);
-            assert_eq!(set.verifies("ES256", Some(&key.id), message.as_bytes(), &signature), want);
+            assert_eq!(set.verifies("ES256", Some(&key.0.load().id), message.as_bytes(), &signature), want);
             assert!(!set.verifies("RS256", None, message.as_bytes(), &signature));
         }
         let jwks = KeySet::from_pems([public.as_bytes()]).unwrap().jwks();
-        assert_eq!(jwks["keys"][0]["kid"], json!(key.id));
+        assert_eq!(jwks["keys"][0]["kid"], json!(key.0.load().id));
         assert_eq!(jwks["keys"][0]["crv"], "P-256");
     }
 }

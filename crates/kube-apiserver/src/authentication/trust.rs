@@ -1,0 +1,80 @@
+//! The part of authentication that changes when keys are rotated: CAs, static tokens and revoked certificates.
+
+use std::collections::{BTreeSet, HashMap};
+
+use apimachinery::user::{SYSTEM_MASTERS, UserInfo};
+
+use super::request_header::RequestHeader;
+use super::token_file::TokenFile;
+use super::x509::ClientCertificates;
+
+/// The prefix of the group by which a revocable certificate identifies itself.
+pub const CREDENTIAL_GROUP: &str = "isopod:credential:";
+
+/// Which revocable certificates are valid. They are told apart by a group, because kubelets pass on nothing but a
+/// certificate's user and groups when they ask for authorization.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Revocable {
+    /// What follows [`CREDENTIAL_GROUP`] in valid certificates.
+    pub valid: BTreeSet<String>,
+    /// Members of `system:masters` whose certificates without such a group are revoked.
+    pub required_of: Vec<String>,
+}
+
+impl Revocable {
+    fn refuses(&self, user: &UserInfo) -> bool {
+        let mut ids = user.groups.iter().filter_map(|group| group.strip_prefix(CREDENTIAL_GROUP)).peekable();
+        match ids.peek() {
+            None => self.required_of.contains(&user.name) && user.in_group(SYSTEM_MASTERS),
+            Some(_) => !ids.all(|id| self.valid.contains(id)),
+        }
+    }
+}
+
+pub struct Trust {
+    pub request_header: Option<RequestHeader>,
+    pub x509: Option<ClientCertificates>,
+    pub token_file: Option<TokenFile>,
+    /// Tokens of the embedding program.
+    pub own_tokens: HashMap<String, UserInfo>,
+    pub revocable: Option<Revocable>,
+}
+
+impl Trust {
+    pub fn token_user(&self, token: &str) -> Option<UserInfo> {
+        self.own_tokens.get(token).cloned().or_else(|| self.token_file.as_ref()?.user(token))
+    }
+
+    /// Whether this is the identity of a revoked certificate.
+    pub fn is_revoked(&self, user: &UserInfo) -> bool {
+        self.revocable.as_ref().is_some_and(|revocable| revocable.refuses(user))
+    }
+
+    /// Whether a client with this chain is a user or a front proxy.
+    pub fn accepts(&self, chain: &[Vec<u8>]) -> bool {
+        self.x509.as_ref().is_some_and(|x509| x509.user(chain).is_ok_and(|user| !self.is_revoked(&user)))
+            || self.request_header.as_ref().is_some_and(|proxies| proxies.is_proxy(chain))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_listed_credentials_are_valid() {
+        let revocable = Revocable { valid: ["new".to_owned()].into(), required_of: vec!["admin".to_owned()] };
+        let (new, old) = ("isopod:credential:new", "isopod:credential:old");
+        for (name, groups, refused) in [
+            ("admin", &[SYSTEM_MASTERS, new][..], false),
+            ("admin", &[SYSTEM_MASTERS, old], true),
+            ("admin", &[SYSTEM_MASTERS], true),
+            ("admin", &["dev"], false),
+            ("other", &[SYSTEM_MASTERS], false),
+            ("other", &[old], true),
+            ("other", &[new, old], true),
+        ] {
+            assert_eq!(revocable.refuses(&UserInfo::new(name, groups)), refused, "{name} {groups:?}");
+        }
+    }
+}
