@@ -53,7 +53,7 @@ pub enum Command {
         #[command(subcommand)]
         command: crate::token::Command,
     },
-    /// Check or rotate this machine's certificates
+    /// Check, rotate or revoke certificates and keys
     Certificates {
         #[command(flatten)]
         flags: crate::certificates::Flags,
@@ -86,13 +86,12 @@ pub enum Command {
         #[arg(short = 'n', long)]
         tail: Option<u64>,
     },
-    /// Print the administrator's kubeconfig, or add it to yours
+    /// Print the administrator's kubeconfig or add it to yours; issue, list and revoke those of colleagues
     Kubeconfig {
         #[command(flatten)]
         place: Place,
-        /// Merge the cluster into the calling user's ~/.kube/config, keeping its other entries
-        #[arg(long)]
-        merge: bool,
+        #[command(flatten)]
+        flags: crate::kubeconfig::Flags,
     },
     /// Run the installed kubectl on this cluster
     Kubectl(Tool),

@@ -20,6 +20,7 @@ const ENTRIES: &[&str] = &[
     "applied.json",
     "token",
     "server-token",
+    crate::keyring::DIRECTORY,
     "volumes",
     "cluster.json",
     MARKER,

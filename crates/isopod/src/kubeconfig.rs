@@ -1,18 +1,64 @@
-//! The user's kubeconfig files: identifies their clusters and merges this cluster's entries into them.
+//! `isopod kubeconfig`, and the user's kubeconfig files: identifies their clusters and merges this cluster's entries into them.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use base64::Engine;
 use nix::unistd::{Gid, Uid, User, chown};
 use serde_json::{Value, json};
 
+use crate::credentials::{Request, control, users};
 use crate::output::print_line;
+use crate::pki::holders::ADMIN;
+
 use crate::settings::Place;
 
-/// The user of the kubeconfigs that a server writes.
-pub const ADMIN: &str = "isopod-admin";
+#[derive(Debug, clap::Args)]
+#[group(skip)]
+pub struct Flags {
+    /// Merge the cluster into the calling user's ~/.kube/config, keeping its other entries
+    #[arg(long)]
+    merge: bool,
+    /// Print a new kubeconfig for this colleague, which can be revoked
+    #[arg(long, value_name = "NAME", requires = "role")]
+    user: Option<String>,
+    /// What the colleague may do: a cluster role such as view, edit or admin, or a role of the namespace
+    #[arg(long, requires = "user")]
+    role: Option<String>,
+    /// The namespace that the colleague's access is limited to [default: the whole cluster]
+    #[arg(short, long, requires = "user")]
+    namespace: Option<String>,
+    /// Lifetime of the colleague's kubeconfig, such as 8h or 30d [default: 90d]
+    #[arg(long, requires = "user", value_parser = crate::token::lifetime)]
+    ttl: Option<Duration>,
+    /// List the kubeconfigs of colleagues
+    #[arg(long)]
+    list: bool,
+    /// Revoke all kubeconfigs of this colleague
+    #[arg(long, value_name = "NAME")]
+    revoke: Option<String>,
+}
+
+const TTL: Duration = Duration::from_secs(90 * 24 * 3600);
+
+pub async fn run(place: &Place, flags: Flags) -> Result<()> {
+    let Flags { merge, user, role, namespace, ttl, list, revoke } = flags;
+    let request = match (merge, user.zip(role), list, revoke) {
+        (false, None, false, None) => return crate::tools::print_kubeconfig(place),
+        (true, None, false, None) => return merge_into_users(place),
+        (false, Some((name, role)), false, None) => {
+            Request::AddUser(users::Wanted { name, role, namespace, ttl: ttl.unwrap_or(TTL) })
+        }
+        (false, None, true, None) => Request::ListUsers,
+        (false, None, false, Some(name)) => Request::RevokeUser { name },
+        _ => bail!("choose one of --merge, --user, --list and --revoke"),
+    };
+    let data_dir = crate::certificates::data_dir(&place.run_dir, &place.data_dir);
+    print_line!("{}", control::send(&data_dir, &request).await?);
+    Ok(())
+}
 
 /// Whether every cluster in a kubeconfig has this CA.
 pub fn has_only_ca(path: &Path, authority: &str) -> bool {
@@ -50,7 +96,7 @@ pub fn check_replaceable(path: &Path) -> Result<()> {
 }
 
 /// Merges the cluster into `~/.kube/config` of the invoking user, also under sudo.
-pub fn merge_into_users(place: &Place) -> Result<()> {
+fn merge_into_users(place: &Place) -> Result<()> {
     let source = crate::tools::kubeconfig(place);
     let text =
         std::fs::read(&source).with_context(|| format!("read {}; is the cluster up?", source.display()))?;

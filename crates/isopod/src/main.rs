@@ -20,11 +20,13 @@ mod component_flags;
 mod component_version;
 mod components;
 mod configuration;
+mod credentials;
 mod data_dir;
 mod dns_endpoints;
 mod down;
 mod forwarding;
 mod images;
+mod keyring;
 mod kubeconfig;
 mod kubelet_certificates;
 mod local;
@@ -159,8 +161,7 @@ async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
         Command::Images { flags, command: ImagesCommand::List } => images::list(&flags).await,
         Command::Snapshot { flags, command } => snapshots::command::run(&flags, &command).await,
         Command::Logs { place, follow, tail } => tools::logs(&place, follow, tail),
-        Command::Kubeconfig { place, merge: false } => tools::print_kubeconfig(&place),
-        Command::Kubeconfig { place, merge: true } => kubeconfig::merge_into_users(&place),
+        Command::Kubeconfig { place, flags } => kubeconfig::run(&place, flags).await,
         Command::Kubectl(tool) => tools::kubectl(&tool),
         Command::Ctr(tool) => tools::ctr(&tool),
         Command::Crictl(tool) => tools::crictl(&tool),
@@ -176,7 +177,7 @@ async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
         Command::Policy { command } => policy::run(command).await,
         Command::Component(component) => components::run(component, flag_values).await,
         Command::Agent(flags) => agent::run(&flags).await,
-        Command::Certificates { flags, command } => certificates::run(&flags, &command),
+        Command::Certificates { flags, command } => certificates::run(&flags, &command).await,
         Command::Token { flags, command } => token::run(&flags, command).await,
         Command::Server { flags, command: Some(command) } => servers::command::run(&flags, &command).await,
         Command::Server { flags, command: None } => Box::pin(server::run(&flags, flag_values)).await,

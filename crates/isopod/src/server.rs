@@ -18,16 +18,17 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::cli::{self, Command, FlagValues, Invocation};
+use crate::keyring::Keyring;
 use crate::local::Local;
+use crate::maintenance::{Loaded, Reloader, Signers, with_signers};
 use crate::pki::{self, Pair, Pki, Subject};
 use crate::run_dir::{self, Lock, NodeRecord, Record};
 use crate::settings::{Part, ServerFlags};
 use crate::snapshots::{self, Saver};
 use crate::supervisor::Supervisor;
 use crate::{
-    approver, cluster_info, data_dir, forwarding, kubeconfig, local_storage, log_files, maintenance,
-    manifests, network, node, node_lock, preflight, progress, residency, servers, settings, store, token,
-    unit,
+    approver, cluster_info, credentials, data_dir, forwarding, local_storage, log_files, maintenance,
+    manifests, network, node, node_lock, preflight, progress, residency, servers, settings, store, unit,
 };
 
 /// Runs until SIGTERM or SIGINT.
@@ -120,6 +121,7 @@ async fn serve(
     let node_ip = node_ips[0];
     let node_name = flags.node_name()?;
     let pki = Pki::open(&flags.pki_dir())?;
+    servers::token::prepare(flags, &pki)?;
     let opened = tokio::select! {
         () = &mut stop => return Ok(()),
         opened = store::open(flags, &pki, initial) => opened?,
@@ -127,12 +129,34 @@ async fn serve(
     let (store, member) = (opened.store.clone(), opened.member.clone());
     let saver = opened.engine.clone().map(|engine| Saver::new(flags, engine)).transpose()?.map(Arc::new);
 
-    let mut config = apiserver_config(flags, &pki, store, &node_ips)?;
+    let keyring = match flags.may_have_others() {
+        false => Keyring::single(&flags.data_dir),
+        true => tokio::select! {
+            () = &mut stop => {
+                drop((store, member, saver));
+                opened.close().await;
+                return Ok(());
+            }
+            keyring = Keyring::shared(&flags.data_dir, node_name.clone(), store.clone(), member.clone()) => keyring?,
+        },
+    };
+    let keyring = Arc::new(keyring);
+    // The keys may have changed while this server was stopped.
+    let pki = Pki::open(&flags.pki_dir())?;
+    if flags.is_replicated() {
+        pki.store_peer(&node_name, node_ip)?;
+    }
+    let loaded = Loaded::open(flags, pki.clone(), &node_ips)?;
+    let configure: maintenance::Configure = {
+        let (flags, node_ips) = (flags.clone(), node_ips.clone());
+        Box::new(move |pki| apiserver_config(&flags, pki, store.clone(), &node_ips))
+    };
+    let mut config = configure(&pki)?;
     config.flags = flag_values.clone();
     let (handle, prepared) = kube_apiserver::prepare(config).await?;
     let apiserver_shutdown = CancellationToken::new();
     if flags.may_have_others() {
-        let servers = Arc::new(servers::members::Servers::new(flags, member));
+        let servers = Arc::new(servers::members::Servers::new(flags, member, &keyring));
         let answer = move |method, body| {
             let servers = servers.clone();
             async move { servers.answer(method, body).await }.boxed()
@@ -165,16 +189,20 @@ async fn serve(
     let informers = Informers::new(informers_shutdown.clone());
     let local = Local::new(handle.clone(), informers.clone());
     let mut components = Supervisor::default();
-    start_control_plane(&mut components, flags, &pki, &local)?;
-    let cluster = ForCluster {
-        flags: flags.clone(),
-        flag_values,
-        ca: pki.ca_certificate().to_owned(),
-        local: local.clone(),
-        advertised: flags.advertise_address.unwrap_or(node_ip),
-    };
-    let mut token_written = cluster.start(&mut components)?;
     let admin = component(&local, "system:isopod", &[SYSTEM_MASTERS], "isopod");
+    let reloader = Reloader::new(flags, &node_ips, handle.clone(), admin.kube(), configure, loaded)?;
+    let advertised = flags.advertise_address.unwrap_or(node_ip);
+    let running = credentials::Running {
+        node_name: node_name.clone(),
+        url: settings::url(advertised, flags.https_listen_port),
+        admin: admin.kube(),
+        reloader: reloader.clone(),
+    };
+    start_keys(&mut components, flags, &keyring, running);
+    start_control_plane(&mut components, flags, &pki, reloader.signers(), &local)?;
+    let cluster =
+        ForCluster { flags: flags.clone(), flag_values, reloader, local: local.clone(), advertised };
+    let mut token_written = cluster.start(&mut components)?;
     let data_dir = flags.data_dir.clone();
     components
         .keep_running("manifests", move |shutdown| manifests::run(data_dir.clone(), admin.clone(), shutdown));
@@ -193,10 +221,6 @@ async fn serve(
         let settings = flags.snapshots.clone();
         components.keep_running("snapshots", move |shutdown| saver.clone().run(settings.clone(), shutdown));
     }
-    let (server_flags, api) = (flags.clone(), handle.clone());
-    components.keep_running("maintenance", move |shutdown| {
-        maintenance::run(server_flags.clone(), api.clone(), node_ips.clone(), shutdown)
-    });
 
     tokio::spawn(residency::release_when_idle(apiserver_shutdown.clone()));
     let logs = vec![flags.log_file(), flags.data_dir.join("containerd/containerd.log")];
@@ -207,6 +231,10 @@ async fn serve(
     let failed = tokio::select! {
         () = &mut stop => None,
         ended = &mut apiserver => Some(ended),
+        () = keyring.left_out() => {
+            removed = true;
+            None
+        }
         () = opened.ended() => {
             removed = true;
             None
@@ -222,7 +250,7 @@ async fn serve(
         None => apiserver.await,
     };
     // These hold references to the store.
-    drop((local, informers, handle));
+    drop((local, informers, handle, keyring));
     opened.close().await;
     ended.context("the API server crashed")??;
     if removed {
@@ -232,6 +260,35 @@ async fn serve(
         );
     }
     Ok(())
+}
+
+/// Starts what renews and changes this server's keys: its maintenance, other servers' changes, and commands.
+fn start_keys(
+    components: &mut Supervisor,
+    flags: &ServerFlags,
+    keyring: &Arc<Keyring>,
+    running: credentials::Running,
+) {
+    let reloader = running.reloader.clone();
+    keyring.on_change(Box::new(move || {
+        let reloader = reloader.clone();
+        async move { reloader.reload().await }.boxed()
+    }));
+    let reloader = running.reloader.clone();
+    components.keep_running("maintenance", move |shutdown| maintenance::run(reloader.clone(), shutdown));
+    let following = keyring.clone();
+    components.keep_running("keyring", move |shutdown| {
+        let keyring = following.clone();
+        async move {
+            keyring.follow(shutdown).await;
+            Ok(())
+        }
+    });
+    let (data_dir, keyring) = (flags.data_dir.clone(), keyring.clone());
+    credentials::control::start(
+        components,
+        credentials::Operator { data_dir, keyring, running: Some(running) },
+    );
 }
 
 /// The certificates that the API server presents.
@@ -273,14 +330,7 @@ impl Certificates {
                 ..Subject::default()
             },
         )?;
-        let kubelet_client = pki.leaf(
-            "apiserver-kubelet-client",
-            &Subject {
-                common_name: "kube-apiserver-kubelet-client",
-                organizations: &[SYSTEM_MASTERS],
-                ..Subject::default()
-            },
-        )?;
+        let kubelet_client = pki.kubelet_client()?;
         let front_proxy = pki.front_proxy_client()?;
         Ok(Certificates { serving, kubelet_client, front_proxy })
     }
@@ -299,11 +349,12 @@ fn apiserver_config(
     config.secure_port = flags.https_listen_port;
     config.components = ["scheduler", "controller-manager"].map(|name| (name, Component::Within)).to_vec();
     let security = &mut config.security;
-    security.client_ca = Some(pki.ca_certificate().as_bytes().to_vec());
+    security.client_ca = Some(pki.trusted_cas().into_bytes());
+    security.revocable = Some(pki.holders().revocable());
     security.request_header_ca = Some(pki.front_proxy_ca_certificate().as_bytes().to_vec());
     security.proxy_client_certificate = Some(front_proxy.certificate.into_bytes());
     security.proxy_client_key = Some(front_proxy.key.into_bytes());
-    security.service_account_signing_key = Some(pki.service_account_key()?.into_bytes());
+    security.service_account_signing_key = Some(pki.service_account_key().into());
     security.service_account_issuers =
         vec![format!("https://kubernetes.default.svc.{}", flags.cluster_domain)];
     security.service_cidrs = flags.service_cidr.clone();
@@ -312,14 +363,17 @@ fn apiserver_config(
     flags.authorization.apply(&["Node", "RBAC"], security)?;
     config.kubelet.certificate = Some(kubelet_client.certificate.into_bytes());
     config.kubelet.key = Some(kubelet_client.key.into_bytes());
-    config.kubelet.ca = Some(pki.ca_certificate().as_bytes().to_vec());
+    config.kubelet.ca = Some(pki.trusted_cas().into_bytes());
     config.encryption = flags.encryption.config()?;
     config.audit = audit(flags)?;
     flags.control_plane.kube_apiserver(&mut config)?;
-    if flags.may_have_others() {
-        let password = servers::token::password(&flags.data_dir, pki.ca_certificate())?;
-        let (user, others) = (servers::token::JOINING, config.security.tokens.take().unwrap_or_default());
-        config.security.tokens = Some(format!("{password},{user},{user}\n{others}"));
+    config.security.service_account_keys.extend(pki.service_account_public_keys().map(Vec::from));
+    if let Some(password) = servers::token::password(&flags.data_dir, pki)? {
+        let name = servers::token::JOINING.to_owned();
+        config
+            .security
+            .own_tokens
+            .push((password, UserInfo { uid: name.clone(), name, ..UserInfo::default() }));
     }
     Ok(config)
 }
@@ -339,10 +393,7 @@ pub fn audit(flags: &ServerFlags) -> Result<Option<audit::Config>> {
 
 /// Keeps the administrator's kubeconfig up to date.
 pub fn write_kubeconfig(flags: &ServerFlags, pki: &Pki) -> Result<()> {
-    let subject =
-        Subject { common_name: kubeconfig::ADMIN, organizations: &[SYSTEM_MASTERS], ..Subject::default() };
-    let admin = pki.leaf("admin", &subject)?;
-    let text = pki::kubeconfig(&flags.local_url(), pki.ca_certificate(), kubeconfig::ADMIN, &admin);
+    let text = pki::kubeconfig(&flags.local_url(), pki.ca_certificate(), pki::holders::ADMIN, &pki.admin()?);
     if std::fs::read_to_string(&flags.write_kubeconfig).is_ok_and(|written| written == text) {
         return Ok(());
     }
@@ -374,7 +425,7 @@ pub fn service_account_clients(local: &Local) -> impl Fn(&str) -> Client + Send 
 struct ForCluster {
     flags: ServerFlags,
     flag_values: FlagValues,
-    ca: String,
+    reloader: Arc<Reloader>,
     local: Local,
     /// This server's advertise address.
     advertised: IpAddr,
@@ -388,13 +439,12 @@ impl ForCluster {
     /// node token file has been written.
     fn start(self, components: &mut Supervisor) -> Result<watch::Receiver<bool>> {
         let admin = component(&self.local, "system:isopod", &[SYSTEM_MASTERS], "isopod");
-        let (client, data_dir, ca) = (admin.clone(), self.flags.data_dir.clone(), self.ca.clone());
+        let reloader = self.reloader.clone();
         let (written, token_written) = watch::channel(false);
         components.keep_running("token", move |shutdown| {
-            let (client, data_dir, ca) = (client.clone(), data_dir.clone(), ca.clone());
-            let written = written.clone();
+            let (reloader, written) = (reloader.clone(), written.clone());
             async move {
-                token::keep_own(&client.kube(), &data_dir, &ca).await?;
+                reloader.keep_token().await?;
                 written.send_replace(true);
                 shutdown.cancelled().await;
                 Ok(())
@@ -433,12 +483,16 @@ impl ForCluster {
         let (client, this) = (admin.clone(), self.clone());
         components.keep_running("cluster-info", move |shutdown| {
             let (client, this) = (client.clone(), this.clone());
-            async move {
-                let server = settings::url(this.advertised, this.flags.https_listen_port);
-                cluster_info::publish(&client, &this.flags, &this.flag_values, &server, &this.ca).await?;
-                shutdown.cancelled().await;
-                Ok(())
-            }
+            with_signers(this.reloader.signers(), shutdown, move |signers, stop| {
+                let (client, this) = (client.clone(), this.clone());
+                async move {
+                    let server = settings::url(this.advertised, this.flags.https_listen_port);
+                    cluster_info::publish(&client, &this.flags, &this.flag_values, &server, &signers.ca)
+                        .await?;
+                    stop.cancelled().await;
+                    Ok(())
+                }
+            })
         });
         let reserved =
             approver::Reserved { servers: vec![self.advertised], services: self.flags.service_cidr.clone() };
@@ -459,6 +513,7 @@ fn start_control_plane(
     components: &mut Supervisor,
     flags: &ServerFlags,
     pki: &Pki,
+    signers: watch::Receiver<Signers>,
     local: &Local,
 ) -> Result<()> {
     let client = component(local, "system:kube-controller-manager", &[], "kube-controller-manager");
@@ -492,12 +547,16 @@ fn start_control_plane(
     defaults.extend(serving.clone());
     let mut config = flags.control_plane.kube_controller_manager(defaults, controllers)?;
     config.identity = flags.node_name()?;
-    if config.root_ca_file.is_none() {
-        config.root_ca = Some(pki.ca_certificate().to_owned());
-    }
     config.credentials = Some(kube_controller_manager::Credentials(Arc::new(service_account_clients(local))));
     components.keep_running("kube-controller-manager", move |shutdown| {
-        kube_controller_manager::run(config.clone(), client.clone(), shutdown)
+        let (config, client) = (config.clone(), client.clone());
+        with_signers(signers.clone(), shutdown, move |signers, stop| {
+            let mut config = config.clone();
+            if config.root_ca_file.is_none() {
+                config.root_ca = Some(signers.ca);
+            }
+            kube_controller_manager::run(config, client.clone(), stop)
+        })
     });
     let client = component(local, "system:kube-scheduler", &[], "kube-scheduler");
     let configuration = kube_scheduler::Configuration {

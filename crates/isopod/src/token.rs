@@ -13,12 +13,16 @@ use kube::config::KubeConfigOptions;
 
 use crate::agent::token::{pinned, split};
 use crate::cluster_info::JOINERS;
-use crate::output::print_line;
+use crate::credentials::{Request, control};
+use crate::output::{self, print_line};
 use crate::pki;
+use crate::settings::{DATA_DIR, RUN_DIR};
 
 const NAMESPACE: &str = "kube-system";
 const TYPE: &str = "bootstrap.kubernetes.io/token";
 const NAME_PREFIX: &str = "bootstrap-token-";
+/// The description by which the servers' own tokens are known.
+const OWN: &str = "The token in a server's data directory";
 
 #[derive(Debug, clap::Args)]
 pub struct Flags {
@@ -31,13 +35,12 @@ pub struct Flags {
         env = "KUBECONFIG"
     )]
     kubeconfig: PathBuf,
-    /// Ignored; accepted so that all commands take the same directory flags
-    #[allow(dead_code, reason = "accepted, not needed")]
-    #[arg(long, global = true, hide = true)]
-    data_dir: Option<PathBuf>,
-    #[allow(dead_code, reason = "accepted, not needed")]
-    #[arg(long, global = true, hide = true)]
-    run_dir: Option<PathBuf>,
+    /// The server's data directory, for rotate
+    #[arg(long, global = true, default_value = DATA_DIR, env = "ISOPOD_DATA_DIR")]
+    data_dir: PathBuf,
+    /// The run directory, which names the data directory of a running server
+    #[arg(long, global = true, hide = true, default_value = RUN_DIR, env = "ISOPOD_RUN_DIR")]
+    run_dir: PathBuf,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -64,10 +67,19 @@ pub enum Command {
         #[arg(required = true)]
         tokens: Vec<String>,
     },
+    /// Replace the server token and the servers' own node tokens, on all servers
+    Rotate {
+        /// The new server token [default: a random one]
+        #[arg(long)]
+        new_token: Option<String>,
+        /// The present server token; if given, it must be right
+        #[arg(short, long)]
+        token: Option<String>,
+    },
 }
 
 /// Parses a Go-style duration; days are also accepted.
-fn lifetime(text: &str) -> Result<Duration, String> {
+pub fn lifetime(text: &str) -> Result<Duration, String> {
     let wrong = || format!("{text:?}: expected a duration such as 30m, 24h, 1h30m or 7d");
     if text == "0" {
         return Ok(Duration::ZERO);
@@ -94,13 +106,16 @@ fn lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-pub async fn run(flags: &Flags, command: Command) -> Result<()> {
+async fn connect(flags: &Flags) -> Result<kube::Client> {
     let path = &flags.kubeconfig;
     let kubeconfig = client::kubeconfig::read(path).with_context(|| {
         format!("read {}; run this on a server, or pass its kubeconfig with --kubeconfig", path.display())
     })?;
     let config = kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
-    let client = kube::Client::try_from(config)?;
+    Ok(kube::Client::try_from(config)?)
+}
+
+pub async fn run(flags: &Flags, command: Command) -> Result<()> {
     match command {
         Command::Create { token, ttl, description, print_join_command } => {
             let (id, secret) = match token.as_deref().map(|t| (t, split(t))) {
@@ -112,6 +127,7 @@ pub async fn run(flags: &Flags, command: Command) -> Result<()> {
                     )
                 }
             };
+            let client = connect(flags).await?;
             let (server, ca) = reach(&client).await?;
             create(&client, &id, &secret, ttl, &description).await?;
             let token = pinned(&ca, &id, &secret);
@@ -121,11 +137,20 @@ pub async fn run(flags: &Flags, command: Command) -> Result<()> {
             }
             Ok(())
         }
-        Command::List => list(&client).await,
+        Command::List => list(&connect(flags).await?).await,
         Command::Delete { tokens } => {
+            let client = connect(flags).await?;
             for token in tokens {
                 delete(&client, &token).await?;
             }
+            Ok(())
+        }
+        Command::Rotate { new_token, token } => {
+            let data_dir = crate::certificates::data_dir(&flags.run_dir, &flags.data_dir);
+            if let Some(token) = token {
+                crate::servers::token::check(&data_dir, &token)?;
+            }
+            print_line!("{}", control::send(&data_dir, &Request::RotateToken { new: new_token }).await?);
             Ok(())
         }
     }
@@ -145,12 +170,7 @@ async fn reach(client: &kube::Client) -> Result<(String, String)> {
 }
 
 fn random() -> (String, String) {
-    let text = |n: usize| -> String {
-        (0..n)
-            .map(|_| char::from(b"abcdefghijklmnopqrstuvwxyz0123456789"[rand::random_range(0..36)]))
-            .collect()
-    };
-    (text(6), text(16))
+    (pki::random_text(6), pki::random_text(16))
 }
 
 async fn create(
@@ -189,26 +209,26 @@ async fn create(
     }
 }
 
-async fn list(client: &kube::Client) -> Result<()> {
+async fn all(client: &kube::Client) -> Result<Vec<Secret>> {
     let params = ListParams::default().fields(&format!("type={TYPE}"));
-    let secrets = Api::<Secret>::namespaced(client.clone(), NAMESPACE).list(&params).await?;
+    Ok(Api::<Secret>::namespaced(client.clone(), NAMESPACE).list(&params).await?.items)
+}
+
+async fn list(client: &kube::Client) -> Result<()> {
     let now = Timestamp::now();
     let mut rows = vec![["ID", "TTL", "EXPIRES", "USAGES", "DESCRIPTION"].map(str::to_owned)];
-    rows.extend(secrets.items.iter().map(|secret| row(secret, now)));
-    for row in &rows {
-        let width = |column: usize| rows.iter().map(|r| r[column].len()).max().unwrap_or(0);
-        let cells: Vec<String> =
-            row.iter().enumerate().map(|(i, cell)| format!("{cell:<0$}", width(i))).collect();
-        print_line!("{}", cells.join("   ").trim_end());
-    }
+    rows.extend(all(client).await?.iter().map(|secret| row(secret, now)));
+    print_line!("{}", output::table(&rows));
     Ok(())
 }
 
+fn field(secret: &Secret, name: &str) -> String {
+    let value = secret.data.as_ref().and_then(|data| data.get(name));
+    value.map(|value| String::from_utf8_lossy(&value.0).into_owned()).unwrap_or_default()
+}
+
 fn row(secret: &Secret, now: Timestamp) -> [String; 5] {
-    let field = |name: &str| {
-        let value = secret.data.as_ref().and_then(|d| d.get(name));
-        value.map(|v| String::from_utf8_lossy(&v.0).into_owned()).unwrap_or_default()
-    };
+    let field = |name: &str| field(secret, name);
     let expires = field("expiration");
     let left = match expires.parse::<Timestamp>() {
         _ if expires.is_empty() => "<forever>".into(),
@@ -251,7 +271,7 @@ pub fn file(data_dir: &Path) -> PathBuf {
 /// is replaced with a new one.
 pub async fn keep_own(client: &kube::Client, data_dir: &Path, ca: &str) -> Result<()> {
     let path = file(data_dir);
-    let stored = std::fs::read_to_string(&path).unwrap_or_default();
+    let stored = pki::files::read(&path)?.unwrap_or_default();
     let credential = stored.trim().rsplit("::").next().unwrap_or_default();
     if let Some((id, secret)) = split(credential) {
         let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
@@ -264,8 +284,23 @@ pub async fn keep_own(client: &kube::Client, data_dir: &Path, ca: &str) -> Resul
         }
     }
     let (id, secret) = random();
-    create(client, &id, &secret, Duration::ZERO, "The token in a server's data directory").await?;
+    create(client, &id, &secret, Duration::ZERO, OWN).await?;
     pki::write_private(&path, &format!("{}\n", pinned(ca, &id, &secret)))
+}
+
+/// Deletes the own tokens of all servers, those of removed servers too.
+pub async fn delete_own(client: &kube::Client) -> Result<()> {
+    let secrets: Api<Secret> = Api::namespaced(client.clone(), NAMESPACE);
+    for secret in all(client).await?.iter().filter(|secret| field(secret, "description") == OWN) {
+        match secrets
+            .delete(secret.metadata.name.as_deref().unwrap_or_default(), &DeleteParams::default())
+            .await
+        {
+            Err(kube::Error::Api(status)) if status.code == 404 => {}
+            outcome => outcome.map(drop).context("delete a server's node token")?,
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]

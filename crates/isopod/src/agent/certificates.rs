@@ -7,14 +7,22 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
-use kube::api::{Api, ObjectMeta, PostParams};
+use k8s_openapi::api::core::v1::Node;
+use kube::api::{Api, ObjectMeta, Patch, PatchParams, PostParams};
 use tokio::time::Instant;
 
+use crate::pki::certificate::{blocks, is_signed_by, public_key};
+use crate::pki::files::{self, Locked};
 use crate::pki::{self, Pair, Subject};
 
 /// The signers of the kubelet's client certificate and of its serving certificate.
 pub const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
+/// On a Node after a rotation of the CA: the [`issuer_id`] of the CA that all of its certificates are from.
+pub const ISSUER_ANNOTATION: &str = "isopod.io/certificate-authority";
+const AUTHORITIES: &str = "ca.crt";
+/// CAs that the cluster has revoked. They are not trusted, but show that a token which pins one is not another cluster's.
+const FORMER_AUTHORITIES: &str = "former-ca.pem";
 const ISSUED_WITHIN: Duration = Duration::from_secs(60);
 /// The longest interval between checks of the files: clocks jump, machines suspend, and administrators delete files to
 /// force a renewal.
@@ -76,14 +84,19 @@ pub struct Certificates {
 impl Certificates {
     /// The certificate, if it is there, names this node at its addresses, and has not expired.
     pub fn stored(&self, identity: Identity) -> Option<Pair> {
-        let read = |ending: &str| std::fs::read_to_string(self.path(identity, ending));
-        let pair = Pair { certificate: read("crt").ok()?, key: read("key").ok()? };
+        let directory = Locked::open(&self.directory).ok()?;
+        let read = |ending: &str| directory.read(&format!("{}.{ending}", identity.file())).ok().flatten();
+        let pair = Pair { certificate: read("crt")?, key: read("key")? };
         self.with_subject(identity, |subject| pki::names(&pair.certificate, subject)).then_some(pair)
     }
 
-    /// The cluster's CA bundle in PEM; empty before the machine has joined.
+    /// The CAs that the cluster has or had, in PEM, by which to recognize its tokens; empty before the machine has joined.
     pub fn authorities(&self) -> String {
-        std::fs::read_to_string(self.directory.join("ca.crt")).unwrap_or_default()
+        self.text(AUTHORITIES) + &self.text(FORMER_AUTHORITIES)
+    }
+
+    fn text(&self, name: &str) -> String {
+        std::fs::read_to_string(self.directory.join(name)).unwrap_or_default()
     }
 
     pub fn path(&self, identity: Identity, ending: &str) -> PathBuf {
@@ -97,9 +110,9 @@ impl Certificates {
             .await
             .with_context(|| format!("request the certificate {} of node {}", identity.file(), self.node))?;
         let pair = Pair { certificate, key };
-        // Write the key first: a reader between the two writes sees a mismatch and retries.
-        pki::write_private(&self.path(identity, "key"), &pair.key)?;
-        pki::write_private(&self.path(identity, "crt"), &pair.certificate)?;
+        let file =
+            |ending: &str, text: &String| (format!("{}.{ending}", identity.file()), Some(text.clone()));
+        files::commit(&self.directory, &[file("crt", &pair.certificate), file("key", &pair.key)].into())?;
         Ok(pair)
     }
 
@@ -130,8 +143,10 @@ impl Certificates {
     /// Renews the certificates that are due. Returns those renewed and the delay until the next check.
     pub async fn renew_due(&self, client: &kube::Client) -> (Vec<Identity>, Duration) {
         let (mut renewed, mut next) = (Vec::new(), CHECK_INTERVAL);
+        let bundle = self.text(AUTHORITIES);
         for identity in Identity::ALL {
-            let left = self.stored(identity).and_then(|p| pki::renew_in(&p.certificate)).unwrap_or_default();
+            let stored = self.stored(identity).filter(|pair| !is_from_earlier_ca(&pair.certificate, &bundle));
+            let left = stored.and_then(|p| pki::renew_in(&p.certificate)).unwrap_or_default();
             if !left.is_zero() {
                 next = next.min(left);
                 continue;
@@ -149,19 +164,49 @@ impl Certificates {
                 }
             }
         }
+        if let Err(error) = self.report_issuer(client, &bundle).await {
+            tracing::debug!("failed to report the CA of this node's certificates: {error:#}");
+        }
         // Certificates that are due at once must not be requested in a tight loop.
         (renewed, next.max(Duration::from_secs(1)))
+    }
+
+    /// Tells the servers that this node no longer depends on the earlier CAs of `bundle`.
+    async fn report_issuer(&self, client: &kube::Client, bundle: &str) -> Result<()> {
+        let is_new =
+            |identity| self.stored(identity).is_some_and(|pair| is_signed_by(&pair.certificate, bundle));
+        if blocks(bundle).len() > 1 && Identity::ALL.into_iter().all(is_new) {
+            let patch =
+                serde_json::json!({"metadata": {"annotations": {ISSUER_ANNOTATION: issuer_id(bundle)}}});
+            let (nodes, params, patch) =
+                (Api::<Node>::all(client.clone()), PatchParams::default(), Patch::Merge(patch));
+            tokio::time::timeout(RETRY_AFTER, nodes.patch(&self.node, &params, &patch)).await??;
+        }
+        Ok(())
     }
 
     /// Creates the directory. Unless `keep` is set, deletes existing certificates, which are another cluster's.
     pub fn prepare(&self, keep: bool) -> Result<()> {
         if !keep {
-            for identity in Identity::ALL {
-                let _ = std::fs::remove_file(self.path(identity, "crt"));
+            let authorities = [AUTHORITIES, FORMER_AUTHORITIES].map(|name| self.directory.join(name));
+            for path in
+                Identity::ALL.map(|identity| self.path(identity, "crt")).into_iter().chain(authorities)
+            {
+                let _ = std::fs::remove_file(path);
             }
         }
         pki::make_directory(&self.directory)
     }
+}
+
+/// Identifies the CA that signs, the first of a bundle.
+pub fn issuer_id(bundle: &str) -> String {
+    pki::fingerprint(&public_key(bundle).unwrap_or_default())
+}
+
+/// Whether a certificate is from a CA of the bundle that no longer signs. One from a foreign signer is not.
+fn is_from_earlier_ca(certificate: &str, bundle: &str) -> bool {
+    !is_signed_by(certificate, bundle) && blocks(bundle).iter().any(|ca| is_signed_by(certificate, ca))
 }
 
 /// Submits a CSR to one of the cluster's signers and waits for the certificate.
@@ -218,10 +263,41 @@ pub struct Denied(String);
 
 /// Writes the CA bundle to `directory`. Returns whether it changed.
 pub fn write_authorities(directory: &Path, bundle: &str) -> Result<bool> {
-    let path = directory.join("ca.crt");
-    if std::fs::read_to_string(&path).is_ok_and(|stored| stored == bundle) {
+    let directory = Locked::open(directory)?;
+    let stored = directory.read(AUTHORITIES)?.unwrap_or_default();
+    if stored == bundle {
         return Ok(false);
     }
-    pki::write_private(&path, bundle)?;
+    let (mut former, kept) = (blocks(&stored), blocks(bundle));
+    former.extend(blocks(&directory.read(FORMER_AUTHORITIES)?.unwrap_or_default()));
+    former.retain(|ca| !kept.contains(ca));
+    let changes = [
+        (AUTHORITIES, Some(bundle.to_owned())),
+        (FORMER_AUTHORITIES, (!former.is_empty()).then(|| former.concat())),
+    ];
+    directory.commit(&changes.map(|(name, text)| (name.to_owned(), text)).into())?;
     Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::token::{Token, pinned};
+    use super::*;
+    use crate::pki::authority::Authority;
+
+    #[test]
+    fn a_token_that_pins_a_revoked_ca_is_not_taken_for_another_clusters() {
+        let directory = tempfile::tempdir().unwrap();
+        let certificates =
+            Certificates { directory: directory.path().to_owned(), node: "n".into(), addresses: Vec::new() };
+        let [old, new] = [(); 2].map(|()| Authority::Cluster.successor().unwrap().certificate);
+        let token = Token::parse(&pinned(&old, "abcdef", "0123456789abcdef"), &[]).unwrap();
+        for bundle in [old.clone(), format!("{new}{old}"), new.clone()] {
+            assert!(write_authorities(directory.path(), &bundle).unwrap());
+            assert!(token.is_for(&certificates.authorities()));
+        }
+        assert_eq!(certificates.text(AUTHORITIES), new);
+        certificates.prepare(false).unwrap();
+        assert!(!token.is_for(&certificates.authorities()));
+    }
 }

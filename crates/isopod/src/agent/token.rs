@@ -11,6 +11,8 @@ use ring::{digest, hmac};
 use x509_parser::pem::Pem;
 
 const PREFIX: &str = "K10";
+/// Earlier releases pinned the whole bundle, which each rotation adds to. The bound is for bundles of impostors.
+const ROTATIONS_MAX: usize = 100;
 const PUBLIC_KEY_PREFIX: &str = "sha256:";
 
 #[derive(Clone)]
@@ -37,10 +39,12 @@ impl Pin {
         is_hash(&hash).then_some((Pin::Certificate(hash), credential))
     }
 
-    /// Whether the pin matches one CA of this PEM bundle, or the whole bundle.
+    /// Whether the pin matches one CA of this PEM bundle, or the bundle as it is or was before rotations.
     pub fn is_among(&self, authorities: &str) -> bool {
         let is = |pem: &str| matches!(self, Pin::Certificate(hash) if *hash == certificate_hash(pem));
+        let bundle = crate::pki::certificate::blocks(authorities);
         is(authorities)
+            || (1..bundle.len().min(ROTATIONS_MAX)).any(|rotations| is(&bundle[rotations..].concat()))
             || certificates(authorities).any(|(text, pem)| {
                 is(&text)
                     || matches!(self, Pin::PublicKey(hash) if public_key_hash(&pem).as_ref() == Some(hash))
@@ -139,13 +143,14 @@ impl Token {
     }
 }
 
-/// A token that pins the authority `ca`, in PEM.
+/// A token that pins the first CA of the PEM bundle `ca`.
 pub fn pinned(ca: &str, id: &str, secret: &str) -> String {
     pinned_credential(ca, &format!("{id}.{secret}"))
 }
 
 pub fn pinned_credential(ca: &str, credential: &str) -> String {
-    format!("{PREFIX}{}::{credential}", certificate_hash(ca))
+    let first = certificates(ca).next().map(|(text, _)| text);
+    format!("{PREFIX}{}::{credential}", certificate_hash(first.as_deref().unwrap_or(ca)))
 }
 
 /// The two parts of `<id>.<secret>`.

@@ -1,7 +1,7 @@
 //! The membership endpoint on the API server: servers and administrators use it to list, add and remove servers.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -17,6 +17,7 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use crate::keyring::{self, Keyring};
 use crate::pki;
 use crate::settings::ServerFlags;
 
@@ -68,13 +69,15 @@ pub struct Servers {
     flags: ServerFlags,
     /// `None` with an external datastore.
     member: Option<Arc<Member>>,
+    /// Weak, because the keyring holds the API server, which holds this.
+    keyring: Weak<Keyring>,
     /// One change at a time.
     changing: Mutex<()>,
 }
 
 impl Servers {
-    pub fn new(flags: &ServerFlags, member: Option<Arc<Member>>) -> Servers {
-        Servers { flags: flags.clone(), member, changing: Mutex::default() }
+    pub fn new(flags: &ServerFlags, member: Option<Arc<Member>>, keyring: &Arc<Keyring>) -> Servers {
+        Servers { flags: flags.clone(), member, keyring: Arc::downgrade(keyring), changing: Mutex::default() }
     }
 
     pub async fn answer(&self, method: Method, body: Bytes) -> Result<Value, Status> {
@@ -124,15 +127,12 @@ impl Servers {
         let encryption =
             encryption.map(std::fs::read_to_string).transpose().map_err(|error| failed(error.into()))?;
         tracing::info!(server = joining.name, url = joining.url, "a server is joining");
-        Ok(Joined { files: pki::shared(&self.flags.pki_dir()), settings, encryption, initial })
+        let files = pki::shared(&self.flags.pki_dir()).map_err(failed)?;
+        Ok(Joined { files, settings, encryption, initial })
     }
 
     async fn remove(&self, removal: Removal) -> Result<Vec<Server>, Status> {
-        let Some(member) = &self.member else {
-            return Err(Status::bad_request(
-                "the cluster uses an external datastore, which does not track server membership",
-            ));
-        };
+        let Some(member) = &self.member else { return self.leave_out(&removal.name).await };
         let _one = self.changing.lock().await;
         let mut records = member.engine.members().into_iter();
         let Some(record) =
@@ -144,6 +144,23 @@ impl Servers {
         with_retries(|| member.member_remove(record.id)).await.map_err(|why| refused(why.message()))?;
         tracing::info!(server = record.name, "removed a server from the cluster");
         self.list().await
+    }
+
+    /// Removes a server that uses an external datastore: it gets no more keys, and therefore stops.
+    async fn leave_out(&self, name: &str) -> Result<Vec<Server>, Status> {
+        let keyring =
+            self.keyring.upgrade().ok_or_else(|| Status::service_unavailable("the server is stopping"))?;
+        let refused = |error: keyring::Error| Status::conflict("servers", "isopod.io", name, error);
+        keyring.leave_out(name).await.map_err(refused)?;
+        tracing::info!(server = name, "removed a server from the cluster");
+        let server = |state: keyring::ServerState| Server {
+            name: state.server.name,
+            url: String::new(),
+            votes: false,
+            leads: false,
+            answers: state.running,
+        };
+        Ok(keyring.servers().await.map_err(refused)?.into_iter().map(server).collect())
     }
 }
 

@@ -4,14 +4,18 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::agent::token::{Pin, pinned_credential};
-use crate::pki;
+use crate::keyring::Keyring;
+use crate::pki::{self, Pki, SERVER_PASSWORD, files};
 use crate::settings::ServerFlags;
 
 const USER: &str = "server:";
 const PASSWORD_LENGTH: usize = 32;
+/// A chosen password below this length gets a warning.
+const PASSWORD_SHORT: usize = 16;
+const PASSWORD_MAX: usize = 512;
 
 /// The identity that a joining server authenticates as.
 pub const JOINING: &str = "system:isopod:server";
@@ -26,8 +30,7 @@ impl ServerToken {
         let read = Pin::split(text.trim());
         if let Some((pin, credential)) = read
             && let Some(password) = credential.strip_prefix(USER)
-            && !password.is_empty()
-            && password.bytes().all(|b| b.is_ascii_alphanumeric())
+            && is_password(password)
         {
             return Ok(ServerToken { password: password.to_owned(), pin });
         }
@@ -43,8 +46,20 @@ impl ServerToken {
     }
 
     pub fn write(&self, data_dir: &Path, authorities: &str) -> Result<()> {
-        let text = pinned_credential(authorities, &format!("{USER}{}", self.password));
-        pki::write_private(&file(data_dir), &format!("{text}\n"))
+        write(data_dir, authorities, &self.password)
+    }
+}
+
+/// Whether it can be sent as a bearer token.
+fn is_password(text: &str) -> bool {
+    (1..=PASSWORD_MAX).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic())
+}
+
+fn write(data_dir: &Path, authorities: &str, password: &str) -> Result<()> {
+    let text = pinned_credential(authorities, &format!("{USER}{password}")) + "\n";
+    match files::read(&file(data_dir))?.as_ref() == Some(&text) {
+        true => Ok(()),
+        false => pki::write_private(&file(data_dir), &text),
     }
 }
 
@@ -68,29 +83,122 @@ pub fn given(flags: &ServerFlags) -> Result<ServerToken> {
     ServerToken::parse(&text)
 }
 
-/// The password of this cluster's token, generated if missing.
-pub fn password(data_dir: &Path, authorities: &str) -> Result<String> {
-    if let Ok(text) = std::fs::read_to_string(file(data_dir)) {
-        let path = file(data_dir);
-        return Ok(ServerToken::parse(&text).with_context(|| format!("read {}", path.display()))?.password);
+pub fn random_password() -> String {
+    pki::random_text(PASSWORD_LENGTH)
+}
+
+/// The password of a token that the user chose: a full server token, or any text.
+pub fn chosen_password(text: &str) -> Result<String> {
+    let text = text.trim();
+    if Pin::split(text).is_some() {
+        return Ok(ServerToken::parse(text)?.password);
     }
-    let letter = |_| char::from(b"abcdefghijklmnopqrstuvwxyz0123456789"[rand::random_range(0..36)]);
-    let password: String = (0..PASSWORD_LENGTH).map(letter).collect();
-    ServerToken::parse(&pinned_credential(authorities, &format!("{USER}{password}")))?
-        .write(data_dir, authorities)?;
-    Ok(password)
+    ensure!(is_password(text), "a token has 1 to {PASSWORD_MAX} printable ASCII characters, and no space");
+    if text.len() < PASSWORD_SHORT {
+        tracing::warn!("the chosen token is short, and whoever guesses it controls the cluster");
+    }
+    Ok(text.to_owned())
+}
+
+/// Fails unless `text` is this server's token.
+pub fn check(data_dir: &Path, text: &str) -> Result<()> {
+    let present = files::read(&data_dir.join("pki").join(SERVER_PASSWORD))?;
+    ensure!(
+        present == Some(chosen_password(text)?),
+        "--token is not the token in {}",
+        file(data_dir).display()
+    );
+    Ok(())
+}
+
+/// At the start: gives a cluster without a server token the one that the user chose, or a random one if it may have
+/// further servers. A token that was lost is not replaced unasked, because the other servers still have it.
+pub fn prepare(flags: &ServerFlags, pki: &Pki) -> Result<()> {
+    let (data_dir, path) = (&flags.data_dir, pki.path(SERVER_PASSWORD));
+    // With --server, the token is that of the join.
+    let chosen = match (&flags.server, &flags.token, &flags.token_file) {
+        (None, Some(token), _) => Some(chosen_password(token).context("--token")),
+        (None, None, Some(path)) => {
+            let text = std::fs::read_to_string(path).map_err(anyhow::Error::from);
+            Some(
+                text.and_then(|text| chosen_password(&text))
+                    .with_context(|| format!("--token-file {}", path.display())),
+            )
+        }
+        _ => None,
+    };
+    let stored = files::read(&path)?;
+    let present = match (&stored, files::read(&file(data_dir))?) {
+        (None, Some(token)) => Some(
+            ServerToken::parse(&token)
+                .with_context(|| format!("read {}", file(data_dir).display()))?
+                .password,
+        ),
+        _ => stored.clone(),
+    };
+    let password = match (present, chosen) {
+        (Some(present), chosen) => {
+            if chosen.is_some_and(|chosen| chosen.ok().as_ref() != Some(&present)) {
+                tracing::warn!(
+                    "the configured token is not used, because the cluster has another. To change it: isopod token rotate \
+                     --new-token TOKEN"
+                );
+            }
+            present
+        }
+        (None, _) if super::is_member(data_dir) || Keyring::was_shared(data_dir) => {
+            tracing::warn!(
+                "{} is missing, so no server can join through this one. Copy it from another server, or run: isopod token \
+                 rotate",
+                file(data_dir).display()
+            );
+            return Ok(());
+        }
+        (None, Some(chosen)) => chosen?,
+        (None, None) if flags.may_have_others() => random_password(),
+        (None, None) => return Ok(()),
+    };
+    if stored.is_none() {
+        pki::write_private(&path, &password)?;
+    }
+    write(data_dir, pki.ca_certificate(), &password)
+}
+
+/// The password of the cluster's token, if it has one. Keeps the file `server-token` up to date.
+pub fn password(data_dir: &Path, pki: &Pki) -> Result<Option<String>> {
+    let path = pki.path(SERVER_PASSWORD);
+    let Some(password) = files::read(&path)? else { return Ok(None) };
+    ensure!(is_password(&password), "{} is damaged. Copy it from another server", path.display());
+    write(data_dir, pki.ca_certificate(), &password)?;
+    Ok(Some(password))
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser as _;
+
     use super::*;
+
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        flags: ServerFlags,
+    }
+
+    /// The password after a start with these flags.
+    fn start(data_dir: &Path, flags: &[&str]) -> Result<Option<String>> {
+        let line =
+            ["server", "--data-dir", data_dir.to_str().unwrap()].into_iter().chain(flags.iter().copied());
+        let pki = Pki::open(&data_dir.join("pki"))?;
+        prepare(&Line::parse_from(line).flags, &pki)?;
+        password(data_dir, &pki)
+    }
 
     #[test]
     fn only_server_tokens_let_servers_join() {
         let directory = tempfile::tempdir().unwrap();
-        let authority = crate::pki::Pki::open(directory.path()).unwrap().ca_certificate().to_owned();
-        let password = password(directory.path(), &authority).unwrap();
-        assert_eq!(super::password(directory.path(), &authority).unwrap(), password, "it is kept");
+        let password = start(directory.path(), &["--cluster-init"]).unwrap().unwrap();
+        let authority = Pki::open(&directory.path().join("pki")).unwrap().ca_certificate().to_owned();
         let token = std::fs::read_to_string(file(directory.path())).unwrap();
         let read = ServerToken::parse(&token).unwrap();
         assert_eq!(read.password, password);
@@ -104,5 +212,37 @@ mod tests {
         ] {
             assert!(ServerToken::parse(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn the_first_chosen_token_becomes_the_clusters() {
+        let directory = tempfile::tempdir().unwrap();
+        assert_eq!(start(directory.path(), &[]).unwrap(), None);
+        assert!(start(directory.path(), &["--token", "two words"]).is_err());
+        for token in ["chosen-in-advance", "another-one-later"] {
+            assert_eq!(start(directory.path(), &["--token", token]).unwrap().unwrap(), "chosen-in-advance");
+        }
+        check(directory.path(), &std::fs::read_to_string(file(directory.path())).unwrap()).unwrap();
+    }
+
+    #[test]
+    fn a_lost_or_unreadable_token_is_not_replaced() {
+        let directory = tempfile::tempdir().unwrap();
+        let start = || start(directory.path(), &["--cluster-init"]);
+        let (first, token, password) =
+            (start().unwrap(), file(directory.path()), directory.path().join("pki").join(SERVER_PASSWORD));
+        // Earlier releases have only the token's file.
+        for lost in [&password, &token] {
+            std::fs::remove_file(lost).unwrap();
+            assert_eq!(start().unwrap(), first);
+        }
+        std::fs::remove_file(&password).unwrap();
+        std::fs::remove_file(&token).unwrap();
+        std::os::unix::fs::symlink(directory.path().join("not-mounted/token"), &token).unwrap();
+        assert!(start().is_err() && token.is_symlink());
+        std::fs::remove_file(&token).unwrap();
+        pki::make_directory(&directory.path().join(crate::keyring::DIRECTORY)).unwrap();
+        std::fs::write(directory.path().join("keyring/server.key"), "").unwrap();
+        assert_eq!(start().unwrap(), None);
     }
 }

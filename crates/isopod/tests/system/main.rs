@@ -10,6 +10,7 @@ mod claims;
 mod cluster;
 mod commands;
 mod components;
+mod credentials;
 mod devices;
 mod dual_stack;
 mod example;
@@ -79,6 +80,14 @@ const SCENARIOS: &[Scenario] = &[
     (
         "nodes_renew_certificates_before_they_expire",
         certificates::nodes_renew_certificates_before_they_expire,
+    ),
+    (
+        "a_colleagues_kubeconfig_is_limited_and_can_be_revoked",
+        credentials::a_colleagues_kubeconfig_is_limited_and_can_be_revoked,
+    ),
+    (
+        "nothing_that_a_removed_server_held_stays_valid",
+        credentials::nothing_that_a_removed_server_held_stays_valid,
     ),
     ("etcd_members_outlive_every_fault", members::etcd_members_outlive_every_fault),
     ("servers_join_with_their_own_token_only", servers::servers_join_with_their_own_token_only),
