@@ -1,5 +1,7 @@
 //! Helpers to collect field errors, and name and format checks shared by many kinds.
 
+use std::net::IpAddr;
+
 use apimachinery::status::{FieldError, FieldErrorKind};
 use apimachinery::validation;
 pub use apimachinery::validation::{
@@ -160,6 +162,35 @@ pub fn is_ip(text: &str) -> bool {
     validation::parse_ip(text).is_some()
 }
 
+/// An address that every parser reads the same way.
+pub fn ip(errors: &mut Errors, text: &str, path: &Path<'_>) {
+    let why = match text.parse::<IpAddr>() {
+        Ok(ip) if ip.to_canonical() == ip => return,
+        Ok(_) => "must not be an IPv4-mapped IPv6 address",
+        Err(_) if is_ip(text) => "must not have leading 0s",
+        Err(_) => "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)",
+    };
+    errors.invalid(path, text, why);
+}
+
+/// A network that every parser reads the same way.
+pub fn cidr(errors: &mut Errors, text: &str, path: &Path<'_>) {
+    let network = validation::parse_cidr(text).and_then(|(ip, length)| ipnet::IpNet::new(ip, length).ok());
+    let (address, length) = text.split_once('/').unwrap_or_default();
+    let why = match network {
+        None => "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
+        Some(network) if address.parse::<IpAddr>().is_err() || length != network.prefix_len().to_string() => {
+            "must not have leading 0s in IP or prefix length"
+        }
+        Some(network) if network.addr().to_canonical() != network.addr() => {
+            "must not have an IPv4-mapped IPv6 address"
+        }
+        Some(network) if network != network.trunc() => "must not have bits set beyond the prefix length",
+        Some(_) => return,
+    };
+    errors.invalid(path, text, why);
+}
+
 /// Validates a path segment.
 pub fn path_segment(s: &str) -> Vec<String> {
     match s {
@@ -170,4 +201,33 @@ pub fn path_segment(s: &str) -> Vec<String> {
 
 pub fn path_segment_prefix(s: &str) -> Vec<String> {
     ['/', '%'].iter().filter(|c| s.contains(**c)).map(|c| format!("may not contain '{c}'")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ambiguous_addresses_and_networks_are_refused() {
+        for (text, want) in [
+            ("10.0.0.1", ""),
+            ("2001:DB8::1", ""),
+            ("010.0.0.1", "must not have leading 0s"),
+            ("::ffff:10.0.0.1", "must not be an IPv4-mapped"),
+            ("10.0.0", "must be a valid IP"),
+            ("0.0.0.0/0", ""),
+            ("fd00::/64", ""),
+            ("010.0.0.0/8", "must not have leading 0s"),
+            ("10.0.0.0/08", "must not have leading 0s"),
+            ("::ffff:10.0.0.0/104", "must not have an IPv4-mapped"),
+            ("10.0.0.1/8", "must not have bits set"),
+            ("10.0.0.0/33", "must be a valid CIDR"),
+        ] {
+            let mut errors = Errors::new();
+            let check = if text.contains('/') { cidr } else { ip };
+            check(&mut errors, text, &Path::ROOT);
+            let got = errors.first().map_or("", |error| &error.detail);
+            assert!(got.starts_with(want) && got.is_empty() == want.is_empty(), "{text}: {got}");
+        }
+    }
 }

@@ -238,6 +238,18 @@ impl Rules {
         }
     }
 
+    /// Validates an update, except for the invalid values that it keeps. An object that was stored under laxer rules must
+    /// stay writable, or it could not even lose its finalizers.
+    fn new_errors(&self, validate: impl Fn(&Value, &Value) -> Errors, new: &Value, old: &Value) -> Errors {
+        let mut errors = validate(new, old);
+        if !errors.is_empty() {
+            let mut stored = (self.validate)(old);
+            stored.extend((self.validate_status_update)(old, old));
+            errors.retain(|error| !stored.contains(error));
+        }
+        errors
+    }
+
     fn count_generation(&self, new: &mut Value, old: &Value) {
         if self.generation.iter().any(|path| !equality::same_at(new, old, path)) {
             new.put("metadata.generation", old.int("metadata.generation") + 1);
@@ -353,14 +365,14 @@ impl Rules {
         if self.revalidates {
             crate::meta::revalidate(&mut errors, new.at("metadata"), old.at("metadata"), self.name);
         }
-        errors.extend((self.validate_update)(new, old));
+        errors.extend(self.new_errors(self.validate_update, new, old));
         errors
     }
 
     pub fn validate_status_update(&self, new: &Value, old: &Value) -> Errors {
         let mut errors = crate::meta::validate_update(new.at("metadata"), old.at("metadata"));
         self.finalizers(&mut errors, new);
-        errors.extend((self.validate_status_update)(new, old));
+        errors.extend(self.new_errors(self.validate_status_update, new, old));
         errors
     }
 
@@ -373,7 +385,7 @@ impl Rules {
                 if self.revalidates {
                     crate::meta::revalidate(&mut errors, new.at("metadata"), old.at("metadata"), self.name);
                 }
-                errors.extend(validate(subresource, new, old));
+                errors.extend(self.new_errors(|new, old| validate(subresource, new, old), new, old));
                 errors
             }
         }
@@ -524,5 +536,18 @@ mod tests {
             assert_eq!(pods.graceful_deletion(&pod, requested), want);
         }
         assert_eq!(strategy("", "secrets").graceful_deletion(&json!({}), Some(3)), None);
+    }
+
+    #[test]
+    fn an_update_may_keep_an_invalid_value_but_add_none() {
+        let rules = strategy("", "endpoints");
+        let endpoints = |ips: &[&str]| {
+            let addresses: Vec<Value> = ips.iter().map(|ip| serde_json::json!({"ip": ip})).collect();
+            serde_json::json!({"metadata": {"name": "e", "namespace": "n"}, "subsets": [{"addresses": addresses}]})
+        };
+        let old = endpoints(&["010.0.0.1"]);
+        assert_eq!(rules.validate(&old).len(), 1);
+        assert_eq!(rules.validate_update(&endpoints(&["010.0.0.1", "10.0.0.2"]), &old), []);
+        assert_eq!(rules.validate_update(&endpoints(&["010.0.0.1", "010.0.0.2"]), &old).len(), 1);
     }
 }

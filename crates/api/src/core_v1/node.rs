@@ -47,13 +47,7 @@ pub fn validate(node: &Value) -> Errors {
     let path = spec.child("podCIDRs");
     let ranges: Vec<&str> = node.list("spec.podCIDRs").iter().filter_map(Value::as_str).collect();
     for (i, range) in ranges.iter().enumerate() {
-        if apimachinery::validation::parse_cidr(range).is_none() {
-            errors.invalid(
-                &path.index(i),
-                *range,
-                "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
-            );
-        }
+        check::cidr(&mut errors, range, &path.index(i));
     }
     if ranges.len() > 2 || (ranges.len() == 2 && ranges[0].contains(':') == ranges[1].contains(':')) {
         errors.invalid(&path, ranges, "may specify no more than one CIDR for each IP family");

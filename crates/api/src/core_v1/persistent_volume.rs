@@ -185,9 +185,23 @@ pub fn validate_claim_update(new: &Value, old: &Value) -> Errors {
     if was.text("volumeName").is_empty() {
         now.remove("volumeName");
     }
-    // A class may be given to a claim that had none.
-    if !was.has("storageClassName") {
+    // Quotas count a claim by its class, which the annotation overrides. A class may be given to a claim that had none, or
+    // move from the annotation to the field.
+    const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+    let [annotated, was_annotated] =
+        [new, old].map(|claim| claim.at("metadata.annotations").get_or_null(CLASS));
+    let gets_class = !was.has("storageClassName")
+        && now.has("storageClassName")
+        && (was_annotated.is_null() || was_annotated == now.at("storageClassName"));
+    if gets_class {
         now.remove("storageClassName");
+    }
+    if !(gets_class && annotated.is_null()) {
+        errors.immutable_text(
+            &Path::new("metadata").child("annotations").child(CLASS),
+            annotated,
+            was_annotated,
+        );
     }
     if bound {
         now.copy_from(was, "resources.requests.storage");
@@ -364,7 +378,8 @@ pub fn volume_spec(errors: &mut Errors, spec: &Value, name: &str, inline: bool, 
         }
     }
     volume_source(errors, spec, name, path);
-    if spec.text("hostPath.path") == "/" && policy == "Recycle" {
+    let host = spec.text("hostPath.path");
+    if policy == "Recycle" && host.starts_with('/') && host.split('/').all(|part| matches!(part, "" | ".")) {
         errors.forbidden(&policy_path, "may not be 'recycle' for a hostPath mount of '/'");
     }
     if inline {
@@ -521,5 +536,15 @@ mod tests {
             texts(&validate_volume(&volume)),
             ["spec.nodeAffinity: Required value: Local volume requires node affinity"]
         );
+    }
+
+    #[test]
+    fn the_root_directory_cannot_be_recycled_in_any_spelling() {
+        for (path, accepted) in [("/", false), ("//", false), ("/./", false), ("/a/..", false), ("/a", true)]
+        {
+            let volume = json!({"spec": {"accessModes": ["ReadWriteOnce"], "capacity": {"storage": "1Gi"},
+                "persistentVolumeReclaimPolicy": "Recycle", "hostPath": {"path": path}}});
+            assert_eq!(validate_volume(&volume).is_empty(), accepted, "{path}");
+        }
     }
 }

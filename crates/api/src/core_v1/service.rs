@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::check::{self, Report};
-use crate::core_v1::pod::{self, container};
+use crate::core_v1::pod::container;
 use crate::equality;
 use crate::meta;
 use crate::path::Path;
@@ -255,7 +255,7 @@ pub fn validate(service: &Value) -> Errors {
         }
         numbers.push(number);
     }
-    balancer(&mut errors, spec);
+    balancer(&mut errors, service);
     traffic(&mut errors, service);
     errors
 }
@@ -352,7 +352,7 @@ fn addresses(errors: &mut Errors, service: &Value) {
                 errors.invalid(&path, list.to_vec(), "'None' must be the first and only value");
             }
         } else {
-            pod::validation::ip(errors, ip, &path.index(i));
+            check::ip(errors, ip, &path.index(i));
         }
     }
     let bad = errors.len() > before;
@@ -376,7 +376,8 @@ fn addresses(errors: &mut Errors, service: &Value) {
     }
 }
 
-fn balancer(errors: &mut Errors, spec: &Value) {
+fn balancer(errors: &mut Errors, service: &Value) {
+    let spec = service.at("spec");
     let is = spec.text("type") == "LoadBalancer";
     const ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
     let ranges = spec.list("loadBalancerSourceRanges");
@@ -386,12 +387,19 @@ fn balancer(errors: &mut Errors, spec: &Value) {
     }
     for (i, range) in ranges.iter().enumerate() {
         let range = range.as_str().unwrap_or_default().trim();
-        if apimachinery::validation::parse_cidr(range).is_none() {
-            errors.invalid(
-                &path.index(i),
-                range,
-                "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)",
-            );
+        check::cidr(errors, range, &path.index(i));
+    }
+    const RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+    if let Some(list) = service.at("metadata.annotations").get_or_null(RANGES).as_str()
+        && ranges.is_empty()
+    {
+        let metadata = Path::new("metadata");
+        let annotations = metadata.child("annotations");
+        if !is {
+            errors.forbidden(&annotations.key(RANGES), ONLY);
+        }
+        for range in list.split(',').filter(|_| !list.trim().is_empty()) {
+            check::cidr(errors, range.trim(), &annotations.key(RANGES));
         }
     }
     for name in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
@@ -520,7 +528,7 @@ pub fn validate_status(new: &Value, _: &Value) -> Errors {
         let (mode, at) = (one.text("ipMode"), path.child("ipMode"));
         match (!one.text("ip").is_empty(), one.has("ipMode")) {
             (true, has_mode) => {
-                pod::validation::ip(&mut errors, one.text("ip"), &path.child("ip"));
+                check::ip(&mut errors, one.text("ip"), &path.child("ip"));
                 if has_mode {
                     errors.one_of(&at, mode, &["Proxy", "VIP"]);
                 } else {
@@ -543,8 +551,9 @@ pub fn validate_status(new: &Value, _: &Value) -> Errors {
 
 /// An address that traffic can be sent to.
 pub fn endpoint_ip(errors: &mut Errors, text: &str, path: &Path<'_>) {
-    let Some(ip) = apimachinery::validation::parse_ip(text) else {
-        pod::validation::ip(errors, text, path);
+    let before = errors.len();
+    check::ip(errors, text, path);
+    let Some(ip) = apimachinery::validation::parse_ip(text).filter(|_| errors.len() == before) else {
         return;
     };
     let link_local = match ip {
@@ -553,7 +562,7 @@ pub fn endpoint_ip(errors: &mut Errors, text: &str, path: &Path<'_>) {
     };
     let link_local_multicast = match ip {
         std::net::IpAddr::V4(v4) => v4.octets()[..3] == [224, 0, 0],
-        std::net::IpAddr::V6(v6) => v6.segments()[0] == 0xff02,
+        std::net::IpAddr::V6(v6) => v6.segments()[0] & 0xff0f == 0xff02,
     };
     if ip.is_unspecified() {
         errors.invalid(path, text, format!("may not be unspecified ({text})"));

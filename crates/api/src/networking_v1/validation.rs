@@ -4,7 +4,7 @@ use apimachinery::validation::{parse_cidr, parse_ip};
 use serde_json::Value;
 
 use crate::check::{self, Report};
-use crate::core_v1::pod::{container, validation};
+use crate::core_v1::pod::container;
 use crate::meta;
 use crate::path::Path;
 use crate::strategy::Errors;
@@ -177,7 +177,7 @@ pub fn ingress_status(new: &Value, _: &Value) -> Errors {
     for (i, one) in new.list("status.loadBalancer.ingress").iter().enumerate() {
         let path = list.index(i);
         if !one.text("ip").is_empty() {
-            validation::ip(&mut errors, one.text("ip"), &path.child("ip"));
+            check::ip(&mut errors, one.text("ip"), &path.child("ip"));
         }
         let host = one.text("hostname");
         if !host.is_empty() {
@@ -327,20 +327,16 @@ fn ip_block(errors: &mut Errors, block: &Value, path: &Path<'_>) {
         errors.required(&path.child("cidr"), "");
         return;
     }
-    let Some(outer) = network(cidr) else {
-        errors.invalid(&path.child("cidr"), cidr, CIDR);
-        return;
-    };
+    check::cidr(errors, cidr, &path.child("cidr"));
+    let Some(outer) = network(cidr) else { return };
     for (i, except) in block.list("except").iter().enumerate() {
         let text = except.as_str().unwrap_or_default();
         let list = path.child("except");
-        match network(text) {
-            None => errors.invalid(&list.index(i), text, CIDR),
-            Some(inner) => {
-                if !outer.contains(&inner.addr()) || outer.prefix_len() >= inner.prefix_len() {
-                    errors.invalid(&list.index(i), text, "must be a strict subset of `cidr`");
-                }
-            }
+        check::cidr(errors, text, &list.index(i));
+        let is_within =
+            |inner: ipnet::IpNet| outer.contains(&inner.addr()) && outer.prefix_len() < inner.prefix_len();
+        if !network(text).is_none_or(is_within) {
+            errors.invalid(&list.index(i), text, "must be a strict subset of `cidr`");
         }
     }
 }

@@ -20,6 +20,15 @@ pub struct Context<'a> {
     pub host_users: bool,
 }
 
+/// The fields of a pod's spec that list containers.
+pub const LISTS: [&str; 3] = ["initContainers", "containers", "ephemeralContainers"];
+
+/// The containers of every kind in a pod's spec.
+pub fn all(spec: &Value) -> impl Iterator<Item = &Value> {
+    LISTS.into_iter().flat_map(|list| spec.list(list))
+}
+
+const APP_ARMOR_PROFILE_BYTES_MAX: usize = 4095;
 const PROTOCOLS: [&str; 3] = ["SCTP", "TCP", "UDP"];
 const ENV_FIELDS: [&str; 9] = [
     "metadata.name",
@@ -710,6 +719,8 @@ pub fn profiles(errors: &mut Errors, context: &Value, path: &Path<'_>) {
                 volume::descending_path(errors, local, &path);
             } else if local.trim() != local {
                 errors.invalid(&path, local, "must not be padded with whitespace");
+            } else if local.len() > APP_ARMOR_PROFILE_BYTES_MAX {
+                errors.too_long(&path, APP_ARMOR_PROFILE_BYTES_MAX);
             }
         } else if profile.has("localhostProfile")
             && (what == "seccomp" || matches!(kind, "RuntimeDefault" | "Unconfined"))

@@ -1,5 +1,6 @@
 //! Pods.
 
+pub mod annotations;
 pub mod container;
 pub mod defaults;
 pub mod scheduling;
@@ -57,6 +58,7 @@ pub fn prepare_for_create(pod: &mut Value) {
         drop_disabled(spec);
     }
     resolve_label_keys(pod);
+    annotations::copy_app_armor_to_fields(pod);
 }
 
 /// Drops the fields of features that are disabled by default.

@@ -2,8 +2,9 @@
 
 use serde_json::Value;
 
+use super::annotations::{self, MIRROR};
 use super::scheduling;
-use super::validation::{MAX_DEADLINE, MIRROR, annotations, ip, metadata_and_spec};
+use super::validation::{MAX_DEADLINE, metadata_and_spec};
 use crate::check::{self, Report};
 use crate::equality;
 use crate::path::Path;
@@ -18,12 +19,11 @@ pub fn update(new: &Value, old: &Value) -> Errors {
     if spec == was {
         // Most updates touch metadata only.
         let mut errors = Errors::new();
-        annotations(&mut errors, new);
-        annotations_update(&mut errors, new, old);
+        annotations::validate_update(&mut errors, new, old);
         return errors;
     }
     let mut errors = metadata_and_spec(new);
-    annotations_update(&mut errors, new, old);
+    annotations::validate_update(&mut errors, new, old);
     for list in ["containers", "initContainers"] {
         if spec.list(list).len() != was.list(list).len() {
             errors.forbidden(&spec_path.child(list), "pod updates may not add or remove containers");
@@ -92,25 +92,6 @@ pub fn update(new: &Value, old: &Value) -> Errors {
     errors
 }
 
-fn annotations_update(errors: &mut Errors, new: &Value, old: &Value) {
-    let metadata = Path::new("metadata");
-    let path = metadata.child("annotations");
-    let (now, before) = (
-        new.at("metadata.annotations").get_or_null(MIRROR),
-        old.at("metadata.annotations").get_or_null(MIRROR),
-    );
-    if now != before {
-        let text = if now.is_null() {
-            "may not remove mirror pod annotation"
-        } else if before.is_null() {
-            "may not add mirror pod annotation"
-        } else {
-            "may not update mirror pod annotation"
-        };
-        errors.forbidden(&path.key(MIRROR), text);
-    }
-}
-
 /// A pod with scheduling gates may still narrow its node constraints.
 fn gated_update(errors: &mut Errors, munged: &mut Value, was: &Value, path: &Path<'_>) {
     let (now, before) = (munged.at("nodeSelector"), was.at("nodeSelector"));
@@ -139,9 +120,11 @@ fn gated_update(errors: &mut Errors, munged: &mut Value, was: &Value, path: &Pat
             );
         } else {
             for (i, (now, before)) in now_terms.iter().zip(&before_terms).enumerate() {
-                let only_more = ["matchExpressions", "matchFields"]
-                    .iter()
-                    .all(|list| before.list(list).iter().all(|r| now.list(list).contains(r)));
+                const LISTS: [&str; 2] = ["matchExpressions", "matchFields"];
+                // An empty term matches no node, so an addition would widen it.
+                let is_empty = |term: &Value| LISTS.iter().all(|list| term.list(list).is_empty());
+                let only_more = is_empty(now) == is_empty(before)
+                    && LISTS.iter().all(|list| now.list(list).starts_with(before.list(list)));
                 if !only_more {
                     errors.invalid(
                         &path.child("nodeSelectorTerms").index(i),
@@ -197,7 +180,7 @@ fn collect(old: &Value, new: &Value, at: String, lines: &mut Vec<String>) {
 /// May get no metadata, and of the spec only what [`super::status_refers_to_spec`] and [`super::SPEC_FOR_STATUS`] select.
 pub fn status_update(new: &Value, old: &Value) -> Errors {
     let mut errors = Errors::new();
-    annotations_update(&mut errors, new, old);
+    annotations::validate_update(&mut errors, new, old);
     let path = Path::new("status");
     for (i, condition) in new.list("status.conditions").iter().enumerate() {
         let kind = condition.text("type");
@@ -237,7 +220,7 @@ pub fn status_update(new: &Value, old: &Value) -> Errors {
     for (list, what) in [("podIPs", "status.podIPs"), ("hostIPs", "status.hostIPs")] {
         let ips: Vec<&str> = new.list(what).iter().map(|ip| ip.text("ip")).collect();
         for (i, text) in ips.iter().enumerate() {
-            ip(&mut errors, text, &path.child(list).index(i));
+            check::ip(&mut errors, text, &path.child(list).index(i));
         }
         let six = ips.iter().filter(|ip| ip.contains(':')).count();
         if ips.len() > 2 || (ips.len() == 2 && six != 1) {
@@ -247,6 +230,11 @@ pub fn status_update(new: &Value, old: &Value) -> Errors {
                 "may specify no more than one IP for each IP family",
             );
         }
+    }
+    if let Some(first) = new.list("status.hostIPs").first().map(|first| first.text("ip"))
+        && first != new.text("status.hostIP")
+    {
+        errors.invalid(&path.child("hostIPs").index(0).child("ip"), first, "must be equal to `hostIP`");
     }
     health_of_resources(&mut errors, new, &path);
     errors
@@ -535,4 +523,28 @@ fn resize(new: &Value, old: &Value) -> Errors {
         errors.forbidden(&path, "only cpu and memory resources are mutable");
     }
     errors
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_node_affinity_of_a_gated_pod_can_only_be_narrowed() {
+        let spec = |keys: &[&str]| {
+            let expressions: Vec<Value> =
+                keys.iter().map(|key| json!({"key": key, "operator": "Exists"})).collect();
+            let required = json!({"nodeSelectorTerms": [{"matchExpressions": expressions}]});
+            json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}}})
+        };
+        for (before, now, accepted) in
+            [(&["a"][..], &["a", "b"][..], true), (&["a"], &["b"], false), (&[], &["a"], false)]
+        {
+            let mut errors = Errors::new();
+            gated_update(&mut errors, &mut spec(now), &spec(before), &Path::ROOT);
+            assert_eq!(errors.is_empty(), accepted, "{before:?} {now:?}");
+        }
+    }
 }

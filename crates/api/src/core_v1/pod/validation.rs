@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::container::{self, Context};
-use super::{scheduling, volume};
+use super::{annotations, scheduling, volume};
 use crate::check::{self, Report};
 use crate::core_v1::resources;
 use crate::meta;
@@ -12,7 +12,6 @@ use crate::strategy::Errors;
 use crate::value::Read;
 
 pub(super) const MAX_DEADLINE: i64 = i32::MAX as i64;
-pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
 
 pub fn create(pod: &Value) -> Errors {
     let mut errors = metadata_and_spec(pod);
@@ -25,6 +24,7 @@ pub fn create(pod: &Value) -> Errors {
         errors
             .forbidden(&path.child("nodeName"), "cannot be set until all schedulingGates have been cleared");
     }
+    annotations::match_fields(&mut errors, pod, &path);
     errors
 }
 
@@ -32,7 +32,7 @@ pub(super) fn metadata_and_spec(pod: &Value) -> Errors {
     let mut errors = Errors::new();
     let path = Path::new("spec");
     let spec = pod.at("spec");
-    annotations(&mut errors, pod);
+    annotations::validate(&mut errors, pod, &Path::new("metadata").child("annotations"));
     self::spec(&mut errors, spec, pod.text("metadata.name"), true, &path);
     if spec.text("serviceAccountName").is_empty() {
         for (i, volume) in spec.list("volumes").iter().enumerate() {
@@ -61,28 +61,6 @@ pub(super) fn metadata_and_spec(pod: &Value) -> Errors {
         }
     }
     errors
-}
-
-pub(super) fn annotations(errors: &mut Errors, pod: &Value) {
-    let annotations = pod.at("metadata.annotations");
-    let metadata = Path::new("metadata");
-    let path = metadata.child("annotations");
-    if let Some(value) = annotations.get(MIRROR)
-        && pod.text("spec.nodeName").is_empty()
-    {
-        errors.invalid(
-            &path.key(MIRROR),
-            value.clone(),
-            "must set spec.nodeName if mirror pod annotation is set",
-        );
-    }
-    const COST: &str = "controller.kubernetes.io/pod-deletion-cost";
-    if let Some(cost) = annotations.get(COST).and_then(Value::as_str) {
-        let plain = cost == "0" || !cost.trim_start_matches('-').starts_with('0');
-        if !plain || cost.starts_with('+') || cost.parse::<i32>().is_err() {
-            errors.invalid(&path.key(COST), cost, "must be a 32bit integer");
-        }
-    }
 }
 
 /// The spec of a pod, or (`is_pod` false) of a template.
@@ -162,7 +140,7 @@ pub fn spec(errors: &mut Errors, spec: &Value, pod_name: &str, is_pod: bool, pat
                 errors.forbidden(&path.child(shown), "when `hostUsers` is false");
             }
         }
-        for list in ["initContainers", "containers"] {
+        for list in container::LISTS {
             let list_path = path.child(list);
             for (i, container) in spec.list(list).iter().enumerate() {
                 if !container.list("volumeDevices").is_empty() {
@@ -186,7 +164,7 @@ pub fn spec(errors: &mut Errors, spec: &Value, pod_name: &str, is_pod: bool, pat
     for (i, alias) in spec.list("hostAliases").iter().enumerate() {
         let list = path.child("hostAliases");
         let path = list.index(i);
-        ip(errors, alias.text("ip"), &path.child("ip"));
+        check::ip(errors, alias.text("ip"), &path.child("ip"));
         for (j, name) in alias.list("hostnames").iter().enumerate() {
             let name = name.as_str().unwrap_or_default();
             errors.invalid_each(&path.child("hostnames").index(j), name, check::dns1123_subdomain(name));
@@ -274,12 +252,6 @@ fn not_of_system(
         for (i, container) in spec.list(list).iter().enumerate() {
             refuse(container.at("securityContext"), &list_path.index(i), of_containers);
         }
-    }
-}
-
-pub fn ip(errors: &mut Errors, text: &str, path: &Path<'_>) {
-    if !check::is_ip(text) {
-        errors.invalid(path, text, "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)");
     }
 }
 
@@ -537,7 +509,7 @@ fn dns(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
         );
     }
     for (i, server) in servers.iter().enumerate() {
-        ip(errors, server.as_str().unwrap_or_default(), &path.child("nameservers").index(i));
+        check::ip(errors, server.as_str().unwrap_or_default(), &path.child("nameservers").index(i));
     }
     let searches: Vec<&str> = config.list("searches").iter().filter_map(Value::as_str).collect();
     let path_searches = path.child("searches");
@@ -583,7 +555,9 @@ pub fn pod_template(object: &Value) -> Errors {
 pub fn template(errors: &mut Errors, template: &Value, path: &Path<'_>) {
     meta::labels(errors, template.at("metadata.labels"), &path.child("labels"));
     meta::annotations(errors, template.at("metadata.annotations"), &path.child("annotations"));
+    annotations::validate(errors, template, &path.child("annotations"));
     spec(errors, template.at("spec"), "", false, &path.child("spec"));
+    annotations::match_fields(errors, template, &path.child("spec"));
     if !template.list("spec.ephemeralContainers").is_empty() {
         errors.forbidden(
             &path.child("spec").child("ephemeralContainers"),

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 
+use super::annotations::{APPARMOR_CONTAINER, SECCOMP_CONTAINER, SECCOMP_POD};
 use crate::check;
 use crate::path::Path;
 use crate::value::{Read, quantity};
@@ -56,9 +57,6 @@ const VOLUMES: [(&str, &str); 9] = [
     ("rbd", "deprecated in v1.28, non-functional in v1.31+"),
 ];
 
-const SECCOMP_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
-const SECCOMP_CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
-const APPARMOR_CONTAINER: &str = "container.apparmor.security.beta.kubernetes.io/";
 const NO_POD: &str = "a null labelSelector results in matching no pod";
 
 /// Warnings on pod creation only, since updates come from programs.
