@@ -1,9 +1,46 @@
 //! Upstream flags that are accepted without effect, so that existing manifests and scripts keep working.
 
-/// Declares flags that are accepted with any value and have no effect.
+use crate::feature_gates;
+
+/// Why the value of a flag stops the start: it asks for protection that Isopod does not give, and ignoring it would be unsafe.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Unsupported(pub String);
+
+impl std::fmt::Display for Unsupported {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} is not supported", self.0)
+    }
+}
+
+impl std::error::Error for Unsupported {}
+
+/// Reads a boolean as Go does. A flag without a value is true.
+pub(crate) fn boolean(text: &str) -> Option<bool> {
+    match text {
+        "" | "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    }
+}
+
+/// For a switch that Isopod has in one position only.
+pub fn only<const VALUE: bool>(text: &str) -> Result<(), Unsupported> {
+    if boolean(text) == Some(VALUE) {
+        Ok(())
+    } else {
+        Err(Unsupported(format!("a value other than {VALUE}")))
+    }
+}
+
+/// For the flag of a feature that Isopod lacks.
+pub fn unset(text: &str) -> Result<(), Unsupported> {
+    if text.is_empty() { Ok(()) } else { Err(Unsupported("this flag".to_owned())) }
+}
+
+/// Declares flags that have no effect. They accept any value, or those that the function after `=>` accepts.
 #[macro_export]
 macro_rules! accepted_flags {
-    ($(#[$meta:meta])* $name:ident: $($flag:literal),* $(,)?) => {
+    ($(#[$meta:meta])* $name:ident: $($flag:literal $(=> $check:expr)?),* $(,)?) => {
         $(#[$meta])*
         #[derive(Clone, Copy, Debug, Default)]
         pub struct $name;
@@ -28,7 +65,12 @@ macro_rules! accepted_flags {
                         .action(clap::ArgAction::Append)
                         .allow_hyphen_values(true)
                 };
-                command.args([$($flag),*].map(flag))
+                command.args([$(
+                    flag($flag)$(
+                        .default_missing_value("")
+                        .value_parser(|text: &str| $check(text).map(|()| text.to_owned()))
+                    )?
+                ),*])
             }
 
             fn augment_args_for_update(command: clap::Command) -> clap::Command {
@@ -78,11 +120,13 @@ accepted_flags! {
     /// Flags for logging, profiling and client rate limits: Isopod logs by `--log-level`, and the API server limits
     /// rates by itself.
     AcceptedByAll:
-    "allow-metric-labels", "allow-metric-labels-manifest", "contention-profiling", "disable-http2-serving", "disabled-metrics",
-    "emulated-version", "feature-gates", "http2-max-streams-per-connection", "kube-api-burst", "kube-api-content-type",
-    "kube-api-qps", "leader-elect-resource-lock", "log-flush-frequency", "log-text-info-buffer-size", "log-text-split-stream",
-    "logging-format", "min-compatibility-version", "permit-address-sharing", "permit-port-sharing", "profiling",
-    "show-hidden-metrics-for-version", "tls-curve-preferences", "v", "vmodule",
+    "allow-metric-labels", "allow-metric-labels-manifest", "contention-profiling", "disabled-metrics", "emulated-version",
+    "http2-max-streams-per-connection", "kube-api-burst", "kube-api-content-type", "kube-api-qps", "leader-elect-resource-lock",
+    "log-flush-frequency", "log-text-info-buffer-size", "log-text-split-stream", "logging-format", "min-compatibility-version",
+    "permit-address-sharing", "permit-port-sharing", "profiling", "show-hidden-metrics-for-version", "v", "vmodule",
+    "disable-http2-serving" => only::<false>,
+    "feature-gates" => feature_gates::check,
+    "tls-curve-preferences" => unset,
 }
 
 /// The value of `--feature-gates`, for components that have gated features. [`AcceptedByAll`] declares the flag.
@@ -92,8 +136,8 @@ pub struct FeatureGates(pub Vec<String>);
 impl FeatureGates {
     /// Whether a feature that is off by default was switched on.
     pub fn is_on(&self, name: &str) -> bool {
-        let mut said = self.0.iter().flat_map(|list| list.split(',')).filter_map(|gate| gate.split_once('='));
-        said.rfind(|(gate, _)| gate.trim() == name).is_some_and(|(_, value)| value.trim() == "true")
+        let mut given = self.0.iter().flat_map(|list| feature_gates::parse(list));
+        given.rfind(|(gate, _)| *gate == name).is_some_and(|(_, value)| value == Some(true))
     }
 }
 
@@ -145,6 +189,27 @@ mod tests {
         ] {
             let flags = Flags::parse_from(std::iter::once(&"program").chain(flags));
             assert_eq!(flags.gates.is_on("A"), on, "{:?}", flags.gates);
+        }
+    }
+
+    #[test]
+    fn security_settings_that_would_be_ignored_are_refused_by_name() {
+        for (flag, refused) in [
+            ("--profiling=false", None),
+            ("--disable-http2-serving=false", None),
+            ("--disable-http2-serving", Some("--disable-http2-serving")),
+            ("--tls-curve-preferences=23", Some("--tls-curve-preferences")),
+            ("--feature-gates=RotateKubeletServerCertificate=true,Other=false,", None),
+            (
+                "--feature-gates=A=true,AllowServiceExternalIPs=false",
+                Some("AllowServiceExternalIPs=false is not"),
+            ),
+            ("--feature-gates=kube:PodCertificateRequest=True", Some("PodCertificateRequest=true is not")),
+            ("--feature-gates=A=yes", Some("A without true or false")),
+        ] {
+            let error = Flags::try_parse_from(["program", flag]).err().map(|error| error.to_string());
+            assert_eq!(error.is_some(), refused.is_some(), "{flag}: {error:?}");
+            assert!(error.unwrap_or_default().contains(refused.unwrap_or_default()), "{flag}");
         }
     }
 }

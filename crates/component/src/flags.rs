@@ -91,7 +91,7 @@ accepted_flags! {
     "authentication-kubeconfig", "authentication-skip-lookup", "authentication-tolerate-lookup-failure",
     "authorization-kubeconfig", "cert-dir", "requestheader-allowed-names", "requestheader-client-ca-file",
     "requestheader-extra-headers-prefix", "requestheader-group-headers", "requestheader-uid-headers",
-    "requestheader-username-headers", "tls-sni-cert-key",
+    "requestheader-username-headers", "tls-sni-cert-key" => crate::accepted::unset,
 }
 
 /// Where and how a component serves health and metrics.

@@ -3,6 +3,7 @@
 
 pub mod accepted;
 pub mod delegated;
+mod feature_gates;
 pub mod flags;
 pub mod inotify;
 pub mod plain;

@@ -19,7 +19,8 @@ accepted_flags! {
     /// Flags that request behaviour which is always on, or that concern features removed upstream.
     Accepted:
     "cidr-allocator-type", "cloud-config", "cloud-provider", "cluster-name", "configure-cloud-routes", "controller-start-interval",
-    "enable-garbage-collector", "enable-leader-migration", "external-cloud-volume-plugin", "leader-migration-config",
+    "enable-garbage-collector" => component::accepted::only::<true>,
+    "enable-leader-migration", "external-cloud-volume-plugin", "leader-migration-config",
     "min-resync-period", "namespace-sync-period", "node-monitor-period", "pvclaimbinder-sync-period",
     "resource-quota-sync-period", "route-reconciliation-period", "unsupported-kube-api-over-localhost",
 }
