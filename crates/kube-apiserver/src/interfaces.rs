@@ -196,6 +196,10 @@ pub trait Objects: Send + Sync + 'static {
     fn get(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Arc<Encoded>>;
     /// All objects of a resource, in one namespace or (`None`) everywhere.
     fn list(&self, group: &str, resource: &str, namespace: Option<&str>) -> Vec<Arc<Encoded>>;
+    /// False until the caches have first been read from the store.
+    fn is_filled(&self) -> bool {
+        true
+    }
     /// The resource of a custom kind and whether it is namespaced.
     fn custom_kind(&self, group: &str, version: &str, kind: &str) -> Option<(String, bool)>;
     /// The current revision: the initial value of [`Objects::changes`].

@@ -248,6 +248,7 @@ pub async fn build_with_keys(
         &config.enable_admission_plugins,
         &config.disable_admission_plugins,
     )
+    .await?
     .with_granular_claim_status(config.granular_claim_status);
     let allocators = Arc::new(ServiceAllocators::new(
         objects.clone(),

@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+#[path = "api/admission.rs"]
+mod admission;
 mod common;
 #[path = "api/limits.rs"]
 mod limits;

@@ -218,12 +218,7 @@ pub(super) fn runtime_class(context: &Context, request: &mut AdmissionRequest<'_
         }
         object(&mut request.object["spec"], "nodeSelector").insert(key.clone(), value.clone());
     }
-    for toleration in items(scheduling, "tolerations") {
-        let tolerations = array(&mut request.object["spec"], "tolerations");
-        if !tolerations.contains(toleration) {
-            tolerations.push(toleration.clone());
-        }
-    }
+    super::tolerations::add(request.object, scheduling.list("tolerations"));
     Ok(())
 }
 

@@ -5,7 +5,7 @@ use apimachinery::status::Status;
 use serde_json::{Value, json};
 
 use super::pod_resources::{Amounts, amounts, of_pod};
-use super::{Context, items, object, refuse};
+use super::{Context, items, object, refuse_all};
 use crate::interfaces::{AdmissionRequest, Operation};
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
@@ -80,11 +80,7 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
     for limit in limits(context, request.namespace) {
         check(request.resource, request.object, &limit, &mut problems);
     }
-    match problems.as_slice() {
-        [] => Ok(()),
-        [one] => Err(refuse(request, one)),
-        many => Err(refuse(request, format!("[{}]", many.join(", ")))),
-    }
+    refuse_all(request, &problems)
 }
 
 fn check(resource: &str, object: &Value, limit: &Value, problems: &mut Vec<String>) {

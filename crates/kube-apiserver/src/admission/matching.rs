@@ -78,7 +78,7 @@ pub fn presented(rules: &Value, match_policy: &Value, request: &AdmissionRequest
     })
 }
 
-/// Whether the namespace selector matches the request; `Err` describes an invalid selector.
+/// Whether the namespace selector matches the request; `Err` describes an invalid selector or a missing namespace.
 pub fn namespace_matches(
     context: &Context,
     selector: &Value,
@@ -98,8 +98,8 @@ pub fn namespace_matches(
     if request.namespace.is_empty() {
         return Ok(true);
     }
-    let namespace = context.objects.get("", "namespaces", "", request.namespace);
-    Ok(namespace.is_some_and(|n| selector.matches(&n.attributes)))
+    let namespace = super::namespaces::of(context, request).map_err(|status| status.message)?;
+    Ok(selector.matches(&namespace.attributes))
 }
 
 /// Whether the object selector selects the new or the old object.

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::matching::operation_name;
-use super::plugin_id::{PLUGIN_COUNT, PluginId};
+use super::plugins::{PLUGIN_COUNT, PluginId};
 use crate::interfaces::Operation;
 use crate::metrics::{Families, Family, Timer};
 

@@ -1,7 +1,6 @@
 //! Admission control: mutates and validates objects before they are written.
 //!
-//! Plugins run in upstream's order. Most are plain functions over the request and the caches; the few asynchronous ones
-//! are called by name in [`Chain`].
+//! Plugins run in upstream's order. Most are plain functions over the request and the caches.
 
 mod authorizer_value;
 mod certificates;
@@ -10,15 +9,21 @@ pub(crate) mod configuration;
 pub mod configuration_file;
 mod defaults;
 mod derived;
+mod event_rate_limit;
+mod external_ips;
+mod image_policy;
+mod image_pulls;
 mod limit_ranger;
 pub mod matching;
 mod metrics;
-mod namespace_lifecycle;
+mod namespaces;
 mod node_restriction;
+mod node_selection;
 mod owner_references;
 pub use apimachinery::pod_resources;
-mod plugin_id;
+mod plugins;
 mod pod_groups;
+mod pod_references;
 mod pod_resize;
 mod pod_security;
 pub mod policies;
@@ -26,24 +31,31 @@ mod priority;
 pub mod quota;
 mod resource_claims;
 mod service_account;
+mod tolerations;
 pub mod versions;
 pub mod webhooks;
 
 pub use configuration_file::PluginSettings;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Instant;
 
 use api::features::Features;
 use apimachinery::clock::Clock;
+use apimachinery::object::Encoded;
 use apimachinery::status::Status;
 use async_trait::async_trait;
+use futures::future::BoxFuture;
 use serde_json::{Map, Value};
 
 use crate::authorization;
 use crate::interfaces::{Admission, AdmissionRequest, Objects, Operation, Writer};
 use api::value::Read;
 use metrics::Step;
-use plugin_id::{PLUGIN_COUNT, PluginId, id};
+use plugins::{PluginId, id};
+
+pub(crate) use plugins::Selection;
+pub use plugins::{DEFAULT_PLUGINS, SelectionError};
 
 pub use metrics::AdmissionMetrics;
 /// The former name, kept for compatibility.
@@ -62,6 +74,32 @@ pub struct Context {
     pub group_features: Features,
 }
 
+impl Context {
+    /// An object from the cache or, as it may be too new for that, from the store.
+    async fn find(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Arc<Encoded>, Status> {
+        match self.objects.get(group, resource, namespace, name) {
+            Some(object) => Ok(object),
+            None => self.writer.read(group, resource, namespace, name).await,
+        }
+    }
+
+    /// The group and resource of a kind, and whether it is namespaced.
+    fn resource_of<'a>(&self, api_version: &'a str, kind: &str) -> Option<(&'a str, String, bool)> {
+        let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));
+        let (resource, namespaced) = match apimachinery::resources::find_kind(group, version, kind) {
+            Some(known) => (known.resource.to_owned(), known.namespaced),
+            None => self.objects.custom_kind(group, version, kind)?,
+        };
+        Some((group, resource, namespaced))
+    }
+}
+
 /// Default `tolerationSeconds` of pods on a failed node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TolerationSeconds {
@@ -75,82 +113,81 @@ impl Default for TolerationSeconds {
     }
 }
 
-type Plugin = fn(&Context, &mut AdmissionRequest<'_>) -> Result<(), Status>;
+#[derive(Clone, Copy)]
+enum Plugin {
+    Plain(fn(&Context, &mut AdmissionRequest<'_>) -> Result<(), Status>),
+    /// One that waits for the store or a server, or keeps state in the chain.
+    Async(for<'a> fn(&'a Chain, &'a mut AdmissionRequest<'_>) -> BoxFuture<'a, Result<(), Status>>),
+}
+use Plugin::{Async, Plain};
 
 const WRITES: &[Operation] = &[Operation::Create, Operation::Update];
 const CREATES: &[Operation] = &[Operation::Create];
 const UPDATES: &[Operation] = &[Operation::Update];
 const CHANGES: &[Operation] = &[Operation::Create, Operation::Update, Operation::Delete];
+const ALL: &[Operation] = &[Operation::Create, Operation::Update, Operation::Delete, Operation::Connect];
 
-/// Runs in the mutating phase, but only rejects.
-const NODE_RESTRICTION: &[(PluginId, &[Operation], Plugin)] =
-    &[(id("NodeRestriction"), CHANGES, node_restriction::admit)];
-
-/// Plugins by upstream's name, in upstream's order, with the operations they are for.
+/// Plugins by upstream's name, in upstream's order, with the operations they are for. Mutating policies and webhooks follow.
 const MUTATING: &[(PluginId, &[Operation], Plugin)] = &[
-    (id("TaintNodesByCondition"), CREATES, defaults::taint_new_nodes),
-    (id("Priority"), WRITES, priority::admit),
-    (id("DefaultTolerationSeconds"), WRITES, defaults::toleration_seconds),
-    (id("DefaultStorageClass"), CREATES, defaults::storage_class),
-    (id("StorageObjectInUseProtection"), CREATES, defaults::protection_finalizers),
-    (id("PodGroupProtection"), CREATES, pod_groups::protection_finalizer),
-    (id("RuntimeClass"), CREATES, defaults::runtime_class),
-    (id("DefaultIngressClass"), CREATES, defaults::ingress_class),
-    (id("PodTopologyLabels"), CREATES, defaults::topology_labels),
+    (id("NamespaceAutoProvision"), CREATES, Async(|c, r| Box::pin(namespaces::provision(&c.context, r)))),
+    (id("NamespaceLifecycle"), CHANGES, Plain(namespaces::lifecycle)),
+    (id("LimitRanger"), WRITES, Plain(limit_ranger::admit)),
+    (id("ServiceAccount"), WRITES, Async(|c, r| Box::pin(service_account::admit(&c.context, r)))),
+    (id("NodeRestriction"), CHANGES, Plain(node_restriction::admit)),
+    (id("TaintNodesByCondition"), CREATES, Plain(defaults::taint_new_nodes)),
+    (id("AlwaysPullImages"), WRITES, Plain(image_pulls::admit)),
+    (id("PodNodeSelector"), CREATES, Plain(node_selection::admit)),
+    (id("Priority"), WRITES, Plain(priority::admit)),
+    (id("DefaultTolerationSeconds"), WRITES, Plain(defaults::toleration_seconds)),
+    (id("PodTolerationRestriction"), WRITES, Plain(tolerations::admit)),
+    (id("ExtendedResourceToleration"), WRITES, Plain(tolerations::for_extended_resources)),
+    (id("DefaultStorageClass"), CREATES, Plain(defaults::storage_class)),
+    (id("StorageObjectInUseProtection"), CREATES, Plain(defaults::protection_finalizers)),
+    (id("PodGroupProtection"), CREATES, Plain(pod_groups::protection_finalizer)),
+    (id("RuntimeClass"), CREATES, Plain(defaults::runtime_class)),
+    (id("DefaultIngressClass"), CREATES, Plain(defaults::ingress_class)),
+    (id("PodTopologyLabels"), CREATES, Plain(defaults::topology_labels)),
+    (id("AlwaysDeny"), ALL, Plain(|_, r| Err(refuse(r, "admission control is denying all modifications")))),
 ];
 
 const VALIDATING: &[(PluginId, &[Operation], Plugin)] = &[
-    (id("LimitRanger"), WRITES, limit_ranger::validate),
-    (id("PodSecurity"), WRITES, pod_security::validate),
-    (id("Priority"), WRITES, priority::validate),
-    (id("OwnerReferencesPermissionEnforcement"), WRITES, owner_references::validate),
-    (id("PersistentVolumeClaimResize"), UPDATES, defaults::claim_resize),
-    (id("RuntimeClass"), CREATES, defaults::runtime_overhead),
-    (id("CertificateApproval"), UPDATES, certificates::approval),
-    (id("CertificateSigning"), UPDATES, certificates::signing),
-    (id("ClusterTrustBundleAttest"), WRITES, certificates::attest),
-    (id("CertificateSubjectRestriction"), CREATES, certificates::subject_restriction),
-    (id("PodGroupWorkloadExists"), CREATES, pod_groups::workload_exists),
-    (id("NodeDeclaredFeatureValidator"), UPDATES, pod_resize::declared_features),
-    (id("JobValidation"), UPDATES, pod_groups::job_size),
-    (id("PodResizeValidator"), UPDATES, pod_resize::node_capacity),
-];
-
-/// Plugins that run unless they are disabled.
-pub const DEFAULT_PLUGINS: &[&str] = &[
-    "NamespaceLifecycle",
-    "LimitRanger",
-    "ServiceAccount",
-    "NodeRestriction",
-    "TaintNodesByCondition",
-    "PodSecurity",
-    "Priority",
-    "DefaultTolerationSeconds",
-    "DefaultStorageClass",
-    "StorageObjectInUseProtection",
-    "PodGroupProtection",
-    "PersistentVolumeClaimResize",
-    "RuntimeClass",
-    "CertificateApproval",
-    "CertificateSigning",
-    "ClusterTrustBundleAttest",
-    "CertificateSubjectRestriction",
-    "DefaultIngressClass",
-    "PodTopologyLabels",
-    "PodGroupWorkloadExists",
-    "NodeDeclaredFeatureValidator",
-    "JobValidation",
-    "PodResizeValidator",
-    "MutatingAdmissionPolicy",
-    "MutatingAdmissionWebhook",
-    "ValidatingAdmissionPolicy",
-    "ValidatingAdmissionWebhook",
-    "ResourceQuota",
+    (id("NamespaceExists"), CHANGES, Plain(namespaces::exists)),
+    (id("LimitPodHardAntiAffinityTopology"), WRITES, Plain(node_selection::limit_anti_affinity)),
+    (id("LimitRanger"), WRITES, Plain(limit_ranger::validate)),
+    (id("ServiceAccount"), WRITES, Async(|c, r| Box::pin(service_account::validate(&c.context, r)))),
+    (id("AlwaysPullImages"), WRITES, Plain(image_pulls::validate)),
+    (
+        id("ImagePolicyWebhook"),
+        WRITES,
+        Async(|c, r| Box::pin(image_policy::validate(c.image_policy.as_ref(), r))),
+    ),
+    (id("PodSecurity"), WRITES, Plain(pod_security::validate)),
+    (id("PodNodeSelector"), CREATES, Plain(node_selection::validate)),
+    (id("Priority"), WRITES, Plain(priority::validate)),
+    (id("PodTolerationRestriction"), WRITES, Plain(tolerations::validate)),
+    (id("EventRateLimit"), WRITES, Async(|c, r| Box::pin(ready(c.event_limits.validate(&c.context, r))))),
+    (id("OwnerReferencesPermissionEnforcement"), WRITES, Plain(owner_references::validate)),
+    (id("PersistentVolumeClaimResize"), UPDATES, Plain(defaults::claim_resize)),
+    (id("RuntimeClass"), CREATES, Plain(defaults::runtime_overhead)),
+    (id("CertificateApproval"), UPDATES, Plain(certificates::approval)),
+    (id("CertificateSigning"), UPDATES, Plain(certificates::signing)),
+    (id("ClusterTrustBundleAttest"), WRITES, Plain(certificates::attest)),
+    (id("CertificateSubjectRestriction"), CREATES, Plain(certificates::subject_restriction)),
+    (id("DenyServiceExternalIPs"), WRITES, Plain(external_ips::validate)),
+    (id("PodGroupWorkloadExists"), CREATES, Plain(pod_groups::workload_exists)),
+    (id("NodeDeclaredFeatureValidator"), UPDATES, Plain(pod_resize::declared_features)),
+    (id("JobValidation"), UPDATES, Plain(pod_groups::job_size)),
+    (id("PodResizeValidator"), UPDATES, Plain(pod_resize::node_capacity)),
+    (id("ValidatingAdmissionPolicy"), ALL, Async(|c, r| Box::pin(ready(c.policies.validate(&c.context, r))))),
+    (id("ValidatingAdmissionWebhook"), ALL, Async(|c, r| Box::pin(c.webhooks.validate(&c.context, r)))),
+    (id("ResourceQuota"), WRITES, Async(|c, r| Box::pin(c.quotas.validate(&c.context, r)))),
 ];
 
 pub struct Chain {
     context: Context,
-    enabled: [bool; PLUGIN_COUNT],
+    selection: Selection,
+    event_limits: event_rate_limit::Limits,
+    image_policy: Option<image_policy::Backend>,
     quotas: quota::Quotas,
     webhooks: webhooks::Webhooks,
     policies: policies::Policies,
@@ -158,20 +195,23 @@ pub struct Chain {
 }
 
 impl Chain {
-    pub fn new(context: Context, enable: &[String], disable: &[String]) -> Chain {
-        let enabled = std::array::from_fn(|i| {
-            let name = PluginId(i).name();
-            let listed = |names: &[String]| names.iter().any(|listed| listed == name);
-            (DEFAULT_PLUGINS.contains(&name) || listed(enable)) && !listed(disable)
-        });
-        Chain {
+    /// Fails unless every plugin can run as it is named and configured.
+    pub async fn new(context: Context, enable: &[String], disable: &[String]) -> anyhow::Result<Chain> {
+        let selection = Selection::new(enable, disable, &context.plugins.configured)?;
+        let image_policy = match &context.plugins.image_policy {
+            Some(settings) => Some(image_policy::Backend::new(settings, context.clock.clone()).await?),
+            None => None,
+        };
+        Ok(Chain {
+            event_limits: event_rate_limit::Limits::new(&context.plugins.event_rate_limit),
             context,
-            enabled,
+            selection,
+            image_policy,
             quotas: quota::Quotas::default(),
             webhooks: webhooks::Webhooks::default(),
             policies: policies::Policies::default(),
             granular_claim_status: true,
-        }
+        })
     }
 
     pub(crate) fn with_granular_claim_status(self, granular_claim_status: bool) -> Chain {
@@ -179,7 +219,7 @@ impl Chain {
     }
 
     fn on(&self, plugin: PluginId) -> bool {
-        self.enabled[plugin.0]
+        self.selection.has(plugin)
     }
 
     fn mutating_policies(&self, request: &mut AdmissionRequest<'_>, second: bool) -> Result<bool, Status> {
@@ -193,20 +233,7 @@ impl Chain {
         outcome
     }
 
-    /// Runs the built-in mutating plugins.
-    async fn fill_in(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        self.run(Step::Admit, &[(const { id("LimitRanger") }, WRITES, limit_ranger::admit)], request)?;
-        if self.on(const { id("ServiceAccount") }) && WRITES.contains(&request.operation) {
-            let began = Instant::now();
-            let outcome = service_account::admit(&self.context, request).await;
-            self.took(const { id("ServiceAccount") }, Step::Admit, request.operation, &outcome, began);
-            outcome?;
-        }
-        self.run(Step::Admit, NODE_RESTRICTION, request)?;
-        self.run(Step::Admit, MUTATING, request)
-    }
-
-    fn run(
+    async fn run(
         &self,
         step: Step,
         plugins: &[(PluginId, &[Operation], Plugin)],
@@ -218,7 +245,10 @@ impl Chain {
             if !operations.contains(&operation) || !self.on(id) {
                 continue;
             }
-            let outcome = plugin(&self.context, request);
+            let outcome = match plugin {
+                Plain(plugin) => plugin(&self.context, request),
+                Async(plugin) => plugin(self, request).await,
+            };
             // Reuse this end time as the next start: reading the clock costs as much as most plugins.
             began = self.took(id, step, operation, &outcome, began);
             outcome?;
@@ -255,20 +285,13 @@ impl Chain {
         outcome
     }
 
-    async fn namespace_lifecycle(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        const PLUGIN: PluginId = id("NamespaceLifecycle");
-        if !self.on(PLUGIN) || !CHANGES.contains(&request.operation) {
-            return Ok(());
-        }
-        let began = Instant::now();
-        let outcome = namespace_lifecycle::admit(&self.context, request).await;
-        self.took(PLUGIN, Step::Admit, request.operation, &outcome, began);
-        outcome
-    }
-
     async fn change(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        self.namespace_lifecycle(request).await?;
-        self.fill_in(request).await?;
+        // Empty caches would pass for a cluster without webhooks, policies and quotas.
+        if !self.context.objects.is_filled() {
+            return Err(Status::service_unavailable("not yet ready to handle request").retry_after(1));
+        }
+        namespaces::wait_for_cache(&self.context, request).await?;
+        self.run(Step::Admit, MUTATING, request).await?;
         let by_policy = self.mutating_policies(request, false)?;
         let mut round = webhooks::Round::default();
         self.mutating_webhooks(request, &mut round, false).await?;
@@ -278,7 +301,7 @@ impl Chain {
         // Reinvocation: external mutations may need the built-in plugins again, whose changes may in turn affect
         // webhooks and policies. This happens at most once.
         let before = request.object.clone();
-        self.fill_in(request).await?;
+        self.run(Step::Admit, MUTATING, request).await?;
         self.mutating_policies(request, true)?;
         if *request.object != before {
             round.plugins_changed();
@@ -287,31 +310,9 @@ impl Chain {
     }
 
     async fn check(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        let operation = request.operation;
         authorization::escalation::check(&self.context.authorizers, request)?;
         resource_claims::check(&self.context, request, self.granular_claim_status)?;
-        let account: Plugin = |_, request| service_account::validate(request);
-        self.run(Step::Validate, &[(const { id("ServiceAccount") }, WRITES, account)], request)?;
-        self.run(Step::Validate, VALIDATING, request)?;
-        if self.on(const { id("ValidatingAdmissionPolicy") }) {
-            let began = Instant::now();
-            let outcome = self.policies.validate(&self.context, request);
-            self.took(const { id("ValidatingAdmissionPolicy") }, Step::Validate, operation, &outcome, began);
-            outcome?;
-        }
-        if self.on(const { id("ValidatingAdmissionWebhook") }) {
-            let began = Instant::now();
-            let outcome = self.webhooks.validate(&self.context, request).await;
-            self.took(const { id("ValidatingAdmissionWebhook") }, Step::Validate, operation, &outcome, began);
-            outcome?;
-        }
-        if self.on(const { id("ResourceQuota") }) && WRITES.contains(&operation) {
-            let began = Instant::now();
-            let outcome = self.quotas.validate(&self.context, request).await;
-            self.took(const { id("ResourceQuota") }, Step::Validate, operation, &outcome, began);
-            outcome?;
-        }
-        Ok(())
+        self.run(Step::Validate, VALIDATING, request).await
     }
 }
 
@@ -361,6 +362,24 @@ pub(crate) fn name<'a>(request: &'a AdmissionRequest<'_>) -> &'a str {
 /// The error that rejects this request.
 pub(crate) fn refuse(request: &AdmissionRequest<'_>, message: impl std::fmt::Display) -> Status {
     Status::forbidden(request.resource, request.group, name(request), message)
+}
+
+/// Refuses the request for all of `problems`, if there are any.
+fn refuse_all(request: &AdmissionRequest<'_>, problems: &[String]) -> Result<(), Status> {
+    if problems.is_empty() { Ok(()) } else { Err(refuse(request, aggregate(problems))) }
+}
+
+/// Several errors as one message.
+fn aggregate(problems: &[String]) -> String {
+    match problems {
+        [one] => one.clone(),
+        many => format!("[{}]", many.join(", ")),
+    }
+}
+
+/// Whether the request adds ephemeral containers to a pod.
+fn adds_ephemeral_containers(request: &AdmissionRequest<'_>) -> bool {
+    (request.group, request.resource, request.subresource) == ("", "pods", "ephemeralcontainers")
 }
 
 /// The field as an object; reset to empty if it is missing or has another type.

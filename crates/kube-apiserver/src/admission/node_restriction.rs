@@ -3,27 +3,23 @@
 use apimachinery::status::Status;
 use serde_json::Value;
 
-use super::{Context, is_mirror_pod, items, refuse};
+use super::{Context, is_mirror_pod, items, pod_references, refuse};
 use crate::authorization::node::node_name;
 use crate::interfaces::{AdmissionRequest, Operation, RequestInfo};
 
 const RESTRICTED: &str = "node-restriction.kubernetes.io";
-/// Labels of the kubernetes.io and k8s.io domains that kubelets set.
-const KUBELET_LABELS: [&str; 14] = [
+/// Labels of the kubernetes.io and k8s.io domains that kubelets set, besides those of [`KUBELET_DOMAINS`].
+const KUBELET_LABELS: [&str; 10] = [
     "kubernetes.io/hostname",
     "topology.kubernetes.io/zone",
     "topology.kubernetes.io/region",
     "failure-domain.beta.kubernetes.io/zone",
     "failure-domain.beta.kubernetes.io/region",
     "beta.kubernetes.io/instance-type",
-    "node.kubernetes.io/instance-type",
     "beta.kubernetes.io/os",
     "beta.kubernetes.io/arch",
     "kubernetes.io/os",
     "kubernetes.io/arch",
-    "kubernetes.io/instance-type",
-    "node.kubernetes.io/windows-build",
-    "node.kubernetes.io/exclude-from-external-load-balancers",
 ];
 const KUBELET_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
@@ -48,7 +44,7 @@ fn decide(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Resu
         ("", "pods", "") => match operation {
             Operation::Create => pod_create(context, node, request),
             Operation::Delete => {
-                if pod_on_node(request.name)? {
+                if request.old_object.is_some_and(|pod| pod["spec"]["nodeName"] == node) {
                     return Ok(());
                 }
                 deny(format!("node {node:?} can only delete pods with spec.nodeName set to itself"))
@@ -77,29 +73,34 @@ fn decide(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Resu
         ("", "serviceaccounts", "token") if operation == Operation::Create => token(context, node, request),
         ("coordination.k8s.io", "leases", _) => {
             if request.namespace != "kube-node-lease" {
-                return deny(format!(
-                    "can only access leases in the \"kube-node-lease\" system namespace, not {:?}",
-                    request.namespace
-                ));
+                return deny("can only access leases in the \"kube-node-lease\" system namespace".into());
             }
-            if operation == Operation::Create && super::name(request) != node {
+            if request.name != node {
                 return deny("can only access node lease with the same name as the requesting node".into());
             }
             Ok(())
         }
         ("storage.k8s.io", "csinodes", _) => {
-            if operation == Operation::Create && super::name(request) != node {
+            if request.name != node {
                 return deny("can only access CSINode with the same name as the requesting node".into());
             }
             Ok(())
         }
         ("resource.k8s.io", "resourceslices", _) => {
-            if operation == Operation::Create && request.object["spec"]["nodeName"] != node {
-                return deny(
-                    "can only create ResourceSlice with the same NodeName as the requesting node".into(),
-                );
+            let (verb, slice) = match operation {
+                Operation::Create => ("create", &*request.object),
+                Operation::Delete => ("delete", request.old_object.unwrap_or(&Value::Null)),
+                _ => return Ok(()),
+            };
+            if slice["spec"]["nodeName"] != node {
+                return deny(format!(
+                    "can only {verb} ResourceSlice with the same NodeName as the requesting node"
+                ));
             }
             Ok(())
+        }
+        ("certificates.k8s.io", "podcertificaterequests", _) => {
+            deny("PodCertificateRequest feature gate is disabled".into())
         }
         ("certificates.k8s.io", "certificatesigningrequests", "") if operation == Operation::Create => {
             certificate_request(node, request)
@@ -148,7 +149,10 @@ fn pod_create(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> 
     if uid != own.uid() {
         return deny(format!("node {node} UID mismatch: expected {uid} got {}", own.uid()));
     }
-    Ok(())
+    match pod_references::first(&pod["spec"]) {
+        Some(resource) => deny(format!("node {node:?} can not create pods that reference {resource}")),
+        None => Ok(()),
+    }
 }
 
 fn pod_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {
@@ -166,6 +170,10 @@ fn pod_status(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> 
     let claims = |v: &Value| v["status"]["resourceClaimStatuses"].as_array().cloned().unwrap_or_default();
     if claims(old) != claims(request.object) {
         return deny(format!("node {node:?} cannot update resource claim statues"));
+    }
+    if old["status"]["extendedResourceClaimStatus"] != request.object["status"]["extendedResourceClaimStatus"]
+    {
+        return deny(format!("node {node:?} cannot update extended resource claim status"));
     }
     Ok(())
 }
@@ -187,7 +195,8 @@ fn may_label(key: &str) -> bool {
 
 fn own_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {
     let deny = |text: String| Err(refuse(request, text));
-    let requested = super::name(request);
+    // Not `generateName`: the node would create others whose names begin with its own.
+    let requested = request.name;
     if requested != node {
         return deny(format!("node {node:?} is not allowed to modify node {requested:?}"));
     }
@@ -197,6 +206,10 @@ fn own_node(node: &str, request: &AdmissionRequest<'_>) -> Result<(), Status> {
         Operation::Update => request.old_object.unwrap_or(&empty),
         _ => return Ok(()),
     };
+    let source = &request.object["spec"]["configSource"];
+    if !source.is_null() && *source != old["spec"]["configSource"] {
+        return deny(format!("node {node:?} is not allowed to set a non-nil configSource"));
+    }
     let labels = |v: &Value| v["metadata"]["labels"].as_object().cloned().unwrap_or_default();
     let (new_labels, old_labels) = (labels(request.object), labels(old));
     let mut changed: Vec<&str> = new_labels
@@ -396,6 +409,7 @@ mod tests {
                 "not allowed to set the following labels",
             ),
             ("nodes", "", node(json!({"a.node-restriction.kubernetes.io/x": ""})), "not allowed to set"),
+            ("nodes", "", node(json!({"kubernetes.io/instance-type": "x"})), "not allowed to set"),
             ("nodes", "", json!({"metadata": {"name": "n2"}}), "is not allowed to modify node \"n2\""),
             ("pods", "", mirror("uid-n1"), ""),
             ("pods", "", mirror("other"), "UID mismatch"),
@@ -417,6 +431,32 @@ mod tests {
             match want {
                 "" => assert_eq!(got, Ok(())),
                 text => assert!(got.clone().unwrap_err().contains(text), "{got:?}"),
+            }
+        }
+    }
+
+    #[test]
+    fn nodes_delete_only_their_own_objects_whatever_rbac_allows() {
+        let context = context(&Arc::default());
+        for (group, resource) in [
+            ("", "pods"),
+            ("coordination.k8s.io", "leases"),
+            ("storage.k8s.io", "csinodes"),
+            ("resource.k8s.io", "resourceslices"),
+        ] {
+            for owner in ["n1", "n2"] {
+                let old = json!({"metadata": {"namespace": "kube-node-lease", "name": owner}, "spec": {"nodeName": owner}});
+                let mut request = Request {
+                    operation: Operation::Delete,
+                    user: UserInfo::new("system:node:n1", &["system:nodes"]),
+                    old: Some(old),
+                    ..Request::create(group, resource, Value::Null)
+                };
+                assert_eq!(
+                    request.with(|r| admit(&context, r)).is_ok(),
+                    owner == "n1",
+                    "{resource} of {owner}"
+                );
             }
         }
     }

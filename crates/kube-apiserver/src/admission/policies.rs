@@ -93,20 +93,20 @@ fn selects(
     if constraints.is_null() {
         return Ok(Some(own(request)));
     }
-    if !matching::namespace_matches(context, &constraints["namespaceSelector"], request)?
-        || !matching::object_matches(&constraints["objectSelector"], request)?
-    {
-        return Ok(None);
-    }
     let policy = &constraints["matchPolicy"];
     let excluded = matching::presented(&constraints["excludeResourceRules"], policy, request);
     if excluded.is_some() {
         return Ok(None);
     }
-    if items(constraints, "resourceRules").len() == 0 {
-        return Ok(Some(own(request)));
-    }
-    Ok(matching::presented(&constraints["resourceRules"], policy, request))
+    let presented = match items(constraints, "resourceRules").len() {
+        0 => Some(own(request)),
+        _ => matching::presented(&constraints["resourceRules"], policy, request),
+    };
+    // In this order, so that a missing namespace fails only the requests that the policy is about.
+    let selected = presented.is_some()
+        && matching::object_matches(&constraints["objectSelector"], request)?
+        && matching::namespace_matches(context, &constraints["namespaceSelector"], request)?;
+    Ok(presented.filter(|_| selected))
 }
 
 fn own(request: &AdmissionRequest<'_>) -> Presented {

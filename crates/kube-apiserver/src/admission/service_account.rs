@@ -6,21 +6,26 @@ use std::time::Duration;
 use api::value::{Read, Write};
 use apimachinery::object::Encoded;
 use apimachinery::status::Status;
-use memchr::memmem::Finder;
 use serde_json::{Value, json};
 
-use super::{Context, array, creates, is_mirror_pod, items, refuse};
+use super::{
+    Context, adds_ephemeral_containers, array, creates, is_mirror_pod, items, pod_references, refuse,
+};
 use crate::interfaces::AdmissionRequest;
 use crate::tokens::request::PROJECTED_EXPIRATION_SECONDS;
 
+const MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 const MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 const TOKEN_VOLUME_PREFIX: &str = "kube-api-access-";
 /// The default account of a new namespace appears a moment after the namespace.
 const DEFAULT_ACCOUNT_WAIT: Duration = Duration::from_secs(1);
 
 pub(super) async fn admit(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-    if !creates(request, "", "pods") || is_mirror_pod(request.object) {
+    if !creates(request, "", "pods") {
         return Ok(());
+    }
+    if is_mirror_pod(request.object) {
+        return validate_mirror_pod(request);
     }
     let Some(spec) = request.object.find_mut("spec").filter(|spec| spec.is_object()) else { return Ok(()) };
     const NAMES: [&str; 2] = ["serviceAccountName", "serviceAccount"];
@@ -29,71 +34,124 @@ pub(super) async fn admit(context: &Context, request: &mut AdmissionRequest<'_>)
     for field in NAMES {
         spec.put(field, account_name.as_str());
     }
-    let Some(account) = find(context, request.namespace, &account_name).await else {
-        return Err(refuse(
-            request,
-            format!(
-                "error looking up service account {}/{account_name}: serviceaccount {account_name:?} not found",
-                request.namespace
-            ),
-        ));
-    };
-    // Most accounts have neither field that matters, and need not be decoded.
-    static FIELDS: LazyLock<[Finder<'_>; 2]> =
-        LazyLock::new(|| ["imagePullSecrets", "automountServiceAccountToken"].map(Finder::new));
-    let account = match FIELDS.iter().any(|field| field.find(&account.body).is_some()) {
-        true => serde_json::from_slice(&account.body).unwrap_or_default(),
-        false => Value::Null,
-    };
+    let account = account_of(context, request).await?;
     apply(request.object, &account);
     Ok(())
 }
 
-/// Mirror pods only reflect static pods; they must not grant the node additional access.
-pub(super) fn validate(request: &AdmissionRequest<'_>) -> Result<(), Status> {
-    if !creates(request, "", "pods") || !is_mirror_pod(request.object) {
+/// Runs after webhooks, which may have changed the account or added secrets.
+pub(super) async fn validate(context: &Context, request: &AdmissionRequest<'_>) -> Result<(), Status> {
+    let is_new = creates(request, "", "pods");
+    if is_new && is_mirror_pod(request.object) {
+        return validate_mirror_pod(request);
+    }
+    if !is_new && !adds_ephemeral_containers(request) {
         return Ok(());
     }
-    let spec = &request.object["spec"];
-    if spec["serviceAccountName"].as_str().is_some_and(|n| !n.is_empty()) {
-        return Err(refuse(request, "a mirror pod may not reference service accounts"));
+    let account = account_of(context, request).await?;
+    let enforces = account["metadata"]["annotations"][MOUNTABLE_SECRETS].as_str();
+    if !matches!(enforces, Some("1" | "t" | "T" | "true" | "True" | "TRUE")) {
+        return Ok(());
     }
-    for volume in items(spec, "volumes") {
-        for (field, what) in [
-            ("secret", "secrets"),
-            ("configMap", "configmaps"),
-            ("persistentVolumeClaim", "persistentvolumeclaims"),
-            ("projected", "projected volumes"),
-        ] {
-            if !volume[field].is_null() {
-                return Err(refuse(request, format!("a mirror pod may not reference {what}")));
-            }
+    match unlisted_secret(request.object.at("spec"), &account, is_new) {
+        Some((reference, what)) => {
+            let name = account.text("metadata.name");
+            let why = format!(
+                "{reference} is not allowed because service account {name} does not reference that {what}"
+            );
+            Err(refuse(request, why))
         }
+        None => Ok(()),
     }
-    Ok(())
 }
 
-async fn find(context: &Context, namespace: &str, name: &str) -> Option<Arc<Encoded>> {
-    let get = || context.objects.get("", "serviceaccounts", namespace, name);
-    if let Some(account) = get() {
-        return Some(account);
+/// The first reference to a secret that the account does not list, and the kind of that list. For an existing pod, only
+/// ephemeral containers count.
+fn unlisted_secret(spec: &Value, account: &Value, is_new: bool) -> Option<(String, &'static str)> {
+    let is_listed =
+        |list: &str, name: &str| account.list(list).iter().any(|secret| secret.text("name") == name);
+    let unlisted = |holder: &Value, path: &str| {
+        let name = holder.at(path).as_str().filter(|name| !is_listed("secrets", name))?;
+        Some(format!("secret.secretName=\"{name}\""))
+    };
+    let in_containers = |list: &str, kind: &str| {
+        spec.list(list).iter().find_map(|container| {
+            let variable = container.list("env").iter().find_map(|variable| {
+                Some((
+                    format!("envVar {}", variable.text("name")),
+                    unlisted(variable, "valueFrom.secretKeyRef.name")?,
+                ))
+            });
+            let mut sources = container.list("envFrom").iter();
+            let whole = || {
+                sources.find_map(|source| Some(("envFrom".to_owned(), unlisted(source, "secretRef.name")?)))
+            };
+            let (through, secret) = variable.or_else(whole)?;
+            Some((format!("{kind} {} with {through} referencing {secret}", container.text("name")), "secret"))
+        })
+    };
+    if !is_new {
+        return in_containers("ephemeralContainers", "ephemeral container");
     }
-    if let Ok(account) = context.writer.read("", "serviceaccounts", namespace, name).await {
-        return Some(account);
+    let volume = spec.list("volumes").iter().find_map(|volume| unlisted(volume, "secret.secretName"));
+    let pull_secret = || {
+        let mut names = spec.list("imagePullSecrets").iter().map(|secret| secret.text("name")).enumerate();
+        let (i, name) = names.find(|(_, name)| !is_listed("imagePullSecrets", name))?;
+        Some((format!("imagePullSecrets[{i}].name=\"{name}\""), "imagePullSecret"))
+    };
+    volume
+        .map(|secret| (format!("volume with {secret}"), "secret"))
+        .or_else(|| in_containers("initContainers", "init container"))
+        .or_else(|| in_containers("containers", "container"))
+        .or_else(pull_secret)
+}
+
+/// Mirror pods only reflect static pods; they must not grant the node additional access.
+fn validate_mirror_pod(request: &AdmissionRequest<'_>) -> Result<(), Status> {
+    let spec = request.object.at("spec");
+    let what = if !spec.text("serviceAccountName").is_empty() {
+        "reference service accounts"
+    } else if pod_references::has_secrets(spec) {
+        "reference secrets"
+    } else if pod_references::has_projection(spec, "serviceAccountToken") {
+        "use ServiceAccountToken volume projections"
+    } else {
+        return Ok(());
+    };
+    Err(refuse(request, format!("a mirror pod may not {what}")))
+}
+
+async fn account_of(context: &Context, request: &AdmissionRequest<'_>) -> Result<Value, Status> {
+    let (namespace, name) = (request.namespace, request.object.text("spec.serviceAccountName"));
+    if name.is_empty() {
+        return Err(refuse(
+            request,
+            format!("no service account specified for pod {namespace}/{}", request.name),
+        ));
     }
-    if name != "default" {
-        return None;
-    }
+    let why = match find(context, namespace, name).await {
+        Ok(account) => return account.to_value().map_err(Status::internal),
+        Err(status) if status.reason == "NotFound" => format!("serviceaccount {name:?} not found"),
+        Err(status) => status.message,
+    };
+    Err(refuse(request, format!("error looking up service account {namespace}/{name}: {why}")))
+}
+
+async fn find(context: &Context, namespace: &str, name: &str) -> Result<Arc<Encoded>, Status> {
+    let missing = match context.find("", "serviceaccounts", namespace, name).await {
+        Err(status) if status.reason == "NotFound" && name == "default" => status,
+        outcome => return outcome,
+    };
     let mut changes = context.objects.changes("", "serviceaccounts");
     let appears = async {
         loop {
-            if let Some(account) = get() {
+            if let Some(account) = context.objects.get("", "serviceaccounts", namespace, name) {
                 return Some(account);
             }
             changes.changed().await.ok()?;
         }
     };
-    Box::pin(tokio::time::timeout(DEFAULT_ACCOUNT_WAIT, appears)).await.ok().flatten()
+    tokio::time::timeout(DEFAULT_ACCOUNT_WAIT, appears).await.ok().flatten().ok_or(missing)
 }
 
 fn apply(pod: &mut Value, account: &Value) {

@@ -54,6 +54,10 @@ impl Objects for Access {
         self.cache(group, resource).map(|c| c.snapshot(&prefix, None).items).unwrap_or_default()
     }
 
+    fn is_filled(&self) -> bool {
+        self.0.cache.revision() > 0
+    }
+
     fn custom_kind(&self, group: &str, version: &str, kind: &str) -> Option<(String, bool)> {
         let table = self.0.table.load();
         table.find_kind(group, version, kind).map(|entry| (entry.resource.clone(), entry.namespaced))

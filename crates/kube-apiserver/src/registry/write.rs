@@ -122,7 +122,37 @@ impl Write<'_> {
         errors.extend(fresh);
     }
 
+    /// Admits a write of the object or, for the subresource `scale`, of its Scale.
     pub(super) async fn admit(
+        &mut self,
+        operation: Operation,
+        namespace: &str,
+        name: &str,
+        object: &mut Value,
+        old: Option<&Value>,
+        phase: Phase,
+    ) -> Result<(), Status> {
+        let strategy = &self.entry.strategy;
+        let Some(scale) = strategy.scale().filter(|_| self.subresource == "scale") else {
+            return self.admit_as_given(operation, namespace, name, object, old, phase).await;
+        };
+        let scale_of = |object: &Value| {
+            let mut object = object.clone();
+            strategy.to_request(&mut object);
+            scale.of(&object)
+        };
+        let (requested, old) = (scale_of(object), old.map(scale_of));
+        let mut admitted = requested.clone();
+        Box::pin(self.admit_as_given(operation, namespace, name, &mut admitted, old.as_ref(), phase)).await?;
+        if admitted["spec"] != requested["spec"] {
+            strategy.to_request(object);
+            scale.apply(&admitted, object);
+            strategy.read_request(object);
+        }
+        Ok(())
+    }
+
+    async fn admit_as_given(
         &mut self,
         operation: Operation,
         namespace: &str,
@@ -163,7 +193,9 @@ impl Write<'_> {
             Phase::Mutating => policy.admission.admit(&mut request).await?,
             Phase::Validating => return policy.admission.validate(&mut request).await,
         }
-        self.entry.strategy.prune(object);
+        if self.subresource != "scale" {
+            self.entry.strategy.prune(object);
+        }
         Ok(())
     }
 

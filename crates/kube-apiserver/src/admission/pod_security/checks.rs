@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use api::core_v1::pod::annotations::{APPARMOR_CONTAINER, SECCOMP_CONTAINER, SECCOMP_POD};
+use api::core_v1::pod::container::all as containers;
 use serde_json::Value;
 
 use crate::admission::items;
@@ -26,30 +28,9 @@ pub enum Level {
     Restricted,
 }
 
-type Check = fn(&Value, &Value) -> Option<Violation>;
-
-const BASELINE: [Check; 10] = [
-    app_armor,
-    host_namespaces,
-    host_paths,
-    host_ports,
-    host_probes,
-    privileged,
-    proc_mount,
-    selinux,
-    sysctls,
-    windows_host_process,
-];
-/// Baseline checks that restricted ones replace.
-const BASELINE_REPLACED: [Check; 2] = [capabilities_baseline, seccomp_baseline];
-const RESTRICTED: [Check; 6] = [
-    privilege_escalation,
-    capabilities_restricted,
-    volumes,
-    run_as_non_root,
-    run_as_user,
-    seccomp_restricted,
-];
+/// The minor version of Kubernetes whose standards apply.
+pub type Version = u32;
+pub const LATEST: Version = Version::MAX;
 
 const CAPABILITIES: [&str; 13] = [
     "AUDIT_WRITE",
@@ -66,56 +47,75 @@ const CAPABILITIES: [&str; 13] = [
     "SETUID",
     "SYS_CHROOT",
 ];
-const SYSCTLS: [&str; 12] = [
-    "kernel.shm_rmid_forced",
-    "net.ipv4.ip_local_port_range",
-    "net.ipv4.ip_local_reserved_ports",
-    "net.ipv4.ip_unprivileged_port_start",
-    "net.ipv4.ping_group_range",
-    "net.ipv4.tcp_fin_timeout",
-    "net.ipv4.tcp_keepalive_intvl",
-    "net.ipv4.tcp_keepalive_probes",
-    "net.ipv4.tcp_keepalive_time",
-    "net.ipv4.tcp_rmem",
-    "net.ipv4.tcp_syncookies",
-    "net.ipv4.tcp_wmem",
+/// With the version from which each is allowed.
+const SYSCTLS: [(&str, Version); 12] = [
+    ("kernel.shm_rmid_forced", 0),
+    ("net.ipv4.ip_local_port_range", 0),
+    ("net.ipv4.ip_local_reserved_ports", 27),
+    ("net.ipv4.ip_unprivileged_port_start", 0),
+    ("net.ipv4.ping_group_range", 0),
+    ("net.ipv4.tcp_fin_timeout", 29),
+    ("net.ipv4.tcp_keepalive_intvl", 29),
+    ("net.ipv4.tcp_keepalive_probes", 29),
+    ("net.ipv4.tcp_keepalive_time", 29),
+    ("net.ipv4.tcp_rmem", 32),
+    ("net.ipv4.tcp_syncookies", 0),
+    ("net.ipv4.tcp_wmem", 32),
 ];
-const SELINUX_TYPES: [&str; 5] =
-    ["", "container_t", "container_init_t", "container_kvm_t", "container_engine_t"];
-const RESTRICTED_VOLUMES: [&str; 8] = [
+const SELINUX_TYPES: [(&str, Version); 5] = [
+    ("", 0),
+    ("container_t", 0),
+    ("container_init_t", 0),
+    ("container_kvm_t", 0),
+    ("container_engine_t", 31),
+];
+const RESTRICTED_VOLUMES: [&str; 9] = [
     "configMap",
     "csi",
     "downwardAPI",
     "emptyDir",
     "ephemeral",
+    "image",
     "persistentVolumeClaim",
     "projected",
     "secret",
 ];
 
-/// All violations of a level.
-pub fn violations(level: Level, metadata: &Value, spec: &Value) -> Vec<Violation> {
-    let run = |checks: &[Check]| -> Vec<Violation> {
-        checks.iter().filter_map(|check| check(metadata, spec)).collect()
-    };
-    match level {
-        Level::Privileged => Vec::new(),
-        Level::Baseline => {
-            let mut found = run(&BASELINE[..1]);
-            found.extend(run(&BASELINE_REPLACED[..1]));
-            found.extend(run(&BASELINE[1..8]));
-            found.extend(run(&BASELINE_REPLACED[1..]));
-            found.extend(run(&BASELINE[8..]));
-            found
-        }
-        Level::Restricted => {
-            // Forbidden host paths are among the restricted volumes already.
-            let mut found = run(&BASELINE);
-            found.retain(|v| v.reason != "hostPath volumes");
-            found.extend(run(&RESTRICTED));
-            found
-        }
+/// All violations of a level, in upstream's order. A check of `restricted` replaces its laxer counterpart.
+pub fn violations(level: Level, version: Version, metadata: &Value, spec: &Value) -> Vec<Violation> {
+    if level == Level::Privileged {
+        return Vec::new();
     }
+    let restricted_since = |since: Version| level == Level::Restricted && version >= since;
+    let is_linux = version < 25 || spec["os"]["name"] != "windows";
+    let has_host_users = version < 35 || spec["hostUsers"] != false;
+    let checks: [(bool, &dyn Fn() -> Option<Violation>); 20] = [
+        (true, &|| app_armor(metadata, spec)),
+        (!restricted_since(22), &|| capabilities_baseline(spec)),
+        (true, &|| host_namespaces(spec)),
+        (!restricted_since(0), &|| host_paths(spec)),
+        (true, &|| host_ports(spec)),
+        (version >= 34, &|| host_probes(spec)),
+        (true, &|| privileged(spec)),
+        (!restricted_since(35) && has_host_users, &|| proc_mount(spec)),
+        (true, &|| selinux(spec, version)),
+        (version < 19, &|| seccomp_annotations(metadata, spec)),
+        (version >= 19 && !restricted_since(19), &|| seccomp_baseline(spec)),
+        (true, &|| sysctls(spec, version)),
+        (true, &|| windows_host_process(spec)),
+        (restricted_since(8) && is_linux, &|| privilege_escalation(spec)),
+        (restricted_since(22) && is_linux, &|| capabilities_restricted(spec)),
+        (restricted_since(35), &|| proc_mount(spec)),
+        (restricted_since(0), &|| volumes(spec)),
+        (restricted_since(0) && has_host_users, &|| run_as_non_root(spec)),
+        (restricted_since(23) && has_host_users, &|| run_as_user(spec)),
+        (restricted_since(19) && is_linux, &|| seccomp_restricted(spec)),
+    ];
+    checks.iter().filter(|(applies, _)| *applies).filter_map(|(_, check)| check()).collect()
+}
+
+fn is_allowed(allowed: &[(&str, Version)], name: &str, version: Version) -> bool {
+    allowed.iter().any(|(allowed, since)| *allowed == name && version >= *since)
 }
 
 /// `reason (detail), reason (detail)`.
@@ -124,10 +124,6 @@ pub fn describe(violations: &[Violation]) -> String {
         if v.detail.is_empty() { v.reason.clone() } else { format!("{} ({})", v.reason, v.detail) }
     };
     violations.iter().map(one).collect::<Vec<_>>().join(", ")
-}
-
-fn containers(spec: &Value) -> impl Iterator<Item = &Value> {
-    ["initContainers", "containers", "ephemeralContainers"].into_iter().flat_map(|field| items(spec, field))
 }
 
 fn name(container: &Value) -> &str {
@@ -158,14 +154,6 @@ fn setters(pod: bool, bad: &[&str]) -> String {
     parts.join(" and ")
 }
 
-fn is_windows(spec: &Value) -> bool {
-    spec["os"]["name"] == "windows"
-}
-
-fn has_user_namespace(spec: &Value) -> bool {
-    spec["hostUsers"] == false
-}
-
 fn app_armor(metadata: &Value, spec: &Value) -> Option<Violation> {
     let allowed = |kind: &str| matches!(kind, "RuntimeDefault" | "Localhost");
     let mut values: BTreeSet<String> = BTreeSet::new();
@@ -182,7 +170,7 @@ fn app_armor(metadata: &Value, spec: &Value) -> Option<Violation> {
         .as_object()
         .into_iter()
         .flatten()
-        .filter(|(key, _)| key.starts_with("container.apparmor.security.beta.kubernetes.io/"))
+        .filter(|(key, _)| key.starts_with(APPARMOR_CONTAINER))
         .filter_map(|(key, value)| {
             let value = value.as_str().unwrap_or_default();
             let fine = value.is_empty() || value == "runtime/default" || value.starts_with("localhost/");
@@ -211,7 +199,7 @@ fn added(container: &Value) -> impl Iterator<Item = &str> {
     items(&container["securityContext"]["capabilities"], "add").filter_map(Value::as_str)
 }
 
-fn capabilities_baseline(_: &Value, spec: &Value) -> Option<Violation> {
+fn capabilities_baseline(spec: &Value) -> Option<Violation> {
     let foreign = |c: &&str| !CAPABILITIES.contains(c);
     let listed: Vec<&str> = containers(spec).filter(|c| added(c).any(|a| foreign(&a))).map(name).collect();
     let values: BTreeSet<&str> = containers(spec).flat_map(added).filter(foreign).collect();
@@ -224,10 +212,7 @@ fn capabilities_baseline(_: &Value, spec: &Value) -> Option<Violation> {
     )
 }
 
-fn capabilities_restricted(_: &Value, spec: &Value) -> Option<Violation> {
-    if is_windows(spec) {
-        return None;
-    }
+fn capabilities_restricted(spec: &Value) -> Option<Violation> {
     let drops_all = |c: &&Value| items(&c["securityContext"]["capabilities"], "drop").any(|d| d == "ALL");
     let keeping: Vec<&str> = containers(spec).filter(|c| !drops_all(c)).map(name).collect();
     let foreign = |c: &&str| *c != "NET_BIND_SERVICE";
@@ -250,7 +235,7 @@ fn capabilities_restricted(_: &Value, spec: &Value) -> Option<Violation> {
     Violation::new("unrestricted capabilities", details.join("; "))
 }
 
-fn host_namespaces(_: &Value, spec: &Value) -> Option<Violation> {
+fn host_namespaces(spec: &Value) -> Option<Violation> {
     let set: Vec<String> = ["hostNetwork", "hostPID", "hostIPC"]
         .iter()
         .filter(|f| spec[**f] == true)
@@ -259,7 +244,7 @@ fn host_namespaces(_: &Value, spec: &Value) -> Option<Violation> {
     if set.is_empty() { None } else { Violation::new("host namespaces", set.join(", ")) }
 }
 
-fn host_paths(_: &Value, spec: &Value) -> Option<Violation> {
+fn host_paths(spec: &Value) -> Option<Violation> {
     let listed: Vec<&str> = items(spec, "volumes").filter(|v| !v["hostPath"].is_null()).map(name).collect();
     if listed.is_empty() {
         return None;
@@ -268,7 +253,7 @@ fn host_paths(_: &Value, spec: &Value) -> Option<Violation> {
     Violation::new("hostPath volumes", detail)
 }
 
-fn host_ports(_: &Value, spec: &Value) -> Option<Violation> {
+fn host_ports(spec: &Value) -> Option<Violation> {
     let ports = |c: &Value| -> Vec<u64> {
         items(c, "ports").filter_map(|p| p["hostPort"].as_u64()).filter(|p| *p != 0).collect()
     };
@@ -287,7 +272,7 @@ fn host_ports(_: &Value, spec: &Value) -> Option<Violation> {
     Violation::new("hostPort", detail)
 }
 
-fn host_probes(_: &Value, spec: &Value) -> Option<Violation> {
+fn host_probes(spec: &Value) -> Option<Violation> {
     fn hosts(container: &Value) -> Vec<&str> {
         let lifecycle = &container["lifecycle"];
         let handlers = [
@@ -325,7 +310,7 @@ fn host_probes(_: &Value, spec: &Value) -> Option<Violation> {
     Violation::new("probe or lifecycle host", detail)
 }
 
-fn privileged(_: &Value, spec: &Value) -> Option<Violation> {
+fn privileged(spec: &Value) -> Option<Violation> {
     let listed: Vec<&str> =
         containers(spec).filter(|c| c["securityContext"]["privileged"] == true).map(name).collect();
     if listed.is_empty() {
@@ -334,10 +319,7 @@ fn privileged(_: &Value, spec: &Value) -> Option<Violation> {
     Violation::new("privileged", format!("{} must not set securityContext.privileged=true", named(&listed)))
 }
 
-fn proc_mount(_: &Value, spec: &Value) -> Option<Violation> {
-    if has_user_namespace(spec) {
-        return None;
-    }
+fn proc_mount(spec: &Value) -> Option<Violation> {
     fn bad(c: &Value) -> Option<&str> {
         c["securityContext"]["procMount"].as_str().filter(|p| *p != "Default")
     }
@@ -352,7 +334,7 @@ fn proc_mount(_: &Value, spec: &Value) -> Option<Violation> {
     )
 }
 
-fn selinux(_: &Value, spec: &Value) -> Option<Violation> {
+fn selinux(spec: &Value, version: Version) -> Option<Violation> {
     let (mut types, mut user, mut role) = (BTreeSet::new(), false, false);
     let mut bad = |context: &Value| {
         let options = &context["seLinuxOptions"];
@@ -362,7 +344,7 @@ fn selinux(_: &Value, spec: &Value) -> Option<Violation> {
         let text = |field: &str| options[field].as_str().unwrap_or_default().to_owned();
         let kind = text("type");
         let (wrong_type, has_user, has_role) =
-            (!SELINUX_TYPES.contains(&kind.as_str()), !text("user").is_empty(), !text("role").is_empty());
+            (!is_allowed(&SELINUX_TYPES, &kind, version), !text("user").is_empty(), !text("role").is_empty());
         if wrong_type {
             types.insert(kind);
         }
@@ -390,13 +372,13 @@ fn selinux(_: &Value, spec: &Value) -> Option<Violation> {
     Violation::new("seLinuxOptions", detail)
 }
 
-fn sysctls(_: &Value, spec: &Value) -> Option<Violation> {
+fn sysctls(spec: &Value, version: Version) -> Option<Violation> {
     let names = items(&spec["securityContext"], "sysctls").map(name);
-    let bad: Vec<&str> = names.filter(|n| !SYSCTLS.contains(n)).collect();
+    let bad: Vec<&str> = names.filter(|n| !is_allowed(&SYSCTLS, n, version)).collect();
     if bad.is_empty() { None } else { Violation::new("forbidden sysctls", bad.join(", ")) }
 }
 
-fn windows_host_process(_: &Value, spec: &Value) -> Option<Violation> {
+fn windows_host_process(spec: &Value) -> Option<Violation> {
     let set = |v: &Value| v["securityContext"]["windowsOptions"]["hostProcess"] == true;
     let listed: Vec<&str> = containers(spec).filter(|c| set(c)).map(name).collect();
     let who = setters(set(spec), &listed);
@@ -407,10 +389,7 @@ fn windows_host_process(_: &Value, spec: &Value) -> Option<Violation> {
     Violation::new("hostProcess", detail)
 }
 
-fn privilege_escalation(_: &Value, spec: &Value) -> Option<Violation> {
-    if is_windows(spec) {
-        return None;
-    }
+fn privilege_escalation(spec: &Value) -> Option<Violation> {
     let listed: Vec<&str> = containers(spec)
         .filter(|c| c["securityContext"]["allowPrivilegeEscalation"] != false)
         .map(name)
@@ -424,7 +403,7 @@ fn privilege_escalation(_: &Value, spec: &Value) -> Option<Violation> {
     )
 }
 
-fn volumes(_: &Value, spec: &Value) -> Option<Violation> {
+fn volumes(spec: &Value) -> Option<Violation> {
     fn kind(volume: &Value) -> Option<&str> {
         let members = volume.as_object().into_iter().flatten();
         members.filter(|(key, value)| *key != "name" && !value.is_null()).map(|(key, _)| key.as_str()).next()
@@ -446,10 +425,7 @@ fn volumes(_: &Value, spec: &Value) -> Option<Violation> {
     Violation::new("restricted volume types", detail)
 }
 
-fn run_as_non_root(_: &Value, spec: &Value) -> Option<Violation> {
-    if has_user_namespace(spec) {
-        return None;
-    }
+fn run_as_non_root(spec: &Value) -> Option<Violation> {
     let set = |v: &Value| v["securityContext"]["runAsNonRoot"].as_bool();
     let reason = "runAsNonRoot != true";
     let listed: Vec<&str> = containers(spec).filter(|c| set(c) == Some(false)).map(name).collect();
@@ -464,10 +440,7 @@ fn run_as_non_root(_: &Value, spec: &Value) -> Option<Violation> {
     Violation::new(reason, format!("pod or {} must set securityContext.runAsNonRoot=true", named(&unset)))
 }
 
-fn run_as_user(_: &Value, spec: &Value) -> Option<Violation> {
-    if has_user_namespace(spec) {
-        return None;
-    }
+fn run_as_user(spec: &Value) -> Option<Violation> {
     let root = |v: &Value| v["securityContext"]["runAsUser"] == 0;
     let listed: Vec<&str> = containers(spec).filter(|c| root(c)).map(name).collect();
     let who = setters(root(spec), &listed);
@@ -485,7 +458,23 @@ fn good_seccomp(kind: &str) -> bool {
     matches!(kind, "RuntimeDefault" | "Localhost")
 }
 
-fn seccomp_baseline(_: &Value, spec: &Value) -> Option<Violation> {
+fn seccomp_annotations(metadata: &Value, spec: &Value) -> Option<Violation> {
+    let keys =
+        containers(spec).map(|c| [SECCOMP_CONTAINER, name(c)].concat()).chain([SECCOMP_POD.to_owned()]);
+    let forbidden = |key: String| {
+        let value = metadata["annotations"][&key].as_str()?;
+        let fine = matches!(value, "runtime/default" | "docker/default") || value.starts_with("localhost/");
+        (!fine).then(|| format!("{key}={value:?}"))
+    };
+    let bad: Vec<String> = keys.filter_map(forbidden).collect::<BTreeSet<_>>().into_iter().collect();
+    if bad.is_empty() {
+        return None;
+    }
+    let detail = format!("forbidden {} {}", plural("annotation", "annotations", bad.len()), bad.join(", "));
+    Violation::new("seccompProfile", detail)
+}
+
+fn seccomp_baseline(spec: &Value) -> Option<Violation> {
     fn bad(v: &Value) -> Option<&str> {
         seccomp_type(v).filter(|k| !good_seccomp(k))
     }
@@ -499,11 +488,8 @@ fn seccomp_baseline(_: &Value, spec: &Value) -> Option<Violation> {
     Violation::new("seccompProfile", detail)
 }
 
-fn seccomp_restricted(metadata: &Value, spec: &Value) -> Option<Violation> {
-    if is_windows(spec) {
-        return None;
-    }
-    if let Some(found) = seccomp_baseline(metadata, spec) {
+fn seccomp_restricted(spec: &Value) -> Option<Violation> {
+    if let Some(found) = seccomp_baseline(spec) {
         return Some(found);
     }
     if seccomp_type(spec).is_some_and(good_seccomp) {
@@ -583,7 +569,59 @@ mod tests {
             ),
             (Level::Privileged, json!({"hostNetwork": true}), ""),
         ] {
-            assert_eq!(describe(&violations(level, &json!({}), &spec)), want);
+            assert_eq!(describe(&violations(level, LATEST, &json!({}), &spec)), want);
         }
+    }
+
+    #[test]
+    fn checks_change_with_the_version() {
+        use Level::{Baseline, Restricted};
+        let context = |context: Value| json!({"containers": [{"securityContext": context}]});
+        let sysctl = |name: &str| json!({"securityContext": {"sysctls": [{"name": name}]}});
+        let own_users =
+            |context: Value| json!({"hostUsers": false, "containers": [{"securityContext": context}]});
+        let unmasked = own_users(json!({"procMount": "Unmasked"}));
+        let windows = json!({"os": {"name": "windows"}, "containers": [{}]});
+        let probe = json!({"containers": [{"livenessProbe": {"tcpSocket": {"host": "h"}}}]});
+        // Whether the check fails before the version, and from it on.
+        for (level, spec, reason, version, want) in [
+            (Baseline, unmasked.clone(), "procMount", 35, [true, false]),
+            (Restricted, unmasked, "procMount", 35, [true, true]),
+            (Restricted, json!({"volumes": [{"image": {}}]}), "restricted volume types", 35, [false, false]),
+            (Restricted, own_users(json!({})), "runAsNonRoot != true", 35, [true, false]),
+            (Restricted, own_users(json!({"runAsUser": 0})), "runAsUser=0", 35, [true, false]),
+            (Restricted, context(json!({"runAsUser": 0})), "runAsUser=0", 23, [false, true]),
+            (Restricted, context(json!({})), "allowPrivilegeEscalation != false", 8, [false, true]),
+            (Restricted, context(json!({})), "seccompProfile", 19, [false, true]),
+            (Restricted, context(json!({})), "unrestricted capabilities", 22, [false, true]),
+            (
+                Restricted,
+                context(json!({"capabilities": {"add": ["BPF"]}})),
+                "non-default capabilities",
+                22,
+                [true, false],
+            ),
+            (Restricted, windows, "unrestricted capabilities", 25, [true, false]),
+            (Baseline, probe, "probe or lifecycle host", 34, [false, true]),
+            (
+                Baseline,
+                context(json!({"seLinuxOptions": {"type": "container_engine_t"}})),
+                "seLinuxOptions",
+                31,
+                [true, false],
+            ),
+            (Baseline, sysctl("net.ipv4.ip_local_reserved_ports"), "forbidden sysctls", 27, [true, false]),
+            (Baseline, sysctl("net.ipv4.tcp_fin_timeout"), "forbidden sysctls", 29, [true, false]),
+            (Baseline, sysctl("net.ipv4.tcp_wmem"), "forbidden sysctls", 32, [true, false]),
+        ] {
+            let fails =
+                |version| violations(level, version, &Value::Null, &spec).iter().any(|v| v.reason == reason);
+            assert_eq!([version - 1, version].map(fails), want, "{level:?} {spec}");
+        }
+        let annotated = json!({"annotations": {SECCOMP_POD: "unconfined"}});
+        assert_eq!(
+            [18, 19].map(|version| violations(Baseline, version, &annotated, &Value::Null).len()),
+            [1, 0]
+        );
     }
 }

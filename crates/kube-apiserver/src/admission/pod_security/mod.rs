@@ -4,11 +4,11 @@ mod checks;
 mod settings;
 
 use apimachinery::status::Status;
-use checks::{Level, describe, violations};
+use checks::{LATEST, Level, Version, Violation, describe};
 use serde_json::Value;
 pub use settings::Settings;
 
-use super::{Context, items, refuse};
+use super::{Context, aggregate, items, namespaces, refuse};
 use crate::interfaces::{AdmissionRequest, Operation};
 use crate::security::failure;
 
@@ -17,16 +17,22 @@ const PODS_CHECKED_MAX: usize = 3000;
 /// Subresources through which a pod's spec does not change.
 const IGNORED: [&str; 8] = ["exec", "attach", "binding", "eviction", "log", "portforward", "proxy", "status"];
 
-/// A level and its policy version. All versions are evaluated with the latest checks.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// A level and the version of its standard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Wanted {
     level: Level,
-    version: String,
+    version: Version,
+}
+
+impl Wanted {
+    fn violations(self, metadata: &Value, spec: &Value) -> Vec<Violation> {
+        checks::violations(self.level, self.version, metadata, spec)
+    }
 }
 
 impl Default for Wanted {
     fn default() -> Wanted {
-        Wanted { level: Level::Privileged, version: "latest".into() }
+        Wanted { level: Level::Privileged, version: LATEST }
     }
 }
 
@@ -37,7 +43,10 @@ impl std::fmt::Display for Wanted {
             Level::Baseline => "baseline",
             Level::Restricted => "restricted",
         };
-        write!(f, "{level}:{}", self.version)
+        match self.version {
+            LATEST => write!(f, "{level}:latest"),
+            minor => write!(f, "{level}:v1.{minor}"),
+        }
     }
 }
 
@@ -57,10 +66,11 @@ fn level(text: &str) -> Option<Level> {
     }
 }
 
-fn version_is_known(text: &str) -> bool {
-    let minor = text.strip_prefix("v1.");
-    text == "latest"
-        || minor.is_some_and(|m| !m.is_empty() && m.len() < 6 && m.bytes().all(|b| b.is_ascii_digit()))
+fn version(text: &str) -> Option<Version> {
+    match text.strip_prefix("v1.") {
+        Some(minor) => minor.parse().ok().filter(|number: &Version| number.to_string() == minor),
+        None => (text == "latest").then_some(LATEST),
+    }
 }
 
 /// An invalid label: key, value and error.
@@ -71,7 +81,7 @@ fn policy<'a>(label: impl Fn(&str) -> Option<&'a str>, defaults: &Policy) -> (Po
     let mut problems: Vec<Problem> = Vec::new();
     let mut read = |mode: &str, default: &Wanted, otherwise: Level| -> (Wanted, bool, bool) {
         let (level_key, version_key) = (format!("{PREFIX}{mode}"), format!("{PREFIX}{mode}-version"));
-        let mut wanted = default.clone();
+        let mut wanted = *default;
         let (mut good_level, mut has_version) = (false, false);
         if let Some(text) = label(&level_key) {
             wanted.level = level(text).unwrap_or(otherwise);
@@ -83,9 +93,8 @@ fn policy<'a>(label: impl Fn(&str) -> Option<&'a str>, defaults: &Policy) -> (Po
         }
         if let Some(text) = label(&version_key) {
             has_version = true;
-            if version_is_known(text) {
-                wanted.version = text.to_owned();
-            } else {
+            wanted.version = version(text).unwrap_or(LATEST);
+            if version(text).is_none() {
                 problems.push((version_key, text.to_owned(), "must be \"latest\" or \"v1.x\""));
             }
         }
@@ -98,7 +107,7 @@ fn policy<'a>(label: impl Fn(&str) -> Option<&'a str>, defaults: &Policy) -> (Po
     if label(&format!("{PREFIX}warn")).is_none() && good_enforce && enforce.level > warn.level {
         warn.level = enforce.level;
         if !has_warn_version {
-            warn.version = enforce.version.clone();
+            warn.version = enforce.version;
         }
     }
     (Policy { enforce, audit, warn }, problems)
@@ -142,7 +151,12 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
     if ignored || !is_pod && template(request.group, request.resource, request.object).is_none() {
         return Ok(());
     }
-    let Some(namespace) = context.objects.get("", "namespaces", "", request.namespace) else { return Ok(()) };
+    let namespace = match namespaces::of(context, request) {
+        Ok(namespace) => namespace,
+        Err(status) if is_pod => return Err(status),
+        // Templates get only warnings.
+        Err(_) => return Ok(()),
+    };
     let Settings { defaults, exemptions } = &context.plugins.pod_security;
     let (policy, problems) = match namespace.attributes.labels.iter().any(|(key, _)| key.starts_with(PREFIX))
     {
@@ -189,20 +203,20 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
     if !problems.is_empty() {
         annotate("error", format!("Failed to parse policy: {}", together(&problems)));
     }
-    let audited = violations(policy.audit.level, metadata, spec);
+    let audited = policy.audit.violations(metadata, spec);
     if !audited.is_empty() {
         let text = format!("would violate PodSecurity \"{}\": {}", policy.audit, describe(&audited));
         annotate("audit-violations", text);
     }
     if is_pod {
         annotate("enforce-policy", policy.enforce.to_string());
-        let found = violations(policy.enforce.level, metadata, spec);
+        let found = policy.enforce.violations(metadata, spec);
         if !found.is_empty() {
             let text = format!("violates PodSecurity \"{}\": {}", policy.enforce, describe(&found));
             return Err(refuse(request, text));
         }
     }
-    let found = violations(policy.warn.level, metadata, spec);
+    let found = policy.warn.violations(metadata, spec);
     if !found.is_empty() {
         let text = format!("would violate PodSecurity \"{}\": {}", policy.warn, describe(&found));
         request.notes.warnings.push(text);
@@ -214,10 +228,18 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
 fn together(problems: &[Problem]) -> String {
     let one =
         |(key, value, what): &Problem| format!("metadata.labels[{key}]: Invalid value: {value:?}: {what}");
-    match problems {
-        [problem] => one(problem),
-        problems => format!("[{}]", problems.iter().map(one).collect::<Vec<_>>().join(", ")),
-    }
+    aggregate(&problems.iter().map(one).collect::<Vec<_>>())
+}
+
+/// The modes that the labels of an exempt namespace ask for.
+fn ignored_labels(namespace: &Value, policy: &Policy) -> String {
+    let has = |key: String| namespace["metadata"]["labels"].get(key).is_some();
+    let modes = [("enforce", policy.enforce), ("audit", policy.audit), ("warn", policy.warn)].into_iter();
+    let modes = modes.filter(|(mode, wanted)| {
+        wanted.level != Level::Privileged
+            && (has(format!("{PREFIX}{mode}")) || has(format!("{PREFIX}{mode}-version")))
+    });
+    modes.map(|(mode, wanted)| format!("{mode}={wanted}")).collect::<Vec<_>>().join(", ")
 }
 
 /// Validates the labels, and warns about existing pods that violate a newly enforced level.
@@ -225,7 +247,7 @@ fn namespace(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<()
     if !request.subresource.is_empty() {
         return Ok(());
     }
-    let defaults = &context.plugins.pod_security.defaults;
+    let Settings { defaults, exemptions } = &context.plugins.pod_security;
     let (new, problems) = of_object(request.object, defaults);
     let old = request.old_object.map(|old| of_object(old, defaults));
     let known = old.as_ref().is_some_and(|(_, before)| *before == problems);
@@ -235,19 +257,32 @@ fn namespace(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<()
         let name = super::name(request);
         return Err(failure::invalid_field("", "Namespace", name, &field, &value, what));
     }
-    let Some((old, _)) = old else { return Ok(()) };
-    let stricter = new.enforce != old.enforce
-        && new.enforce.level != Level::Privileged
-        && (new.enforce.version != old.enforce.version || new.enforce.level > old.enforce.level);
-    if !stricter {
+    let is_stricter = |(old, _): &(Policy, Vec<Problem>)| {
+        new.enforce.level != Level::Privileged
+            && (new.enforce.version != old.enforce.version || new.enforce.level > old.enforce.level)
+    };
+    if !old.as_ref().is_none_or(is_stricter) {
         return Ok(());
     }
     let name = super::name(request).to_owned();
+    if exemptions.namespaces.contains(&name) {
+        let ignored = ignored_labels(request.object, &new);
+        if new != *defaults && !ignored.is_empty() {
+            let warning = format!(
+                "namespace {name:?} is exempt from Pod Security, and the policy ({ignored}) will be ignored"
+            );
+            request.notes.warnings.push(warning);
+        }
+        return Ok(());
+    }
     let pods = context.objects.list("", "pods", Some(&name));
     let mut found: Vec<(String, Vec<String>)> = Vec::new();
     for pod in pods.iter().take(PODS_CHECKED_MAX) {
         let Ok(value) = serde_json::from_slice::<Value>(&pod.body) else { continue };
-        let violations = violations(new.enforce.level, &value["metadata"], &value["spec"]);
+        if exemptions.runtime_classes.iter().any(|class| value["spec"]["runtimeClassName"] == **class) {
+            continue;
+        }
+        let violations = new.enforce.violations(&value["metadata"], &value["spec"]);
         if violations.is_empty() {
             continue;
         }
@@ -384,5 +419,14 @@ mod tests {
                 "p (and 1 other pod): host namespaces"
             ]
         );
+    }
+
+    #[test]
+    fn labels_of_an_exempt_namespace_get_a_warning() {
+        let mut context = context(&Arc::default());
+        context.plugins.pod_security.exemptions.namespaces.push("a".to_owned());
+        let mut request = Request::create("", "namespaces", labelled("enforce", "baseline"));
+        request.with(|r| validate(&context, r)).unwrap();
+        assert!(request.notes.warnings[0].contains("the policy (enforce=baseline:latest) will be ignored"));
     }
 }

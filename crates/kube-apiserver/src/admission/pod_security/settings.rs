@@ -1,11 +1,10 @@
 //! PodSecurity's defaults for unlabelled namespaces, and its exemptions.
 
 use anyhow::{Result, anyhow, ensure};
-use apimachinery::config_file;
 use serde::Deserialize;
 
-use super::{Policy, Wanted, level, version_is_known};
-use crate::admission::configuration_file::check_kind;
+use super::{Policy, Wanted, level};
+use crate::admission::configuration_file::decode;
 
 /// A PodSecurityConfiguration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -47,23 +46,28 @@ fn wanted(mode: &str, name: &str, version: String) -> Result<Wanted> {
     let level = level(name).ok_or_else(|| {
         anyhow!("defaults.{mode}: {name:?} must be one of privileged, baseline, restricted")
     })?;
-    let version = if version.is_empty() { "latest".to_owned() } else { version };
-    ensure!(
-        version_is_known(&version),
-        "defaults.{mode}-version: {version:?} must be \"latest\" or \"v1.x\""
-    );
+    let version = super::version(if version.is_empty() { "latest" } else { &version })
+        .ok_or_else(|| anyhow!("defaults.{mode}-version: {version:?} must be \"latest\" or \"v1.x\""))?;
     Ok(Wanted { level, version })
 }
 
 impl Settings {
     pub fn parse(text: &[u8]) -> Result<Settings> {
-        let file = config_file::read(text)?;
-        check_kind(&file.value, "pod-security.admission.config.k8s.io", "PodSecurityConfiguration")?;
-        let decoded = file.decode::<File>()?;
-        if let Some(problem) = decoded.unknown.first() {
-            return Err(anyhow!("{problem}"));
+        const KIND: &str = "PodSecurityConfiguration";
+        let kinds = [
+            ("pod-security.admission.config.k8s.io/v1", KIND),
+            ("pod-security.admission.config.k8s.io/v1beta1", KIND),
+            ("pod-security.admission.config.k8s.io/v1alpha1", KIND),
+        ];
+        let File { defaults, exemptions } = decode(text, &kinds)?;
+        for (list, names) in [
+            ("usernames", &exemptions.usernames),
+            ("runtimeClasses", &exemptions.runtime_classes),
+            ("namespaces", &exemptions.namespaces),
+        ] {
+            // The empty name would exempt every pod without a runtime class.
+            ensure!(!names.contains(&String::new()), "exemptions.{list}: a name must not be empty");
         }
-        let File { defaults, exemptions, .. } = decoded.value;
         let defaults = Policy {
             enforce: wanted("enforce", &defaults.enforce, defaults.enforce_version)?,
             audit: wanted("audit", &defaults.audit, defaults.audit_version)?,
@@ -84,6 +88,8 @@ mod tests {
             ("defaults: {enforce: strict}", "defaults.enforce: \"strict\" must be one of"),
             ("defaults: {warn-version: v2}", "defaults.warn-version: \"v2\" must be"),
             ("exemption: {}", "exemption"),
+            ("exemptions: {runtimeClasses: ['']}", "exemptions.runtimeClasses"),
+            ("defaults: {warn-version: v1.01}", "defaults.warn-version"),
         ] {
             let error = Settings::parse(format!("{head}{text}\n").as_bytes()).unwrap_err().to_string();
             assert!(error.contains(want), "{error}");

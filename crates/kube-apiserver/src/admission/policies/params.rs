@@ -1,23 +1,11 @@
 //! The parameters of policies.
 
-use apimachinery::resources;
+use api::value::Read;
 use apimachinery::selector::LabelSelector;
 use serde_json::Value;
 
 use crate::admission::Context;
 use crate::interfaces::AdmissionRequest;
-
-/// The resource of a parameter kind and whether it is namespaced.
-fn param_resource(context: &Context, kind: &Value) -> Option<(String, String, bool)> {
-    let api_version = kind["apiVersion"].as_str()?;
-    let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));
-    let kind = kind["kind"].as_str()?;
-    if let Some(known) = resources::find_kind(group, version, kind) {
-        return Some((group.to_owned(), known.resource.to_owned(), known.namespaced));
-    }
-    let (resource, namespaced) = context.objects.custom_kind(group, version, kind)?;
-    Some((group.to_owned(), resource, namespaced))
-}
 
 /// The parameters a binding gives; one `Null` where the policy has none.
 pub fn find(
@@ -29,12 +17,9 @@ pub fn find(
     if kind.is_null() || reference.is_null() {
         return Ok(vec![Value::Null]);
     }
-    let (group, resource, namespaced) = param_resource(context, kind).ok_or_else(|| {
-        format!(
-            "failed to find resource referenced by paramKind: '{}, Kind={}'",
-            kind["apiVersion"].as_str().unwrap_or_default(),
-            kind["kind"].as_str().unwrap_or_default()
-        )
+    let (api_version, kind) = (kind.text("apiVersion"), kind.text("kind"));
+    let (group, resource, namespaced) = context.resource_of(api_version, kind).ok_or_else(|| {
+        format!("failed to find resource referenced by paramKind: '{api_version}, Kind={kind}'")
     })?;
     let given = reference["namespace"].as_str().filter(|n| !n.is_empty());
     let namespace = match given {
@@ -53,13 +38,13 @@ pub fn find(
     };
     let found: Vec<Value> = match reference["name"].as_str().filter(|n| !n.is_empty()) {
         Some(name) => {
-            let object = context.objects.get(&group, &resource, namespace, name);
+            let object = context.objects.get(group, &resource, namespace, name);
             object.and_then(|o| o.to_value().ok()).into_iter().collect()
         }
         None => {
             let selector = LabelSelector::from_value(&reference["selector"]).map_err(|e| e.0)?;
             let scope = namespaced.then_some(namespace);
-            let objects = context.objects.list(&group, &resource, scope);
+            let objects = context.objects.list(group, &resource, scope);
             let selected = objects.iter().filter(|o| selector.matches(&o.attributes));
             selected.filter_map(|o| o.to_value().ok()).collect()
         }

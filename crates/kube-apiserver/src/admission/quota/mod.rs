@@ -3,6 +3,8 @@
 //! Charging is an optimistic update of the quota's status. Requests are serialized per namespace, and written quotas
 //! are remembered until the cache catches up, so conflicts are rare.
 
+pub(super) mod limited;
+
 use apimachinery::quota_usage::{self as usage, ClaimContext, extended_resource_names, scopes_match};
 
 use std::collections::HashMap;
@@ -189,9 +191,15 @@ impl Quotas {
     }
 
     pub async fn validate(&self, context: &Context, request: &AdmissionRequest<'_>) -> Result<(), Status> {
-        if !concerns(request)
-            || context.objects.list("", "resourcequotas", Some(request.namespace)).is_empty()
-        {
+        if !concerns(request) {
+            return Ok(());
+        }
+        let quotas = context.objects.list("", "resourcequotas", Some(request.namespace));
+        if !context.plugins.quota.is_empty() {
+            let quotas: Result<Vec<Value>, _> = quotas.iter().map(|quota| quota.to_value()).collect();
+            context.plugins.quota.check(request, &quotas.map_err(Status::internal)?, context.clock.now())?;
+        }
+        if quotas.is_empty() {
             return Ok(());
         }
         let turn = self.turn(request.namespace);
@@ -219,7 +227,7 @@ impl Quotas {
             if charged.contains(&quota.key()) {
                 continue;
             }
-            let Ok(mut value) = quota.to_value() else { continue };
+            let mut value = quota.to_value().map_err(Status::internal)?;
             let total = charge_with(
                 request.group,
                 request.resource,

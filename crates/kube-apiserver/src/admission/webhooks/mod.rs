@@ -18,7 +18,7 @@ use super::matching;
 use super::metrics::{CallOutcome, Step};
 use super::{Context, items};
 use crate::authorization::reviews::user_json;
-use crate::interfaces::{AdmissionRequest, Operation, Presented};
+use crate::interfaces::{AdmissionRequest, Notes, Operation, Presented};
 use crate::security::failure;
 
 const GROUP: &str = "admissionregistration.k8s.io";
@@ -81,8 +81,8 @@ impl Source {
 
 /// Why a webhook call did not allow the request.
 enum CallError {
-    /// The webhook denied the request.
-    Denied(Status),
+    /// The webhook denied the request, with this response.
+    Denied(Status, Box<Value>),
     /// The call failed or the response was invalid; the failure policy applies.
     Failed(String),
     /// The request cannot be admitted, regardless of the failure policy.
@@ -209,7 +209,7 @@ fn denial(name: &str, result: &Value) -> Status {
 }
 
 /// Validates the returned AdmissionReview and extracts its `response`.
-fn verified<'a>(uid: &str, version: &str, answer: &'a Value) -> Result<&'a Value, String> {
+fn verified<'a>(uid: &str, version: &str, step: Step, answer: &'a Value) -> Result<&'a Value, String> {
     let got =
         (answer["apiVersion"].as_str().unwrap_or_default(), answer["kind"].as_str().unwrap_or_default());
     let want = (format!("admission.k8s.io/{version}"), "AdmissionReview");
@@ -228,7 +228,25 @@ fn verified<'a>(uid: &str, version: &str, answer: &'a Value) -> Result<&'a Value
         let got = response["uid"].as_str().unwrap_or_default();
         return Err(format!("expected response.uid={uid:?}, got {got:?}"));
     }
-    Ok(response)
+    let has_patch = response["patch"].as_str().is_some_and(|patch| !patch.is_empty());
+    let why = match (step, has_patch, !response["patchType"].is_null()) {
+        _ if version != "v1" => return Ok(response),
+        (_, false, false) | (Step::Admit, true, true) => return Ok(response),
+        (Step::Admit, true, false) => "webhook returned response.patch but not response.patchType",
+        (Step::Admit, false, true) => "webhook returned response.patchType but not response.patch",
+        (Step::Validate, true, _) => "validating webhook may not return response.patch",
+        (Step::Validate, false, true) => "validating webhook may not return response.patchType",
+    };
+    Err(why.into())
+}
+
+/// Passes a response's warnings to the client, and its annotations to the audit log.
+fn take_notes(hook: &Hook, response: &Value, notes: &mut Notes) {
+    notes.warnings.extend(items(response, "warnings").filter_map(|w| w.as_str().map(str::to_owned)));
+    for (key, value) in response["auditAnnotations"].as_object().into_iter().flatten() {
+        let value = value.as_str().unwrap_or_default();
+        notes.annotations.entry(format!("{}/{key}", hook.name)).or_insert_with(|| value.to_owned());
+    }
 }
 
 impl Webhooks {
@@ -278,7 +296,8 @@ impl Webhooks {
         hook: &Hook,
         presented: &Presented,
         request: &AdmissionRequest<'_>,
-    ) -> Result<(Value, Vec<String>), CallError> {
+        step: Step,
+    ) -> Result<Value, CallError> {
         if request.dry_run && !matches!(hook.spec["sideEffects"].as_str(), Some("None" | "NoneOnDryRun")) {
             let text = format!("admission webhook {:?} does not support dry run", hook.name);
             return Err(CallError::Fatal(Status::bad_request(text)));
@@ -296,13 +315,12 @@ impl Webhooks {
         let answer =
             self.client.post(&*context.objects, &hook.spec["clientConfig"], &body, hook.timeout()).await;
         let answer = answer.map_err(|why| CallError::Failed(format!("failed to call webhook: {why}")))?;
-        let response = verified(&uid, version, &answer)
+        let response = verified(&uid, version, step, &answer)
             .map_err(|why| CallError::Failed(format!("received invalid webhook response: {why}")))?;
-        let warnings = items(response, "warnings").filter_map(|w| w.as_str().map(str::to_owned)).collect();
         if response["allowed"] != true {
-            return Err(CallError::Denied(denial(&hook.name, &response["status"])));
+            return Err(CallError::Denied(denial(&hook.name, &response["status"]), response.clone().into()));
         }
-        Ok((response.clone(), warnings))
+        Ok(response.clone())
     }
 
     /// As [`Webhooks::call`], counted in the metrics.
@@ -313,12 +331,12 @@ impl Webhooks {
         presented: &Presented,
         request: &AdmissionRequest<'_>,
         step: Step,
-    ) -> Result<(Value, Vec<String>), CallError> {
+    ) -> Result<Value, CallError> {
         let began = Instant::now();
-        let outcome = self.call(context, hook, presented, request).await;
+        let outcome = self.call(context, hook, presented, request, step).await;
         let call_outcome = match &outcome {
             Ok(_) => CallOutcome::Allowed,
-            Err(CallError::Denied(status)) => CallOutcome::Denied(status.code),
+            Err(CallError::Denied(status, _)) => CallOutcome::Denied(status.code),
             Err(CallError::Failed(_)) if hook.ignores_failures() => CallOutcome::Ignored,
             Err(CallError::Failed(_)) => CallOutcome::Failed,
             Err(CallError::Fatal(_)) => CallOutcome::Broken,
@@ -328,9 +346,13 @@ impl Webhooks {
     }
 
     /// Applies the failure policy to a failed call.
-    fn settle(hook: &Hook, call_error: CallError) -> Result<(), Status> {
+    fn settle(hook: &Hook, call_error: CallError, notes: &mut Notes) -> Result<(), Status> {
         match call_error {
-            CallError::Denied(status) | CallError::Fatal(status) => Err(status),
+            CallError::Denied(status, response) => {
+                take_notes(hook, &response, notes);
+                Err(status)
+            }
+            CallError::Fatal(status) => Err(status),
             CallError::Failed(why) if hook.ignores_failures() => {
                 tracing::warn!(webhook = hook.name, why, "webhook call failed, failing open");
                 Ok(())
@@ -365,8 +387,8 @@ impl Webhooks {
             let outcome = Box::pin(self.call_webhook(context, hook, &presented, request, Step::Admit)).await;
             request.notes.waited += began.elapsed();
             match outcome {
-                Ok((response, warnings)) => {
-                    request.notes.warnings.extend(warnings);
+                Ok(response) => {
+                    take_notes(hook, &response, request.notes);
                     match patched(&response, &presented, request) {
                         Ok(Some(object)) => {
                             *request.object = object;
@@ -374,10 +396,10 @@ impl Webhooks {
                             round.again.extend(round.reinvocable.drain());
                         }
                         Ok(None) => {}
-                        Err(call_error) => Self::settle(hook, call_error)?,
+                        Err(call_error) => Self::settle(hook, call_error, request.notes)?,
                     }
                 }
-                Err(call_error) => Self::settle(hook, call_error)?,
+                Err(call_error) => Self::settle(hook, call_error, request.notes)?,
             }
             if hook.spec["reinvocationPolicy"] == "IfNeeded" {
                 round.reinvocable.insert(hook.id.clone());
@@ -416,8 +438,8 @@ impl Webhooks {
         request.notes.waited += began.elapsed();
         for ((hook, _), answer) in calls.iter().zip(answers) {
             match answer {
-                Ok((_, warnings)) => request.notes.warnings.extend(warnings),
-                Err(call_error) => Self::settle(hook, call_error)?,
+                Ok(response) => take_notes(hook, &response, request.notes),
+                Err(call_error) => Self::settle(hook, call_error, request.notes)?,
             }
         }
         Ok(())
@@ -460,7 +482,6 @@ mod tests {
     use super::*;
     use crate::admission::testing::{Request, context};
     use crate::admission::versions::VersionsOf;
-    use crate::interfaces::Notes;
     use crate::security::testing::FakeObjects;
     use http_body_util::{BodyExt as _, Full};
     use hyper_util::rt::TokioIo;
@@ -475,6 +496,31 @@ mod tests {
             let status = denial("h", &result);
             assert_eq!((status.message.as_str(), status.code), (message, code));
         }
+    }
+
+    #[test]
+    fn a_patch_needs_its_type_and_a_mutating_webhook() {
+        for (step, patch, kind, valid) in [
+            (Step::Admit, Some("W10="), Some("JSONPatch"), true),
+            (Step::Admit, Some("W10="), None, false),
+            (Step::Admit, None, Some("JSONPatch"), false),
+            (Step::Validate, None, None, true),
+            (Step::Validate, Some("W10="), Some("JSONPatch"), false),
+        ] {
+            let answer = json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview",
+                "response": {"uid": "u", "patch": patch, "patchType": kind}});
+            assert_eq!(verified("u", "v1", step, &answer).is_ok(), valid, "{step:?} {answer}");
+        }
+    }
+
+    #[test]
+    fn a_denial_keeps_its_warnings_and_audit_annotations() {
+        let (hook, mut notes) =
+            (Hook { id: String::new(), name: "h".into(), spec: Value::Null }, Notes::default());
+        let response = json!({"warnings": ["w"], "auditAnnotations": {"k": "v"}});
+        Webhooks::settle(&hook, CallError::Denied(denial("h", &Value::Null), response.into()), &mut notes)
+            .unwrap_err();
+        assert_eq!((&*notes.warnings[0], &*notes.annotations["h/k"]), ("w", "v"));
     }
 
     /// A webhook server that adds a label, or denies objects that are named `denied`.
