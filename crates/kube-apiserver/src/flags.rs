@@ -1,5 +1,6 @@
 //! The command line, with upstream's names.
 
+mod admission;
 mod apply;
 mod audit;
 mod authentication;
@@ -13,13 +14,14 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::ArgAction;
-use component::accepted::{AcceptedByAll, FeatureGates};
+use component::accepted::{AcceptedByAll, FeatureGates, unset};
 use component::{accepted_flags, ignored_flags};
 use ipnet::IpNet;
 use transport::tls;
 
 use crate::encryption;
 
+pub use admission::AdmissionFlags;
 pub use audit::{AuditFlags, AuditWebhookFlags};
 pub use authentication::AuthenticationFlags;
 pub use authorization::AuthorizationFlags;
@@ -92,13 +94,8 @@ pub struct Flags {
     pub api_audiences: Vec<String>,
     #[command(flatten)]
     pub authorization: AuthorizationFlags,
-    #[arg(long, value_delimiter = ',')]
-    pub enable_admission_plugins: Vec<String>,
-    #[arg(long, value_delimiter = ',')]
-    pub disable_admission_plugins: Vec<String>,
-    /// Admission plugin configuration file (`apiserver.config.k8s.io` AdmissionConfiguration); only PodSecurity is configurable.
-    #[arg(long)]
-    pub admission_control_config_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub admission: AdmissionFlags,
     /// Seconds a pod tolerates a not-ready node, unless it has its own toleration.
     #[arg(long, default_value_t = 300)]
     pub default_not_ready_toleration_seconds: i64,
@@ -180,8 +177,7 @@ pub struct Flags {
 
 ignored_flags! {
     WithoutEffect:
-    "admission-control", "debug-socket-path", "egress-selector-config-file", "etcd-servers-overrides", "external-hostname",
-    "max-connection-bytes-per-sec", "service-account-signing-endpoint", "tracing-config-file",
+    "debug-socket-path", "etcd-servers-overrides", "external-hostname", "max-connection-bytes-per-sec", "tracing-config-file",
 }
 
 accepted_flags! {
@@ -193,6 +189,8 @@ accepted_flags! {
     "peer-advertise-port", "peer-ca-file", "runtime-config-emulation-forward-compatible",
     "send-retry-after-while-not-ready-once", "shutdown-send-retry-after", "shutdown-watch-termination-grace-period",
     "storage-initialization-timeout",
+    "egress-selector-config-file" => unset,
+    "service-account-signing-endpoint" => unset,
 }
 
 /// Flags about how resources are kept.
@@ -267,6 +265,18 @@ pub struct Accepted {
     pub by_server: AcceptedByServer,
 }
 
+impl Accepted {
+    /// These flags disable a feature upstream; silently accepting them would suggest that it is disabled here.
+    fn unsupported(&self) -> impl Iterator<Item = &'static str> {
+        let flags = [
+            (self.allow_privileged, "--allow-privileged=false is not supported"),
+            (self.service_account_lookup, "--service-account-lookup=false is not supported"),
+            (self.enable_garbage_collector, "--enable-garbage-collector=false is not supported"),
+        ];
+        flags.into_iter().filter_map(|(given, problem)| (given == Some(false)).then_some(problem))
+    }
+}
+
 impl Flags {
     /// Upstream's start-up validation of the flags.
     pub fn validate(&self) -> anyhow::Result<()> {
@@ -281,16 +291,7 @@ impl Flags {
             wrong.push("--service-account-signing-key-file and --service-account-issuer are required flags");
         }
         wrong.extend(self.authentication.problem());
-        // These flags disable a feature upstream; silently accepting them would suggest that it is disabled here.
-        for (given, flag) in [
-            (self.accepted.allow_privileged, "--allow-privileged=false is not supported"),
-            (self.accepted.service_account_lookup, "--service-account-lookup=false is not supported"),
-            (self.accepted.enable_garbage_collector, "--enable-garbage-collector=false is not supported"),
-        ] {
-            if given == Some(false) {
-                wrong.push(flag);
-            }
-        }
+        wrong.extend(self.accepted.unsupported());
         match wrong.len() {
             0 => Ok(()),
             1 => bail!("{}", wrong[0]),
@@ -376,6 +377,14 @@ mod tests {
     #[test]
     fn unknown_flags_are_refused() {
         assert!(Command::try_parse_from(["kube-apiserver", "--no-such-flag=/x"]).is_err());
+    }
+
+    #[test]
+    fn security_features_that_are_missing_are_refused_by_name() {
+        for flag in ["--egress-selector-config-file", "--service-account-signing-endpoint"] {
+            let error = Command::try_parse_from(["kube-apiserver", flag, "/x"]).err().unwrap().to_string();
+            assert!(error.contains(flag) && error.contains("not supported"), "{error}");
+        }
     }
 
     #[test]

@@ -9,14 +9,13 @@ use clap::{ArgMatches, Args, Command, FromArgMatches as _};
 use component::accepted::AcceptedByAll;
 
 use super::{
-    Accepted, AuditFlags, AuthenticationFlags, AuthorizationFlags, EncryptionFlags, Flags, WithoutEffect,
-    port_range, read, read_file, read_text, runtime_config,
+    Accepted, AdmissionFlags, AuditFlags, AuthenticationFlags, AuthorizationFlags, EncryptionFlags, Flags,
+    WithoutEffect, port_range, read, read_file, read_text, runtime_config,
 };
-use crate::admission::PluginSettings;
 use crate::authorization::Mode;
 use crate::config::Config;
 use crate::http::browsers::Browsers;
-use crate::security::Config as Security;
+use crate::security::{Authentication, Config as Security};
 
 type Set = fn(&Flags, &mut Config) -> anyhow::Result<()>;
 
@@ -55,15 +54,10 @@ const SETTINGS: &[(&str, Set)] = settings! {
     service_account_extend_token_expiration => |f, c| c.security.service_account_extend_token_expiration =
         f.service_account_extend_token_expiration,
     api_audiences => |f, c| c.security.api_audiences = f.api_audiences.clone(),
-    enable_admission_plugins => |f, c| c.security.enable_admission_plugins = f.enable_admission_plugins.clone(),
-    disable_admission_plugins => |f, c| c.security.disable_admission_plugins = f.disable_admission_plugins.clone(),
     default_not_ready_toleration_seconds => |f, c| c.security.toleration_seconds.not_ready =
         f.default_not_ready_toleration_seconds,
     default_unreachable_toleration_seconds => |f, c| c.security.toleration_seconds.unreachable =
         f.default_unreachable_toleration_seconds,
-    admission_control_config_file => |f, c| if let Some(path) = &f.admission_control_config_file {
-        c.security.plugins = PluginSettings::read(path)?;
-    },
     token_auth_file => |f, c| c.security.tokens = f.token_auth_file.as_deref().map(read_text).transpose()?,
     requestheader_client_ca_file => |f, c| c.security.request_header_ca = read(&f.requestheader_client_ca_file)?,
     requestheader_allowed_names => |f, c| c.security.request_header.allowed_names =
@@ -116,7 +110,8 @@ fn belongs<A: Args>(field: &str) -> bool {
 
 /// Whether a flag is applied as part of a group, or has no effect.
 fn applies_with_others(field: &str) -> bool {
-    field == "anonymous_auth"
+    matches!(field, "anonymous_auth" | "tls_cert_file" | "tls_private_key_file")
+        || belongs::<AdmissionFlags>(field)
         || belongs::<Accepted>(field)
         || belongs::<AcceptedByAll>(field)
         || belongs::<WithoutEffect>(field)
@@ -135,6 +130,7 @@ impl Flags {
         }
         config.encryption = self.encryption.config()?;
         config.audit = self.audit.config()?;
+        self.admission.apply(&mut config.security)?;
         self.apply_authentication(&mut config.security)?;
         self.apply_feature_gates(&mut config.security);
         self.authorization.apply(&["AlwaysAllow"], &mut config.security)?;
@@ -158,6 +154,21 @@ impl Flags {
         self.authentication.apply(self.anonymous_auth, security)
     }
 
+    /// As [`Flags::apply_authentication`], but keeps the issuers and the webhook unless the flags name others.
+    fn amend_authentication(&self, security: &mut Security) -> anyhow::Result<()> {
+        let (issuers, webhook) = (security.authentication.take(), security.token_webhook.take());
+        self.apply_authentication(security)?;
+        security.authentication = security.authentication.take().or(issuers);
+        security.token_webhook = security.token_webhook.take().or(webhook);
+        if let Some(Authentication::File { config, .. }) = &security.authentication {
+            ensure!(
+                self.anonymous_auth.is_none() || config.anonymous.is_none(),
+                "--anonymous-auth cannot be set when --authentication-config configures anonymous access"
+            );
+        }
+        Ok(())
+    }
+
     fn apply_feature_gates(&self, security: &mut Security) {
         security.group_features = Features::from_gates(|name| self.feature_gates.is_on(name));
         // On by default; the last value wins.
@@ -167,10 +178,24 @@ impl Flags {
         security.granular_claim_status = gates.is_on(GRANULAR);
     }
 
+    /// Fails for flags that [`Flags::apply_given`] would refuse whatever the configuration is.
+    pub fn check_given(&self) -> anyhow::Result<()> {
+        if let Some(problem) = self.accepted.unsupported().next() {
+            bail!(problem);
+        }
+        self.admission.apply(&mut Security::default())
+    }
+
     /// Applies only the flags that the command line sets.
     pub fn apply_given(matches: &ArgMatches, config: &mut Config) -> anyhow::Result<()> {
         let flags = Flags::from_arg_matches(matches)?;
         flags.warn();
+        flags.check_given()?;
+        match (read(&flags.tls_cert_file)?, read(&flags.tls_private_key_file)?) {
+            (Some(certificate), Some(key)) => (config.tls_certificate, config.tls_key) = (certificate, key),
+            (None, None) => {}
+            _ => bail!("--tls-cert-file and --tls-private-key-file must be set together"),
+        }
         let ids = matches.ids().map(clap::Id::as_str);
         let given: Vec<&str> = ids
             .filter(|id| belongs::<Flags>(id) && matches.value_source(id) == Some(ValueSource::CommandLine))
@@ -190,15 +215,23 @@ impl Flags {
             config.encryption = flags.encryption.config()?;
         }
         if has(belongs::<AuditFlags>) {
-            config.audit = flags.audit.config()?;
+            config.audit = flags.audit.amend(config.audit.take(), &given)?;
+        }
+        if has(belongs::<AdmissionFlags>) {
+            flags.admission.apply(&mut config.security)?;
         }
         if has(belongs::<AuthenticationFlags>) || given.contains(&"anonymous_auth") {
-            flags.apply_authentication(&mut config.security)?;
+            flags.amend_authentication(&mut config.security)?;
         }
         if given.contains(&"feature-gates") {
             flags.apply_feature_gates(&mut config.security);
         }
         if has(belongs::<AuthorizationFlags>) {
+            ensure!(
+                config.security.authorization == Security::default().authorization
+                    && config.security.authorization_file.is_none(),
+                "--authorization-* flags must all be given directly, or all through --kube-apiserver-arg"
+            );
             flags.authorization.apply(&["Node", "RBAC"], &mut config.security)?;
         }
         forbid_anonymous_everything(&mut config.security);
@@ -239,16 +272,8 @@ mod tests {
 
     #[test]
     fn every_flag_has_an_effect_or_is_the_callers() {
-        const CALLERS: &[&str] = &[
-            "tls_cert_file",
-            "tls_private_key_file",
-            "cert_dir",
-            "etcd_servers",
-            "etcd_cafile",
-            "etcd_certfile",
-            "etcd_keyfile",
-            "etcd_prefix",
-        ];
+        const CALLERS: &[&str] =
+            &["cert_dir", "etcd_servers", "etcd_cafile", "etcd_certfile", "etcd_keyfile", "etcd_prefix"];
         for flag in Flags::augment_args(Command::new("")).get_arguments() {
             let field = flag.get_id().as_str();
             let applies = SETTINGS.iter().any(|(name, _)| *name == field) || applies_with_others(field);
@@ -288,5 +313,74 @@ mod tests {
         assert!(config.security.authorization.modes().contains(&Mode::Rbac));
         let refused = changed(|config| Flags::apply_given(&parse("--etcd-servers=http://a:1"), config));
         assert!(refused.err().unwrap().to_string().starts_with("--etcd-servers cannot be set"));
+    }
+
+    #[test]
+    fn given_flags_that_cannot_be_honoured_are_named() {
+        for (line, want) in [
+            ("--enable-admission-plugins=NodeRestriction,Other", "\"Other\" is unknown"),
+            ("--enable-admission-plugins=EventRateLimit", "\"EventRateLimit\" needs an entry"),
+            ("--allow-privileged=false", "--allow-privileged=false"),
+            ("--service-account-lookup=false", "--service-account-lookup=false"),
+            ("--authorization-webhook-version=v1", "--authorization-* flags must all be given"),
+        ] {
+            let refused = changed(|config| {
+                super::super::tests::flags(&["--authorization-mode=RBAC"])
+                    .authorization
+                    .apply(&[], &mut config.security)?;
+                Flags::apply_given(&parse(line), config)
+            });
+            let error = refused.err().unwrap().to_string();
+            assert!(error.contains(want), "{error}");
+        }
+    }
+
+    #[test]
+    fn the_deprecated_list_of_plugins_disables_all_others() {
+        let line = "--admission-control=AlwaysPullImages,PodSecurity";
+        let security = changed(|config| Flags::apply_given(&parse(line), config)).unwrap().security;
+        let is_disabled =
+            |name: &str| security.disable_admission_plugins.iter().any(|disabled| disabled == name);
+        assert_eq!(["PodSecurity", "Priority"].map(is_disabled), [false, true]);
+        assert_eq!(security.enable_admission_plugins, ["AlwaysPullImages", "PodSecurity"]);
+    }
+
+    #[test]
+    fn hardening_flags_add_to_the_settings_of_the_embedding_server() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = |name: &str, text: &str| {
+            let path = directory.path().join(name);
+            std::fs::write(&path, text).unwrap();
+            path.display().to_string()
+        };
+        let policy =
+            file("policy", "{apiVersion: audit.k8s.io/v1, kind: Policy, rules: [{level: Metadata}]}");
+        let own = format!(
+            "--audit-policy-file={policy} --audit-log-path=/log --audit-log-maxbackup=7 \
+             --oidc-issuer-url=https://issuer.example --oidc-client-id=c"
+        );
+        let given = format!(
+            "--anonymous-auth=false --audit-log-maxage=30 --profiling=false --service-account-lookup=true \
+             --service-account-extend-token-expiration=false --request-timeout=30s --tls-min-version=VersionTLS13 \
+             --enable-admission-plugins=AlwaysPullImages --enable-admission-plugins=DenyServiceExternalIPs \
+             --tls-cert-file={} --tls-private-key-file={} --kubelet-certificate-authority={}",
+            file("crt", "certificate"),
+            file("key", "key"),
+            file("ca", "authority"),
+        );
+        let config = changed(|config| {
+            Flags::from_arg_matches(&parse(&own))?.apply(config)?;
+            Flags::apply_given(&parse(&given), config)
+        });
+        let Config { security, audit, tls_certificate, kubelet, .. } = config.unwrap();
+        let (log, _) = audit.unwrap().log.unwrap();
+        assert_eq!((log.path.to_str(), log.age_days_max, log.backups_max), (Some("/log"), 30, 7));
+        assert!(!security.anonymous && security.authentication.is_some());
+        assert!(!security.service_account_extend_token_expiration);
+        assert_eq!(security.enable_admission_plugins, ["AlwaysPullImages", "DenyServiceExternalIPs"]);
+        assert_eq!(
+            (&*tls_certificate, kubelet.ca.as_deref()),
+            (&b"certificate"[..], Some(&b"authority"[..]))
+        );
     }
 }

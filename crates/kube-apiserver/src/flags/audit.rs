@@ -164,14 +164,40 @@ impl Common<'_> {
 impl AuditFlags {
     /// The audit configuration; `None` without a policy or without a backend.
     pub fn config(&self) -> anyhow::Result<Option<Config>> {
-        let log = self.log()?;
-        let webhook = self.webhook.config()?;
-        let policy = self.audit_policy_file.as_deref().map(read_policy).transpose()?;
-        Ok(policy.filter(|_| log.is_some() || webhook.is_some()).map(|policy| Config {
-            policy,
-            log,
-            webhook,
-        }))
+        self.amend(None, &[])
+    }
+
+    /// Changes an `existing` configuration by the flags in `given`, which are field names.
+    pub(super) fn amend(&self, existing: Option<Config>, given: &[&str]) -> anyhow::Result<Option<Config>> {
+        let (policy, log, webhook) =
+            existing.map_or((None, None, None), |c| (Some(c.policy), c.log, c.webhook));
+        let mut flags = self.clone();
+        if let Some((log, _)) = log {
+            flags.audit_log_path.get_or_insert(log.path);
+            if !given.contains(&"audit_log_maxbackup") {
+                flags.audit_log_maxbackup = log.backups_max as i64;
+            }
+            if !given.contains(&"audit_log_maxage") {
+                flags.audit_log_maxage = log.age_days_max as i64;
+            }
+        }
+        let log = flags.log()?;
+        let own_webhook = self.webhook.config()?;
+        ensure!(
+            webhook.is_none()
+                || own_webhook.is_some()
+                || !given.iter().any(|flag| flag.starts_with("audit_webhook")),
+            "--audit-webhook-* flags must be given in the same way as --audit-webhook-config-file"
+        );
+        let webhook = own_webhook.or(webhook);
+        let policy = self.audit_policy_file.as_deref().map(read_policy).transpose()?.or(policy);
+        let has_backend = log.is_some() || webhook.is_some();
+        if policy.is_some() != has_backend {
+            tracing::warn!(
+                "nothing is audited without both --audit-policy-file and --audit-log-path or a webhook"
+            );
+        }
+        Ok(policy.filter(|_| has_backend).map(|policy| Config { policy, log, webhook }))
     }
 
     fn log(&self) -> anyhow::Result<Option<(LogConfig, Options)>> {
