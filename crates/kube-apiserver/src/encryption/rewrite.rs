@@ -36,7 +36,8 @@ impl Encrypted {
     async fn visit(&self, prefix: &str, rewrite: bool) -> Result<Census, Error> {
         let (mut census, mut range) = (Census::default(), KeyRange::prefix(prefix.to_owned()));
         loop {
-            let page = self.inner.range(RangeRequest { limit: PAGE, ..RangeRequest::new(range.clone()) }).await?;
+            let page =
+                self.inner.range(RangeRequest { limit: PAGE, ..RangeRequest::new(range.clone()) }).await?;
             for kv in &page.kvs {
                 self.visit_one(kv, rewrite, &mut census).await?;
             }

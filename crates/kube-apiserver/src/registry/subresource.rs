@@ -31,6 +31,7 @@ pub async fn serve(
     let registry = &server.registry;
     let info = &call.info;
     let Some(sub) = entry.subresource(&info.subresource) else {
+        call.routed = false;
         return Err(Status::no_such_resource());
     };
     // OPTIONS has no verb.

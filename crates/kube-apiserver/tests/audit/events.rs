@@ -104,3 +104,16 @@ async fn requests_that_are_abandoned_or_panic_are_recorded() {
     assert_eq!(get("/panics").await.status(), 500);
     assert_eq!(audited.last()["stage"], "Panic");
 }
+
+#[tokio::test]
+async fn the_use_of_a_token_leads_back_to_the_request_that_issued_it() {
+    let audited = audited().await;
+    let line = "POST /api/v1/namespaces/default/serviceaccounts/default/token";
+    let answer = audited.cluster.send(ADMIN, line, &[], &json!({})).await.json();
+    let issued = audited.last()["annotations"]["authentication.kubernetes.io/issued-credential-id"].take();
+    audited.cluster.code_of(answer["status"]["token"].as_str().unwrap(), "GET /version").await;
+    assert_eq!(
+        audited.last()["user"]["extra"]["authentication.kubernetes.io/credential-id"],
+        json!([issued])
+    );
+}

@@ -238,3 +238,17 @@ async fn a_starting_server_answers_once_it_knows_what_is_stored() {
         assert_eq!(request.await, 200);
     }
 }
+
+/// CVE-2020-8552
+#[tokio::test]
+async fn what_a_client_makes_up_becomes_no_label_of_a_metric() {
+    let cluster = cluster().await;
+    for path in
+        ["/made-up", "/healthz/made-up", "/api/v1/made-up", "/api/v1/nodes/n/made-up", "/api/v1/nodes"]
+    {
+        cluster.send(ADMIN, &format!("GET {path}"), &[("user-agent", "made-up/1")], &Value::Null).await;
+    }
+    let metrics = cluster.send(ADMIN, "GET /metrics", &[], &Value::Null).await.text;
+    assert!(metrics.contains("apiserver_request_total{"));
+    assert_eq!(metrics.lines().find(|line| line.contains("made-up")), None);
+}
