@@ -142,8 +142,13 @@ mod tests {
             (&["10.0.0.1 ready zone=a node=n2", "10.0.0.2 ready zone=a node=n1"], "", "2", "", true),
             (&["10.0.0.1 ready zone=a node=n2", "10.0.0.2 ready zone=b node=n3"], "", "1", "", true),
         ];
-        let port =
-            |node_port| ServicePort { name: String::new(), protocol: Protocol::Tcp, port: 80, node_port };
+        let port = |node_port| ServicePort {
+            name: String::new(),
+            protocol: Protocol::Tcp,
+            port: 80,
+            node_port,
+            balanced: true,
+        };
         let place = Place { node: "n1".into(), zone: "a".into() };
         for (endpoints, policy, cluster, local, any) in cases {
             let endpoints: Vec<Endpoint> = endpoints.iter().map(|e| endpoint(e)).collect();

@@ -237,6 +237,10 @@ fn interface(name: Option<String>, flag: &str) -> anyhow::Result<String> {
 
 /// Removes the proxy's tables. Safe to repeat.
 pub async fn cleanup() -> anyhow::Result<()> {
+    // Without the table's guard, the setting would open the loopback addresses to the neighbours.
+    if nftables::exists("ip", TABLE).await {
+        crate::proxier::set_parameter(crate::proxier::ROUTE_LOCALNET, "0");
+    }
     for family in ["ip", "ip6"] {
         nftables::apply(&format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n"))
             .await

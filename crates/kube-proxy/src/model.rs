@@ -11,6 +11,8 @@ pub const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// The endpoint slice controller puts it on slices of services without a cluster IP.
 pub const HEADLESS_LABEL: &str = "service.kubernetes.io/headless";
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
+/// The older form of `loadBalancerSourceRanges`, which counts if the field is empty.
+const SOURCE_RANGES_ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Family {
@@ -79,6 +81,8 @@ pub struct ServicePort {
     pub protocol: Protocol,
     pub port: u16,
     pub node_port: u16,
+    /// Whether the load balancer's addresses serve it.
+    pub balanced: bool,
 }
 
 /// A service with a cluster IP, proxied by us.
@@ -140,8 +144,13 @@ impl Service {
             .and_then(|c| c.timeout_seconds)
             .unwrap_or(10800);
         let external_local = spec.external_traffic_policy.as_deref() == Some("Local");
+        // If the status lists ports, one that was added since waits until the load balancer grants it.
+        let granted: Vec<&core::PortStatus> = ingress.iter().flat_map(|i| i.ports.iter().flatten()).collect();
         let ports = spec.ports.as_deref().unwrap_or_default().iter().filter_map(|p| {
+            let protocol = p.protocol.as_deref().unwrap_or("TCP");
             Some(ServicePort {
+                balanced: granted.is_empty()
+                    || granted.iter().any(|g| g.port == p.port && g.protocol == protocol),
                 name: p.name.clone().unwrap_or_default(),
                 protocol: Protocol::parse(p.protocol.as_deref())?,
                 port: p.port.try_into().ok()?,
@@ -154,15 +163,7 @@ impl Service {
             cluster_ips,
             external_ips: parse_ips(spec.external_ips.as_deref().unwrap_or_default()),
             load_balancer_ips: vips.filter_map(|i| i.ip.as_deref()?.parse().ok()).collect(),
-            source_ranges: match load_balancer {
-                true => spec
-                    .load_balancer_source_ranges
-                    .iter()
-                    .flatten()
-                    .filter_map(|r| r.trim().parse::<IpNet>().ok().map(|n| n.trunc()))
-                    .collect(),
-                false => vec![],
-            },
+            source_ranges: if load_balancer { source_ranges(service, spec) } else { vec![] },
             affinity_s: affinity.then_some(timeout.max(1) as u32),
             internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
             external_local,
@@ -177,6 +178,20 @@ impl Service {
     pub fn externally_accessible(&self, port: &ServicePort) -> bool {
         port.node_port != 0 || !self.external_ips.is_empty() || !self.load_balancer_ips.is_empty()
     }
+}
+
+fn source_ranges(service: &core::Service, spec: &core::ServiceSpec) -> Vec<IpNet> {
+    let mut texts: Vec<&str> =
+        spec.load_balancer_source_ranges.iter().flatten().map(String::as_str).collect();
+    if texts.is_empty() {
+        let annotation = service.metadata.annotations.as_ref().and_then(|a| a.get(SOURCE_RANGES_ANNOTATION));
+        texts.extend(annotation.into_iter().flat_map(|list| list.split(',')));
+    }
+    let parse = |text: &str| {
+        let (address, prefix) = apimachinery::validation::parse_cidr(text.trim())?;
+        IpNet::new(address, prefix).ok().map(|range| range.trunc())
+    };
+    texts.into_iter().filter_map(parse).collect()
 }
 
 fn parse_ips(texts: &[String]) -> Vec<IpAddr> {

@@ -83,9 +83,6 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
             }
         }
     }
-    if config.localhost_node_ports {
-        set_parameter("net/ipv4/conf/all/route_localnet", "1");
-    }
 
     let dirty = Arc::new(Dirty::default());
     let services: Informer<ApiService> = client.informer();
@@ -142,8 +139,11 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     Ok(())
 }
 
+/// Lets packets with loopback addresses be routed, as node ports on 127.0.0.1 need.
+pub const ROUTE_LOCALNET: &str = "net/ipv4/conf/all/route_localnet";
+
 /// Sets a sysctl. A failure is only logged, because few clusters depend on most of them.
-fn set_parameter(key: &str, value: &str) {
+pub fn set_parameter(key: &str, value: &str) {
     if let Err(error) = std::fs::write(format!("/proc/sys/{key}"), value) {
         tracing::warn!(key, value, %error, "could not set a kernel parameter");
     }
@@ -206,6 +206,10 @@ impl Proxier {
             };
             if fine && !tracking_configured {
                 configure_connection_tracking(&self.config);
+                // Not before the rule that guards the loopback addresses is in place.
+                if self.config.localhost_node_ports && self.tables.iter().any(|(f, _)| *f == Family::V4) {
+                    set_parameter(ROUTE_LOCALNET, "1");
+                }
                 tracking_configured = true;
             }
             let pause = if fine {

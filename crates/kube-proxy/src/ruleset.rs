@@ -208,7 +208,8 @@ impl Port<'_> {
         let mine = |ips: &[IpAddr]| -> Vec<IpAddr> {
             ips.iter().copied().filter(|ip| Family::of(*ip) == self.family).collect()
         };
-        let (external_ips, vips) = (mine(&service.external_ips), mine(&service.load_balancer_ips));
+        let external_ips = mine(&service.external_ips);
+        let vips = if self.port.balanced { mine(&service.load_balancer_ips) } else { vec![] };
         for ip in external_ips.iter().chain(&vips) {
             let key = self.key(*ip);
             if any {

@@ -172,10 +172,11 @@ impl Base {
             true => String::new(),
             false => format!("{ip} daddr {{ {} }} drop", cidrs.join(", ")),
         };
-        // With route_localnet, other hosts on the link could reach our loopback addresses.
-        let guard_loopback = match self.localhost_node_ports && self.family == Family::V4 {
-            true => "ip daddr 127.0.0.0/8 iifname != \"lo\" ct status & dnat == 0 ct state new drop",
-            false => "",
+        // With route_localnet, other hosts on the link could reach our loopback addresses. It may be
+        // left on from a run with other settings.
+        let guard_loopback = match self.family {
+            Family::V4 => "ip daddr 127.0.0.0/8 iifname != \"lo\" ct status & dnat == 0 ct state new drop",
+            Family::V6 => "",
         };
         let shared = shared_chains(self.family);
         format!(

@@ -199,3 +199,30 @@ fn changes_touch_only_what_differs() {
             .starts_with("add table ip kube-proxy\ndelete table ip kube-proxy\ntable ip kube-proxy {")
     );
 }
+
+#[test]
+fn a_load_balancer_takes_only_the_ports_that_its_status_lists() {
+    let listed = |port: u16, protocol: &str| json!([{"port": port, "protocol": protocol}]);
+    for (ports, taken) in [
+        (json!(null), true),
+        (listed(80, "TCP"), true),
+        (listed(81, "TCP"), false),
+        (listed(80, "UDP"), false),
+    ] {
+        let balancer = service(json!({"type": "LoadBalancer"}), json!([{"ip": "192.0.2.1", "ports": ports}]));
+        let elements = rules(&balancer, &[]).part.elements;
+        assert_eq!(elements.keys().any(|(_, key)| key == "192.0.2.1 . tcp . 80"), taken, "{ports}");
+    }
+}
+
+#[test]
+fn source_ranges_come_from_the_field_or_else_the_annotation() {
+    for (field, want) in [(json!([]), "10.0.0.0/8 192.0.2.0/24"), (json!(["010.1.0.0/16"]), "10.1.0.0/16")] {
+        let annotations =
+            json!({"service.beta.kubernetes.io/load-balancer-source-ranges": "10.0.0.0/8, 192.0.2.7/24"});
+        let object = json!({"metadata": {"annotations": annotations},
+            "spec": {"type": "LoadBalancer", "clusterIP": "10.96.0.10", "loadBalancerSourceRanges": field}});
+        let ranges = Service::of(&serde_json::from_value(object).unwrap()).unwrap().source_ranges;
+        assert_eq!(ranges.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "), want);
+    }
+}

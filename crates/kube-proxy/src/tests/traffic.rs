@@ -311,3 +311,22 @@ fn the_proxy_follows_the_api() {
     stop.cancel();
     end.recv_timeout(Duration::from_secs(5)).expect("the proxy ends");
 }
+
+#[test]
+fn neighbours_never_reach_the_loopback_addresses() {
+    let Some(c) = cluster("neighbours_never_reach_the_loopback_addresses") else { return };
+    c.node.serve(9000, "node");
+    c.outside.sh("ip addr flush dev lo; echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet
+        ip route add 127.0.0.0/8 via 192.0.2.1");
+    let reached = || c.outside.ask_within("127.0.0.1:9000", Duration::from_millis(300)).is_ok();
+    assert!(c.outside.ask("127.0.0.1:9000").is_ok());
+    for localhost_node_ports in [true, false] {
+        c.node.nft(Table::new(Base { localhost_node_ports, ..base(Family::V4) }).full().concat());
+        assert!(!reached(), "{localhost_node_ports}");
+    }
+    c.node.run(|| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(crate::cleanup()).unwrap();
+    });
+    assert!(!reached(), "after the cleanup");
+}
