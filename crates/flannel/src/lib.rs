@@ -18,6 +18,7 @@ mod rules;
 mod testing;
 mod wireguard;
 
+pub use backend::BRIDGE;
 pub use config::{Backend, Config, Flags, Tuning, cleanup, is_set_up};
 pub use daemon::run;
 pub use wireguard::Settings as WireguardSettings;

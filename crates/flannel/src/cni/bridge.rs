@@ -126,14 +126,15 @@ fn ensure_bridge(netlink: &mut Netlink, conf: &Conf, gateway: Option<IpAddr>) ->
                 }
                 _ => {}
             }
-            if gateway.is_some_and(|g| g.is_ipv6()) {
-                let _ = sysctl(&format!("net/ipv6/conf/{name}/accept_ra"), "0");
-            }
             find(netlink)?.ok_or_else(|| Error::generic(format!("bridge {name:?} disappeared")))?
         }
     };
     if link.kind != "bridge" {
         return Err(Error::generic(format!("{name:?} already exists but is not a bridge")));
+    }
+    if gateway.is_some() {
+        // Also in a network of IPv4: a pod could otherwise become the host's IPv6 router.
+        let _ = sysctl(&format!("net/ipv6/conf/{name}/accept_ra"), "0");
     }
     if !link.up {
         netlink.set_up(link.index).doing(|| format!("failed to set bridge {name:?} up"))?;

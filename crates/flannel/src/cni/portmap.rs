@@ -76,6 +76,15 @@ fn script(mappings: &[PortMapping], pod: IpAddr, owner: &str, masquerade: bool) 
         add rule {family} {TABLE} postrouting {family} saddr {loopback} ct status dnat masquerade
         "
     );
+    if masquerade && pod.is_ipv4() {
+        // With route_localnet on the bridge, pods could reach the host's loopback addresses.
+        let _ = writeln!(
+            out,
+            "add chain ip {TABLE} input {{ type filter hook input priority filter; policy accept; }}
+            flush chain ip {TABLE} input
+            add rule ip {TABLE} input ip daddr {loopback} iifname != \"lo\" ct status & dnat == 0 ct state new drop"
+        );
+    }
     for m in mappings {
         let (protocol, port, to) = (&m.protocol, m.host_port, m.container_port);
         let host: Option<IpAddr> = m.host_ip.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified());

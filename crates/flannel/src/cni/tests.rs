@@ -121,6 +121,14 @@ fn pods_talk_and_host_ports_reach_them() {
     assert!(fetch(&node, "127.0.0.1:8081").is_err());
     // From another address of the node than the loopback one it goes to.
     assert!(fetch_from(&node, "10.244.3.1", "127.0.0.1:8082").starts_with("a "));
+    // The host's loopback addresses stay closed to pods, and so do its routes.
+    serve(&node, 9000, "node");
+    let sh =
+        |script: &str| std::process::Command::new("sh").args(["-ec", script]).status().unwrap().success();
+    assert!(b.run(move || sh("ip addr flush dev lo; echo 1 > /proc/sys/net/ipv4/conf/all/route_localnet
+        ip route add 127.0.0.0/8 via 10.244.3.1")));
+    assert!(fetch(&b, "10.244.3.1:9000").is_ok() && fetch(&b, "127.0.0.1:9000").is_err());
+    assert!(node.run(move || sh("grep -qx 0 /proc/sys/net/ipv6/conf/cni0/accept_ra")));
     ports["prevResult"] = Value::Null;
     portmap("DEL", &ports).unwrap();
     portmap("DEL", &ports).unwrap();
