@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use client::{Client, Informer};
-use k8s_openapi::api::core::v1::{Namespace, Pod as ApiPod};
+use client::{Client, Informer, Projection};
+use k8s_openapi::api::core::v1::{Namespace, Node, Pod as ApiPod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use netwatch::{Firewall, Pace};
 use nftables::Table;
@@ -16,7 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster_policy::ClusterKind;
 use crate::model::{Labels, Pod, Policy};
-use crate::ruleset::{Cluster, TABLE, TABLE_NAME, base};
+use crate::ruleset::{Cluster, TABLE, TABLE_NAME, base, guard};
+use crate::tunnels::{self, Tunnel};
 use crate::watch::ClusterPolicies;
 
 /// The minimum interval between transactions. The first change after an idle period is never delayed.
@@ -41,6 +42,8 @@ pub enum Kind {
     Definition(ClusterKind),
     ClusterPolicy(ClusterKind),
     Node,
+    /// A node's addresses or pod ranges changed.
+    Tunnels,
 }
 
 /// Objects that changed. Bounded by the number of objects.
@@ -67,7 +70,28 @@ impl Dirty {
 
 /// Runs until `shutdown`. The rules stay, so that what was denied stays denied; see [`cleanup`].
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
+    run_with(config, None, client, shutdown).await
+}
+
+/// Like [`run`], on flannel's network with the pods on `bridge`. There a pod passes no traffic before its policies apply.
+pub async fn run_with(
+    config: Config,
+    bridge: Option<String>,
+    client: Client,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
+    // After a boot, pods may start before the policies are known.
+    if bridge.is_some() && !nftables::exists("inet", TABLE_NAME).await {
+        let mut closed = Table::new(TABLE, base(&config.cluster_dns));
+        closed.update(vec![guard(bridge.as_deref())], Instant::now());
+        nftables::apply(&closed.full().concat()).await?;
+    }
     let dirty = Arc::new(Dirty::default());
+    let tunnels = bridge.is_some().then(|| {
+        let queue = dirty.clone();
+        let changed = move || queue.add(Kind::Tunnels, String::new());
+        client.informer::<Node>().project(|node| Some(tunnels::of_node(node)), changed)
+    });
     let pods: Informer<ApiPod> = client.informer();
     let namespaces: Informer<Namespace> = client.informer();
     let policies: Informer<NetworkPolicy> = client.informer();
@@ -85,7 +109,8 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
         } => {}
     }
     let mut controller = Controller {
-        cluster: Cluster::new(config.node_name),
+        cluster: Cluster::new(config.node_name, bridge),
+        tunnels,
         table: Table::new(TABLE, base(&config.cluster_dns)),
         full: true,
         firewall: Firewall::open()
@@ -123,6 +148,7 @@ struct Controller {
     namespaces: Informer<Namespace>,
     policies: Informer<NetworkPolicy>,
     cluster_policies: ClusterPolicies,
+    tunnels: Option<Arc<Projection<Vec<Tunnel>>>>,
 }
 
 impl Controller {
@@ -186,6 +212,10 @@ impl Controller {
                 Kind::ClusterPolicy(kind) => {
                     let policy = self.cluster_policies.policy(kind, &key);
                     self.cluster.set_cluster_policy(&format!("{} {key}", kind.name()), policy);
+                }
+                Kind::Tunnels => {
+                    self.cluster
+                        .set_tunnels(self.tunnels.iter().flat_map(|t| t.values()).flatten().collect());
                 }
                 // No pod has such a key.
                 Kind::Node => self.cluster.set_pod(&format!("/{key}"), self.cluster_policies.node(&key)),

@@ -13,7 +13,8 @@ mod ruleset;
 #[cfg(test)]
 mod tests;
 mod tiers;
+mod tunnels;
 mod watch;
 
-pub use controller::{Config, cleanup, run};
+pub use controller::{Config, cleanup, run, run_with};
 pub use explain::explain;

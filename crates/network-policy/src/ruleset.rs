@@ -5,6 +5,9 @@
 //! turn and denies what none allows. Policies name pods by sets of addresses, one for each selector, however many policies
 //! use it. So adding or removing a pod changes a few set elements, and the per-packet cost does not depend on the number of
 //! pods. Cluster-wide policies come before and after those of the namespaces: see [`crate::tiers`].
+//!
+//! All that goes by address, so while policies exist the pods' bridge passes only the addresses of known pods. This
+//! covers a pod whose address is not in the API yet or any more, link-local addresses, and multicast.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -15,6 +18,7 @@ use nftables::{Name, Part, Rules};
 use crate::cluster_policy::{ClusterPolicy, Tier};
 use crate::model::{Direction, Labels, Pod, PodPeer, Policy, Port, Protocol, Rule, Scope, short_hash};
 use crate::tiers::Tiers;
+use crate::tunnels::{Tunnel, admitting};
 
 /// Family and name. Isopod's tables have the prefix `isopod`, so that flannel does not open them to pods as it does the
 /// host's firewall.
@@ -59,7 +63,7 @@ impl Family {
 
 /// The part of the table that no object owns. `dns`: the service addresses of the cluster's DNS.
 pub fn base(dns: &[IpAddr]) -> String {
-    let mut out = String::from("comment \"rules for network policies\"\n");
+    let mut out = String::from("comment \"rules for network policies\"\nset guarded { type ifname; }\n");
     for family in FAMILIES {
         let (ip, digit, kind) = (family.ip(), family.digit(), family.address_type());
         let dns: Vec<String> =
@@ -70,6 +74,7 @@ pub fn base(dns: &[IpAddr]) -> String {
         };
         out.push_str(&format!(
             "set dns{digit} {{ type {kind}; {dns}}}
+set known{digit} {{ type {kind}; }}
 set self{digit} {{ type {kind} . {kind}; }}
 map ingress{digit} {{ type {kind} : verdict; }}
 map egress{digit} {{ type {kind} : verdict; }}
@@ -110,7 +115,11 @@ chain deny-{0} {{
 chain forward {
     type filter hook forward priority filter; policy accept;
     ct state established,related accept
-    icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert, nd-router-solicit, nd-router-advert } accept
+    icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
+    iifname @guarded ip saddr != @known4 drop
+    iifname @guarded ip6 saddr != @known6 drop
+    oifname @guarded ip daddr != @known4 drop
+    oifname @guarded ip6 daddr != @known6 drop
     ip saddr . ip daddr @self4 accept
     ip6 saddr . ip6 daddr @self6 accept
     ct original ip daddr @dns4 meta l4proto { tcp, udp } ct original proto-dst 53 goto ingress
@@ -121,6 +130,12 @@ chain forward {
 }",
     );
     out
+}
+
+/// The change that closes `bridge` to all but known pods, or opens it again.
+pub fn guard(bridge: Option<&str>) -> (String, Option<Part>) {
+    let elements = bridge.map(|name| (("guarded".into(), format!("\"{name}\"")), None)).into_iter().collect();
+    ("guard".to_owned(), Some(Part { elements, ..Part::default() }))
 }
 
 fn pods_set(family: Family, peer: &PodPeer) -> String {
@@ -297,6 +312,11 @@ fn rules(policy: &Policy) -> impl Iterator<Item = &Rule> {
 pub struct Cluster {
     /// The node for whose pods policies are enforced.
     node: String,
+    /// The bridge of its pods, if they have one.
+    bridge: Option<String>,
+    /// Whether the bridge passes known pods only.
+    guarded: bool,
+    tunnels: Vec<Tunnel>,
     pods: HashMap<String, Pod>,
     namespaces: HashMap<String, Labels>,
     policies: BTreeMap<String, Policy>,
@@ -310,9 +330,12 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(node: impl Into<String>) -> Cluster {
+    pub fn new(node: impl Into<String>, bridge: Option<String>) -> Cluster {
         Cluster {
             node: node.into(),
+            bridge,
+            guarded: false,
+            tunnels: vec![],
             pods: HashMap::new(),
             namespaces: HashMap::new(),
             policies: BTreeMap::new(),
@@ -323,6 +346,14 @@ impl Cluster {
             changed_policies: BTreeSet::new(),
             changed_cluster_policies: BTreeSet::new(),
         }
+    }
+
+    pub fn set_tunnels(&mut self, tunnels: Vec<Tunnel>) {
+        self.tunnels = tunnels;
+        let has_blocks =
+            |policy: &Policy| policy.ingress.iter().flatten().any(|rule| !rule.blocks.is_empty());
+        let affected = self.policies.iter().filter(|(_, policy)| has_blocks(policy));
+        self.changed_policies.extend(affected.map(|(key, _)| key.clone()));
     }
 
     pub fn set_pod(&mut self, key: &str, pod: Option<Pod>) {
@@ -443,10 +474,16 @@ impl Cluster {
 
     /// The current rules of everything that changed since the last call.
     pub fn take_changes(&mut self) -> Vec<(String, Option<Part>)> {
+        let guarded = self.bridge.is_some() && !(self.policies.is_empty() && self.tiers.is_empty());
+        let guard = (std::mem::replace(&mut self.guarded, guarded) != guarded).then(|| {
+            let local = self.pods.iter().filter(|(_, pod)| pod.node == self.node);
+            self.changed_pods.extend(local.map(|(key, _)| key.clone()));
+            guard(self.bridge.as_deref().filter(|_| guarded))
+        });
         let policies = std::mem::take(&mut self.changed_policies).into_iter();
         let pods = std::mem::take(&mut self.changed_pods).into_iter();
         let policies = policies.map(|key| {
-            let part = self.policies.get(&key).map(policy_part);
+            let part = self.policies.get(&key).map(|policy| policy_part(&admitting(policy, &self.tunnels)));
             (format!("policy {key}"), part)
         });
         let cluster_policies = std::mem::take(&mut self.changed_cluster_policies).into_iter();
@@ -458,7 +495,7 @@ impl Cluster {
             let part = self.pods.get(&key).map(|pod| self.pod_part(pod));
             (format!("pod {key}"), part)
         });
-        policies.chain(cluster_policies).chain(pods).collect()
+        policies.chain(cluster_policies).chain(pods).chain(guard).collect()
     }
 
     fn pod_part(&self, pod: &Pod) -> Part {
@@ -486,6 +523,9 @@ impl Cluster {
         }
         if pod.node != self.node {
             return part;
+        }
+        for ip in pod.ips.iter().filter(|_| self.guarded) {
+            put(format!("known{}", Family::of(*ip).digit()), ip.to_string(), None);
         }
         let mut groups: Vec<(Name, Rules)> = vec![];
         for direction in Direction::BOTH {

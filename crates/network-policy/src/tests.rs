@@ -51,7 +51,7 @@ fn node(test: &str) -> Option<Node> {
         echo 1 > /proc/sys/net/ipv4/ip_forward; echo 1 > /proc/sys/net/ipv6/conf/all/forwarding
         echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables; echo 1 > /proc/sys/net/bridge/bridge-nf-call-ip6tables");
     let mut pods = vec![];
-    let mut cluster = Cluster::new("n1");
+    let mut cluster = Cluster::new("n1", Some("cni0".into()));
     for (number, (namespace, name)) in (2..).zip([("x", "a"), ("x", "b"), ("y", "a")]) {
         let pod_ns = Namespace::new();
         node.sh(&format!(
@@ -250,9 +250,67 @@ fn changes_of_pods_and_namespaces_count_at_once() {
     n.cluster.set_pod("x/b", Some(b));
     n.apply();
     assert_eq!(n.reached(80), "00 02 11 12 20 21 22");
+}
+
+#[test]
+fn a_pod_whose_address_is_not_known_passes_no_traffic_while_policies_exist() {
+    let Some(mut n) = node("a_pod_whose_address_is_not_known_passes_no_traffic_while_policies_exist") else {
+        return;
+    };
     n.cluster.set_pod("x/b", None);
     n.apply();
-    assert_eq!(n.reached(80), "00 01 02 11 12 20 21 22");
+    assert_eq!(n.reached(80), ALL);
+    n.set("open", "x", json!({"podSelector": {}, "ingress": [{}]}));
+    assert_eq!(n.reached(80), "00 02 11 20 22");
+    assert!(n.pod(1).ask_within("192.0.2.2:80", TIMEOUT).is_err());
+    assert!(n.outside.ask_within("10.244.0.3:80", TIMEOUT).is_err());
+    n.cluster.set_pod("x/b", Some(pod("x", "b", "10.244.0.3", "n1")));
+    n.apply();
+    assert_eq!(n.reached(80), ALL);
+    n.cluster.set_pod("x/b", None);
+    n.set("open", "x", Value::Null);
+    assert_eq!(n.reached(80), ALL);
+}
+
+#[test]
+fn link_local_and_broadcast_addresses_do_not_get_around_a_policy() {
+    let Some(mut n) = node("link_local_and_broadcast_addresses_do_not_get_around_a_policy") else { return };
+    n.pod(0).sh("ip addr add fe80::2/64 dev eth0 nodad");
+    n.pod(2).sh("ip addr add fe80::4/64 dev eth0 nodad");
+    let link =
+        n.pod(2).run(|| std::process::Command::new("ip").args(["-o", "link", "show", "eth0"]).output());
+    let link = String::from_utf8(link.unwrap().stdout).unwrap();
+    let link_local = format!("[fe80::2%{}]:80", link.split(':').next().unwrap());
+    let broadcast_is_answered = |n: &Node, within: Duration| {
+        n.pod(2).run(move || {
+            let socket = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
+            socket.set_broadcast(true).unwrap();
+            socket.set_read_timeout(Some(within)).unwrap();
+            socket.send_to(b"?", "10.244.0.255:80").unwrap();
+            let mut answers = std::iter::from_fn(|| socket.recv_from(&mut [0; 16]).ok());
+            answers.any(|(_, from)| from.ip().to_string() == "10.244.0.2")
+        })
+    };
+    assert!(n.pod(2).ask(&link_local).is_ok() && broadcast_is_answered(&n, 10 * TIMEOUT));
+    n.set("deny", "x", json!({"podSelector": {}}));
+    assert!(n.pod(2).ask_within(&link_local, TIMEOUT).is_err());
+    assert!(!broadcast_is_answered(&n, TIMEOUT));
+}
+
+#[test]
+fn a_policy_that_admits_a_node_admits_its_tunnel() {
+    let Some(mut n) = node("a_policy_that_admits_a_node_admits_its_tunnel") else { return };
+    // The machine outside plays the tunnel of another node.
+    let other = json!({"spec": {"podCIDRs": ["fd00:1::/64", "192.0.2.2/31"]},
+        "status": {"addresses": [{"type": "InternalIP", "address": "198.51.100.7"}]}});
+    let from = |block: Value| json!({"podSelector": {}, "ingress": [{"from": [{"ipBlock": block}]}]});
+    n.set("p", "x", from(json!({"cidr": "198.51.100.0/24"})));
+    assert!(n.outside.ask_within("10.244.0.2:80", TIMEOUT).is_err());
+    n.cluster.set_tunnels(crate::tunnels::of_node(&serde_json::from_value(other).unwrap()));
+    n.apply();
+    assert!(n.outside.ask("10.244.0.2:80").is_ok());
+    n.set("p", "x", from(json!({"cidr": "198.51.100.0/24", "except": ["198.51.100.7/32"]})));
+    assert!(n.outside.ask_within("10.244.0.2:80", TIMEOUT).is_err());
 }
 
 #[test]

@@ -52,6 +52,10 @@ impl Tiers {
         old.map(|entry| entry.policy)
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.policies.is_empty()
+    }
+
     pub fn get(&self, key: &str) -> Option<&ClusterPolicy> {
         self.policies.get(key).map(|entry| &entry.policy)
     }
