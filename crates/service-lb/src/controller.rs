@@ -1,6 +1,6 @@
 //! The sync loop: on any change, reconciles all load balancers and writes the differences.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -8,22 +8,28 @@ use std::time::Duration;
 use client::{Client, EventRecorder, Informer, Projection, SERVICE_INDEX, reference};
 use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{Patch, PatchParams};
 use memchr::memmem;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::plan::{Config, Outcome, Serving, addresses_now, key, plan};
+use crate::plan::{Config, Outcome, Serving, addresses_now, is_wanted, key, plan};
+use crate::ports::{self, Port, Protected};
 
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
 const TYPE: &str = "\"LoadBalancer\"";
 /// Changes arrive in bursts, for example a deleted node's endpoints.
 const BATCH_PERIOD: Duration = Duration::from_millis(100);
 const RETRY: Duration = Duration::from_secs(5);
+/// Nothing reports that a program has stopped listening on a port.
+const RECONSIDER: Duration = Duration::from_secs(30);
 
 struct Controller {
     config: Config,
+    protected: Protected,
     client: Client,
     events: EventRecorder,
     services: Informer<Service>,
@@ -36,6 +42,16 @@ struct Controller {
 
 /// Runs until `shutdown`.
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
+    run_with(config, Protected::default(), client, shutdown).await
+}
+
+/// Like [`run`], and keeps further ports of the nodes from load balancers that do not have them yet.
+pub async fn run_with(
+    config: Config,
+    protected: Protected,
+    client: Client,
+    shutdown: CancellationToken,
+) -> anyhow::Result<()> {
     let changed = Arc::new(Notify::new());
     let (services, slices, nodes) = informers(&client);
     // Few changes of Services, slices and nodes are relevant here.
@@ -52,6 +68,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     let events = client.recorder("service-controller", "");
     let mut controller = Controller {
         config,
+        protected,
         client,
         events,
         services,
@@ -68,6 +85,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
             () = shutdown.cancelled() => return Ok(()),
             () = changed.notified() => tokio::time::sleep(BATCH_PERIOD).await,
             () = tokio::time::sleep(RETRY), if !fine => {}
+            () = tokio::time::sleep(RECONSIDER), if !controller.refused.is_empty() => {}
         }
     }
 }
@@ -84,7 +102,7 @@ pub async fn release(client: &Client, shutdown: &CancellationToken) -> anyhow::R
         let mut managers =
             service.metadata.managed_fields.iter().flatten().filter_map(|m| m.manager.as_deref());
         if has_finalizer(&service) && managers.any(|m| m == agent) {
-            write(client, &service, Some(&[]), false).await?;
+            write(client, &service, &[], None, false).await?;
         }
     }
     Ok(())
@@ -107,11 +125,12 @@ fn has_finalizer(service: &Service) -> bool {
     service.metadata.finalizers.iter().flatten().any(|f| f == FINALIZER)
 }
 
-/// Writes the status, the finalizer, or both. `None` leaves the status as it is.
+/// Writes the status, with the ports of the nodes that the service `holds`, and the finalizer.
 async fn write(
     client: &Client,
     service: &Service,
-    addresses: Option<&[IpAddr]>,
+    addresses: &[IpAddr],
+    holds: Option<BTreeSet<Port>>,
     finalizer: bool,
 ) -> kube::Result<()> {
     let api = client.namespaced::<Service>(service.metadata.namespace.as_deref().unwrap_or_default());
@@ -122,10 +141,21 @@ async fn write(
         let own = finalizer.then(|| FINALIZER.to_owned());
         patch["metadata"]["finalizers"] = others.chain(own).collect();
     }
-    if let Some(addresses) = addresses {
-        let ingress: Vec<Value> =
-            addresses.iter().map(|ip| json!({"ip": ip.to_string(), "ipMode": "VIP"})).collect();
-        patch["status"] = json!({"loadBalancer": {"ingress": if ingress.is_empty() { Value::Null } else { ingress.into() }}});
+    let wanted = ports::wanted(service);
+    let wanted: Vec<Value> =
+        wanted.iter().map(|(protocol, port)| json!({"port": port, "protocol": protocol})).collect();
+    let ingress: Vec<Value> =
+        addresses.iter().map(|ip| json!({"ip": ip.to_string(), "ipMode": "VIP", "ports": wanted})).collect();
+    patch["status"] =
+        json!({"loadBalancer": {"ingress": if ingress.is_empty() { Value::Null } else { ingress.into() }}});
+    if holds != ports::recorded(service) {
+        let conditions = service.status.iter().flat_map(|status| status.conditions.iter().flatten());
+        let others = conditions.filter(|c| c.type_ != ports::CONDITION).map(|c| json!(c));
+        let own = holds.map(|holds| {
+            json!({"type": ports::CONDITION, "status": "True", "reason": "Granted", "message": ports::text(&holds),
+                "lastTransitionTime": Time(Timestamp::now())})
+        });
+        patch["status"]["conditions"] = others.chain(own).collect();
     }
     let outcome = api.patch_status(name, &PatchParams::default(), &Patch::Merge(patch)).await;
     match outcome {
@@ -144,7 +174,15 @@ impl Controller {
         }
         let nodes = self.nodes.values();
         let slices = |key: &str| self.slices.by_index_typed(SERVICE_INDEX, key);
-        let outcomes = plan(&services, &nodes, slices, &self.config);
+        let wants_more =
+            |service: &Service| is_wanted(service) && ports::held(service) != ports::wanted(service);
+        let mut protected = HashMap::new();
+        if self.config.pools.is_empty() && services.iter().any(wants_more) {
+            let all = self.services.list(None);
+            let with_node_ports = all.iter().filter(|o| memmem::find(&o.body, b"\"nodePort\"").is_some());
+            protected = self.protected.owners(with_node_ports.filter_map(|o| self.services.decode(o)));
+        }
+        let outcomes = plan(&services, &nodes, slices, &self.config, &protected);
         self.refused.retain(|key, _| outcomes.contains_key(key));
         let mut fine = true;
         for service in &services {
@@ -165,7 +203,10 @@ impl Controller {
     async fn ensure(&mut self, service: &Service, addresses: &[IpAddr]) -> kube::Result<()> {
         self.refused.remove(&key(service));
         let now = addresses_now(service);
-        if has_finalizer(service) && now == addresses {
+        let wanted = ports::wanted(service);
+        let is_published = addresses.is_empty() || ports::published(service) == wanted;
+        let holds = self.config.pools.is_empty().then_some(wanted);
+        if has_finalizer(service) && now == addresses && is_published && ports::recorded(service) == holds {
             return Ok(());
         }
         let (events, regarding) = (&self.events, reference(service));
@@ -177,10 +218,10 @@ impl Controller {
             let message = "There are no available nodes for LoadBalancer";
             events.warning(&regarding, "UnAvailableLoadBalancer", message);
         }
-        write(&self.client, service, (now != addresses).then_some(addresses), true).await?;
+        write(&self.client, service, addresses, holds, true).await?;
         if first {
             events.normal(&regarding, "EnsuredLoadBalancer", "Ensured load balancer");
-        } else if !addresses.is_empty() {
+        } else if !addresses.is_empty() && now != addresses {
             events.normal(&regarding, "UpdatedLoadBalancer", "Updated load balancer with new hosts");
         }
         Ok(())
@@ -194,7 +235,7 @@ impl Controller {
         }
         match addresses_now(service).is_empty() {
             true => Ok(()),
-            false => write(&self.client, service, Some(&[]), true).await,
+            false => write(&self.client, service, &[], ports::recorded(service), true).await,
         }
     }
 
@@ -206,7 +247,7 @@ impl Controller {
         }
         let regarding = reference(service);
         self.events.normal(&regarding, "DeletingLoadBalancer", "Deleting load balancer");
-        write(&self.client, service, Some(&[]), false).await?;
+        write(&self.client, service, &[], None, false).await?;
         self.events.normal(&regarding, "DeletedLoadBalancer", "Deleted load balancer");
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! Assigns node addresses, or dedicated addresses from pools, to services of type LoadBalancer. On each node,
 //! kube-proxy forwards traffic for such an address and port to the service.
 //!
-//! [`plan`] and [`pool`] decide (pure); [`controller`] watches and writes; on the nodes [`announce`] advertises the
+//! [`plan`] and [`pool`] decide (pure), and [`ports`] knows who has which port; [`controller`] watches and writes; on the nodes [`announce`] advertises the
 //! pool addresses, and [`spread`] applies the [`rules`] (pure) that pass their connections to other nodes.
 
 mod announce;
@@ -9,11 +9,13 @@ mod controller;
 mod neighbours;
 mod plan;
 mod pool;
+mod ports;
 mod rules;
 mod spread;
 
 pub use announce::{Config as AnnounceConfig, run as announce, run_with as announce_with};
-pub use controller::{release, run};
+pub use controller::{release, run, run_with};
 pub use plan::{Config, Mode};
 pub use pool::Pool;
+pub use ports::Protected;
 pub use spread::cleanup;

@@ -8,6 +8,7 @@ use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
 use crate::pool::{Pool, choose};
+use crate::ports::{self, Port};
 
 /// Nodes that carry this label with any value but `false` take no traffic of load balancers.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
@@ -53,7 +54,7 @@ pub enum Outcome {
 }
 
 /// Whether this controller provides the service's load balancer.
-fn is_wanted(service: &Service) -> bool {
+pub fn is_wanted(service: &Service) -> bool {
     let Some(spec) = &service.spec else { return false };
     service.metadata.deletion_timestamp.is_none()
         && spec.type_.as_deref() == Some("LoadBalancer")
@@ -132,21 +133,28 @@ fn nodes_with_endpoints(slices: &[EndpointSlice]) -> BTreeSet<&str> {
 }
 
 /// Plans all services together, because they share the nodes' ports: existing assignments are kept, then older
-/// services take precedence. `slices` returns a service's endpoints.
+/// services take precedence. `slices` returns a service's endpoints. `protected` are the ports that only stay with a
+/// service that holds them, with their owners.
 pub fn plan(
     services: &[Service],
     nodes: &[Serving],
     slices: impl Fn(&str) -> Vec<EndpointSlice>,
     config: &Config,
+    protected: &HashMap<Port, String>,
 ) -> BTreeMap<String, Outcome> {
     let mut wanted: Vec<&Service> = services.iter().filter(|s| is_wanted(s)).collect();
     wanted.sort_by_cached_key(|s| {
         let created = s.metadata.creation_timestamp.as_ref().map(|t| t.0);
         (addresses_now(s).is_empty(), created, key(s))
     });
-    let mut taken: HashMap<(String, i32), String> = HashMap::new();
+    let mut taken: HashMap<Port, String> = HashMap::new();
     for (port, owner) in &config.reserved_ports {
         taken.insert(("TCP".into(), *port), (*owner).into());
+    }
+    for service in &wanted {
+        for port in ports::held(service) {
+            taken.entry(port).or_insert_with(|| format!("service {}", key(service)));
+        }
     }
     let mut out = BTreeMap::new();
     let mut addresses_taken = BTreeSet::new();
@@ -163,18 +171,20 @@ pub fn plan(
             out.insert(key, chosen.map_or_else(Outcome::Refused, Outcome::Addresses));
             continue;
         }
-        let ports: Vec<(String, i32)> = spec
-            .ports
-            .iter()
-            .flatten()
-            .map(|p| (p.protocol.clone().unwrap_or_else(|| "TCP".into()), p.port))
-            .collect();
-        if let Some((port, owner)) = ports.iter().find_map(|p| Some((p, taken.get(p)?))) {
-            let message = format!("{} port {} of the nodes belongs to {owner}", port.0, port.1);
+        let (ports, held, own) = (ports::wanted(service), ports::held(service), format!("service {key}"));
+        let refusal = ports.iter().find_map(|port| {
+            let (owner, advice) = match taken.get(port).filter(|owner| **owner != own) {
+                Some(owner) => (owner, ""),
+                None if held.contains(port) => return None,
+                None => (protected.get(port)?, "; --load-balancer-allow-ports gives it away"),
+            };
+            Some(format!("{} port {} of the nodes belongs to {owner}{advice}", port.0, port.1))
+        });
+        if let Some(message) = refusal {
             out.insert(key, Outcome::Refused(message));
             continue;
         }
-        taken.extend(ports.into_iter().map(|p| (p, format!("service {key}"))));
+        taken.extend(ports.into_iter().map(|port| (port, own.clone())));
         let slices = slices(&key);
         let local = is_local(service);
         let with_endpoints = nodes_with_endpoints(&slices);
@@ -329,7 +339,8 @@ mod tests {
                 Some("2001:db8::2"),
             ),
         ] {
-            let outcome = plan(&[service("a", spec.clone())], &serving(&nodes), slices, &config);
+            let outcome =
+                plan(&[service("a", spec.clone())], &serving(&nodes), slices, &config, &HashMap::new());
             assert_eq!(outcome.get("ns/a").map(show).as_deref(), want, "{spec}");
         }
     }
@@ -343,7 +354,10 @@ mod tests {
             service("c", json!({"ports": [{"port": 81}]})),
         ];
         let plan = |services: &[Service]| -> Vec<String> {
-            plan(services, &serving(&nodes), |_| vec![], &Config::default()).values().map(show).collect()
+            plan(services, &serving(&nodes), |_| vec![], &Config::default(), &HashMap::new())
+                .values()
+                .map(show)
+                .collect()
         };
         assert_eq!(
             plan(&services),
@@ -358,6 +372,42 @@ mod tests {
     }
 
     #[test]
+    fn a_service_keeps_its_ports_and_gets_no_protected_or_foreign_one() {
+        let nodes = serving(&[node("n1", "192.0.2.1", json!({}))]);
+        let protected = HashMap::from([(("TCP".to_owned(), 22), "SSH".to_owned())]);
+        let holding = |ports: &str, ingress: Value| {
+            json!({"loadBalancer": {"ingress": ingress}, "conditions": [{"type": ports::CONDITION, "message": ports,
+                "status": "True", "reason": "Granted", "lastTransitionTime": "2026-01-01T00:00:00Z"}]})
+        };
+        let address = json!([{"ip": "192.0.2.1"}]);
+        let from_pool = json!([{"ip": "192.0.2.200", "ports": [{"port": 22, "protocol": "TCP"}]}]);
+        let ssh = "TCP port 22 of the nodes belongs to SSH";
+        for (case, port, status, want) in [
+            ("new", 22, json!({}), ssh),
+            ("of an earlier release", 22, json!({"loadBalancer": {"ingress": address}}), "192.0.2.1"),
+            ("while no node was ready", 22, holding("22/TCP, 53/UDP", json!([])), "192.0.2.1"),
+            ("edited", 22, holding("8080/TCP", address.clone()), ssh),
+            ("after the pool was removed", 22, json!({"loadBalancer": {"ingress": from_pool}}), ssh),
+            (
+                "a younger one's",
+                81,
+                holding("8080/TCP", address.clone()),
+                "TCP port 81 of the nodes belongs to service ns/b",
+            ),
+        ] {
+            let mut services = [
+                service("a", json!({"ports": [{"port": port}]})),
+                service("b", json!({"ports": [{"port": 81}]})),
+            ];
+            services[0].status = serde_json::from_value(status).unwrap();
+            services[1].status = serde_json::from_value(holding("81/TCP", address.clone())).unwrap();
+            let outcomes = plan(&services, &nodes, |_| vec![], &Config::default(), &protected);
+            assert!(show(&outcomes["ns/a"]).starts_with(want), "{case}: {outcomes:?}");
+            assert_eq!(show(&outcomes["ns/b"]), "192.0.2.1", "{case}");
+        }
+    }
+
+    #[test]
     fn services_have_addresses_of_their_own_out_of_pools() {
         let services = [
             service("a", json!({"ipFamilies": ["IPv4"]})),
@@ -367,7 +417,8 @@ mod tests {
         ];
         let pools = ["192.0.2.200-192.0.2.202", "2001:db8::/126"].map(|p| p.parse().unwrap()).to_vec();
         let config = Config { pools, ..Config::default() };
-        let plan: Vec<String> = plan(&services, &[], |_| vec![], &config).values().map(show).collect();
+        let plan: Vec<String> =
+            plan(&services, &[], |_| vec![], &config, &HashMap::new()).values().map(show).collect();
         assert_eq!(
             plan,
             ["192.0.2.200", "2001:db8:: 192.0.2.201", "192.0.2.202", "all addresses of the pools are taken"]

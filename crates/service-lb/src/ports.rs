@@ -1,0 +1,142 @@
+//! The nodes' ports that load balancers hold, and those that they must not get.
+//!
+//! A service's ports are recorded in its status, which its owner cannot write. So a port that is added to a service counts
+//! as new, and one that it has stays with it.
+
+use std::collections::{BTreeSet, HashMap};
+
+use k8s_openapi::api::core::v1::{LoadBalancerIngress, Service};
+
+/// Lists the ports in its message. It outlasts the addresses, which are gone while no node is ready.
+pub const CONDITION: &str = "isopod.io/HoldsNodePorts";
+/// Another Ingress controller may take them from whatever listens there.
+const WEB: [i32; 2] = [80, 443];
+
+/// Protocol and number.
+pub type Port = (String, i32);
+
+/// The ports of the nodes that no load balancer gets anew.
+#[derive(Clone, Debug, Default)]
+pub struct Protected {
+    /// Protocol, number, and what it is for.
+    pub ports: Vec<(&'static str, u16, &'static str)>,
+    /// Also those that programs on this machine listen on.
+    pub listening: bool,
+    /// The administrator's exceptions.
+    pub allowed: Vec<u16>,
+}
+
+impl Protected {
+    /// The ports with their owners, including the node ports of `services`. Reads this machine's sockets.
+    pub fn owners(&self, services: impl Iterator<Item = Service>) -> HashMap<Port, String> {
+        let mut owners = HashMap::new();
+        for file in ["tcp", "tcp6", "udp", "udp6"].into_iter().filter(|_| self.listening) {
+            let table = std::fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
+            let protocol = file[..3].to_ascii_uppercase();
+            for port in listening(&table).filter(|port| !WEB.contains(port)) {
+                owners.insert((protocol.clone(), port), "a program that listens on it".to_owned());
+            }
+        }
+        for service in services {
+            for port in service.spec.iter().flat_map(|spec| spec.ports.iter().flatten()) {
+                // A service may have the same number as its port and its node port.
+                let Some(number) = port.node_port.filter(|number| *number != port.port) else { continue };
+                let protocol = port.protocol.clone().unwrap_or_else(|| "TCP".into());
+                owners.insert((protocol, number), "a service as its node port".to_owned());
+            }
+        }
+        for (protocol, port, owner) in &self.ports {
+            owners.insert(((*protocol).to_owned(), i32::from(*port)), (*owner).to_owned());
+        }
+        owners.retain(|(_, port), _| !self.allowed.iter().any(|allowed| i32::from(*allowed) == *port));
+        owners
+    }
+}
+
+/// The ports in a socket table of `/proc/net` that accept clients at other addresses than loopback.
+fn listening(table: &str) -> impl Iterator<Item = i32> {
+    table.lines().skip(1).filter_map(|line| {
+        let mut columns = line.split_whitespace().skip(1);
+        let ((address, port), remote) = (columns.next()?.split_once(':')?, columns.next()?);
+        let words =
+            (0..address.len() / 8).map(|i| u32::from_str_radix(address.get(8 * i..8 * i + 8)?, 16).ok());
+        let bytes: Vec<u8> = words.flatten().flat_map(u32::to_ne_bytes).collect();
+        let address: std::net::IpAddr = match <[u8; 4]>::try_from(&bytes[..]) {
+            Ok(v4) => v4.into(),
+            Err(_) => <[u8; 16]>::try_from(bytes).ok()?.into(),
+        };
+        let is_open = remote.ends_with(":0000") && !address.to_canonical().is_loopback();
+        i32::from_str_radix(port, 16).ok().filter(|_| is_open)
+    })
+}
+
+pub fn wanted(service: &Service) -> BTreeSet<Port> {
+    let ports = service.spec.iter().flat_map(|spec| spec.ports.iter().flatten());
+    ports.map(|p| (p.protocol.clone().unwrap_or_else(|| "TCP".into()), p.port)).collect()
+}
+
+fn ingress(service: &Service) -> impl Iterator<Item = &LoadBalancerIngress> {
+    let balancer = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
+    balancer.into_iter().flat_map(|balancer| balancer.ingress.iter().flatten())
+}
+
+/// The ports that are listed with the service's addresses. kube-proxy serves no others.
+pub fn published(service: &Service) -> BTreeSet<Port> {
+    ingress(service).flat_map(|i| i.ports.iter().flatten()).map(|p| (p.protocol.clone(), p.port)).collect()
+}
+
+pub fn recorded(service: &Service) -> Option<BTreeSet<Port>> {
+    let conditions = service.status.as_ref()?.conditions.as_ref()?;
+    let ports = conditions.iter().find(|c| c.type_ == CONDITION)?.message.split(", ").filter_map(|port| {
+        let (number, protocol) = port.split_once('/')?;
+        Some((protocol.to_owned(), number.parse().ok()?))
+    });
+    Some(ports.collect())
+}
+
+/// The message of the condition.
+pub fn text(ports: &BTreeSet<Port>) -> String {
+    ports.iter().map(|(protocol, number)| format!("{number}/{protocol}")).collect::<Vec<_>>().join(", ")
+}
+
+/// The ports that the service wants and already has.
+pub fn held(service: &Service) -> BTreeSet<Port> {
+    match recorded(service) {
+        Some(recorded) => &recorded & &wanted(service),
+        // Earlier releases recorded addresses alone.
+        None if ingress(service).next().is_some() && published(service).is_empty() => wanted(service),
+        None => BTreeSet::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{TcpListener, UdpSocket};
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn ports_in_use_on_the_node_are_protected_unless_allowed() {
+        let sockets = ["0.0.0.0:0", "127.0.0.1:0", "0.0.0.0:0"].map(|at| TcpListener::bind(at).unwrap());
+        let [open, loopback, allowed] = sockets.each_ref().map(|s| s.local_addr().unwrap().port());
+        let udp = UdpSocket::bind("0.0.0.0:0").unwrap();
+        let protected =
+            Protected { ports: vec![("SCTP", 9, "a test")], listening: true, allowed: vec![allowed] };
+        let ports = json!([{"port": 80, "nodePort": 30080}, {"port": 30081, "nodePort": 30081}]);
+        let service = serde_json::from_value(json!({"spec": {"ports": ports}})).unwrap();
+        let owners = protected.owners([service].into_iter());
+        for (protocol, port, want) in [
+            ("TCP", open, true),
+            ("TCP", loopback, false),
+            ("TCP", allowed, false),
+            ("UDP", udp.local_addr().unwrap().port(), true),
+            ("SCTP", 9, true),
+            ("TCP", 30080, true),
+            ("TCP", 30081, false),
+        ] {
+            assert_eq!(owners.contains_key(&(protocol.to_owned(), port.into())), want, "{port}/{protocol}");
+        }
+    }
+}
