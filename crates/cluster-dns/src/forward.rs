@@ -5,7 +5,6 @@ use std::hash::{BuildHasher, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use hashbrown::HashMap;
@@ -14,12 +13,9 @@ use hickory_proto::rr::{Name, RData, RecordType};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
 
 const TRY_FOR: Duration = Duration::from_secs(2);
 const TRIES: usize = 3;
-/// Maximum number of queries in flight; further ones are refused.
-const IN_FLIGHT_MAX: usize = 256;
 const CACHE_ENTRIES_MAX: usize = 1024;
 const CACHE_RECORDS_MAX: usize = 40;
 const CACHE_FOR_MAX: Duration = Duration::from_secs(30);
@@ -58,10 +54,7 @@ pub struct Forwarder {
     /// This server's addresses, excluded to avoid a forwarding loop.
     own: Vec<SocketAddr>,
     known: Mutex<Option<Known>>,
-    /// The upstream that answered last.
-    good: AtomicUsize,
     cache: Mutex<HashMap<CacheKey, Cached>>,
-    under_way: Semaphore,
     random: RandomState,
 }
 
@@ -71,9 +64,7 @@ impl Forwarder {
             upstreams,
             own,
             known: Mutex::default(),
-            good: AtomicUsize::new(0),
             cache: Mutex::default(),
-            under_way: Semaphore::new(IN_FLIGHT_MAX),
             random: RandomState::new(),
         }
     }
@@ -97,16 +88,14 @@ impl Forwarder {
         Some(reply)
     }
 
-    /// Queries the upstream resolvers. The error is the response code for the client.
+    /// Queries the upstream resolvers in their order, as only the first may know local names. The error is the response code for the client.
     pub async fn resolve(&self, query: &Query, dnssec: bool, tcp: bool) -> Result<Message, ResponseCode> {
         if let Some(reply) = self.cached_response(query, dnssec) {
             return Ok(reply);
         }
-        let Ok(_permit) = self.under_way.try_acquire() else { return Err(ResponseCode::ServFail) };
         let upstreams = self.addresses();
-        let first = self.good.load(Ordering::Relaxed);
         for attempt in 0..TRIES.max(upstreams.len()).min(2 * upstreams.len()) {
-            let at = (first + attempt) % upstreams.len();
+            let at = attempt % upstreams.len();
             let mut question = Message::new(self.random_id(), MessageType::Query, OpCode::Query);
             question.metadata.recursion_desired = true;
             question.add_query(query.clone());
@@ -139,7 +128,6 @@ impl Forwarder {
             {
                 continue;
             }
-            self.good.store(at, Ordering::Relaxed);
             self.remember(query, dnssec, &reply);
             return Ok(reply);
         }

@@ -1,8 +1,9 @@
 //! cluster-dns: resolves the names of services and pods, and forwards all other queries.
 //!
 //! [`index`] caches services and endpoints, [`zone`] answers from it (pure), [`server`] implements the protocol,
-//! [`forward`] queries the node's resolvers.
+//! [`forward`] queries the node's resolvers, [`clients`] decides who gets answers.
 
+mod clients;
 mod forward;
 mod http;
 mod index;
@@ -20,13 +21,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use anyhow::Context;
 use client::{Client, Delta, Informer};
 use component::plain;
-use k8s_openapi::api::core::v1::{Namespace, Service};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::{Namespace, Node, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use parking_lot::RwLock;
 use tokio::net::TcpListener;
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use crate::clients::Clients;
 use crate::forward::{Forwarder, Upstreams};
 use crate::index::Index;
 use crate::server::{Counts, Shared};
@@ -42,6 +46,8 @@ pub struct Config {
     pub resolv_conf: PathBuf,
     /// `/health`, `/ready` and `/metrics`.
     pub http: Option<SocketAddr>,
+    /// If there are any, only clients in these ranges, the nodes and this machine get answers.
+    pub allow_from: Vec<IpNet>,
 }
 
 impl Config {
@@ -52,6 +58,7 @@ impl Config {
             upstreams: vec![],
             resolv_conf: "/etc/resolv.conf".into(),
             http: None,
+            allow_from: vec![],
         }
     }
 }
@@ -72,6 +79,9 @@ pub struct Flags {
     /// Address of /health, /ready and /metrics.
     #[arg(long)]
     pub http: Option<SocketAddr>,
+    /// Answer only these ranges, the nodes and this machine [default: everybody]
+    #[arg(long, value_delimiter = ',', value_name = "CIDR")]
+    pub allow_from: Vec<IpNet>,
     /// Path to a kubeconfig.
     #[arg(long)]
     pub kubeconfig: Option<PathBuf>,
@@ -85,6 +95,7 @@ impl Flags {
             upstreams: self.upstream,
             resolv_conf: self.resolv_conf,
             http: self.http,
+            allow_from: self.allow_from,
         }
     }
 }
@@ -107,6 +118,13 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     let shared = Arc::new(shared(&config, index)?);
     let ready = Arc::new(AtomicBool::new(false));
     let mut tasks = JoinSet::new();
+    if !config.allow_from.is_empty() {
+        let following = follow_nodes(client.informer(), shared.clone());
+        let shutdown = shutdown.clone();
+        tasks.spawn(async move {
+            shutdown.run_until_cancelled(following).await;
+        });
+    }
     if let Some(address) = config.http {
         let handler = http::handler(shared.clone(), ready.clone());
         tasks.spawn(plain::serve(plain::bind(address).await?, handler, shutdown.clone()));
@@ -123,6 +141,16 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     Ok(())
 }
 
+async fn follow_nodes(nodes: Informer<Node>, shared: Arc<Shared>) {
+    let changed = Arc::new(Notify::new());
+    let wake = changed.clone();
+    let addresses = nodes.project(|node| Some(clients::addresses_of(node)), move || wake.notify_one());
+    loop {
+        changed.notified().await;
+        shared.clients.set_nodes(addresses.values().into_iter().flatten());
+    }
+}
+
 fn shared(config: &Config, index: Arc<RwLock<Index>>) -> anyhow::Result<Shared> {
     let domain = &config.cluster_domain;
     let upstreams = match config.upstreams.is_empty() {
@@ -132,6 +160,7 @@ fn shared(config: &Config, index: Arc<RwLock<Index>>) -> anyhow::Result<Shared> 
     Ok(Shared {
         zone: Zone::new(domain).with_context(|| format!("cluster domain {domain:?}"))?,
         index,
+        clients: Clients::new(config.allow_from.clone()),
         forwarder: Forwarder::new(upstreams, config.listen.clone()),
         turn: Default::default(),
         counts: Counts::default(),

@@ -1,26 +1,30 @@
 //! The DNS server, over UDP and TCP.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, RData, Record};
+use hickory_proto::serialize::binary::BinEncodable;
 use parking_lot::RwLock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
+use crate::clients::Clients;
 use crate::forward::{Forwarder, PAYLOAD};
 use crate::index::Index;
 use crate::udp::{Peer, Socket};
 use crate::zone::{Answer, Lookup, Zone};
 
 const CHASES_MAX: usize = 8;
-/// Datagrams that wait for upstream at once, per socket.
+/// Datagrams that wait for upstream at once, per socket. Beyond that the oldest is given up, so that a domain
+/// that does not answer holds up no other.
 const WAITING_MAX: usize = 512;
-const CONNECTIONS_MAX: usize = 128;
+const CONNECTIONS_MAX: usize = 1024;
 /// The encoder panics at offsets that do not fit into two bytes.
 const MESSAGE_BYTES_MAX: usize = 60_000;
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -29,6 +33,7 @@ const IDLE_MAX: Duration = Duration::from_secs(10);
 pub struct Shared {
     pub zone: Zone,
     pub index: Arc<RwLock<Index>>,
+    pub clients: Clients,
     pub forwarder: Forwarder,
     pub turn: AtomicUsize,
     pub counts: Counts,
@@ -255,7 +260,7 @@ impl Shared {
 }
 
 /// Drops records that could not fit into one message even with name compression.
-fn bound(reply: &mut Message) {
+pub fn bound(reply: &mut Message) {
     let size = |r: &Record| {
         let data = match &r.data {
             RData::A(_) => 4,
@@ -263,7 +268,7 @@ fn bound(reply: &mut Message) {
             RData::SRV(srv) => 6 + srv.target.len(),
             RData::CNAME(name) => name.len(),
             RData::PTR(name) => name.len(),
-            _ => 1024,
+            _ => return r.to_bytes().map_or(MESSAGE_BYTES_MAX, |bytes| bytes.len()),
         };
         r.name.len() + 12 + data
     };
@@ -286,6 +291,7 @@ fn bound(reply: &mut Message) {
 pub async fn serve_udp(socket: Socket, shared: Arc<Shared>, shutdown: CancellationToken) {
     let socket = Arc::new(socket);
     let mut waiting: JoinSet<()> = JoinSet::new();
+    let mut by_age: VecDeque<AbortHandle> = VecDeque::new();
     let mut buffer = vec![0; 4096];
     loop {
         let (n, peer): (usize, Peer) = tokio::select! {
@@ -300,24 +306,33 @@ pub async fn serve_udp(socket: Socket, shared: Arc<Shared>, shutdown: Cancellati
                 }
             },
         };
+        // Not even a refusal: the source may be forged.
+        if !shared.clients.admits(peer.address.ip()) {
+            continue;
+        }
         match shared.first(&buffer[..n], false) {
             First::Nothing => {}
             First::Reply(reply) => {
                 let _ = socket.send(&reply, &peer).await;
             }
-            First::Wait(pending) if waiting.len() < WAITING_MAX => {
+            First::Wait(pending) => {
+                if by_age.len() >= WAITING_MAX {
+                    by_age.retain(|task| !task.is_finished());
+                }
+                if by_age.len() >= WAITING_MAX
+                    && let Some(oldest) = by_age.pop_front()
+                {
+                    oldest.abort();
+                }
+                while by_age.front().is_some_and(AbortHandle::is_finished) {
+                    by_age.pop_front();
+                }
                 let (shared, socket) = (shared.clone(), socket.clone());
-                waiting.spawn(async move {
+                by_age.push_back(waiting.spawn(async move {
                     if let Some(reply) = shared.finish(*pending, false).await {
                         let _ = socket.send(&reply, &peer).await;
                     }
-                });
-            }
-            First::Wait(pending) => {
-                let reply = shared.reply(&pending.request, ResponseCode::ServFail);
-                if let Some(reply) = shared.encode(&pending.request, reply) {
-                    let _ = socket.send(&reply, &peer).await;
-                }
+                }));
             }
         }
     }
@@ -332,6 +347,7 @@ pub async fn serve_tcp(listener: TcpListener, shared: Arc<Shared>, shutdown: Can
             () = shutdown.cancelled() => break,
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => match accepted {
+                Ok((_, peer)) if !shared.clients.admits(peer.ip()) => {}
                 Ok((stream, _)) => {
                     let shared = shared.clone();
                     connections.spawn(async move {

@@ -4,7 +4,7 @@ use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
-use hickory_proto::rr::rdata::A;
+use hickory_proto::rr::rdata::{A, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use serde_json::json;
 
@@ -178,4 +178,87 @@ async fn serves_cluster_and_forwarded_names_over_udp_and_tcp() {
     .unwrap();
     stop.cancel();
     while tasks.join_next().await.is_some() {}
+}
+
+/// Serves on loopback until the returned tasks are dropped.
+async fn start(config: Config) -> (SocketAddr, Arc<Shared>, JoinSet<()>) {
+    let shared = Arc::new(shared(&config, Arc::new(RwLock::new(index(1)))).unwrap());
+    let mut tasks = JoinSet::new();
+    let listen = ["127.0.0.1:0".parse().unwrap()];
+    let bound = serve(&listen, shared.clone(), &mut tasks, &CancellationToken::new()).await.unwrap();
+    (bound[0], shared, tasks)
+}
+
+#[tokio::test]
+async fn only_pods_nodes_and_this_machine_are_answered() {
+    let allow_from = vec!["127.1.0.0/16".parse().unwrap()];
+    let (server, shared, _tasks) = start(Config { allow_from, ..Config::new(vec![]) }).await;
+    shared.clients.set_nodes([[127, 2, 0, 1].into()].into_iter());
+    let query = question("web.default.svc.cluster.local", RecordType::A, None);
+    for (client, answered) in
+        [("127.1.0.9", true), ("127.2.0.1", true), ("127.0.0.1", true), ("127.2.0.2", false)]
+    {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        let client = SocketAddr::new(client.parse().unwrap(), 0);
+        let socket = tokio::net::UdpSocket::bind(client).await.unwrap();
+        socket.send_to(&query, server).await.unwrap();
+        let within = Duration::from_millis(if answered { 10_000 } else { 300 });
+        let received = tokio::time::timeout(within, socket.recv(&mut [0; 512])).await.is_ok();
+        assert_eq!(received, answered, "{client} over UDP");
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind(client).unwrap();
+        let mut stream = socket.connect(server).await.unwrap();
+        let _ = stream.write_all(&[&(query.len() as u16).to_be_bytes()[..], &query].concat()).await;
+        assert_eq!(stream.read_u16().await.is_ok(), answered, "{client} over TCP");
+    }
+}
+
+#[tokio::test]
+async fn every_query_goes_to_the_first_resolver_first() {
+    let first = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let upstreams = vec![first.local_addr().unwrap(), resolver().await];
+    tokio::spawn(async move {
+        let mut buffer = [0; 512];
+        while let Ok((n, peer)) = first.recv_from(&mut buffer).await {
+            let query = Message::from_vec(&buffer[..n]).unwrap();
+            let mut reply = Message::response(query.metadata.id, OpCode::Query);
+            if query.queries[0].name.to_ascii() == "broken." {
+                reply.metadata.response_code = ResponseCode::ServFail;
+            }
+            first.send_to(&reply.to_vec().unwrap(), peer).await.unwrap();
+        }
+    });
+    let forwarder = Forwarder::new(Upstreams::Fixed(upstreams), vec![]);
+    for (name, want) in [("broken.", "No Error 192.0.2.80"), ("missing.", "No Error ")] {
+        let query = Query::query(Name::from_ascii(name).unwrap(), RecordType::A);
+        assert_eq!(show(&forwarder.resolve(&query, false, false).await.unwrap()), want, "{name}");
+    }
+}
+
+#[tokio::test]
+async fn a_domain_that_does_not_answer_holds_up_no_other() {
+    let (server, _, _tasks) =
+        start(Config { upstreams: vec![resolver().await], ..Config::new(vec![]) }).await;
+    let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    let waiting = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+    for round in 0..30 {
+        for _ in 0..20 {
+            waiting.send_to(&question("silent", RecordType::A, None), server).await.unwrap();
+        }
+        socket.send_to(&question(&format!("good{round}"), RecordType::A, None), server).await.unwrap();
+        let mut buffer = [0; 512];
+        let n = tokio::time::timeout(Duration::from_secs(10), socket.recv(&mut buffer)).await;
+        assert_eq!(show(&Message::from_vec(&buffer[..n.unwrap().unwrap()]).unwrap()), "No Error 192.0.2.80");
+    }
+}
+
+#[test]
+fn records_are_dropped_only_if_they_do_not_fit_into_a_message() {
+    for (length, kept) in [(4, 300), (250, 224)] {
+        let mut reply = Message::response(1, OpCode::Query);
+        let text = RData::TXT(TXT::new(vec!["a".repeat(length)]));
+        reply.insert_answers(vec![Record::from_rdata(Name::from_ascii("many.").unwrap(), 60, text); 300]);
+        server::bound(&mut reply);
+        assert_eq!((reply.answers.len(), reply.metadata.truncation), (kept, kept < 300));
+    }
 }

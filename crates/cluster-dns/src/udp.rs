@@ -23,7 +23,7 @@ pub struct Socket {
 /// The client, and the address of ours that it used.
 #[derive(Clone, Copy, Debug)]
 pub struct Peer {
-    address: SocketAddr,
+    pub address: SocketAddr,
     at: Option<At>,
 }
 
@@ -102,7 +102,7 @@ impl Socket {
     }
 }
 
-fn socket_address(storage: &SockaddrStorage) -> Option<SocketAddr> {
+pub fn socket_address(storage: &SockaddrStorage) -> Option<SocketAddr> {
     if let Some(v4) = storage.as_sockaddr_in() {
         return Some(SocketAddr::new(IpAddr::V4(v4.ip()), v4.port()));
     }

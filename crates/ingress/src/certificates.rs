@@ -7,11 +7,13 @@ use arc_swap::ArcSwap;
 use k8s_openapi::api::core::v1::Secret;
 use rustls::crypto::ring;
 use rustls::server::{ClientHello, ResolvesServerCert};
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SigningKey};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
+
+use crate::p521_key::P521Key;
 
 #[derive(Debug)]
 pub struct Certificate {
@@ -33,16 +35,26 @@ impl Certificate {
             CertificateDer::pem_slice_iter(certificate).collect();
         let chain = chain.map_err(|e| format!("tls.crt: {e}"))?;
         let Some(first) = chain.first() else { return Err("tls.crt has no certificate".into()) };
-        let names = names(first);
+        // The parser of rustls knows only certificates of version 3.
+        let (_, parsed) = X509Certificate::from_der(first).map_err(|e| format!("tls.crt: {e}"))?;
+        let (names, public) = (names(&parsed), parsed.public_key());
         let key = PrivateKeyDer::from_pem_slice(key).map_err(|e| format!("tls.key: {e}"))?;
-        let key = CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(|e| e.to_string())?;
-        Ok(Certificate { key: Arc::new(key), names })
+        let key: Arc<dyn SigningKey> = match P521Key::of(&key, &public.subject_public_key.data) {
+            Some(key) => Arc::new(key),
+            None => ring::sign::any_supported_type(&key).map_err(|e| format!("tls.key: {e}"))?,
+        };
+        if key.public_key().is_some_and(|own| own.as_ref() != public.raw) {
+            return Err("tls.key is not the key of tls.crt".into());
+        }
+        Ok(Certificate { key: Arc::new(CertifiedKey::new(chain, key)), names })
     }
 }
 
-fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
-    let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return vec![] };
-    let Ok(Some(alternatives)) = parsed.subject_alternative_name() else { return vec![] };
+fn names(certificate: &X509Certificate<'_>) -> Vec<String> {
+    let Ok(Some(alternatives)) = certificate.subject_alternative_name() else {
+        let common = certificate.subject().iter_common_name().filter_map(|name| name.as_str().ok());
+        return common.map(str::to_ascii_lowercase).collect();
+    };
     let names = alternatives.value.general_names.iter().filter_map(|name| match name {
         GeneralName::DNSName(name) => Some(name.to_ascii_lowercase()),
         _ => None,
@@ -50,29 +62,34 @@ fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
     names.collect()
 }
 
-/// By host; wildcards under their whole name.
+/// By host; wildcards under their whole name. First those of the namespaces that the hosts belong to, then others'.
 #[derive(Debug, Default)]
-pub struct Certificates(HashMap<String, Arc<CertifiedKey>>);
+pub struct Certificates([HashMap<String, Arc<CertifiedKey>>; 2]);
 
 impl Certificates {
     /// Adds a certificate for `hosts`, or else for its own names. The first certificate for a host wins.
-    pub fn add(&mut self, hosts: &[String], certificate: &Certificate) {
+    pub fn add(&mut self, hosts: &[String], certificate: &Certificate, is_own: impl Fn(&str) -> bool) {
         let hosts = if hosts.is_empty() { &certificate.names } else { hosts };
         for host in hosts {
-            self.0.entry(host.to_ascii_lowercase()).or_insert_with(|| certificate.key.clone());
+            let keys = &mut self.0[usize::from(!is_own(host))];
+            keys.entry(host.to_ascii_lowercase()).or_insert_with(|| certificate.key.clone());
         }
     }
 
     /// Merges `others`, for the hosts that have no certificate yet.
     pub fn extend(&mut self, others: Certificates) {
-        for (host, key) in others.0 {
-            self.0.entry(host).or_insert(key);
+        for (keys, others) in self.0.iter_mut().zip(others.0) {
+            for (host, key) in others {
+                keys.entry(host).or_insert(key);
+            }
         }
     }
 
-    fn find(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
+    pub fn find(&self, name: &str) -> Option<&Arc<CertifiedKey>> {
         let name = name.to_ascii_lowercase();
-        self.0.get(&name).or_else(|| self.0.get(&format!("*.{}", name.split_once('.')?.1)))
+        self.0
+            .iter()
+            .find_map(|keys| keys.get(&name).or_else(|| keys.get(&format!("*.{}", name.split_once('.')?.1))))
     }
 }
 

@@ -1,11 +1,11 @@
 //! Runs the listeners, watches the API, and replaces routes and certificates without closing connections.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Client, EventRecorder, Informer, SERVICE_INDEX, Selection, reference};
+use client::{Client, Informer, Projection, SERVICE_INDEX, Selection};
 use k8s_openapi::api::core::v1::{Node, Secret, Service};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -21,8 +21,10 @@ use tokio_util::sync::CancellationToken;
 use crate::certificates::Resolver;
 use crate::gateway::attach::{Input, attach};
 use crate::gateway::watch::Watched;
+use crate::logins::Logins;
 use crate::proxy::Tables;
-use crate::table::{Objects, is_ours, key, make};
+use crate::table::{self, Objects, Warning, hosts_are_exclusive, is_ours, key};
+use crate::warnings::{Reporter, missing_class, ports_taken_by};
 use crate::workers::Workers;
 use crate::{NAMESPACE, PROXY_LABEL, server};
 
@@ -47,7 +49,10 @@ struct Informers {
     services: Informer<Service>,
     slices: Informer<EndpointSlice>,
     secrets: Informer<Secret>,
+    logins: Logins,
     gateways: Watched,
+    /// A message for each service that has one of the ports.
+    rivals: Arc<Projection<String>>,
     ports: [u16; 2],
 }
 
@@ -56,12 +61,17 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     let (http, https) = match (server::bind(config.http_port).await, server::bind(config.https_port).await) {
         (Ok(http), Ok(https)) => (http, https),
         (http, https) => {
+            let mut messages = vec![];
             for (port, outcome) in [(config.http_port, http), (config.https_port, https)] {
                 if let Err(error) = outcome {
                     tracing::warn!(port, %error, "this node serves no Ingresses, as it cannot listen on the port");
+                    let node = &config.node_name;
+                    messages.push(format!(
+                        "Node {node} serves no Ingresses: it cannot listen on port {port}: {error}"
+                    ));
                 }
             }
-            shutdown.cancelled().await;
+            shutdown.run_until_cancelled(report_only(&config, &client, &messages)).await;
             return Ok(());
         }
     };
@@ -79,14 +89,14 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     let changed = Arc::new(Notify::new());
     // The Services whose endpoints are in the table; endpoint changes of other Services are ignored.
     let used: Arc<Mutex<HashSet<String>>> = Arc::default();
-    let informers = watch(&config, &client, &changed, &used);
+    let mut informers = watch(&config, &client, &changed, &used);
     tokio::select! {
         () = shutdown.cancelled() => return Ok(()),
         () = informers.synced() => {}
     }
-    let events = client.recorder("ingress", config.node_name.clone());
-    let mut complaints = BTreeMap::new();
-    informers.apply(&tables, &resolver, &used, &events, &mut complaints);
+    let mut reporter = Reporter::new(client.recorder("ingress", config.node_name.clone()));
+    informers.apply(&tables, &resolver, &used, &mut reporter).await;
+    let mut tidy = tokio::time::interval_at(tokio::time::Instant::now() + TIDY, TIDY);
     let mut servers = JoinSet::new();
     let port = config.https_port;
     servers.spawn(server::serve(http, None, port, workers.clone(), shutdown.clone()));
@@ -100,9 +110,12 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
             () = tokio::time::sleep(PUBLISH_AGAIN), if !published => published = publish(&config, &client).await,
             () = changed.notified() => {
                 tokio::time::sleep(GATHER).await;
-                informers.apply(&tables, &resolver, &used, &events, &mut complaints);
+                informers.apply(&tables, &resolver, &used, &mut reporter).await;
             }
-            () = tokio::time::sleep(TIDY) => {
+            _ = tidy.tick() => {
+                if reporter.is_due() {
+                    changed.notify_one();
+                }
                 let routes = tables.routes.load_full();
                 let mut endpoints: HashSet<SocketAddr> = routes.endpoints().collect();
                 endpoints.extend(tables.rules.load().backends().flat_map(|b| b.endpoints.iter().copied()));
@@ -116,21 +129,55 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     Ok(())
 }
 
+fn ports_lost(ingress: &Ingress, messages: &[String]) -> Vec<Warning> {
+    let warning = |message: &String| Warning {
+        ingress: key(ingress),
+        reason: "PortUnavailable",
+        message: message.clone(),
+    };
+    messages.iter().map(warning).collect()
+}
+
+/// Runs instead of the proxy. It does not try again: the other program may only be restarting when the port is free.
+async fn report_only(config: &Config, client: &Client, messages: &[String]) {
+    let (ingresses, classes): (Informer<Ingress>, Informer<IngressClass>) =
+        (client.informer(), client.informer());
+    let changed = Arc::new(Notify::new());
+    for informer in [ingresses.raw(), classes.raw()] {
+        let wake = changed.clone();
+        informer.subscribe(move |_| wake.notify_one());
+    }
+    let mut reporter = Reporter::new(client.recorder("ingress", config.node_name.clone()));
+    loop {
+        let _ = tokio::time::timeout(TIDY, changed.notified()).await;
+        tokio::time::sleep(GATHER).await;
+        let (all, classes) = (ingresses.list_typed(None), classes.list_typed(None));
+        let ours = all.iter().filter(|ingress| is_ours(ingress, &classes));
+        reporter.report(&all, &ours.flat_map(|ingress| ports_lost(ingress, messages)).collect());
+    }
+}
+
 fn watch(
     config: &Config,
     client: &Client,
     changed: &Arc<Notify>,
     used: &Arc<Mutex<HashSet<String>>>,
 ) -> Informers {
+    let (wake, addresses, ports) =
+        (changed.clone(), config.node_ips.clone(), [config.http_port, config.https_port]);
+    let services: Informer<Service> = client.informer();
+    let rivals = services.project(move |s| ports_taken_by(s, &addresses, ports), move || wake.notify_one());
     let informers = Informers {
         ingresses: client.informer(),
         classes: client.informer(),
-        services: client.informer(),
+        services,
         slices: client.informer(),
         // Watch only TLS Secrets.
         secrets: client.informer_selected(Selection::all().with_fields("type=kubernetes.io/tls")),
         gateways: Watched::new(client, changed),
-        ports: [config.http_port, config.https_port],
+        logins: Logins::new(client, changed),
+        rivals,
+        ports,
     };
     let wake = changed.clone();
     informers.ingresses.subscribe(move |_| wake.notify_one());
@@ -165,7 +212,7 @@ impl Objects for Informers {
     }
 
     fn secret(&self, key: &str) -> Option<Secret> {
-        self.secrets.get_key_typed(key)
+        self.secrets.get_key_typed(key).or_else(|| self.logins.secret(key))
     }
 }
 
@@ -181,45 +228,42 @@ impl Informers {
         );
     }
 
-    fn apply(
-        &self,
+    async fn apply(
+        &mut self,
         tables: &Tables,
         resolver: &Resolver,
         used: &Mutex<HashSet<String>>,
-        events: &EventRecorder,
-        complaints: &mut BTreeMap<String, String>,
+        reporter: &mut Reporter,
     ) {
-        let classes = self.classes.list_typed(None);
-        let mut ingresses = self.ingresses.list_typed(None);
-        ingresses.retain(|ingress| is_ours(ingress, &classes));
+        let (all, classes) = (self.ingresses.list_typed(None), self.classes.list_typed(None));
+        let ingresses: Vec<Ingress> =
+            all.iter().filter(|ingress| is_ours(ingress, &classes)).cloned().collect();
+        self.logins.follow(&ingresses).await;
         // Register the Services before reading them, so that no change is missed.
-        let services = ingresses.iter().flat_map(crate::table::services);
-        used.lock().extend(services);
-        let mut table = make(ingresses.clone(), self);
+        used.lock().extend(ingresses.iter().flat_map(table::services));
         let [http_port, https_port] = self.ports;
-        let gateways = self.gateways.read().map(|input| Input { http_port, https_port, ..input });
-        let read = || gateways.as_ref().map(|input| attach(input, self)).unwrap_or_default();
+        let ingress_claims = table::claims(&ingresses);
+        let input =
+            Input { http_port, https_port, ingress_claims, ..self.gateways.read().unwrap_or_default() };
+        let read = || attach(&input, &*self);
         let mut attached = read();
         used.lock().extend(attached.services.iter().cloned());
         if !attached.services.is_empty() {
             // Read again, now that changes of these Services are tracked.
             attached = read();
         }
+        let rivals = self.rivals.values();
+        let mut warnings: BTreeSet<Warning> = ingresses.iter().flat_map(|i| ports_lost(i, &rivals)).collect();
+        warnings.extend(all.iter().filter_map(|ingress| missing_class(ingress, &classes)));
+        let mut table = table::make(ingresses, &*self, &attached.claims, hosts_are_exclusive(&classes));
+        warnings.extend(table.warnings);
         table.services.extend(attached.services);
         table.certificates.extend(attached.certificates);
         *used.lock() = table.services.into_iter().collect();
         resolver.certificates.store(Arc::new(table.certificates));
         tables.rules.store(Arc::new(attached.rules));
         tables.routes.store(Arc::new(table.routes));
-        for ingress in &ingresses {
-            let key = key(ingress);
-            if let Some(complaint) = table.complaints.get(&key)
-                && complaints.get(&key) != Some(complaint)
-            {
-                events.warning(&reference(ingress), "InvalidTLS", complaint);
-            }
-        }
-        *complaints = table.complaints;
+        reporter.report(&all, &warnings);
     }
 }
 

@@ -2,12 +2,24 @@
 //!
 //! [`routes`] finds a request's backend in a table built from API objects (both pure); [`proxy`] forwards the request;
 //! [`controller`] watches the API and replaces the table without closing connections; [`status`] writes the proxies'
-//! addresses into the Ingresses.
+//! addresses into the Ingresses. [`annotations`] say who may use a rule, [`access`] enforces it, [`claims`] gives hosts
+//! to namespaces, and [`warnings`] reports what is not served.
 
+mod access;
+mod annotations;
 mod certificates;
+mod claims;
+mod connections;
 mod controller;
+mod escaping;
 mod gateway;
 mod header_timer;
+mod headers;
+mod limits;
+mod logins;
+mod p521_key;
+mod passwords;
+mod paths;
 mod pool;
 mod proxy;
 mod routes;
@@ -16,6 +28,8 @@ mod status;
 mod table;
 #[cfg(test)]
 mod tests;
+mod upload;
+mod warnings;
 mod workers;
 
 pub use controller::{Config, run};

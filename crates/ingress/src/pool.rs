@@ -5,6 +5,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -17,8 +18,12 @@ use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
+
+use crate::limits::{self, ENDPOINTS_SHARE, HEADER_BYTES_MAX, HEADERS_MAX};
+use crate::upload::Upload;
 
 /// Idle connections kept to one endpoint.
 const IDLE_MAX: usize = 128;
@@ -27,14 +32,24 @@ const IDLE_FOR: Duration = Duration::from_secs(30);
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
 
 /// A request body: buffered, or streamed from the client.
-pub type Outgoing = Either<Full<Bytes>, Incoming>;
+pub type Outgoing = Either<Full<Bytes>, Upload>;
 type Sender1 = http1::SendRequest<Outgoing>;
 type Sender2 = http2::SendRequest<Outgoing>;
+
+/// An HTTP/2 connection. Each of its open streams holds a clone of the `Arc`.
+type Shared = (Sender2, Arc<Streams>);
+
+struct Streams {
+    /// The endpoint's limit, or 1 until that is known.
+    limit: Arc<AtomicUsize>,
+    /// Has the connection's task update the limit, which hyper tells nobody else.
+    update: Arc<Notify>,
+}
 
 #[derive(Default)]
 pub struct Pool {
     idle: Mutex<HashMap<SocketAddr, Vec<(Sender1, Instant)>>>,
-    shared: Mutex<HashMap<SocketAddr, Sender2>>,
+    shared: Mutex<HashMap<SocketAddr, Vec<Shared>>>,
     pub tasks: TaskTracker,
 }
 
@@ -52,7 +67,13 @@ impl Pool {
             idle.retain(|(sender, since)| !sender.is_closed() && since.elapsed() < IDLE_FOR);
             wanted(address) && !idle.is_empty()
         });
-        self.shared.lock().retain(|address, sender| wanted(address) && !sender.is_closed());
+        self.shared.lock().retain(|address, all| {
+            let mut first = true;
+            all.retain(|(sender, streams)| {
+                !sender.is_closed() && (std::mem::take(&mut first) || Arc::strong_count(streams) > 1)
+            });
+            wanted(address) && !all.is_empty()
+        });
     }
 
     pub async fn send(
@@ -84,7 +105,7 @@ impl Pool {
             match sender.try_send_request(request).await {
                 Ok(response) => {
                     let home = Some((self.clone(), address, sender));
-                    return Ok(response.map(|body| Returning::new(body, home)));
+                    return Ok(response.map(|body| Returning::new(body, home, None)));
                 }
                 Err(mut error) => match error.take_message() {
                     // It was closed while idle.
@@ -121,7 +142,11 @@ impl Pool {
 
     async fn connect1(&self, address: SocketAddr) -> io::Result<Sender1> {
         let stream = connect(address).await?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        let (sender, connection) = http1::Builder::new()
+            .max_headers(HEADERS_MAX)
+            .handshake(TokioIo::new(stream))
+            .await
+            .map_err(io::Error::other)?;
         self.tasks.spawn(async move {
             let _ = connection.with_upgrades().await;
         });
@@ -133,8 +158,11 @@ impl Pool {
         address: SocketAddr,
         request: Request<Outgoing>,
     ) -> Result<Response<Returning>, Failure> {
-        let shared = self.shared.lock().get(&address).filter(|s| !s.is_closed()).cloned();
-        let mut sender = match shared {
+        let has_room = |(sender, streams): &&Shared| {
+            !sender.is_closed() && Arc::strong_count(streams) <= streams.limit.load(Ordering::Relaxed)
+        };
+        let shared = self.shared.lock().get(&address).and_then(|all| all.iter().find(has_room).cloned());
+        let (mut sender, stream) = match shared {
             Some(sender) => sender,
             None => match self.connect2(address).await {
                 Ok(sender) => sender,
@@ -142,7 +170,10 @@ impl Pool {
             },
         };
         match sender.try_send_request(request).await {
-            Ok(response) => Ok(response.map(|body| Returning::new(body, None))),
+            Ok(response) => {
+                stream.update.notify_one();
+                Ok(response.map(|body| Returning::new(body, None, Some(stream))))
+            }
             Err(mut error) => Err(match error.take_message() {
                 Some(unsent) => Failure::Unsent(Box::new(unsent), io::Error::other(error.into_error())),
                 None => Failure::Broken(error.into_error()),
@@ -150,21 +181,32 @@ impl Pool {
         }
     }
 
-    async fn connect2(&self, address: SocketAddr) -> io::Result<Sender2> {
+    async fn connect2(&self, address: SocketAddr) -> io::Result<Shared> {
         let stream = connect(address).await?;
         let mut builder = http2::Builder::new(TokioExecutor::new());
-        builder.timer(TokioTimer::new()).adaptive_window(true);
+        builder.timer(TokioTimer::new()).adaptive_window(true).max_header_list_size(HEADER_BYTES_MAX);
         let (sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        let (limit, update) = (Arc::new(AtomicUsize::new(1)), Arc::new(Notify::new()));
+        let shared = (sender, Arc::new(Streams { limit: limit.clone(), update: update.clone() }));
         self.tasks.spawn(async move {
-            let _ = connection.await;
+            tokio::pin!(connection);
+            loop {
+                tokio::select! {
+                    _ = &mut connection => return,
+                    () = update.notified() => limit.store(connection.current_max_send_streams(), Ordering::Relaxed),
+                }
+            }
         });
-        self.shared.lock().insert(address, sender.clone());
-        Ok(sender)
+        self.shared.lock().entry(address).or_default().push(shared.clone());
+        Ok(shared)
     }
 }
 
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = timeout(CONNECT_WITHIN, TcpStream::connect(address)).await.map_err(io::Error::from)??;
+    if limits::exceeds(&stream, ENDPOINTS_SHARE) {
+        return Err(io::Error::other("too many open files"));
+    }
     stream.set_nodelay(true)?;
     Ok(stream)
 }
@@ -173,11 +215,16 @@ async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
 pub struct Returning {
     body: Incoming,
     home: Option<(Arc<Pool>, SocketAddr, Sender1)>,
+    _stream: Option<Arc<Streams>>,
 }
 
 impl Returning {
-    fn new(body: Incoming, home: Option<(Arc<Pool>, SocketAddr, Sender1)>) -> Returning {
-        let mut returning = Returning { body, home };
+    fn new(
+        body: Incoming,
+        home: Option<(Arc<Pool>, SocketAddr, Sender1)>,
+        stream: Option<Arc<Streams>>,
+    ) -> Returning {
+        let mut returning = Returning { body, home, _stream: stream };
         returning.return_at_end();
         returning
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderName, HeaderValue};
 use http::uri::{Authority, Scheme};
 use http::{Method, Request, Response, StatusCode, Uri, Version};
 use http_body::Body as _;
@@ -14,15 +14,18 @@ use http_body_util::{BodyExt, Either, Full};
 use hyper::body::Incoming;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use percent_encoding::percent_decode_str;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use crate::access::Refusal;
 use crate::gateway::cors::is_preflight;
 use crate::gateway::filters::Mirror;
 use crate::gateway::rules::{Action, RequestView, Rule, RuleTable, Target};
+use crate::headers::{self, Host, is_grpc, remove_forged, remove_hop_by_hop, upgrade_wanted};
+use crate::paths;
 use crate::pool::{Failure, Outgoing, Pool, Returning};
 use crate::routes::{Backend, Routes};
+use crate::upload::Upload;
 
 pub type Body = Either<Full<Bytes>, Returning>;
 
@@ -43,6 +46,7 @@ const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");
 #[derive(Debug)]
 pub struct Entry {
     pub secure: bool,
+    pub address: IpAddr,
     /// The proxy's listening port.
     pub port: u16,
     /// The destination before DNAT, if it is known and differs.
@@ -65,6 +69,7 @@ impl Entry {
         let usual = if secure { 443 } else { 80 };
         Entry {
             secure,
+            address: client,
             port,
             original_destination,
             https_port,
@@ -72,14 +77,6 @@ impl Entry {
             client_port: original_destination.map_or(usual, |to| to.port()).into(),
         }
     }
-}
-
-/// The host a request is for.
-struct Host {
-    /// As the client wrote it, perhaps with a port.
-    written: HeaderValue,
-    /// In lower case, without port.
-    name: String,
 }
 
 /// The routing tables, replaced without closing connections.
@@ -105,35 +102,31 @@ fn answer(status: StatusCode, text: impl Into<String>) -> Response<Body> {
     response
 }
 
-fn host_of(request: &Request<Incoming>) -> Option<Host> {
-    let (written, authority) = match request.uri().authority() {
-        Some(authority) => (authority.as_str().try_into().ok()?, authority.clone()),
-        None => {
-            let written = request.headers().get(header::HOST)?;
-            (written.clone(), Authority::try_from(written.as_bytes()).ok()?)
+fn refuse(refusal: Refusal) -> Response<Body> {
+    match refusal {
+        Refusal::Closed => {
+            answer(StatusCode::SERVICE_UNAVAILABLE, "the rule is not served; its events say why")
         }
-    };
-    let name = authority.host().trim_end_matches('.').to_ascii_lowercase();
-    Some(Host { written, name })
-}
-
-/// Whether a path has a `.` or `..` segment. The backend might resolve it to a path outside the
-/// matched rule.
-fn has_dot_segment(path: &str) -> bool {
-    if !path.contains('.') && !path.contains('%') {
-        return false;
+        Refusal::Forbidden => answer(StatusCode::FORBIDDEN, "this address is not allowed"),
+        Refusal::Unauthorized(challenge) => {
+            let mut response = answer(StatusCode::UNAUTHORIZED, "a login is required");
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
+            response
+        }
     }
-    let decoded = percent_decode_str(path).collect::<Vec<u8>>();
-    decoded.split(|b| matches!(b, b'/' | b'\\')).any(|element| matches!(element, b"." | b".."))
 }
 
 impl Proxy {
     pub async fn handle(self: Arc<Proxy>, request: Request<Incoming>, entry: Arc<Entry>) -> Response<Body> {
-        let host = host_of(&request);
+        let host = match headers::check(&request) {
+            Ok(host) => host,
+            Err((status, text)) => return answer(status, text),
+        };
         let name = host.as_ref().map_or("", |host| host.name.as_str());
-        let path = request.uri().path();
-        if has_dot_segment(path) {
-            return answer(StatusCode::BAD_REQUEST, "the path has elements . or ..");
+        let written = request.uri().path();
+        let path = &*paths::normalized(written);
+        if paths::escapes(path) {
+            return answer(StatusCode::BAD_REQUEST, "the path has elements . or .., or a NUL");
         }
         let routes = self.tables.routes.load();
         let table = self.tables.rules.load();
@@ -163,7 +156,10 @@ impl Proxy {
             let target = rule.action.target();
             let of_target = target.and_then(|target| target.filters.redirect.as_ref());
             if let Some(redirect) = rule.action.filters.redirect.as_ref().or(of_target) {
-                return redirect_to(redirect.status, &redirect.location(&view, &rule.conditions));
+                return redirect_to(
+                    redirect.status,
+                    &redirect.location(&RequestView { path: written, ..view }, &rule.conditions),
+                );
             }
             drop(routes);
             // Box the rare path; otherwise every request's future would be as large as the largest.
@@ -178,10 +174,24 @@ impl Proxy {
         if rule.secure && !entry.secure {
             return redirect(&request, name, entry.https_port);
         }
-        let Some(backend) = rule.backend.clone() else {
+        // A backend that takes the path literally would serve what another rule restricts.
+        if path != written
+            && let Some(other) = routes.find(name, &paths::literal(written)).and_then(|r| r.access.as_ref())
+            && rule.access.as_ref().is_none_or(|own| !Arc::ptr_eq(own, other))
+        {
+            return answer(StatusCode::BAD_REQUEST, "the path is ambiguous");
+        }
+        let (access, backend) = (rule.access.clone(), rule.backend.clone());
+        drop((routes, table));
+        if let Some(access) = access
+            && let Err(refusal) =
+                Box::pin(access.check(entry.address, request.headers().get(header::AUTHORIZATION))).await
+        {
+            return refuse(refusal);
+        }
+        let Some(backend) = backend else {
             return answer(StatusCode::SERVICE_UNAVAILABLE, "the rule's backend does not exist");
         };
-        drop((routes, table));
         let (request, client_side) = outgoing(request, host, &entry);
         self.send(request, client_side, &backend, true).await.unwrap_or_else(Problem::response)
     }
@@ -381,57 +391,6 @@ fn redirect_to(status: StatusCode, location: &str) -> Response<Body> {
     response
 }
 
-/// The protocol that an HTTP/1.1 client wants to upgrade to, such as WebSocket.
-fn upgrade_wanted(request: &Request<Incoming>) -> Option<HeaderValue> {
-    let mut connection = request.headers().get_all(header::CONNECTION).iter().filter_map(|v| v.to_str().ok());
-    let requested = connection.any(|v| v.split(',').any(|t| t.trim().eq_ignore_ascii_case("upgrade")));
-    let protocol = request.headers().get(header::UPGRADE)?;
-    (requested && request.version() == Version::HTTP_11 && protocol != "h2c").then(|| protocol.clone())
-}
-
-/// Whether a header is meant for the next hop alone, even if `Connection` does not name it.
-fn is_hop_by_hop(name: &HeaderName) -> bool {
-    matches!(
-        name.as_str(),
-        "connection"
-            | "keep-alive"
-            | "proxy-connection"
-            | "proxy-authenticate"
-            | "proxy-authorization"
-            | "te"
-            | "transfer-encoding"
-            | "upgrade"
-    )
-}
-
-fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    // One pass over the few names costs less than a lookup for each that might be there.
-    if !headers.keys().any(is_hop_by_hop) {
-        return;
-    }
-    let named: Vec<HeaderName> = headers
-        .get_all(header::CONNECTION)
-        .iter()
-        .filter_map(|v| v.to_str().ok())
-        .flat_map(|v| v.split(',').map(str::trim))
-        // These are by far the most common values, and name no further header to remove.
-        .filter(|name| !name.eq_ignore_ascii_case("keep-alive") && !name.eq_ignore_ascii_case("close"))
-        .filter_map(|name| name.parse().ok())
-        .collect();
-    // Trailers are passed on, and nothing else that TE may request.
-    let te = headers.get(header::TE).and_then(|te| te.to_str().ok());
-    let trailers = te.is_some_and(|te| te.split(',').any(|t| t.trim().eq_ignore_ascii_case("trailers")));
-    for name in named {
-        headers.remove(name);
-    }
-    while let Some(name) = headers.keys().find(|name| is_hop_by_hop(name)).cloned() {
-        headers.remove(name);
-    }
-    if trailers {
-        headers.insert(header::TE, HeaderValue::from_static("trailers"));
-    }
-}
-
 /// Builds the HTTP/1.1 request for the endpoint, and the client's side of a protocol upgrade.
 fn outgoing(
     mut request: Request<Incoming>,
@@ -454,19 +413,15 @@ fn outgoing(
     }
     let scheme = HeaderValue::from_static(if entry.secure { "https" } else { "http" });
     headers.reserve(5);
-    // Overwrite any client-supplied values of these headers.
+    remove_forged(headers);
     headers.insert(FORWARDED_FOR, entry.client.clone());
     headers.insert(REAL_IP, entry.client.clone());
     headers.insert(FORWARDED_PROTO, scheme);
     headers.insert(FORWARDED_PORT, entry.client_port.clone());
-    match host {
-        Some(host) => {
-            headers.insert(FORWARDED_HOST, host.written.clone());
-            headers.insert(header::HOST, host.written);
-        }
-        None => drop(headers.remove(FORWARDED_HOST)),
+    if let Some(host) = host {
+        headers.insert(FORWARDED_HOST, host.written.clone());
+        headers.insert(header::HOST, host.written);
     }
-    headers.remove(header::FORWARDED);
     if let Some(protocol) = upgrade {
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, protocol);
@@ -476,13 +431,16 @@ fn outgoing(
     }
     parts.version = Version::HTTP_11;
     parts.extensions = http::Extensions::new();
-    let body = if body.is_end_stream() { Either::Left(Full::default()) } else { Either::Right(body) };
+    let body = if body.is_end_stream() {
+        Either::Left(Full::default())
+    } else {
+        Either::Right(Upload::new(body, is_grpc(&parts.headers)))
+    };
     (Request::from_parts(parts, body), client_side)
 }
 
 fn speaks_http2(backend: &Backend, request: &Request<Outgoing>) -> bool {
-    let kind = request.headers().get(header::CONTENT_TYPE);
-    backend.http2 || kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    backend.http2 || is_grpc(request.headers())
 }
 
 /// HTTP/2 has the host in the URI.
@@ -501,7 +459,7 @@ fn is_harmless(request: &Request<Outgoing>) -> bool {
 }
 
 /// Buffers a body within the size limit, so that the request can be copied.
-async fn keep_body(request: Request<Outgoing>) -> hyper::Result<Request<Outgoing>> {
+async fn keep_body(request: Request<Outgoing>) -> std::io::Result<Request<Outgoing>> {
     let (parts, body) = request.into_parts();
     let body = match body {
         Either::Right(body) if body.size_hint().exact().is_some_and(|length| length <= KEPT_MAX) => {
@@ -541,6 +499,8 @@ fn incoming(
                 let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
             }
         });
+    } else if switched {
+        return Problem::NoResponse.response();
     } else {
         remove_hop_by_hop(response.headers_mut());
     }
@@ -551,24 +511,4 @@ fn incoming(
 /// The client's address, with IPv4-mapped addresses converted to IPv4.
 pub fn client_ip(peer: SocketAddr) -> IpAddr {
     peer.ip().to_canonical()
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn dot_segments_are_recognized() {
-        for (path, want) in [
-            ("/", false),
-            ("/a.b/..c/...", false),
-            ("/a%20b", false),
-            ("/a/../b", true),
-            ("/a/..", true),
-            ("/./a", true),
-            ("/a/%2e%2E/b", true),
-            ("/a%2f..%2fb", true),
-            ("/a\\..\\b", true),
-        ] {
-            assert_eq!(super::has_dot_segment(path), want, "{path}");
-        }
-    }
 }

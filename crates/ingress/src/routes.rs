@@ -5,6 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use crate::access::Access;
+use crate::paths::normalized;
+
 /// A Service port and its endpoints.
 #[derive(Debug, Default)]
 pub struct Backend {
@@ -36,13 +39,20 @@ pub enum Path {
     Prefix(String),
     /// Matches only the last path segment.
     Last(String),
+    /// Matches every path that begins with it, in any case.
+    Start(String),
 }
 
 impl Path {
     pub fn prefix(path: &str) -> Path {
-        Path::Prefix(path.trim_end_matches('/').to_owned())
+        Path::Prefix(normalized(path).trim_end_matches('/').to_owned())
     }
 
+    pub fn exact(path: &str) -> Path {
+        Path::Exact(normalized(path).into_owned())
+    }
+
+    /// `path` is normalized.
     pub fn matches(&self, path: &str) -> bool {
         match self {
             Path::Exact(own) => own == path,
@@ -50,13 +60,14 @@ impl Path {
                 path.strip_prefix(own.as_str()).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
             }
             Path::Last(own) => path.rsplit('/').next() == Some(own),
+            Path::Start(own) => path.get(..own.len()).is_some_and(|start| start.eq_ignore_ascii_case(own)),
         }
     }
 
     /// Longer first, then exact ones.
     pub fn rank(&self) -> (usize, bool) {
         match self {
-            Path::Exact(path) => (path.len(), true),
+            Path::Exact(path) | Path::Start(path) => (path.len(), true),
             Path::Prefix(path) | Path::Last(path) => (path.len(), false),
         }
     }
@@ -69,53 +80,90 @@ pub struct Rule {
     pub secure: bool,
     /// `None`: the rule names something that is not served.
     pub backend: Option<Arc<Backend>>,
+    /// `None`: open to everybody.
+    pub access: Option<Arc<Access>>,
+    /// That of its Ingress.
+    pub namespace: Arc<str>,
+}
+
+#[derive(Debug, Default)]
+struct Host {
+    rules: Vec<Rule>,
+    /// Handles requests that match no rule.
+    default: Option<Rule>,
+    /// The namespaces that serve the host, in the order in which they came.
+    namespaces: Vec<Arc<str>>,
 }
 
 /// Rules by host.
 #[derive(Debug, Default)]
 pub struct Routes {
-    exact: HashMap<String, Vec<Rule>>,
+    exact: HashMap<String, Host>,
     /// `*.example.com` under `example.com`; it stands for one label.
-    wildcard: HashMap<String, Vec<Rule>>,
-    any: Vec<Rule>,
-    /// Handles requests that match no rule.
-    pub default: Option<Rule>,
+    wildcard: HashMap<String, Host>,
+    any: Host,
 }
 
 impl Routes {
+    fn host(&mut self, host: &str, namespace: &Arc<str>) -> &mut Host {
+        let name = host.to_ascii_lowercase();
+        let host = match name.strip_prefix("*.") {
+            _ if name.is_empty() => &mut self.any,
+            Some(parent) => self.wildcard.entry(parent.to_owned()).or_default(),
+            None => self.exact.entry(name).or_default(),
+        };
+        if !host.namespaces.contains(namespace) {
+            host.namespaces.push(namespace.clone());
+        }
+        host
+    }
+
+    /// Notes that a namespace serves a host, which keeps its requests from the broader rules of other namespaces.
+    pub fn reserve(&mut self, host: &str, namespace: &Arc<str>) {
+        self.host(host, namespace);
+    }
+
     /// Adds a rule. Ties go to the rule added first.
     pub fn add(&mut self, host: &str, rule: Rule) {
-        let host = host.to_ascii_lowercase();
-        let rules = match host.strip_prefix("*.") {
-            _ if host.is_empty() => &mut self.any,
-            Some(parent) => self.wildcard.entry(parent.to_owned()).or_default(),
-            None => self.exact.entry(host).or_default(),
-        };
+        let rules = &mut self.host(host, &rule.namespace).rules;
         let at = rules.partition_point(|other| other.path.rank() >= rule.path.rank());
         rules.insert(at, rule);
     }
 
+    /// Sets a host's default backend unless it has one. A named host takes that of its first namespace only.
+    pub fn add_default(&mut self, name: &str, rule: Rule) {
+        let host = self.host(name, &rule.namespace);
+        if name.is_empty() || host.namespaces[0] == rule.namespace {
+            host.default.get_or_insert(rule);
+        }
+    }
+
     /// All endpoints that requests may go to.
     pub fn endpoints(&self) -> impl Iterator<Item = SocketAddr> {
-        let lists = self.exact.values().chain(self.wildcard.values()).chain(std::iter::once(&self.any));
-        let rules = lists.flatten().chain(&self.default);
+        let hosts = self.exact.values().chain(self.wildcard.values()).chain(std::iter::once(&self.any));
+        let rules = hosts.flat_map(|host| host.rules.iter().chain(&host.default));
         rules.filter_map(|rule| rule.backend.as_ref()).flat_map(|backend| backend.endpoints.iter().copied())
+    }
+
+    /// The entries that name a host, the more specific first.
+    fn named(&self, host: &str) -> impl Iterator<Item = &Host> + Clone {
+        let wildcard = host.split_once('.').and_then(|(_, parent)| self.wildcard.get(parent));
+        self.exact.get(host).into_iter().chain(wildcard)
     }
 
     /// Whether there are rules for this host by its name.
     pub fn names(&self, host: &str) -> bool {
-        let parent = host.split_once('.').map(|(_, parent)| parent);
-        self.exact.contains_key(host) || parent.is_some_and(|parent| self.wildcard.contains_key(parent))
+        self.named(host).any(|host| !host.rules.is_empty() || host.default.is_some())
     }
 
     /// Finds a request's rule: the most specific host, then the longest path. `host` is in lower case and
-    /// without port.
+    /// without port, `path` normalized.
     pub fn find(&self, host: &str, path: &str) -> Option<&Rule> {
-        let parent = host.split_once('.').map(|(_, parent)| parent);
-        let exact = self.exact.get(host);
-        let wildcard = parent.and_then(|parent| self.wildcard.get(parent));
-        let lists = [exact, wildcard, Some(&self.any)].into_iter().flatten();
-        lists.flatten().find(|rule| rule.path.matches(path)).or(self.default.as_ref())
+        let hosts = self.named(host).chain([&self.any]);
+        let own = hosts.clone().next()?;
+        let mut rules = hosts.flat_map(|host| &host.rules);
+        let takes = |rule: &&Rule| rule.path.matches(path) && own.namespaces.contains(&rule.namespace);
+        rules.find(takes).or(own.default.as_ref())
     }
 }
 
@@ -145,7 +193,10 @@ mod tests {
                 None => Path::prefix(words[1]),
             };
             let backend = Some(Arc::new(Backend::new(words[2].into(), vec![], false)));
-            routes.add(words[0].trim_matches('-'), Rule { path, secure: false, backend });
+            routes.add(
+                words[0].trim_matches('-'),
+                Rule { path, secure: false, backend, access: None, namespace: "ns".into() },
+            );
         }
         for (host, path, want) in [
             ("a.test", "/", "root"),

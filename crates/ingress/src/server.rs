@@ -15,14 +15,15 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
+use crate::connections::{Activity, Counted};
+use crate::escaping::Escaping;
 use crate::header_timer::HeaderTimer;
+use crate::limits::{
+    self, CLIENTS_SHARE, HANDSHAKE_WITHIN, HEADER_BYTES_MAX, HEADERS_MAX, HEADERS_WITHIN, STALLED_MAX,
+};
 use crate::proxy::{Entry, Proxy, client_ip};
 use crate::workers::Workers;
 
-/// Connections served at a time on one port; more wait in the kernel.
-const CONNECTIONS_MAX: usize = 20_000;
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
-const HEADERS_WITHIN: Duration = Duration::from_secs(30);
 /// How long a peer may be silent before a keepalive ping is sent.
 const QUIET: Duration = Duration::from_secs(60);
 /// How long requests may take to finish on shutdown.
@@ -51,7 +52,7 @@ pub async fn serve(
         tokio::select! {
             () = shutdown.cancelled() => break,
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => {
+            accepted = listener.accept() => {
                 let started = async || {
                     let (stream, peer) = accepted?;
                     io::Result::Ok((stream.into_std()?, peer, workers.least_busy().await?))
@@ -63,12 +64,14 @@ pub async fn serve(
                 };
                 // A token is locked whenever its task is polled, so threads must not share one.
                 let (tls, proxy, shutdown) = (tls.clone(), worker.proxy.clone(), shutdown.child_token());
-                let serving = async move {
-                    if let Ok(stream) = TcpStream::from_std(stream) {
-                        connection(stream, peer, tls, https_port, proxy, shutdown).await;
-                    }
-                };
-                connections.spawn_on(serving, &worker.runtime);
+                workers.connections.admit(limits::exceeds(&stream, CLIENTS_SHARE), |activity| {
+                    let serving = async move {
+                        if let Ok(stream) = TcpStream::from_std(stream) {
+                            connection(stream, peer, tls, https_port, proxy, activity, shutdown).await;
+                        }
+                    };
+                    connections.spawn_on(serving, &worker.runtime)
+                });
             }
         }
     }
@@ -83,18 +86,20 @@ async fn connection(
     tls: Option<TlsAcceptor>,
     https_port: u16,
     proxy: Arc<Proxy>,
+    activity: Arc<Activity>,
     shutdown: CancellationToken,
 ) {
     transport::socket::tune(&stream, QUIET);
+    let _ = SockRef::from(&stream).set_tcp_user_timeout(Some(STALLED_MAX));
     let client = client_ip(peer);
     let port = stream.local_addr().map(|own| own.port()).unwrap_or_default();
     let original = original_destination(&stream, client);
     let entry = Arc::new(Entry::new(client, tls.is_some(), port, original, https_port));
     match tls {
-        None => requests(stream, entry, proxy, shutdown).await,
+        None => requests(stream, entry, proxy, activity, shutdown).await,
         Some(tls) => {
             if let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_WITHIN, tls.accept(stream)).await {
-                requests(stream, entry, proxy, shutdown).await;
+                requests(stream, entry, proxy, activity, shutdown).await;
             }
         }
     }
@@ -107,24 +112,41 @@ fn original_destination(stream: &TcpStream, client: IpAddr) -> Option<SocketAddr
     original.ok()?.as_socket()
 }
 
-async fn requests<S>(stream: S, entry: Arc<Entry>, proxy: Arc<Proxy>, shutdown: CancellationToken)
-where
+pub async fn requests<S>(
+    stream: S,
+    entry: Arc<Entry>,
+    proxy: Arc<Proxy>,
+    activity: Arc<Activity>,
+    shutdown: CancellationToken,
+) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let mut builder = Builder::new(TokioExecutor::new());
     builder.http1().timer(HeaderTimer::default()).header_read_timeout(HEADERS_WITHIN);
-    builder.http2().timer(TokioTimer::new()).adaptive_window(true);
+    builder.http1().max_headers(HEADERS_MAX).max_buf_size(HEADER_BYTES_MAX as usize);
+    builder.http2().timer(TokioTimer::new()).adaptive_window(true).max_header_list_size(HEADER_BYTES_MAX);
+    let of_requests = Arc::downgrade(&activity);
     let service = service_fn(move |request| {
         // Boxed, as the connection moves it several times.
         let handling = Box::pin(proxy.clone().handle(request, entry.clone()));
-        async move { Ok::<_, std::convert::Infallible>(handling.await) }
+        let under_way = Activity::begin_request(&of_requests);
+        async move { Ok::<_, std::convert::Infallible>(handling.await.map(|body| Counted::new(body, under_way))) }
     });
-    let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
+    let serving = builder.serve_connection_with_upgrades(TokioIo::new(Escaping::new(stream)), service);
     tokio::pin!(serving);
     tokio::select! {
         biased;
         _ = serving.as_mut() => return,
-        () = shutdown.cancelled() => serving.as_mut().graceful_shutdown(),
+        () = shutdown.cancelled() => {}
+        // hyper times only the headers of HTTP/1, and only once it knows that this is the protocol.
+        () = activity.idle() => if !activity.had_requests() {
+            return;
+        }
     }
-    let _ = serving.await;
+    serving.as_mut().graceful_shutdown();
+    // A client need not answer the farewell of HTTP/2.
+    tokio::select! {
+        _ = serving => {}
+        () = activity.idle() => {}
+    }
 }

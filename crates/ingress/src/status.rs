@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use crate::gateway::status::Gateways;
-use crate::table::{is_ours, key};
+use crate::table::{claims, is_ours, key};
 use crate::{NAMESPACE, PROXY_LABEL};
 
 const GATHER: Duration = Duration::from_millis(100);
@@ -53,18 +53,14 @@ pub async fn run_with(
     }
     loop {
         let proxies = addresses(&proxies.list_typed(None), |node| ready.contains(node));
-        let mut fine = gateways.write(&client, &proxies).await;
+        let (classes, mut ours) = (classes.list_typed(None), ingresses.list_typed(None));
+        ours.retain(|ingress| is_ours(ingress, &classes));
+        let mut fine = gateways.write(&client, &proxies, claims(&ours)).await;
         let addresses: BTreeSet<String> = proxies.keys().map(ToString::to_string).collect();
-        if !ingresses.is_empty() {
-            let classes = classes.list_typed(None);
-            for ingress in ingresses.list_typed(None) {
-                if !is_ours(&ingress, &classes) || addresses_now(&ingress) == addresses {
-                    continue;
-                }
-                if let Err(error) = write(&client, &ingress, &addresses).await {
-                    tracing::debug!(ingress = key(&ingress), %error, "the status could not be written; will be retried");
-                    fine = false;
-                }
+        for ingress in ours.iter().filter(|ingress| addresses_now(ingress) != addresses) {
+            if let Err(error) = write(&client, ingress, &addresses).await {
+                tracing::debug!(ingress = key(ingress), %error, "the status could not be written; will be retried");
+                fine = false;
             }
         }
         tokio::select! {

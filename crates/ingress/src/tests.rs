@@ -1,5 +1,7 @@
 //! Requests through the proxy to servers on this machine's loopback.
 
+mod guards;
+
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -107,9 +109,10 @@ async fn backend(name: &'static str) -> SocketAddr {
                 Ok(Response::new(Full::from(Bytes::from(text))))
             });
             tokio::spawn(async move {
-                let _ = Builder::new(TokioExecutor::new())
-                    .serve_connection_with_upgrades(TokioIo::new(stream), service)
-                    .await;
+                let mut builder = Builder::new(TokioExecutor::new());
+                builder.http1().max_headers(1000);
+                builder.http2().max_header_list_size(1 << 20);
+                let _ = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await;
             });
         }
     });
@@ -147,7 +150,7 @@ async fn start() -> Running {
 
 impl Running {
     fn apply(&self, ingresses: Vec<Ingress>, api: &Api) {
-        let table = table::make(ingresses, api);
+        let table = table::make(ingresses.clone(), api, &table::claims(&ingresses), false);
         self.tables.routes.store(Arc::new(table.routes));
         self.resolver.certificates.store(Arc::new(table.certificates));
     }
@@ -291,6 +294,7 @@ async fn tls_picks_certificates_by_name_and_speaks_http2() {
         tokio::spawn(connection);
         let request =
             Request::get(format!("https://{host}{path}")).header("cookie", "a=1").header("cookie", "b=2");
+        let request = request.header("x-large", "a".repeat(60_000));
         let response = sender.send_request(request.body(Empty::<Bytes>::new()).unwrap()).await.unwrap();
         let body = response.into_body().collect().await.unwrap().to_bytes();
         let body = String::from_utf8_lossy(&body);

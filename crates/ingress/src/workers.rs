@@ -8,6 +8,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::OnceCell;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::connections::Connections;
 use crate::pool::Pool;
 use crate::proxy::{Proxy, Tables};
 
@@ -16,6 +17,7 @@ use crate::proxy::{Proxy, Tables};
 pub struct Workers {
     tables: Arc<Tables>,
     threads: OnceCell<Vec<Worker>>,
+    pub connections: Connections,
     /// Stops the threads on drop.
     _stop: DropGuard,
     stopped: CancellationToken,
@@ -29,7 +31,13 @@ pub struct Worker {
 impl Workers {
     pub fn new(tables: Arc<Tables>) -> Workers {
         let stopped = CancellationToken::new();
-        Workers { tables, threads: OnceCell::new(), _stop: stopped.clone().drop_guard(), stopped }
+        Workers {
+            tables,
+            threads: OnceCell::new(),
+            connections: Connections::default(),
+            _stop: stopped.clone().drop_guard(),
+            stopped,
+        }
     }
 
     /// The thread for a new connection: the one with the fewest.

@@ -50,9 +50,28 @@ pub struct GatewaySpec {
     pub listeners: Vec<Listener>,
     pub infrastructure: Option<Infrastructure>,
     pub addresses: Vec<Address>,
+    pub tls: serde_json::Value,
 }
 
 impl GatewaySpec {
+    /// Whether a listener is to ask clients for certificates.
+    pub fn validates_clients(&self, listener: &Listener) -> bool {
+        let frontend = &self.tls["frontend"];
+        let of_port =
+            frontend["perPort"].as_array().into_iter().flatten().find(|p| p["port"] == listener.port);
+        !of_port.map_or(&frontend["default"], |p| &p["tls"])["validation"].is_null()
+            || listener.tls.as_ref().is_some_and(|tls| tls.frontend_validation.is_some())
+    }
+
+    /// The reason and message if the Gateway as a whole is not accepted.
+    pub fn refusal(&self) -> Option<(&'static str, &'static str)> {
+        if self.infrastructure.as_ref().is_some_and(|i| i.parameters_ref.is_some()) {
+            return Some(("InvalidParameters", "this controller takes no parameters"));
+        }
+        let message = "addresses of other types than IPAddress are not supported";
+        self.addresses.iter().any(|address| !address.is_ip()).then_some(("UnsupportedAddress", message))
+    }
+
     /// The Gateway's requested addresses.
     pub fn wanted_addresses(&self) -> impl Iterator<Item = &str> {
         let addresses = self.addresses.iter().filter(|address| address.is_ip());
@@ -102,6 +121,8 @@ pub struct Listener {
 pub struct Tls {
     pub mode: Option<String>,
     pub certificate_refs: Vec<ObjectReference>,
+    /// Where earlier releases of the API had the validation of clients.
+    pub frontend_validation: Option<serde_json::Value>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -206,6 +227,21 @@ pub struct ParentReference {
     pub section_name: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
+}
+
+impl ParentReference {
+    /// Whether this parent of `route` is `gateway`.
+    pub fn is(&self, gateway: &Gateway, route: &HttpRoute) -> bool {
+        self.name == gateway.metadata.name
+            && *self.namespace.as_ref().unwrap_or(&route.metadata.namespace) == gateway.metadata.namespace
+            && self.group.as_deref().unwrap_or(GROUP) == GROUP
+            && self.kind.as_deref().unwrap_or("Gateway") == "Gateway"
+    }
+
+    pub fn selects(&self, listener: &Listener) -> bool {
+        self.section_name.as_ref().is_none_or(|name| *name == listener.name)
+            && self.port.is_none_or(|port| port == listener.port)
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

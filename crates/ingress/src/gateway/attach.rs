@@ -13,10 +13,11 @@ use super::api::{
 };
 use super::filters::Mirror;
 use super::read::{action, conditions, filters, share};
-use super::rules::{Rule, RuleTable, Target, is_within};
-use super::{balancers, features};
+use super::rules::{Action, Rule, RuleTable, Rules, Target, is_within};
+use super::{balancers, features, hosts};
 use crate::CONTROLLER;
 use crate::certificates::{Certificate, Certificates};
+use crate::claims::Claims;
 use crate::routes::Backend;
 use crate::table::{Objects, backend};
 
@@ -42,6 +43,7 @@ pub struct Input {
     pub own_addresses: bool,
     /// Whether routes can have retries: the field is in the experimental channel of the Gateway API alone.
     pub retries: bool,
+    pub ingress_claims: Claims,
 }
 
 impl Input {
@@ -89,6 +91,8 @@ pub struct Attached {
     /// The services that the rules depend on, whether or not they exist.
     pub services: Vec<String>,
     pub statuses: Vec<Status>,
+    /// Those of Ingresses and Gateways.
+    pub claims: Claims,
 }
 
 pub fn condition(kind: &str, is: bool, reason: &str, message: &str, generation: i64) -> Value {
@@ -102,7 +106,7 @@ struct Place<'a> {
     listener: &'a Listener,
     /// The index of the Gateway's rules, if it has dedicated addresses.
     own: Option<usize>,
-    /// Whether its port is that of the nodes' proxies.
+    /// Whether it is served at the nodes' addresses.
     shared: bool,
     /// Hosts of the gateway's more specific listeners on this port.
     more_specific: Arc<[String]>,
@@ -154,6 +158,7 @@ impl Place<'_> {
 /// Computes the rules and statuses. On a conflict, the older route wins.
 pub fn attach(input: &Input, objects: &impl Objects) -> Attached {
     let mut out = Attached::default();
+    let claims = hosts::claims(input);
     let ours = |class: &&GatewayClass| class.spec.controller_name == CONTROLLER;
     for class in input.classes.iter().filter(ours) {
         let accepted = condition("Accepted", true, "Accepted", "", class.metadata.generation);
@@ -171,13 +176,13 @@ pub fn attach(input: &Input, objects: &impl Objects) -> Attached {
         let own_addresses = balancers::addresses(gateway, objects);
         let own = (!own_addresses.is_empty()).then(|| out.rules.add_gateway(&own_addresses));
         for listener in &gateway.spec.listeners {
-            places.push(place(input, objects, gateway, listener, own, &mut out.certificates));
+            places.push(place(input, objects, gateway, listener, own, &claims, &mut out.certificates));
         }
         addresses.push(own_addresses);
     }
     let mut routes: Vec<&HttpRoute> = input.routes.iter().collect();
     routes.sort_by_cached_key(|r| (r.metadata.creation_timestamp.clone(), r.key()));
-    let mut made = Made { input, objects, backends: HashMap::new() };
+    let mut made = Made { input, objects, claims: &claims, backends: HashMap::new() };
     for route in routes {
         let parents: Vec<Value> = route
             .spec
@@ -204,7 +209,7 @@ pub fn attach(input: &Input, objects: &impl Objects) -> Attached {
         let addresses = usable_addresses(input, gateway, &own_addresses);
         out.statuses.push(gateway_status(gateway, &places, addresses));
     }
-    out
+    Attached { claims, ..out }
 }
 
 /// A Gateway's usable addresses, or why it has none.
@@ -239,18 +244,12 @@ fn gateway_status(
     let own: Vec<&Place<'_>> = places.iter().filter(|p| std::ptr::eq(p.gateway, gateway)).collect();
     let working = own.iter().filter(|p| p.works()).count();
     let generation = gateway.metadata.generation;
-    let parameters = gateway.spec.infrastructure.as_ref().and_then(|i| i.parameters_ref.as_ref());
-    let accepted = match working {
-        _ if parameters.is_some() => {
-            let text = "this controller takes no parameters";
-            condition("Accepted", false, "InvalidParameters", text, generation)
+    let accepted = match gateway.spec.refusal() {
+        Some((reason, message)) => condition("Accepted", false, reason, message, generation),
+        None if working == own.len() => condition("Accepted", true, "Accepted", "", generation),
+        None => {
+            condition("Accepted", working > 0, "ListenersNotValid", "not all listeners are valid", generation)
         }
-        _ if gateway.spec.addresses.iter().any(|a| !a.is_ip()) => {
-            let text = "addresses of other types than IPAddress are not supported";
-            condition("Accepted", false, "UnsupportedAddress", text, generation)
-        }
-        n if n == own.len() => condition("Accepted", true, "Accepted", "", generation),
-        n => condition("Accepted", n > 0, "ListenersNotValid", "not all listeners are valid", generation),
     };
     let programmed = match &addresses {
         _ if working == 0 => condition("Programmed", false, "Invalid", "no listener is valid", generation),
@@ -274,6 +273,7 @@ fn place<'a>(
     gateway: &'a Gateway,
     listener: &'a Listener,
     own: Option<usize>,
+    claims: &Claims,
     certificates: &mut Certificates,
 ) -> Place<'a> {
     let secure = listener.protocol == "HTTPS";
@@ -283,19 +283,25 @@ fn place<'a>(
         "HTTP" | "HTTPS" if listener.port != port && !any_port => {
             Some(("PortUnavailable", format!("listeners of protocol {} have port {port}", listener.protocol)))
         }
+        "HTTPS" if gateway.spec.validates_clients(listener) => {
+            Some(("UnsupportedValue", "the validation of clients' certificates is not supported".to_owned()))
+        }
         "HTTP" | "HTTPS" => None,
         other => Some(("UnsupportedProtocol", format!("protocol {other} is not supported"))),
     };
     let unknown_protocol = refused.as_ref().is_some_and(|(reason, _)| *reason == "UnsupportedProtocol");
     let mut neighbours = gateway.spec.listeners.iter().filter(|other| other.port == listener.port);
+    let host = listener.hostname.as_deref().unwrap_or_default().to_ascii_lowercase();
+    let namespace = [gateway.metadata.namespace.as_str()];
+    let owner = claims.other_owner(&host, &namespace).filter(|_| !host.is_empty());
     let conflict = if neighbours.clone().any(|other| other.protocol != listener.protocol) {
         Some(("ProtocolConflict", "another listener has the same port and another protocol".to_owned()))
     } else if neighbours.clone().filter(|other| other.hostname == listener.hostname).count() > 1 {
         Some(("HostnameConflict", "another listener has the same port and host name".to_owned()))
     } else {
-        None
+        let owner = owner.filter(|_| !any_port);
+        owner.map(|owner| ("HostnameConflict", format!("the host name belongs to namespace {owner}")))
     };
-    let host = listener.hostname.as_deref().unwrap_or_default().to_ascii_lowercase();
     let hosts = neighbours.by_ref().filter_map(|other| {
         let other = other.hostname.as_deref().filter(|other| !other.is_empty())?.to_ascii_lowercase();
         (host.is_empty() || other != host && is_within(&other, &host)).then_some(other)
@@ -318,7 +324,8 @@ fn place<'a>(
         match listener_certificates(input, objects, gateway, listener) {
             Ok(all) => {
                 let hosts: Vec<String> = listener.hostname.iter().cloned().collect();
-                all.iter().for_each(|certificate| certificates.add(&hosts, certificate));
+                let is_own = |host: &str| claims.other_owner(host, &namespace).is_none();
+                all.iter().for_each(|certificate| certificates.add(&hosts, certificate, is_own));
             }
             Err(why) => unresolved = Some(why),
         }
@@ -327,7 +334,7 @@ fn place<'a>(
         gateway,
         listener,
         own,
-        shared: listener.port == port,
+        shared: listener.port == port && owner.is_none(),
         more_specific,
         refused,
         conflict,
@@ -387,6 +394,21 @@ fn is_granted(
         })
 }
 
+/// Whether a listener takes routes of a namespace.
+pub fn allows(input: &Input, gateway: &Gateway, listener: &Listener, namespace: &String) -> bool {
+    let namespaces = &listener.allowed_routes.namespaces;
+    match namespaces.from.as_deref().unwrap_or("Same") {
+        "All" => true,
+        "Selector" if !namespaces.selector.is_null() => {
+            let Ok(selector) = LabelSelector::from_value(&namespaces.selector) else { return false };
+            let labels = input.namespaces.get(namespace);
+            labels.is_some_and(|l| selector.matches_with(|key| l.get(key).map(String::as_str)))
+        }
+        "Same" => gateway.metadata.namespace == *namespace,
+        _ => false,
+    }
+}
+
 /// The intersection of a listener's and a route's host names.
 fn common_hosts(listener: &str, route: &[String]) -> Vec<String> {
     if route.is_empty() {
@@ -403,6 +425,7 @@ fn common_hosts(listener: &str, route: &[String]) -> Vec<String> {
 struct Made<'a, O> {
     input: &'a Input,
     objects: &'a O,
+    claims: &'a Claims,
     /// By `namespace/service:port`.
     backends: HashMap<String, Option<Arc<Backend>>>,
 }
@@ -417,24 +440,17 @@ impl<O: Objects> Made<'_, O> {
         places: &mut [Place<'_>],
         rules: &mut RuleTable,
     ) -> Option<Value> {
-        let kind = (parent.group.as_deref().unwrap_or(GROUP), parent.kind.as_deref().unwrap_or("Gateway"));
-        let namespace = parent.namespace.as_ref().unwrap_or(&route.metadata.namespace);
-        let is_parent = |p: &Place<'_>| {
-            kind == (GROUP, "Gateway")
-                && p.gateway.metadata.namespace == *namespace
-                && p.gateway.metadata.name == parent.name
-        };
+        let is_parent = |p: &Place<'_>| parent.is(p.gateway, route);
         if !places.iter().any(is_parent) {
             return None;
         }
         let (actions, unresolved, unsupported) = self.actions(route);
-        let named = |p: &Place<'_>| {
-            parent.section_name.as_ref().is_none_or(|name| *name == p.listener.name)
-                && parent.port.is_none_or(|port| port == p.listener.port)
-        };
+        let mut taken = vec![];
         let mut refused = Some(("NoMatchingParent", "the gateway has no such listener"));
-        for place in places.iter_mut().filter(|p| is_parent(p) && named(p)) {
-            if !place.kinds.contains(&route.spec.kind()) || !self.allows(place, &route.metadata.namespace) {
+        for place in places.iter_mut().filter(|p| is_parent(p) && parent.selects(p.listener)) {
+            if !place.kinds.contains(&route.spec.kind())
+                || !allows(self.input, place.gateway, place.listener, &route.metadata.namespace)
+            {
                 // Keep a more specific reason from another listener.
                 if refused.is_some_and(|(reason, _)| reason == "NoMatchingParent") {
                     refused = Some((
@@ -451,26 +467,40 @@ impl<O: Objects> Made<'_, O> {
                 continue;
             }
             refused = None;
-            if unsupported.is_some() {
+            place.attached += usize::from(unsupported.is_none());
+            if !place.works() || place.gateway.spec.refusal().is_some() {
                 continue;
             }
-            place.attached += 1;
-            if place.works() {
-                let port = place.listener.port;
-                for (host, rule) in hosts.iter().flat_map(|host| actions.iter().map(move |rule| (host, rule)))
-                {
-                    let rule = Rule { more_specific: place.more_specific.clone(), ..rule.clone() };
-                    if let Some(own) = place.own {
-                        rules.own(own).add(port, host, rule.clone());
+            let port = place.listener.port;
+            let namespaces = [place.gateway.metadata.namespace.as_str(), &route.metadata.namespace];
+            for host in &hosts {
+                let add = |rules: &mut Rules, more_specific: Arc<[String]>| {
+                    for rule in &actions {
+                        rules.add(port, host, Rule { more_specific: more_specific.clone(), ..rule.clone() });
                     }
-                    if place.shared {
-                        rules.shared.add(port, host, rule);
+                };
+                if let Some(own) = place.own {
+                    add(rules.own(own), place.more_specific.clone());
+                }
+                match self.claims.other_owner(host, &namespaces) {
+                    None if place.shared => {
+                        let others = self.claims.others_within(host, &namespaces);
+                        add(&mut rules.shared, place.more_specific.iter().cloned().chain(others).collect());
                     }
+                    Some(owner) if place.own.is_none() && !self.input.own_addresses => {
+                        let host = if host.is_empty() { "unnamed hosts" } else { host };
+                        taken.push(format!("{host}, claimed by namespace {owner}"));
+                    }
+                    _ => {}
                 }
             }
         }
         let generation = route.metadata.generation;
         let accepted = match (refused, unsupported) {
+            (None, None) if !taken.is_empty() => {
+                let message = format!("not served for {}", taken.join("; "));
+                condition("Accepted", false, "HostnameConflict", &message, generation)
+            }
             (Some((reason, message)), _) => condition("Accepted", false, reason, message, generation),
             (None, Some(what)) => condition("Accepted", false, "UnsupportedValue", &what, generation),
             (None, None) => condition("Accepted", true, "Accepted", "", generation),
@@ -480,19 +510,6 @@ impl<O: Objects> Made<'_, O> {
             None => condition("ResolvedRefs", true, "ResolvedRefs", "", generation),
         };
         Some(json!({"parentRef": parent, "controllerName": CONTROLLER, "conditions": [accepted, resolved]}))
-    }
-
-    fn allows(&self, place: &Place<'_>, namespace: &String) -> bool {
-        let namespaces = &place.listener.allowed_routes.namespaces;
-        match namespaces.from.as_deref().unwrap_or("Same") {
-            "All" => true,
-            "Selector" => {
-                let Ok(selector) = LabelSelector::from_value(&namespaces.selector) else { return false };
-                let labels = self.input.namespaces.get(namespace);
-                labels.is_some_and(|l| selector.matches_with(|key| l.get(key).map(String::as_str)))
-            }
-            _ => place.gateway.metadata.namespace == *namespace,
-        }
     }
 
     /// A route's rules, its first unresolved reference, and any unsupported feature.
@@ -507,7 +524,7 @@ impl<O: Objects> Made<'_, O> {
                 Ok(read) => read,
                 Err(what) => {
                     unsupported.get_or_insert(what);
-                    continue;
+                    (Action::default(), vec![])
                 }
             };
             action.filters.mirrors = self.mirrors(own, &rule.filters, &mut unresolved);
@@ -533,6 +550,10 @@ impl<O: Objects> Made<'_, O> {
                     }
                 }
             }
+        }
+        // What is missing may be a check of access, so the requests fail rather than go to a broader route.
+        if unsupported.is_some() {
+            rules.iter_mut().for_each(|rule| rule.action = Arc::default());
         }
         (rules, unresolved, unsupported)
     }

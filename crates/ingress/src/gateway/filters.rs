@@ -54,13 +54,14 @@ impl NewPath {
     pub fn of(&self, path: &str, conditions: &Conditions) -> String {
         match (self, &conditions.path) {
             (NewPath::Whole(new), _) => new.clone(),
-            (NewPath::Prefix(new), Path::Exact(_) | Path::Last(_)) => new.clone(),
+            (NewPath::Prefix(new), Path::Exact(_) | Path::Last(_) | Path::Start(_)) => new.clone(),
             (NewPath::Prefix(new), Path::Prefix(matched)) => {
-                let rest = path.strip_prefix(matched.as_str()).unwrap_or_default().trim_start_matches('/');
+                let after = crate::paths::after(path, matched);
+                let rest = after.trim_start_matches('/');
                 let new = new.trim_end_matches('/');
                 match rest.is_empty() {
                     // With nothing after the prefix, keep the request's trailing slash, or add one if the path would be empty.
-                    true if new.is_empty() || path.len() > matched.len() => format!("{new}/"),
+                    true if new.is_empty() || !after.is_empty() => format!("{new}/"),
                     true => new.to_owned(),
                     false => format!("{new}/{rest}"),
                 }

@@ -11,6 +11,7 @@ pub mod cors;
 mod features;
 pub mod filters;
 mod grpc;
+mod hosts;
 mod read;
 pub mod rules;
 pub mod status;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use http::header::{HeaderName, HeaderValue};
+use http::header::{CONTENT_LENGTH, HeaderName, HeaderValue, TRANSFER_ENCODING};
 use http::{Method, StatusCode};
 
 use super::api::{self, PathChange, RequestMirror, RouteRule};
@@ -22,7 +22,7 @@ pub fn conditions(one: &api::Match) -> Result<Conditions, String> {
     let value = path.value.as_deref().unwrap_or("/");
     let path = match path.kind.as_deref().unwrap_or("PathPrefix") {
         "PathPrefix" => Path::prefix(value),
-        "Exact" => Path::Exact(value.to_owned()),
+        "Exact" => Path::exact(value),
         METHOD => Path::Last(value.to_owned()),
         other => return Err(format!("paths are not matched by {other}")),
     };
@@ -33,12 +33,12 @@ pub fn conditions(one: &api::Match) -> Result<Conditions, String> {
         Some(other) => Err(format!("{} is matched by its exact value only", other.name)),
         None => Ok(all.iter().map(|v| (v.name.clone(), v.value.clone())).collect::<Vec<_>>()),
     };
-    let header = |(name, value): (String, String)| Some((name.parse::<HeaderName>().ok()?, value));
+    let header = |(name, value): (String, String)| Ok::<_, String>((header_name(&name)?, value));
     let method = one.method.as_deref().map(str::parse::<Method>).transpose().map_err(|e| e.to_string())?;
     Ok(Conditions {
         path,
         method,
-        headers: values(&one.headers)?.into_iter().filter_map(header).collect(),
+        headers: values(&one.headers)?.into_iter().map(header).collect::<Result<_, _>>()?,
         query: values(&one.query_params)?,
     })
 }
@@ -72,8 +72,8 @@ pub fn filters(all: &[api::Filter]) -> Result<Filters, String> {
     let mut filters = Filters::default();
     for filter in all {
         match filter.kind.as_str() {
-            "RequestHeaderModifier" => filters.request = header_changes(&filter.request_header_modifier),
-            "ResponseHeaderModifier" => filters.response = header_changes(&filter.response_header_modifier),
+            "RequestHeaderModifier" => filters.request = header_changes(&filter.request_header_modifier)?,
+            "ResponseHeaderModifier" => filters.response = header_changes(&filter.response_header_modifier)?,
             "RequestRedirect" => {
                 let redirect = &filter.request_redirect;
                 filters.redirect = Some(Redirect {
@@ -115,15 +115,28 @@ pub fn share(mirror: &RequestMirror) -> (u64, u64) {
     }
 }
 
-fn header_changes(changes: &api::HeaderChanges) -> HeaderChanges {
-    let pairs = |all: &[api::Header]| {
-        let pair = |h: &api::Header| {
-            Some((h.name.parse::<HeaderName>().ok()?, HeaderValue::try_from(&h.value).ok()?))
-        };
-        all.iter().filter_map(pair).collect()
+fn header_name(name: &str) -> Result<HeaderName, String> {
+    name.parse().map_err(|_| format!("{name} is no name of a header"))
+}
+
+fn header_changes(changes: &api::HeaderChanges) -> Result<HeaderChanges, String> {
+    // With a wrong length, the rest of a message would be read as the next one.
+    let name = |name: &String| match header_name(name)? {
+        name if name == CONTENT_LENGTH || name == TRANSFER_ENCODING => {
+            Err(format!("{name} cannot be changed"))
+        }
+        name => Ok(name),
     };
-    let remove = changes.remove.iter().filter_map(|name| name.parse().ok()).collect();
-    HeaderChanges { set: pairs(&changes.set), add: pairs(&changes.add), remove }
+    let pair = |h: &api::Header| {
+        let value =
+            HeaderValue::try_from(&h.value).map_err(|_| format!("the value of {} is invalid", h.name))?;
+        Ok::<_, String>((name(&h.name)?, value))
+    };
+    Ok(HeaderChanges {
+        set: changes.set.iter().map(pair).collect::<Result<_, _>>()?,
+        add: changes.add.iter().map(pair).collect::<Result<_, _>>()?,
+        remove: changes.remove.iter().map(name).collect::<Result<_, _>>()?,
+    })
 }
 
 fn new_path(change: Option<&PathChange>) -> Option<NewPath> {

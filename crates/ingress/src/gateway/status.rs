@@ -15,6 +15,7 @@ use super::api::GROUP;
 use super::attach::{Input, Status, attach};
 use super::balancers::{self, GATEWAY_LABEL};
 use super::watch::Watched;
+use crate::claims::Claims;
 use crate::table::Objects;
 use crate::{CLASS, CONTROLLER};
 
@@ -67,14 +68,26 @@ impl Gateways {
 
     /// Writes the changes; `proxies` maps the proxies' addresses to their nodes. Returns `false` if a retry
     /// is needed.
-    pub async fn write(&self, client: &Client, proxies: &BTreeMap<IpAddr, String>) -> bool {
+    pub async fn write(
+        &self,
+        client: &Client,
+        proxies: &BTreeMap<IpAddr, String>,
+        ingress_claims: Claims,
+    ) -> bool {
         self.watched.synced().await;
         let Some(input) = self.watched.read() else { return true };
         // With unsynced caches, objects would be created again or be missing from statuses.
         tokio::join!(self.services.synced(), self.secrets.synced(), self.endpoints.synced());
         let addresses = proxies.keys().map(ToString::to_string).collect();
         let own_addresses = self.own_addresses;
-        let input = Input { addresses, own_addresses, http_port: HTTP_PORT, https_port: HTTPS_PORT, ..input };
+        let input = Input {
+            addresses,
+            own_addresses,
+            ingress_claims,
+            http_port: HTTP_PORT,
+            https_port: HTTPS_PORT,
+            ..input
+        };
         let mut outcomes = balancers::sync(client, &input, &self.services, &self.endpoints, proxies).await;
         outcomes.push(ensure_class(client, &input).await);
         for status in attach(&input, self).statuses {

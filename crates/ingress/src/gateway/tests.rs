@@ -55,7 +55,7 @@ fn input(listeners: Value, routes: Vec<Value>) -> Input {
         http_port: 80,
         https_port: 443,
         own_addresses: false,
-        retries: false,
+        ..Input::default()
     }
 }
 
@@ -322,5 +322,115 @@ fn grpc_routes_are_served_like_http_routes() {
         assert_eq!(conditions, format!("{want} ResolvedRefs=ResolvedRefs"));
         assert_eq!(takes(&attached, false, "a.test", "/a.Echo/Say"), accepted);
         assert!(!takes(&attached, false, "a.test", "/a.Echo/Other"));
+    }
+}
+
+/// Adds a Gateway `NAMESPACE/g` made in `year`, and its route that redirects `path` to the host `NAMESPACE`.
+fn add_tenant(input: &mut Input, namespace: &str, year: u32, listener: &str, hosts: Value, path: &str) {
+    let metadata =
+        json!({"namespace": namespace, "name": "g", "creationTimestamp": format!("{year}-01-01T00:00:00Z")});
+    input.gateways.push(read(json!({"metadata": metadata, "spec": {"gatewayClassName": "isopod",
+        "listeners": [{"name": "l", "port": 80, "protocol": "HTTP", "hostname": listener}]}})));
+    let redirect = json!({"type": "RequestRedirect", "requestRedirect": {"hostname": namespace}});
+    input
+        .routes
+        .push(read(json!({"metadata": metadata, "spec": {"parentRefs": [{"name": "g"}], "hostnames": hosts,
+        "rules": [{"matches": [{"path": {"value": path}}], "filters": [redirect]}]}})));
+}
+
+/// The host that a request is redirected to, `backend`, `500` or `404`.
+fn outcome(attached: &Attached, host: &str, path: &str) -> String {
+    let (method, headers) = (http::Method::GET, http::HeaderMap::new());
+    let seen =
+        RequestView { secure: false, port: 80, host, path, query: "", method: &method, headers: &headers };
+    let Some(rule) = attached.rules.shared.find(&seen, false) else { return "404".into() };
+    let redirect = rule.action.filters.redirect.as_ref().and_then(|redirect| redirect.host.clone());
+    redirect.unwrap_or_else(|| if rule.action.target().is_some() { "backend" } else { "500" }.into())
+}
+
+fn has_conflict(attached: &Attached, namespace: &str) -> bool {
+    let own = attached.statuses.iter().filter(|status| status.namespace == namespace);
+    own.map(|status| status.status.to_string()).any(|status| status.contains("HostnameConflict"))
+}
+
+#[test]
+fn gateways_that_share_addresses_cannot_take_each_others_hosts() {
+    let (none, shop) = (json!([]), json!(["shop.test"]));
+    // The hosts of the listener and of the route, of the older and of the younger Gateway.
+    for (older, younger, conflict) in [
+        (("shop.test", &none), ("shop.test", &none), true),
+        (("shop.test", &none), ("", &shop), true),
+        (("shop.test", &none), ("*.test", &shop), true),
+        (("*.test", &none), ("shop.test", &none), true),
+        (("", &shop), ("shop.test", &none), true),
+        (("", &shop), ("", &shop), true),
+        (("", &none), ("", &none), true),
+        (("shop.test", &none), ("*.test", &none), false),
+        (("shop.test", &none), ("", &none), false),
+    ] {
+        for own_addresses in [false, true] {
+            let mut input = Input { own_addresses, ..input(json!([]), vec![]) };
+            add_tenant(&mut input, "younger", 2021, younger.0, younger.1.clone(), "/api/login");
+            add_tenant(&mut input, "older", 2020, older.0, older.1.clone(), "/api");
+            let attached = attach(&input, &Api);
+            let case = format!("{older:?} {younger:?} {own_addresses}");
+            assert_eq!(outcome(&attached, "shop.test", "/api/login"), "older", "{case}");
+            assert_eq!(has_conflict(&attached, "younger"), conflict && !own_addresses, "{case}");
+            assert!(!has_conflict(&attached, "older"), "{case}");
+            assert!(conflict || outcome(&attached, "other.test", "/api/login") == "younger", "{case}");
+        }
+    }
+}
+
+#[test]
+fn a_host_is_taken_neither_by_an_edit_nor_from_an_ingress() {
+    let mut input = input(json!([]), vec![]);
+    add_tenant(&mut input, "edited", 2020, "shop.test", json!([]), "/");
+    add_tenant(&mut input, "owner", 2021, "shop.test", json!([]), "/");
+    for gateway in &mut input.gateways {
+        let accepted = json!({"type": "Accepted", "status": "True", "observedGeneration": 1});
+        gateway.status = json!({"listeners": [{"name": "l", "conditions": [accepted]}]});
+        gateway.metadata.generation = if gateway.metadata.namespace == "edited" { 2 } else { 1 };
+    }
+    assert_eq!(outcome(&attach(&input, &Api), "shop.test", "/"), "owner");
+    input.ingress_claims.add("shop.test", "other", "2019-01-01T00:00:00Z");
+    let attached = attach(&input, &Api);
+    assert!(outcome(&attached, "shop.test", "/") == "404" && has_conflict(&attached, "owner"));
+}
+
+#[test]
+fn requests_for_a_route_with_an_unsupported_filter_fail_and_go_to_no_broader_one() {
+    let set = |name: &str, value: &str| json!({"type": "RequestHeaderModifier", "requestHeaderModifier": {"set": [{"name": name, "value": value}]}});
+    for filter in [
+        json!({"type": "ExtensionRef"}),
+        json!({"type": "ExternalAuth"}),
+        set("Content-Length", "0"),
+        set("X-User", "a\nb"),
+    ] {
+        let guarded =
+            route(json!({"rules": [{"matches": [{"path": {"value": "/admin"}}], "filters": [filter],
+            "backendRefs": [{"name": "web", "port": 8080}]}]}));
+        let listeners = json!([{"name": "l", "port": 80, "protocol": "HTTP"}]);
+        let attached = attach(&input(listeners, vec![route(json!({})), guarded]), &Api);
+        assert_eq!(
+            ["/", "/admin"].map(|path| outcome(&attached, "a.test", path)),
+            ["backend", "500"],
+            "{filter}"
+        );
+    }
+}
+
+#[test]
+fn a_listener_that_is_to_validate_clients_is_not_served() {
+    let validation = json!({"validation": {"caCertificateRefs": [{"name": "ca"}]}});
+    for (frontend, served) in [
+        (json!({"default": validation}), false),
+        (json!({"default": {}, "perPort": [{"port": 443, "tls": validation}]}), false),
+        (json!({"default": validation, "perPort": [{"port": 443, "tls": {}}]}), true),
+    ] {
+        let listener = json!({"name": "l", "port": 443, "protocol": "HTTPS", "tls": {"certificateRefs": [{"name": "tls"}]}});
+        let mut input = input(json!([listener]), vec![route(json!({}))]);
+        input.gateways[0].spec.tls = json!({"frontend": frontend});
+        assert_eq!(takes(&attach(&input, &Api), true, "a.test", "/"), served, "{frontend}");
     }
 }

@@ -1,0 +1,148 @@
+//! The headers that a proxy checks, and those that it does not pass on. Pure.
+
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::uri::Authority;
+use http::{Method, Request, StatusCode, Version};
+
+/// Headers that backends trust to come from a proxy.
+const OF_PROXIES: &[&str] = &[
+    "forwarded",
+    "proxy",
+    "ssl-client-cert",
+    "ssl-client-issuer-dn",
+    "ssl-client-subject-dn",
+    "ssl-client-verify",
+    "x-client-ip",
+    "x-forwarded-client-cert",
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-forwarded-method",
+    "x-forwarded-port",
+    "x-forwarded-prefix",
+    "x-forwarded-proto",
+    "x-forwarded-protocol",
+    "x-forwarded-scheme",
+    "x-forwarded-server",
+    "x-forwarded-ssl",
+    "x-forwarded-tls-client-cert",
+    "x-forwarded-tls-client-cert-info",
+    "x-forwarded-uri",
+    "x-original-url",
+    "x-real-ip",
+    "x-rewrite-url",
+    "x-scheme",
+];
+
+/// The host a request is for.
+pub struct Host {
+    /// As the client wrote it, perhaps with a port.
+    pub written: HeaderValue,
+    /// In lower case, without port.
+    pub name: String,
+}
+
+/// Refuses requests that a backend might read otherwise than the proxy. HTTP/1.0 may name no host.
+pub fn check<B>(request: &Request<B>) -> Result<Option<Host>, (StatusCode, &'static str)> {
+    if request.method() == Method::CONNECT {
+        return Err((StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not served"));
+    }
+    let mut codings = request.headers().get_all(header::TRANSFER_ENCODING).iter();
+    if codings
+        .next()
+        .is_some_and(|c| !c.as_bytes().eq_ignore_ascii_case(b"chunked") || codings.next().is_some())
+    {
+        return Err((StatusCode::NOT_IMPLEMENTED, "the only transfer coding is chunked"));
+    }
+    let invalid = (StatusCode::BAD_REQUEST, "the request needs one valid host");
+    let mut hosts = request.headers().get_all(header::HOST).iter();
+    let written = match (request.uri().authority(), hosts.next()) {
+        _ if hosts.next().is_some() => return Err(invalid),
+        (Some(authority), _) => HeaderValue::try_from(authority.as_str()).map_err(|_| invalid)?,
+        (None, Some(written)) => written.clone(),
+        (None, None) if request.version() == Version::HTTP_10 => return Ok(None),
+        (None, None) => return Err(invalid),
+    };
+    let authority = Authority::try_from(written.as_bytes()).map_err(|_| invalid)?;
+    let port = authority.as_str().strip_prefix(authority.host()).ok_or(invalid)?;
+    if !port.strip_prefix(':').unwrap_or(port).bytes().all(|b| b.is_ascii_digit()) {
+        return Err(invalid);
+    }
+    Ok(Some(Host { written, name: authority.host().trim_end_matches('.').to_ascii_lowercase() }))
+}
+
+/// Removes what only a proxy may say, also when spelt with underscores, which CGI and its heirs take for hyphens.
+pub fn remove_forged(headers: &mut HeaderMap) {
+    let is_forged = |name: &&HeaderName| match name.as_str() {
+        name if name.contains('_') => OF_PROXIES.contains(&name.replace('_', "-").as_str()),
+        name => OF_PROXIES.contains(&name),
+    };
+    let forged: Vec<HeaderName> = headers.keys().filter(is_forged).cloned().collect();
+    for name in forged {
+        headers.remove(name);
+    }
+}
+
+/// gRPC-Web has other types, and works over HTTP/1.1.
+pub fn is_grpc(headers: &HeaderMap) -> bool {
+    let rest =
+        headers.get(header::CONTENT_TYPE).and_then(|kind| kind.as_bytes().strip_prefix(b"application/grpc"));
+    rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
+}
+
+/// The protocol that an HTTP/1.1 client wants to upgrade to, such as WebSocket.
+pub fn upgrade_wanted<B>(request: &Request<B>) -> Option<HeaderValue> {
+    let mut connection = request.headers().get_all(header::CONNECTION).iter().filter_map(|v| v.to_str().ok());
+    let requested = connection.any(|v| v.split(',').any(|t| t.trim().eq_ignore_ascii_case("upgrade")));
+    let protocol = request.headers().get(header::UPGRADE)?;
+    // A tunnel of HTTP/2 would carry requests past the rules.
+    let is_http = |name: &str| name.starts_with("h2") || name.starts_with("http") || name.starts_with("tls");
+    let tunnels = protocol.to_str().ok()?.to_ascii_lowercase().split([',', ' ', '\t']).any(is_http);
+    (requested && request.version() == Version::HTTP_11 && !tunnels).then(|| protocol.clone())
+}
+
+/// Whether a header is meant for the next hop alone, even if `Connection` does not name it.
+fn is_hop_by_hop(name: &HeaderName) -> bool {
+    matches!(
+        name.as_str(),
+        "connection"
+            | "keep-alive"
+            | "proxy-connection"
+            | "proxy-authenticate"
+            | "proxy-authorization"
+            | "te"
+            | "transfer-encoding"
+            | "upgrade"
+    )
+}
+
+pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
+    // One pass over the few names costs less than a lookup for each that might be there.
+    if !headers.keys().any(is_hop_by_hop) {
+        return;
+    }
+    let named: Vec<HeaderName> = headers
+        .get_all(header::CONNECTION)
+        .iter()
+        .filter_map(|v| v.to_str().ok())
+        .flat_map(|v| v.split(',').map(str::trim))
+        // These are by far the most common values, and name no further header to remove.
+        .filter(|name| !name.eq_ignore_ascii_case("keep-alive") && !name.eq_ignore_ascii_case("close"))
+        .filter_map(|name| name.parse().ok())
+        .collect();
+    // Trailers are passed on, and nothing else that TE may request.
+    let te = headers.get(header::TE).and_then(|te| te.to_str().ok());
+    let trailers = te.is_some_and(|te| te.split(',').any(|t| t.trim().eq_ignore_ascii_case("trailers")));
+    // Chunks override a length, which would cut the message short once they are gone.
+    if headers.contains_key(header::TRANSFER_ENCODING) {
+        headers.remove(header::CONTENT_LENGTH);
+    }
+    for name in named {
+        headers.remove(name);
+    }
+    while let Some(name) = headers.keys().find(|name| is_hop_by_hop(name)).cloned() {
+        headers.remove(name);
+    }
+    if trailers {
+        headers.insert(header::TE, HeaderValue::from_static("trailers"));
+    }
+}

@@ -1,0 +1,88 @@
+//! Reads a request's path as backends may read it, so that no spelling gets around a rule. Pure.
+
+use std::borrow::Cow;
+
+use percent_encoding::{AsciiSet, CONTROLS, percent_decode_str, utf8_percent_encode};
+
+const ESCAPED: &AsciiSet =
+    &CONTROLS.add(b' ').add(b'"').add(b'#').add(b'%').add(b'<').add(b'>').add(b'?').add(b'`');
+
+/// The most lenient reading: escapes decoded, `\` as `/`, repeated slashes merged, and without the `;parameters` of
+/// segments, which Java's servers ignore.
+pub fn normalized(path: &str) -> Cow<'_, str> {
+    if !path.bytes().any(|b| matches!(b, b'%' | b'\\' | b';')) && !path.contains("//") {
+        return Cow::Borrowed(path);
+    }
+    let decoded = percent_decode_str(path).decode_utf8_lossy();
+    let mut out = String::with_capacity(path.len());
+    for (index, segment) in decoded.split(['/', '\\']).enumerate() {
+        if index > 0 && !out.ends_with('/') {
+            out.push('/');
+        }
+        out.push_str(segment.split(';').next().unwrap_or_default());
+    }
+    Cow::Owned(out)
+}
+
+/// The strictest reading: escapes decoded, but for that of the slash.
+pub fn literal(path: &str) -> String {
+    let kept = path.replace("%2f", "%252F").replace("%2F", "%252F");
+    percent_decode_str(&kept).decode_utf8_lossy().into_owned()
+}
+
+/// Whether a backend might resolve a normalized path to one outside the rule that matches it.
+pub fn escapes(normalized: &str) -> bool {
+    normalized.contains('\0') || normalized.split('/').any(|segment| matches!(segment, "." | ".."))
+}
+
+/// What follows a rule's `prefix` in a path that it matches, in the client's spelling where the prefix is spelt alike.
+pub fn after<'a>(path: &'a str, prefix: &str) -> Cow<'a, str> {
+    if let Some(rest) = path.strip_prefix(prefix).filter(|rest| rest.is_empty() || rest.starts_with('/')) {
+        return Cow::Borrowed(rest);
+    }
+    let normalized = normalized(path);
+    Cow::Owned(utf8_percent_encode(normalized.strip_prefix(prefix).unwrap_or_default(), ESCAPED).to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spellings_of_one_path_are_normalized_alike() {
+        for path in [
+            "/admin/x",
+            "//admin//x",
+            "/%61dmin/x",
+            "/admin%2Fx",
+            "/admin\\x",
+            "/admin;a=1/x;b",
+            "/;/admin/x",
+        ] {
+            assert_eq!(normalized(path), "/admin/x", "{path}");
+            assert_eq!(after(path, "/admin"), "/x", "{path}");
+        }
+        assert_eq!(normalized("/a//"), "/a/");
+        assert_eq!(after("/%61/b%3Fc%25", "/a"), "/b%3Fc%25");
+        assert_eq!(literal("//%61%2fb;c"), "//a%2Fb;c");
+    }
+
+    #[test]
+    fn paths_that_may_leave_their_rule_are_recognized() {
+        for (path, want) in [
+            ("/", false),
+            ("/a.b/..c/...", false),
+            ("/a%20b", false),
+            ("/a/../b", true),
+            ("/a/..", true),
+            ("/./a", true),
+            ("/a/%2e%2E/b", true),
+            ("/a%2f..%2fb", true),
+            ("/a\\..\\b", true),
+            ("/a/..;/b", true),
+            ("/a%00/b", true),
+        ] {
+            assert_eq!(escapes(&normalized(path)), want, "{path}");
+        }
+    }
+}

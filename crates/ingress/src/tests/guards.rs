@@ -1,0 +1,370 @@
+//! Who gets to a backend, with which request, and what the owners of Ingresses are told.
+
+use super::*;
+use crate::certificates::Certificate;
+use crate::connections::Connections;
+use crate::proxy::{Entry, Proxy};
+use crate::table::Table;
+use crate::warnings;
+
+const NGINX: &str = "nginx.ingress.kubernetes.io";
+/// `ann:secret`.
+const ANN: &str = "Authorization: Basic YW5uOnNlY3JldA==\r\n";
+
+/// An Ingress for `a.test`; annotations without a domain are ingress-nginx's.
+fn annotated(name: &str, paths: Value, annotations: &[(&str, &str)]) -> Ingress {
+    let mut ingress = ingress(name, json!({"rules": [{"host": "a.test", "http": {"paths": paths}}]}));
+    let key = |key: &str| if key.contains('/') { key.to_owned() } else { format!("{NGINX}/{key}") };
+    ingress.metadata.annotations = Some(annotations.iter().map(|(k, v)| (key(k), v.to_string())).collect());
+    ingress
+}
+
+fn secret(data: &[(&str, &str)]) -> Secret {
+    let data = data.iter().map(|(k, v)| (k.to_string(), k8s_openapi::ByteString(v.as_bytes().to_vec())));
+    Secret { data: Some(data.collect()), ..Secret::default() }
+}
+
+fn make(ingresses: &[Ingress], api: &Api, exclusive: bool) -> Table {
+    table::make(ingresses.to_vec(), api, &table::claims(ingresses), exclusive)
+}
+
+fn reasons(table: &Table) -> String {
+    table.warnings.iter().map(|w| w.reason).collect::<Vec<_>>().join(" ")
+}
+
+async fn with_backend() -> (Running, Api) {
+    let mut api = Api::default();
+    api.serve("one", Value::Null, &[backend("one").await]);
+    (start().await, api)
+}
+
+async fn send(running: &Running, request: &str) -> String {
+    let mut stream = TcpStream::connect(running.http).await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut out = String::new();
+    stream.read_to_string(&mut out).await.unwrap();
+    out
+}
+
+#[tokio::test]
+async fn a_restriction_is_enforced_or_closes_its_ingress() {
+    let (running, mut api) = with_backend().await;
+    api.secrets.insert("ns/file".into(), secret(&[("auth", "ann:{PLAIN}secret\n")]));
+    api.secrets.insert("ns/map".into(), secret(&[("ann", "{PLAIN}secret")]));
+    api.secrets.insert("other/file".into(), secret(&[("auth", "ann:{PLAIN}secret\n")]));
+    let (basic, file, any) = (("auth-type", "basic"), ("auth-secret", "file"), ("satisfy", "any"));
+    let (near, far) =
+        (("allowlist-source-range", "::1, 127.0.0.1"), ("whitelist-source-range", "192.0.2.0/24"));
+    let closed = "503 503 AccessNotEnforceable";
+    // The answers without and with a login, and the warnings.
+    for (annotations, want) in [
+        (&[("cert-manager.io/issuer", "x"), ("auth-url", "")][..], "200 200 "),
+        (&[near], "200 200 "),
+        (&[far], "403 403 "),
+        (&[near, far], "403 403 "),
+        (&[far, any], "403 403 "),
+        (&[("haproxy.org/allow-list", "192.0.2.1")], "403 403 "),
+        (&[near, ("denylist-source-range", "127.0.0.0/8")], "403 403 "),
+        (&[("denylist-source-range", "192.0.2.0/24")], "200 200 "),
+        (&[basic, file], "401 200 "),
+        (&[basic, ("auth-secret", "ns/map"), ("auth-secret-type", "auth-map")], "401 200 "),
+        (&[("haproxy.org/auth-type", "basic-auth"), ("haproxy.org/auth-secret", "map")], "401 200 "),
+        (&[basic, file, far], "403 403 "),
+        (&[basic, file, near], "401 200 "),
+        (&[basic, file, far, any], "401 200 "),
+        (&[basic, file, near, any], "200 200 "),
+        (&[basic, file, any], "401 200 "),
+        (&[("whitelist-source-range", "127.0.0.1, office")], closed),
+        (&[basic], closed),
+        (&[basic, ("auth-secret", "absent")], closed),
+        (&[basic, ("auth-secret", "map")], closed),
+        (&[basic, ("auth-secret", "other/file")], closed),
+        (&[("auth-type", "digest"), file], closed),
+        (&[("auth-url", "http://login.invalid/")], closed),
+        (&[("auth-tls-secret", "ns/ca")], closed),
+        (&[("server-snippet", "return 403;")], closed),
+        (&[("enable-modsecurity", "true")], closed),
+        (&[("haproxy-ingress.github.io/config-backend", "http-request deny")], closed),
+        (&[("traefik.ingress.kubernetes.io/router.middlewares", "login@file")], closed),
+        (&[("traefik.ingress.kubernetes.io/router.entrypoints", "vpn")], closed),
+        (&[("traefik.ingress.kubernetes.io/router.entrypoints", "websecure")], "308 308 "),
+        (&[("force-ssl-redirect", "true")], "308 308 "),
+        (&[("kubernetes.io/ingress.allow-http", "false")], "308 308 "),
+        (&[("enable-modsecurity", "false"), ("proxy-body-size", "1m")], "200 200 UnsupportedAnnotation"),
+        (&[("canary", "true")], "404 404 UnsupportedAnnotation"),
+    ] {
+        let ingresses = [annotated("a", json!([path("/", "one")]), annotations)];
+        running.apply(ingresses.to_vec(), &api);
+        let without = running.get("a.test", "/", "X-Forwarded-For: 192.0.2.1\r\n").await;
+        let with = running.get("a.test", "/", ANN).await;
+        let have =
+            format!("{} {} {}", status(&without), status(&with), reasons(&make(&ingresses, &api, false)));
+        assert_eq!(have, want, "{annotations:?}");
+    }
+    running.apply(vec![annotated("a", json!([path("/", "one")]), &[file, ("auth-realm", "a\"\r\nb")])], &api);
+    assert_eq!(status(&running.get("a.test", "/", ANN).await), "200");
+    let wrong = running.get("a.test", "/", "Authorization: Basic YW5uOndyb25n\r\n").await;
+    assert!(status(&wrong) == "401" && wrong.contains("www-authenticate: Basic realm=\"ab\"\r\n"), "{wrong}");
+}
+
+#[tokio::test]
+async fn no_spelling_of_a_path_gets_around_a_restriction() {
+    let (running, api) = with_backend().await;
+    let far = ("whitelist-source-range", "192.0.2.0/24");
+    let ingresses = vec![
+        annotated("a", json!([path("/", "one"), path("/admin/logo", "one")]), &[]),
+        annotated("b", json!([path("/admin", "one")]), &[far]),
+        annotated("c", json!([path("/api(/|$)(.*)", "one")]), &[("use-regex", "true"), ("auth-url", "x")]),
+    ];
+    running.apply(ingresses, &api);
+    for (want, paths) in [
+        ("403", &["/admin", "//admin", "/%61dmin", "/admin%2Fx", "/admin;x", "/;/admin", "/admin\\x"][..]),
+        ("400", &["/x/..;/admin", "/admin%00", "/admin/logo%2Fx", "/admin/logo;x"]),
+        ("503", &["/api/x", "/API"]),
+        ("200", &["/", "/admin/logo", "/admin/%6cogo", "/a%2Fb//c;d"]),
+    ] {
+        for path in paths {
+            let response = running.get("a.test", path, "").await;
+            assert_eq!(status(&response), want, "{path}");
+            assert!(want != "200" || response.contains(&format!("one HTTP/1.1 {path}\n")), "{response}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn ambiguous_requests_are_refused_and_forged_headers_removed() {
+    let (running, api) = with_backend().await;
+    running.apply(vec![ingress("a", json!({"rules": [{"http": {"paths": [path("/", "one")]}}]}))], &api);
+    let many: String = (0..200).map(|n| format!("X-{n}: {}\r\n", "a".repeat(300))).collect();
+    for (head, want) in [
+        ("GET / HTTP/1.0\r\n", "200"),
+        ("GET /?query=up{job=\"a\"}>0 HTTP/1.1\r\nHost: a\r\n", "200"),
+        ("GET / HTTP/1.1\r\nHost: [::1]:80\r\n", "200"),
+        (&format!("GET / HTTP/1.1\r\nHost: a\r\n{many}"), "200"),
+        ("GET / HTTP/1.1\r\n", "400"),
+        ("GET / HTTP/1.1\r\nHost: a\r\nHost: b\r\n", "400"),
+        ("GET / HTTP/1.1\r\nHost: a@b\r\n", "400"),
+        ("GET / HTTP/1.1\r\nHost: a b\r\n", "400"),
+        ("GET / HTTP/1.1\r\nHost: a:b\r\n", "400"),
+        ("CONNECT a:1 HTTP/1.1\r\nHost: a\r\n", "405"),
+        ("POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: gzip, chunked\r\n", "501"),
+        ("GET /switch HTTP/1.1\r\nHost: a\r\n", "502"),
+    ] {
+        let response = send(&running, &format!("{head}Connection: close\r\n\r\n")).await;
+        assert_eq!(status(&response), want, "{head:.80}");
+    }
+    let head = "X_Forwarded_For: forged\r\nX-Forwarded-Ssl: forged\r\nX-Original-URL: forged\r\nProxy: forged\r\n\
+        Connection: upgrade\r\nUpgrade: forged, H2C\r\nContent-Type: application/grpc-web+proto\r\nMy_Own: 1\r\n";
+    let response = running.get("a", "/", head).await;
+    assert!(response.contains("one HTTP/1.1") && response.contains("my_own: 1"), "{response}");
+    assert!(!response.contains("forged"), "{response}");
+}
+
+#[tokio::test]
+async fn a_response_with_chunks_and_a_length_arrives_whole() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (running, mut api) = (start().await, Api::default());
+    api.serve("one", Value::Null, &[listener.local_addr().unwrap()]);
+    running.apply(vec![annotated("a", json!([path("/", "one")]), &[])], &api);
+    let answering = async {
+        let mut stream = listener.accept().await.unwrap().0;
+        assert!(stream.read(&mut [0; 4096]).await.unwrap() > 0);
+        let head = format!("HTTP/1.1 200 OK\r\n{}Content-Length: 3\r\n", "X: 1\r\n".repeat(200));
+        let response = format!("{head}Transfer-Encoding: chunked\r\n\r\n5\r\nwhole\r\n0\r\n\r\n");
+        stream.write_all(response.as_bytes()).await.unwrap();
+    };
+    let (response, ()) = tokio::join!(running.get("a.test", "/", ""), answering);
+    assert!(response.contains("whole"), "{response}");
+}
+
+#[test]
+fn unmatched_requests_stay_with_the_ingress_of_their_host() {
+    let mut api = Api::default();
+    // Namespace and name, host, path, and whether it has a default backend; oldest first.
+    let ingresses = [
+        ("a", "a.test", "/api", true),
+        ("b", "b.test", "/api", true),
+        ("c", "c.w.test", "/api", false),
+        ("d", "*.w.test", "/", false),
+        ("e", "", "/any", true),
+        ("f", "c.w.test", "/login", true),
+        ("g", "g.w.test", "/", false),
+    ];
+    let ingresses = ingresses.map(|(name, host, at, has_default)| {
+        let service = json!({"spec": {"ports": [{"port": 80}]}});
+        api.services.insert(format!("{name}/web"), serde_json::from_value(service).unwrap());
+        let default = has_default.then(|| path("/", "web")["backend"].clone());
+        let rules = json!([{"host": host, "http": {"paths": [path(at, "web")]}}]);
+        let mut ingress = ingress(name, json!({"rules": rules, "defaultBackend": default}));
+        ingress.metadata.namespace = Some(name.into());
+        ingress
+    });
+    let (shared, exclusive) = (make(&ingresses, &api, false), make(&ingresses, &api, true));
+    for (host, path, want) in [
+        ("b.test", "/other", "b b"),
+        ("b.test", "/any", "b b"),
+        ("c.w.test", "/other", "- -"),
+        ("c.w.test", "/login", "f -"),
+        ("g.w.test", "/", "g d"),
+        ("x.w.test", "/any", "d d"),
+        ("unknown.test", "/", "e e"),
+    ] {
+        let have = [&shared, &exclusive].map(|t| t.routes.find(host, path).map_or("-", |r| &*r.namespace));
+        assert_eq!(have.join(" "), want, "{host}{path}");
+    }
+    let warned = [shared, exclusive].map(|t| t.warnings.iter().map(|w| &w.ingress[..1]).collect::<String>());
+    assert_eq!(warned, ["cdfg", "fg"]);
+}
+
+#[test]
+fn a_host_has_the_certificate_of_its_own_namespace() {
+    let mut api = Api::default();
+    let mut serve = |namespace: &str, host: &str, rules: Value| {
+        let own = rcgen::generate_simple_self_signed(vec![host.to_owned()]).unwrap();
+        let tls = secret(&[("tls.crt", &own.cert.pem()), ("tls.key", &own.signing_key.serialize_pem())]);
+        api.secrets.insert(format!("{namespace}/tls"), tls);
+        let mut ingress = ingress("i", json!({"rules": rules, "tls": [{"secretName": "tls"}]}));
+        ingress.metadata.namespace = Some(namespace.into());
+        (ingress, own.cert.der().clone())
+    };
+    let (stranger, owner) =
+        (serve("a", "x.w.test", json!([])), serve("b", "*.w.test", json!([{"host": "x.w.test"}])));
+    let table = make(&[stranger.0, owner.0], &api, false);
+    assert_eq!(table.certificates.find("x.w.test").unwrap().cert[0], owner.1);
+}
+
+#[tokio::test]
+async fn a_host_whose_secret_is_unusable_is_not_served_in_clear_text() {
+    let (running, mut api) = with_backend().await;
+    api.secrets.insert("ns/broken".into(), secret(&[("tls.crt", "x"), ("tls.key", "y")]));
+    for name in ["absent", "broken"] {
+        let rules = json!([{"host": "a.test", "http": {"paths": [path("/", "one")]}}]);
+        let spec = json!({"rules": rules, "tls": [{"secretName": name, "hosts": ["a.test"]}]});
+        let both = [ingress("a", spec.clone()), ingress("b", spec)];
+        running.apply(both.to_vec(), &api);
+        assert_eq!(status(&running.get("a.test", "/", "").await), "308");
+        assert_eq!(reasons(&make(&both, &api, false)), "InvalidTLS InvalidTLS");
+    }
+}
+
+#[test]
+fn certificates_of_version_1_and_keys_on_p521_are_used() {
+    use p521::ecdsa::signature::Verifier;
+    use x509_parser::prelude::{FromDer, X509Certificate};
+    let (version_1, key) = (include_bytes!("p521-version-1.crt"), include_bytes!("p521.key"));
+    let mut certificates = crate::certificates::Certificates::default();
+    certificates.add(&[], &Certificate::of_pem(version_1, key).unwrap(), |_| true);
+    let found = certificates.find("a.test").unwrap();
+    let signer = found.key.choose_scheme(&[rustls::SignatureScheme::ECDSA_NISTP521_SHA512]).unwrap();
+    let signature = p521::ecdsa::Signature::from_der(&signer.sign(b"hello").unwrap()).unwrap();
+    let (_, parsed) = X509Certificate::from_der(&found.cert[0]).unwrap();
+    assert_eq!(parsed.version().0, 0);
+    let public = p521::ecdsa::VerifyingKey::from_sec1_bytes(&parsed.public_key().subject_public_key.data);
+    public.unwrap().verify(b"hello", &signature).unwrap();
+    let other = rcgen::generate_simple_self_signed(vec![]).unwrap();
+    assert!(Certificate::of_pem(version_1, other.signing_key.serialize_pem().as_bytes()).is_err());
+    assert!(Certificate::of_pem(other.cert.pem().as_bytes(), key).is_err());
+}
+
+#[test]
+fn mistakes_and_lost_ports_are_reported() {
+    let mut api = Api::default();
+    api.serve("one", Value::Null, &[]);
+    let external = json!({"spec": {"type": "ExternalName", "externalName": "a.example"}});
+    api.services.insert("ns/far".into(), serde_json::from_value(external).unwrap());
+    let mut wrong_port = path("/port", "one");
+    wrong_port["backend"]["service"]["port"]["number"] = json!(81);
+    let paths = json!([path("/", "one"), path("/a", "absent"), path("/far", "far"), wrong_port]);
+    let table = make(&[annotated("a", paths, &[])], &api, false);
+    let messages: Vec<&str> = table.warnings.iter().map(|w| w.message.as_str()).collect();
+    let far = "Service far is of type ExternalName, which is not supported";
+    assert_eq!(messages, ["Service absent does not exist", far, "Service one has no port 81"]);
+
+    let classes = [serde_json::from_value(json!({"metadata": {"name": "other"}})).unwrap()];
+    for (class, want) in [(json!("other"), false), (json!("typo"), true), (Value::Null, false)] {
+        let ingress = ingress("a", json!({"ingressClassName": class}));
+        assert_eq!(warnings::missing_class(&ingress, &classes).is_some(), want, "{class}");
+    }
+    for (ip, port, protocol, want) in
+        [(1, 443, "TCP", true), (1, 443, "UDP", false), (1, 8080, "TCP", false), (200, 80, "TCP", false)]
+    {
+        let service = json!({"metadata": {"namespace": "ns", "name": "s"},
+            "spec": {"ports": [{"port": port, "protocol": protocol}]},
+            "status": {"loadBalancer": {"ingress": [{"ip": format!("192.0.2.{ip}")}]}}});
+        let service = serde_json::from_value(service).unwrap();
+        let taken = warnings::ports_taken_by(&service, &[[192, 0, 2, 1].into()], [80, 443]);
+        assert_eq!(taken.is_some(), want, "{ip} {port} {protocol}");
+    }
+}
+
+#[test]
+fn addresses_that_the_api_does_not_check_are_no_endpoints() {
+    let mut api = Api::default();
+    api.serve("one", Value::Null, &[]);
+    for (kind, address, want) in
+        [("FQDN", "127.0.0.1", 0), ("IPv6", "::ffff:127.0.0.1", 0), ("IPv6", "fd00::1", 1)]
+    {
+        let slice = json!({"addressType": kind, "ports": [{"name": "web", "port": 80}], "endpoints": [{"addresses": [address]}]});
+        api.slices.insert("ns/one".into(), vec![serde_json::from_value(slice).unwrap()]);
+        assert_eq!(
+            table::backend(&api, "ns/one", "", None, Some(80)).unwrap().endpoints.len(),
+            want,
+            "{address}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_connections_are_closed() {
+    let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    // A request for http://a/ follows the settings.
+    let with_request = [&preface[..], b"\0\0\x06\x01\x05\0\0\0\x01\x82\x86\x84\x01\x01a"].concat();
+    for (sent, seconds) in
+        [(&b""[..], 30), (b"PRI", 30), (b"GET / HT", 30), (preface, 30), (&with_request, 90)]
+    {
+        let (mut client, stream) = tokio::io::duplex(4096);
+        let entry = Arc::new(Entry::new([127, 0, 0, 1].into(), false, 80, None, 443));
+        let proxy = Arc::new(Proxy { tables: Arc::default(), pool: Arc::default() });
+        Connections::default().admit(false, |activity| {
+            tokio::spawn(server::requests(stream, entry, proxy, activity, CancellationToken::new()))
+                .abort_handle()
+        });
+        client.write_all(sent).await.unwrap();
+        let began = tokio::time::Instant::now();
+        tokio::time::timeout(Duration::from_secs(600), client.read_to_end(&mut vec![]))
+            .await
+            .unwrap()
+            .unwrap();
+        assert!((30..=seconds).contains(&began.elapsed().as_secs()), "{sent:?}: {:?}", began.elapsed());
+    }
+}
+
+#[tokio::test]
+async fn requests_beyond_a_backends_stream_limit_get_another_connection() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            // The request's body is the response's, so neither ends.
+            let echo =
+                service_fn(async |r: Request<Incoming>| Ok::<_, Infallible>(Response::new(r.into_body())));
+            let mut builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+            tokio::spawn(builder.max_concurrent_streams(1).serve_connection(TokioIo::new(stream), echo));
+        }
+    });
+    let (running, mut api) = (start().await, Api::default());
+    api.serve("one", json!("kubernetes.io/h2c"), &[address]);
+    running.apply(vec![annotated("a", json!([path("/", "one")]), &[])], &api);
+    let mut open = vec![];
+    for _ in 0..=std::thread::available_parallelism().unwrap().get() {
+        let mut stream = TcpStream::connect(running.http).await.unwrap();
+        stream
+            .write_all(b"POST / HTTP/1.1\r\nHost: a.test\r\nTransfer-Encoding: chunked\r\n\r\n")
+            .await
+            .unwrap();
+        let mut start = [0; 12];
+        tokio::time::timeout(Duration::from_secs(20), stream.read_exact(&mut start)).await.unwrap().unwrap();
+        assert_eq!(&start, b"HTTP/1.1 200");
+        open.push(stream);
+    }
+}
