@@ -115,7 +115,7 @@ fn cluster_roles() -> Vec<(&'static str, Option<Value>, Value)> {
         (
             "system:isopod:node-dns",
             Some(json!([
-                read("", &["services", "namespaces"]),
+                read("", &["services", "namespaces", "nodes"]),
                 read("discovery.k8s.io", &["endpointslices"])
             ])),
             json!([user(CLUSTER_DNS)]),

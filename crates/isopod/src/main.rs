@@ -40,6 +40,7 @@ mod network;
 mod node;
 mod node_cleanup;
 mod node_lock;
+mod open_files;
 mod output;
 mod pause;
 mod pki;
@@ -83,6 +84,7 @@ fn main() -> ExitCode {
     if let Some(plugin) = cni_plugin() {
         return flannel::cni::main(&plugin);
     }
+    open_files::raise_limit();
     residency::begin_startup();
     let invocation = match cli::parse() {
         Ok(invocation) => invocation,

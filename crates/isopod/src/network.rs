@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use client::Client;
+use ipnet::IpNet;
 
 use crate::addons;
 use crate::node::Node;
@@ -9,6 +10,30 @@ use crate::settings::{Part, ServerFlags};
 use crate::supervisor::Supervisor;
 
 const KUBELET_PORT: i32 = 10250;
+/// The ports of the machine and the cluster that a new load balancer does not get.
+const PROTECTED_PORTS: [(&str, u16, &str); 13] = [
+    ("TCP", 22, "SSH"),
+    ("TCP", 2379, "the store"),
+    ("TCP", crate::servers::PEER_PORT, "the store"),
+    ("UDP", 8472, "the pod network"),
+    ("UDP", 51820, "the pod network"),
+    ("UDP", 51821, "the pod network"),
+    ("TCP", addons::DNS_PORT, "cluster DNS"),
+    ("UDP", addons::DNS_PORT, "cluster DNS"),
+    ("TCP", 10248, "the kubelet"),
+    ("TCP", 10249, "kube-proxy"),
+    ("TCP", 10256, "kube-proxy"),
+    ("TCP", 10257, "the controller manager"),
+    ("TCP", 10259, "the scheduler"),
+];
+const PRIVATE_RANGES: [&str; 5] =
+    ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"];
+
+/// The ranges that cluster DNS answers besides the nodes. Another network plugin may take pods' addresses from anywhere.
+pub fn dns_clients(flags: &ServerFlags) -> Vec<IpNet> {
+    let private = PRIVATE_RANGES.iter().filter(|_| !flags.has(Part::Flannel));
+    private.filter_map(|range| range.parse().ok()).chain(flags.cluster_cidr.iter().copied()).collect()
+}
 
 /// API clients of the per-node components.
 pub struct Clients {
@@ -46,8 +71,9 @@ pub fn start_on_node(
         let client = clients.network_policy;
         let config =
             network_policy::Config { node_name: node.name.clone(), cluster_dns: flags.cluster_dns()? };
+        let bridge = flags.has(Part::Flannel).then(|| flannel::BRIDGE.to_owned());
         components.keep_running("network-policy", move |shutdown| {
-            network_policy::run(config.clone(), client.clone(), shutdown)
+            network_policy::run_with(config.clone(), bridge.clone(), client.clone(), shutdown)
         });
     } else {
         keep_removed(components, "network-policy", network_policy::cleanup);
@@ -91,8 +117,13 @@ pub fn start_for_cluster(
         let reserved_ports =
             vec![(i32::from(flags.https_listen_port), "the API server"), (KUBELET_PORT, "the kubelet")];
         let config = service_lb::Config { reserved_ports, pools: flags.load_balancer_pool.clone() };
+        let mut ports = PROTECTED_PORTS.to_vec();
+        // WireGuard servers run as load balancers on the usual port.
+        ports.retain(|(_, port, _)| *port < 51820 || flags.flannel_backend.starts_with("wireguard"));
+        let allowed = flags.load_balancer_allow_ports.clone();
+        let protected = service_lb::Protected { ports, listening: !flags.disable_agent, allowed };
         components.keep_running("service-controller", move |shutdown| {
-            service_lb::run(config.clone(), client.clone(), shutdown)
+            service_lb::run_with(config.clone(), protected.clone(), client.clone(), shutdown)
         });
     } else {
         components.keep_running("service-controller", move |shutdown| {

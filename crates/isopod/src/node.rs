@@ -228,6 +228,7 @@ pub fn start(
     let listen = node.addresses.iter().map(|address| SocketAddr::new(*address, addons::DNS_PORT));
     let mut config = cluster_dns::Config::new(listen.collect());
     config.cluster_domain = flags.cluster_domain.clone();
+    config.allow_from = network::dns_clients(flags);
     components.keep_running("cluster-dns", move |shutdown| {
         cluster_dns::run(config.clone(), client.clone(), shutdown)
     });

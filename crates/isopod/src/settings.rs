@@ -139,6 +139,9 @@ pub struct ServerFlags {
     // No default value: it would be published to agents, and those of earlier releases reject unknown settings.
     #[arg(long, value_name = "MODE")]
     pub load_balancer_mode: Option<service_lb::Mode>,
+    /// Ports that LoadBalancer services may take on the nodes although SSH, the cluster or another program uses them
+    #[arg(long, value_delimiter = ',', value_name = "PORT")]
+    pub load_balancer_allow_ports: Vec<u16>,
     /// Built-in components to disable, for example to replace them with your own
     #[arg(long, value_delimiter = ',', value_name = "PART")]
     pub disable: Vec<Part>,

@@ -214,6 +214,7 @@ pub fn one_machine_holds_a_cluster_of_three_nodes(cluster: &Cluster) {
             several.curl(&target);
         }
         balancers_share_a_port(several);
+        a_policy_admits_the_ingress_of_another_node(several);
 
         // Nodes that start before their server have only its previous settings.
         several.restart("3", &["--disable", "network-policy"]);
@@ -224,6 +225,34 @@ pub fn one_machine_holds_a_cluster_of_three_nodes(cluster: &Cluster) {
         }
         several.kubectl("rollout status --timeout=120s daemonset/each");
     });
+}
+
+fn a_policy_admits_the_ingress_of_another_node(several: &Several) {
+    let pod = several.kubectl("get pods -l app=each --field-selector spec.nodeName=node-2 -o name");
+    let pod = pod.trim();
+    several.kubectl(&format!("label {pod} far=true"));
+    several.kubectl(&format!("expose {pod} --name far --port 80 --selector far=true"));
+    several.kubectl("create ingress far --rule /*=far:80");
+    let proxy = until("the Ingress's address", || {
+        let address = several.kubectl("get ingress far -o jsonpath={.status.loadBalancer.ingress[0].ip}");
+        (!address.trim().is_empty()).then(|| address.trim().to_owned())
+    });
+    let address = several.kubectl(&format!("get {pod} -o jsonpath={{.status.podIP}}"));
+    let other = several.kubectl("get pods -l app=each --field-selector spec.nodeName=node-3 -o name");
+    several.apply(&format!(
+        "
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{name: from-ingress}}
+spec:
+  podSelector: {{matchLabels: {{far: 'true'}}}}
+  ingress: [{{from: [{{ipBlock: {{cidr: {proxy}/32}}}}], ports: [{{port: 80}}]}}]
+"
+    ));
+    let fetch = format!("exec {} -c client -- timeout 2 wget -q -O- http://{address}", other.trim());
+    until("the policy to deny other pods", || several.try_kubectl(&fetch).err());
+    until("the page", || several.try_curl(&proxy).ok().filter(|page| page.contains("Welcome to nginx")));
+    several.kubectl("delete networkpolicy/from-ingress ingress/far service/far");
 }
 
 fn balancers_share_a_port(several: &Several) {
