@@ -10,7 +10,7 @@ use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 
-use crate::limits::{CONNECTIONS_MAX, HEADERS_WITHIN};
+use crate::limits::HEADERS_WITHIN;
 
 /// How many busy connections are passed over before a new one is turned away.
 const SEARCH_MAX: usize = 256;
@@ -89,13 +89,13 @@ impl Connections {
         Arc::strong_count(&self.count) - 1
     }
 
-    /// Starts a connection's task. At the limit, or if descriptors are `scarce`, it does so only in place of an idle one.
-    pub fn admit(&self, scarce: bool, start: impl FnOnce(Arc<Activity>) -> AbortHandle) {
+    /// Starts a connection's task. At the `limit` it does so only in place of an idle one.
+    pub fn admit(&self, limit: usize, start: impl FnOnce(Arc<Activity>) -> AbortHandle) {
         let mut by_age = self.by_age.lock();
         if by_age.len() > 2 * self.len() + SEARCH_MAX {
             by_age.retain(|(activity, _)| activity.strong_count() > 0);
         }
-        if (scarce || self.len() >= CONNECTIONS_MAX) && !close_one(&mut by_age) {
+        if self.len() >= limit && !close_one(&mut by_age) {
             return;
         }
         let activity = Arc::new(Activity { requests: AtomicU64::new(0), _counted: self.count.clone() });
@@ -130,9 +130,9 @@ mod tests {
     #[tokio::test]
     async fn a_new_connection_replaces_the_oldest_idle_one_and_never_a_busy_one() {
         let connections = Connections::default();
-        let open = |scarce| {
+        let open = || {
             let mut opened = None;
-            connections.admit(scarce, |activity| {
+            connections.admit(3, |activity| {
                 let own = Arc::downgrade(&activity);
                 let task = tokio::spawn(async move {
                     let _held = activity;
@@ -142,12 +142,12 @@ mod tests {
             });
             opened
         };
-        let [busy, older, younger] = [false; 3].map(|scarce| open(scarce).unwrap());
+        let [busy, older, younger] = [(); 3].map(|()| open().unwrap());
         let mut requests = vec![Activity::begin_request(&busy.0)];
-        let new = open(true).unwrap();
+        let new = open().unwrap();
         assert!(older.1.await.unwrap_err().is_cancelled());
         requests.extend([&younger.0, &new.0].map(Activity::begin_request));
-        assert!(open(true).is_none());
+        assert!(open().is_none());
         assert_eq!(connections.len(), 3);
     }
 }

@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
-use crate::limits::{self, ENDPOINTS_SHARE, HEADER_BYTES_MAX, HEADERS_MAX};
+use crate::limits::{self, HEADER_BYTES_MAX, HEADERS_MAX};
 use crate::upload::Upload;
 
 /// Idle connections kept to one endpoint.
@@ -204,7 +204,7 @@ impl Pool {
 
 async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let stream = timeout(CONNECT_WITHIN, TcpStream::connect(address)).await.map_err(io::Error::from)??;
-    if limits::exceeds(&stream, ENDPOINTS_SHARE) {
+    if limits::is_one_too_many(&stream) {
         return Err(io::Error::other("too many open files"));
     }
     stream.set_nodelay(true)?;

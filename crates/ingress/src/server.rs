@@ -18,9 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::connections::{Activity, Counted};
 use crate::escaping::Escaping;
 use crate::header_timer::HeaderTimer;
-use crate::limits::{
-    self, CLIENTS_SHARE, HANDSHAKE_WITHIN, HEADER_BYTES_MAX, HEADERS_MAX, HEADERS_WITHIN, STALLED_MAX,
-};
+use crate::limits::{self, HANDSHAKE_WITHIN, HEADER_BYTES_MAX, HEADERS_MAX, HEADERS_WITHIN, STALLED_MAX};
 use crate::proxy::{Entry, Proxy, client_ip};
 use crate::workers::Workers;
 
@@ -64,7 +62,7 @@ pub async fn serve(
                 };
                 // A token is locked whenever its task is polled, so threads must not share one.
                 let (tls, proxy, shutdown) = (tls.clone(), worker.proxy.clone(), shutdown.child_token());
-                workers.connections.admit(limits::exceeds(&stream, CLIENTS_SHARE), |activity| {
+                workers.connections.admit(limits::connections_max(), |activity| {
                     let serving = async move {
                         if let Ok(stream) = TcpStream::from_std(stream) {
                             connection(stream, peer, tls, https_port, proxy, activity, shutdown).await;
