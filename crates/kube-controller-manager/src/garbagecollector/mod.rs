@@ -82,13 +82,21 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         recorder: ctx.client.recorder("garbage-collector-controller", ""),
         ctx: ctx.clone(),
     });
-    for (group, resource) in
+    let [definitions, services] =
         [("apiextensions.k8s.io", "customresourcedefinitions"), ("apiregistration.k8s.io", "apiservices")]
-    {
-        let informer = ctx.client.raw_informer(Resource::new(group, "v1", resource), Selection::all());
-        let queue = collector.discovery.clone();
-        ctx.subscribe(&informer, move |_| queue.add_after((), REDISCOVER_AFTER[0]));
-    }
+            .map(|(group, plural)| {
+                ctx.client.raw_informer(Resource::new(group, "v1", plural), Selection::all())
+            });
+    let c = collector.clone();
+    ctx.subscribe(&definitions, move |delta| {
+        if let Delta::Added(definition) = delta {
+            c.resources.announce(definition.name());
+        }
+        c.discovery.add_after((), REDISCOVER_AFTER[0]);
+    });
+    let queue = collector.discovery.clone();
+    ctx.subscribe(&services, move |_| queue.add_after((), REDISCOVER_AFTER[0]));
+    definitions.synced().await;
     collector.discovery.add(());
     let (shutdown, workers) = (&ctx.shutdown, ctx.config.concurrent_gc_syncs);
     tokio::join!(
@@ -110,7 +118,7 @@ impl Collector {
         };
         // Subscribing queues objects, so every resource must be known first: any may hold their dependents.
         let (added, removed) = self.resources.update(&self.ctx.client, &discovery);
-        let unchanged = added.is_empty() && removed.is_empty();
+        let unchanged = added.is_empty() && removed.is_empty() && !self.resources.are_announced();
         for served in added {
             let Some(informer) = &served.informer else { continue };
             let (collector, kind) = (Arc::downgrade(&self), served.kind());

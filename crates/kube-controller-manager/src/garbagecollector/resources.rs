@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use apimachinery::object::Encoded;
 use client::{Client, RawInformer, Resource, Selection};
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
 use crate::support::discovery::{Discovered, Discovery};
@@ -25,7 +25,11 @@ pub(super) struct Served {
 }
 
 #[derive(Default)]
-pub(super) struct Resources(RwLock<HashMap<Kind, Arc<Served>>>);
+pub(super) struct Resources {
+    served: RwLock<HashMap<Kind, Arc<Served>>>,
+    /// Since when a CRD exists that discovery does not show yet, by its name.
+    announced: Mutex<HashMap<String, Instant>>,
+}
 
 pub(super) fn kind(api_version: &str, kind: &str) -> Kind {
     (api_version.split_once('/').map_or("", |(group, _)| group).to_owned(), kind.to_owned())
@@ -58,7 +62,7 @@ impl Served {
 
 impl Resources {
     pub(super) fn get(&self, kind: &Kind) -> Option<Arc<Served>> {
-        self.0.read().get(kind).cloned()
+        self.served.read().get(kind).cloned()
     }
 
     /// Follows discovery. Returns the resources that are new or changed, and those that they replace or that are gone.
@@ -69,7 +73,7 @@ impl Resources {
     ) -> (Vec<Arc<Served>>, Vec<Arc<Served>>) {
         let wanted: HashMap<Kind, &Discovered> =
             discovery.resources.iter().map(|r| ((r.resource.group.clone(), r.kind.clone()), r)).collect();
-        let mut all = self.0.write();
+        let mut all = self.served.write();
         let is_outdated = |kind: &Kind, served: &mut Arc<Served>| match wanted.get(kind) {
             Some(found) => **found != served.found,
             None => !discovery.failed_for(&kind.0),
@@ -90,18 +94,37 @@ impl Resources {
                 served
             });
         }
+        let mut announced = self.announced.lock();
+        announced.retain(|_, since| since.elapsed() < LIST_PATIENCE);
+        for served in all.values() {
+            announced.remove(&served.found.resource.to_string());
+        }
         (added, removed)
+    }
+
+    /// Objects of a new CRD can exist before the next discovery.
+    pub(super) fn announce(&self, definition: &str) {
+        self.announced.lock().insert(definition.to_owned(), Instant::now());
+    }
+
+    pub(super) fn are_announced(&self) -> bool {
+        self.announced.lock().values().any(|since| since.elapsed() < LIST_PATIENCE)
     }
 
     /// Whether dependents may be unknown because a resource is still being listed.
     pub(super) fn are_listing(&self) -> bool {
         let is_listing = |served: &Arc<Served>| served.informer.as_ref().is_some_and(|i| !i.has_synced());
-        self.0.read().values().any(|served| is_listing(served) && served.since.elapsed() < LIST_PATIENCE)
+        self.are_announced()
+            || self
+                .served
+                .read()
+                .values()
+                .any(|served| is_listing(served) && served.since.elapsed() < LIST_PATIENCE)
     }
 
     pub(super) fn dependents(&self, uid: &str) -> Vec<(Arc<Encoded>, Arc<Served>)> {
         let mut found = Vec::new();
-        for served in self.0.read().values() {
+        for served in self.served.read().values() {
             let owned = served.informer.iter().flat_map(|informer| informer.by_owner(uid));
             found.extend(owned.map(|object| (object, served.clone())));
         }

@@ -1,7 +1,10 @@
 //! The collector against an API server that the test plays.
 
+use client::Resource;
 use serde_json::{Value, json};
 
+use super::resources::Resources;
+use crate::support::discovery::{Discovered, Discovery};
 use crate::support::fake_api::{FakeApi, Request};
 
 struct Cluster {
@@ -118,4 +121,22 @@ async fn orphaning_waits_for_the_last_list_while_other_garbage_is_collected() {
             }
         }
     }
+}
+
+#[tokio::test]
+async fn a_new_definition_counts_as_unlisted_until_discovery_shows_it() {
+    let (api, resources) = (FakeApi::with(Vec::new()).await, Resources::default());
+    let mut discovery = Discovery::default();
+    resources.announce("widgets.example.com");
+    resources.update(&api.ctx.client, &discovery);
+    assert!(resources.are_listing());
+    let resource = Resource::new("example.com", "v1", "widgets");
+    discovery.resources.push(Discovered {
+        resource,
+        kind: "Widget".to_owned(),
+        namespaced: true,
+        verbs: Vec::new(),
+    });
+    resources.update(&api.ctx.client, &discovery);
+    assert!(!resources.are_listing());
 }
