@@ -19,7 +19,9 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
-use k8s_openapi::api::core::v1::{EnvVar, EnvVarSource, ObjectFieldSelector, Pod, PodTemplateSpec};
+use k8s_openapi::api::core::v1::{
+    EnvVar, EnvVarSource, Namespace, ObjectFieldSelector, Pod, PodTemplateSpec,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::{Patch, PatchParams};
 use memchr::memmem::Finder;
@@ -50,6 +52,7 @@ struct Controller {
     ctx: Context,
     jobs: Informer<Job>,
     pods: Informer<Pod>,
+    namespaces: Informer<Namespace>,
     queue: WorkQueue<String>,
     /// Orphaned pods that still have the tracking finalizer.
     orphan_queue: WorkQueue<String>,
@@ -69,6 +72,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let controller = Arc::new(Controller {
         jobs: ctx.client.informer(),
         pods: ctx.client.informer(),
+        namespaces: ctx.client.informer(),
         queue: ctx.queue("job"),
         orphan_queue: ctx.queue("job_orphan_pod"),
         expectations: Expectations::default(),
@@ -270,6 +274,10 @@ impl Controller {
         }
         let backoff = self.backoffs.lock().get(&owner.uid).copied().unwrap_or_default();
         let mut plan = plan(&job, &all, &counted, backoff, settled, now);
+        // No replacement can follow, and the job itself is deleted only after the last pod of its namespace.
+        if self.namespaces.get("", &owner.namespace).is_some_and(|namespace| namespace.attributes.deleting) {
+            plan.awaiting_retry.clear();
+        }
         *sync = Some(SyncLabels::new(&job, &plan, settled));
 
         let failure = self.work(key, &job, &owner, &mut plan, settled).await;
@@ -281,7 +289,8 @@ impl Controller {
         self.track(&mut job, &owner, &all, &counted, &plan, before, now).await?;
         self.backoffs.lock().insert(owner.uid.clone(), plan.backoff);
         failure?;
-        Ok(plan.again.into_iter().chain((!self.expectations.satisfied(key)).then_some(RECHECK)).min())
+        let waits = !self.expectations.satisfied(key) || !plan.awaiting_retry.is_empty();
+        Ok(plan.again.into_iter().chain(waits.then_some(RECHECK)).min())
     }
 
     /// Creates and deletes pods. Afterwards `plan` holds the active pods, and `finish` is cleared if finishing must
@@ -456,8 +465,12 @@ impl Controller {
                 }
             } else if (failed && !plan.awaiting_retry.contains(&uid)) || plan.finish.is_some() || deleting {
                 let known = bad.contains(&uid);
-                let counts =
-                    policy::failure_action(spec.pod_failure_policy.as_ref(), pod) != policy::Failure::Ignore;
+                let action = policy::failure_action(spec.pod_failure_policy.as_ref(), pod);
+                // It is the only record of the verdict until the status has it.
+                if matches!(action, policy::Failure::FailJob(_)) && plan.finish.is_none() && !deleting {
+                    continue;
+                }
+                let counts = action != policy::Failure::Ignore;
                 let ours = !indexed || plan::index_of(pod, completions).is_some();
                 if !known && counts && ours && (failed || failing) {
                     bad.push(uid);

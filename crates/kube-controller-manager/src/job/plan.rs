@@ -132,12 +132,12 @@ pub(super) fn plan(
         condition(&status, "SuccessCriteriaMet").or(condition(&status, "FailureTarget")).cloned();
     if finish.is_none() {
         let verdict =
-            pods_all.iter().filter(|p| policy::has_failed(&spec, p)).find_map(
-                |p| match policy::failure_action(failure_policy, p) {
+            pods_all.iter().filter(|p| has_finalizer(p) && policy::has_failed(&spec, p)).find_map(|p| {
+                match policy::failure_action(failure_policy, p) {
                     Failure::FailJob(message) => Some(message),
                     _ => None,
-                },
-            );
+                }
+            });
         finish = verdict.and_then(|message| target("PodFailurePolicy", &message));
     }
     if finish.is_none() {
@@ -483,5 +483,17 @@ mod tests {
     fn a_deadline_beyond_the_calendar_never_passes() {
         let j = job(json!({"activeDeadlineSeconds": i64::MAX}), json!({"startTime": "2025-12-31T23:59:00Z"}));
         assert_eq!(run(&j, &[]).work, Work::Create(vec![None]));
+    }
+
+    #[test]
+    fn the_failure_policy_ignores_pods_that_the_job_removed() {
+        let rule = json!({"action": "FailJob", "onPodConditions": [{"type": "Ready", "status": "False"}]});
+        let j = job(json!({"podFailurePolicy": {"rules": [rule]}}), json!({}));
+        let mut failed = pod("a", "Failed", None, 0);
+        let status = json!({"phase": "Failed", "conditions": [{"type": "Ready", "status": "False"}]});
+        failed.status = serde_json::from_value(status).unwrap();
+        assert_eq!(reason(&run(&j, &[failed.clone()])), Some("PodFailurePolicy"));
+        failed.metadata.finalizers = None;
+        assert_eq!(reason(&run(&j, &[failed])), None);
     }
 }

@@ -1,8 +1,9 @@
 //! The controller against an API server that the test plays.
 
+use k8s_openapi::api::core::v1::Namespace;
 use serde_json::{Value, json};
 
-use super::plan::FINALIZER;
+use super::plan::{FINALIZER, INDEX};
 use crate::support::fake_api::FakeApi;
 
 const POD: &str = "/api/v1/namespaces/default/pods/p";
@@ -75,4 +76,18 @@ async fn a_status_that_the_cache_lacks_does_not_run_a_completed_pod_again() {
     api.apply("jobs", &cached);
     api.next("POST /api/v1/namespaces/other/pods").await.accept().await;
     api.next("PUT /apis/batch/v1/namespaces/other/jobs/k/status").await;
+}
+
+#[tokio::test]
+async fn a_failed_index_does_not_hold_up_the_deletion_of_its_namespace() {
+    let (mut job, mut pod) = (job(), pod("Failed"));
+    job["spec"]["completionMode"] = json!("Indexed");
+    job["spec"]["backoffLimitPerIndex"] = json!(1);
+    pod["metadata"]["annotations"] = json!({INDEX: "0"});
+    let namespace = json!({"metadata": {"name": "default", "deletionTimestamp": "2026-01-01T00:00:00Z"}});
+    let api = FakeApi::with(vec![("namespaces", namespace), ("jobs", job), ("pods", pod)]).await;
+    api.ctx.client.informer::<Namespace>().synced().await;
+    tokio::spawn(super::run(api.ctx.clone()));
+    api.next(STATUS).await.accept().await;
+    expect_release(&api).await;
 }
