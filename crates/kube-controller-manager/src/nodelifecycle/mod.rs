@@ -23,7 +23,7 @@ use crate::support::errors::{ApiError, IgnoreNotFound};
 use crate::support::nodes::patch_node;
 use crate::support::pods;
 pub use zones::UnhealthyZones;
-use zones::{Change, Turn, Zones, zone_of};
+use zones::{Change, Standing, Turn, Zones, zone_of};
 
 /// Enough to keep up when many nodes register at once. Evictions have their own rate limit.
 const WORKERS: usize = 64;
@@ -131,12 +131,12 @@ impl Controller {
                 }
             }
         }
-        self.record_zone(&name, Some((zone_of(&node), plan::ready(&node) == "True")));
+        self.record_zone(&name, Some((zone_of(&node), Standing::of(&node))));
         self.queue.add(name);
     }
 
     /// Notes a node's zone and whether it is ready; `None` for a node that is gone.
-    fn record_zone(&self, node: &str, state: Option<(String, bool)>) {
+    fn record_zone(&self, node: &str, state: Option<(String, Standing)>) {
         let mut zones = self.zones.lock();
         let change = zones.set(node, state);
         if change != Change::Nothing {

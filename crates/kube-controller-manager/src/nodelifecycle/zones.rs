@@ -6,6 +6,8 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Node;
 use tokio::time::Instant;
 
+use super::plan;
+
 /// Fewer nodes than this that are not ready do not make a zone unhealthy, whatever their share is.
 const UNHEALTHY_MIN: usize = 3;
 /// Labels of a node's region and zone, each with its older name.
@@ -58,6 +60,29 @@ pub(super) struct Zone {
     last_eviction: Option<Instant>,
 }
 
+/// How a node counts for the health of its zone.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Standing {
+    Ready,
+    NotReady,
+    /// By the label `node.kubernetes.io/exclude-disruption`, as for a control plane that is ready while cut off from
+    /// all other nodes.
+    Excluded,
+}
+
+impl Standing {
+    pub(super) fn of(node: &Node) -> Standing {
+        let labels = node.metadata.labels.as_ref();
+        match plan::ready(node) {
+            _ if labels.is_some_and(|l| l.contains_key("node.kubernetes.io/exclude-disruption")) => {
+                Standing::Excluded
+            }
+            "True" => Standing::Ready,
+            _ => Standing::NotReady,
+        }
+    }
+}
+
 /// Whether pods may be evicted from a node.
 #[derive(Debug, PartialEq)]
 pub(super) enum Turn {
@@ -80,8 +105,8 @@ pub(super) struct Zones {
     /// Nodes per second in a healthy zone.
     rate: f32,
     unhealthy: UnhealthyZones,
-    /// The zone of each node, and whether the node is ready.
-    nodes: HashMap<String, (String, bool)>,
+    /// The zone and standing of each node.
+    nodes: HashMap<String, (String, Standing)>,
     zones: BTreeMap<String, Zone>,
 }
 
@@ -119,13 +144,17 @@ impl Zones {
         self.zones.values().map(|zone| self.interval(zone)).collect()
     }
 
-    fn count(&mut self, zone: &str, ready: bool) -> &mut usize {
+    fn count(&mut self, zone: &str, standing: Standing, change: isize) {
         let zone = self.zones.entry(zone.to_owned()).or_default();
-        if ready { &mut zone.ready } else { &mut zone.not_ready }
+        match standing {
+            Standing::Ready => zone.ready = zone.ready.saturating_add_signed(change),
+            Standing::NotReady => zone.not_ready = zone.not_ready.saturating_add_signed(change),
+            Standing::Excluded => {}
+        }
     }
 
     /// Notes a node's zone and whether it is ready; `None` for a node that is gone.
-    pub(super) fn set(&mut self, node: &str, state: Option<(String, bool)>) -> Change {
+    pub(super) fn set(&mut self, node: &str, state: Option<(String, Standing)>) -> Change {
         if self.nodes.get(node) == state.as_ref() {
             return Change::Nothing;
         }
@@ -135,11 +164,11 @@ impl Zones {
             None => self.nodes.remove(node),
         };
         // Empty zones are kept, so that rates can be compared zone by zone.
-        if let Some((zone, ready)) = old {
-            *self.count(&zone, ready) -= 1;
+        if let Some((zone, standing)) = old {
+            self.count(&zone, standing, -1);
         }
-        if let Some((zone, ready)) = state {
-            *self.count(&zone, ready) += 1;
+        if let Some((zone, standing)) = state {
+            self.count(&zone, standing, 1);
         }
         if before == self.intervals() { Change::Counts } else { Change::Rates }
     }
@@ -167,12 +196,16 @@ mod tests {
 
     use super::*;
 
+    fn standing(ready: bool) -> Standing {
+        if ready { Standing::Ready } else { Standing::NotReady }
+    }
+
     /// `(zone, ready, not ready)`; the nodes that are not ready are named `zone-0`, `zone-1`, …
     fn zones(counts: &[(&str, usize, usize)]) -> Zones {
         let mut zones = Zones::new(0.1, UnhealthyZones::default());
         for (zone, ready, not_ready) in counts {
             for i in 0..ready + not_ready {
-                zones.set(&format!("{zone}-{i}"), Some(((*zone).to_owned(), i >= *not_ready)));
+                zones.set(&format!("{zone}-{i}"), Some(((*zone).to_owned(), standing(i >= *not_ready))));
             }
         }
         zones
@@ -221,8 +254,9 @@ mod tests {
     #[test]
     fn a_node_update_reports_whether_it_affects_other_nodes() {
         let mut zones = zones(&[("a", 4, 2)]);
-        let mut set =
-            |node: &str, state: Option<bool>| zones.set(node, state.map(|ready| ("a".to_owned(), ready)));
+        let mut set = |node: &str, state: Option<bool>| {
+            zones.set(node, state.map(|ready| ("a".to_owned(), standing(ready))))
+        };
         assert_eq!(set("a-0", Some(false)), Change::Nothing);
         assert_eq!(set("a-2", Some(false)), Change::Counts);
         assert_eq!(set("a-3", Some(false)), Change::Rates);
@@ -244,5 +278,14 @@ mod tests {
             let node: Node = serde_json::from_value(json!({"metadata": {"labels": labels}})).unwrap();
             assert_eq!(zone_of(&node), want, "{labels}");
         }
+    }
+
+    #[test]
+    fn an_excluded_node_does_not_make_evictions_possible() {
+        let node = json!({"metadata": {"labels": {"node.kubernetes.io/exclude-disruption": ""}},
+            "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+        let mut zones = zones(&[("a", 0, 2)]);
+        zones.set("server", Some(("a".to_owned(), Standing::of(&serde_json::from_value(node).unwrap()))));
+        assert_eq!(zones.take_turn("a-0", Instant::now()), Turn::Halted);
     }
 }
