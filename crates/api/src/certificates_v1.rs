@@ -201,15 +201,7 @@ fn validate(request: &Value) -> Errors {
 
 fn parse_request(text: &str) -> Result<(), String> {
     let bytes = STANDARD.decode(text).map_err(|e| e.to_string())?;
-    let (_, pem) = x509_parser::pem::parse_x509_pem(&bytes)
-        .map_err(|_| "PEM block type must be CERTIFICATE REQUEST".to_owned())?;
-    if pem.label != "CERTIFICATE REQUEST" {
-        return Err("PEM block type must be CERTIFICATE REQUEST".to_owned());
-    }
-    use x509_parser::prelude::FromDer;
-    x509_parser::certification_request::X509CertificationRequest::from_der(&pem.contents)
-        .map(|_| ())
-        .map_err(|e| e.to_string())
+    x509::Request::parse(&bytes).and_then(|request| request.check_signature()).map_err(|e| e.to_string())
 }
 
 /// Validates a signer name such as `example.com/name`.

@@ -6,13 +6,12 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use k8s_openapi::NamespaceResourceScope;
-use kube::Api;
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use crate::cert_reload::{self, ReloadingConnection};
 use crate::{
-    EventRecorder, Informer, Informers, RawInformer, RemoteSource, Resource, Selection, WatchSource,
+    Api, EventRecorder, Informer, Informers, RawInformer, RemoteSource, Resource, Selection, WatchSource,
 };
 
 /// The retry interval for discovering whether a kind is served.

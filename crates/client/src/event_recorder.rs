@@ -15,6 +15,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::WriteSink;
 use crate::event_correlation::{Correlator, Occurrence, Verdict};
+use crate::path::escaped;
 
 /// By default this many events wait to be written; more are dropped.
 pub(crate) const QUEUE: usize = 1000;
@@ -149,13 +150,16 @@ impl Writer {
     async fn write(&mut self, record: Record) {
         let occurrence = occurrence(&record);
         let namespace = record.regarding.namespace.clone().unwrap_or_else(|| "default".to_owned());
-        let events = kube::core::Request::new(["/api/v1/namespaces/", &namespace, "/events"].concat());
+        let events =
+            kube::core::Request::new(["/api/v1/namespaces/", &escaped(&namespace), "/events"].concat());
         let message = match self.correlator.correlate(&occurrence, record.at) {
             Verdict::Drop => return,
             Verdict::Create { message } => message,
             Verdict::Count { name, count, message } => {
                 let patch = json!({"count": count, "message": message, "lastTimestamp": Time(whole_seconds(record.at))});
-                match self.send(events.patch(&name, &PatchParams::default(), &Patch::Strategic(patch))).await
+                match self
+                    .send(events.patch(&escaped(&name), &PatchParams::default(), &Patch::Strategic(patch)))
+                    .await
                 {
                     Ok(_) => return,
                     Err(kube::Error::Api(status)) if status.is_not_found() => {

@@ -4,6 +4,7 @@
 //! Components know nothing of the transport: in one process the informers are fed the API server's own bytes, over
 //! the network the same informers run on list and watch.
 
+mod api;
 mod cert_reload;
 mod client;
 mod connection;
@@ -13,6 +14,7 @@ mod informer;
 mod informers;
 pub mod kubeconfig;
 mod leader_election;
+pub mod path;
 mod projection;
 mod queue_metrics;
 mod remote;
@@ -24,6 +26,7 @@ mod source;
 mod work_queue;
 mod workers;
 
+pub use api::Api;
 pub use client::{Client, ClientError, WriteSink};
 pub use connection::connect;
 pub use event_recorder::{EventRecorder, EventType, reference, reference_to};

@@ -161,7 +161,7 @@ impl Reflector {
             }
             url.push_str(key);
             url.push('=');
-            percent_encode(value, &mut url);
+            url.push_str(&crate::path::query_value(value));
         }
         url
     }
@@ -284,13 +284,4 @@ fn pod_fields(pod: &Value) -> Vec<(&'static str, String)> {
 
 fn is_expired(status: &Status) -> bool {
     status.code == 410 || status.reason == "Expired" || status.reason == "Gone"
-}
-
-fn percent_encode(value: &str, out: &mut String) {
-    for byte in value.bytes() {
-        match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => out.push(byte as char),
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
 }

@@ -2,6 +2,10 @@
 
 use std::fmt;
 
+use apimachinery::selector::FieldSelector;
+
+use crate::path::{escaped, segment};
+
 /// A resource as it is addressed: `apps/v1 deployments`. The core group is "".
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Resource {
@@ -27,9 +31,18 @@ impl Resource {
 
     /// The path of the collection, in one namespace or over all.
     pub fn path(&self, namespace: Option<&str>) -> String {
-        let root = if self.group.is_empty() { "/api" } else { "/apis" };
-        let scope = namespace.map(|ns| format!("namespaces/{ns}/")).unwrap_or_default();
-        format!("{root}/{}/{scope}{}", self.api_version(), self.plural)
+        let root =
+            if self.group.is_empty() { "/api".to_owned() } else { format!("/apis/{}", escaped(&self.group)) };
+        let scope = namespace.map(|ns| format!("namespaces/{}/", escaped(ns))).unwrap_or_default();
+        format!("{root}/{}/{scope}{}", escaped(&self.version), escaped(&self.plural))
+    }
+
+    /// The path of one object; an error if no object can have these names.
+    pub fn object_path(&self, namespace: Option<&str>, name: &str) -> kube::Result<String> {
+        for part in namespace.into_iter().chain([self.version.as_str()]) {
+            segment(part)?;
+        }
+        Ok(format!("{}/{}", self.path(namespace), segment(name)?))
     }
 }
 
@@ -66,6 +79,11 @@ impl Selection {
         Selection { labels: Some(labels.into()), ..self }
     }
 
+    /// Only the object with this name.
+    pub fn with_name(self, name: &str) -> Selection {
+        self.with_fields(FieldSelector::equal("metadata.name", name).to_string())
+    }
+
     pub fn with_fields(self, fields: impl Into<String>) -> Selection {
         Selection { fields: Some(fields.into()), ..self }
     }
@@ -81,8 +99,15 @@ mod tests {
             ("", "v1", "pods", None, "/api/v1/pods"),
             ("", "v1", "pods", Some("a"), "/api/v1/namespaces/a/pods"),
             ("apps", "v1", "deployments", Some("a"), "/apis/apps/v1/namespaces/a/deployments"),
+            ("apps", "v1?x", "deployments", Some("a/b"), "/apis/apps/v1%3Fx/namespaces/a%2Fb/deployments"),
         ] {
             assert_eq!(Resource::new(group, version, plural).path(namespace), want);
         }
+    }
+
+    #[test]
+    fn a_name_adds_no_term_to_a_selector() {
+        let fields = Selection::all().with_name("a,type=b").fields.unwrap();
+        assert_eq!(FieldSelector::parse(&fields).unwrap(), FieldSelector::equal("metadata.name", "a,type=b"));
     }
 }

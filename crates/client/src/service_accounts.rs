@@ -8,14 +8,13 @@ use http::{HeaderValue, Request, header};
 use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestSpec};
 use k8s_openapi::api::core::v1::ServiceAccount;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use kube::Api;
 use kube::api::PostParams;
 use kube::client::Body;
 use kube::config::AuthInfo;
 use tokio::sync::Mutex;
 use tower::{BoxError, Service as _, ServiceExt as _};
 
-use crate::{Client, ClientError};
+use crate::{Api, Client, ClientError};
 
 const LIFETIME: Duration = Duration::from_secs(3600);
 /// A token is renewed when this much of its time is left.

@@ -30,8 +30,14 @@ where
             key = queue.next(), if running.len() < n => key,
         };
         let Some(key) = key else { break };
-        let sync = work(key.clone());
-        let sync = Box::pin(async move { sync.await.map_err(Into::into) });
+        // Many controllers plan before they return their future; a panic there is one key's failure, too.
+        let sync = std::panic::catch_unwind(AssertUnwindSafe(|| work(key.clone())));
+        let sync = Box::pin(async move {
+            match sync {
+                Ok(sync) => sync.await.map_err(Into::into),
+                Err(panic) => std::panic::resume_unwind(panic),
+            }
+        });
         running.spawn(process(queue.clone(), key, sync));
     }
     queue.close();
@@ -111,5 +117,19 @@ mod tests {
         })
         .await;
         assert_eq!(calls.load(Ordering::SeqCst), 4);
+    }
+
+    #[tokio::test]
+    async fn a_panic_while_planning_one_key_leaves_the_others_their_turn() {
+        let (queue, stop) = (WorkQueue::new(), CancellationToken::new());
+        queue.add("bad");
+        queue.add("good");
+        run_workers(queue, 1, stop.clone(), |key| {
+            assert_eq!(key, "good");
+            stop.cancel();
+            async { anyhow::Ok(None) }
+        })
+        .await;
+        assert!(stop.is_cancelled());
     }
 }

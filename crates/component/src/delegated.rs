@@ -22,11 +22,10 @@ pub struct User {
 
 /// The user in a verified client certificate.
 pub fn certificate_user(connection: &rustls::ServerConnection) -> Option<User> {
-    let certificate = connection.peer_certificates()?.first()?;
-    let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    let subject = certificate.subject();
-    let name = subject.iter_common_name().next()?.as_str().ok()?.to_owned();
-    let groups = subject.iter_organization().filter_map(|o| o.as_str().ok()).map(str::to_owned).collect();
+    let subject = x509::Subject::of_certificate(connection.peer_certificates()?.first()?).ok()?;
+    subject.uid().ok()?;
+    let name = Some(subject.common_name()).filter(|name| !name.is_empty())?.to_owned();
+    let groups = subject.organizations().chain(["system:authenticated"]).map(str::to_owned).collect();
     Some(User { name, groups })
 }
 

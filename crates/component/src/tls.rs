@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
-use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
@@ -87,19 +86,14 @@ impl Settings {
             }
         };
         let provider = Arc::new(transport::tls::provider(&self.cipher_suites).context("cipher suites")?);
-        let builder = rustls::ServerConfig::builder_with_provider(provider.clone())
+        let builder = rustls::ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(self.min_version.and_later())?;
         let builder = match &self.client_ca {
             Some(path) => {
-                let mut roots = rustls::RootCertStore::empty();
-                let authorities = CertificateDer::pem_file_iter(path);
-                for authority in authorities.with_context(|| format!("reading {}", path.display()))? {
-                    roots.add(authority?)?;
-                }
-                let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
-                    .allow_unauthenticated()
-                    .build()?;
-                builder.with_client_cert_verifier(verifier)
+                let reading = || format!("reading {}", path.display());
+                let bundle = std::fs::read(path).with_context(reading)?;
+                let authorities = x509::Authorities::from_pem(&bundle).with_context(reading)?;
+                builder.with_client_cert_verifier(Arc::new(x509::ClientVerifier::trusting(authorities)))
             }
             None => builder.with_no_client_auth(),
         };

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use client::{Client, Delta, Informer, WorkQueue};
+use client::{Api, Client, Delta, Informer, WorkQueue};
 use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node as ApiNode;
-use kube::api::{Api, Patch, PatchParams};
+use kube::api::{Patch, PatchParams};
 use tokio_util::sync::CancellationToken;
 
 use crate::backend::{self, Network};

@@ -494,8 +494,7 @@ impl ForCluster {
                 }
             })
         });
-        let reserved =
-            approver::Reserved { servers: vec![self.advertised], services: self.flags.service_cidr.clone() };
+        let reserved = approver::Reserved::new(&self.flags, self.advertised);
         components.keep_running("node-approver", move |shutdown| {
             approver::run(admin.clone(), reserved.clone(), shutdown)
         });

@@ -310,6 +310,7 @@ impl Provisioner {
 
     /// Calls a node's kubelet to create or delete a directory; returns its path.
     async fn directory(&self, method: &str, node: &str, name: &str) -> kube::Result<String> {
+        let (node, name) = (client::path::segment(node)?, client::path::segment(name)?);
         let uri = format!("/api/v1/nodes/{node}/proxy/localVolumes/{name}");
         let request = http::Request::builder().method(method).uri(uri).body(Vec::new());
         let answer: Value = self.ctx.client.kube().request(request.map_err(kube::Error::HttpError)?).await?;

@@ -9,7 +9,7 @@ use http::Request;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceCondition, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
-use kube::api::{Api, PostParams};
+use kube::api::PostParams;
 use serde::Deserialize;
 
 use crate::Context;
@@ -178,7 +178,7 @@ fn update_conditions(namespace: &mut Namespace, remains: &Remains, now: Timestam
 }
 
 async fn sync(ctx: &Context, name: &str) -> anyhow::Result<Option<Duration>> {
-    let api: Api<Namespace> = ctx.client.all();
+    let api = ctx.client.all::<Namespace>();
     let Some(mut namespace) = api.get_opt(name).await? else { return Ok(None) };
     let Some(deleted_at) = namespace.metadata.deletion_timestamp.clone() else { return Ok(None) };
     if namespace.status.as_ref().and_then(|s| s.phase.as_deref()) != Some("Terminating") {
@@ -341,8 +341,8 @@ async fn try_empty_resource(
     } else {
         futures::stream::iter(present)
             .map(|item| {
-                let path = format!("{path}/{}", item.name);
-                async move { delete(ctx, path).await.ignore_not_found() }
+                let path = resource.object_path(Some(namespace), &item.name);
+                async move { delete(ctx, path?).await.ignore_not_found() }
             })
             .buffer_unordered(CONCURRENCY)
             .try_collect::<Vec<_>>()

@@ -5,50 +5,38 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
 use parking_lot::Mutex;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::CryptoProvider;
-use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{
-    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme,
-};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, UnixTime};
+use x509::{Authorities, ClientVerifier};
 use x509_parser::prelude::FromDer;
 use x509_parser::revocation_list::CertificateRevocationList;
 
-use crate::trust::{self, Use, parsed};
-
 #[derive(Debug)]
 pub struct Clients {
-    usual: Arc<dyn ClientCertVerifier>,
-    authorities: Vec<CertificateDer<'static>>,
+    usual: ClientVerifier,
     revoked: Option<Revoked>,
 }
 
 impl Clients {
     /// Trusts the authorities in a file.
-    pub fn new(authorities: &Path, revoked: Option<&Path>, provider: Arc<CryptoProvider>) -> Result<Clients> {
+    pub fn new(authorities: &Path, revoked: Option<&Path>) -> Result<Clients> {
         let read = || format!("read {}", authorities.display());
-        let certificates: Vec<CertificateDer<'static>> = CertificateDer::pem_file_iter(authorities)
-            .with_context(read)?
-            .collect::<Result<_, _>>()
-            .with_context(read)?;
-        ensure!(!certificates.is_empty(), "{} holds no certificate", authorities.display());
-        let mut roots = RootCertStore::empty();
-        for certificate in &certificates {
-            roots.add(certificate.clone()).with_context(read)?;
-        }
-        let usual = WebPkiClientVerifier::builder_with_provider(roots.into(), provider)
-            .build()
-            .with_context(|| format!("use {} for client certificates", authorities.display()))?;
+        let bundle = std::fs::read(authorities).with_context(read)?;
+        ensure!(
+            CertificateDer::pem_slice_iter(&bundle).next().is_some(),
+            "{} holds no certificate",
+            authorities.display()
+        );
+        let usual = ClientVerifier::trusting(Authorities::from_pem(&bundle).with_context(read)?);
         let revoked = revoked.map(Revoked::open).transpose()?;
-        Ok(Clients { usual, authorities: certificates, revoked })
+        Ok(Clients { usual, revoked })
     }
 }
 
@@ -63,11 +51,7 @@ impl ClientCertVerifier for Clients {
         between: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if let Err(error) = self.usual.verify_client_cert(shown, between, now)
-            && !trust::is_trusted_authority(shown, between, &self.authorities, now, Use::Client)
-        {
-            return Err(error);
-        }
+        self.usual.verify_client_cert(shown, between, now)?;
         if let Some(revoked) = &self.revoked {
             revoked.check(std::iter::once(shown).chain(between))?;
         }
@@ -125,7 +109,9 @@ impl Revoked {
             *held = (now, numbers);
         }
         let is_revoked = |certificate: &CertificateDer<'_>| {
-            parsed(certificate).is_none_or(|parsed| held.1.contains(significant(parsed.raw_serial())))
+            x509_parser::parse_x509_certificate(certificate)
+                .ok()
+                .is_none_or(|(_, parsed)| held.1.contains(significant(parsed.raw_serial())))
         };
         match certificates.any(is_revoked) {
             true => Err(CertificateError::Revoked.into()),
@@ -200,8 +186,8 @@ mod tests {
 
         let path = directory.path().join("ca");
         std::fs::write(&path, root_certificate.pem()).unwrap();
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let clients = Clients::new(&path, None, provider.clone()).unwrap();
+        let clients = Clients::new(&path, None).unwrap();
+        assert!(clients.client_auth_mandatory());
         let between = [middle_certificate.der().clone()];
         for (name, certificate, accepted) in [
             ("the authority itself", &root_certificate, true),
@@ -235,7 +221,7 @@ mod tests {
         };
         let list = directory.path().join("crl");
         std::fs::write(&list, revoke(4).pem().unwrap()).unwrap();
-        let clients = Clients::new(&path, Some(&list), provider.clone()).unwrap();
+        let clients = Clients::new(&path, Some(&list)).unwrap();
         let accepts = |certificate: &rcgen::Certificate| {
             clients.verify_client_cert(certificate.der(), &[], UnixTime::now()).is_ok()
         };
@@ -246,6 +232,6 @@ mod tests {
         assert_eq!((accepts(&usual), accepts(&direct)), (true, false), "the list was replaced");
         std::fs::remove_file(&list).unwrap();
         assert!(!accepts(&usual), "certificates are refused without the list");
-        assert!(Clients::new(&path, Some(&path), provider).is_err(), "a certificate is no list");
+        assert!(Clients::new(&path, Some(&path)).is_err(), "a certificate is no list");
     }
 }

@@ -33,7 +33,7 @@ struct Verifiers {
 impl Verifiers {
     fn read(path: &Path) -> anyhow::Result<Arc<Verifiers>> {
         let (pem, provider) = (std::fs::read(path).unwrap_or_default(), Arc::new(default_provider()));
-        let callers = Clients::new(path, None, provider.clone())?;
+        let callers = Clients::new(path, None)?;
         let called =
             WebPkiServerVerifier::builder_with_provider(authorities(path)?.into(), provider).build()?;
         Ok(Arc::new(Verifiers { pem, callers, called }))

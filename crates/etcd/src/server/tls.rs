@@ -42,11 +42,10 @@ pub fn config(tls: &Tls, access: &Access) -> Result<rustls::ServerConfig> {
         "--cipher-suites applies to TLS 1.2, which --tls-min-version rules out"
     );
     let provider = Arc::new(provider(&access.cipher_suites)?);
-    let builder =
-        rustls::ServerConfig::builder_with_provider(provider.clone()).with_protocol_versions(&versions)?;
+    let builder = rustls::ServerConfig::builder_with_provider(provider).with_protocol_versions(&versions)?;
     let builder = match &tls.client_ca {
         Some(path) => {
-            let clients = Clients::new(path, access.revoked.as_deref(), provider)?;
+            let clients = Clients::new(path, access.revoked.as_deref())?;
             builder.with_client_cert_verifier(Arc::new(clients))
         }
         None => builder.with_no_client_auth(),
@@ -157,8 +156,8 @@ impl ServerCertVerifier for AcceptAnyCertificate {
 
 /// The common name of a certificate.
 pub fn common_name(certificate: &[u8]) -> Option<Arc<str>> {
-    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).ok()?;
-    parsed.subject().iter_common_name().next().and_then(|name| name.as_str().ok()).map(Arc::from)
+    let subject = x509::Subject::of_certificate(certificate).ok()?;
+    Some(subject.common_name()).filter(|name| !name.is_empty()).map(Arc::from)
 }
 
 /// A certificate that is read again when its files change.

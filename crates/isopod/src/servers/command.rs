@@ -1,8 +1,9 @@
 //! `isopod server remove`, and the list of servers in `isopod status`.
 
 use anyhow::{Context, Result, bail};
+use client::Api;
 use k8s_openapi::api::core::v1::Node;
-use kube::api::{Api, DeleteParams};
+use kube::api::DeleteParams;
 
 use super::members::{PATH, Removal, Server};
 use crate::output::print_line;

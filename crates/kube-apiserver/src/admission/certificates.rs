@@ -5,31 +5,17 @@ use apimachinery::status::Status;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
-use x509_parser::certification_request::X509CertificationRequest;
-use x509_parser::prelude::FromDer;
+use x509::Subject;
 
 use super::{Context, creates, refuse, writes};
 use crate::interfaces::{AdmissionRequest, Operation, RequestInfo};
 
 const GROUP: &str = "certificates.k8s.io";
 
-/// The user that a certificate is requested for.
-pub(super) struct Subject {
-    pub common_name: String,
-    pub organizations: Vec<String>,
-}
-
-/// Reads the PEM request inside a CertificateSigningRequest.
+/// The user that a CertificateSigningRequest asks a certificate for.
 pub(super) fn subject(object: &Value) -> Option<Subject> {
     let pem = STANDARD.decode(object["spec"]["request"].as_str()?).ok()?;
-    let (_, block) = x509_parser::pem::parse_x509_pem(&pem).ok()?;
-    let (_, request) = X509CertificationRequest::from_der(&block.contents).ok()?;
-    let subject = &request.certification_request_info.subject;
-    let text = |a: &x509_parser::x509::AttributeTypeAndValue<'_>| a.as_str().unwrap_or_default().to_owned();
-    Some(Subject {
-        common_name: subject.iter_common_name().last().map(text).unwrap_or_default(),
-        organizations: subject.iter_organization().map(text).collect(),
-    })
+    Some(x509::Request::parse(&pem).ok()?.subject)
 }
 
 /// Whether the user has a verb on a signer: by its name or by its domain.
@@ -77,14 +63,9 @@ pub(super) fn signing(context: &Context, request: &mut AdmissionRequest<'_>) -> 
         return Ok(());
     }
     let old = request.old_object.unwrap_or(&Value::Null);
-    let failed = |v: &Value| {
-        super::items(&v["status"], "conditions")
-            .filter(|c| c["type"] == "Failed")
-            .cloned()
-            .collect::<Vec<_>>()
-    };
-    let changed = request.object["status"]["certificate"] != old["status"]["certificate"]
-        || failed(request.object) != failed(old);
+    let changed = ["certificate", "conditions"]
+        .iter()
+        .any(|name| request.object["status"][name] != old["status"][name]);
     if !changed {
         return Ok(());
     }
@@ -105,7 +86,7 @@ pub(super) fn subject_restriction(_: &Context, request: &mut AdmissionRequest<'_
         return Err(refuse(request, "failed to parse CSR: PEM block type must be CERTIFICATE REQUEST"));
     };
     let masters = apimachinery::user::SYSTEM_MASTERS;
-    if subject.organizations.iter().any(|o| o == masters) {
+    if subject.organizations().any(|o| o == masters) {
         return Err(refuse(request, format!("use of {CLIENT} signer with {masters} group is not allowed")));
     }
     Ok(())
@@ -116,7 +97,11 @@ pub(super) fn attest(context: &Context, request: &mut AdmissionRequest<'_>) -> R
         return Ok(());
     }
     let signer = signer(request.object);
-    let unchanged = request.old_object.is_some_and(|old| old["spec"] == request.object["spec"]);
+    // Pods select bundles by their labels, so only the garbage collector's fields are free to change.
+    let attested = ["/spec", "/metadata/labels", "/metadata/annotations"];
+    let unchanged = request
+        .old_object
+        .is_some_and(|old| attested.iter().all(|at| old.pointer(at) == request.object.pointer(at)));
     if signer.is_empty() || unchanged || may(context, request, "attest", &signer) {
         return Ok(());
     }
@@ -135,7 +120,8 @@ mod tests {
     #[test]
     fn client_csrs_for_system_masters_are_rejected() {
         let context = context(&Arc::new(FakeObjects::default()));
-        for (organization, want) in [("dev", true), ("system:masters", false)] {
+        let wide = rcgen::DnValue::BmpString("system:masters".try_into().unwrap());
+        for (organization, want) in [("dev".into(), true), ("system:masters".into(), false), (wide, false)] {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, "x");
             params.distinguished_name.push(DnType::OrganizationName, organization);
@@ -164,5 +150,22 @@ mod tests {
             request.old = Some(object);
             assert_eq!(request.with(|r| approval(&context, r)).is_ok(), want);
         }
+    }
+
+    #[test]
+    fn conditions_and_labels_change_only_with_a_verb_on_the_signer() {
+        let context = context(&Arc::new(FakeObjects::default()));
+        let old = json!({"metadata": {"name": "c"}, "spec": {"signerName": "example.com/a"}, "status": {}});
+        let update = |resource, subresource, [part, field]: [&str; 2], value: Value| {
+            let mut request = Request::create(GROUP, resource, old.clone());
+            (request.operation, request.subresource) = (Operation::Update, subresource);
+            request.old = Some(old.clone());
+            request.object[part][field] = value;
+            request.with(|r| signing(&context, r).and(attest(&context, r))).is_ok()
+        };
+        let conditions = json!([{"type": "Reviewed", "status": "True"}]);
+        assert!(!update("certificatesigningrequests", "status", ["status", "conditions"], conditions));
+        assert!(!update("clustertrustbundles", "", ["metadata", "labels"], json!({"live": "true"})));
+        assert!(update("clustertrustbundles", "", ["metadata", "finalizers"], json!(["orphan"])));
     }
 }

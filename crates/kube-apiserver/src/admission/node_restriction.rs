@@ -367,7 +367,7 @@ fn certificate_request(node: &str, request: &AdmissionRequest<'_>) -> Result<(),
     let Some(subject) = super::certificates::subject(request.object) else {
         return Err(refuse(request, "unable to parse csr: the request is not a PEM certificate request"));
     };
-    if subject.common_name != format!("system:node:{node}") {
+    if subject.common_name() != format!("system:node:{node}") {
         return Err(refuse(request, format!("can only create a node CSR with CN=system:node:{node}")));
     }
     Ok(())

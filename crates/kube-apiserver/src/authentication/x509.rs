@@ -6,51 +6,32 @@ use std::sync::Arc;
 use apimachinery::clock::Clock;
 use apimachinery::user::UserInfo;
 use parking_lot::Mutex;
-use rustls::server::WebPkiClientVerifier;
-use rustls::server::danger::ClientCertVerifier;
-use rustls::{DistinguishedName, RootCertStore};
-use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, UnixTime};
-use x509_parser::prelude::{FromDer, X509Certificate};
+use rustls::DistinguishedName;
+use x509::{Authorities, Purpose, Subject};
 
 use crate::metrics::{Families, Timer};
 
 /// How many verified leaves are cached; the cache is cleared when it is full.
 const CACHE_ENTRIES_MAX: usize = 4096;
-const UID_OID: &str = "1.3.6.1.4.1.57683.2";
 
 /// The subjects of the certificates in CA bundles.
 pub fn subjects<'a>(bundles: impl Iterator<Item = &'a [u8]>) -> Vec<DistinguishedName> {
-    let mut roots = RootCertStore::empty();
-    // Invalid certificates are reported where the bundle is used for verification.
-    roots.add_parsable_certificates(bundles.flat_map(CertificateDer::pem_slice_iter).flatten());
-    roots.subjects()
+    // Invalid bundles are reported where they are used for verification.
+    bundles.flat_map(Authorities::from_pem).flat_map(|authorities| authorities.subjects()).collect()
 }
 
 /// Verifies chains against one CA bundle.
-pub struct Verifier(Arc<dyn ClientCertVerifier>);
+pub struct Verifier(Authorities);
 
 impl Verifier {
     pub fn new(ca_pem: &[u8]) -> anyhow::Result<Verifier> {
-        let mut roots = RootCertStore::empty();
-        for certificate in CertificateDer::pem_slice_iter(ca_pem) {
-            roots.add(certificate?)?;
-        }
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
-        Ok(Verifier(verifier))
+        Ok(Verifier(Authorities::from_pem(ca_pem)?))
     }
 
-    pub fn verify(&self, chain: &[Vec<u8>], clock: &Clock) -> Result<(), String> {
-        let (leaf, rest) = chain.split_first().ok_or("no certificate")?;
-        let intermediates: Vec<CertificateDer<'_>> =
-            rest.iter().map(|c| CertificateDer::from(c.as_slice())).collect();
-        let now = clock.now().as_second().max(0).unsigned_abs();
-        let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(now));
-        self.0
-            .verify_client_cert(&CertificateDer::from(leaf.as_slice()), &intermediates, now)
-            .map(|_| ())
-            .map_err(|e| e.to_string())
+    /// Returns when the chain expires (Unix seconds).
+    pub fn verify(&self, chain: &[Vec<u8>], clock: &Clock) -> Result<i64, x509::Error> {
+        let (leaf, intermediates) = chain.split_first().ok_or(x509::Error::NoCertificate)?;
+        self.0.verify(leaf, intermediates, Purpose::Client, clock.now().as_second())
     }
 }
 
@@ -95,8 +76,8 @@ impl ClientCertificates {
             self.observe_expiry(known.expires - now);
             return Ok(known.user.clone());
         }
-        self.verifier.verify(chain, &self.clock)?;
-        let (user, expires) = read(leaf, &fingerprint(leaf))?;
+        let expires = self.verifier.verify(chain, &self.clock).map_err(|e| e.to_string())?;
+        let user = read(leaf, &fingerprint(leaf)).map_err(|e| e.to_string())?;
         self.observe_expiry(expires - now);
         let mut cache = self.cache.lock();
         if cache.len() >= CACHE_ENTRIES_MAX {
@@ -118,19 +99,14 @@ fn fingerprint(der: &[u8]) -> [u8; 32] {
     sha2::Sha256::digest(der).into()
 }
 
-/// The user a certificate names, and its expiry (Unix seconds).
-fn read(leaf: &[u8], fingerprint: &[u8; 32]) -> Result<(UserInfo, i64), String> {
-    let (_, certificate) = X509Certificate::from_der(leaf).map_err(|e| e.to_string())?;
-    let subject = certificate.subject();
-    let text = |a: &x509_parser::x509::AttributeTypeAndValue<'_>| a.as_str().unwrap_or_default().to_owned();
-    let name = subject.iter_common_name().last().map(text).filter(|n| !n.is_empty());
-    let name = name.ok_or("the certificate has no common name")?;
-    let groups = subject.iter_organization().map(text).collect();
-    let uid = subject
-        .iter_attributes()
-        .find(|a| a.attr_type().to_id_string() == UID_OID)
-        .map(text)
-        .unwrap_or_default();
+/// The user a certificate names.
+fn read(leaf: &[u8], fingerprint: &[u8; 32]) -> Result<UserInfo, x509::Error> {
+    let subject = Subject::of_certificate(leaf)?;
+    let (name, uid) = (subject.common_name().to_owned(), subject.uid()?.to_owned());
+    if name.is_empty() {
+        return Err(x509::Error::Malformed("subject: it has no common name"));
+    }
+    let groups = subject.organizations().map(str::to_owned).collect();
     let mut hex = String::with_capacity(64);
     for byte in fingerprint {
         use std::fmt::Write as _;
@@ -140,13 +116,12 @@ fn read(leaf: &[u8], fingerprint: &[u8; 32]) -> Result<(UserInfo, i64), String> 
         "authentication.kubernetes.io/credential-id".to_owned(),
         vec![format!("X509SHA256={hex}")],
     )]);
-    Ok((UserInfo { name, uid, groups, extra }, certificate.validity().not_after.timestamp()))
+    Ok(UserInfo { name, uid, groups, extra })
 }
 
 /// A certificate's common name.
 pub fn common_name(leaf: &[u8]) -> Option<String> {
-    let (_, certificate) = X509Certificate::from_der(leaf).ok()?;
-    certificate.subject().iter_common_name().last()?.as_str().ok().map(str::to_owned)
+    Some(Subject::of_certificate(leaf).ok()?.common_name().to_owned())
 }
 
 #[cfg(test)]

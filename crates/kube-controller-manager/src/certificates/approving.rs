@@ -5,8 +5,9 @@ use std::time::Duration;
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec};
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
 use kube::api::PostParams;
+use x509::Request;
 
-use super::request::Request;
+use super::request::fits;
 use super::{CLIENT_KUBELET, has_condition, is_issued};
 use crate::Context;
 use crate::support::errors::IgnoreNotFound;
@@ -29,10 +30,10 @@ fn kinds(csr: &CertificateSigningRequest) -> Vec<(&'static str, &'static str)> {
     }
     let Ok(request) = Request::parse(&csr.spec.request.0) else { return Vec::new() };
     let usages = csr.spec.usages.clone().unwrap_or_default();
-    if !matches!(request.fits(CLIENT_KUBELET, &usages), Some(Ok(()))) {
+    if request.ambiguity().is_some() || !matches!(fits(&request, CLIENT_KUBELET, &usages), Some(Ok(()))) {
         return Vec::new();
     }
-    let own = csr.spec.username.as_deref() == Some(&request.common_name);
+    let own = csr.spec.username.as_deref() == Some(request.subject.common_name());
     KINDS.into_iter().filter(|(kind, _)| own || *kind == "nodeclient").collect()
 }
 

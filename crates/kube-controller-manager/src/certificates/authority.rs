@@ -7,11 +7,10 @@ use jiff::Timestamp;
 use rcgen::{KeyPair, SigningKey as _};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use x509::Request;
+use x509::der::{self, extension, oid, positive, sequence, tlv};
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::prelude::{FromDer, X509Certificate};
-
-use super::der::{self, extension, oid, positive, sequence, tlv};
-use super::request::Request;
 
 /// Certificates are backdated by this much to tolerate clock skew; short-lived ones still get their full duration.
 const BACKDATE: Duration = Duration::from_secs(5 * 60);
@@ -74,7 +73,7 @@ impl Authority {
             &self.algorithm,
             &self.subject,
             &sequence(&[&der::time(not_before), &der::time(not_after)]),
-            &request.subject,
+            &request.subject.issued(),
             &request.public_key,
             &tlv(0xa3, &tlv(der::SEQUENCE, &extensions)),
         ]);
@@ -112,8 +111,9 @@ impl Authority {
         if !self.key_id.is_empty() {
             out.push(extension(&[2, 5, 29, 35], false, &sequence(&[&tlv(0x80, &self.key_id)])));
         }
-        if let Some((critical, names)) = &request.names {
-            out.push(extension(&[2, 5, 29, 17], *critical, names));
+        if let Some(names) = request.names.issued() {
+            // RFC 5280: critical if they are all that names the holder.
+            out.push(extension(&[2, 5, 29, 17], request.subject.issued() == sequence(&[]), &names));
         }
         Ok(out)
     }
@@ -215,6 +215,7 @@ fn extended_usage(usage: &str) -> Option<&'static [u64]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::certificates::request::fits;
     use crate::certificates::{CLIENT_KUBELET, KUBELET_SERVING};
     use rcgen::{CertificateParams, DnType, IsCa, SanType};
 
@@ -227,6 +228,9 @@ mod tests {
             params.distinguished_name.push(DnType::OrganizationName, *organization);
         }
         params.subject_alt_names = names;
+        // No certificate gets these.
+        params.distinguished_name.push(DnType::CustomDnType(vec![1, 3, 6, 1, 4, 1, 57683, 2]), "uid");
+        params.key_usages = vec![rcgen::KeyUsagePurpose::KeyCertSign];
         Request::parse(params.serialize_request(&key).unwrap().pem().unwrap().as_bytes()).unwrap()
     }
 
@@ -250,7 +254,7 @@ mod tests {
         let pem = authority.sign(&request, &usages, Some(day * 400), day * 365, now).unwrap();
         let (_, block) = x509_parser::pem::parse_x509_pem(&pem).unwrap();
         let certificate = block.parse_x509().unwrap();
-        assert_eq!(certificate.subject().to_string(), "CN=system:node:n, O=system:nodes");
+        assert_eq!(certificate.subject().to_string(), "O=system:nodes, CN=system:node:n");
         assert_eq!(certificate.issuer(), ca_subject(&ca.pem()).subject());
         assert_eq!(certificate.validity().not_before.timestamp(), now.as_second() - 300);
         assert_eq!(certificate.validity().not_after.timestamp(), now.as_second() - 300 + 365 * 24 * 3600);
@@ -337,9 +341,9 @@ mod tests {
             ),
             (super::super::LEGACY, "x", "y", name(), &server, ""),
         ] {
-            let got = request(common_name, &[organization], names).fits(signer, &usages(list)).unwrap();
+            let got = fits(&request(common_name, &[organization], names), signer, &usages(list)).unwrap();
             assert_eq!(got.err().unwrap_or_default(), want, "{signer} {common_name} {organization}");
         }
-        assert!(request("x", &["y"], vec![]).fits("example.com/other", &[]).is_none());
+        assert!(fits(&request("x", &["y"], vec![]), "example.com/other", &[]).is_none());
     }
 }

@@ -3,7 +3,6 @@
 pub(crate) mod approving;
 mod authority;
 pub(crate) mod cleaner;
-mod der;
 mod request;
 pub(crate) mod signers;
 pub(crate) mod signing;

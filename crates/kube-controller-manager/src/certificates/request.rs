@@ -1,114 +1,56 @@
-//! Parses certificate requests (PKCS #10) and validates them for the kubernetes.io signers.
+//! What the kubernetes.io signers demand of a request.
 
-use anyhow::Context as _;
-use x509_parser::certification_request::X509CertificationRequest;
-use x509_parser::extensions::{GeneralName, ParsedExtension};
-use x509_parser::prelude::{FromDer, ParsedCriAttribute};
+use x509::Request;
 
 use super::{CLIENT, CLIENT_KUBELET, KUBELET_SERVING, LEGACY};
 
-/// A parsed certificate request.
-#[derive(Debug, Default)]
-pub struct Request {
-    pub common_name: String,
-    pub organizations: Vec<String>,
-    /// Raw bytes, copied from the request.
-    pub subject: Vec<u8>,
-    pub public_key: Vec<u8>,
-    /// The extension with alternative names: whether it is critical, and its value.
-    pub names: Option<(bool, Vec<u8>)>,
-    dns: usize,
-    ips: usize,
-    emails: usize,
-    uris: usize,
+/// Validates the request and usages for a signer; `None` for unknown signers.
+pub fn fits(request: &Request, signer: &str, usages: &[String]) -> Option<Result<(), String>> {
+    let fits = match signer {
+        KUBELET_SERVING => kubelet_serving(request, usages),
+        CLIENT_KUBELET => kubelet_client(request, usages),
+        CLIENT => client_usages(usages),
+        LEGACY => Ok(()),
+        _ => return None,
+    };
+    Some(fits.and_then(|()| request.check_signature().map_err(|why| why.to_string())))
 }
 
-impl Request {
-    pub fn parse(pem: &[u8]) -> anyhow::Result<Request> {
-        let (_, block) =
-            x509_parser::pem::parse_x509_pem(pem).context("PEM block type must be CERTIFICATE REQUEST")?;
-        anyhow::ensure!(block.label == "CERTIFICATE REQUEST", "PEM block type must be CERTIFICATE REQUEST");
-        let (_, request) =
-            X509CertificationRequest::from_der(&block.contents).context("not a certificate request")?;
-        let info = &request.certification_request_info;
-        let text =
-            |a: &x509_parser::x509::AttributeTypeAndValue<'_>| a.as_str().unwrap_or_default().to_owned();
-        let mut out = Request {
-            common_name: info.subject.iter_common_name().last().map(text).unwrap_or_default(),
-            organizations: info.subject.iter_organization().map(text).collect(),
-            subject: info.subject.as_raw().to_vec(),
-            public_key: info.subject_pki.raw.to_vec(),
-            ..Request::default()
-        };
-        for attribute in info.iter_attributes() {
-            let ParsedCriAttribute::ExtensionRequest(requested) = attribute.parsed_attribute() else {
-                continue;
-            };
-            for extension in &requested.extensions {
-                let ParsedExtension::SubjectAlternativeName(names) = extension.parsed_extension() else {
-                    continue;
-                };
-                out.names = Some((extension.critical, extension.value.to_vec()));
-                for name in &names.general_names {
-                    match name {
-                        GeneralName::DNSName(_) => out.dns += 1,
-                        GeneralName::IPAddress(_) => out.ips += 1,
-                        GeneralName::RFC822Name(_) => out.emails += 1,
-                        GeneralName::URI(_) => out.uris += 1,
-                        _ => {}
-                    }
-                }
-            }
-        }
-        Ok(out)
+fn of_node(request: &Request) -> Result<(), String> {
+    if !request.subject.organizations().eq(["system:nodes"]) {
+        return Err("subject organization is not system:nodes".into());
     }
+    Ok(())
+}
 
-    /// Validates the request and usages for a signer; `None` for unknown signers.
-    pub fn fits(&self, signer: &str, usages: &[String]) -> Option<Result<(), String>> {
-        Some(match signer {
-            KUBELET_SERVING => self.kubelet_serving(usages),
-            CLIENT_KUBELET => self.kubelet_client(usages),
-            CLIENT => client_usages(usages),
-            LEGACY => Ok(()),
-            _ => return None,
-        })
+fn named_as_node(request: &Request) -> Result<(), String> {
+    if !request.subject.common_name().starts_with("system:node:") {
+        return Err("subject common name does not begin with system:node:".into());
     }
+    Ok(())
+}
 
-    fn of_node(&self) -> Result<(), String> {
-        if self.organizations != ["system:nodes"] {
-            return Err("subject organization is not system:nodes".into());
-        }
-        Ok(())
+fn kubelet_serving(request: &Request, usages: &[String]) -> Result<(), String> {
+    let names = &request.names;
+    of_node(request)?;
+    if names.dns.is_empty() && names.addresses.is_empty() {
+        return Err("DNS or IP subjectAltName is required".into());
     }
+    none(names.emails.len(), "Email")?;
+    none(names.uris.len(), "URI")?;
+    exactly(usages, "server auth")?;
+    named_as_node(request)
+}
 
-    fn named_as_node(&self) -> Result<(), String> {
-        if !self.common_name.starts_with("system:node:") {
-            return Err("subject common name does not begin with system:node:".into());
-        }
-        Ok(())
-    }
-
-    fn kubelet_serving(&self, usages: &[String]) -> Result<(), String> {
-        self.of_node()?;
-        if self.dns == 0 && self.ips == 0 {
-            return Err("DNS or IP subjectAltName is required".into());
-        }
-        for (count, what) in [(self.emails, "Email"), (self.uris, "URI")] {
-            none(count, what)?;
-        }
-        exactly(usages, "server auth")?;
-        self.named_as_node()
-    }
-
-    fn kubelet_client(&self, usages: &[String]) -> Result<(), String> {
-        self.of_node()?;
-        for (count, what) in [(self.dns, "DNS"), (self.emails, "Email"), (self.ips, "IP"), (self.uris, "URI")]
-        {
-            none(count, what)?;
-        }
-        self.named_as_node()?;
-        exactly(usages, "client auth")
-    }
+fn kubelet_client(request: &Request, usages: &[String]) -> Result<(), String> {
+    let names = &request.names;
+    of_node(request)?;
+    none(names.dns.len(), "DNS")?;
+    none(names.emails.len(), "Email")?;
+    none(names.addresses.len(), "IP")?;
+    none(names.uris.len(), "URI")?;
+    named_as_node(request)?;
+    exactly(usages, "client auth")
 }
 
 fn none(count: usize, what: &str) -> Result<(), String> {

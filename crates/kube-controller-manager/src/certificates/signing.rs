@@ -7,9 +7,10 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::api::PostParams;
+use x509::Request;
 
 use super::authority::Authority;
-use super::request::Request;
+use super::request::fits;
 use super::signers::Signers;
 use super::{has_condition, is_issued};
 use crate::Context;
@@ -56,7 +57,7 @@ async fn sign(
     };
     let now = ctx.clock.now();
     let status = csr.status.get_or_insert_default();
-    match request.fits(&csr.spec.signer_name, &usages) {
+    match fits(&request, &csr.spec.signer_name, &usages) {
         None => return Ok(None),
         Some(Err(why)) => {
             status.conditions.get_or_insert_default().push(CertificateSigningRequestCondition {

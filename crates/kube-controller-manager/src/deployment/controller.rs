@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use client::{Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
+use client::{Api, Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentStatus, ReplicaSet, ReplicaSetSpec};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector as MetaSelector, ObjectMeta};
-use kube::Api;
 use kube::api::PostParams;
 
 use super::math::{self, Size, Targets};

@@ -304,7 +304,7 @@ impl Controller {
         let of = |r: &crate::support::discovery::Discovered| r.resource.group == group && r.kind == kind;
         let Some(found) = found.resources.into_iter().find(of) else { return Ok(None) };
         let resource = Resource { version: version.to_owned(), ..found.resource };
-        let path = format!("{}/{name}/scale", resource.path(Some(namespace)));
+        let path = resource.object_path(Some(namespace), name)? + "/scale";
         let request = http::Request::get(path).body(Vec::new())?;
         let scale = kube.request::<serde_json::Value>(request).await.ignore_not_found()?;
         let scale = scale.filter(|scale| scale["metadata"]["uid"] == *owner.uid);

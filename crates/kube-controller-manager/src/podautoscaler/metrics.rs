@@ -85,16 +85,14 @@ async fn get<T: DeserializeOwned>(
     let mut uri = path.to_owned();
     for (i, (key, value)) in query.iter().filter(|(_, value)| !value.is_empty()).enumerate() {
         uri += if i == 0 { "?" } else { "&" };
-        uri += &format!("{key}={}", escape(value));
+        uri += &format!("{key}={}", client::path::query_value(value));
     }
     let request = http::Request::get(uri).body(Vec::new()).map_err(|e| e.to_string())?;
     kube.request(request).await.map_err(|e| message(&e))
 }
 
-/// Percent-encodes a URL component.
-fn escape(text: &str) -> String {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-._~".contains(&b);
-    text.bytes().map(|b| if plain(b) { char::from(b).to_string() } else { format!("%{b:02X}") }).collect()
+fn segment(name: &str) -> Result<String, String> {
+    client::path::segment(name).map_err(|e| message(&e))
 }
 
 /// The use of a resource by each pod, or by one container of each.
@@ -163,7 +161,7 @@ pub async fn pods(
     metric_selector: &str,
 ) -> Result<Samples, String> {
     let list: Result<List<MetricValue>, String> = async {
-        let path = format!("{}/namespaces/{namespace}/pods/*/{}", custom_root(kube).await?, escape(metric));
+        let path = format!("{}/namespaces/{namespace}/pods/*/{}", custom_root(kube).await?, segment(metric)?);
         get(kube, &path, &[("labelSelector", selector), ("metricLabelSelector", metric_selector)]).await
     }
     .await;
@@ -190,11 +188,11 @@ pub async fn object(
 ) -> Result<i64, String> {
     let found: Result<List<MetricValue>, String> = async {
         let root = custom_root(kube).await?;
-        let metric = escape(metric);
+        let metric = segment(metric)?;
         // Metrics of a namespace itself have a different path from those of objects in it.
         let path = match resource {
             "namespaces" => format!("{root}/namespaces/{namespace}/metrics/{metric}"),
-            _ => format!("{root}/namespaces/{namespace}/{resource}/{}/{metric}", escape(name)),
+            _ => format!("{root}/namespaces/{namespace}/{resource}/{}/{metric}", segment(name)?),
         };
         get(kube, &path, &[("metricLabelSelector", metric_selector)]).await
     }
@@ -216,7 +214,7 @@ pub async fn external(
     metric: &str,
     selector: &str,
 ) -> Result<i64, String> {
-    let path = format!("/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{}", escape(metric));
+    let path = format!("/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{}", segment(metric)?);
     let list: List<ExternalValue> = get(kube, &path, &[("labelSelector", selector)])
         .await
         .map_err(|e| format!("unable to fetch metrics from external metrics API: {e}"))?;
@@ -268,7 +266,7 @@ mod tests {
             {"key": "c", "operator": "NotIn", "values": ["d", "e"]}, {"key": "f", "operator": "DoesNotExist"}]}))
         .unwrap();
         assert_eq!(text(Some(&selector)), "a=b,c notin (d,e),!f");
-        assert_eq!(escape("a=b, c/é"), "a%3Db%2C%20c%2F%C3%A9");
+        assert_eq!(client::path::query_value("a=b, c/é"), "a%3Db%2C%20c%2F%C3%A9");
     }
 
     #[test]

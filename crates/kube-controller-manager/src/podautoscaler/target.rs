@@ -52,7 +52,8 @@ impl Target {
         reference: &CrossVersionObjectReference,
     ) -> Result<(Target, Scale), String> {
         let resource = resource(kube, reference).await?;
-        let target = Target { path: format!("{}/{}/scale", resource.path(Some(namespace)), reference.name) };
+        let path = resource.object_path(Some(namespace), &reference.name).map_err(|e| message(&e))?;
+        let target = Target { path: path + "/scale" };
         let scale = target.get(kube).await.map_err(|e| message(&e))?;
         Ok((target, scale))
     }

@@ -235,7 +235,7 @@ fn released(claim: &ResourceClaim, remaining: Vec<ResourceClaimConsumerReference
 }
 
 impl Controller {
-    fn api(&self, namespace: &str) -> kube::Api<ResourceClaim> {
+    fn api(&self, namespace: &str) -> client::Api<ResourceClaim> {
         self.ctx.client.namespaced(namespace)
     }
 

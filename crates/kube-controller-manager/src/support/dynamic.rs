@@ -17,8 +17,8 @@ struct Partial {
     metadata: ObjectMeta,
 }
 
-fn path(resource: &Resource, namespace: &str, name: &str) -> String {
-    format!("{}/{name}", resource.path(Some(namespace).filter(|n| !n.is_empty())))
+fn path(resource: &Resource, namespace: &str, name: &str) -> kube::Result<String> {
+    resource.object_path(Some(namespace).filter(|n| !n.is_empty()), name)
 }
 
 /// Reads an object's metadata live.
@@ -28,7 +28,7 @@ pub(crate) async fn get(
     namespace: &str,
     name: &str,
 ) -> kube::Result<Option<ObjectMeta>> {
-    let request = Request::get(path(resource, namespace, name))
+    let request = Request::get(path(resource, namespace, name)?)
         .header(http::header::ACCEPT, METADATA)
         .body(Vec::new())
         .map_err(kube::Error::HttpError)?;
@@ -46,7 +46,7 @@ pub(crate) async fn delete(
 ) -> kube::Result<()> {
     let options = json!({"kind": "DeleteOptions", "apiVersion": "v1", "propagationPolicy": propagation,
         "preconditions": preconditions});
-    let request = Request::delete(path(resource, namespace, name))
+    let request = Request::delete(path(resource, namespace, name)?)
         .header(http::header::CONTENT_TYPE, "application/json")
         .body(options.to_string().into_bytes())
         .map_err(kube::Error::HttpError)?;
@@ -62,7 +62,7 @@ pub(crate) async fn merge(
     name: &str,
     patch: Value,
 ) -> kube::Result<()> {
-    let request = Request::patch(path(resource, namespace, name))
+    let request = Request::patch(path(resource, namespace, name)?)
         .header(http::header::CONTENT_TYPE, "application/merge-patch+json")
         .header(http::header::ACCEPT, METADATA)
         .body(patch.to_string().into_bytes())

@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use apimachinery::object::Encoded;
 use apimachinery::selector::LabelSelector;
-use client::RawInformer;
+use client::{Api, RawInformer};
 use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::Api;
 use kube::api::{Patch, PatchParams};
 use serde::de::DeserializeOwned;
 use serde_json::json;

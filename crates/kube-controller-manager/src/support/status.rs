@@ -2,9 +2,10 @@
 
 use std::fmt::Debug;
 
+use client::Api;
 use k8s_openapi::NamespaceResourceScope;
+use kube::Resource;
 use kube::api::PostParams;
-use kube::{Api, Resource};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use client::reference;
+use client::{Api, reference};
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod};
-use kube::Api;
 use kube::api::{DeleteParams, PostParams, Preconditions};
 
 use super::Controller;

@@ -81,7 +81,8 @@ pub async fn request(kubelet: &Kubelet, pod: &Pod, audience: &str, seconds: i64)
             },
         },
     });
-    let uri = format!("/api/v1/namespaces/{namespace}/serviceaccounts/{account}/token");
+    let accounts = client::Resource::new("", "v1", "serviceaccounts");
+    let uri = accounts.object_path(Some(namespace), account).map_err(|e| e.to_string())? + "/token";
     let request = http::Request::post(uri)
         .header(http::header::CONTENT_TYPE, "application/json")
         .body(body.to_string().into_bytes())

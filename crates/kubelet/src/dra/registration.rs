@@ -156,7 +156,7 @@ async fn during_outages<F: Future<Output = ()>>(
 pub async fn delete_slices(kubelet: &Kubelet, driver: Option<&str>) {
     let mut selector = format!("spec.nodeName={}", kubelet.config.node_name);
     if let Some(driver) = driver {
-        selector += &format!(",spec.driver={driver}");
+        selector += &format!(",{}", apimachinery::selector::FieldSelector::equal("spec.driver", driver));
     }
     let slices = kubelet.client.all::<ResourceSlice>();
     let which = ListParams::default().fields(&selector);

@@ -256,7 +256,7 @@ async fn keep_lease(kubelet: Arc<Kubelet>) {
 
 async fn renew(
     kubelet: &Kubelet,
-    leases: &kube::Api<Lease>,
+    leases: &client::Api<Lease>,
     name: &str,
     held: Option<Lease>,
 ) -> Result<Lease, Option<String>> {

@@ -58,7 +58,7 @@ impl Objects {
     }
 
     fn selection(namespace: &str, name: &str) -> Selection {
-        Selection::namespace(namespace).with_fields(format!("metadata.name={name}"))
+        Selection::namespace(namespace).with_name(name)
     }
 
     /// The object's current data; `None` if it does not exist. From now on `pod` is woken when it changes.
@@ -111,7 +111,7 @@ impl Objects {
         {
             return decode(&object.body).map(Some);
         }
-        let path = format!("{}/{name}", kind.resource().path(Some(namespace)));
+        let path = kind.resource().object_path(Some(namespace), name).map_err(|e| e.to_string())?;
         let request = http::Request::get(path).body(vec![]).map_err(|e| e.to_string())?;
         match self.client.kube().request_text(request).await {
             Ok(text) => decode(text.as_bytes()).map(Some),

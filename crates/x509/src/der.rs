@@ -2,13 +2,63 @@
 
 use jiff::Timestamp;
 
+use crate::Error;
+
 pub const INTEGER: u8 = 0x02;
 pub const BIT_STRING: u8 = 0x03;
 pub const OCTET_STRING: u8 = 0x04;
-const OID: u8 = 0x06;
+pub const OID: u8 = 0x06;
+pub const UTF8_STRING: u8 = 0x0c;
+pub const PRINTABLE_STRING: u8 = 0x13;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 pub const SEQUENCE: u8 = 0x30;
+pub const SET: u8 = 0x31;
+
+/// A value as it was read.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Element<'a> {
+    pub tag: u8,
+    pub content: &'a [u8],
+    /// With its tag and length.
+    pub whole: &'a [u8],
+}
+
+impl<'a> Element<'a> {
+    /// The one value that `bytes` consist of.
+    pub fn only(bytes: &'a [u8], what: &'static str) -> Result<Element<'a>, Error> {
+        Element::first(bytes).filter(|one| one.whole.len() == bytes.len()).ok_or(Error::Malformed(what))
+    }
+
+    /// The values inside one with this tag. Bytes that belong to none are an error: another reader might make
+    /// something of them.
+    pub fn parts(&self, tag: u8, what: &'static str) -> Result<Vec<Element<'a>>, Error> {
+        if self.tag != tag {
+            return Err(Error::Malformed(what));
+        }
+        let (mut parts, mut rest) = (Vec::new(), self.content);
+        while !rest.is_empty() {
+            let part = Element::first(rest).ok_or(Error::Malformed(what))?;
+            rest = &rest[part.whole.len()..];
+            parts.push(part);
+        }
+        Ok(parts)
+    }
+
+    fn first(bytes: &'a [u8]) -> Option<Element<'a>> {
+        let (tag, length, rest) = match bytes {
+            [tag, length @ 0..=0x7f, rest @ ..] => (*tag, usize::from(*length), rest),
+            [tag, 0x81, length @ 0x80..=0xff, rest @ ..] => (*tag, usize::from(*length), rest),
+            [tag, 0x82, high @ 1..=0xff, low, rest @ ..] => {
+                (*tag, usize::from(u16::from_be_bytes([*high, *low])), rest)
+            }
+            // Nothing in a certificate is as long as 64 KiB.
+            _ => return None,
+        };
+        let content = rest.get(..length).filter(|_| tag & 0x1f != 0x1f)?;
+        Some(Element { tag, content, whole: &bytes[..bytes.len() - rest.len() + length] })
+    }
+}
 
 /// A value with its tag and length.
 pub fn tlv(tag: u8, content: &[u8]) -> Vec<u8> {

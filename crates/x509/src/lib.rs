@@ -1,0 +1,43 @@
+//! Certificates and certificate requests as Go reads them: whom they name, and whether to trust them.
+//!
+//! Whatever approves, signs, admits or authenticates reads identities here, so that no two of them can disagree. Pure: no
+//! I/O, no clock.
+
+mod chain;
+pub mod der;
+mod request;
+mod signature;
+mod subject;
+#[cfg(test)]
+mod testing;
+mod tls;
+
+pub use chain::{Authorities, Purpose};
+pub use request::{AlternativeNames, Request};
+pub use subject::Subject;
+pub use tls::ClientVerifier;
+
+/// Why a certificate or request is refused. The messages that API clients see are Go's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error("PEM block type must be CERTIFICATE REQUEST")]
+    NoRequest,
+    #[error("x509: malformed {0}")]
+    Malformed(&'static str),
+    #[error("x509: cannot verify signature: algorithm unimplemented")]
+    UnknownAlgorithm,
+    #[error("{0}")]
+    WrongSignature(&'static str),
+    #[error("x509: certificate has expired or is not yet valid")]
+    Expired,
+    #[error("x509: certificate specifies an incompatible key usage")]
+    WrongUsage,
+    #[error("x509: unhandled critical extension")]
+    CriticalExtension,
+    #[error("x509: certificate signed by unknown authority")]
+    UnknownAuthority,
+    #[error("x509: a root or intermediate certificate is not authorized to sign for this name")]
+    NameConstraint,
+    #[error("no certificate")]
+    NoCertificate,
+}

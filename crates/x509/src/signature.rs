@@ -1,0 +1,137 @@
+//! Signatures of certificates, requests and TLS handshakes.
+
+use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
+use ring::digest;
+use ring::signature::{self as algorithms, UnparsedPublicKey, VerificationAlgorithm};
+use x509_parser::signature_algorithm::RsaSsaPssParams;
+use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
+
+use crate::Error;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Hash {
+    Sha1,
+    Sha256,
+    Sha384,
+    Sha512,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Algorithm {
+    Rsa(Hash),
+    RsaPss(Hash),
+    Ecdsa(Hash),
+    Ed25519,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum KeyType {
+    Rsa,
+    P256,
+    P384,
+    P521,
+    Ed25519,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Strength {
+    Current,
+    /// Also SHA-1 and RSA keys of 1024 bits, for requests: their signatures vouch for nobody else.
+    Legacy,
+}
+
+impl Algorithm {
+    pub fn named(id: &AlgorithmIdentifier<'_>) -> Result<Algorithm, Error> {
+        Ok(match id.algorithm.to_id_string().as_str() {
+            "1.2.840.113549.1.1.5" => Algorithm::Rsa(Hash::Sha1),
+            "1.2.840.113549.1.1.11" => Algorithm::Rsa(Hash::Sha256),
+            "1.2.840.113549.1.1.12" => Algorithm::Rsa(Hash::Sha384),
+            "1.2.840.113549.1.1.13" => Algorithm::Rsa(Hash::Sha512),
+            "1.2.840.113549.1.1.10" => {
+                let parameters = id.parameters.as_ref().and_then(|any| RsaSsaPssParams::try_from(any).ok());
+                match parameters.map(|p| p.hash_algorithm_oid().to_id_string()).as_deref() {
+                    Some("2.16.840.1.101.3.4.2.1") => Algorithm::RsaPss(Hash::Sha256),
+                    Some("2.16.840.1.101.3.4.2.2") => Algorithm::RsaPss(Hash::Sha384),
+                    Some("2.16.840.1.101.3.4.2.3") => Algorithm::RsaPss(Hash::Sha512),
+                    _ => return Err(Error::UnknownAlgorithm),
+                }
+            }
+            "1.2.840.10045.4.3.2" => Algorithm::Ecdsa(Hash::Sha256),
+            "1.2.840.10045.4.3.3" => Algorithm::Ecdsa(Hash::Sha384),
+            "1.2.840.10045.4.3.4" => Algorithm::Ecdsa(Hash::Sha512),
+            "1.3.101.112" => Algorithm::Ed25519,
+            _ => return Err(Error::UnknownAlgorithm),
+        })
+    }
+
+    fn failure(self) -> Error {
+        Error::WrongSignature(match self {
+            Algorithm::Rsa(_) | Algorithm::RsaPss(_) => "crypto/rsa: verification error",
+            Algorithm::Ecdsa(_) => "x509: ECDSA verification failure",
+            Algorithm::Ed25519 => "x509: Ed25519 verification failure",
+        })
+    }
+}
+
+impl KeyType {
+    pub fn of(key: &SubjectPublicKeyInfo<'_>) -> Result<KeyType, Error> {
+        let curve =
+            key.algorithm.parameters.as_ref().and_then(|any| any.as_oid().ok()).map(|id| id.to_id_string());
+        Ok(match (key.algorithm.algorithm.to_id_string().as_str(), curve.as_deref()) {
+            ("1.2.840.113549.1.1.1", _) => KeyType::Rsa,
+            ("1.2.840.10045.2.1", Some("1.2.840.10045.3.1.7")) => KeyType::P256,
+            ("1.2.840.10045.2.1", Some("1.3.132.0.34")) => KeyType::P384,
+            ("1.2.840.10045.2.1", Some("1.3.132.0.35")) => KeyType::P521,
+            ("1.3.101.112", _) => KeyType::Ed25519,
+            _ => return Err(Error::UnknownAlgorithm),
+        })
+    }
+}
+
+pub(crate) fn verify(
+    key: &SubjectPublicKeyInfo<'_>,
+    algorithm: Algorithm,
+    strength: Strength,
+    message: &[u8],
+    signature: &[u8],
+) -> Result<(), Error> {
+    use Algorithm::{Ecdsa, Ed25519, Rsa, RsaPss};
+    use Hash::{Sha1, Sha256, Sha384, Sha512};
+    let (bytes, legacy) = (&*key.subject_public_key.data, strength == Strength::Legacy);
+    let with: &'static dyn VerificationAlgorithm = match (KeyType::of(key)?, algorithm) {
+        (KeyType::Rsa, Rsa(Sha1)) if legacy => &algorithms::RSA_PKCS1_1024_8192_SHA1_FOR_LEGACY_USE_ONLY,
+        (KeyType::Rsa, Rsa(Sha256)) if legacy => &algorithms::RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY,
+        (KeyType::Rsa, Rsa(Sha256)) => &algorithms::RSA_PKCS1_2048_8192_SHA256,
+        (KeyType::Rsa, Rsa(Sha384)) => &algorithms::RSA_PKCS1_2048_8192_SHA384,
+        (KeyType::Rsa, Rsa(Sha512)) => &algorithms::RSA_PKCS1_2048_8192_SHA512,
+        (KeyType::Rsa, RsaPss(Sha256)) => &algorithms::RSA_PSS_2048_8192_SHA256,
+        (KeyType::Rsa, RsaPss(Sha384)) => &algorithms::RSA_PSS_2048_8192_SHA384,
+        (KeyType::Rsa, RsaPss(Sha512)) => &algorithms::RSA_PSS_2048_8192_SHA512,
+        (KeyType::P256, Ecdsa(Sha256)) => &algorithms::ECDSA_P256_SHA256_ASN1,
+        (KeyType::P256, Ecdsa(Sha384)) => &algorithms::ECDSA_P256_SHA384_ASN1,
+        (KeyType::P384, Ecdsa(Sha256)) => &algorithms::ECDSA_P384_SHA256_ASN1,
+        (KeyType::P384, Ecdsa(Sha384)) => &algorithms::ECDSA_P384_SHA384_ASN1,
+        (KeyType::Ed25519, Ed25519) => &algorithms::ED25519,
+        (KeyType::P521, Ecdsa(hash)) => {
+            let hash = match hash {
+                Sha1 => return Err(Error::UnknownAlgorithm),
+                Sha256 => &digest::SHA256,
+                Sha384 => &digest::SHA384,
+                Sha512 => &digest::SHA512,
+            };
+            return p521(bytes, digest::digest(hash, message).as_ref(), signature)
+                .map_err(|_| algorithm.failure());
+        }
+        _ => return Err(Error::UnknownAlgorithm),
+    };
+    UnparsedPublicKey::new(with, bytes).verify(message, signature).map_err(|_| algorithm.failure())
+}
+
+/// The curve that `ring` lacks.
+fn p521(key: &[u8], digest: &[u8], signature: &[u8]) -> Result<(), p521::ecdsa::Error> {
+    // The library refuses SHA-256, which OpenSSL uses by default, as too short. Leading zeros keep its value.
+    let mut number = [0; 66];
+    number[66 - digest.len()..].copy_from_slice(digest);
+    let signature = p521::ecdsa::Signature::from_der(signature)?;
+    p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(&number, &signature)
+}

@@ -1,0 +1,193 @@
+//! Client certificates in a TLS server's handshake.
+
+use rustls::client::danger::HandshakeSignatureValid;
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
+use rustls_pki_types::{CertificateDer, UnixTime};
+
+use crate::chain::parsed;
+use crate::signature::{self, Algorithm, Hash, KeyType, Strength};
+use crate::{Authorities, Error, Purpose};
+
+/// The schemes that clients may sign with, and the key that TLS 1.3 demands for each; it has no use for the last three.
+const SCHEMES: [(SignatureScheme, Algorithm, Option<KeyType>); 10] = [
+    (SignatureScheme::ECDSA_NISTP256_SHA256, Algorithm::Ecdsa(Hash::Sha256), Some(KeyType::P256)),
+    (SignatureScheme::ECDSA_NISTP384_SHA384, Algorithm::Ecdsa(Hash::Sha384), Some(KeyType::P384)),
+    (SignatureScheme::ECDSA_NISTP521_SHA512, Algorithm::Ecdsa(Hash::Sha512), Some(KeyType::P521)),
+    (SignatureScheme::ED25519, Algorithm::Ed25519, Some(KeyType::Ed25519)),
+    (SignatureScheme::RSA_PSS_SHA512, Algorithm::RsaPss(Hash::Sha512), Some(KeyType::Rsa)),
+    (SignatureScheme::RSA_PSS_SHA384, Algorithm::RsaPss(Hash::Sha384), Some(KeyType::Rsa)),
+    (SignatureScheme::RSA_PSS_SHA256, Algorithm::RsaPss(Hash::Sha256), Some(KeyType::Rsa)),
+    (SignatureScheme::RSA_PKCS1_SHA512, Algorithm::Rsa(Hash::Sha512), None),
+    (SignatureScheme::RSA_PKCS1_SHA384, Algorithm::Rsa(Hash::Sha384), None),
+    (SignatureScheme::RSA_PKCS1_SHA256, Algorithm::Rsa(Hash::Sha256), None),
+];
+
+/// Asks clients for a certificate without requiring one, and checks that a client that presents one holds its key.
+#[derive(Debug)]
+pub struct ClientVerifier {
+    authorities: Option<Authorities>,
+    hints: Vec<DistinguishedName>,
+}
+
+impl ClientVerifier {
+    /// Ends the handshake of a client whose certificate does not lead to these CAs.
+    pub fn trusting(authorities: Authorities) -> ClientVerifier {
+        ClientVerifier { hints: authorities.subjects(), authorities: Some(authorities) }
+    }
+
+    /// Lets any certificate pass, for a server that calls [`Authorities::verify`] later. `hints` name its CAs.
+    pub fn deferring(hints: Vec<DistinguishedName>) -> ClientVerifier {
+        ClientVerifier { authorities: None, hints }
+    }
+}
+
+fn refusal(error: Error) -> rustls::Error {
+    rustls::Error::InvalidCertificate(match error {
+        Error::Expired => CertificateError::Expired,
+        Error::WrongUsage => CertificateError::InvalidPurpose,
+        Error::CriticalExtension => CertificateError::UnhandledCriticalExtension,
+        Error::UnknownAuthority | Error::NameConstraint => CertificateError::UnknownIssuer,
+        Error::UnknownAlgorithm | Error::WrongSignature(_) => CertificateError::BadSignature,
+        Error::NoRequest | Error::NoCertificate | Error::Malformed(_) => CertificateError::BadEncoding,
+    })
+}
+
+fn check_handshake(
+    message: &[u8],
+    certificate: &[u8],
+    signed: &DigitallySignedStruct,
+    tls13: bool,
+) -> Result<HandshakeSignatureValid, Error> {
+    let certificate = parsed(certificate)?;
+    let key = certificate.public_key();
+    let (_, algorithm, key_type) =
+        SCHEMES.into_iter().find(|(scheme, ..)| *scheme == signed.scheme).ok_or(Error::UnknownAlgorithm)?;
+    if tls13 && key_type != Some(KeyType::of(key)?) {
+        return Err(Error::UnknownAlgorithm);
+    }
+    signature::verify(key, algorithm, Strength::Current, message, signed.signature())?;
+    Ok(HandshakeSignatureValid::assertion())
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &self.hints
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        if let Some(authorities) = &self.authorities {
+            authorities
+                .verify(leaf, intermediates, Purpose::Client, now.as_secs() as i64)
+                .map_err(refusal)?;
+        }
+        Ok(ClientCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        check_handshake(message, certificate, signed, false).map_err(refusal)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        check_handshake(message, certificate, signed, true).map_err(refusal)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        SCHEMES.iter().map(|(scheme, ..)| *scheme).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use rustls::sign::{CertifiedKey, SingleCertAndKey};
+    use rustls::{ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig, ServerConnection};
+    use rustls_pki_types::PrivatePkcs8KeyDer;
+
+    use super::*;
+    use crate::testing::{Holder, Key, ca};
+
+    /// Whether the server accepts a client that presents `certificate` and signs with `key`.
+    fn handshake(
+        verifier: ClientVerifier,
+        version: &'static rustls::SupportedProtocolVersion,
+        certificate: &[u8],
+        key: Key,
+    ) -> Result<(), rustls::Error> {
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let own = rcgen::generate_simple_self_signed(["server".to_owned()]).unwrap();
+        let server = ServerConfig::builder_with_provider(provider.clone())
+            .with_protocol_versions(&[version])?
+            .with_client_cert_verifier(Arc::new(verifier))
+            .with_single_cert(
+                vec![own.cert.der().clone()],
+                PrivatePkcs8KeyDer::from(own.signing_key.serialize_der()).into(),
+            )?;
+        let mut roots = RootCertStore::empty();
+        roots.add(own.cert.der().clone())?;
+        let presented = CertifiedKey::new(vec![certificate.to_vec().into()], Arc::new(key));
+        let client = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[version])?
+            .with_root_certificates(roots)
+            .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(presented)));
+        let mut from = Connection::from(ClientConnection::new(client.into(), "server".try_into().unwrap())?);
+        let mut to = Connection::from(ServerConnection::new(server.into())?);
+        while from.is_handshaking() || to.is_handshaking() {
+            let mut flight = Vec::new();
+            while from.wants_write() {
+                from.write_tls(&mut flight).unwrap();
+            }
+            assert!(!flight.is_empty(), "the handshake is stuck");
+            let mut rest = &flight[..];
+            while !rest.is_empty() {
+                to.read_tls(&mut rest).unwrap();
+                to.process_new_packets()?;
+            }
+            std::mem::swap(&mut from, &mut to);
+        }
+        assert!(from.peer_certificates().is_some() && to.peer_certificates().is_some());
+        Ok(())
+    }
+
+    #[test]
+    fn clients_with_version_1_certificates_prove_their_keys_of_any_curve() {
+        const LASTS: i64 = 100 * 365 * 86400;
+        let [root, foreign] =
+            ["root", "foreign"].map(|name| Holder::root(name, Key::p256(), &[ca(None)], LASTS));
+        let trusting =
+            || ClientVerifier::trusting(Authorities::new(vec![root.certificate.clone().into()]).unwrap());
+        let deferring = || ClientVerifier::deferring(Vec::new());
+        for version in rustls::ALL_VERSIONS {
+            for (key, other) in [(Key::p256(), Key::p256()), (Key::p521(1), Key::p521(2))] {
+                let leaf = root.issue("jane", key, &[], LASTS);
+                assert_eq!(handshake(trusting(), version, &leaf.certificate, leaf.key), Ok(()));
+                let stolen = handshake(deferring(), version, &leaf.certificate, other);
+                assert_eq!(stolen, Err(CertificateError::BadSignature.into()));
+            }
+            let leaf = foreign.issue("jane", Key::p256(), &[], LASTS);
+            assert_eq!(handshake(deferring(), version, &leaf.certificate, leaf.key.clone()), Ok(()));
+            let refused = handshake(trusting(), version, &leaf.certificate, leaf.key);
+            assert_eq!(refused, Err(CertificateError::UnknownIssuer.into()));
+        }
+    }
+}
