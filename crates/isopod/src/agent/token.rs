@@ -41,14 +41,23 @@ impl Pin {
 
     /// Whether the pin matches one CA of this PEM bundle, or the bundle as it is or was before rotations.
     pub fn is_among(&self, authorities: &str) -> bool {
+        !self.select(authorities).is_empty()
+    }
+
+    /// The CAs of a PEM bundle that the pin matches, in DER. Anybody can put others beside them.
+    pub fn select(&self, authorities: &str) -> Vec<Vec<u8>> {
         let is = |pem: &str| matches!(self, Pin::Certificate(hash) if *hash == certificate_hash(pem));
+        let has_key =
+            |pem: &Pem| matches!(self, Pin::PublicKey(hash) if public_key_hash(pem).as_ref() == Some(hash));
         let bundle = crate::pki::certificate::blocks(authorities);
-        is(authorities)
-            || (1..bundle.len().min(ROTATIONS_MAX)).any(|rotations| is(&bundle[rotations..].concat()))
-            || certificates(authorities).any(|(text, pem)| {
-                is(&text)
-                    || matches!(self, Pin::PublicKey(hash) if public_key_hash(&pem).as_ref() == Some(hash))
-            })
+        let earlier = (1..bundle.len().min(ROTATIONS_MAX)).map(|rotations| bundle[rotations..].concat());
+        match std::iter::once(authorities.to_owned()).chain(earlier).find(|bundle| is(bundle)) {
+            Some(pinned) => certificates(&pinned).map(|(_, pem)| pem.contents).collect(),
+            None => certificates(authorities)
+                .filter(|(text, pem)| is(text) || has_key(pem))
+                .map(|(_, pem)| pem.contents)
+                .collect(),
+        }
     }
 }
 
@@ -131,6 +140,11 @@ impl Token {
     /// Whether this PEM bundle contains the pinned CA.
     pub fn is_for(&self, authorities: &str) -> bool {
         self.pins.iter().any(|pin| pin.is_among(authorities))
+    }
+
+    /// The pinned CAs of this PEM bundle, in DER.
+    pub fn select(&self, authorities: &str) -> Vec<Vec<u8>> {
+        self.pins.iter().flat_map(|pin| pin.select(authorities)).collect()
     }
 
     /// Checks a signature with detached content (RFC 7515, appendix F).

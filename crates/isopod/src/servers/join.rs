@@ -86,6 +86,7 @@ async fn request(flags: &ServerFlags, server: &str, token: &ServerToken) -> Resu
              the server"
         )));
     }
+    let authorities = discovery::vouched(server, token.pin.select(&authorities)).await?;
     let client = discovery::client(server, &authorities, &token.password, "isopod-server")?;
     let joining =
         Joining { name: flags.node_name()?, url: peer_url(flags.node_ip()?), disable: disabled(flags) };

@@ -22,7 +22,7 @@ pub const JOINING: &str = "system:isopod:server";
 
 pub struct ServerToken {
     pub password: String,
-    pin: Pin,
+    pub pin: Pin,
 }
 
 impl ServerToken {
