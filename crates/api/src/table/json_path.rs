@@ -1,5 +1,7 @@
 //! The JSONPath of printer columns: names, indexes, wildcards and simple filters.
 
+use std::collections::HashSet;
+
 use serde_json::Value;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -120,6 +122,10 @@ fn bracket(text: &str) -> Option<Step> {
         return Some(Step::Name(name.to_owned()));
     }
     if let Some(filter) = text.strip_prefix("?(").and_then(|t| t.strip_suffix(')')) {
+        // As upstream, filters do not nest. Reading and following them recurses.
+        if filter.contains("?(") {
+            return None;
+        }
         let (path, comparison) = ["==", "!=", ">=", "<=", ">", "<"]
             .iter()
             .find_map(|op| filter.split_once(op).map(|(l, r)| (l, Some(((*op).to_owned(), r)))))
@@ -144,7 +150,15 @@ fn bracket(text: &str) -> Option<Step> {
 fn find<'a>(steps: &[Step], root: &'a Value) -> Vec<&'a Value> {
     let mut found = vec![root];
     for step in steps {
-        found = found.into_iter().flat_map(|value| follow(step, value)).collect();
+        let next = found.into_iter().flat_map(|value| follow(step, value));
+        found = match step {
+            // Each descent would otherwise multiply the values that the one before it found.
+            Step::Descend => {
+                let mut seen = HashSet::new();
+                next.filter(|value| seen.insert(std::ptr::from_ref(*value))).collect()
+            }
+            _ => next.collect(),
+        };
     }
     found
 }
@@ -231,5 +245,12 @@ mod tests {
             assert_eq!(got, want, "{path}");
         }
         assert_eq!(JsonPath::parse(".a[?(x"), None);
+    }
+
+    #[test]
+    fn paths_neither_nest_nor_multiply() {
+        assert_eq!(JsonPath::parse(&format!("{}{}", "[?(@".repeat(50_000), ")]".repeat(50_000))), None);
+        let deep = (0..100).fold(json!(1), |inner, _| json!({"a": inner}));
+        assert_eq!(JsonPath::parse(&"..a".repeat(20)).unwrap().find(&deep).len(), 81);
     }
 }
