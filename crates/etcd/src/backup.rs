@@ -276,6 +276,7 @@ fn revision(key: &[u8]) -> Option<(Revision, u32, bool)> {
 /// The identity and revision options of a restored member.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
+    /// With the default, the member gets its identity at its first start.
     pub identity: Identity,
     /// The other members of the restored cluster.
     pub others: Vec<Record>,
@@ -286,14 +287,14 @@ pub struct RestoreOptions {
     pub mark_compacted: bool,
 }
 
-/// Restores a snapshot into a data directory. `disk` must be empty.
-pub fn restore(
-    path: &Path,
-    disk: &dyn crate::disk::Disk,
-    options: &RestoreOptions,
-) -> anyhow::Result<Header> {
-    let file = open(path, !options.skip_hash_check)?;
-    let mut header = Header { revision: 1, ..Header::default() };
+/// The revision of a snapshot's store. Its checksum is not verified.
+pub fn last_revision(path: &Path) -> anyhow::Result<Revision> {
+    Ok(revisions(&open(path, false)?)?.revision)
+}
+
+/// A header with the present and the compacted revision.
+fn revisions(file: &bolt::File) -> anyhow::Result<Header> {
+    let mut header = Header::default();
     file.each(b"meta", |key, value| {
         // A scheduled compaction resumes when the member starts.
         if (key == b"finishedCompactRev" || key == b"scheduledCompactRev")
@@ -303,6 +304,23 @@ pub fn restore(
         }
         Ok(())
     })?;
+    header.revision = header.compacted.max(1);
+    file.each(b"key", |key, _| {
+        let (main, ..) = revision(key).ok_or_else(|| io::Error::other("a revision is malformed"))?;
+        header.revision = header.revision.max(main);
+        Ok(())
+    })?;
+    Ok(header)
+}
+
+/// Restores a snapshot into a data directory. `disk` must be empty.
+pub fn restore(
+    path: &Path,
+    disk: &dyn crate::disk::Disk,
+    options: &RestoreOptions,
+) -> anyhow::Result<Header> {
+    let file = open(path, !options.skip_hash_check)?;
+    let mut header = revisions(&file)?;
     file.each(b"lease", |_, value| {
         let lease = api::StoredLease::decode(value).map_err(io::Error::other)?;
         let remaining = if lease.remaining_ttl > 0 { lease.remaining_ttl } else { lease.ttl };
@@ -317,21 +335,15 @@ pub fn restore(
         })?;
     }
     // The cluster is a new one; alarms belonged to members of the old.
-    let (key, value) = options.identity.record();
-    header.meta.push((key, value));
+    if options.identity.member_id != 0 {
+        header.meta.push(options.identity.record());
+    }
     for (key, value) in options.others.iter().map(Record::change) {
         header.meta.push((key, value.unwrap_or_default()));
     }
     header.meta.sort();
     header.meta_version = 1;
 
-    let mut last = header.compacted.max(1);
-    file.each(b"key", |key, _| {
-        let (main, ..) = revision(key).ok_or_else(|| io::Error::other("a revision is malformed"))?;
-        last = last.max(main);
-        Ok(())
-    })?;
-    header.revision = last;
     if options.bump_revision > 0 {
         let Ok(bump) = i64::try_from(options.bump_revision) else { bail!("--bump-revision is too large") };
         header.revision += bump;

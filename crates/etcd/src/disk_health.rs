@@ -98,7 +98,17 @@ impl DiskHealth {
         }
     }
 
-    /// Subscribes to the count of corrupt values found.
+    /// Logs an entry of the log that cannot be read back, once.
+    pub fn damaged_entry(&self, index: u64, error: &Error) {
+        let mut damaged = self.damaged.lock();
+        // No revision is negative.
+        if damaged.len() < DAMAGED_MAX && damaged.insert((-(index as Revision), 0)) {
+            tracing::error!(index, %error, "an entry of the log is damaged");
+            self.found_damage.send_modify(|count| *count += 1);
+        }
+    }
+
+    /// Subscribes to the count of corrupt values and entries found.
     pub fn found_damage(&self) -> watch::Receiver<u64> {
         self.found_damage.subscribe()
     }

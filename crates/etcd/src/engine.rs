@@ -18,6 +18,7 @@ use storage::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use crate::cluster::{Leadership, Network};
 use crate::command::Command;
@@ -147,6 +148,8 @@ pub(crate) struct Shared {
     pub swept: watch::Receiver<Revision>,
     /// Set once: the fatal error that stopped all writes.
     pub failed: Mutex<Option<Error>>,
+    /// Cancelled once `failed` is set.
+    pub has_failed: CancellationToken,
     pub timers: Mutex<Timers>,
     pub timers_changed: tokio::sync::Notify,
     /// Write-locked while remaining lease TTLs are checkpointed; read-locked while a renewal clears a checkpoint.
@@ -176,6 +179,8 @@ pub(crate) struct Shared {
     pub leadership: watch::Sender<Leadership>,
     /// The handler for peer requests that the store does not handle.
     pub answers: OnceLock<Answers>,
+    /// What the embedding program adds to this member's reports.
+    pub about: OnceLock<Box<dyn Fn() -> serde_json::Value + Send + Sync>>,
     /// Set when the cluster has removed this member.
     pub removed: watch::Sender<bool>,
 }
@@ -199,6 +204,20 @@ pub(crate) struct Counts {
 pub(crate) const SLOW: Duration = Duration::from_millis(100);
 
 impl Shared {
+    /// Stops all writes for good. The first error is the one that is kept.
+    pub fn fail(&self, error: Error) {
+        tracing::error!(%error, "the store cannot continue");
+        self.failed.lock().get_or_insert(error);
+        self.has_failed.cancel();
+    }
+
+    /// Records the panic of a thread or task that the store cannot do without.
+    pub fn crashed(&self, panic: &(dyn std::any::Any + Send)) {
+        let why =
+            panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+        self.fail(Error::Unavailable(format!("it has crashed: {}", why.unwrap_or("no reason given"))));
+    }
+
     /// Copies the state fields that are read without the lock.
     pub fn note(&self, state: &State) {
         self.bytes_in_use.store(state.bytes_in_use(), Ordering::Relaxed);
@@ -273,6 +292,7 @@ impl Engine {
             network: RwLock::new(None),
             leadership: watch::channel(Leadership::default()).0,
             answers: OnceLock::new(),
+            about: OnceLock::new(),
             removed: watch::channel(false).0,
             disk_bytes: AtomicU64::new(0),
             bytes_in_use: state.bytes_in_use().into(),
@@ -286,6 +306,7 @@ impl Engine {
             applied,
             swept,
             failed: Mutex::new(None),
+            has_failed: CancellationToken::new(),
             timers: Mutex::new(timers),
             timers_changed: tokio::sync::Notify::new(),
             notes: tokio::sync::RwLock::new(()),
@@ -655,6 +676,12 @@ impl Engine {
         self.shared.failed.lock().clone()
     }
 
+    /// Completes with the fatal error that stops the engine.
+    pub async fn failure(&self) -> Error {
+        self.shared.has_failed.cancelled().await;
+        self.stopped()
+    }
+
     /// A description of the current write failure, if any.
     pub fn trouble(&self) -> Option<String> {
         let error = self.lost().or_else(|| self.shared.files.disk_health.last_refusal());
@@ -671,7 +698,7 @@ impl Engine {
         self.shared.files.disk_health.is_refusing()
     }
 
-    /// The number of damaged values that reads have found.
+    /// The number of damaged values and log entries that reads have found.
     pub fn found_damage(&self) -> watch::Receiver<u64> {
         self.shared.files.disk_health.found_damage()
     }
@@ -910,5 +937,9 @@ impl Store for Engine {
 
     async fn size_bytes(&self) -> Result<u64, Error> {
         Ok(self.size().bytes)
+    }
+
+    async fn check_health(&self) -> Result<(), Error> {
+        self.fault().await.map_or(Ok(()), Err)
     }
 }

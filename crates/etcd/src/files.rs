@@ -325,7 +325,7 @@ impl Files {
         let name = self.open.read().get(&place.file).map_or_else(String::new, |open| open.name.to_string());
         Err(Error::Corrupt(format!(
             "the value of key {:?} at revision {} does not match its checksum: {name} is damaged at byte {} or in \
-             the {} bytes that follow. Restore the data directory from a snapshot",
+             the {} bytes that follow",
             String::from_utf8_lossy(&record.key),
             record.mod_revision,
             place.offset,

@@ -60,8 +60,8 @@ pub fn check_log(names: &[String]) -> Result<(), Error> {
         return Ok(());
     }
     Err(Error::Corrupt(
-        "the data directory holds neither a log nor a checkpoint, though a store was initialized in it. Recover its files \
-         or restore a snapshot; to start over, remove the directory"
+        "the data directory holds neither a log nor a checkpoint, though a store was initialized in it. Its files were \
+         deleted, or its disk is not mounted"
             .into(),
     ))
 }

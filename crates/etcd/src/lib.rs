@@ -44,6 +44,7 @@ pub(crate) mod files;
 pub(crate) mod first_start;
 pub mod flags;
 pub mod frame;
+pub mod leap;
 pub(crate) mod leases;
 pub(crate) mod log;
 pub mod record;
@@ -59,6 +60,7 @@ pub(crate) mod trust;
 
 pub use disk::Directory;
 pub use engine::{Engine, HashKv, LeaseGrant, LeaseStatus, Options, Size};
+pub use recovery::{Contents, inspect};
 pub use request::{
     Alarm, AlarmKind, Compare, CompareOp, CompareTarget, DeleteRange, Op, OpOutcome, Put, Query, Sort,
     SortTarget, Txn, TxnOutcome, key_range,

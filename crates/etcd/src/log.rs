@@ -16,6 +16,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -206,7 +207,11 @@ pub(crate) fn start(
 
 impl Log {
     fn run(self, mut receiver: mpsc::Receiver<Message>) {
-        self.work(&mut receiver);
+        let shared = self.shared.clone();
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.work(&mut receiver))) {
+            shared.crashed(&*panic);
+        }
+        drop(shared);
         // Just dropping the receiver could strand a concurrently sent message, whose sender would wait forever.
         receiver.close();
         while receiver.blocking_recv().is_some() {}
@@ -265,9 +270,12 @@ impl Log {
             });
             return Ok(());
         }
+        let shared = Arc::downgrade(&self.shared);
         std::thread::Builder::new().name("etcd-keep".into()).spawn(move || {
-            let done = work();
-            let _ = messages.blocking_send(done);
+            match catch_unwind(AssertUnwindSafe(work)) {
+                Ok(done) => drop(messages.blocking_send(done)),
+                Err(panic) => shared.upgrade().into_iter().for_each(|shared| shared.crashed(&*panic)),
+            }
         })?;
         Ok(())
     }
@@ -374,8 +382,7 @@ impl Log {
                 true
             }
             Err(Failure::Fatal(error)) => {
-                tracing::error!(%error, "the log cannot be written any more; refusing all further writes");
-                *self.shared.failed.lock() = Some(error);
+                self.shared.fail(error);
                 false
             }
         }

@@ -2,13 +2,15 @@
 
 use std::io;
 
-use storage::Error;
+use storage::{Error, Revision};
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use crate::checkpoint::{self, Position};
 use crate::cluster::codec::{self, EntryContent, Item, Items, Logged};
 use crate::cluster::entries::{Kept, Placed};
+use crate::cluster::members::{self, Record};
 use crate::command::{Command, Reader};
 use crate::disk::Disk;
 use crate::files::{FileName, Files};
@@ -81,7 +83,8 @@ pub fn check_version(disk: &dyn Disk) -> Result<Option<Owner>, Error> {
             return Ok(None);
         }
         if let Some(owner) = Owner::parse(&text) {
-            return Ok(Some(owner));
+            // Earlier releases marked a restored store for member 0, which Raft refused before anything was replicated.
+            return Ok(Some(owner).filter(|owner| owner.member != 0));
         }
         if !text.is_empty() {
             return Err(Error::Corrupt(format!(
@@ -105,6 +108,20 @@ pub fn check_version(disk: &dyn Disk) -> Result<Option<Owner>, Error> {
     };
     mark().map_err(unreadable(VERSION_FILE))?;
     Ok(None)
+}
+
+/// What a data directory holds.
+#[derive(Clone, Debug)]
+pub struct Contents {
+    pub revision: Revision,
+    /// Empty until a new member has received the state.
+    pub members: Vec<Record>,
+}
+
+/// Reads a data directory without starting its engine.
+pub fn inspect(disk: Arc<dyn Disk>) -> Result<Contents, Error> {
+    let Recovered { state, .. } = recover(&*disk, &Files::new(disk.clone(), 0))?;
+    Ok(Contents { revision: state.revision(), members: members::all(state.meta()) })
 }
 
 /// Reads the state back. Files that are no longer needed are listed like the others.
@@ -242,8 +259,7 @@ fn replay_logs(disk: &dyn Disk, files: &Files, recovered: &mut Recovered) -> Res
             }
             Tail::Torn { .. } | Tail::Damaged { .. } => {
                 return Err(Error::Corrupt(format!(
-                    "{name} is damaged at byte {end} of {len}; entries follow it, so this is not an interrupted write. Restore the \
-                     data directory from a snapshot"
+                    "{name} is damaged at byte {end} of {len}; entries follow it, so this is not an interrupted write"
                 )));
             }
         }
@@ -302,7 +318,7 @@ fn replay_replicated(
                 committed = kept.hard.commit;
             }
             Item::Entry(Logged { term, kind, offset, data }) => {
-                let placed = Placed { term, kind, file, offset: offset as u32, len: data.len() as u32 };
+                let placed = Placed::new(term, kind, (file, offset), data);
                 if index > kept.before.0 && !kept.put(index, placed) {
                     return Err(format!("entries {} to {} are missing", kept.last() + 1, index - 1));
                 }
@@ -333,8 +349,6 @@ fn replay_replicated(
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use raft::eraftpb::{Entry, HardState};
 
     use super::*;

@@ -520,6 +520,11 @@ impl State {
         Applied::Done { changed: true }
     }
 
+    /// Continues at a higher revision without history, so that every watcher must list again.
+    pub(crate) fn leap_to(&mut self, revision: Revision) {
+        (self.revision, self.compacted) = (revision, revision);
+    }
+
     /// Whether [`State::sweep`] has nothing left to do.
     pub fn is_swept(&self) -> bool {
         let upto = self.sweepable();

@@ -199,7 +199,7 @@ pub enum Error {
     /// Whether a write took place is unknown; read before trying again.
     #[error("the store is unavailable: {0}")]
     Unavailable(String),
-    /// The files are damaged; restore from a snapshot.
+    /// The files are damaged; replace the member, or restore from a snapshot.
     #[error("the store's data is corrupt: {0}")]
     Corrupt(String),
 }
@@ -228,6 +228,11 @@ pub trait Store: Send + Sync + 'static {
 
     /// Bytes on disk, for metrics and quotas.
     async fn size_bytes(&self) -> Result<u64, Error>;
+
+    /// Fails if the store may still answer reads but should not be given work: its disk is full, its files are damaged.
+    async fn check_health(&self) -> Result<(), Error> {
+        Ok(())
+    }
 
     /// Whether a key's stored encoding is outdated, so that rewriting the same value is useful.
     fn is_stale(&self, _key: &[u8]) -> bool {

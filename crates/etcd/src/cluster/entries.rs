@@ -7,8 +7,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
+use storage::Error;
 
 use crate::engine::Shared;
+use crate::files::Files;
 
 /// Entries that a slow member can still catch up from.
 const KEPT_MAX: usize = 1 << 17;
@@ -24,6 +26,27 @@ pub struct Placed {
     pub file: u32,
     pub offset: u32,
     pub len: u32,
+    /// The checksum of the entry's data.
+    pub crc: u32,
+}
+
+impl Placed {
+    pub(crate) fn new(term: u64, kind: EntryType, (file, offset): (u32, u64), data: &[u8]) -> Placed {
+        Placed { term, kind, file, offset: offset as u32, len: data.len() as u32, crc: crc32fast::hash(data) }
+    }
+
+    /// Reads the entry's data, and verifies it.
+    pub(crate) fn read(&self, files: &Files) -> Result<Vec<u8>, Error> {
+        let mut data = vec![0; self.len as usize];
+        files.read(self.file, u64::from(self.offset), &mut data)?;
+        if crc32fast::hash(&data) != self.crc {
+            return Err(Error::Corrupt(format!(
+                "an entry does not match its checksum: log file {:08x} is damaged at byte {} or in the {} bytes that follow",
+                self.file, self.offset, self.len
+            )));
+        }
+        Ok(data)
+    }
 }
 
 /// The Raft state that a member needs in addition to its state machine.
@@ -47,7 +70,11 @@ impl Kept {
         if index == self.before.0 {
             return Some(self.before.1);
         }
-        self.placed.get(usize::try_from(index.checked_sub(self.before.0 + 1)?).ok()?).map(|p| p.term)
+        self.placed(index).map(|placed| placed.term)
+    }
+
+    pub(crate) fn placed(&self, index: u64) -> Option<Placed> {
+        self.placed.get(usize::try_from(index.checked_sub(self.before.0 + 1)?).ok()?).copied()
     }
 
     /// Stores an entry's location and truncates all later entries.
@@ -121,7 +148,7 @@ impl Entries {
     }
 
     pub fn placed(&self, index: u64) -> Option<Placed> {
-        self.kept.placed.get(usize::try_from(index.checked_sub(self.kept.before.0 + 1)?).ok()?).copied()
+        self.kept.placed(index)
     }
 
     fn entry(&self, index: u64) -> raft::Result<Entry> {
@@ -130,10 +157,14 @@ impl Entries {
             return Ok(entry.clone());
         }
         let placed = self.placed(index).ok_or(StorageError::Unavailable)?;
-        let mut data = vec![0; placed.len as usize];
-        self.shared.files.read(placed.file, u64::from(placed.offset), &mut data).map_err(|error| {
-            tracing::error!(%error, index, "could not read an entry of the log");
-            StorageError::Other(Box::new(error))
+        let data = placed.read(&self.shared.files).map_err(|error| {
+            self.shared.files.disk_health.damaged_entry(index, &error);
+            if index <= self.applied {
+                // Raft then sends the state, whose values have checksums of their own.
+                return StorageError::Compacted;
+            }
+            self.shared.fail(error);
+            StorageError::LogTemporarilyUnavailable
         })?;
         let mut entry = Entry { index, term: placed.term, data: Bytes::from(data), ..Entry::default() };
         entry.set_entry_type(placed.kind);

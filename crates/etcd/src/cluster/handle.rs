@@ -169,6 +169,9 @@ impl Engine {
 
     /// Handles another member's request.
     pub async fn answer(&self, request: Value) -> Result<Value, Error> {
+        if request["report"].is_boolean() {
+            return Ok(self.report().await);
+        }
         if request["here"].is_boolean() {
             return Ok(json!({ "member": self.shared.member.load(Ordering::Relaxed) }));
         }

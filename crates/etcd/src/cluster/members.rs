@@ -71,6 +71,17 @@ pub fn removal(id: u64) -> Changes {
     vec![(key(id), None), (format!("{REMOVED}{id:x}").into(), Some("removed".into()))]
 }
 
+/// The meta bucket changes that write a member's record and undo its removal.
+pub(crate) fn readmission(record: &Record) -> Changes {
+    vec![record.change(), (format!("{REMOVED}{:x}", record.id).into(), None)]
+}
+
+/// Whether `present` holds for more than half of the voters among `records`.
+pub fn is_majority(records: &[Record], present: impl Fn(u64) -> bool) -> bool {
+    let voters = || records.iter().filter(|record| !record.learner);
+    voters().filter(|record| present(record.id)).count() > voters().count() / 2
+}
+
 pub fn was_removed(meta: &BTreeMap<Bytes, Bytes>, id: u64) -> bool {
     meta.contains_key(format!("{REMOVED}{id:x}").as_bytes())
 }

@@ -22,6 +22,9 @@
 //! its values, on a connection of its own while writes continue ([`transfer`]). It is written to data files and a
 //! checkpoint beside the old state, and replaces it once complete.
 //!
+//! **Damage** stays where it is. An entry that is read back for another member is checked against the checksum that it had
+//! when it was written; if it differs, that member gets the state instead.
+//!
 //! **Reads** are linearizable: they wait until this member has applied what was committed when they arrived (Raft's ReadIndex,
 //! one request for all waiting readers). Serializable reads and watches are answered from the member's own state.
 //!
@@ -56,6 +59,7 @@ pub mod entries;
 mod handle;
 pub mod members;
 pub mod peers;
+mod report;
 pub mod start;
 pub mod transfer;
 
@@ -69,7 +73,8 @@ use storage::Error;
 pub use crate::recovery::Owner;
 use crate::snapshot::Snapshot;
 pub use handle::{Change, WeakEngine};
-pub use start::{Peering, Replication};
+pub use report::Report;
+pub use start::{Peering, QuorumAlive, Replication};
 
 /// The leader's error for promoting a learner that has not caught up.
 pub(crate) const NOT_IN_SYNC: &str = "can only promote a learner member which is in sync with leader";
@@ -102,7 +107,7 @@ pub struct Begin {
     pub election_ticks: usize,
     /// The seed for election timeouts and proposal IDs. It must differ on every start.
     pub seed: u64,
-    /// Make this the only member, with the state that it has.
+    /// Make this the only member, with all entries of its log, at a revision that was never used.
     pub force_new: bool,
     /// Allow membership changes only while enough members respond.
     pub strict: bool,

@@ -2,7 +2,8 @@
 //!
 //! A connection begins with a line of JSON that names sender, receiver and purpose, which is answered with a line. Then
 //! come Raft's messages, one way only (each member keeps a connection to each other one); or requests and their
-//! responses; or a snapshot. Each has a little-endian length prefix.
+//! responses; or a snapshot. Each has a little-endian length prefix. If both lines say `sums`, which earlier releases
+//! do not, each batch of Raft's messages ends with its CRC-32.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
@@ -11,6 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use raft::eraftpb::MessageType;
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
 use storage::Error;
@@ -20,7 +22,7 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::members::Record;
+use super::members::{self, Record};
 use super::transfer::Sending;
 use super::{Letter, Network, Owner, WeakEngine, codec};
 use crate::Engine;
@@ -39,6 +41,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 const RETRY_MIN: Duration = Duration::from_millis(50);
 const RETRY_MAX: Duration = Duration::from_millis(500);
+/// How often a removal that the majority contradicts is checked again.
+const JUDGE_AGAIN: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(7);
 /// The maximum number of idle request connections kept for reuse.
 const IDLE_MAX: usize = 8;
@@ -65,6 +69,8 @@ pub struct Peers {
     known: Mutex<HashMap<u64, Vec<String>>>,
     links: Mutex<HashMap<u64, mpsc::Sender<Letter>>>,
     idle: Mutex<HashMap<u64, Vec<Connection>>>,
+    /// Notified when a member answers that this one was removed.
+    refused: tokio::sync::Notify,
     runtime: tokio::runtime::Handle,
     tasks: TaskTracker,
     shutdown: CancellationToken,
@@ -97,6 +103,19 @@ async fn read_frame(stream: &mut Connection) -> std::io::Result<Option<Vec<u8>>>
     let mut bytes = Vec::with_capacity(len.min(1 << 20));
     stream.take(len as u64).read_to_end(&mut bytes).await?;
     if bytes.len() < len { Ok(None) } else { Ok(Some(bytes)) }
+}
+
+fn append_sum(bytes: &mut Vec<u8>) {
+    let sum = crc32fast::hash(bytes);
+    bytes.extend_from_slice(&sum.to_le_bytes());
+}
+
+/// Removes the checksum from the end; returns whether it matches.
+fn strip_sum(bytes: &mut Vec<u8>) -> bool {
+    let Some((rest, sum)) = bytes.split_last_chunk::<4>() else { return false };
+    let (len, matches) = (rest.len(), crc32fast::hash(rest) == u32::from_le_bytes(*sum));
+    bytes.truncate(len);
+    matches
 }
 
 async fn write_line(stream: &mut Connection, line: &Value) -> std::io::Result<()> {
@@ -149,6 +168,7 @@ impl Peers {
             known: Mutex::new(known.iter().map(|r| (r.id, r.peer_urls.clone())).collect()),
             links: Mutex::default(),
             idle: Mutex::default(),
+            refused: tokio::sync::Notify::new(),
             runtime: tokio::runtime::Handle::current(),
             tasks: TaskTracker::new(),
             shutdown: CancellationToken::new(),
@@ -159,9 +179,43 @@ impl Peers {
     /// Serves other members for this engine.
     pub fn serve(&self, engine: &Engine, listeners: Vec<(TcpListener, bool)>) {
         let _ = self.engine.set(engine.downgrade());
+        let Some(peers) = self.me.upgrade() else { return };
         for (listener, encrypted) in listeners {
-            let Some(peers) = self.me.upgrade() else { return };
-            self.tasks.spawn(peers.accept(listener, encrypted));
+            self.tasks.spawn(peers.clone().accept(listener, encrypted));
+        }
+        self.tasks.spawn(async move { peers.shutdown.run_until_cancelled(peers.judge_removal()).await });
+    }
+
+    /// Leaves the cluster when another member says that this one was removed. A member that was reset while it was cut
+    /// off says that too, and must not stop a majority that has gone on working.
+    async fn judge_removal(&self) -> Option<()> {
+        let mut leadership = self.engine()?.leadership();
+        let (mut had_leader, mut logged) = (false, false);
+        loop {
+            had_leader |= leadership.borrow_and_update().leader != 0;
+            tokio::select! {
+                changed = leadership.changed() => {
+                    changed.ok()?;
+                    continue;
+                }
+                () = self.refused.notified() => {}
+            }
+            let (engine, me) = (self.engine()?, self.owner.lock().member);
+            // A removal is noticed only when a connection begins.
+            self.idle.lock().clear();
+            let answering = if had_leader { engine.answering().await } else { Vec::new() };
+            if !members::is_majority(&engine.members(), |id| id == me || answering.contains(&id)) {
+                engine.leave();
+                return Some(());
+            }
+            drop(engine);
+            if !std::mem::replace(&mut logged, true) {
+                tracing::error!(
+                    "a member says that this one was removed, but the majority does not. If that member was reset, it is a \
+                     cluster of its own now: stop it"
+                );
+            }
+            tokio::time::sleep(JUDGE_AGAIN).await;
         }
     }
 
@@ -243,15 +297,23 @@ impl Peers {
             tracing::warn!(member = format!("{from:x}"), why, "rejected a peer connection");
             return Ok(write_line(&mut stream, &json!({ "error": why })).await?);
         }
-        write_line(&mut stream, &json!({})).await?;
+        let sums = hello["sums"].as_bool().unwrap_or_default();
+        write_line(&mut stream, &json!({ "sums": sums })).await?;
         match wanted.as_str() {
             "letters" => {
-                while let Some(bytes) = read_frame(&mut stream).await? {
+                while let Some(mut bytes) = read_frame(&mut stream).await? {
+                    if sums && !strip_sum(&mut bytes) {
+                        tracing::warn!(member = format!("{from:x}"), "messages were damaged in transit");
+                        break;
+                    }
                     let (mut bytes, mut letters) = (Bytes::from(bytes), Vec::new());
                     while !bytes.is_empty() {
                         let letter = codec::take_message(&mut bytes);
                         letters.push(letter.ok_or_else(|| anyhow::anyhow!("a message is malformed"))?);
                     }
+                    let campaigns = |letter: &Letter| letter.get_msg_type() == MessageType::MsgRequestPreVote;
+                    // A member that missed its removal campaigns, and is told when it connects again.
+                    anyhow::ensure!(!(letters.iter().any(campaigns) && open()?.was_removed(from)), REMOVED);
                     open()?.letters(letters).await?;
                 }
             }
@@ -297,8 +359,8 @@ impl Peers {
         Ok(write_line(stream, &answer).await?)
     }
 
-    /// A connection to another member.
-    async fn reach(&self, member: u64, what: &str) -> anyhow::Result<Connection> {
+    /// A connection to another member, and whether that member expects checksums.
+    async fn reach(&self, member: u64, what: &str) -> anyhow::Result<(Connection, bool)> {
         let recorded = self.engine().and_then(|engine| engine.members().into_iter().find(|r| r.id == member));
         let urls = match recorded {
             Some(record) => record.peer_urls,
@@ -314,21 +376,22 @@ impl Peers {
         Err(last)
     }
 
-    async fn greet(&self, url: &str, member: u64, what: &str) -> anyhow::Result<Connection> {
+    async fn greet(&self, url: &str, member: u64, what: &str) -> anyhow::Result<(Connection, bool)> {
         let mut stream = connect(url, &self.security).await?;
         let Owner { member: from, cluster } = *self.owner.lock();
-        write_line(&mut stream, &json!({ "cluster": cluster, "from": from, "to": member, "for": what }))
-            .await?;
+        write_line(
+            &mut stream,
+            &json!({ "cluster": cluster, "from": from, "to": member, "for": what, "sums": true }),
+        )
+        .await?;
         let answer = tokio::time::timeout(CALL_TIMEOUT, read_line(&mut stream)).await??;
         match answer["error"].as_str() {
             Some(REMOVED) => {
-                if let Some(engine) = self.engine() {
-                    engine.leave();
-                }
+                self.refused.notify_one();
                 anyhow::bail!(REMOVED)
             }
             Some(why) => anyhow::bail!("{why}"),
-            None => Ok(stream),
+            None => Ok((stream, answer["sums"].as_bool().unwrap_or_default())),
         }
     }
 
@@ -341,10 +404,10 @@ impl Peers {
                 connected = self.reach(member, "letters") => connected,
             };
             match connected {
-                Ok(stream) => {
+                Ok((stream, sums)) => {
                     tracing::info!(member = format!("{member:x}"), "connected to a member");
                     (pause, reached) = (RETRY_MIN, true);
-                    if !self.carry(stream, &mut letters).await {
+                    if !self.carry(stream, sums, &mut letters).await {
                         return;
                     }
                 }
@@ -373,7 +436,7 @@ impl Peers {
     }
 
     /// Writes messages until the connection breaks; false when there will be no more.
-    async fn carry(&self, mut stream: Connection, letters: &mut mpsc::Receiver<Letter>) -> bool {
+    async fn carry(&self, mut stream: Connection, sums: bool, letters: &mut mpsc::Receiver<Letter>) -> bool {
         let mut buffer = Vec::new();
         loop {
             let letter = tokio::select! {
@@ -390,6 +453,9 @@ impl Peers {
             {
                 codec::put_message(&mut buffer, &letter);
             }
+            if sums {
+                append_sum(&mut buffer);
+            }
             match tokio::time::timeout(SILENCE_MAX, write_frame(&mut stream, &buffer)).await {
                 Ok(Ok(())) => {}
                 _ => return true,
@@ -401,7 +467,7 @@ impl Peers {
     }
 
     async fn send_state(&self, letter: &Letter, snapshot: Snapshot) -> anyhow::Result<()> {
-        let mut stream = self.reach(letter.to, "state").await?;
+        let (mut stream, _) = self.reach(letter.to, "state").await?;
         let mut bytes = Vec::new();
         codec::put_message(&mut bytes, letter);
         write_frame(&mut stream, &bytes).await?;
@@ -434,7 +500,7 @@ impl Peers {
             self.keep(member, stream);
             return Ok(answer);
         }
-        let mut stream = self.reach(member, "calls").await?;
+        let (mut stream, _) = self.reach(member, "calls").await?;
         let answer = self.exchange(&mut stream, &request).await?;
         self.keep(member, stream);
         Ok(answer)
@@ -510,5 +576,23 @@ impl Network for Peers {
                 None => Ok(answer["answer"].take()),
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_changed_byte_of_a_batch_is_noticed() {
+        let mut sent = b"messages".to_vec();
+        append_sum(&mut sent);
+        for at in 0..sent.len() {
+            let mut arrived = sent.clone();
+            arrived[at] ^= 1;
+            assert!(!strip_sum(&mut arrived), "byte {at}");
+        }
+        assert!(strip_sum(&mut sent));
+        assert_eq!(sent, b"messages");
     }
 }

@@ -10,7 +10,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::members::Record;
+use super::members::{self, Record};
 use super::peers::{self, Peers, Security};
 use super::{Begin, Owner};
 use crate::Engine;
@@ -78,10 +78,23 @@ pub struct Start {
 impl Start {
     /// Determines the identity from the stored data or, for a new member, from its configuration and its peers.
     pub async fn plan(given: Identity, token: &str, config: &Peering, engine: &Engine) -> Result<Start> {
-        let records = engine.members();
+        let mut records = engine.members();
         if let Some(owner) = engine.owner() {
             let identity = Identity { member_id: owner.member, cluster_id: owner.cluster, ..given };
+            if config.force_new {
+                ensure!(!records.is_empty(), "this member never received the cluster's state");
+                check_quorum_is_lost(owner, &records, &security(config)?).await?;
+            }
+            if records.is_empty() {
+                // The join was interrupted before the state arrived, and with it the others' addresses.
+                records = ask_initial(config, &identity.name).await?.1;
+            }
             return Ok(Start { identity, cluster: Some((owner, records)) });
+        }
+        if records.iter().any(|record| record.id == 0) {
+            // Earlier releases left this record in a restored store.
+            let _ = engine.meta_write(None, members::removal(0)).await?;
+            records = engine.members();
         }
         let here = |member: u64, records: Vec<Record>, cluster: u64| Start {
             identity: Identity { member_id: member, cluster_id: cluster, ..given.clone() },
@@ -103,17 +116,9 @@ impl Start {
         let security = security(config)?;
         let others = || config.initial.iter().filter(|(name, _)| *name != given.name).map(|(_, url)| url);
         if config.joining {
-            let mut failure = anyhow::anyhow!("--initial-cluster names no other member");
-            for url in others() {
-                match peers::ask_members(url, &security).await {
-                    Ok((cluster, records)) => {
-                        let member = own(&given, config, &records)?;
-                        return Ok(here(member, records, cluster));
-                    }
-                    Err(error) => failure = error.context(format!("ask {url}")),
-                }
-            }
-            return Err(failure.context("could not get the cluster's members from any of them"));
+            let (cluster, records) = ask_initial(config, &given.name).await?;
+            let member = own(&given, config, &records)?;
+            return Ok(here(member, records, cluster));
         }
         let records = initial_records(&config.initial, token);
         let cluster = cluster_id(records.iter().map(|record| record.id));
@@ -130,11 +135,65 @@ impl Start {
             let known = there.iter().find(own).is_some_and(|r| !r.client_urls.is_empty());
             ensure!(!known, "member {:x} has already been bootstrapped", given.member_id);
         }
-        let mut first: super::members::Changes = records.iter().map(Record::change).collect();
+        let mut first: members::Changes = records.iter().map(Record::change).collect();
         first.push(crate::auth::first_revision());
         let _ = engine.meta_write(None, first).await?;
         Ok(here(given.member_id, records, cluster))
     }
+}
+
+/// The cluster's ID and members, from the first of the initial members that answers.
+async fn ask_initial(config: &Peering, own_name: &str) -> Result<(u64, Vec<Record>)> {
+    let security = security(config)?;
+    let mut failure = anyhow::anyhow!("--initial-cluster names no other member");
+    for (_, url) in config.initial.iter().filter(|(name, _)| name != own_name) {
+        match peers::ask_members(url, &security).await {
+            Ok(answer) => return Ok(answer),
+            Err(error) => failure = error.context(format!("ask {url}")),
+        }
+    }
+    Err(failure.context("could not get the cluster's members from any of them"))
+}
+
+/// Why a member may not continue alone: these members, by name, still answer.
+#[derive(Debug)]
+pub struct QuorumAlive(pub Vec<String>);
+
+impl std::fmt::Display for QuorumAlive {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "the cluster has not lost its quorum, because these members answer: {}", self.0.join(", "))
+    }
+}
+
+impl std::error::Error for QuorumAlive {}
+
+/// Fails with [`QuorumAlive`] if the members that answer are a majority, with or without this one. Their lists of
+/// members count, because this member's may be outdated.
+async fn check_quorum_is_lost(owner: Owner, known: &[Record], security: &Security) -> Result<()> {
+    let (mut asked, mut next) = (vec![owner.member], known.to_vec());
+    let mut answers: Vec<(Record, Vec<Record>)> = Vec::new();
+    while let Some(record) = next.pop() {
+        if asked.contains(&record.id) {
+            continue;
+        }
+        asked.push(record.id);
+        for url in &record.peer_urls {
+            if let Ok((cluster, theirs)) = peers::ask_members(url, security).await
+                && cluster == owner.cluster
+            {
+                next.extend(theirs.clone());
+                answers.push((record.clone(), theirs));
+                break;
+            }
+        }
+    }
+    let present = |id| id == owner.member || answers.iter().any(|(record, _)| record.id == id);
+    if answers.iter().any(|(_, theirs)| members::is_majority(theirs, present)) {
+        let mut names: Vec<String> = answers.into_iter().map(|(record, _)| record.name).collect();
+        names.sort();
+        bail!(QuorumAlive(names));
+    }
+    Ok(())
 }
 
 /// The records that each member of a new cluster begins with.
@@ -304,11 +363,11 @@ impl Replication {
     /// Writes this member's name and client URLs into its record, once the cluster accepts writes.
     fn publish(&self, member: u64, identity: &Identity) {
         let (engine, shutdown) = (self.engine.downgrade(), self.shutdown.clone());
-        let (name, client_urls) = (identity.name.clone(), identity.client_urls.clone());
+        let identity = identity.clone();
         self.tasks.spawn(async move {
             loop {
                 let Some(engine) = engine.upgrade() else { return };
-                let publishing = publish(&engine, member, &name, &client_urls);
+                let publishing = publish(&engine, member, &identity);
                 let published = tokio::select! {
                     () = shutdown.cancelled() => return,
                     published = publishing => published,
@@ -340,16 +399,19 @@ impl Replication {
 }
 
 /// Returns whether the record is up to date.
-async fn publish(engine: &Engine, member: u64, name: &str, client_urls: &[String]) -> Result<bool, Error> {
+async fn publish(engine: &Engine, member: u64, identity: &Identity) -> Result<bool, Error> {
     engine.linearize().await?;
     let version = engine.meta_version();
     let Some(record) = engine.members().into_iter().find(|record| record.id == member) else {
         return Ok(false);
     };
-    if record.name == name && record.client_urls == client_urls {
+    let Identity { name, client_urls, peer_urls, .. } = identity.clone();
+    // A member that continued alone after its removal has no URLs on record.
+    let peer_urls = if record.peer_urls.is_empty() { peer_urls } else { record.peer_urls.clone() };
+    let changed = Record { name, client_urls, peer_urls, ..record.clone() };
+    if changed == record {
         return Ok(true);
     }
-    let changed = Record { name: name.to_owned(), client_urls: client_urls.to_vec(), ..record };
     // Conditional, so as not to overwrite a concurrent change; checked again afterwards in case another write won.
     let _ = engine.meta_write(Some(version), vec![changed.change()]).await?;
     Ok(false)

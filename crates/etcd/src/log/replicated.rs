@@ -5,6 +5,7 @@
 //! write at once. A member whose disk is full stays silent until there is room, and so loses leadership.
 
 mod election;
+mod reset;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -191,6 +192,19 @@ impl Replica {
 
     fn leads(&self) -> bool {
         self.node.raft.state == StateRole::Leader
+    }
+
+    /// A heartbeat commits only what this member has acknowledged. If its log is shorter, the log was rolled back or
+    /// its end is damaged, and the member may have forgotten its votes too.
+    fn has_lost_entries(&self, letter: &Letter) -> Option<Error> {
+        let raft = &self.node.raft;
+        let (last, commit) = (raft.raft_log.last_index(), letter.commit);
+        (letter.get_msg_type() == MessageType::MsgHeartbeat && letter.term >= raft.term && commit > last).then(|| {
+            Error::Corrupt(format!(
+                "the log ends at entry {last}, but this member had acknowledged entry {commit}: its disk was rolled back or \
+                 has lost writes"
+            ))
+        })
     }
 
     fn propose(&mut self, mut batch: Vec<Proposal>, frame_bytes_max: usize) {
@@ -402,43 +416,13 @@ impl Log {
             self.commit(&mut vec![Proposal { command, reply: None, term: None }]);
         }
         if begin.force_new {
-            let failed = |e| Error::Unavailable(format!("make this the only member: {e}"));
-            self.force_new(owner.member).map_err(failed)?;
+            // The state in memory may be ahead of the files after a failure.
+            self.force_new(owner.member).inspect_err(|error| self.shared.fail(error.clone()))?;
         }
         self.shared.timers.lock().clear();
         let replica = Replica::new(&self.shared, self.kept.take(), self.index, begin)?;
         self.shared.replicated.store(true, Ordering::Release);
         self.replica = Some(Box::new(replica));
-        Ok(())
-    }
-
-    /// Makes this the cluster's only member, keeping its state. Uncommitted entries are discarded.
-    fn force_new(&mut self, member: u64) -> std::io::Result<()> {
-        let kept = self.kept.take().unwrap_or_default();
-        let term = kept.term(self.index).unwrap_or(kept.hard.term).max(1);
-        let header = {
-            let mut state = self.shared.state.write();
-            let others = members::all(state.meta()).into_iter().filter(|record| record.id != member);
-            let changes = others.flat_map(|record| members::removal(record.id)).collect();
-            state.apply(Command::Meta { expect: None, changes }, &self.shared.files);
-            let header = state.header();
-            state.pin(header.compacted);
-            header
-        };
-        let hard = HardState { term: kept.hard.term.max(term), commit: self.index, ..HardState::default() };
-        let position = Position {
-            index: self.index,
-            revision: header.revision,
-            file: self.file_number,
-            offset: self.file_len,
-            mark: Some(Mark { term, newest_term: hard.term, vote: 0 }),
-        };
-        let written = checkpoint::write(&*self.shared.disk, &self.shared.state, position, &header);
-        self.shared.state.read().unpin(header.compacted);
-        self.checkpoint_bytes = written?;
-        self.checkpoint = Some(position);
-        self.kept = Some(Kept { hard, before: (self.index, term), ..Kept::default() });
-        tracing::warn!(member = format!("{member:x}"), "this is the only member of the cluster now");
         Ok(())
     }
 
@@ -469,6 +453,10 @@ impl Log {
                 }
                 Message::Letters(letters) => {
                     for letter in letters {
+                        if let Some(error) = replica.has_lost_entries(&letter) {
+                            self.shared.fail(error);
+                            return false;
+                        }
                         bytes += letter.entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
                         replica.last_contact.insert(letter.from, replica.ticks);
                         replica.election.step(&mut replica.node, letter);
@@ -568,8 +556,7 @@ impl Log {
                     return true;
                 }
                 Err(error) => {
-                    tracing::error!(%error, "this member cannot continue; refusing all further requests");
-                    *self.shared.failed.lock() = Some(error);
+                    self.shared.fail(error);
                     return false;
                 }
             }
@@ -643,13 +630,12 @@ impl Log {
         let (file, base) = (self.file_number, self.file_len);
         let mut placed = Vec::with_capacity(entries.len());
         codec::put_entries(&mut self.buffer, entries, |entry, at| {
-            placed.push(Placed {
-                term: entry.term,
-                kind: entry.get_entry_type(),
-                file,
-                offset: (base + at as u64) as u32,
-                len: entry.data.len() as u32,
-            });
+            placed.push(Placed::new(
+                entry.term,
+                entry.get_entry_type(),
+                (file, base + at as u64),
+                &entry.data,
+            ));
         });
         frame::finish(&mut self.buffer, at);
         match self.append() {

@@ -217,8 +217,15 @@ impl Member {
         if left.is_empty() || (!gone.learner && self.strict() && !enough_started(&left, false)) {
             return Err(failure::MEMBER_NOT_ENOUGH_STARTED.into());
         }
+        let alarms = self.engine.alarms().into_iter().filter(|alarm| alarm.member == id);
         self.engine.reconfigure(Change::Remove, id, None).await.map_err(refused)?;
         self.settled(|records| records.iter().all(|record| record.id != id)).await;
+        for alarm in alarms {
+            // The removal stands; a member that has removed itself can no longer write.
+            if let Err(error) = self.engine.set_alarm(alarm, false).await {
+                tracing::warn!(%error, "could not disarm an alarm of the removed member");
+            }
+        }
         let members = self.members().into_iter().filter(|member| member.id != id).collect();
         Ok(api::MemberRemoveResponse { header: self.cluster_header(), members })
     }

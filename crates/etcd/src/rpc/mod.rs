@@ -159,10 +159,11 @@ impl Member {
         }
     }
 
-    /// Transfers leadership to another member, if possible.
+    /// Transfers leadership to another member whose data is intact, if possible.
     pub async fn hand_over(&self) {
-        let others =
-            self.engine.members().into_iter().filter(|r| !r.learner && r.id != self.header.member_id);
+        let others = self.engine.members().into_iter().filter(|other| {
+            !other.learner && other.id != self.header.member_id && !self.engine.has_corrupt_alarm(other.id)
+        });
         for other in others {
             let handing = self.engine.transfer_lead(other.id);
             if let Ok(Ok(())) = tokio::time::timeout(HAND_OVER, handing).await {

@@ -13,6 +13,7 @@ mod websocket;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::os::unix::fs::DirBuilderExt;
+use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,6 +22,8 @@ use std::time::Duration;
 use ::http::header::CONTENT_TYPE;
 use ::http::{Method, Request, Response, StatusCode};
 use anyhow::{Context, Result, bail, ensure};
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -257,6 +260,7 @@ pub async fn prepare_member(config: Config, peering: Peering) -> Result<Prepared
     let engine = Engine::open(Arc::new(directory), options).context("open the store")?;
     let access = peering.access.clone();
     let Start { identity, cluster } = Start::plan(given, &config.token, &peering, &engine).await?;
+    engine.shared.member.store(identity.member_id, std::sync::atomic::Ordering::Relaxed);
     let replication = Replication::new(peering, engine.clone(), cluster.is_some()).await?;
     match &cluster {
         Some((owner, members)) => replication.begin(*owner, members, &identity).await?,
@@ -325,7 +329,7 @@ impl Prepared {
         self.member.clone()
     }
 
-    /// Serves until `shutdown`, then drains in-flight calls.
+    /// Serves until `shutdown`, the member's removal or a fatal error of the store, then drains in-flight calls.
     pub async fn run(self, shutdown: CancellationToken) -> Result<()> {
         let Prepared { member, config, access, listeners, replication, released } = self;
         tracing::info!(
@@ -337,50 +341,26 @@ impl Prepared {
         );
         let ending = member.shutdown.clone();
         let background = TaskTracker::new();
-        {
+        let beside = |work: BoxFuture<'static, ()>| {
             let (engine, ending) = (member.engine.clone(), ending.clone());
-            background.spawn(async move { engine.run_leases(ending.cancelled_owned()).await });
-        }
-        {
-            let (feed, ending) = (member.feed.clone(), ending.clone());
-            background.spawn(async move { feed.run(ending.cancelled_owned()).await });
-        }
-        {
-            let (engine, ending, retention) = (member.engine.clone(), ending.clone(), config.retention);
             background.spawn(async move {
-                tokio::select! {
-                    () = ending.cancelled() => {}
-                    () = compaction::run(engine, retention) => {}
+                if let Some(Err(panic)) =
+                    ending.run_until_cancelled(AssertUnwindSafe(work).catch_unwind()).await
+                {
+                    engine.shared.crashed(&*panic);
                 }
             });
-        }
-        {
-            let (engine, ending, interval) = (member.engine.clone(), ending.clone(), replication.compare());
-            background.spawn(async move {
-                tokio::select! {
-                    () = ending.cancelled() => {}
-                    () = crate::cluster::check::run(engine, interval) => {}
-                }
-            });
-        }
-        {
-            let (member, ending) = (member.clone(), ending.clone());
-            background.spawn(async move {
-                tokio::select! {
-                    () = ending.cancelled() => {}
-                    () = member.follow_terms() => {}
-                }
-            });
-        }
-        {
-            let (member, ending) = (member.clone(), ending.clone());
-            background.spawn(async move {
-                tokio::select! {
-                    () = ending.cancelled() => {}
-                    () = raise_alarms(&member) => {}
-                }
-            });
-        }
+        };
+        let engine = member.engine.clone();
+        beside(async move { engine.run_leases(std::future::pending()).await }.boxed());
+        beside(compaction::run(member.engine.clone(), config.retention).boxed());
+        beside(crate::cluster::check::run(member.engine.clone(), replication.compare()).boxed());
+        let follower = member.clone();
+        beside(async move { follower.follow_terms().await }.boxed());
+        beside(contain_damage(member.clone()).boxed());
+        // The feed ends its watches itself.
+        let (feed, feed_ending) = (member.feed.clone(), ending.clone());
+        background.spawn(async move { feed.run(feed_ending.cancelled_owned()).await });
         let refusals = Arc::new(RejectionLog::default());
         let serving = TaskTracker::new();
         let cut = CancellationToken::new();
@@ -399,15 +379,16 @@ impl Prepared {
             serving.spawn(accepting);
         }
         serving.close();
-        let removed = tokio::select! {
-            () = shutdown.cancelled() => false,
-            () = member.engine.left() => true,
+        let outcome = tokio::select! {
+            () = shutdown.cancelled() => Ok(()),
+            () = member.engine.left() => {
+                tracing::error!("the member has been permanently removed from the cluster; exiting");
+                Ok(())
+            }
+            error = member.engine.failure() => Err(error),
         };
-        if removed {
-            tracing::error!("the member has been permanently removed from the cluster; exiting");
-            shutdown.cancel();
-        }
-        if member.engine.leads() && member.engine.is_replicated() {
+        shutdown.cancel();
+        if outcome.is_ok() && member.engine.leads() && member.engine.is_replicated() {
             // Transfer leadership, so that the peers need not wait for an election timeout.
             member.hand_over().await;
         }
@@ -425,21 +406,29 @@ impl Prepared {
         if tokio::time::timeout(GRACE, released.cancelled()).await.is_err() {
             tracing::warn!("the store is still in use");
         }
-        Ok(())
+        outcome.context("the store has stopped")
     }
 }
 
-/// Raises the alarm when reads find damaged values.
-async fn raise_alarms(member: &Member) {
-    let mut found = member.engine.found_damage();
+/// Raises the alarm when reads find damage. A damaged member gives up the lead, because the others copy the leader's
+/// state.
+async fn contain_damage(member: Arc<Member>) {
+    let (mut found, mut leadership) = (member.engine.found_damage(), member.engine.leadership());
     loop {
         if *found.borrow_and_update() > 0 {
             let alarm = Alarm { member: member.header.member_id, kind: AlarmKind::Corrupt };
             if let Err(error) = member.raise(alarm).await {
                 tracing::warn!(%error, "could not raise the alarm for damaged data");
             }
+            if member.engine.is_replicated() && member.engine.leads() {
+                member.hand_over().await;
+            }
         }
-        if found.changed().await.is_err() {
+        let changed = tokio::select! {
+            changed = found.changed() => changed,
+            changed = leadership.changed() => changed,
+        };
+        if changed.is_err() {
             return;
         }
     }
@@ -452,7 +441,19 @@ pub async fn run(config: Config, shutdown: CancellationToken) -> Result<()> {
 
 /// [`run`] for a member that may have peers.
 pub async fn run_member(config: Config, peering: Peering, shutdown: CancellationToken) -> Result<()> {
-    prepare_member(config, peering).await?.run(shutdown).await
+    let outcome = async { prepare_member(config, peering).await?.run(shutdown).await }.await;
+    match outcome {
+        Err(error) if is_damage(&error) => bail!(
+            "{error:#}. If the other members have a quorum, remove this one and let it join as a new member; otherwise \
+             restore a snapshot"
+        ),
+        outcome => outcome,
+    }
+}
+
+/// Whether a member failed to start or has stopped because its files are damaged.
+pub fn is_damage(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| matches!(cause.downcast_ref(), Some(storage::Error::Corrupt(_))))
 }
 
 /// The TLS configurations of inbound and outbound peer connections.

@@ -4,6 +4,8 @@
 
 mod network;
 mod process;
+mod recovery;
+mod released;
 #[path = "../support/mod.rs"]
 mod support;
 

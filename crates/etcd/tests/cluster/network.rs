@@ -115,28 +115,45 @@ pub fn record(id: u64) -> Record {
     Record { id, name: format!("m{id}"), peer_urls: vec![format!("http://m{id}:2380")], ..Record::default() }
 }
 
+pub fn begin(hub: &Hub, owner: Owner, force_new: bool) -> Begin {
+    let port = Port { hub: hub.clone(), from: owner.member, runtime: tokio::runtime::Handle::current() };
+    Begin {
+        owner,
+        network: Arc::new(port),
+        tick: TICK,
+        election_ticks: 10,
+        seed: rand::random(),
+        force_new,
+        strict: true,
+    }
+}
+
 impl Node {
     /// Opens a disk as a member; a new one begins with `first` as all members, or with nothing to be added later.
     pub async fn start(hub: &Hub, id: u64, disk: FakeDisk, first: &[u64], options: &Options) -> Node {
-        let engine = Engine::open(Arc::new(disk.clone()), options.clone()).unwrap();
+        Node::try_start(hub, id, disk, first, options, false).await.unwrap()
+    }
+
+    /// Opens a member's disk as the only member.
+    pub async fn reset(hub: &Hub, id: u64, disk: FakeDisk, options: &Options) -> Node {
+        Node::try_start(hub, id, disk, &[], options, true).await.unwrap()
+    }
+
+    pub async fn try_start(
+        hub: &Hub,
+        id: u64,
+        disk: FakeDisk,
+        first: &[u64],
+        options: &Options,
+        force_new: bool,
+    ) -> Result<Node, Error> {
+        let engine = Engine::open(Arc::new(disk.clone()), options.clone())?;
         if engine.owner().is_none() && !first.is_empty() {
             let records = first.iter().map(|id| record(*id).change()).collect();
             engine.meta_write(None, records).await.unwrap().unwrap();
         }
-        let begin = Begin {
-            owner: Owner { member: id, cluster: 7 },
-            network: Arc::new(Port {
-                hub: hub.clone(),
-                from: id,
-                runtime: tokio::runtime::Handle::current(),
-            }),
-            tick: TICK,
-            election_ticks: 10,
-            seed: rand::random(),
-            force_new: false,
-            strict: true,
-        };
-        engine.replicate(begin).await.unwrap();
+        let owner = engine.owner().unwrap_or(Owner { member: id, cluster: 7 });
+        engine.replicate(begin(hub, owner, force_new)).await?;
         hub.0.lock().engines.insert(id, engine.downgrade());
         let weak = engine.downgrade();
         let ticking = tokio::spawn(async move {
@@ -148,7 +165,7 @@ impl Node {
                 engine.tick();
             }
         });
-        Node { id, disk, engine, ticking }
+        Ok(Node { id, disk, engine, ticking })
     }
 
     /// Stops the member as a process crash would, keeping written data.

@@ -9,6 +9,7 @@ use etcd::rpc::Member;
 use etcd::server;
 use tokio_util::sync::CancellationToken;
 
+use crate::support::put;
 use crate::until;
 
 #[derive(clap::Parser)]
@@ -24,10 +25,34 @@ struct Running {
 }
 
 impl Running {
+    fn member(&self) -> std::sync::Arc<Member> {
+        self.member.upgrade().expect("the member runs")
+    }
+
+    async fn write(&self, key: &str) {
+        until("a write succeeds", async || put(&self.member().engine, key, "1").await.is_ok()).await;
+    }
+
     async fn stop(self) {
         self.shutdown.cancel();
         self.task.await.unwrap().unwrap();
     }
+}
+
+/// Three members in `directory`, once they have a quorum; and their client and peer URLs.
+async fn three(directory: &Path) -> (Vec<Running>, Vec<(String, String)>) {
+    let (names, urls) = (["a", "b", "c"], free(6));
+    let (clients, peers) = urls.split_at(3);
+    let mut members = Vec::new();
+    for i in 0..3 {
+        members.push(
+            begin(directory, names[i], (&clients[i], &peers[i]), &[&initial(&names, peers)]).await.unwrap(),
+        );
+    }
+    for member in &members {
+        member.write("/k").await;
+    }
+    (members, clients.iter().cloned().zip(peers.iter().cloned()).collect())
 }
 
 /// Addresses that nobody listens on.
@@ -236,4 +261,80 @@ async fn a_member_alone_grows_to_three_and_replaces_one() {
     })
     .await
     .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_reset_is_refused_until_the_quorum_is_lost_and_then_keeps_the_others_out() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut members, urls) = three(directory.path()).await;
+    let start = async |name, i: usize, more: &[&str]| {
+        begin(directory.path(), name, (&urls[i].0, &urls[i].1), more).await
+    };
+    members.pop().unwrap().stop().await;
+    // Beside a majority, and beside one member with which it would be a majority.
+    for answering in ["a, b", "a"] {
+        let mut refusal = String::new();
+        until("the directory is free", async || {
+            refusal = format!("{:#}", start("c", 2, &["--force-new-cluster"]).await.err().unwrap());
+            !refusal.contains("in use")
+        })
+        .await;
+        assert!(refusal.ends_with(&format!("these members answer: {answering}")), "{refusal}");
+        members.pop().unwrap().stop().await;
+    }
+    let alone = start("c", 2, &["--force-new-cluster"]).await.unwrap();
+    alone.write("/new").await;
+    let old = start("a", 0, &[]).await.unwrap();
+    tokio::time::timeout(crate::LIMIT, old.task).await.expect("the old member leaves").unwrap().unwrap();
+    alone.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_was_reset_out_of_reach_does_not_stop_the_majority() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut members, urls) = three(directory.path()).await;
+    members.pop().unwrap().stop().await;
+    // The engine itself does not ask the others.
+    let disk = std::sync::Arc::new(etcd::Directory::open(&directory.path().join("c")).unwrap());
+    let released = disk.released();
+    let engine = etcd::Engine::open(disk, etcd::Options::default()).unwrap();
+    let reset = crate::network::begin(&crate::Hub::default(), engine.owner().unwrap(), true);
+    engine.replicate(reset).await.unwrap();
+    drop(engine);
+    released.cancelled().await;
+    let alone = begin(directory.path(), "c", (&urls[2].0, &urls[2].1), &[]).await.unwrap();
+    alone.write("/apart").await;
+    for round in 0..10 {
+        for member in &members {
+            // Each question is answered with the member's removal.
+            assert_eq!(member.member().engine.answering().await.len(), 1);
+            member.write(&format!("/{round}")).await;
+        }
+    }
+    assert!(members.iter().all(|member| !member.task.is_finished()));
+    for member in members.into_iter().chain([alone]) {
+        member.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_join_that_ended_before_the_state_arrived_is_resumed() {
+    let (directory, urls) = (tempfile::tempdir().unwrap(), free(4));
+    let first = begin(directory.path(), "a", (&urls[0], &urls[2]), &[]).await.unwrap();
+    first.write("/k").await;
+    first.member().add_member(vec![urls[3].clone()], true).await.unwrap();
+    let id = first.member().engine.members().into_iter().find(|record| record.learner).unwrap().id;
+    let owner = etcd::cluster::Owner { member: id, cluster: first.member().header.cluster_id };
+    let disk = std::sync::Arc::new(etcd::Directory::open(&directory.path().join("b")).unwrap());
+    let released = disk.released();
+    let engine = etcd::Engine::open(disk, etcd::Options::default()).unwrap();
+    engine.replicate(crate::network::begin(&crate::Hub::default(), owner, false)).await.unwrap();
+    drop(engine);
+    released.cancelled().await;
+    let flags = [&*initial(&["a", "b"], &urls[2..]), "--initial-cluster-state=existing"];
+    let second = begin(directory.path(), "b", (&urls[1], &urls[3]), &flags).await.unwrap();
+    until("the state has arrived", async || second.member().engine.linearize().await.is_ok()).await;
+    assert_eq!(second.member().engine.current_revision(), first.member().engine.current_revision());
+    second.stop().await;
+    first.stop().await;
 }
