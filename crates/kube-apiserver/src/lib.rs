@@ -110,7 +110,7 @@ impl Handle {
         self.server.registry.list_watch(wanted)
     }
 
-    /// Whether `/readyz` would succeed.
+    /// Whether `/readyz` would succeed, if the store is healthy.
     pub fn is_ready(&self) -> bool {
         discovery::health::ready(&self.server)
     }

@@ -5,6 +5,8 @@
 #[path = "api/admission.rs"]
 mod admission;
 mod common;
+#[path = "api/health.rs"]
+mod health;
 #[path = "api/limits.rs"]
 mod limits;
 #[path = "api/pod_creation.rs"]

@@ -1,17 +1,21 @@
 //! `/healthz`, `/livez`, `/readyz` and their checks.
 
 use std::fmt::Write;
+use std::time::Duration;
 
 use http::{HeaderValue, Response, StatusCode, header};
 use metrics::FamilyWriter;
 
 use crate::http::Body;
-use crate::http::call::Call;
+use crate::http::request_info::Query;
 use crate::http::respond;
 use crate::server::Server;
 
 /// A health check's name and result.
 type Check = (&'static str, Result<(), String>);
+
+/// How long a check waits for the store, as upstream.
+const STORE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Upstream's names of the post-start hooks, both before and after the wait for the store.
 const HOOKS: [&str; 31] = [
@@ -51,7 +55,7 @@ const HOOKS: [&str; 31] = [
 /// The checks of an endpoint, in the order of the response.
 fn names(endpoint: &str) -> impl Iterator<Item = &'static str> {
     let (first, last): (&[&str], &[&str]) = match endpoint {
-        "readyz" => (&["ping", "log", "informer-sync"], &["shutdown"]),
+        "readyz" => (&["ping", "log", "etcd", "etcd-readiness", "informer-sync"], &["shutdown"]),
         _ => (&["ping", "log", "loopback-serving-certificate", "etcd"], &[]),
     };
     first.iter().chain(&HOOKS).chain(last).copied()
@@ -68,7 +72,7 @@ fn checks(server: &Server, endpoint: &str) -> Vec<Check> {
     let check = |name: &'static str| {
         let (well, why) = match name {
             "ping" | "log" | "loopback-serving-certificate" => (true, ""),
-            "etcd" | "informer-sync" | "poststarthook/storage-readiness" => {
+            "etcd" | "etcd-readiness" | "informer-sync" | "poststarthook/storage-readiness" => {
                 (synced, "the watch caches are not synced yet")
             }
             "shutdown" => (!server.registry.is_ending(), "process is shutting down"),
@@ -80,38 +84,66 @@ fn checks(server: &Server, endpoint: &str) -> Vec<Check> {
     names(endpoint).map(check).collect()
 }
 
-/// Whether the server is ready for requests.
+/// Asks the store for the checks among `all` that need it. `etcd` needs an answer that a quorum has confirmed;
+/// `etcd-readiness` also fails for what a restart would not mend, such as a full disk.
+async fn ask_store(server: &Server, all: &mut [Check], wanted: impl Fn(&str) -> bool) {
+    let store = &server.registry.store;
+    let asks = |name: &str| name.starts_with("etcd") && wanted(name);
+    let asked = all.iter_mut().filter(|(name, result)| asks(name) && result.is_ok()).map(
+        |(name, result)| async move {
+            let answer = async {
+                if *name == "etcd-readiness" {
+                    store.check_health().await?;
+                }
+                store.revision().await
+            };
+            *result = match tokio::time::timeout(STORE_TIMEOUT, answer).await {
+                Ok(answer) => answer.map(drop).map_err(|error| error.to_string()),
+                Err(_) => Err("the store does not answer; it may have lost its quorum".to_owned()),
+            };
+        },
+    );
+    futures::future::join_all(asked.collect::<Vec<_>>()).await;
+}
+
+/// Whether the server has started and is not shutting down.
 pub fn ready(server: &Server) -> bool {
     checks(server, "readyz").iter().all(|(_, result)| result.is_ok())
 }
 
 /// `plugins` is the health of the KMS plugins, if any.
-pub fn serve(
+pub async fn serve(
     server: &Server,
-    call: &Call,
+    query: &Query,
     endpoint: &str,
     rest: &[&str],
     plugins: Option<Result<(), String>>,
 ) -> Response<Body> {
-    let mut response = run_checks(server, call, endpoint, rest, plugins);
+    let mut response = run_checks(server, query, endpoint, rest, plugins).await;
     let sniff = HeaderValue::from_static("nosniff");
     response.headers_mut().insert(header::X_CONTENT_TYPE_OPTIONS, sniff);
     response
 }
 
-fn run_checks(
+async fn run_checks(
     server: &Server,
-    call: &Call,
+    query: &Query,
     endpoint: &str,
     rest: &[&str],
     plugins: Option<Result<(), String>>,
 ) -> Response<Body> {
-    let excluded: Vec<&str> = call.query.all("exclude").collect();
+    let excluded: Vec<&str> = query.all("exclude").collect();
     let mut all = checks(server, endpoint);
     all.extend(plugins.map(|health| ("kms-providers", health)));
+    let only = rest.join("/");
+    ask_store(
+        server,
+        &mut all,
+        |name| if rest.is_empty() { !excluded.contains(&name) } else { name == only },
+    )
+    .await;
     if !rest.is_empty() {
-        let name = rest.join("/");
-        all.retain(|(n, _)| *n == name);
+        all.retain(|(name, _)| *name == only);
         return match all.first() {
             None => respond::text(StatusCode::NOT_FOUND, "404 page not found\n"),
             Some((_, Ok(()))) => respond::text(StatusCode::OK, "ok"),
@@ -142,7 +174,7 @@ fn run_checks(
         let _ = writeln!(out, "{endpoint} check failed");
         return respond::text(StatusCode::INTERNAL_SERVER_ERROR, out);
     }
-    if call.query.get("verbose").is_none() {
+    if query.get("verbose").is_none() {
         return respond::text(StatusCode::OK, "ok");
     }
     let _ = writeln!(out, "{endpoint} check passed");

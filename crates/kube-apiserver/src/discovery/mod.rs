@@ -128,7 +128,7 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
                 None => None,
             };
             call.routed = rest.is_empty();
-            Ok(health::serve(server, call, parts[0], rest, plugins))
+            Ok(health::serve(server, &call.query, parts[0], rest, plugins).await)
         }
         ["statusz"] => {
             call.routed = true;

@@ -370,6 +370,10 @@ impl Store for Encrypted {
         self.inner.size_bytes().await
     }
 
+    async fn check_health(&self) -> Result<(), Error> {
+        self.inner.check_health().await
+    }
+
     fn is_stale(&self, key: &[u8]) -> bool {
         self.shared.is_stale(key)
     }
