@@ -67,7 +67,7 @@ pub enum Command {
         #[command(subcommand)]
         command: ImagesCommand,
     },
-    /// Save, list or restore snapshots of the cluster state
+    /// Save, list, verify, delete or restore snapshots of the cluster state
     #[command(alias = "etcd-snapshot")]
     Snapshot {
         #[command(flatten)]
@@ -166,7 +166,7 @@ pub fn definition() -> clap::Command {
         definition = definition.mut_subcommand(name, |command| command.mut_args(hidden));
     }
     // These flags are accepted before and after the subcommand.
-    for name in ["images", "snapshot"] {
+    for name in ["images", "snapshot", "server"] {
         definition = definition.mut_subcommand(name, |command| command.mut_args(|flag| flag.global(true)));
     }
     // The last value of a repeated flag wins, as upstream: installers append the user's flags to their own.

@@ -1,17 +1,28 @@
 //! The data directory: its marker, which of its entries are Isopod's, and their deletion.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use serde::{Deserialize, Serialize};
 
-/// Marks a data directory and stores the flags that are immutable after the first start.
+use crate::servers::life::Stage;
+
+/// Marks a data directory, and stores the flags that are immutable after the first start and the server's stage.
 pub const MARKER: &str = "isopod.json";
+/// Where a snapshot is unpacked and verified before it replaces anything.
+pub const RESTORING: &str = "restoring";
+/// The name prefixes of directories that hold replaced state.
+pub const BEFORE_RESTORE: &str = "before-restore";
+pub const BEFORE_REJOIN: &str = "before-rejoin";
 
 /// What Isopod writes into a data directory.
 const ENTRIES: &[&str] = &[
     "etcd",
+    RESTORING,
     "pki",
     "containerd",
     "kubelet",
@@ -26,7 +37,7 @@ const ENTRIES: &[&str] = &[
     MARKER,
 ];
 /// Entries that get a number or date suffix when they are rotated or backed up.
-const SET_ASIDE: &[&str] = &["isopod.log", crate::snapshots::BEFORE_RESTORE];
+const SET_ASIDE: &[&str] = &["isopod.log", BEFORE_RESTORE, BEFORE_REJOIN];
 /// Directories that Isopod creates for the user's files, which it never deletes.
 const USER_DIRECTORIES: &[&str] = &["manifests", "images", "snapshots"];
 
@@ -35,6 +46,14 @@ const USER_DIRECTORIES: &[&str] = &["manifests", "images", "snapshots"];
 pub struct Marker {
     /// Values of the immutable flags by name.
     pub flags: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stage: Option<Stage>,
+    /// The URLs of the other servers, for when the store cannot tell.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub peers: Vec<String>,
+    /// The version of Isopod that last ran the server.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
 }
 
 impl Marker {
@@ -49,12 +68,28 @@ impl Marker {
         }
     }
 
-    fn write(&self, data_dir: &Path) -> Result<()> {
+    /// Atomic and durable.
+    pub fn write(&self, data_dir: &Path) -> Result<()> {
         let path = data_dir.join(MARKER);
-        let temporary = path.with_extension("tmp");
-        std::fs::write(&temporary, serde_json::to_vec_pretty(self)?)
+        let (temporary, text) = (path.with_extension("tmp"), serde_json::to_vec_pretty(self)?);
+        File::create(&temporary)
+            .and_then(|mut file| file.write_all(&text).and_then(|()| file.sync_all()))
             .and_then(|()| std::fs::rename(&temporary, &path))
-            .with_context(|| format!("write {}", path.display()))
+            .with_context(|| format!("write {}", path.display()))?;
+        sync(data_dir)
+    }
+
+    /// Changes the marker, or creates it. A server and a command may do so at the same time.
+    pub fn update(data_dir: &Path, change: impl FnOnce(&mut Marker)) -> Result<()> {
+        let lock = File::open(data_dir).and_then(|directory| directory.lock().map(|()| directory));
+        let _lock = lock.with_context(|| format!("lock {}", data_dir.display()))?;
+        let stored = Marker::read(data_dir)?;
+        let mut marker = stored.clone().unwrap_or_default();
+        change(&mut marker);
+        if Some(&marker) != stored.as_ref() {
+            marker.write(data_dir)?;
+        }
+        Ok(())
     }
 }
 
@@ -70,12 +105,7 @@ pub fn claim(data_dir: &Path, flags: &BTreeMap<String, String>) -> Result<()> {
             changed.join("; ")
         );
     }
-    let mut marker = stored.clone();
-    marker.flags.extend(flags.clone());
-    if marker != stored || !data_dir.join(MARKER).exists() {
-        marker.write(data_dir)?;
-    }
-    Ok(())
+    Marker::update(data_dir, |marker| marker.flags.extend(flags.clone()))
 }
 
 /// Describes each immutable flag that differs from the stored value, with both values.
@@ -85,6 +115,54 @@ pub fn changes(stored: &BTreeMap<String, String>, flags: &BTreeMap<String, Strin
         .filter_map(|(name, value)| Some((name, value, stored.get(name).filter(|old| *old != value)?)))
         .map(|(name, value, old)| format!("--{name} is {value}, but this cluster was started with {old}"))
         .collect()
+}
+
+/// Makes a file, or the names in a directory, durable.
+pub fn sync(path: &Path) -> Result<()> {
+    File::open(path).and_then(|file| file.sync_all()).with_context(|| format!("sync {}", path.display()))
+}
+
+/// A name for an entry that holds replaced state: the prefix and the time.
+pub fn unused_name(data_dir: &Path, prefix: &str) -> String {
+    let names = (jiff::Timestamp::now().as_second()..).map(|seconds| format!("{prefix}-{seconds}"));
+    names.into_iter().find(|name| !data_dir.join(name).exists()).unwrap_or_default()
+}
+
+/// Whether an entry belongs to its directory or disk rather than to the state in it.
+pub fn stays(name: &OsStr) -> bool {
+    name == "LOCK" || name == "lost+found"
+}
+
+/// Moves a file, or the files below a directory; nothing if `from` is missing. The directory itself stays, because it
+/// may be a mount point or a link to another disk.
+pub fn move_contents(from: &Path, to: &Path) -> Result<()> {
+    let failed = || format!("move {} to {}", from.display(), to.display());
+    if from.is_dir() {
+        for entry in std::fs::read_dir(from).with_context(failed)? {
+            let name = entry.with_context(failed)?.file_name();
+            if !stays(&name) {
+                move_contents(&from.join(&name), &to.join(&name))?;
+            }
+        }
+        return Ok(());
+    }
+    let (Some(source), Some(target), Ok(_)) = (from.parent(), to.parent(), from.symlink_metadata()) else {
+        return Ok(());
+    };
+    crate::pki::make_directory(target)?;
+    match std::fs::rename(from, to) {
+        Err(error) if error.kind() == ErrorKind::CrossesDevices => {
+            std::fs::copy(from, to).with_context(failed)?;
+            sync(to)?;
+            sync(target)?;
+            std::fs::remove_file(from).with_context(failed)?;
+        }
+        renamed => {
+            renamed.with_context(failed)?;
+            sync(target)?;
+        }
+    }
+    sync(source)
 }
 
 /// Fails if the directory exists and Isopod did not create it.
@@ -225,6 +303,7 @@ mod tests {
                 "isopod.log",
                 "isopod.log.1",
                 "before-restore-1/pki/ca.key",
+                "before-rejoin-1/etcd/log",
                 "thesis.txt",
                 "isopod.logic",
                 "manifests/web.yaml",

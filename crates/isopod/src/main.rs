@@ -86,6 +86,7 @@ fn main() -> ExitCode {
     }
     open_files::raise_limit();
     residency::begin_startup();
+    supervisor::end_on_thread_panic();
     let invocation = match cli::parse() {
         Ok(invocation) => invocation,
         Err(error) => return fail(&error),
@@ -181,7 +182,9 @@ async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
         Command::Agent(flags) => agent::run(&flags).await,
         Command::Certificates { flags, command } => certificates::run(&flags, &command).await,
         Command::Token { flags, command } => token::run(&flags, command).await,
-        Command::Server { flags, command: Some(command) } => servers::command::run(&flags, &command).await,
+        Command::Server { flags, command: Some(command) } => {
+            servers::command::run(&flags, &command, &given, &arguments).await
+        }
         Command::Server { flags, command: None } => Box::pin(server::run(&flags, flag_values)).await,
         Command::Down { flags, purge } => down::run(&flags, &given, purge).await,
     }

@@ -51,7 +51,17 @@ pub fn begin(run_dir: &Path) {
 pub fn step(what: String) {
     notify(&format!("STATUS={what}"));
     if let Some(start) = START.lock().as_mut() {
+        start.progress.refusal = None;
         start.progress.steps.push(Step { seconds: start.began.elapsed().as_secs_f64(), what });
+        start.write();
+    }
+}
+
+/// Reports that the server goes no further, until the next step.
+pub fn refuse(why: String) {
+    notify(&format!("STATUS={why}"));
+    if let Some(start) = START.lock().as_mut() {
+        start.progress.refusal = Some(why);
         start.write();
     }
 }

@@ -39,6 +39,7 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues) -> Result<()> {
     }
     // Must come first: until the lock is held, the directories may belong to another server.
     let _lock = Lock::take(&flags.run_dir)?;
+    servers::life::resume(&flags.data_dir)?;
     preflight::check(flags)?;
     let _node_lock = match flags.disable_agent {
         true => None,
@@ -50,7 +51,7 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues) -> Result<()> {
     if flags.cluster_reset {
         return servers::reset(flags).await;
     }
-    let joins = servers::join::is_due(flags)?;
+    let joins = servers::life::must_join(flags)?;
     // The immutable settings of the cluster to join are not known yet.
     data_dir::claim(&flags.data_dir, &if joins { BTreeMap::new() } else { flags.fixed()? })?;
     let mut terminate = signal(SignalKind::terminate())?;
@@ -128,6 +129,9 @@ async fn serve(
     };
     let (store, member) = (opened.store.clone(), opened.member.clone());
     let saver = opened.engine.clone().map(|engine| Saver::new(flags, engine)).transpose()?.map(Arc::new);
+    if let Some(saver) = &saver {
+        saver.save_if_upgraded().await?;
+    }
 
     let keyring = match flags.may_have_others() {
         false => Keyring::single(&flags.data_dir),
@@ -179,6 +183,7 @@ async fn serve(
             opened.close().await;
             return Ok(());
         }
+        error = opened.ended() => return Err(error),
         () = handle.ready() => {}
     }
     tracing::info!(address = %handle.address(), ms = started.elapsed().as_millis() as u64, "API server is ready");
@@ -227,16 +232,16 @@ async fn serve(
     tokio::spawn(log_files::rotate_periodically(logs, apiserver_shutdown.clone()));
     tokio::spawn(residency::release_freed(handle.freed(), apiserver_shutdown.clone()));
 
-    let mut removed = false;
+    let mut store_ended = None;
     let failed = tokio::select! {
         () = &mut stop => None,
         ended = &mut apiserver => Some(ended),
         () = keyring.left_out() => {
-            removed = true;
+            store_ended = Some(servers::life::removed(&flags.data_dir));
             None
         }
-        () = opened.ended() => {
-            removed = true;
+        error = opened.ended() => {
+            store_ended = Some(error);
             None
         }
     };
@@ -252,14 +257,10 @@ async fn serve(
     // These hold references to the store.
     drop((local, informers, handle, keyring));
     opened.close().await;
-    ended.context("the API server crashed")??;
-    if removed {
-        bail!(
-            "this server was removed from its cluster. To let it join again, delete its data (isopod down --purge) and start it \
-             with --server and --token"
-        );
+    if let Some(error) = store_ended {
+        return Err(error);
     }
-    Ok(())
+    ended.context("the API server crashed")?
 }
 
 /// Starts what renews and changes this server's keys: its maintenance, other servers' changes, and commands.

@@ -8,6 +8,7 @@ use kube::config::KubeConfigOptions;
 
 use crate::output::print_line;
 use crate::run_dir::{self, Progress, Record};
+use crate::servers::members::Server;
 use crate::settings::ServerFlags;
 
 /// A client with the administrator's kubeconfig.
@@ -49,8 +50,7 @@ pub async fn run(flags: &ServerFlags) -> Result<()> {
     let client = kube::Client::try_from(config)?;
     let version = client.apiserver_version().await.context("ask the API server for its version")?;
     print_line!("API server  {} at {}", version.git_version, address(&client, server).await);
-    let ready = client.request_text(http::Request::get("/readyz").body(Vec::new())?).await;
-    print_line!("readyz      {}", ready.unwrap_or_else(|e| e.to_string()).trim());
+    print_line!("readyz      {}", readiness(&client).await?);
     for server in crate::servers::command::list(&client).await {
         let state = match (server.answers, server.leads, server.votes) {
             (false, ..) => "does not answer",
@@ -60,6 +60,9 @@ pub async fn run(flags: &ServerFlags) -> Result<()> {
         };
         let name = if server.name.is_empty() { "(new)" } else { &server.name };
         print_line!("member      {name} at {}: {state}", server.url);
+        for line in health(&server) {
+            print_line!("              {line}");
+        }
     }
     for node in kube::Api::<Node>::all(client.clone()).list(&Default::default()).await?.items {
         let state = if is_ready(&node) { "Ready" } else { "NotReady" };
@@ -82,6 +85,45 @@ pub async fn run(flags: &ServerFlags) -> Result<()> {
     );
     print_line!("kubeconfig  {}", kubeconfig.display());
     Ok(())
+}
+
+/// `ok`, or the checks that fail and why.
+async fn readiness(client: &kube::Client) -> Result<String> {
+    let ask = async |path: &str| {
+        anyhow::Ok(match client.request_text(http::Request::get(path).body(Vec::new())?).await {
+            Ok(text) => text,
+            Err(kube::Error::Api(status)) => status.message,
+            Err(error) => error.to_string(),
+        })
+    };
+    let answer = ask("/readyz").await?;
+    let mut failures = Vec::new();
+    for name in answer.split("[-]").skip(1).filter_map(|rest| rest.split(' ').next()) {
+        let why = ask(&format!("/readyz/{name}")).await?;
+        let why = why.trim_matches('"').trim_end_matches("\\n").trim_start_matches("internal server error: ");
+        failures.push(format!("{name} fails: {}", why.trim()));
+    }
+    Ok(if failures.is_empty() { answer.trim().to_owned() } else { failures.join("; ") })
+}
+
+/// The lines below that of a member.
+fn health(server: &Server) -> Vec<String> {
+    let about = &server.about;
+    let facts = about.version.as_ref().map(|version| {
+        let snapshot = about.last_snapshot.map(|at| at.strftime("%F %R UTC").to_string());
+        let certificate =
+            about.certificate_expires.map(|at| format!(", certificate until {}", at.strftime("%F")));
+        format!(
+            "version {version}, {} entries behind, {} MB, last snapshot {}{}",
+            server.lag.unwrap_or_default(),
+            server.bytes.unwrap_or_default().div_ceil(1_000_000),
+            snapshot.as_deref().unwrap_or("never"),
+            certificate.unwrap_or_default()
+        )
+    });
+    let facts = facts
+        .or_else(|| server.answers.then(|| "an earlier version, which does not report its health".into()));
+    facts.into_iter().chain(server.problems.iter().map(|problem| format!("PROBLEM: {problem}"))).collect()
 }
 
 /// The API server's external address, if the kubeconfig has only a local one.

@@ -13,6 +13,20 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// A component that ran this long is considered to have been healthy.
 const HEALTHY_AFTER: Duration = Duration::from_secs(60);
 const STOP_WITHIN: Duration = Duration::from_secs(20);
+/// As for a panic of the main thread.
+const PANIC_EXIT_CODE: i32 = 101;
+
+/// Makes a panic outside of a task end the process, so that a service manager restarts it. A task has an owner that
+/// notices its end; a thread would be missing while everything else looks well.
+pub fn end_on_thread_panic() {
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        report(panic);
+        if tokio::task::try_id().is_none() {
+            std::process::exit(PANIC_EXIT_CODE);
+        }
+    }));
+}
 
 /// Components that stop together.
 #[derive(Default)]
@@ -95,5 +109,26 @@ impl Supervisor {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_panic_ends_the_process_unless_it_is_a_tasks() {
+        const CHILD: &str = "ISOPOD_PANIC_CHILD";
+        if std::env::var_os(CHILD).is_some() {
+            end_on_thread_panic();
+            assert!(tokio::spawn(async { panic!("a task") }).await.is_err());
+            assert!(tokio::task::spawn_blocking(|| panic!("a blocking task")).await.is_err());
+            let _ = std::thread::spawn(|| panic!("a thread")).join();
+            return;
+        }
+        let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+        let child = child.args(["a_panic_ends_the_process", "--nocapture"]).env(CHILD, "1").output().unwrap();
+        assert_eq!(child.status.code(), Some(PANIC_EXIT_CODE));
+        assert!(String::from_utf8_lossy(&child.stderr).contains("a thread"));
     }
 }

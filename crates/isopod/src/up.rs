@@ -38,6 +38,13 @@ pub async fn run(
         }
         return answers(flags, pid).await;
     }
+    if flags.cluster_reset {
+        // The unit would keep the flag, and never start again.
+        bail!(
+            "--cluster-reset does not start a server. Run isopod server --cluster-reset, and then isopod up"
+        );
+    }
+    crate::servers::life::resume(&flags.data_dir)?;
     crate::preflight::check(flags)?;
     if unit::serves(flags).await {
         let pid = unit::start(given).await?;
@@ -99,6 +106,9 @@ async fn follow(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
         steps = progress.steps.len().max(steps);
         if progress.ready {
             return Ok(());
+        }
+        if let Some(why) = progress.refusal {
+            bail!("{why}");
         }
         if !alive {
             let last = match log {

@@ -46,7 +46,7 @@ const POLL_EVERY: Duration = Duration::from_millis(50);
 pub enum Error {
     #[error(
         "the cluster's keys have changed without this server: it was removed, or its keys are not the cluster's. Let it join \
-         again, with the present server token"
+         again with the present server token: isopod server rejoin --token-file FILE"
     )]
     LeftOut,
     #[error("another server has changed the cluster's keys meanwhile; run the command again")]

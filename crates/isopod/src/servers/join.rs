@@ -2,14 +2,16 @@
 //! membership.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 
+use super::life::{self, Stage};
 use super::members::{Joined, Joining, PATH, disabled};
 use super::token::{self, ServerToken};
-use super::{peer_url, store_version};
+use super::{agreement, api_url, peer_url};
 use crate::agent::{discovery, server_url};
 use crate::data_dir::{self, Marker};
 use crate::settings::ServerFlags;
@@ -17,53 +19,103 @@ use crate::{pki, progress};
 
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
-
-/// Whether this server has yet to join the cluster at `--server`.
-pub fn is_due(flags: &ServerFlags) -> Result<bool> {
-    if flags.server.is_none() || super::is_member(&flags.data_dir) {
-        return Ok(false);
-    }
-    let marker = Marker::read(&flags.data_dir)?.unwrap_or_default();
-    if !flags.datastore_endpoint.is_empty() {
-        return Ok(!marker.flags.contains_key(JOINED));
-    }
-    if marker.flags.contains_key(JOINED) || store_version(&flags.data_dir).is_none() {
-        return Ok(true);
-    }
-    if marker.flags.contains_key("cluster-init") {
-        // The first server, with the same flags as the others.
-        return Ok(false);
-    }
-    bail!(
-        "--server: {} already contains a cluster. Delete it with isopod down --purge, or choose another --data-dir",
-        flags.data_dir.display()
-    )
-}
-
-/// Stored in the data directory, so that a later start can resume an interrupted join.
-const JOINED: &str = "server";
+/// Longer than a server takes to answer a join, so that one that has fallen silent holds up no other for good.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Joins, retrying until success or a permanent failure. Returns the store's members, including this one.
 pub async fn run(flags: &ServerFlags) -> Result<Vec<(String, String)>> {
-    let server = server_url(flags.server.as_deref().unwrap_or_default())?;
-    let token = token::given(flags)?;
+    let marker = Marker::read(&flags.data_dir)?.unwrap_or_default();
+    let servers = match marker.stage {
+        Some(Stage::Rejoining { server }) => vec![server],
+        _ => candidates(flags, &marker.peers)?,
+    };
+    let (tokens, body) = (tokens(flags)?, serde_json::to_value(joining(flags)?)?);
     let mut pause = RETRY_FIRST;
-    let joined = loop {
-        let why = match request(flags, &server, &token).await {
-            Ok(joined) => break joined,
-            Err(error) if is_final(&error) => return Err(error),
-            Err(error) => error,
-        };
-        tracing::warn!(server, "cannot join yet: {why:#}; trying again");
+    let (server, token, joined): (_, _, Joined) = loop {
+        let why =
+            match first_of(&servers, &tokens, |server, token| request(flags, server, token, &body)).await {
+                Ok(joined) => break joined,
+                Err(error) if is_final(&error) => return Err(error),
+                Err(error) => error,
+            };
+        tracing::warn!("cannot join yet: {why:#}; trying again");
         tokio::time::sleep(pause).await;
         pause = (pause * 2).min(RETRY_MAX);
     };
     if joined.initial.is_empty() == flags.datastore_endpoint.is_empty() {
         bail!("all servers need the same --datastore-endpoint, or none");
     }
-    keep(flags, &server, &token, &joined)?;
+    keep(flags, server, token, &joined)?;
     progress::step(format!("joined {server}"));
     Ok(joined.initial)
+}
+
+/// A server that would admit this one, from `--server` and those `known`. Changes nothing.
+pub async fn find_willing(flags: &ServerFlags, known: &[String]) -> Result<String> {
+    let servers = candidates(flags, known)?;
+    // Servers of earlier releases refuse this form after they have accepted the token, and do not take it for a join.
+    let (tokens, body) = (tokens(flags)?, &json!({ "check": joining(flags)? }));
+    let is_earlier_release = |error: &anyhow::Error| format!("{error:#}").contains("missing field `name`");
+    let asked = first_of(&servers, &tokens, |server, token| async move {
+        match request::<Value>(flags, server, token, body).await {
+            Err(error) if !is_earlier_release(&error) => Err(error),
+            _ => Ok(()),
+        }
+    });
+    Ok(asked.await?.0.to_owned())
+}
+
+fn candidates(flags: &ServerFlags, known: &[String]) -> Result<Vec<String>> {
+    let mut servers = Vec::from_iter(flags.server.as_deref().map(server_url).transpose()?);
+    let given = servers.first().cloned();
+    servers.extend(known.iter().filter(|url| given.as_ref() != Some(url)).cloned());
+    Ok(servers)
+}
+
+/// The token of the flags and the one in the data directory: either may be from before a rotation or a restore.
+fn tokens(flags: &ServerFlags) -> Result<Vec<ServerToken>> {
+    let has_flag = flags.token.is_some() || flags.token_file.is_some();
+    let kept = std::fs::read_to_string(token::file(&flags.data_dir)).ok().filter(|_| has_flag);
+    let kept = kept.and_then(|text| ServerToken::parse(&text).ok());
+    match (token::given(flags), kept) {
+        (Err(error), Some(kept)) => {
+            tracing::warn!("{error:#}; using the token in the data directory");
+            Ok(vec![kept])
+        }
+        (given, kept) => Ok([given?].into_iter().chain(kept).collect()),
+    }
+}
+
+/// The first server and token that get an answer without an error, or else the most telling error.
+async fn first_of<'a, T, F>(
+    servers: &'a [String],
+    tokens: &'a [ServerToken],
+    ask: impl Fn(&'a str, &'a ServerToken) -> F,
+) -> Result<(&'a str, &'a ServerToken, T)>
+where
+    F: Future<Output = Result<T>>,
+{
+    let mut errors = Vec::new();
+    for server in servers {
+        for token in tokens {
+            let answer = tokio::time::timeout(ANSWERED_WITHIN, ask(server, token)).await;
+            match answer.with_context(|| format!("{server} does not answer")).and_then(|answer| answer) {
+                Ok(answer) => return Ok((server, token, answer)),
+                Err(error) => errors.push(error),
+            }
+            // Another token helps only against a refusal.
+            if !errors.last().is_some_and(is_final) {
+                break;
+            }
+        }
+    }
+    let error = errors.into_iter().min_by_key(|error| (!error.is::<Deferred>(), !is_final(error)));
+    Err(error.unwrap_or_else(|| Refused("no other server is known: name one with --server".into()).into()))
+}
+
+fn joining(flags: &ServerFlags) -> Result<Joining> {
+    let (name, url) = (flags.node_name()?, peer_url(flags.node_ip()?));
+    Ok(Joining { name, url, disable: disabled(flags), settings: agreement::of(flags) })
 }
 
 /// Whether the error is permanent.
@@ -78,8 +130,19 @@ fn is_final(error: &anyhow::Error) -> bool {
 #[error("{0}")]
 struct Refused(String);
 
-async fn request(flags: &ServerFlags, server: &str, token: &ServerToken) -> Result<Joined> {
+/// The cluster cannot take a new member at present.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Deferred(String);
+
+async fn request<T: DeserializeOwned>(
+    flags: &ServerFlags,
+    server: &str,
+    token: &ServerToken,
+    body: &Value,
+) -> Result<T> {
     let authorities = discovery::presented(server).await?;
+    check_same_cluster(flags, &authorities)?;
     if !token.is_for(&authorities) {
         bail!(Refused(format!(
             "{server} does not match the token's CA hash: either --server points to another cluster, or somebody impersonates \
@@ -88,9 +151,7 @@ async fn request(flags: &ServerFlags, server: &str, token: &ServerToken) -> Resu
     }
     let authorities = discovery::vouched(server, token.pin.select(&authorities)).await?;
     let client = discovery::client(server, &authorities, &token.password, "isopod-server")?;
-    let joining =
-        Joining { name: flags.node_name()?, url: peer_url(flags.node_ip()?), disable: disabled(flags) };
-    let body = serde_json::to_vec(&joining)?;
+    let body = serde_json::to_vec(body)?;
     let request =
         http::Request::post(PATH).header(http::header::CONTENT_TYPE, "application/json").body(body)?;
     match client.request(request).await {
@@ -102,35 +163,64 @@ async fn request(flags: &ServerFlags, server: &str, token: &ServerToken) -> Resu
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => bail!(Refused(format!(
             "{server} is a single-server cluster. Restart it with --cluster-init to let others join"
         ))),
+        Err(kube::Error::Api(status)) if matches!(status.code, 400 | 409) => bail!(Refused(status.message)),
+        Err(kube::Error::Api(status)) if status.code == 503 => bail!(Deferred(status.message)),
         joined => joined.with_context(|| format!("request membership from {server}")),
     }
+}
+
+/// Fails if the data directory has keys, and no certificate in common with `authorities`. A server that has had others
+/// beside it may have missed the replacement of all of them.
+fn check_same_cluster(flags: &ServerFlags, authorities: &str) -> Result<()> {
+    const END: &str = "-----END CERTIFICATE-----";
+    if Marker::read(&flags.data_dir)?.is_some_and(|marker| life::has_had_others(&marker)) {
+        return Ok(());
+    }
+    let own = std::fs::read_to_string(flags.pki_dir().join("ca.crt")).unwrap_or_default();
+    let mut certificates = own.split(END).map(str::trim).filter(|pem| !pem.is_empty()).peekable();
+    if certificates.peek().is_some() && !certificates.any(|pem| authorities.contains(pem)) {
+        let directory = flags.data_dir.display();
+        bail!(Refused(format!("{directory} has the keys of another cluster. Choose another --data-dir")));
+    }
+    Ok(())
 }
 
 /// Persists the cluster's shared state, from which the next start resumes.
 fn keep(flags: &ServerFlags, server: &str, token: &ServerToken, joined: &Joined) -> Result<()> {
     let directory = flags.pki_dir();
     let authority = |text: Option<&String>| text.cloned().unwrap_or_default();
-    let there = std::fs::read_to_string(directory.join("ca.crt")).unwrap_or_default();
-    if !there.is_empty() && there != authority(joined.files.get("ca.crt")) {
-        bail!(
-            "{} has the keys of another cluster. Delete it with isopod down --purge, or choose another --data-dir",
-            flags.data_dir.display()
-        );
-    }
     let mut settings: BTreeMap<String, String> = joined.settings.clone();
-    settings.insert(JOINED.into(), server.to_owned());
-    if let (Some(encryption), None) = (&joined.encryption, &flags.encryption.encryption_provider_config) {
+    let backend = settings.remove_entry(agreement::INHERITED);
+    data_dir::claim(&flags.data_dir, &settings)?;
+    settings.extend(backend);
+    settings.insert(life::JOINED.into(), server.to_owned());
+    let path = directory.join("encryption.yaml");
+    let has_own_file = flags.encryption.encryption_provider_config.as_ref().is_some_and(|own| *own != path);
+    if let Some(encryption) = joined.encryption.as_ref().filter(|_| !has_own_file) {
         pki::make_directory(&directory)?;
-        let path = directory.join("encryption.yaml");
         pki::write_private(&path, encryption)?;
         settings.insert("encryption-provider-config".into(), path.to_string_lossy().into_owned());
     }
-    data_dir::claim(&flags.data_dir, &settings)?;
+    let own = peer_url(flags.node_ip()?);
+    let others =
+        joined.initial.iter().filter(|(_, url)| *url != own).filter_map(|(_, url)| api_url(flags, url));
+    let aside = life::admitted(&flags.data_dir, |marker| {
+        marker.flags.extend(settings);
+        marker.peers = others.collect();
+        marker.version = Some(super::about::version());
+    })?;
+    if std::fs::read_to_string(directory.join("ca.crt"))
+        .is_ok_and(|own| own != authority(joined.files.get("ca.crt")))
+    {
+        // The old store is of no use without its keys.
+        let aside = aside.join("pki");
+        pki::make_directory(&aside)?;
+        for file in std::fs::read_dir(&directory)?.flatten().filter(|entry| entry.path().is_file()) {
+            std::fs::copy(file.path(), aside.join(file.file_name()))
+                .with_context(|| format!("keep a copy of {}", file.path().display()))?;
+        }
+    }
     pki::adopt(&directory, &joined.files)?;
-    token.write(&flags.data_dir, &authority(joined.files.get("ca.crt")))
-}
-
-/// Records that this server has a store member, which later starts reuse.
-pub fn is_done(data_dir: &Path) -> Result<()> {
-    data_dir::claim(data_dir, &BTreeMap::from([("cluster-init".to_owned(), "true".to_owned())]))
+    token.write(&flags.data_dir, &authority(joined.files.get("ca.crt")))?;
+    if joined.initial.is_empty() { life::settled(&flags.data_dir) } else { Ok(()) }
 }

@@ -8,7 +8,7 @@ use anyhow::Result;
 use apimachinery::status::Status;
 use bytes::Bytes;
 use clap::ValueEnum;
-use etcd::cluster::members::Record;
+use etcd::cluster::members::{Record, is_majority};
 use etcd::rpc::Member;
 use http::Method;
 use serde::de::DeserializeOwned;
@@ -17,6 +17,9 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::about::About;
+use super::agreement::{self, Settings};
+use super::label;
 use crate::keyring::{self, Keyring};
 use crate::pki;
 use crate::settings::ServerFlags;
@@ -27,7 +30,7 @@ const CHANGED_WITHIN: Duration = Duration::from_secs(10);
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(250);
 
 /// An entry in the list of servers.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Server {
     /// Empty until it has started.
     pub name: String,
@@ -35,6 +38,17 @@ pub struct Server {
     pub votes: bool,
     pub leads: bool,
     pub answers: bool,
+    /// Entries of the log that it has yet to apply.
+    #[serde(default)]
+    pub lag: Option<u64>,
+    /// The size of its store.
+    #[serde(default)]
+    pub bytes: Option<u64>,
+    /// What is wrong with it, with the remedy.
+    #[serde(default)]
+    pub problems: Vec<String>,
+    #[serde(default)]
+    pub about: About,
 }
 
 /// A join request.
@@ -45,6 +59,15 @@ pub struct Joining {
     pub url: String,
     /// Its disabled components, as named in `--disable`.
     pub disable: Vec<String>,
+    /// Its cluster-wide flags; earlier releases send only `disable`.
+    #[serde(default)]
+    pub settings: Settings,
+}
+
+/// Asks whether a join would succeed.
+#[derive(Deserialize)]
+struct Check {
+    check: Joining,
 }
 
 /// The response to a join request.
@@ -83,7 +106,10 @@ impl Servers {
     pub async fn answer(&self, method: Method, body: Bytes) -> Result<Value, Status> {
         match method {
             Method::GET => value(&self.list().await?),
-            Method::POST => value(&self.admit(read(&body)?).await?),
+            Method::POST => match read::<Check>(&body) {
+                Ok(Check { check }) => value(&self.check(&check).await?),
+                Err(_) => value(&self.admit(read(&body)?).await?),
+            },
             Method::DELETE => value(&self.remove(read(&body)?).await?),
             _ => Err(Status::no_such_method()),
         }
@@ -91,30 +117,72 @@ impl Servers {
 
     async fn list(&self) -> Result<Vec<Server>, Status> {
         let Some(member) = &self.member else { return Ok(Vec::new()) };
-        let mut answering = member.engine.answering().await;
-        answering.push(member.header.member_id);
+        let reports = member.engine.reports().await;
+        let newest = reports.iter().filter_map(|report| report.applied).max().unwrap_or_default();
+        let (alarms, cluster) = (member.engine.alarms(), agreement::stored(member));
         let leader =
             if member.engine.is_replicated() { member.engine.lead().leader } else { member.header.member_id };
-        let server = |record: Record| Server {
-            url: record.peer_urls.first().cloned().unwrap_or_default(),
-            votes: !record.learner,
-            leads: record.id == leader,
-            answers: answering.contains(&record.id),
-            name: record.name,
+        let server = |record: Record| {
+            let report = reports.iter().find(|report| report.member == record.id);
+            let about = report.map(About::of).unwrap_or_default();
+            let mut problems = Vec::from_iter(report.and_then(|report| report.trouble.clone()));
+            if alarms.iter().any(|alarm| alarm.member == record.id && alarm.kind == etcd::AlarmKind::Corrupt)
+            {
+                problems.push("alarm CORRUPT: run isopod server rejoin on this server".into());
+            }
+            problems.extend(
+                agreement::differences(&cluster, &about.settings).map(|flags| format!("{flags}: restart it")),
+            );
+            Server {
+                url: record.peer_urls.first().cloned().unwrap_or_default(),
+                votes: !record.learner,
+                leads: record.id == leader,
+                answers: report.is_some(),
+                lag: report.and_then(|report| report.applied).map(|applied| newest - applied),
+                bytes: report.and_then(|report| report.bytes),
+                name: record.name,
+                problems,
+                about,
+            }
         };
         Ok(member.engine.members().into_iter().map(server).collect())
     }
 
-    async fn admit(&self, joining: Joining) -> Result<Joined, Status> {
-        let (own, theirs) = (disabled(&self.flags), &joining.disable);
-        if own != *theirs {
-            return Err(Status::bad_request(format!(
-                "all servers must disable the same components: this one has --disable {:?}, server {} has {:?}",
-                own.join(","),
-                joining.name,
-                theirs.join(",")
+    fn check_flags(&self, joining: &Joining) -> Result<(), Status> {
+        let mut theirs = joining.settings.clone();
+        theirs.insert("disable".into(), joining.disable.join(","));
+        theirs.remove(agreement::INHERITED);
+        match agreement::differences(&agreement::of(&self.flags), &theirs) {
+            Some(differences) => {
+                Err(Status::bad_request(format!("{differences}. All servers need the same")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the cluster could admit a server if that stopped first.
+    async fn check(&self, joining: &Joining) -> Result<(), Status> {
+        self.check_flags(joining)?;
+        let Some(member) = &self.member else { return Ok(()) };
+        let answering = answering(member).await?;
+        let members = member.engine.members();
+        if let Some(own) = members.iter().find(|r| r.id == member.header.member_id && joining.replaces(r)) {
+            return Err(already_running(joining, own));
+        }
+        let stays =
+            |id| answering.contains(&id) && !members.iter().any(|r| r.id == id && joining.replaces(r));
+        if !is_majority(&members, stays) {
+            return Err(Status::service_unavailable(format!(
+                "the other servers have no quorum without {}. Start those that are down, or continue with one of them alone \
+                 (isopod server --cluster-reset) and rejoin then",
+                joining.name
             )));
         }
+        all_others_answer(&members, &answering, joining)
+    }
+
+    async fn admit(&self, joining: Joining) -> Result<Joined, Status> {
+        self.check_flags(&joining)?;
         let _one = self.changing.lock().await;
         let initial = match &self.member {
             Some(member) => place(member, &joining).await?,
@@ -122,7 +190,7 @@ impl Servers {
         };
         let failed = |error: anyhow::Error| Status::internal(format!("{error:#}"));
         let mut settings = self.flags.fixed().map_err(failed)?;
-        settings.insert("flannel-backend".into(), self.flags.flannel_backend.clone());
+        settings.insert(agreement::INHERITED.into(), self.flags.flannel_backend.clone());
         let encryption = self.flags.encryption.encryption_provider_config.as_deref();
         let encryption =
             encryption.map(std::fs::read_to_string).transpose().map_err(|error| failed(error.into()))?;
@@ -155,37 +223,63 @@ impl Servers {
         tracing::info!(server = name, "removed a server from the cluster");
         let server = |state: keyring::ServerState| Server {
             name: state.server.name,
-            url: String::new(),
-            votes: false,
-            leads: false,
             answers: state.running,
+            ..Server::default()
         };
         Ok(keyring.servers().await.map_err(refused)?.into_iter().map(server).collect())
     }
 }
 
+impl Joining {
+    /// Whether the member has this server's name or address.
+    fn replaces(&self, record: &Record) -> bool {
+        record.peer_urls.contains(&self.url) || record.name == self.name
+    }
+}
+
+fn already_running(joining: &Joining, record: &Record) -> Status {
+    let why = format!("server {} is already running at {}", record.name, record.peer_urls.join(","));
+    Status::conflict("servers", "isopod.io", &joining.name, why)
+}
+
+/// The members that answer, this one included. Fails without a quorum.
+async fn answering(member: &Member) -> Result<Vec<u64>, Status> {
+    let no_quorum = |error| Status::service_unavailable(format!("the cluster has no quorum: {error}"));
+    member.engine.linearize().await.map_err(no_quorum)?;
+    let mut answering = member.engine.answering().await;
+    answering.push(member.header.member_id);
+    Ok(answering)
+}
+
+/// A new member raises the quorum, so none is added beside one that is down.
+fn all_others_answer(members: &[Record], answering: &[u64], joining: &Joining) -> Result<(), Status> {
+    match members
+        .iter()
+        .find(|record| !answering.contains(&record.id) && !joining.replaces(record))
+        .map(label)
+    {
+        Some(silent) => Err(Status::service_unavailable(format!(
+            "server {silent} does not answer. Start it, or run on another server: isopod server remove {silent}"
+        ))),
+        None => Ok(()),
+    }
+}
+
 /// Adds a member, replacing a lost one with the same name or address. Returns all members.
 async fn place(member: &Arc<Member>, joining: &Joining) -> Result<Vec<(String, String)>, Status> {
-    member.engine.linearize().await.map_err(|error| Status::service_unavailable(error.to_string()))?;
-    let answering = member.engine.answering().await;
-    for record in member.engine.members() {
-        let same_url = record.peer_urls.contains(&joining.url);
-        if !same_url && record.name != joining.name {
-            continue;
-        }
-        if record.id == member.header.member_id || answering.contains(&record.id) {
-            return Err(Status::conflict(
-                "servers",
-                "isopod.io",
-                &joining.name,
-                format!("server {} is already running at {}", record.name, record.peer_urls.join(",")),
-            ));
-        }
+    let answering = answering(member).await?;
+    let members = member.engine.members();
+    let replaced = || members.iter().filter(|record| joining.replaces(record));
+    if let Some(record) = replaced().find(|record| answering.contains(&record.id)) {
+        return Err(already_running(joining, record));
+    }
+    for record in replaced() {
         // A server that lost its data is a new member, even under the same name.
         let removed = with_retries(|| member.member_remove(record.id)).await;
         removed.map_err(|why| Status::service_unavailable(why.message()))?;
         tracing::info!(server = record.name, "removed a lost server to replace it");
     }
+    all_others_answer(&members, &answering, joining)?;
     let added = with_retries(|| member.add_member(vec![joining.url.clone()], true)).await;
     let mut members = added.map_err(|why| Status::service_unavailable(why.message()))?;
     for (name, url) in &mut members {

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use serde_json::json;
 
-use super::{PATH, Snapshot, list, restore};
+use super::restore::{restore, verify};
+use super::{PATH, SCHEDULED, Snapshot, list, prune};
 use crate::output::print_line;
 use crate::settings::ServerFlags;
 use crate::{run_dir, status};
@@ -20,6 +21,20 @@ pub enum Command {
     },
     /// List the snapshots saved on this machine
     List,
+    /// Check that a snapshot can be restored
+    Verify { file: PathBuf },
+    /// Delete snapshots on this machine
+    Delete {
+        /// Paths or file names, as listed by isopod snapshot list
+        #[arg(required = true)]
+        files: Vec<PathBuf>,
+    },
+    /// Delete all but the newest --etcd-snapshot-retention snapshots of a name
+    Prune {
+        /// Prefix of the file names
+        #[arg(default_value = SCHEDULED)]
+        prefix: String,
+    },
     /// Restore a server's state from a snapshot; the server must be stopped
     Restore {
         file: PathBuf,
@@ -30,6 +45,7 @@ pub enum Command {
 }
 
 pub async fn run(flags: &ServerFlags, command: &Command) -> Result<()> {
+    let directory = flags.snapshots.directory(&flags.data_dir);
     match command {
         Command::Save { prefix } => {
             let client = status::client(flags).await?;
@@ -47,7 +63,6 @@ pub async fn run(flags: &ServerFlags, command: &Command) -> Result<()> {
             print_line!("{} ({} KB)", saved.path.display(), saved.bytes.div_ceil(1000));
         }
         Command::List => {
-            let directory = flags.snapshots.directory(&flags.data_dir);
             let snapshots = list(&directory)?;
             if snapshots.is_empty() {
                 print_line!("no snapshots in {}", directory.display());
@@ -61,13 +76,36 @@ pub async fn run(flags: &ServerFlags, command: &Command) -> Result<()> {
                 );
             }
         }
+        Command::Verify { file } => {
+            print_line!("{} is intact, at revision {}", file.display(), verify(file)?)
+        }
+        Command::Delete { files } => {
+            let snapshots = list(&directory)?;
+            let find = |file: &PathBuf| {
+                let found = snapshots.iter().find(|snapshot| snapshot.path == directory.join(file));
+                found.with_context(|| {
+                    format!("{} is not among the snapshots in {}", file.display(), directory.display())
+                })
+            };
+            for Snapshot { path, .. } in files.iter().map(find).collect::<Result<Vec<_>>>()? {
+                std::fs::remove_file(path).with_context(|| format!("delete {}", path.display()))?;
+                print_line!("deleted {}", path.display());
+            }
+        }
+        Command::Prune { prefix } => {
+            for Snapshot { path, .. } in prune(&directory, prefix, flags.snapshots.etcd_snapshot_retention)? {
+                print_line!("deleted {}", path.display());
+            }
+        }
         Command::Restore { file, force } => {
             if let Some(pid) = run_dir::server(&flags.run_dir) {
                 bail!("the server is running (process {pid}). Stop it first: isopod down");
             }
-            restore(file, &flags.data_dir, *force)?;
+            if let Some(aside) = restore(file, flags, *force)? {
+                print_line!("moved the previous state to {}", aside.display());
+            }
             print_line!(
-                "restored {} into {}. Start the server: isopod up",
+                "restored {} into {}. Stop the cluster's other servers, if any, and start this one: isopod up",
                 file.display(),
                 flags.data_dir.display()
             );

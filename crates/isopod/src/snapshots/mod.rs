@@ -2,10 +2,10 @@
 
 mod archive;
 pub mod command;
+mod restore;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use apimachinery::cron::Schedule;
@@ -19,16 +19,19 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
+use crate::data_dir::Marker;
+use crate::servers::about;
 use crate::settings::ServerFlags;
 
 /// The API server endpoint at which administrators save snapshots.
 pub const PATH: &str = "/isopod/v1/snapshots";
 const DIRECTORY: &str = "snapshots";
-/// The name prefix of directories that hold the state from before a restore.
-pub const BEFORE_RESTORE: &str = "before-restore";
 const SUFFIX: &str = ".tar.gz";
 /// The name prefix of scheduled snapshots, of which only the newest are kept.
 const SCHEDULED: &str = "scheduled";
+/// The same for those of the first start of a version.
+const UPGRADE: &str = "new-version";
+const UPGRADES_KEPT: usize = 2;
 
 /// Flags about snapshots, with k3s' names.
 #[derive(Clone, Debug, clap::Args)]
@@ -90,7 +93,7 @@ fn describe(path: PathBuf) -> Result<Snapshot> {
 /// Saves snapshots of the store in this process.
 pub struct Saver {
     engine: Engine,
-    data_dir: PathBuf,
+    flags: ServerFlags,
     directory: PathBuf,
     node: String,
 }
@@ -98,7 +101,7 @@ pub struct Saver {
 impl Saver {
     pub fn new(flags: &ServerFlags, engine: Engine) -> Result<Saver> {
         let directory = flags.snapshots.directory(&flags.data_dir);
-        Ok(Saver { engine, data_dir: flags.data_dir.clone(), directory, node: flags.node_name()? })
+        Ok(Saver { engine, flags: flags.clone(), directory, node: flags.node_name()? })
     }
 
     /// Blocks.
@@ -121,13 +124,36 @@ impl Saver {
         let index = self.engine.applied_index();
         let store = etcd::backup::write(self.engine.snapshot(), &identity, index, &self.directory)
             .context("write a snapshot of the store")?;
-        archive::write(&path, store, &self.data_dir)?;
+        archive::write(&path, store, &self.flags)?;
         describe(path)
     }
 
     async fn save_in_background(self: &Arc<Self>, name: String) -> Result<Snapshot> {
+        if let Err(error) = self.engine.linearize().await {
+            // That is when a snapshot is needed most.
+            tracing::warn!(%error, "there is no quorum: the snapshot may lack the latest writes");
+        }
         let this = self.clone();
         tokio::task::spawn_blocking(move || this.save(&name)).await?
+    }
+
+    /// Saves a snapshot if another version of Isopod last ran this server, before this one's API server writes.
+    pub async fn save_if_upgraded(self: &Arc<Self>) -> Result<()> {
+        let (data_dir, version) = (&self.flags.data_dir, Some(about::version()));
+        if Marker::read(data_dir)?.is_some_and(|marker| marker.version == version) {
+            return Ok(());
+        }
+        if self.engine.current_revision() > 1 && !self.flags.snapshots.etcd_disable_snapshots {
+            let saved = self.save_in_background(UPGRADE.to_owned()).await;
+            match saved.and_then(|saved| prune(&self.directory, UPGRADE, UPGRADES_KEPT).map(|_| saved)) {
+                Ok(saved) => crate::progress::step(format!("saved {}", saved.path.display())),
+                // A full disk must not keep the cluster down.
+                Err(error) => {
+                    tracing::error!("failed to save a snapshot at this version's first start: {error:#}")
+                }
+            }
+        }
+        Marker::update(data_dir, |marker| marker.version = version)
     }
 
     /// Answers requests at [`PATH`]: saves a snapshot by the name in the body.
@@ -160,7 +186,7 @@ impl Saver {
                 }
                 Err(error) => tracing::error!("failed to save a snapshot: {error:#}"),
             }
-            if let Err(error) = prune(&self.directory, flags.etcd_snapshot_retention) {
+            if let Err(error) = prune(&self.directory, SCHEDULED, flags.etcd_snapshot_retention) {
                 tracing::warn!("failed to delete old snapshots: {error:#}");
             }
         }
@@ -169,101 +195,43 @@ impl Saver {
     }
 }
 
-/// Deletes scheduled snapshots but for the newest `kept`.
-fn prune(directory: &Path, kept: usize) -> Result<()> {
-    let mut scheduled = list(directory)?;
-    scheduled.retain(|snapshot| {
-        let name = snapshot.path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        name.starts_with(&format!("{SCHEDULED}-"))
+/// Deletes the snapshots whose names begin with `name`, but for the newest `kept`. Returns those deleted.
+fn prune(directory: &Path, name: &str, kept: usize) -> Result<Vec<Snapshot>> {
+    let mut old = list(directory)?;
+    old.retain(|snapshot| {
+        snapshot.path.file_name().unwrap_or_default().to_string_lossy().starts_with(&format!("{name}-"))
     });
-    for old in &scheduled[..scheduled.len().saturating_sub(kept)] {
-        std::fs::remove_file(&old.path).with_context(|| format!("delete {}", old.path.display()))?;
+    old.truncate(old.len().saturating_sub(kept));
+    for snapshot in &old {
+        std::fs::remove_file(&snapshot.path)
+            .with_context(|| format!("delete {}", snapshot.path.display()))?;
     }
-    Ok(())
-}
-
-/// Restores a snapshot into a data directory without state. With `force`, existing state is moved aside.
-pub fn restore(path: &Path, data_dir: &Path, force: bool) -> Result<()> {
-    const STATE: &[&str] = &["etcd", "pki", crate::data_dir::MARKER];
-    let there: Vec<PathBuf> =
-        STATE.iter().map(|name| data_dir.join(name)).filter(|path| path.exists()).collect();
-    if !there.is_empty() {
-        ensure!(
-            force,
-            "{} holds the state of a cluster. Stop its server, and restore with --force, which moves that state aside",
-            data_dir.display()
-        );
-        // A server of another run directory may use it.
-        drop(etcd::Directory::open(&data_dir.join("etcd")).context("the server must be stopped")?);
-        let seconds = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
-        let aside = data_dir.join(format!("{BEFORE_RESTORE}-{seconds}"));
-        std::fs::create_dir_all(&aside).with_context(|| format!("create {}", aside.display()))?;
-        for path in there {
-            let target = aside.join(path.file_name().unwrap_or_default());
-            std::fs::rename(&path, &target).with_context(|| format!("set {} aside", path.display()))?;
-        }
-    }
-    std::fs::create_dir_all(data_dir).with_context(|| format!("create {}", data_dir.display()))?;
-    let store = archive::unpack(path, data_dir)?;
-    let directory = data_dir.join("etcd");
-    let disk = etcd::Directory::open(&directory).with_context(|| format!("open {}", directory.display()))?;
-    let options = etcd::backup::RestoreOptions {
-        // Forces clients that have seen later revisions to relist.
-        bump_revision: 1_000_000_000,
-        mark_compacted: true,
-        ..etcd::backup::RestoreOptions::default()
-    };
-    etcd::backup::restore(&store, &disk, &options).context("restore the store")?;
-    std::fs::remove_file(&store).with_context(|| format!("delete {}", store.display()))
+    Ok(old)
 }
 
 #[cfg(test)]
 mod tests {
-    use storage::{Change, Expect, KeyRange, RangeRequest, Store, WriteRequest};
-
     use super::*;
 
-    /// Also returns a token that is cancelled once the directory can be reopened.
-    fn engine(directory: &Path) -> (Engine, CancellationToken) {
-        let disk = Arc::new(etcd::Directory::open(directory).unwrap());
-        let released = disk.released();
-        (Engine::open(disk, etcd::Options { sync: false, ..etcd::Options::default() }).unwrap(), released)
-    }
-
     #[tokio::test]
-    async fn a_restored_snapshot_has_store_keys_and_flags() {
+    async fn the_first_start_of_another_version_saves_a_snapshot() {
         let directory = tempfile::tempdir().unwrap();
-        let (old, new) = (directory.path().join("old"), directory.path().join("new"));
-        std::fs::create_dir_all(old.join("pki")).unwrap();
-        std::fs::write(old.join("pki/ca.key"), "secret").unwrap();
-        std::fs::write(old.join(crate::data_dir::MARKER), "{}").unwrap();
-        let (store, _) = engine(&old.join("etcd"));
-        let put = |key: &'static str| WriteRequest {
-            key: key.into(),
-            expect: Expect::Absent,
-            change: Change::Put { value: "value".into(), lease: 0 },
+        let flags = crate::servers::flags_of(&format!("--data-dir {}", directory.path().display()));
+        crate::pki::make_directory(&flags.pki_dir()).unwrap();
+        let disk = Arc::new(etcd::Directory::open(&directory.path().join("etcd")).unwrap());
+        let engine = Engine::open(disk, etcd::Options::default()).unwrap();
+        let saver = Arc::new(Saver::new(&flags, engine.clone()).unwrap());
+        let saved_at_start = async || {
+            saver.save_if_upgraded().await.unwrap();
+            prune(&saver.directory, UPGRADE, 0).unwrap().len()
         };
-        store.write(put("a")).await.unwrap();
-        let directory = old.join("snapshots");
-        let saver = Saver { engine: store.clone(), data_dir: old.clone(), directory, node: "n".into() };
-        let saved = saver.save("mine").unwrap();
-        assert!(saver.save("../x").unwrap_err().to_string().contains("is not a valid snapshot name"));
-        store.write(put("b")).await.unwrap();
-        assert_eq!(list(&saver.directory).unwrap(), std::slice::from_ref(&saved));
-
-        restore(&saved.path, &new, false).unwrap();
-        assert_eq!(std::fs::read_to_string(new.join("pki/ca.key")).unwrap(), "secret");
-        let (restored, released) = engine(&new.join("etcd"));
-        let found = restored.range(RangeRequest::new(KeyRange::prefix(""))).await.unwrap();
-        let keys: Vec<&[u8]> = found.kvs.iter().map(|kv| &*kv.key).collect();
-        assert_eq!(keys, [b"a"]);
-        assert!(found.revision > 1_000_000_000);
-
-        assert!(restore(&saved.path, &new, false).unwrap_err().to_string().contains("--force"));
-        assert!(restore(&saved.path, &new, true).unwrap_err().to_string().contains("must be stopped"));
-        drop(restored);
-        released.cancelled().await;
-        restore(&saved.path, &new, true).unwrap();
+        assert_eq!(saved_at_start().await, 0, "a new cluster");
+        engine.put(etcd::Put::new("a".into(), "1".into())).await.unwrap();
+        assert_eq!(saved_at_start().await, 0, "the same version");
+        for earlier in [None, Some("0.0.1".to_owned())] {
+            Marker::update(directory.path(), |marker| marker.version = earlier).unwrap();
+            assert_eq!((saved_at_start().await, saved_at_start().await), (1, 0));
+        }
     }
 
     #[test]
@@ -274,9 +242,9 @@ mod tests {
         {
             let path = directory.path().join(format!("{name}{SUFFIX}"));
             let file = std::fs::File::create(path).unwrap();
-            file.set_modified(SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(seconds)).unwrap();
+            file.set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds)).unwrap();
         }
-        prune(directory.path(), 2).unwrap();
+        prune(directory.path(), SCHEDULED, 2).unwrap();
         let left: Vec<String> = list(directory.path())
             .unwrap()
             .iter()

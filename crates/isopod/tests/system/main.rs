@@ -24,6 +24,7 @@ mod members;
 mod network;
 mod nodes;
 mod pods;
+mod recovery;
 mod resizing;
 mod runtimes;
 mod servers;
@@ -92,6 +93,8 @@ const SCENARIOS: &[Scenario] = &[
     ("etcd_members_outlive_every_fault", members::etcd_members_outlive_every_fault),
     ("servers_join_with_their_own_token_only", servers::servers_join_with_their_own_token_only),
     ("three_servers_outlive_each_of_them", servers::three_servers_outlive_each_of_them),
+    ("recovery_runbooks_work_as_printed", recovery::runbooks_work_as_printed),
+    ("recovery_joins_resume_and_flags_must_agree", recovery::joins_resume_and_flags_must_agree),
     (
         "pods_and_services_have_addresses_of_both_families",
         dual_stack::pods_and_services_have_addresses_of_both_families,

@@ -1,0 +1,225 @@
+//! Disasters, and the commands of docs/recovery.md that mend them.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+use crate::cluster::{Cluster, until};
+use crate::machine::{Machine, output, try_output};
+
+const RUNBOOKS: &str = include_str!("../../../../docs/recovery.md");
+const NAMES: [&str; 4] = ["a", "b", "c", "d"];
+const VOLUME: &str = "data/volumes/pvc-1_default_data/table";
+
+/// The machines of the runbooks, with control planes only.
+struct Machines {
+    directory: PathBuf,
+    machines: Vec<Machine>,
+}
+
+impl Machines {
+    fn new(cluster: &Cluster, name: &str) -> Machines {
+        let directory = cluster.directory.join(name);
+        for name in NAMES {
+            std::fs::create_dir_all(directory.join(name)).expect("make its directory");
+        }
+        Machines { directory, machines: (2..6).map(|number| cluster.network.add(number)).collect() }
+    }
+
+    fn shell(&self, name: &str, line: &str) -> Command {
+        let machine =
+            &self.machines[NAMES.iter().position(|known| *known == name).expect("a machine's name")];
+        let home = self.directory.join(name);
+        let programs = std::path::Path::new(env!("CARGO_BIN_EXE_isopod")).parent().expect("its directory");
+        let mut shell = machine.command("bash");
+        shell.args(["-euc", line]).current_dir(&home).env("HOME", &home);
+        shell.env("PATH", format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default()));
+        shell.env("ISOPOD_DATA_DIR", home.join("data")).env("ISOPOD_RUN_DIR", home.join("run"));
+        shell
+            .env("ISOPOD_WRITE_KUBECONFIG", home.join("kubeconfig"))
+            .env("KUBECONFIG", home.join("kubeconfig"));
+        shell.env("ISOPOD_NODE_NAME", name).env("ISOPOD_DISABLE_AGENT", "true");
+        shell.env("A", self.machines[0].address.to_string()).env("D", self.machines[3].address.to_string());
+        shell
+    }
+
+    fn run(&self, name: &str, line: &str) -> String {
+        output(&mut self.shell(name, line))
+    }
+
+    fn assert_refused(&self, name: &str, line: &str, reason: &str) {
+        let why = try_output(&mut self.shell(name, line)).expect_err(line);
+        assert!(why.contains(reason), "{why}");
+    }
+
+    /// Runs the commands below a heading of the runbooks.
+    fn follow(&self, heading: &str) {
+        let (_, section) = RUNBOOKS.split_once(&format!("\n## {heading}\n")).expect("the runbook");
+        let lines = section.lines().take_while(|line| !line.starts_with("## "));
+        let commands: Vec<_> = lines.filter_map(|line| line.strip_prefix("    ")?.split_once("# ")).collect();
+        assert!(!commands.is_empty(), "{heading} has no commands");
+        for (name, line) in commands {
+            self.run(name, line);
+        }
+    }
+
+    fn join(&self, name: &str, flags: &str) {
+        self.run(
+            name,
+            &format!(
+                "cp ../a/data/server-token . && isopod up --server $A --token-file server-token {flags}"
+            ),
+        );
+    }
+
+    fn crash(&self, names: &[&str]) {
+        for name in names {
+            let pid = std::fs::read_to_string(self.directory.join(name).join("run/isopod.pid"))
+                .expect("a pid file");
+            kill(Pid::from_raw(pid.trim().parse().expect("a pid")), Signal::SIGKILL)
+                .expect("kill the server");
+            self.await_end(name);
+        }
+    }
+
+    fn await_end(&self, name: &str) {
+        let runs = "isopod status 2>&1 | grep -q '^server  *running'";
+        until("the end of the server", || try_output(&mut self.shell(name, runs)).err());
+    }
+
+    /// Asserts that exactly these servers are healthy members, and that each has exactly these config maps.
+    fn assert_cluster(&self, names: [&str; 3], config_maps: &str) {
+        until("three healthy servers", || {
+            let status = try_output(&mut self.shell(names[0], "isopod status")).ok()?;
+            let works = |line: &&str| line.ends_with(": follows") || line.ends_with(": leads the store");
+            let members: Vec<&str> = status.lines().filter(|line| line.starts_with("member ")).collect();
+            let is_there =
+                |name| members.iter().any(|line| line.contains(&format!(" {name} at ")) && works(line));
+            (members.len() == 3 && names.into_iter().all(is_there) && !status.contains("PROBLEM"))
+                .then_some(())
+        });
+        for name in names {
+            let list = "kubectl get configmaps --field-selector metadata.name!=kube-root-ca.crt -o jsonpath='{.items[*].metadata.name}'";
+            assert_eq!(
+                until("a list", || try_output(&mut self.shell(name, list)).ok()),
+                config_maps,
+                "on {name}"
+            );
+        }
+    }
+
+    fn revision(&self, name: &str) -> u64 {
+        let line = "kubectl get --raw /api/v1/namespaces | grep -o 'resourceVersion\":\"[0-9]*' | head -1 | tr -dc 0-9";
+        self.run(name, line).parse().expect("a revision")
+    }
+}
+
+impl Drop for Machines {
+    fn drop(&mut self) {
+        for name in NAMES {
+            if std::thread::panicking() {
+                let log = try_output(&mut self.shell(name, "tail -n 15 data/isopod.log"));
+                println!("--- the log of {name}\n{}", log.unwrap_or_default());
+            }
+            if let Err(why) = try_output(&mut self.shell(name, "isopod down --purge </dev/null")) {
+                println!("{name}: {why}");
+            }
+        }
+    }
+}
+
+pub fn runbooks_work_as_printed(cluster: &Cluster) {
+    let m = Machines::new(cluster, "runbooks");
+    m.run("a", "isopod up --cluster-init --service-cidr 10.50.0.0/16");
+    m.join("b", "");
+    m.join("c", "");
+    for name in ["a", "b", "c"] {
+        m.run(name, &format!("mkdir -p $(dirname {VOLUME}) && echo rows >{VOLUME}"));
+    }
+    m.run("a", "kubectl create configmap first");
+    m.follow("Before a disaster");
+    m.run("b", "isopod snapshot save && cp data/snapshots/* ../a/snapshot.tar.gz && cp data/snapshots/* ../d/snapshot.tar.gz");
+
+    m.crash(&["c"]);
+    m.assert_refused("c", "isopod server --cluster-reset", "has not lost its quorum");
+    m.run("d", "cp ../a/data/server-token .");
+    m.follow("A server is lost");
+    m.assert_cluster(["a", "b", "d"], "first");
+    m.assert_refused("c", "isopod up", "isopod server rejoin");
+    m.run("c", "isopod server rejoin");
+    m.run("a", "isopod server remove d");
+    m.await_end("d");
+
+    m.run("b", "kubectl create configmap second --from-literal=a=needle && kubectl create configmap third");
+    m.crash(&["b"]);
+    m.run("b", "sed -i s/needle/noodle/ data/etcd/log-*");
+    m.assert_refused("b", "isopod up", "isopod server rejoin");
+    m.follow("A server's store is unusable");
+    m.assert_cluster(["a", "b", "c"], "first second third");
+
+    m.run("a", "kubectl create configmap last");
+    let before_reset = m.revision("a");
+    m.crash(&["b", "c"]);
+    until("the end of readiness", || try_output(&mut m.shell("a", "kubectl get --raw /readyz")).err());
+    m.follow("The quorum is lost");
+    m.assert_cluster(["a", "b", "c"], "first last second third");
+    let before_restore = m.revision("a");
+    assert!(before_restore > before_reset + 1_000_000);
+
+    m.follow("Going back to a snapshot");
+    m.assert_cluster(["a", "b", "c"], "first");
+    assert!(m.revision("a") > before_restore);
+    for name in ["a", "b", "c"] {
+        assert_eq!(m.run(name, &format!("cat {VOLUME}")), "rows\n");
+    }
+
+    m.crash(&["a", "b", "c"]);
+    for name in ["a", "b", "d"] {
+        m.run(name, "rm -r data run kubeconfig && cp ../c/data/server-token .");
+    }
+    m.follow("All servers are lost");
+    m.assert_cluster(["d", "a", "b"], "first");
+    assert!(m.run("b", "kubectl get service kubernetes -o jsonpath={.spec.clusterIP}").starts_with("10.50."));
+    let headings = RUNBOOKS.lines().filter(|line| line.starts_with("## "));
+    assert_eq!(headings.count(), 6, "a runbook is not tested");
+}
+
+pub fn joins_resume_and_flags_must_agree(cluster: &Cluster) {
+    let m = Machines::new(cluster, "joins");
+    let start =
+        "(cp ../a/data/server-token . && isopod up --server $A --token-file server-token) >up.log 2>&1 &";
+    let logs = |name, text: &str| {
+        until(text, || try_output(&mut m.shell(name, &format!("grep -q '{text}' data/isopod.log"))).ok());
+    };
+    m.run("a", "isopod up --cluster-init && kubectl create configmap first");
+    m.run("b", "nft 'add table ip wall; add chain ip wall in { type filter hook input priority 0; }; add rule ip wall in tcp dport 2380 drop'");
+    m.run("b", start);
+    until("a member without state", || try_output(&mut m.shell("b", "grep -q '^3 ' data/etcd/VERSION")).ok());
+    m.crash(&["b"]);
+    m.run("b", "nft delete table ip wall && isopod up");
+
+    // The quorum depends on b, which neither gets its way nor leaves.
+    let differs = "--disable is ingress on this server and not set in the cluster";
+    m.run("b", "isopod down");
+    m.assert_refused("b", "ISOPOD_DISABLE=ingress isopod up", differs);
+    m.run("a", "kubectl create configmap second");
+    m.assert_refused("a", "isopod server rejoin", "nothing was changed");
+    // Now a majority has the flag.
+    m.run("a", "isopod down && isopod up --disable ingress");
+    until("b's API server", || try_output(&mut m.shell("b", "kubectl get --raw /readyz")).ok());
+    m.join("c", "--disable ingress");
+    m.run("c", "isopod down");
+    m.assert_refused(
+        "c",
+        "isopod up --disable servicelb",
+        "--disable is servicelb on this server and ingress in the cluster",
+    );
+    m.await_end("c");
+
+    m.run("d", &format!("export ISOPOD_DISABLE=ingress; {start}"));
+    logs("d", "isopod server remove c");
+    m.run("a", "isopod server remove c");
+    m.assert_cluster(["a", "b", "d"], "first second");
+}
