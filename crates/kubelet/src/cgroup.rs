@@ -142,6 +142,16 @@ impl Cgroups {
         }
     }
 
+    /// Gives the cgroup of Burstable pods the weight of these CPU requests.
+    pub(crate) fn weigh_burstable(&self, milli: i64) -> io::Result<()> {
+        let shares = milli_to_shares(milli);
+        if !self.systemd {
+            return self.set_shares(&format!("{}/burstable", self.pods), shares);
+        }
+        let slice = format!("{}-burstable.slice", self.pods.replace('/', "-"));
+        slices::make(&slice, &[("CPUWeight", shares_to_weight(shares) as u64)]).map_err(io::Error::other)
+    }
+
     fn limit_memory(&self, path: &str, memory: Option<i64>) -> io::Result<()> {
         match (self.v2, memory) {
             (true, None) => self.write("memory", path, "memory.max", "max"),
@@ -666,5 +676,16 @@ mod tests {
             groups.static_cpus = static_cpus;
             assert_eq!(groups.has_cpu_quota(&pod), want, "{static_cpus} {cpu}");
         }
+    }
+
+    #[test]
+    fn burstable_pods_together_weigh_as_much_as_they_request() {
+        let root = tempfile::tempdir().unwrap();
+        let group = root.path().join("kubepods/burstable");
+        fs::create_dir_all(&group).unwrap();
+        let cgroups =
+            Cgroups { v2: true, hierarchies: vec![root.path().into()], ..Cgroups::detect(false, "", 0) };
+        cgroups.weigh_burstable(1000).unwrap();
+        assert_eq!(fs::read_to_string(group.join("cpu.weight")).unwrap(), "39");
     }
 }

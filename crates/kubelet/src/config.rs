@@ -221,9 +221,9 @@ impl Config {
             container_log_max_files: 5,
             eviction_hard: [
                 ("memory.available", "100Mi"),
-                ("nodefs.available", "10%"),
+                ("nodefs.available", "5%"),
                 ("nodefs.inodesFree", "5%"),
-                ("imagefs.available", "15%"),
+                ("imagefs.available", "5%"),
                 ("imagefs.inodesFree", "5%"),
             ]
             .map(|(k, v)| (k.to_owned(), v.to_owned()))

@@ -274,6 +274,11 @@ impl ImageAccess {
         true
     }
 
+    /// Whether the image with this id came from a registry, as opposed to an archive.
+    pub fn was_pulled(&self, reference: &str) -> bool {
+        self.records.lock().pulled.contains_key(reference)
+    }
+
     pub fn begin_pull(&self, image: &str) {
         let mut records = self.records.lock();
         let under_way = records.pulling.entry(image.to_owned()).or_default();
@@ -379,6 +384,7 @@ mod tests {
             );
             assert!(!access.may_use(IMAGE, "id", &[]));
             assert!(!access.may_use(IMAGE, "id", &secret("2", "q")));
+            assert!(access.was_pulled("id") && !access.was_pulled("imported"));
         }
         let access = open();
         assert!(access.may_use(IMAGE, "id", &secret("2", "p")), "a copy of the secret");

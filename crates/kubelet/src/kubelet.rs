@@ -40,6 +40,8 @@ pub struct Kubelet {
     pub client: Client,
     pub events: EventRecorder,
     pub cgroups: Cgroups,
+    /// The requests that the cgroup of Burstable pods is weighed by.
+    pub burstable_milli_cpu: parking_lot::Mutex<i64>,
     pub images: Images,
     pub objects: Objects,
     pub pods: Pods,
@@ -125,11 +127,28 @@ impl Kubelet {
         let stop = self.shutdown.child_token();
         self.tasks.spawn(async move {
             let uid = handle.uid.clone();
-            crate::pod::worker::run(kubelet.clone(), handle, stop).await;
+            crate::pod::worker::run(kubelet.clone(), handle.clone(), stop).await;
             if !kubelet.shutdown.is_cancelled() {
                 kubelet.pods.remove(&uid);
+                if let Some(pod) = handle.take_returned().filter(|_| kubelet.pods.get(&uid).is_none()) {
+                    kubelet.start_pod(Arc::new(PodHandle::new(pod, false)));
+                }
             }
         });
+    }
+
+    /// Weighs the cgroup of Burstable pods by their CPU requests, against Guaranteed and BestEffort pods.
+    pub fn balance_cpu(&self) {
+        let mut applied = self.burstable_milli_cpu.lock();
+        let claims = self.pods.list().into_iter().filter_map(|pod| pod.claims());
+        let wanted =
+            claims.filter(|claims| claims.is_burstable).map(|claims| claims.requests.milli_cpu).sum();
+        if wanted != *applied {
+            match self.cgroups.weigh_burstable(wanted) {
+                Ok(()) => *applied = wanted,
+                Err(error) => tracing::warn!(%error, "failed to set the CPU weight of Burstable pods"),
+            }
+        }
     }
 
     /// The message of a failed request, for the caller to log. `None` if the API server is unreachable, which is logged

@@ -146,6 +146,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
         started_at: jiff::Timestamp::now(),
         metrics,
         usages: Default::default(),
+        burstable_milli_cpu: Default::default(),
         outage: Default::default(),
         credential_plugins,
         image_dir: image_dir.map_or_else(|| config.containerd.root.clone(), Into::into),

@@ -9,6 +9,7 @@ use apimachinery::object::Encoded;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
 
 use crate::pod::admission::{self, Claims, Refusal};
 use crate::pod::observed::Observed;
@@ -30,12 +31,18 @@ pub struct PodHandle {
     pub runtime_changed: AtomicBool,
     /// An API object that a volume projects has changed.
     pub volume_objects_changed: AtomicBool,
+    /// Set once the pod has terminated and its volumes are removed.
+    pub cleaned: CancellationToken,
 }
 
 #[derive(Clone)]
 struct State {
     pod: Arc<Encoded>,
+    /// The revision that the watch delivered last; the worker's own writes may be ahead of it.
+    watched: u64,
     gone: bool,
+    /// The pod is in the API again after it was gone, as after a restore.
+    returned: Option<Arc<Encoded>>,
     verdict: Option<(Verdict, Option<i64>)>,
     observed: Arc<Observed>,
     /// The pod's status as last computed, as JSON.
@@ -84,8 +91,10 @@ impl PodHandle {
             is_static,
             seen_since: Instant::now(),
             state: Mutex::new(State {
+                watched: pod.resource_version,
                 pod,
                 gone: false,
+                returned: None,
                 verdict: None,
                 observed: Arc::default(),
                 status: None,
@@ -100,6 +109,7 @@ impl PodHandle {
             wake: Notify::new(),
             runtime_changed: AtomicBool::new(true),
             volume_objects_changed: AtomicBool::new(false),
+            cleaned: CancellationToken::new(),
         }
     }
 
@@ -122,14 +132,25 @@ impl PodHandle {
         }
     }
 
-    /// Stores a newer revision of the pod; an older one is ignored.
+    /// Stores the pod as its source has it, unless the worker has written a newer revision that the watch has yet to reach.
     pub fn update(&self, pod: Arc<Encoded>) {
         let mut state = self.state.lock();
-        if self.is_static || pod.resource_version >= state.pod.resource_version {
+        if state.gone && !self.is_static {
+            state.returned = Some(pod);
+            return;
+        }
+        // A watch goes back only when the cluster was restored.
+        let went_back = pod.resource_version < std::mem::replace(&mut state.watched, pod.resource_version);
+        if self.is_static || went_back || pod.resource_version >= state.pod.resource_version {
             state.pod = pod;
             drop(state);
             self.notify();
         }
+    }
+
+    /// The pod, if it came back to the API while it was being removed.
+    pub fn take_returned(&self) -> Option<Arc<Encoded>> {
+        self.state.lock().returned.take()
     }
 
     /// As [`Self::update`], for what the worker itself just wrote.
@@ -174,7 +195,8 @@ impl PodHandle {
     }
 
     pub fn set_gone(&self) {
-        self.state.lock().gone = true;
+        let mut state = self.state.lock();
+        (state.gone, state.returned) = (true, None);
         self.notify();
     }
 
@@ -186,6 +208,17 @@ impl PodHandle {
     /// Whether the pod is being terminated for an external reason.
     pub fn has_verdict(&self) -> bool {
         self.state.lock().verdict.is_some()
+    }
+
+    /// Whether this kubelet, or one before it, evicted the pod.
+    pub fn is_evicted(&self) -> bool {
+        let reason = self.state.lock().verdict.as_ref().map(|(verdict, _)| verdict.reason.clone());
+        reason.or_else(|| self.decode()?.status?.reason).is_some_and(|reason| reason == "Evicted")
+    }
+
+    /// The resources that the pod holds.
+    pub fn claims(&self) -> Option<Claims> {
+        self.state.lock().active_claims()
     }
 
     pub fn runtime_event(&self, id: &str) {
@@ -444,5 +477,21 @@ mod tests {
             }
             assert_eq!(admit(&pods, "second").err().as_deref(), refusal, "{phase}, gone: {gone}");
         }
+    }
+
+    #[test]
+    fn a_pod_follows_its_watch_back_in_time_but_not_behind_its_own_writes() {
+        let at = |revision| {
+            Arc::new(Encoded::new(r#"{"metadata":{"name":"p"}}"#.into(), revision, |_| vec![]).unwrap())
+        };
+        let handle = PodHandle::new(at(10), false);
+        handle.written(at(13));
+        for (watched, want) in [(12, 13), (13, 13), (11, 11), (12, 12)] {
+            handle.update(at(watched));
+            assert_eq!(handle.encoded().resource_version, want);
+        }
+        handle.set_gone();
+        handle.update(at(11));
+        assert_eq!(handle.take_returned().map(|pod| pod.resource_version), Some(11));
     }
 }

@@ -27,11 +27,16 @@ pub const MESSAGE_POLICY_ANNOTATION: &str = "io.kubernetes.container.termination
 pub const PRE_STOP_ANNOTATION: &str = "io.kubernetes.container.preStopHandler";
 pub const PORTS_ANNOTATION: &str = "io.kubernetes.container.ports";
 pub const GRACE_ANNOTATION: &str = "io.kubernetes.pod.terminationGracePeriod";
+/// With the three above, these let a pod be stopped without its spec: a sidecar's position, and `true` in critical pods.
+pub const SIDECAR_ANNOTATION: &str = "isopod.io/sidecar";
+pub const CRITICAL_ANNOTATION: &str = "isopod.io/critical";
 
 const SNAPSHOTS: &str = "containerd.services.snapshots.v1.Snapshots";
 
 /// The default call timeout. Image pulls have none; the caller bounds them.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// A runtime that takes longer to report its own status is down.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Logs and command output may come in one message.
 const MAX_MESSAGE: usize = 16 << 20;
 
@@ -189,7 +194,8 @@ impl Cri {
     }
 
     pub async fn status(&self, verbose: bool) -> Result<StatusResponse> {
-        self.runtime("Status", StatusRequest { verbose }).await
+        self.call("runtime.v1.RuntimeService", "Status", StatusRequest { verbose }, Some(STATUS_TIMEOUT))
+            .await
     }
 
     /// Whether the runtime uses the systemd cgroup driver. Older ones only show it in their configuration, some not at

@@ -40,7 +40,35 @@ pub async fn free_images(kubelet: &Kubelet, all: bool) -> u64 {
     remove_images(kubelet, unused, if all { u64::MAX } else { target }).await
 }
 
-/// The images unused for at least `age`, least recently used first.
+/// Removes the exited containers with large layers that no pod's status depends on. Returns the bytes freed.
+pub async fn free_dead_containers(kubelet: &Kubelet) -> u64 {
+    // Removing smaller ones would cost their logs and gain little.
+    const WORTHWHILE: (u64, u64) = (1 << 20, 1000);
+    let mut freed = 0;
+    for usage in crate::server::stats::usage_with_exited(kubelet).await.unwrap_or_default() {
+        let Some(handle) = kubelet.pods.get(&usage.uid) else { continue };
+        let observed = handle.observed();
+        let is_replaced = observed.newest(&usage.container).is_some_and(|newest| newest.id != usage.id);
+        let phase = || handle.decode()?.status?.phase;
+        let is_dead = observed.by_id(&usage.id).is_some_and(|instance| instance.exited())
+            && (is_replaced || matches!(phase().as_deref(), Some("Succeeded" | "Failed")));
+        let is_large = usage.layer > WORTHWHILE.0 || usage.inodes > WORTHWHILE.1;
+        if is_dead && is_large && kubelet.cri.remove_container(&usage.id).await.is_ok() {
+            tracing::info!(
+                pod = handle.name,
+                container = usage.container,
+                bytes = usage.layer,
+                "exited container removed"
+            );
+            freed += usage.layer;
+            handle.observe_again();
+        }
+    }
+    freed
+}
+
+/// The images unused for at least `age`, least recently used first. No registry may have those that were imported, so
+/// only images that the kubelet pulled count.
 async fn unused_images(kubelet: &Kubelet, age: Duration) -> Vec<Image> {
     let (Ok(images), Ok(containers)) =
         (kubelet.cri.list_images().await, kubelet.cri.list_containers(None).await)
@@ -48,7 +76,7 @@ async fn unused_images(kubelet: &Kubelet, age: Duration) -> Vec<Image> {
         return Vec::new();
     };
     let used = kubelet.images.used.lock().clone();
-    let young = Timestamp::now() - SignedDuration::try_from(age).unwrap_or(SignedDuration::MAX);
+    let age = SignedDuration::try_from(age).unwrap_or(SignedDuration::MAX);
     let sandbox = &kubelet.config.containerd.sandbox_image;
     let mut unused: Vec<_> = images
         .into_iter()
@@ -58,10 +86,10 @@ async fn unused_images(kubelet: &Kubelet, age: Duration) -> Vec<Image> {
                     || c.image.as_ref().is_some_and(|s| s.image == i.id)
                     || i.repo_digests.contains(&c.image_ref)
             });
-            !in_use && !i.pinned && !i.repo_tags.contains(sandbox)
+            !in_use && !i.pinned && kubelet.images.access.was_pulled(&i.id) && !i.repo_tags.contains(sandbox)
         })
         .map(|i| (used.get(&i.id).copied().unwrap_or(kubelet.started_at), i))
-        .filter(|(at, _)| *at < young)
+        .filter(|(at, _)| Timestamp::now().duration_since(*at) > age)
         .collect();
     unused.sort_by_key(|(at, _)| *at);
     unused.into_iter().map(|(_, image)| image).collect()

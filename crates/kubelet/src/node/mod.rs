@@ -23,6 +23,8 @@ const RENEWALS: u32 = 4;
 /// The status check interval while the node is not ready.
 const RECHECK: Duration = Duration::from_millis(250);
 const RECHECK_LATER: Duration = Duration::from_secs(2);
+/// A runtime that hangs sends no event, so it is asked this often.
+const RUNTIME_CHECK: Duration = Duration::from_secs(30);
 /// The timeout of node requests: a connection can die silently.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -165,6 +167,16 @@ async fn keep_status(kubelet: &Arc<Kubelet>) {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             _ = tokio::time::sleep(pause) => {}
+            () = runtime_fails(kubelet) => {}
+        }
+    }
+}
+
+async fn runtime_fails(kubelet: &Kubelet) {
+    loop {
+        tokio::time::sleep(RUNTIME_CHECK).await;
+        if kubelet.cri.version().await.is_err() {
+            return;
         }
     }
 }

@@ -83,6 +83,9 @@ fn group_of(priority: i32, periods: &[(i32, Duration)]) -> usize {
 async fn stop(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, pod: Pod, limit: Duration) {
     let grace = spec::grace_seconds(&pod).min(limit.as_secs() as i64);
     let seen = handle.observed();
+    for instance in seen.running() {
+        crate::pod::observed::mark_interrupted(instance).await;
+    }
     let name = handle.name.clone();
     let context = PodContext {
         kubelet,

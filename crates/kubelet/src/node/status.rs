@@ -244,7 +244,9 @@ pub async fn compute(kubelet: &Arc<Kubelet>, old: &NodeStatus) -> (NodeStatus, b
         addresses: Some(addresses(kubelet)),
         daemon_endpoints: Some(endpoints(kubelet)),
         node_info: Some(info(kubelet)),
-        images: Some(images(kubelet).await).filter(|i| !i.is_empty()).or_else(|| old.images.clone()),
+        images: Some(if runtime.is_ok() { images(kubelet).await } else { Vec::new() })
+            .filter(|i| !i.is_empty())
+            .or_else(|| old.images.clone()),
         runtime_handlers: Some(handlers).filter(|h| !h.is_empty()),
         features,
         volumes_attached: old.volumes_attached.clone(),

@@ -19,6 +19,7 @@ const OS: &str = "linux";
 pub struct Claims {
     ports: Vec<HostPort>,
     pub requests: pod_rules::Resources,
+    pub is_burstable: bool,
 }
 
 /// Why a pod is rejected.
@@ -29,7 +30,11 @@ pub struct Refusal {
 }
 
 pub fn claims(pod: &Pod) -> Claims {
-    Claims { ports: host_ports(pod), requests: Asks::requests(pod).total() }
+    Claims {
+        ports: host_ports(pod),
+        requests: Asks::requests(pod).total(),
+        is_burstable: spec::qos(pod) == Qos::Burstable,
+    }
 }
 
 fn conflict(a: &Claims, b: &Claims) -> bool {

@@ -159,6 +159,12 @@ pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Result<Co
     if let Some(grace) = spec::spec(pod).termination_grace_period_seconds {
         annotations.insert(cri::GRACE_ANNOTATION.into(), grace.to_string());
     }
+    if let Some(position) = spec::sidecar_position(pod, &container.name) {
+        annotations.insert(cri::SIDECAR_ANNOTATION.into(), position.to_string());
+    }
+    if spec::is_critical(pod) {
+        annotations.insert(cri::CRITICAL_ANNOTATION.into(), true.to_string());
+    }
     if let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref())
         && let Ok(text) = serde_json::to_string(hook)
     {

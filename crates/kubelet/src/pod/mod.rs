@@ -14,6 +14,7 @@ pub mod operations;
 pub mod plan;
 #[cfg(test)]
 mod plan_tests;
+mod preemption;
 pub mod resize;
 pub mod resize_admission;
 pub mod resize_metrics;
@@ -27,6 +28,7 @@ mod state_tests;
 pub mod status;
 #[cfg(test)]
 mod status_tests;
+pub mod stopping;
 pub mod sysctls;
 pub mod user_namespace;
 pub mod worker;

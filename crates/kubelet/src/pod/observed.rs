@@ -3,6 +3,9 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use super::spec;
 use crate::cri;
 use crate::cri::api::{self, container_state};
 use crate::kubelet::Kubelet;
@@ -31,6 +34,8 @@ pub struct Instance {
     pub stop_signal: i32,
     pub message_path: String,
     pub message_policy: String,
+    /// The kubelet stopped it before its work was done, so its exit code is no sign of success.
+    pub interrupted: bool,
 }
 
 impl Instance {
@@ -45,6 +50,12 @@ impl Instance {
     /// Whether the container was started, even if it exited at once or the start failed.
     pub fn was_started(&self) -> bool {
         self.state != container_state::CREATED
+    }
+
+    /// Whether the container runs again after this instance has exited.
+    pub fn is_restarted(&self, pod: &Pod, container: &Container) -> bool {
+        spec::restarts(pod, container, self.exit_code)
+            || self.interrupted && spec::restart_policy(pod, container) != "Never"
     }
 
     /// The restart count of the next instance.
@@ -81,6 +92,12 @@ pub struct Observed {
 }
 
 impl Observed {
+    /// By count before time: the clock may have gone back, as on a machine without a battery.
+    fn sort(&mut self) {
+        self.sandboxes.sort_by_key(|s| std::cmp::Reverse((s.attempt, s.created_at)));
+        self.instances.sort_by_key(|i| std::cmp::Reverse((i.restarts, i.created_at)));
+    }
+
     pub fn newest(&self, name: &str) -> Option<&Arc<Instance>> {
         self.instances.iter().find(|i| i.name == name)
     }
@@ -147,7 +164,6 @@ impl Observer {
                 id: sandbox.id,
             });
         }
-        observed.sandboxes.sort_by_key(|s| std::cmp::Reverse(s.created_at));
         for container in containers {
             if let Some(ended) = self.ended.get(&container.id) {
                 observed.instances.push(ended.clone());
@@ -162,6 +178,7 @@ impl Observer {
             instance.forget_interrupted_start();
             if instance.exited() {
                 read_message(&mut instance).await;
+                instance.interrupted = was_interrupted(&instance).await;
                 let instance = Arc::new(instance);
                 self.ended.insert(instance.id.clone(), instance.clone());
                 observed.instances.push(instance);
@@ -169,7 +186,7 @@ impl Observer {
                 observed.instances.push(Arc::new(instance));
             }
         }
-        observed.instances.sort_by_key(|i| std::cmp::Reverse(i.created_at));
+        observed.sort();
         self.ended.retain(|id, _| observed.instances.iter().any(|i| i.id == *id));
         self.addresses.retain(|id, _| observed.sandboxes.iter().any(|s| s.id == *id));
         Ok(observed)
@@ -221,6 +238,7 @@ fn instance(container: api::Container, status: api::ContainerStatus) -> Instance
         log_path: status.log_path,
         user: status.user.and_then(|u| u.linux).map(|l| (l.uid, l.gid, l.supplemental_groups)),
         stop_signal: status.stop_signal,
+        interrupted: false,
         id: status.id,
     }
 }
@@ -265,6 +283,24 @@ pub fn message_host_path(log_path: &str) -> String {
     format!("{}.message", log_path.strip_suffix(".log").unwrap_or(log_path))
 }
 
+/// The file that outlasts the kubelet to say that an instance was interrupted. It holds the instance's ID.
+pub fn interruption_path(instance: &Instance) -> String {
+    format!("{}.interrupted", instance.log_path.strip_suffix(".log").unwrap_or(&instance.log_path))
+}
+
+/// To be called before the instance is stopped.
+pub async fn mark_interrupted(instance: &Instance) {
+    if !instance.log_path.is_empty()
+        && let Err(error) = tokio::fs::write(interruption_path(instance), &instance.id).await
+    {
+        tracing::warn!(container = instance.id, %error, "failed to record that a container is interrupted");
+    }
+}
+
+async fn was_interrupted(instance: &Instance) -> bool {
+    tokio::fs::read_to_string(interruption_path(instance)).await.is_ok_and(|id| id == instance.id)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -298,5 +334,35 @@ mod tests {
             assert_eq!(instance.state, state, "{message}");
             assert_eq!(instance.next_restarts(), if state == container_state::CREATED { 2 } else { 3 });
         }
+    }
+
+    #[test]
+    fn the_latest_attempt_is_the_newest_even_if_the_clock_went_back() {
+        let runs = [(0, 2000), (1, 1000)];
+        let sandbox = |(attempt, created_at)| Sandbox {
+            attempt,
+            created_at,
+            ready: attempt == 1,
+            ..Sandbox::default()
+        };
+        let instance =
+            |(restarts, created_at)| Arc::new(Instance { restarts, created_at, ..Instance::default() });
+        let mut observed =
+            Observed { sandboxes: runs.map(sandbox).into(), instances: runs.map(instance).into() };
+        observed.sort();
+        assert_eq!(
+            (observed.current().map(|s| s.attempt), observed.newest("").map(|i| i.restarts)),
+            (Some(1), Some(1))
+        );
+    }
+
+    #[tokio::test]
+    async fn an_interruption_is_remembered_for_that_instance_alone() {
+        let directory = tempfile::tempdir().unwrap();
+        let log_path = directory.path().join("0.log").display().to_string();
+        let instance =
+            |id: &str| Instance { id: id.into(), log_path: log_path.clone(), ..Instance::default() };
+        mark_interrupted(&instance("first")).await;
+        assert!(was_interrupted(&instance("first")).await && !was_interrupted(&instance("second")).await);
     }
 }

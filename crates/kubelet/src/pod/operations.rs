@@ -2,18 +2,18 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use jiff::{SignedDuration, Timestamp};
-use k8s_openapi::api::core::v1::{Container, Pod};
+use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
 use tokio::time::Instant;
 
 use super::container_edits::ContainerEdits;
-use super::observed::{Instance, Observed, Observer, message_host_path};
+use super::observed::{Instance, Observed, Observer, mark_interrupted, message_host_path};
 use super::spec::{self, Kind};
 use super::starts::Starts;
 use super::{
-    cdi, container, env, env_file, lifecycle, log_links, network, sandbox, security_context, user_namespace,
+    cdi, container, env, env_file, lifecycle, log_links, network, sandbox, security_context, stopping,
+    user_namespace,
 };
 use crate::cri::api::{Device, Mount, PodSandboxConfig, propagation};
 use crate::events::{container_reference, pod_reference};
@@ -49,8 +49,9 @@ impl From<String> for SandboxError {
 
 /// The delay before a failed step is retried.
 const RETRY: SignedDuration = SignedDuration::from_secs(10);
-/// The minimum grace period after the preStop hook, however long the hook took.
-const GRACE_AFTER_HOOK_SECONDS: i64 = 2;
+/// `kubectl run -i` attaches to a pod that is ready, and misses earlier output; of a finished one it prints the log. A
+/// short command gets this long to finish first.
+const BEFORE_ATTACH: std::time::Duration = std::time::Duration::from_secs(1);
 
 pub type Volumes = Arc<tokio::sync::Mutex<PodVolumes>>;
 
@@ -481,17 +482,21 @@ impl PodContext {
                     "postStart hook failed"
                 );
                 kubelet.events.warning(&reference, "FailedPostStartHook", "PostStartHook failed");
-                let instance = Instance { id, name: name.to_owned(), ..Instance::default() };
-                let text_kill = "FailedPostStartHook".to_owned();
-                self.kill(&instance, &text_kill, None, None).await;
+                let log_path = log.to_string_lossy().into_owned();
+                let instance = Instance { id, name: name.to_owned(), log_path, ..Instance::default() };
+                self.kill(&instance, "FailedPostStartHook", None).await;
                 return Err(error("PostStartHookError", text));
             }
+        }
+        if container.stdin_once == Some(true) {
+            tokio::time::sleep(BEFORE_ATTACH).await;
         }
         Ok(())
     }
 
     /// Applies the spec's resources to a running container, and resizes the pod cgroup to match.
     pub async fn resize(&self, id: &str, container: &Container) -> Result<(), String> {
+        self.kubelet.balance_cpu();
         // The pod cgroup must be updated first when growing and last when shrinking; doing both covers either case.
         let grown = self.kubelet.cgroups.make_pod(&self.pod);
         let mut resources = self.kubelet.cgroups.container_resources(&self.pod, container);
@@ -503,87 +508,52 @@ impl PodContext {
         }
     }
 
-    /// Stops a container: preStop hook, stop signal, and finally SIGKILL.
-    pub async fn kill(
-        &self,
-        instance: &Instance,
-        message: &str,
-        grace: Option<i64>,
-        deadline: Option<Instant>,
-    ) {
-        let kubelet = &self.kubelet;
-        let found = spec::find(&self.pod, &instance.name);
-        let kind = found.as_ref().map_or(Kind::Main, |(k, _)| *k);
-        let reference = container_reference(&self.pod, kind, &instance.name);
-        let mut left =
-            grace.unwrap_or_else(|| spec::grace_seconds(&self.pod)).clamp(0, spec::GRACE_SECONDS_MAX);
-        if let Some(deadline) = deadline {
-            left = left.min(deadline.saturating_duration_since(Instant::now()).as_secs_f64().ceil() as i64);
+    /// Stops a container before its work is done: preStop hook, stop signal, and finally SIGKILL.
+    pub async fn kill(&self, instance: &Instance, message: &str, grace: Option<i64>) {
+        mark_interrupted(instance).await;
+        let grace = grace.unwrap_or_else(|| spec::grace_seconds(&self.pod));
+        self.stop(&[instance], Some(message), grace).await;
+    }
+
+    async fn stop(&self, instances: &[&Instance], message: Option<&str>, grace: i64) {
+        for instance in instances {
+            let text = message.map_or_else(|| format!("Stopping container {}", instance.name), str::to_owned);
+            self.kubelet.events.normal(&self.reference(instance), "Killing", text);
         }
-        let text = if message.is_empty() {
-            format!("Stopping container {}", instance.name)
-        } else {
-            message.to_owned()
-        };
-        kubelet.events.normal(&reference, "Killing", text);
-        if let Some((_, container)) = &found
-            && let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref())
-            && left > 0
-        {
-            let begun = Instant::now();
-            let observed = self.handle.observed();
-            let ips = self.pod_ips(&observed);
-            let ip = ips.first().map(String::as_str);
-            let limit = Duration::from_secs(left as u64);
-            let hook = lifecycle::run(&kubelet.cri, &instance.id, container, ip, hook);
-            match tokio::time::timeout(limit, hook).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => {
-                    tracing::info!(
-                        pod = self.handle.name,
-                        container = instance.name,
-                        error,
-                        "preStop hook failed"
-                    );
-                    kubelet.events.warning(&reference, "FailedPreStopHook", "PreStopHook failed");
-                }
-                Err(_) => {
-                    tracing::info!(
-                        pod = self.handle.name,
-                        container = instance.name,
-                        "preStop hook took the whole grace period"
-                    );
-                }
-            }
-            left -= begun.elapsed().as_secs() as i64;
-            left = left.max(GRACE_AFTER_HOOK_SECONDS);
+        let sidecars: Vec<_> = instances.iter().map(|i| spec::sidecar_position(&self.pod, &i.name)).collect();
+        let signal = |n: usize, left| self.signal(instances[n], left);
+        stopping::in_order(&sidecars, grace, |n| self.pre_stop(instances[n]), signal).await;
+    }
+
+    fn reference(&self, instance: &Instance) -> ObjectReference {
+        let kind = spec::find(&self.pod, &instance.name).map_or(Kind::Main, |(kind, _)| kind);
+        container_reference(&self.pod, kind, &instance.name)
+    }
+
+    async fn pre_stop(&self, instance: &Instance) {
+        let Some((_, container)) = spec::find(&self.pod, &instance.name) else { return };
+        let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref()) else { return };
+        let ips = self.pod_ips(&self.handle.observed());
+        let ip = ips.first().map(String::as_str);
+        if let Err(error) = lifecycle::run(&self.kubelet.cri, &instance.id, &container, ip, hook).await {
+            tracing::info!(pod = self.handle.name, container = instance.name, error, "preStop hook failed");
+            self.kubelet.events.warning(&self.reference(instance), "FailedPreStopHook", "PreStopHook failed");
         }
-        if let Err(error) = kubelet.cri.stop_container(&instance.id, left).await
-            && !error.is_not_found()
+    }
+
+    async fn signal(&self, instance: &Instance, grace: i64) {
+        if let Err(error) = self.kubelet.cri.stop_container(&instance.id, grace).await.or_else(ignore_missing)
         {
-            tracing::warn!(pod = self.handle.name, container = instance.id, %error, "stopping a container");
+            tracing::warn!(pod = self.handle.name, container = instance.id, error, "stopping a container");
         }
         self.handle.observe_again();
     }
 
-    /// Terminates the pod: the main containers together, then the sidecars in reverse order, then the
-    /// sandboxes.
+    /// Terminates the pod: its containers, then the sandboxes.
     pub async fn terminate(&self, observed: &Observed, grace: i64) -> Result<(), String> {
-        let deadline = Instant::now() + Duration::from_secs(grace.max(0) as u64);
-        let running: Vec<Arc<Instance>> =
-            observed.instances.iter().filter(|i| !i.exited()).cloned().collect();
-        let sidecars: Vec<&str> = spec::init_containers(&self.pod)
-            .iter()
-            .filter(|c| spec::is_sidecar(c))
-            .map(|c| c.name.as_str())
-            .collect();
-        let mains = running.iter().filter(|i| !sidecars.contains(&i.name.as_str()));
-        futures::future::join_all(mains.map(|i| self.kill(i, "", Some(grace), Some(deadline)))).await;
-        for name in sidecars.iter().rev() {
-            for instance in running.iter().filter(|i| i.name == *name) {
-                self.kill(instance, "", Some(grace), Some(deadline)).await;
-            }
-        }
+        let running: Vec<&Instance> =
+            observed.instances.iter().filter(|i| !i.exited()).map(|i| &**i).collect();
+        self.stop(&running, None, grace).await;
         for sandbox in &observed.sandboxes {
             match self.kubelet.cri.stop_sandbox(&sandbox.id).await {
                 Err(error) if !error.is_not_found() => {
@@ -638,6 +608,11 @@ impl PodContext {
         self.kubelet.objects.release(&self.handle.uid);
         self.kubelet.node_changed.notify_one();
         self.kubelet.cgroups.remove_pod(&self.pod);
+        // An evicted pod stays in the API for days, and its layers and logs may be what fills the disk.
+        if self.handle.is_evicted() {
+            self.remove().await?;
+        }
+        self.handle.cleaned.cancel();
         Ok(())
     }
 }

@@ -148,7 +148,7 @@ pub fn plan(pod: &Pod, observed: &Observed, know: &Knowledge<'_>) -> Plan {
 
 fn plan_sandbox(pod: &Pod, observed: &Observed, know: &Knowledge<'_>, plan: &mut Plan) {
     let runs_again = |c: &Container| match observed.newest(&c.name) {
-        Some(i) if i.exited() => spec::restarts(pod, c, i.exit_code),
+        Some(i) if i.exited() => i.is_restarted(pod, c),
         _ => true,
     };
     let attempt = observed.sandboxes.first().map_or(0, |s| s.attempt + 1);
@@ -349,7 +349,7 @@ impl Context<'_> {
                 true
             }
             container_state::EXITED => {
-                if spec::restarts(self.pod, container, instance.exit_code) {
+                if instance.is_restarted(self.pod, container) {
                     self.restart(Kind::Main, container, instance, plan);
                     true
                 } else {

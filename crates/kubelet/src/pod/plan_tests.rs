@@ -281,3 +281,12 @@ fn a_restart_rule_restarts_all_containers() {
         assert_eq!(actions(pod.clone(), observed(&instances)), want, "{what}");
     }
 }
+
+#[test]
+fn a_container_that_was_interrupted_has_not_succeeded() {
+    let stopped = Arc::new(Instance { interrupted: true, ..Instance::clone(&instance("a", EXITED, 0)) });
+    for (policy, want) in [("OnFailure", start(Kind::Main, "a", 1)), ("Never", Action::Finish)] {
+        let pod = pod(policy, json!([]), json!([{"name": "a"}]));
+        assert_eq!(actions(pod, observed(std::slice::from_ref(&stopped))), [want], "{policy}");
+    }
+}

@@ -62,6 +62,11 @@ pub fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
+/// The position of a sidecar among the init containers; `None` for other containers.
+pub fn sidecar_position(pod: &Pod, name: &str) -> Option<usize> {
+    init_containers(pod).iter().position(|container| container.name == name && is_sidecar(container))
+}
+
 /// Whether the pod has a critical priority: such pods are stopped last and never evicted.
 pub fn is_critical(pod: &Pod) -> bool {
     spec(pod).priority.unwrap_or(0) >= 2_000_000_000
@@ -135,13 +140,16 @@ pub fn could_restart_all(pod: &Pod) -> bool {
     containers.any(has_rule)
 }
 
+pub fn restart_policy<'a>(pod: &'a Pod, container: &'a Container) -> &'a str {
+    container.restart_policy.as_deref().or(spec(pod).restart_policy.as_deref()).unwrap_or("Always")
+}
+
 /// Whether a container that exited with `exit_code` is restarted.
 pub fn restarts(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     if restart_action(container, exit_code).is_some() {
         return true;
     }
-    let policy = container.restart_policy.as_deref().or(spec(pod).restart_policy.as_deref());
-    match policy.unwrap_or("Always") {
+    match restart_policy(pod, container) {
         "Never" => false,
         "OnFailure" => exit_code != 0,
         _ => true,

@@ -315,6 +315,13 @@ impl State {
         matches!(operation, Some(Operation::Planned(plan::Action::Start { .. })))
     }
 
+    /// Whether the container's postStart hook, or its time to finish before a client attaches, is under way. Until then
+    /// it is neither started nor probed.
+    pub fn is_settling(&self, container: &Container) -> bool {
+        let has_hook = container.lifecycle.as_ref().is_some_and(|l| l.post_start.is_some());
+        (has_hook || container.stdin_once == Some(true)) && self.is_starting(&container.name)
+    }
+
     fn is_free(&self, target: &Target) -> bool {
         !self.operations.contains_key(target)
     }
@@ -557,6 +564,10 @@ impl State {
             self.record(Record::Final);
             return;
         };
+        if patch.is_none() {
+            // A restored cluster may need the same write again.
+            self.written = None;
+        }
         let Some(patch) = patch.filter(|patch| {
             // The API may keep another value than the one written; writing it again would change nothing.
             self.written.as_ref() != Some(&(object.revision, patch.clone()))

@@ -78,6 +78,11 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
         // Containers stopped for this reason have not failed.
         phase = if old_phase == "Pending" { "Pending" } else { "Running" };
     }
+    let is_restarted = |c: &Container| i.observed.newest(&c.name).is_some_and(|run| run.is_restarted(pod, c));
+    if phase == "Succeeded" && !i.terminating && spec::spec(pod).containers.iter().any(is_restarted) {
+        // One exited with 0 because it was interrupted.
+        phase = "Running";
+    }
     let (mut reason, mut message) = (None, None);
     if let Some(verdict) = i.verdict {
         phase = "Failed";

@@ -265,3 +265,15 @@ fn addresses_come_from_the_sandbox_or_the_host() {
     let ended = Case { sandbox: false, terminating: true, old: old(), ..Case::default() };
     assert_eq!(ip(ended).as_deref(), Some("10.0.0.4"), "an ended pod keeps its address");
 }
+
+#[test]
+fn a_pod_whose_container_was_interrupted_is_not_complete() {
+    for (interrupted, phase) in [(false, "Succeeded"), (true, "Running")] {
+        let case = Case {
+            pod: json!({"restartPolicy": "OnFailure", "containers": [{"name": "a"}]}),
+            instances: vec![Arc::new(Instance { interrupted, ..Instance::clone(&instance("a", EXITED, 0)) })],
+            ..Case::default()
+        };
+        assert_eq!(case.status().phase.as_deref(), Some(phase));
+    }
+}

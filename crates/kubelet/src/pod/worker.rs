@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::observed::{Instance, Observed, Observer, message_host_path};
+use super::observed::{Instance, Observed, Observer, interruption_path, message_host_path};
 use super::operations::{PodContext, SandboxError};
 use super::resize_admission::{self, Resize};
 use super::starts::Starts;
@@ -173,7 +173,8 @@ impl Worker {
 
         let terminating = state.stage != Stage::Running || shutting_down;
         let handle = self.handle().clone();
-        self.probes.sync(&kubelet, &handle, &pod, &observed, &kubelet.host_ips, terminating);
+        self.probes
+            .sync(&kubelet, &handle, &pod, &observed, terminating, &|container| state.is_settling(container));
 
         let (object, patch) = self.status(&state, &observed, &update, &old);
         let computed = Event::Computed { pod: &pod, gone: update.gone, object, patch };
@@ -246,6 +247,7 @@ impl Worker {
             state.verdict = self.admit(&pod, old, observed).await;
         }
         self.context.kubelet.pods.admission_ended(self.handle());
+        self.context.kubelet.balance_cpu();
         state
     }
 
@@ -256,6 +258,9 @@ impl Worker {
         let is_deleted = pod.metadata.deletion_timestamp.is_some();
         let runs = self.handle().is_static || !observed.sandboxes.is_empty() || is_deleted;
         let has_ended = is_deleted || matches!(old.phase.as_deref(), Some("Failed" | "Succeeded"));
+        if !has_ended && observed.sandboxes.is_empty() && spec::is_critical(pod) {
+            Box::pin(super::preemption::make_room(kubelet, pod)).await;
+        }
         let pressure = *kubelet.pressure.lock();
         let allocated = match if runs { Ok(()) } else { admission::admit_under(pressure, pod) } {
             Ok(()) if !has_ended => crate::allocation::allocate(kubelet, pod, observed).await,
@@ -310,6 +315,7 @@ impl Worker {
                 Action::Observe => self.handle().runtime_changed.store(true, Ordering::Release),
                 Action::ReleaseResources => {
                     self.context.kubelet.pods.release(self.handle());
+                    self.context.kubelet.balance_cpu();
                     crate::allocation::release(&self.context.kubelet, &self.handle().uid);
                 }
                 Action::Warn { container, reason, message } => {
@@ -365,12 +371,8 @@ impl Worker {
         let kubelet = &self.context.kubelet;
         let pod = &*self.context.pod;
         let uid = &self.context.handle.uid;
-        // A container counts as started once its postStart hook has run.
-        let hooked = |c: &Container| {
-            c.lifecycle.as_ref().is_some_and(|l| l.post_start.is_some()) && state.is_starting(&c.name)
-        };
-        let started = |c: &Container, i: &Instance| !hooked(c) && self.probes.started(c, i);
-        let ready = |c: &Container, i: &Instance| !hooked(c) && self.probes.ready(c, i);
+        let started = |c: &Container, i: &Instance| !state.is_settling(c) && self.probes.started(c, i);
+        let ready = |c: &Container, i: &Instance| !state.is_settling(c) && self.probes.ready(c, i);
         let resources =
             |c: &Container, i: &Instance| state.applied.get(&i.id).cloned().or_else(|| c.resources.clone());
         let devices = |c: &Container| {
@@ -486,12 +488,13 @@ async fn execute_planned(context: &PodContext, observed: &Observed, action: plan
         }
         plan::Action::Kill { id, message, grace, .. } => {
             if let Some(instance) = observed.by_id(&id) {
-                context.kill(instance, &message, grace, None).await;
+                context.kill(instance, &message, grace).await;
             }
         }
         plan::Action::RemoveInstance { id } => {
             if let Some(instance) = observed.by_id(&id) {
                 let _ = tokio::fs::remove_file(message_host_path(&instance.log_path)).await;
+                let _ = tokio::fs::remove_file(interruption_path(instance)).await;
                 let _ = tokio::fs::remove_file(&instance.log_path).await;
             }
             let _ = cri.remove_container(&id).await;

@@ -111,8 +111,8 @@ impl Probes {
         handle: &Arc<PodHandle>,
         pod: &Pod,
         observed: &Observed,
-        host_ips: &[String],
         terminating: bool,
+        is_settling: &dyn Fn(&Container) -> bool,
     ) {
         let mut wanted: HashSet<(String, Kind)> = HashSet::new();
         for instance in observed.running() {
@@ -124,13 +124,15 @@ impl Probes {
                     Kind::Liveness => started && !terminating,
                     Kind::Readiness => started,
                 };
-                let Some(probe) = kind.of(&container).filter(|_| due) else { continue };
+                let Some(probe) = kind.of(&container).filter(|_| due && !is_settling(&container)) else {
+                    continue;
+                };
                 let key = (instance.id.clone(), kind);
                 wanted.insert(key.clone());
                 if self.running.contains_key(&key) {
                     continue;
                 }
-                let ips = if spec::host_network(pod) { host_ips } else { observed.ips() };
+                let ips = if spec::host_network(pod) { &kubelet.host_ips } else { observed.ips() };
                 let task = Task {
                     kubelet: kubelet.clone(),
                     handle: handle.clone(),
@@ -198,7 +200,8 @@ impl Task {
         );
         let due = self.started_at + delay;
         if let Ok(wait) = Duration::try_from(due.duration_since(Timestamp::now())) {
-            tokio::time::sleep(wait).await;
+            // The clock may have gone back since the container started.
+            tokio::time::sleep(wait.min(delay)).await;
         }
         let period = seconds(self.probe.period_seconds, 10);
         let successes_needed = self.probe.success_threshold.unwrap_or(1).max(1);

@@ -50,7 +50,10 @@ impl Containerd {
     /// Ensures that containerd runs: adopts a responsive one, or starts one and waits until it responds.
     pub async fn ensure(&self) -> Result<()> {
         self.make_private()?;
-        if answers(&self.endpoint()).await {
+        if let Some(pid) = self.running_pid().filter(|pid| self.is_outdated(*pid)) {
+            tracing::info!("restarting containerd with its new settings; containers keep running");
+            stop_process(pid, Duration::from_secs(10)).await;
+        } else if answers(&self.endpoint()).await {
             tracing::info!(socket = %self.socket().display(), "containerd is already running");
             return Ok(());
         }
@@ -61,10 +64,6 @@ impl Containerd {
             }
             stop_process(pid, Duration::from_secs(5)).await;
         }
-        let program = find_program("containerd").context(
-            "containerd is not installed: install the packages containerd and runc, \
-             or name a runtime with --container-runtime-endpoint",
-        )?;
         find_program("runc").context("runc is not installed: install the package runc")?;
         for dir in [&self.root, &self.state, &self.cni_bin_dir, &self.cni_conf_dir, &self.registry_dir] {
             fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
@@ -73,6 +72,14 @@ impl Containerd {
         fs::write(self.config_file(), self.config(snapshotter))?;
         // For image imports that bypass CRI.
         fs::write(self.state.join("snapshotter"), snapshotter)?;
+        self.start().await
+    }
+
+    async fn start(&self) -> Result<()> {
+        let program = find_program("containerd").context(
+            "containerd is not installed: install the packages containerd and runc, \
+             or name a runtime with --container-runtime-endpoint",
+        )?;
         let log = fs::OpenOptions::new().create(true).append(true).open(self.root.join("containerd.log"))?;
         let mut command = std::process::Command::new(program);
         command
@@ -105,6 +112,26 @@ impl Containerd {
         }
         tracing::info!(pid, socket = %self.socket().display(), "containerd started");
         Ok(())
+    }
+
+    /// Whether the running containerd was started with another configuration or proxy than it would be now.
+    fn is_outdated(&self, pid: Pid) -> bool {
+        let read = |path: PathBuf| fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        let files = (read(self.config_file()), read(self.state.join("snapshotter")));
+        let ((Ok(config), Ok(snapshotter)), Ok(environment)) =
+            (files, read(format!("/proc/{pid}/environ").into()))
+        else {
+            return false;
+        };
+        config != self.config(&snapshotter) || proxy_differs(&environment, |name| std::env::var(name).ok())
+    }
+
+    /// Starts containerd again, as it was configured, if it has died and left containers running.
+    pub async fn revive(&self) -> Result<()> {
+        if self.running_pid().is_some() || shims(&self.socket().to_string_lossy()).is_empty() {
+            return Ok(());
+        }
+        self.start().await
     }
 
     /// containerd's database has the containers' environment, secrets included, and its CRI plugin keeps their shared
@@ -143,7 +170,7 @@ impl Containerd {
         (name.trim() == "containerd" && !zombie).then(|| Pid::from_raw(pid))
     }
 
-    /// Stops every pod and then containerd. Succeeds if it was never started.
+    /// Kills every pod and then stops containerd. Succeeds if it was never started.
     pub async fn stop(&self) -> Result<()> {
         if answers(&self.endpoint()).await
             && let Err(error) = super::end_pods(&self.endpoint(), |_| true).await
@@ -153,7 +180,10 @@ impl Containerd {
         if let Some(pid) = self.running_pid() {
             stop_process(pid, Duration::from_secs(10)).await;
         }
-        end_shims(&self.socket().to_string_lossy());
+        // Nothing else tracks the shims whose sandbox creation failed or was cancelled.
+        for shim in shims(&self.socket().to_string_lossy()) {
+            let _ = kill(shim, Signal::SIGKILL);
+        }
         let _ = fs::remove_file(self.pid_file());
         Ok(())
     }
@@ -293,16 +323,24 @@ async fn stop_process(pid: Pid, max_wait: Duration) {
     let _ = kill(pid, Signal::SIGKILL);
 }
 
-/// Kills the shims of the stopped containerd at `socket`. Nothing else tracks those whose sandbox creation failed or
-/// was cancelled.
-fn end_shims(socket: &str) {
+/// Whether a NUL-separated environment has other proxy settings than `own`.
+fn proxy_differs(environment: &str, own: impl Fn(&str) -> Option<String>) -> bool {
+    ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY", "http_proxy", "https_proxy", "no_proxy"].into_iter().any(
+        |name| {
+            let theirs =
+                environment.split('\0').find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
+            theirs != own(name).as_deref()
+        },
+    )
+}
+
+/// The shims of the containerd at `socket`.
+fn shims(socket: &str) -> Vec<Pid> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    for pid in processes.filter_map(|p| p.file_name().to_str()?.parse::<i32>().ok()) {
-        let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        if is_shim_of(&command, socket) {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
-        }
-    }
+    let pids = processes.filter_map(|p| p.file_name().to_str()?.parse::<i32>().ok());
+    let is_shim =
+        |pid: &i32| is_shim_of(&fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default(), socket);
+    pids.filter(is_shim).map(Pid::from_raw).collect()
 }
 
 /// Whether a NUL-separated command line is that of a shim of the containerd at `socket`.
@@ -340,6 +378,19 @@ mod tests {
         containerd.make_private().unwrap();
         for path in [containerd.root, containerd.state.join("state/io.containerd.grpc.v1.cri")] {
             assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o007, 0);
+        }
+    }
+
+    #[test]
+    fn a_changed_proxy_is_noticed() {
+        let own = |name: &str| (name == "HTTPS_PROXY").then(|| "new".to_owned());
+        for (environment, differs) in [
+            ("A=b\0HTTPS_PROXY=new\0", false),
+            ("HTTPS_PROXY=old\0", true),
+            ("A=b\0", true),
+            ("HTTPS_PROXY=new\0no_proxy=x\0", true),
+        ] {
+            assert_eq!(proxy_differs(environment, own), differs, "{environment}");
         }
     }
 }

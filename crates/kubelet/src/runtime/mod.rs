@@ -1,11 +1,12 @@
 //! Finds, starts and stops the container runtime process.
 
 pub mod containerd;
+pub mod drain;
 mod snapshotter;
 
 use crate::cri::{self, Cri};
 
-/// Stops the pods with the chosen UIDs. Fails if listing fails; a failure to stop one is only logged.
+/// Kills and removes the pods with the chosen UIDs. Fails if listing fails; a failure to stop one is only logged.
 pub async fn end_pods(endpoint: &str, chosen: impl Fn(&str) -> bool) -> cri::Result<()> {
     let cri = Cri::new(endpoint);
     let mut tasks = tokio::task::JoinSet::new();

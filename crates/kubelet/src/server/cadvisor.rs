@@ -95,6 +95,51 @@ fn container(
     if let Some(cache) = memory.get("total_cache").or(memory.get("file")) {
         add("container_memory_cache", "gauge", *cache as f64);
     }
+    let read = |controller, file| dir(controller).and_then(|d| std::fs::read_to_string(d.join(file)).ok());
+    let swap = read("memory", "memory.swap.current").and_then(|text| text.trim().parse().ok());
+    // Without swap accounting the kernel has neither figure.
+    add("container_memory_swap", "gauge", swap.or(memory.get("total_swap").copied()).unwrap_or(0) as f64);
+    let files =
+        ["io.stat", "blkio.throttle.io_serviced_recursive", "blkio.throttle.io_service_bytes_recursive"];
+    let [unified, operations, bytes] = files.map(|file| read("blkio", file).unwrap_or_default());
+    for (device, counts) in disk_io(&unified, &operations, &bytes) {
+        let link = std::fs::read_link(Path::new("/sys/dev/block").join(&device)).ok();
+        let name =
+            link.and_then(|link| Some(format!("/dev/{}", link.file_name()?.to_str()?))).unwrap_or(device);
+        let mut labels = labels.to_vec();
+        labels.insert(1, ("device", &name));
+        for (series, count) in DISK_SERIES.into_iter().zip(counts) {
+            samples.add_at(series, "counter", &labels, count as f64, at);
+        }
+    }
+}
+
+const DISK_SERIES: [&str; 4] = [
+    "container_fs_reads_total",
+    "container_fs_writes_total",
+    "container_fs_reads_bytes_total",
+    "container_fs_writes_bytes_total",
+];
+
+/// The counts of [`DISK_SERIES`] by `major:minor`, from the file of cgroup v2 or the two of v1.
+fn disk_io(unified: &str, operations: &str, bytes: &str) -> BTreeMap<String, [u64; 4]> {
+    let mut devices: BTreeMap<String, [u64; 4]> = BTreeMap::new();
+    for (text, keys) in [
+        (unified, ["rios", "wios", "rbytes", "wbytes"]),
+        (operations, ["Read", "Write", "", ""]),
+        (bytes, ["", "", "Read", "Write"]),
+    ] {
+        for line in text.lines() {
+            let words: Vec<&str> = line.split([' ', '=']).filter(|word| !word.is_empty()).collect();
+            for pair in words.windows(2).skip(1) {
+                if let (Some(at), Ok(count)) = (keys.iter().position(|key| *key == pair[0]), pair[1].parse())
+                {
+                    devices.entry(words[0].to_owned()).or_default()[at] = count;
+                }
+            }
+        }
+    }
+    devices
 }
 
 /// A file of lines like `nr_periods 12`.
@@ -133,5 +178,20 @@ fn network(kubelet: &Kubelet, samples: &mut Samples, handle: &PodHandle, process
         ] {
             samples.add_at(name, "counter", &labels, value as f64, now);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_io_is_read_from_either_version_of_cgroups() {
+        let want = BTreeMap::from([("8:0".to_owned(), [1, 2, 30, 40])]);
+        assert_eq!(disk_io("8:0 rbytes=30 wbytes=40 rios=1 wios=2 dbytes=0 dios=0\n", "", ""), want);
+        assert_eq!(
+            disk_io("", "8:0 Read 1\n8:0 Write 2\nTotal 3\n", "8:0 Read 30\n8:0 Write 40\n8:0 Sync 9\n"),
+            want
+        );
     }
 }

@@ -93,6 +93,22 @@ async fn claims(kubelet: &Kubelet, samples: &mut Samples) {
     }
 }
 
+/// `/metrics/slis`: whether the kubelet answers, and whether it last reported its node as Ready.
+pub fn slis(kubelet: &Kubelet) -> String {
+    let (mut samples, mut out) = (Samples::default(), String::new());
+    for (name, kind, holds) in [("ping", "healthz", true), ("node", "readyz", *kubelet.config.ready.borrow())]
+    {
+        samples.add(
+            "kubernetes_healthcheck",
+            GAUGE,
+            &[("name", name), ("type", kind)],
+            f64::from(u8::from(holds)),
+        );
+    }
+    samples.render(&mut out);
+    out
+}
+
 pub fn probes(kubelet: &Kubelet) -> String {
     let mut out = String::new();
     kubelet.metrics.probes.render(&mut out);

@@ -189,6 +189,7 @@ async fn handle(kubelet: &Arc<Kubelet>, route: Route, request: Request<Incoming>
         Route::Metrics(Metrics::Resource) => Ok(ok(metrics::resource(kubelet).await?)),
         Route::Metrics(Metrics::Cadvisor) => Ok(ok(cadvisor::metrics(kubelet).await?)),
         Route::Metrics(Metrics::Probes) => Ok(ok(metrics::probes(kubelet))),
+        Route::Metrics(Metrics::Slis) => Ok(ok(metrics::slis(kubelet))),
         Route::Summary => Ok(as_json(&stats::summary(kubelet).await?)),
         Route::HostLogs(parts) => Ok(host_logs::serve(parts).await),
         Route::ContainerLogs(pod, container) => container_logs(kubelet, &pod, &container, &query),
@@ -369,6 +370,11 @@ fn container_logs(kubelet: &Arc<Kubelet>, pod: &PodName, container: &str, query:
         };
         return Err(refuse(StatusCode::BAD_REQUEST, message));
     };
+    if !std::path::Path::new(&instance.log_path).exists() && instance.exited() {
+        let message =
+            format!("unable to retrieve container logs for {}://{}", kubelet.runtime_name, instance.id);
+        return Err(refuse(StatusCode::BAD_REQUEST, message));
+    }
     let since = match (number(query, "sinceSeconds")?, get(query, "sinceTime")) {
         (Some(seconds), _) => Some(Timestamp::now() - SignedDuration::from_secs(seconds.min(1 << 32) as i64)),
         (None, Some(time)) => {

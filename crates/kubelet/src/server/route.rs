@@ -38,6 +38,8 @@ pub enum Metrics {
     Resource,
     Cadvisor,
     Probes,
+    /// Health checks as metrics.
+    Slis,
 }
 
 /// What a request does, and the permission that it needs.
@@ -100,6 +102,7 @@ impl Route {
             ["metrics", "resource"] => (GET, Route::Metrics(Metrics::Resource)),
             ["metrics", "cadvisor"] => (GET, Route::Metrics(Metrics::Cadvisor)),
             ["metrics", "probes"] => (GET, Route::Metrics(Metrics::Probes)),
+            ["metrics", "slis"] => (GET, Route::Metrics(Metrics::Slis)),
             ["stats"] | ["stats", "summary"] => (GET, Route::Summary),
             ["logs", ref rest @ ..] => (GET, Route::HostLogs(rest.iter().map(|p| (*p).to_owned()).collect())),
             ["containerLogs", namespace, name, container] => {
@@ -155,6 +158,7 @@ mod tests {
             ("GET /healthz/ping", "get healthz,proxy"),
             ("GET /configz", "get configz,proxy"),
             ("GET /metrics/cadvisor", "get metrics"),
+            ("GET /metrics/slis", "get metrics"),
             ("GET /stats/summary", "get stats"),
             ("GET /logs/syslog", "get log"),
             ("GET /%6cogs/syslog", "get log"),

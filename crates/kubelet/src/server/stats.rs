@@ -31,7 +31,18 @@ pub struct Usage {
     pub inodes: u64,
 }
 
+/// The usage of running containers. Exited ones have no CPU sample, which would void that of their whole pod.
 pub async fn usage(kubelet: &Kubelet) -> Outcome<Vec<Usage>> {
+    let mut usage = usage_with_exited(kubelet).await?;
+    usage.retain(|u| {
+        let observed = kubelet.pods.get(&u.uid).map(|handle| handle.observed());
+        u.at > Timestamp::UNIX_EPOCH && observed.is_some_and(|o| o.by_id(&u.id).is_some_and(|i| i.running()))
+    });
+    Ok(usage)
+}
+
+/// Exited containers still have layers on the disk.
+pub async fn usage_with_exited(kubelet: &Kubelet) -> Outcome<Vec<Usage>> {
     let stats = kubelet
         .cri
         .container_stats()
@@ -237,6 +248,10 @@ pub async fn summary(kubelet: &Kubelet) -> Outcome<Value> {
             };
             let rate = |c: &Usage| kubelet.rates.nano_cores(&c.id, c.at, c.cpu_nanos, started(&c.id));
             let start = |id: &str| started(id).map_or_else(|| now.clone(), |at| at.to_string());
+            let log_usage = |c: &Usage| {
+                let pod = format!("{}_{}_{}", c.namespace, c.pod, c.uid);
+                usage::files(&kubelet.config.pod_logs_dir.join(pod).join(&c.container))
+            };
             let list: Vec<Value> = containers
                 .iter()
                 .map(|c| {
@@ -244,18 +259,20 @@ pub async fn summary(kubelet: &Kubelet) -> Outcome<Value> {
                     let mut rootfs = disk.clone();
                     rootfs["usedBytes"] = json!(c.layer);
                     rootfs["inodesUsed"] = json!(c.inodes);
+                    let mut logs = disk.clone();
+                    (logs["usedBytes"], logs["inodesUsed"]) = (json!(log_usage(c).0), json!(log_usage(c).1));
                     json!({
                         "name": c.container,
                         "startTime": start(&c.id),
                         "cpu": {"time": at, "usageNanoCores": rate(c), "usageCoreNanoSeconds": c.cpu_nanos},
                         "memory": memory_json(&c.memory, &at),
                         "rootfs": rootfs,
-                        "logs": disk,
+                        "logs": logs,
                     })
                 })
                 .collect();
             let mut ephemeral = disk.clone();
-            ephemeral["usedBytes"] = json!(sum(&|c| c.layer));
+            ephemeral["usedBytes"] = json!(sum(&|c| c.layer + log_usage(c).0));
             let mut pod = json!({
                 "podRef": {"name": first.pod, "namespace": first.namespace, "uid": first.uid},
                 "startTime": start(&first.id),

@@ -32,7 +32,9 @@ pub struct Measure {
 impl Measure {
     /// The running pods that may be evicted, with their usage.
     pub async fn candidates(&self, kubelet: &Arc<Kubelet>) -> Vec<Candidate<Victim>> {
-        let usage = stats::usage(kubelet).await.unwrap_or_default();
+        let mut usage = stats::usage_with_exited(kubelet).await.unwrap_or_default();
+        // A container's name stands for its latest sample.
+        usage.sort_by_key(|usage| std::cmp::Reverse(usage.at));
         let measure = Measure { ..*self };
         let kubelet = kubelet.clone();
         // Files are counted one by one.

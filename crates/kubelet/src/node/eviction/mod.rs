@@ -27,6 +27,9 @@ const NEEDS_ROOM_AFTER: Duration = Duration::from_secs(3);
 /// The disk space that the runtime needs to record a container's exit.
 const ROOM: u64 = 1 << 20;
 
+/// The runtime measures layers this often, and frees their space a moment after it has removed them.
+const LAYERS_SETTLE: Duration = Duration::from_secs(10);
+
 /// A node pressure condition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
@@ -86,6 +89,7 @@ pub async fn run(kubelet: Arc<Kubelet>) {
     let settings = &kubelet.config.eviction;
     let thresholds = settings.thresholds(&kubelet.config.eviction_hard).unwrap_or_default();
     let mut watch = Watch::new(thresholds, settings.transition);
+    let mut disk_low_since = None;
     loop {
         let seen = observe(&kubelet);
         let due = watch.observe(&seen, Instant::now());
@@ -101,7 +105,11 @@ pub async fn run(kubelet: Arc<Kubelet>) {
             tracing::debug!(%error, "failed to reserve disk space for evictions");
         }
         limits::enforce(&kubelet).await;
-        let evicted = match due.first() {
+        let disk_is_low = due.iter().any(|threshold| is_of_disk(threshold.signal));
+        disk_low_since = disk_is_low.then(|| disk_low_since.unwrap_or_else(Instant::now));
+        // Until the layers are measured anew, the pod that has just filled the disk looks harmless.
+        let is_measured = disk_low_since.is_some_and(|since| since.elapsed() >= LAYERS_SETTLE);
+        let evicted = match due.iter().find(|threshold| is_measured || !is_of_disk(threshold.signal)) {
             Some(threshold) => reclaim(&kubelet, &watch, threshold, &due, &seen).await,
             None => false,
         };
@@ -130,8 +138,9 @@ async fn reclaim(
         Signal::Memory | Signal::Pids => false,
     };
     if holds_images {
-        super::gc::free_images(kubelet, true).await;
-        if watch.is_resolved(&observe(kubelet)) {
+        let freed =
+            super::gc::free_dead_containers(kubelet).await + super::gc::free_images(kubelet, true).await;
+        if resolves(kubelet, watch, freed > 0).await {
             return false;
         }
     }
@@ -148,6 +157,25 @@ async fn reclaim(
     let message = ranking::message(resource, due, seen, &victim.containers);
     evict(kubelet, &victim.pod.handle, message, grace);
     wait_for_end(kubelet, &victim.pod.handle).await;
+    resolves(kubelet, watch, is_of_disk(threshold.signal)).await;
+    true
+}
+
+fn is_of_disk(signal: Signal) -> bool {
+    !matches!(signal, Signal::Memory | Signal::Pids)
+}
+
+/// Whether the pressure is gone. After `layers_were_removed`, gives the runtime time to free their space.
+async fn resolves(kubelet: &Kubelet, watch: &Watch, layers_were_removed: bool) -> bool {
+    let begun = Instant::now();
+    while !watch.is_resolved(&observe(kubelet)) {
+        if !layers_were_removed
+            || begun.elapsed() > LAYERS_SETTLE
+            || !kubelet.pause(Duration::from_secs(1)).await
+        {
+            return false;
+        }
+    }
     true
 }
 
@@ -158,7 +186,7 @@ fn same_disk(a: &Path, b: &Path) -> bool {
 
 async fn wait_for_end(kubelet: &Kubelet, victim: &PodHandle) {
     let (begun, root) = (Instant::now(), &kubelet.config.root_dir);
-    while begun.elapsed() < TERMINATION_TIMEOUT && victim.observed().running().next().is_some() {
+    while begun.elapsed() < TERMINATION_TIMEOUT && !victim.cleaned.is_cancelled() {
         if !kubelet.pause(Duration::from_secs(1)).await {
             return;
         }

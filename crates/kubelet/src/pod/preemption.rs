@@ -1,0 +1,79 @@
+//! Makes room for a critical pod on a full node, by stopping pods that are not critical.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use k8s_openapi::api::core::v1::Pod;
+use pod_rules::placement::NodeView;
+
+use super::admission::{self, Claims};
+use super::spec::{self, Qos};
+use super::status::Verdict;
+use crate::kubelet::Kubelet;
+use crate::pods::PodHandle;
+
+const REASON: &str = "Preempting";
+const MESSAGE: &str = "Preempted in order to admit critical pod";
+/// How long a victim may take to end, beyond its grace period.
+const CLEANUP: Duration = Duration::from_secs(30);
+
+/// Returns when the victims have ended. Stops nobody if the pod would be refused anyway.
+pub async fn make_room(kubelet: &Kubelet, pod: &Pod) {
+    let (mut fixed, mut candidates) = (Vec::new(), Vec::<(Claims, (Pod, Arc<PodHandle>))>::new());
+    for handle in kubelet.pods.list() {
+        let Some((claims, other)) = handle.claims().zip(handle.decode()) else { continue };
+        match handle.is_static || spec::is_critical(&other) {
+            true => fixed.push(claims),
+            false => candidates.push((claims, (other, handle))),
+        }
+    }
+    candidates.sort_by_key(|(claims, (other, handle))| {
+        let leaves = handle.has_verdict() || other.metadata.deletion_timestamp.is_some();
+        let class =
+            [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort].iter().position(|q| *q == spec::qos(other));
+        (leaves, class, std::cmp::Reverse((claims.requests.memory, claims.requests.milli_cpu)))
+    });
+    let (wanted, allocatable, name) =
+        (admission::claims(pod), kubelet.allocatable(), &kubelet.config.node_name);
+    let labels = kubelet.node.get_typed("", name).and_then(|node| node.metadata.labels);
+    let fits = |others: &[Claims]| {
+        let node = labels.as_ref().map(|labels| NodeView { name, labels });
+        admission::admit(pod, &wanted, others, &allocatable, node).is_ok()
+    };
+    let victims = victims(fixed, candidates, fits);
+    for (victim, handle) in &victims {
+        kubelet.events.warning(&crate::events::pod_reference(victim), REASON, MESSAGE);
+        handle
+            .set_verdict(Verdict { reason: REASON.into(), message: MESSAGE.into(), disruption: true }, None);
+    }
+    for (victim, handle) in &victims {
+        let limit = Duration::from_secs(spec::grace_seconds(victim) as u64) + CLEANUP;
+        let ended = tokio::time::timeout(limit, handle.cleaned.cancelled());
+        kubelet.shutdown.run_until_cancelled(ended).await;
+    }
+}
+
+/// Keeps each candidate beside which the pod still fits, in the order given, and returns the others.
+fn victims<C, T>(mut kept: Vec<C>, candidates: Vec<(C, T)>, fits: impl Fn(&[C]) -> bool) -> Vec<T> {
+    if !fits(&kept) {
+        return Vec::new();
+    }
+    let victims = candidates.into_iter().filter_map(|(claims, candidate)| {
+        kept.push(claims);
+        if fits(&kept) { None } else { kept.pop().map(|_| candidate) }
+    });
+    victims.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pods_that_are_in_the_way_are_preempted_and_none_in_vain() {
+        for (room, want) in [(10, &[][..]), (7, &["b"]), (2, &["a", "b"]), (0, &[])] {
+            let candidates = vec![(4, "a"), (3, "b"), (1, "c")];
+            assert_eq!(victims(vec![1], candidates, |kept| kept.iter().sum::<i32>() <= room), want, "{room}");
+        }
+    }
+}

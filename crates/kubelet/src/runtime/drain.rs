@@ -1,0 +1,94 @@
+//! Stops pods gracefully while no kubelet runs, from what their containers' annotations say.
+
+use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
+use serde::de::DeserializeOwned;
+
+use crate::cri::{self, Cri, api};
+use crate::pod::{lifecycle, stopping};
+
+/// What [`drain`] is doing.
+pub enum Progress {
+    /// This many pods are being stopped, which may take this many seconds.
+    Stopping {
+        pods: usize,
+        seconds: i64,
+    },
+    Stopped {
+        pod: String,
+    },
+    Failed {
+        pod: String,
+        why: String,
+    },
+}
+
+struct Running {
+    sandbox: api::PodSandbox,
+    containers: Vec<api::Container>,
+}
+
+fn annotation<T: DeserializeOwned>(container: &api::Container, key: &str) -> Option<T> {
+    serde_json::from_str(container.annotations.get(key)?).ok()
+}
+
+/// Runs the preStop hooks of the pods with the chosen UIDs and stops their containers, those of critical pods last.
+pub async fn drain(
+    endpoint: &str,
+    chosen: impl Fn(&str) -> bool,
+    report: impl Fn(Progress),
+) -> cri::Result<()> {
+    let cri = Cri::new(endpoint);
+    let mut containers = cri.list_containers(None).await?;
+    containers.retain(|container| container.state == api::container_state::RUNNING);
+    let sandboxes = cri.list_sandboxes(None).await?.into_iter();
+    let pods = sandboxes.filter(|sandbox| sandbox.metadata.as_ref().is_some_and(|meta| chosen(&meta.uid)));
+    let pods = pods.map(|sandbox| Running {
+        containers: containers.iter().filter(|c| c.pod_sandbox_id == sandbox.id).cloned().collect(),
+        sandbox,
+    });
+    let (critical, others): (Vec<_>, Vec<_>) =
+        pods.filter(|pod| !pod.containers.is_empty()).partition(Running::is_critical);
+    for pods in [others, critical] {
+        let Some(seconds) = pods.iter().map(Running::grace).max() else { continue };
+        report(Progress::Stopping { pods: pods.len(), seconds });
+        futures::future::join_all(pods.iter().map(|pod| pod.stop(&cri, &report))).await;
+    }
+    Ok(())
+}
+
+impl Running {
+    fn is_critical(&self) -> bool {
+        self.containers.iter().any(|container| annotation(container, cri::CRITICAL_ANNOTATION) == Some(true))
+    }
+
+    fn grace(&self) -> i64 {
+        self.containers.iter().find_map(|c| annotation(c, cri::GRACE_ANNOTATION)).unwrap_or(30).max(1)
+    }
+
+    async fn stop(&self, cri: &Cri, report: &impl Fn(Progress)) {
+        let pod = self.sandbox.metadata.as_ref().map(|meta| format!("{}/{}", meta.namespace, meta.name));
+        let pod = pod.unwrap_or_default();
+        let failed = &|why: String| report(Progress::Failed { pod: pod.clone(), why });
+        let hook =
+            |n: usize| async move { self.pre_stop(cri, &self.containers[n]).await.unwrap_or_else(failed) };
+        let signal = |n: usize, left| async move {
+            cri.stop_container(&self.containers[n].id, left).await.unwrap_or_else(|e| failed(e.to_string()));
+        };
+        let sidecars: Vec<_> =
+            self.containers.iter().map(|c| annotation(c, cri::SIDECAR_ANNOTATION)).collect();
+        stopping::in_order(&sidecars, self.grace(), hook, signal).await;
+        report(Progress::Stopped { pod });
+    }
+
+    async fn pre_stop(&self, cri: &Cri, container: &api::Container) -> Result<(), String> {
+        let Some(hook) = annotation::<LifecycleHandler>(container, cri::PRE_STOP_ANNOTATION) else {
+            return Ok(());
+        };
+        let status = cri.sandbox_status(&self.sandbox.id).await.map_err(|e| e.to_string())?;
+        // A pod in the host's network has no address of its own.
+        let of_host = || crate::node::machine::default_addresses().first().map(ToString::to_string);
+        let ip = status.network.map(|network| network.ip).filter(|ip| !ip.is_empty()).or_else(of_host);
+        let spec = Container { ports: annotation(container, cri::PORTS_ANNOTATION), ..Container::default() };
+        lifecycle::run(cri, &container.id, &spec, ip.as_deref(), &hook).await
+    }
+}
