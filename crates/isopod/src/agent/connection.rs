@@ -1,18 +1,13 @@
-//! A client with certificate rotation and failover: requests use the newest certificate, and switch to another server
-//! when one does not respond.
+//! A client with certificate rotation and failover: requests use the newest certificate and the chosen server.
 
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll};
 
 use anyhow::{Context as _, Result};
 use client::{Client, Informers, RemoteSource};
 use kube::config::KubeConfigOptions;
-use parking_lot::RwLock;
 
 use super::certificates::{Certificates, Identity};
+use super::failover::{Choice, Service};
 use crate::pki;
 
 /// How one identity reaches the API servers. Cheap to clone.
@@ -24,10 +19,8 @@ pub struct Connection {
 struct Shared {
     certificates: Certificates,
     identity: Identity,
-    /// A client for each server, all with the same certificate.
-    clients: RwLock<Vec<kube::Client>>,
-    /// The server in use; others follow in order.
-    server: AtomicUsize,
+    /// Has a client for each server, all with the same certificate.
+    service: Service,
 }
 
 impl Connection {
@@ -35,12 +28,12 @@ impl Connection {
         certificates: &Certificates,
         identity: Identity,
         servers: &[String],
+        choice: &Arc<Choice>,
     ) -> Result<Connection> {
         let shared = Shared {
             certificates: certificates.clone(),
             identity,
-            clients: RwLock::default(),
-            server: AtomicUsize::new(0),
+            service: Service { choice: choice.clone(), clients: Arc::default() },
         };
         let connection = Connection { shared: Arc::new(shared) };
         connection.reload(servers).await?;
@@ -64,49 +57,19 @@ impl Connection {
             let kubeconfig = client::kubeconfig::parse(text.as_bytes())?;
             let config =
                 kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
-            clients.push(Client::from_config(config, shared.identity.file())?.kube());
+            clients.push((server.clone(), Client::from_config(config, shared.identity.file())?.kube()));
         }
-        *shared.clients.write() = clients;
+        *shared.service.clients.write() = Arc::new(clients);
         Ok(())
     }
 
     pub fn kube(&self) -> kube::Client {
-        kube::Client::new(Service(self.shared.clone()), "default")
+        kube::Client::new(self.shared.service.clone(), "default")
     }
 
     /// A component's client. It reads lists and watches as `reader`, and does all else as this identity.
     pub fn client(&self, reader: &Connection, component: &str, informers: &Informers) -> Client {
         let source = Arc::new(RemoteSource::new(reader.kube()));
         Client::new(self.kube(), source, informers.clone(), component)
-    }
-}
-
-struct Service(Arc<Shared>);
-
-impl tower_service::Service<http::Request<kube::client::Body>> for Service {
-    type Response = http::Response<kube::client::Body>;
-    type Error = kube::Error;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, kube::Error>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), kube::Error>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, request: http::Request<kube::client::Body>) -> Self::Future {
-        let shared = self.0.clone();
-        let server = shared.server.load(Ordering::Relaxed);
-        let client = {
-            let clients = shared.clients.read();
-            clients[server % clients.len()].clone()
-        };
-        Box::pin(async move {
-            let outcome = client.send(request).await;
-            if outcome.is_err() {
-                // When concurrent requests fail, only the first switches servers.
-                let next = server.wrapping_add(1);
-                let _ = shared.server.compare_exchange(server, next, Ordering::Relaxed, Ordering::Relaxed);
-            }
-            outcome
-        })
     }
 }

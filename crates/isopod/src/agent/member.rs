@@ -13,10 +13,14 @@ use tokio_util::sync::CancellationToken;
 
 use super::certificates::{self, Certificates, Identity};
 use super::connection::Connection;
+use super::failover::Choice;
 use super::token::Token;
 use super::{Cluster, discovery, identify, parse_settings};
 use crate::cluster_info::SETTINGS;
 use crate::node::Clients;
+
+/// How many servers are remembered after they have left; more than a cluster has.
+const ABSENT_MAX: usize = 9;
 
 /// The node's certificates, and its connections under each identity.
 pub struct Member {
@@ -30,8 +34,8 @@ pub struct Member {
 }
 
 impl Member {
-    pub async fn open(certificates: &Certificates, cluster: Cluster) -> Result<Member> {
-        let open = |identity| Connection::open(certificates, identity, &cluster.servers);
+    pub async fn open(certificates: &Certificates, cluster: Cluster, choice: &Arc<Choice>) -> Result<Member> {
+        let open = |identity| Connection::open(certificates, identity, &cluster.servers, choice);
         let (node, kube_proxy, flannel, cluster_dns, network_policy) = tokio::try_join!(
             open(Identity::Node),
             open(Identity::KubeProxy),
@@ -103,8 +107,9 @@ impl Member {
                 Some(bundle) => certificates::write_authorities(&self.certificates.directory, &bundle)?,
                 None => false,
             };
-            let live = slices.get_typed("default", "kubernetes").map(|slice| servers(&slice, first));
-            let servers = live.unwrap_or_else(|| self.cluster.lock().servers.clone());
+            let known = self.cluster.lock().servers.clone();
+            let live = slices.get_typed("default", "kubernetes").map(|slice| servers(&slice, first, &known));
+            let servers = live.unwrap_or(known);
             if !new_authorities && self.cluster.lock().servers == servers {
                 continue;
             }
@@ -130,8 +135,8 @@ impl Member {
                 self.reload(identity).await;
             }
             if self.certificates.stored(Identity::Node).is_none() {
-                let server = self.cluster.lock().servers[0].clone();
-                if let Err(error) = identify(&server, token, &self.certificates).await {
+                let servers = self.cluster.lock().servers.clone();
+                if let Err(error) = identify(&servers, token, &self.certificates).await {
                     bail!("the node has no valid certificate: {error}");
                 }
                 self.reload(Identity::Node).await;
@@ -160,8 +165,8 @@ impl Member {
 }
 
 /// URLs of the API servers behind the `kubernetes` Service. The configured server comes first: a load balancer or DNS
-/// name is preferable to any one server's address.
-fn servers(slice: &EndpointSlice, first: &str) -> Vec<String> {
+/// name is preferable to any one server's address. `known` ones that are absent come last: they may be the first to return.
+fn servers(slice: &EndpointSlice, first: &str, known: &[String]) -> Vec<String> {
     let port = slice.ports.iter().flatten().find_map(|p| p.port).unwrap_or(6443);
     let mut servers = vec![first.to_owned()];
     for address in slice.endpoints.iter().flatten().flat_map(|e| &e.addresses) {
@@ -171,6 +176,9 @@ fn servers(slice: &EndpointSlice, first: &str) -> Vec<String> {
             servers.push(server);
         }
     }
+    let absent: Vec<String> =
+        known.iter().filter(|known| !servers.contains(known)).take(ABSENT_MAX).cloned().collect();
+    servers.extend(absent);
     servers
 }
 
@@ -180,12 +188,13 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_configured_server_is_listed_first() {
+    fn the_configured_server_is_listed_first_and_absent_ones_last() {
         let slice = json!({"addressType": "IPv4", "ports": [{"name": "https", "port": 6443}],
             "endpoints": [{"addresses": ["192.0.2.1"]}, {"addresses": ["192.0.2.2"]}]});
         let slice: EndpointSlice = serde_json::from_value(slice).unwrap();
         let (one, two) = ("https://192.0.2.1:6443", "https://192.0.2.2:6443");
-        assert_eq!(servers(&slice, two), [two, one]);
-        assert_eq!(servers(&slice, "https://api:6443"), ["https://api:6443", one, two]);
+        assert_eq!(servers(&slice, two, &[]), [two, one]);
+        assert_eq!(servers(&slice, two, &["https://down".into(), one.into()]), [two, one, "https://down"]);
+        assert_eq!(servers(&slice, "https://api:6443", &[]), ["https://api:6443", one, two]);
     }
 }

@@ -7,6 +7,7 @@
 pub mod certificates;
 mod connection;
 pub mod discovery;
+mod failover;
 mod member;
 pub mod token;
 
@@ -263,12 +264,13 @@ async fn try_join(
 ) -> Result<Member, Failure> {
     // Discard the state of the cluster that this machine leaves.
     let moves = token.is_some_and(|token| !token.is_for(&certificates.authorities()));
-    identify(server, token, certificates).await?;
     let known = Cluster::load(&flags.data_dir).filter(|_| !moves);
     let mut servers = vec![server.to_owned()];
     servers.extend(known.iter().flat_map(|k| k.servers.iter().filter(|s| *s != server).cloned()));
-    let node =
-        Connection::open(certificates, Identity::Node, &servers).await.map_err(Failure::Unavailable)?;
+    identify(&servers, token, certificates).await?;
+    let choice = Arc::default();
+    let node = Connection::open(certificates, Identity::Node, &servers, &choice).await;
+    let node = node.map_err(Failure::Unavailable)?;
     let settings = tokio::time::timeout(SERVER_ANSWERS_WITHIN, settings(&node.kube())).await;
     let settings = match (settings, known) {
         (Ok(Ok(settings)), _) => settings,
@@ -297,11 +299,31 @@ async fn try_join(
             certificates.renew(&client, identity).await.map_err(denied)?;
         }
     }
-    Member::open(certificates, cluster).await.map_err(Failure::Unavailable)
+    Member::open(certificates, cluster, &choice).await.map_err(Failure::Unavailable)
 }
 
-/// Ensures that the node has a valid client certificate, bootstrapping with the token if necessary.
-async fn identify(server: &str, token: Option<&Token>, certificates: &Certificates) -> Result<(), Failure> {
+/// Ensures that the node has a valid client certificate, bootstrapping with the token if necessary, at the first
+/// of `servers` that is available.
+async fn identify(
+    servers: &[String],
+    token: Option<&Token>,
+    certificates: &Certificates,
+) -> Result<(), Failure> {
+    let mut outcome = Err(Failure::Refused("no server is known".into()));
+    for server in servers {
+        outcome = identify_at(server, token, certificates).await;
+        if !matches!(outcome, Err(Failure::Unavailable(_))) {
+            break;
+        }
+    }
+    outcome
+}
+
+async fn identify_at(
+    server: &str,
+    token: Option<&Token>,
+    certificates: &Certificates,
+) -> Result<(), Failure> {
     // A token for another cluster moves this machine out of its current one.
     let same_cluster = token.is_none_or(|token| token.is_for(&certificates.authorities()));
     if same_cluster && certificates.stored(Identity::Node).is_some() {

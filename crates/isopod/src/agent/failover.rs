@@ -1,0 +1,154 @@
+//! Chooses the server that all of an agent's connections use.
+//!
+//! Nothing polls. A request that fails or stays unanswered makes the agent ask its server whether it is ready; if not, the
+//! agent moves to one that is. That ends its watches too, which a server without a quorum would leave silent.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt;
+use http_body_util::combinators::UnsyncBoxBody;
+use http_body_util::{BodyExt, BodyStream, StreamBody};
+use kube::client::Body;
+use parking_lot::{Mutex, RwLock};
+use tokio_util::sync::CancellationToken;
+
+/// How long a request, or the question whether a server is ready, may stay unanswered.
+const PATIENCE: Duration = Duration::from_secs(4);
+/// The least time between two checks.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A client for each server, by URL, in order of preference. Never empty.
+pub type Clients = Vec<(String, kube::Client)>;
+
+#[derive(Default)]
+pub struct Choice {
+    /// The URL of the server in use, empty for the first, and what ends the requests to it.
+    current: Mutex<(String, CancellationToken)>,
+    checking: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Choice {
+    /// The position of the server in use.
+    fn position(&self, clients: &Clients) -> (usize, CancellationToken) {
+        let (url, left) = &*self.current.lock();
+        (clients.iter().position(|(other, _)| other == url).unwrap_or(0), left.clone())
+    }
+
+    /// Checks the server in the background, unless that is under way.
+    fn doubt(self: &Arc<Choice>, clients: &Clients) {
+        let Some(checking) = self.checking.clone().try_lock_owned().ok().filter(|_| clients.len() > 1) else {
+            return;
+        };
+        let (choice, clients) = (self.clone(), clients.clone());
+        tokio::spawn(async move {
+            let _checking = checking;
+            choice.check(&clients).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        });
+    }
+
+    async fn check(&self, clients: &Clients) {
+        let (from, current) = &clients[self.position(clients).0];
+        if is_ready(current.clone()).await {
+            return;
+        }
+        let others = clients.iter().filter(|(url, _)| url != from).cloned();
+        let asked: Vec<_> = others
+            .map(|(url, client)| Box::pin(async move { is_ready(client).await.then_some(url).ok_or(()) }))
+            .collect();
+        // If none is ready, moving gains nothing.
+        if let Ok((to, _)) = futures::future::select_ok(asked).await {
+            tracing::warn!("the server {from} is not ready; using {to}");
+            let (_, left) = std::mem::replace(&mut *self.current.lock(), (to, CancellationToken::new()));
+            left.cancel();
+        }
+    }
+}
+
+async fn is_ready(client: kube::Client) -> bool {
+    let Ok(request) = http::Request::get("/readyz").body(Body::empty()) else { return false };
+    let answer = tokio::time::timeout(PATIENCE, client.send(request)).await;
+    // A server that refuses the question is working; an expired certificate is not its fault.
+    answer.is_ok_and(|answer| answer.is_ok_and(|response| !response.status().is_server_error()))
+}
+
+/// Sends each request to the chosen server.
+#[derive(Clone)]
+pub struct Service {
+    pub choice: Arc<Choice>,
+    pub clients: Arc<RwLock<Arc<Clients>>>,
+}
+
+impl tower_service::Service<http::Request<Body>> for Service {
+    type Response = http::Response<UnsyncBoxBody<Bytes, kube::Error>>;
+    type Error = kube::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, kube::Error>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), kube::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let (choice, clients) = (self.choice.clone(), self.clients.read().clone());
+        Box::pin(async move {
+            let (position, left) = choice.position(&clients);
+            let give_up = async {
+                while tokio::time::timeout(PATIENCE, left.cancelled()).await.is_err() {
+                    choice.doubt(&clients);
+                }
+            };
+            let outcome = tokio::select! {
+                outcome = clients[position].1.send(request) => outcome,
+                () = give_up => return Err(kube::Error::Service("the agent has moved to another server".into())),
+            };
+            if !outcome.as_ref().is_ok_and(|response| !response.status().is_server_error()) {
+                choice.doubt(&clients);
+            }
+            let until_left = |body| StreamBody::new(BodyStream::new(body).take_until(left.cancelled_owned()));
+            Ok(outcome?.map(|body| until_left(body).boxed_unsync()))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::sync::atomic::{AtomicU16, Ordering};
+
+    use hyper::body::Frame;
+
+    use super::*;
+
+    /// Answers with its name and the given status. A watch never ends.
+    fn server(name: &'static str, status: Arc<AtomicU16>) -> (String, kube::Client) {
+        let answer = move |request: http::Request<Body>| {
+            let name = futures::stream::iter([Ok::<_, Infallible>(Frame::data(Bytes::from(name)))]);
+            let rest = futures::stream::pending().take(usize::from(request.uri() == "/watch"));
+            let response = http::Response::builder().status(status.load(Ordering::SeqCst));
+            std::future::ready(response.body(StreamBody::new(name.chain(rest))))
+        };
+        (name.to_owned(), kube::Client::new(tower::service_fn(answer), "default"))
+    }
+
+    #[tokio::test]
+    async fn an_agent_leaves_a_failing_server_for_a_ready_one_and_ends_its_watches() {
+        let statuses = [200, 500, 200].map(|status| Arc::new(AtomicU16::new(status)));
+        let clients =
+            ["first", "unready", "ready"].into_iter().zip(statuses.clone()).map(|(n, s)| server(n, s));
+        let service =
+            Service { choice: Arc::default(), clients: Arc::new(RwLock::new(Arc::new(clients.collect()))) };
+        let client = kube::Client::new(service, "default");
+        let get = |path| http::Request::get(path).body(Vec::new()).unwrap();
+        let watch = client.send(get("/watch").map(Body::from)).await.unwrap();
+        assert_eq!(client.request_text(get("/")).await.unwrap(), "first");
+        statuses[0].store(500, Ordering::SeqCst);
+        assert!(client.request_text(get("/")).await.is_err());
+        tokio::time::timeout(Duration::from_secs(60), watch.into_body().collect()).await.unwrap().unwrap();
+        assert_eq!(client.request_text(get("/")).await.unwrap(), "ready");
+    }
+}
