@@ -1,5 +1,5 @@
-//! Fills in flags missing from the command line: from environment variables, configuration files, and the immutable
-//! settings of the first start.
+//! Fills in flags missing from the command line: from environment variables, configuration files, the flags of
+//! earlier calls of `up`, and the immutable settings of the first start.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -30,6 +30,9 @@ const CONFIGURED: &[&str] = &[
 /// Commands that may target another user's cluster. They ignore a configuration they have no permission to read.
 const CLIENT_COMMANDS: &[&str] = &["status", "kubeconfig", "kubectl", "ctr", "crictl", "logs"];
 
+/// Flags that destroy something or skip a question. No variable or file may set them.
+const DELIBERATE: &[&str] = &["purge", "force", "yes"];
+
 const CONFIG: &str = "/etc/isopod/config.yaml";
 
 /// Adds environment variables, Go-style booleans and absolute path resolution to the flags of configured commands.
@@ -43,7 +46,7 @@ pub fn extend_command(mut definition: Command) -> Command {
 
 fn equip_flag(mut flag: Arg) -> Arg {
     let Some(name) = flag.get_long().map(str::to_owned) else { return flag };
-    if matches!(name.as_str(), "help" | "version" | "purge") {
+    if matches!(name.as_str(), "help" | "version") || DELIBERATE.contains(&name.as_str()) {
         return flag;
     }
     if flag.get_env().is_none() {
@@ -82,7 +85,7 @@ fn absolute(path: PathBuf) -> std::io::Result<PathBuf> {
 }
 
 /// Inserts the settings from configuration files and the cluster's first start after the subcommand. Precedence,
-/// highest first: command line, environment, configuration, first start.
+/// highest first: command line, environment, configuration, earlier calls of `up`, first start.
 pub fn complete(definition: &Command, arguments: Vec<OsString>) -> Result<Vec<OsString>> {
     let Some((at, command)) = command_of(definition, &arguments) else { return Ok(arguments) };
     if !CONFIGURED.contains(&command.get_name()) {
@@ -112,6 +115,14 @@ pub fn complete(definition: &Command, arguments: Vec<OsString>) -> Result<Vec<Os
         ];
         arguments = insert(definition, command, arguments, at, &directories);
     }
+    if command.get_name() != "agent"
+        && let Some(data_dir) = value(definition, &arguments, "data_dir")
+    {
+        let has_config = value(definition, &arguments, "config").is_some();
+        for settings in remembered(Path::new(&data_dir), has_config)? {
+            arguments = insert(definition, command, arguments, at, &settings);
+        }
+    }
     if matches!(command.get_name(), "up" | "server")
         && let Some(data_dir) = value(definition, &arguments, "data_dir")
         && let Ok(Some(marker)) = Marker::read(Path::new(&data_dir))
@@ -124,6 +135,22 @@ pub fn complete(definition: &Command, arguments: Vec<OsString>) -> Result<Vec<Os
         arguments = insert(definition, command, arguments, at, &fixed.collect::<Vec<_>>());
     }
     Ok(arguments)
+}
+
+/// What earlier calls of `up` were given: the settings of their `--config`, unless another is named now, and their flags.
+fn remembered(data_dir: &Path, has_config: bool) -> Result<[Vec<Setting>; 2]> {
+    let file = data_dir.join(crate::data_dir::UP_FLAGS);
+    let saved = match configuration::read(&file, false) {
+        // Only root may read them, and other users cannot start the cluster.
+        Err(error) if is_denied(&error) || !data_dir.is_dir() => Vec::new(),
+        saved => saved?,
+    };
+    let (config, flags): (Vec<_>, Vec<_>) = saved.into_iter().partition(|setting| setting.flag == "config");
+    let configured = match config.first().and_then(|setting| setting.values.first()).filter(|_| !has_config) {
+        Some(path) => configuration::read(Path::new(path), false)?,
+        None => Vec::new(),
+    };
+    Ok([configured, flags])
 }
 
 /// A flag's value on a command line, parsed on a best-effort basis.
@@ -195,7 +222,7 @@ fn insert(
     let mut new = Vec::new();
     for setting in settings {
         let Some(flag) = find(definition, command, &setting.flag) else { continue };
-        if given(flag, &arguments[1..]) {
+        if given(flag, &arguments[1..]) || DELIBERATE.contains(&setting.flag.as_str()) {
             continue;
         }
         new.extend(setting.values.iter().map(|value| OsString::from(format!("--{}={value}", setting.flag))));
@@ -318,5 +345,23 @@ mod tests {
         for (path, want) in [("data", here.join("data")), ("/data", "/data".into()), ("-", "-".into())] {
             assert_eq!(absolute(path.into()).unwrap(), want);
         }
+    }
+
+    #[test]
+    fn flags_of_an_earlier_up_count_unless_something_else_sets_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let saved = [("node-name", "first"), ("tls-san", "old"), ("disable", "ingress")];
+        let saved = saved.map(|(flag, value)| (flag.to_owned(), vec![value.to_owned()])).into();
+        crate::unit::keep_flags(&directory.path().join(crate::data_dir::UP_FLAGS), &saved).unwrap();
+        let data_dir = format!("--data-dir={}", directory.path().display());
+        let line = complete_line("tls-san: new", &["isopod", "up", &data_dir, "--disable=flannel"]).unwrap();
+        assert_eq!(line[2..], ["--node-name=first", "--tls-san=new", &data_dir, "--disable=flannel"]);
+    }
+
+    #[test]
+    fn no_file_makes_down_purge_or_kill() {
+        let line =
+            complete_line("purge: true\nforce: true\n", &["isopod", "down", "--data-dir=/nonexistent"]);
+        assert_eq!(line.unwrap(), ["isopod", "down", "--data-dir=/nonexistent"]);
     }
 }

@@ -31,9 +31,8 @@ pub enum Command {
     Down {
         #[command(flatten)]
         flags: Box<ServerFlags>,
-        /// Delete all state as well
-        #[arg(long)]
-        purge: bool,
+        #[command(flatten)]
+        options: crate::down::Options,
     },
     /// Show the status of the cluster
     Status(Box<ServerFlags>),
@@ -128,7 +127,7 @@ pub struct Tool {
 
 #[derive(Debug, Subcommand)]
 pub enum ImagesCommand {
-    /// Import image archives (docker save, OCI)
+    /// Import image archives (docker save, OCI); - is standard input
     Import {
         #[arg(required = true)]
         archives: Vec<PathBuf>,

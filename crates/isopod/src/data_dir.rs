@@ -19,8 +19,12 @@ pub const RESTORING: &str = "restoring";
 pub const BEFORE_RESTORE: &str = "before-restore";
 pub const BEFORE_REJOIN: &str = "before-rejoin";
 
+/// The flags that `up` was given, where no unit keeps them.
+pub const UP_FLAGS: &str = "up.yaml";
+
 /// What Isopod writes into a data directory.
 const ENTRIES: &[&str] = &[
+    UP_FLAGS,
     "etcd",
     RESTORING,
     "pki",
@@ -39,7 +43,7 @@ const ENTRIES: &[&str] = &[
 /// Entries that get a number or date suffix when they are rotated or backed up.
 const SET_ASIDE: &[&str] = &["isopod.log", BEFORE_RESTORE, BEFORE_REJOIN];
 /// Directories that Isopod creates for the user's files, which it never deletes.
-const USER_DIRECTORIES: &[&str] = &["manifests", "images", "snapshots"];
+pub const USER_DIRECTORIES: &[&str] = &["manifests", "images", "snapshots"];
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]

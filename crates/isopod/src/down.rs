@@ -1,10 +1,12 @@
 //! `isopod down`: tears down what a server created on this machine, according to the record in its run directory.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use kubelet::runtime::drain::{Progress, drain};
 
 use crate::output::print_line;
 use crate::run_dir::{self, NodeRecord, Record};
@@ -13,10 +15,28 @@ use crate::{data_dir, forwarding, kubeconfig, local_cluster, node_cleanup, node_
 
 const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
 
+/// The flags of `down` alone. Only the command line sets them.
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct Options {
+    /// Delete all state as well, including the pods' volumes
+    #[arg(long)]
+    pub purge: bool,
+    /// Kill pods at once, without preStop hooks and grace periods
+    #[arg(long)]
+    pub force: bool,
+    /// Do not ask before --purge deletes
+    #[arg(short, long)]
+    pub yes: bool,
+}
+
 /// `given` names the flags that the user set.
-pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, purge: bool) -> Result<()> {
+pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, options: Options) -> Result<()> {
+    let Options { purge, force, yes } = options;
     if let Some(plan) = local_cluster::Plan::find(flags) {
-        return local_cluster::down(&plan, &flags.write_kubeconfig, purge).await;
+        if purge {
+            confirm_purge(&plan.data_dirs(), yes)?;
+        }
+        return local_cluster::down(&plan, &flags.write_kubeconfig, options).await;
     }
     let record = match Record::read(&flags.run_dir)? {
         Some(record) => {
@@ -38,6 +58,7 @@ pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, pur
     if purge {
         // Check before stopping anything: a wrong directory fails the whole command.
         data_dir::check_own(&data_dir)?;
+        confirm_purge(std::slice::from_ref(&data_dir), yes)?;
     }
     unit::stop(&flags.run_dir, run_dir::server(&flags.run_dir)).await?;
     if let Some(pid) = run_dir::server(&flags.run_dir) {
@@ -47,7 +68,7 @@ pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, pur
     match &record {
         Some(record) => {
             if let Some(node) = &record.node {
-                end_node(node, &record.data_dir, &flags.run_dir).await?;
+                end_node(node, &record.data_dir, &flags.run_dir, force).await?;
             }
             Record::remove(&flags.run_dir);
         }
@@ -84,18 +105,66 @@ fn unrecorded(flags: &ServerFlags) -> Result<Option<Record>> {
     }))
 }
 
-async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path) -> Result<()> {
+/// Lists the volumes that a purge deletes and, on a terminal, asks.
+fn confirm_purge(data_dirs: &[PathBuf], yes: bool) -> Result<()> {
+    let mut volumes = Vec::new();
+    for directory in data_dirs.iter().map(|data_dir| data_dir.join("volumes")) {
+        volumes.extend(
+            kubelet::files::entries(&directory).with_context(|| format!("read {}", directory.display()))?,
+        );
+    }
+    volumes.sort();
+    if !volumes.is_empty() {
+        print_line!("--purge deletes these volumes:");
+    }
+    for volume in &volumes {
+        print_line!("  {}", volume.display());
+    }
+    if yes || !std::io::stdin().is_terminal() || !data_dirs.iter().any(|directory| directory.exists()) {
+        return Ok(());
+    }
+    eprint!("Delete the cluster's state and {} volumes? This cannot be undone. [y/N] ", volumes.len());
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer).context("read the answer")?;
+    if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+        bail!("nothing was stopped or deleted");
+    }
+    Ok(())
+}
+
+fn show(progress: Progress) {
+    match progress {
+        Progress::Stopping { pods, seconds } => {
+            let pods = if pods == 1 { "1 pod".to_owned() } else { format!("{pods} pods") };
+            print_line!("stopping {pods}, within {seconds} s (--force does not wait)");
+        }
+        Progress::Stopped { pod } => print_line!("  stopped {pod}"),
+        Progress::Failed { pod, why } => eprintln!("isopod: pod {pod}: {why}"),
+    }
+}
+
+async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: bool) -> Result<()> {
     let config = kubelet::Config::new(&node.name, data_dir, run_dir);
+    let ungraceful =
+        |error: &dyn std::fmt::Display| eprintln!("isopod: pods cannot be stopped gracefully: {error:#}");
     match &node.container_runtime_endpoint {
         None => {
-            print_line!("stopping pods and the runtime");
-            config.containerd.stop().await.context("stop the runtime")?;
+            let runtime = &config.containerd;
+            runtime.revive().await.unwrap_or_else(|error| ungraceful(&error));
+            if !force && kubelet::runtime::containerd::answers(&runtime.endpoint()).await {
+                drain(&runtime.endpoint(), |_| true, show).await.unwrap_or_else(|error| ungraceful(&error));
+            }
+            print_line!("stopping the runtime");
+            runtime.stop().await.context("stop the runtime")?;
         }
         Some(endpoint) => {
-            print_line!("stopping pods");
             // The runtime may also run pods that are not this node's.
             let own = kubelet::pod_logs::known_pods(&config.root_dir);
             let is_own = |uid: &str| own.iter().any(|own| own == uid);
+            if !force {
+                drain(endpoint, is_own, show).await.unwrap_or_else(|error| ungraceful(&error));
+            }
+            print_line!("removing pods");
             if let Err(error) = kubelet::runtime::end_pods(endpoint, is_own).await {
                 eprintln!("isopod: failed to stop the pods in {endpoint}: {error}");
             }

@@ -1,6 +1,9 @@
 //! `isopod images`: manages the images in the node's runtime.
 
 use std::collections::BTreeSet;
+use std::fs::File;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
@@ -61,7 +64,9 @@ pub async fn import(flags: &ServerFlags, archives: &[PathBuf]) -> Result<()> {
         }
     }
     for archive in archives {
-        let imports = sockets.iter().map(|socket| import_one(socket, archive));
+        let copy = copy_of_stream(archive).with_context(|| format!("read {}", archive.display()))?;
+        let path = copy.as_ref().map_or_else(|| archive.clone(), path_for_others);
+        let imports = sockets.iter().map(|socket| import_one(socket, &path));
         let names: BTreeSet<String> =
             futures::future::try_join_all(imports).await?.into_iter().flatten().collect();
         for name in names {
@@ -69,6 +74,24 @@ pub async fn import(flags: &ServerFlags, archives: &[PathBuf]) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// A nameless file with the content of a pipe or of standard input (`-`), since an archive is read more than once.
+fn copy_of_stream(archive: &Path) -> std::io::Result<Option<File>> {
+    let mut stream: Box<dyn std::io::Read> = match archive.to_str() {
+        Some("-" | "/dev/stdin") => Box::new(std::io::stdin()),
+        _ if archive.metadata()?.is_file() => return Ok(None),
+        _ => Box::new(File::open(archive)?),
+    };
+    // Not /tmp, which may be in memory.
+    let mut copy = File::options().write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open("/var/tmp")?;
+    std::io::copy(&mut stream, &mut copy)?;
+    Ok(Some(copy))
+}
+
+/// A path by which child processes can open the file, too.
+fn path_for_others(file: &File) -> PathBuf {
+    format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into()
 }
 
 /// Imports an archive and returns the names of its images.
@@ -168,4 +191,21 @@ pub async fn ensure(socket: &Path, name: &str, archive: impl FnOnce() -> Result<
         bail!("import {name}: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_archive_from_a_pipe_can_be_read_twice() {
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        std::io::Write::write_all(&mut writer, b"archive").unwrap();
+        drop(writer);
+        let copy =
+            copy_of_stream(Path::new(&format!("/proc/self/fd/{}", reader.as_raw_fd()))).unwrap().unwrap();
+        for _ in 0..2 {
+            assert_eq!(std::fs::read(path_for_others(&copy)).unwrap(), b"archive");
+        }
+    }
 }

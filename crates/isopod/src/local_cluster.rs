@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::namespaces::{Machine, NamespaceDir, Overlay};
 use crate::output::print_line;
 use crate::settings::{Part, ServerFlags};
-use crate::{node, preflight, run_dir, settings, status, token};
+use crate::{data_dir, node, preflight, run_dir, settings, status, token};
 
 const FILE: &str = "nodes.json";
 const SWITCH: &str = "switch";
@@ -171,6 +171,11 @@ impl Plan {
 
     fn run_of(&self, number: u8) -> PathBuf {
         self.run_dir.join("nodes").join(self.name(number))
+    }
+
+    /// The data directories of the machines.
+    pub fn data_dirs(&self) -> Vec<PathBuf> {
+        self.numbers().map(|number| self.data_of(number)).collect()
     }
 
     /// The sockets of the machines' runtimes.
@@ -528,14 +533,17 @@ fn overlays(plan: &Plan, flags: &ServerFlags, number: u8) -> Result<Vec<Overlay>
 }
 
 /// Stops the cluster and removes its machines and their network; with `purge` its state too.
-pub async fn down(plan: &Plan, kubeconfig: &Path, purge: bool) -> Result<()> {
+pub async fn down(plan: &Plan, kubeconfig: &Path, options: crate::down::Options) -> Result<()> {
+    if !options.force {
+        print_line!("stopping the nodes; pods get their grace periods (--force does not wait)");
+    }
     let program = std::env::current_exe().context("find the isopod executable")?;
     let mut ending = Vec::new();
     // Stop the server last, so that agents log no connection errors.
     for number in plan.numbers().rev() {
         let Ok(machine) = machine(plan, number) else { continue };
         let mut command = machine.command(&program)?;
-        command.arg("down").args(plan.place(number));
+        command.arg("down").args(plan.place(number)).args(options.force.then_some("--force"));
         ending.push((number, tokio::task::spawn_blocking(move || run(command))));
     }
     let mut failure = None;
@@ -555,11 +563,19 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, purge: bool) -> Result<()> {
     }
     plan.namespace_dir().remove()?;
     crate::node_cleanup::remove_cgroups(&plan.cgroup_root);
-    remove(&plan.run_dir.join("nodes"))?;
+    let nodes = plan.run_dir.join("nodes");
+    kubelet::files::remove_tree(&nodes).with_context(|| format!("delete {}", nodes.display()))?;
     let _ = std::fs::remove_file(plan.run_dir.join(FILE));
-    if purge {
-        remove(&plan.data_dir.join("nodes"))?;
-        for file in [plan.data_dir.join(FILE).as_path(), kubeconfig] {
+    if options.purge {
+        for directory in plan.data_dirs() {
+            for path in
+                data_dir::delete_entries(&directory, |name| !data_dir::USER_DIRECTORIES.contains(&name))?
+            {
+                print_line!("kept {}, which Isopod did not create", path.display());
+            }
+        }
+        let _ = std::fs::remove_dir(plan.data_dir.join("nodes"));
+        for file in [&plan.data_dir.join(FILE), &plan.data_dir.join(data_dir::UP_FLAGS), kubeconfig] {
             let _ = std::fs::remove_file(file);
         }
         for directory in [&plan.data_dir, &plan.run_dir] {
@@ -570,15 +586,6 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, purge: bool) -> Result<()> {
     }
     print_line!("the cluster is down");
     Ok(())
-}
-
-fn remove(directory: &Path) -> Result<()> {
-    match std::fs::remove_dir_all(directory) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("delete {}", directory.display()))
-        }
-        _ => Ok(()),
-    }
 }
 
 #[cfg(test)]

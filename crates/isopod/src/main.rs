@@ -186,7 +186,7 @@ async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
             servers::command::run(&flags, &command, &given, &arguments).await
         }
         Command::Server { flags, command: None } => Box::pin(server::run(&flags, flag_values)).await,
-        Command::Down { flags, purge } => down::run(&flags, &given, purge).await,
+        Command::Down { flags, options } => down::run(&flags, &given, options).await,
     }
 }
 

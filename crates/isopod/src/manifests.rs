@@ -1,4 +1,5 @@
-//! Applies the files in `<data-dir>/manifests` at startup and on change, and prunes objects removed from them.
+//! Applies the files in `<data-dir>/manifests` at startup and on change, and prunes objects removed from them
+//! unless that would destroy data.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -16,6 +17,17 @@ use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 const MANAGER: &str = "isopod-manifests";
+/// On an object, `"true"` lets pruning delete it and `"false"` forbids that.
+const PRUNE_ANNOTATION: &str = "isopod.io/prune";
+/// Kinds whose deletion destroys data, and which are pruned only with the annotation.
+const HOLD_DATA: [&str; 6] = [
+    "CustomResourceDefinition",
+    "Namespace",
+    "PersistentVolume",
+    "PersistentVolumeClaim",
+    "VolumeSnapshot",
+    "VolumeSnapshotContent",
+];
 /// The record of applied objects, stored outside the manifests directory.
 const RECORD: &str = "applied.json";
 const RETRY_FIRST: Duration = Duration::from_secs(1);
@@ -71,8 +83,12 @@ impl Applied {
 #[derive(Default)]
 struct Wanted {
     objects: Vec<(Applied, Value)>,
-    /// Files whose objects are left as they are: those that cannot be read now, or have a file `NAME.skip` beside them.
+    /// Files whose objects are left as they are: empty ones, and those with a file `NAME.skip` beside them.
     unread: BTreeSet<PathBuf>,
+    /// The objects in skipped files.
+    skipped: Vec<Applied>,
+    /// Something cannot be read, and any object may have moved there.
+    is_partial: bool,
 }
 
 /// Syncs the cluster with the files until `shutdown`.
@@ -89,7 +105,7 @@ pub async fn run(data_dir: PathBuf, admin: Client, shutdown: CancellationToken) 
     while !shutdown.is_cancelled() {
         let watcher = watch(&directory)?;
         let complete = match read(&directory) {
-            Ok(wanted) => apply_all(&admin, &record, wanted).await?,
+            Ok(wanted) => apply_all(&admin, &directory, &record, wanted).await?,
             Err(error) => {
                 tracing::warn!("{error:#}; the objects of its manifests are left unchanged");
                 true
@@ -146,22 +162,28 @@ fn read(directory: &Path) -> Result<Wanted> {
                 directories.push(path);
             } else if matches!(extension.as_str(), "yaml" | "yml" | "json") {
                 files.push(path);
+            } else if !path.exists() {
+                tracing::warn!("{} leads nowhere; nothing is pruned", path.display());
+                wanted.is_partial = true;
             }
         }
     }
     files.sort();
     for file in files {
         let skip = PathBuf::from(format!("{}.skip", file.display())).exists();
-        let objects =
-            std::fs::read(&file).map_err(anyhow::Error::new).and_then(|bytes| objects(&file, &bytes));
-        match objects {
-            _ if skip => {
-                wanted.unread.insert(file);
-            }
+        let bytes = std::fs::read(&file);
+        // As a failed `generate > file` leaves it.
+        let is_empty = bytes.as_ref().is_ok_and(|bytes| bytes.trim_ascii().is_empty());
+        if skip || is_empty {
+            wanted.unread.insert(file.clone());
+        }
+        match bytes.map_err(anyhow::Error::new).and_then(|bytes| objects(&file, &bytes)) {
+            Ok(objects) if skip => wanted.skipped.extend(objects.into_iter().map(|(object, _)| object)),
             Ok(objects) => wanted.objects.extend(objects),
+            Err(_) if skip => {}
             Err(error) => {
-                tracing::warn!("{}: {error:#}; its objects are left unchanged", file.display());
-                wanted.unread.insert(file);
+                tracing::warn!("{}: {error:#}; it is not applied, and nothing is pruned", file.display());
+                wanted.is_partial = true;
             }
         }
     }
@@ -212,18 +234,18 @@ fn objects(file: &Path, bytes: &[u8]) -> Result<Vec<(Applied, Value)>> {
 /// Previously applied objects that are no longer in any file.
 fn stale(recorded: &[Applied], wanted: &Wanted) -> Vec<Applied> {
     let is_held = |old: &Applied| {
-        wanted.objects.iter().any(|(new, _)| new.is(old)) || wanted.unread.contains(&old.file)
+        let mut named = wanted.objects.iter().map(|(new, _)| new).chain(&wanted.skipped);
+        wanted.is_partial || named.any(|new| new.is(old)) || wanted.unread.contains(&old.file)
     };
     recorded.iter().filter(|old| !is_held(old)).cloned().collect()
 }
 
 /// Returns false if something failed and should be retried.
-async fn apply_all(admin: &Client, record: &Path, wanted: Wanted) -> Result<bool> {
+async fn apply_all(admin: &Client, directory: &Path, record: &Path, wanted: Wanted) -> Result<bool> {
     let recorded = read_record(record)?;
     if recorded.is_empty() && wanted.objects.is_empty() {
         return Ok(true);
     }
-    let stale = stale(&recorded, &wanted);
     let mut now: Vec<Applied> = recorded.clone();
     now.extend(
         wanted
@@ -250,8 +272,16 @@ async fn apply_all(admin: &Client, record: &Path, wanted: Wanted) -> Result<bool
             }
         }
     }
+    // Files may have come back while the others were applied. An object's replacement may be what failed.
+    let stale = match read(directory) {
+        Ok(latest) if complete => stale(&stale(&now, &wanted), &latest),
+        _ => Vec::new(),
+    };
     for object in stale {
-        match delete(admin, &mut kinds, &object).await {
+        // One object can be written in two ways, as with a namespace that its kind ignores.
+        let is_wanted = now.iter().any(|other| other.uid == object.uid && !other.is(&object));
+        let pruned = if is_wanted { Ok(()) } else { prune(admin, &mut kinds, &object).await };
+        match pruned {
             Ok(()) => now.retain(|entry| !entry.is(&object)),
             Err(error) => {
                 complete = false;
@@ -304,7 +334,11 @@ async fn apply(admin: &Client, kinds: &mut Kinds, object: &Applied, value: &Valu
     Ok(applied.metadata.uid)
 }
 
-async fn delete(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<()> {
+fn may_prune(kind: &str, annotation: Option<&str>) -> bool {
+    annotation.map_or(!HOLD_DATA.contains(&kind), |value| value == "true")
+}
+
+async fn prune(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<()> {
     // Never applied, so an object of that name is not ours.
     let Some(uid) = &object.uid else { return Ok(()) };
     let api = match api(admin, kinds, object).await {
@@ -313,16 +347,30 @@ async fn delete(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<(
         Err(error) if error.downcast_ref::<kube::Error>().is_some_and(is_missing_kind) => return Ok(()),
         Err(error) => return Err(error),
     };
+    // Gone, or replaced by another of that name.
+    let live = api.get_opt(&object.name).await?.filter(|live| live.metadata.uid.as_ref() == Some(uid));
+    let Some(metadata) = live.map(|live| live.metadata) else { return Ok(()) };
+    let (kind, name, namespace, file) =
+        (&object.kind, &object.name, &metadata.namespace, object.file.display());
+    let annotation = metadata.annotations.as_ref().and_then(|all| all.get(PRUNE_ANNOTATION));
+    if !may_prune(kind, annotation.map(String::as_str)) {
+        tracing::warn!(
+            namespace,
+            "kept {kind} {name}, which is no longer in {file}; delete it with kubectl if it should go"
+        );
+        return Ok(());
+    }
     let params = DeleteParams {
         preconditions: Some(Preconditions { uid: Some(uid.clone()), resource_version: None }),
         propagation_policy: Some(PropagationPolicy::Background),
         ..DeleteParams::default()
     };
-    match api.delete(&object.name, &params).await {
-        // Gone, or replaced by another of that name.
-        Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => Ok(()),
-        outcome => Ok(outcome.map(drop)?),
+    match api.delete(name, &params).await {
+        Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => {}
+        Err(error) => return Err(error.into()),
+        Ok(_) => tracing::info!(namespace, "deleted {kind} {name}, which is no longer in {file}"),
     }
+    Ok(())
 }
 
 fn is_missing_kind(error: &kube::Error) -> bool {
@@ -362,7 +410,7 @@ mod tests {
         // Moved to another file, and written with its namespace.
         let moved =
             in_file("new", "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a, namespace: default}\n");
-        assert_eq!(stale(&Wanted { objects: moved, unread: BTreeSet::new() }), ["b"]);
+        assert_eq!(stale(&Wanted { objects: moved, ..Wanted::default() }), ["b"]);
     }
 
     #[test]
@@ -387,7 +435,36 @@ mod tests {
         let wanted = read(path).unwrap();
         let names: Vec<&str> = wanted.objects.iter().map(|(object, _)| object.name.as_str()).collect();
         assert_eq!(names, ["z", "a", "b"]);
-        assert_eq!(wanted.unread, BTreeSet::from(["c.yaml", "d.yaml"].map(|file| path.join(file))));
+        assert_eq!(wanted.unread, BTreeSet::from([path.join("d.yaml")]));
+        assert!(wanted.is_partial);
         assert!(read(&path.join("none")).is_err());
+    }
+
+    #[test]
+    fn a_file_that_is_emptied_or_renamed_and_broken_prunes_nothing() {
+        for (files, pruned) in [
+            (&[][..], 2),
+            (&[("old.yaml", "# on purpose\n")], 2),
+            (&[("old.yaml", "")], 0),
+            (&[("new.yaml", TWO)], 0),
+            (&[("new.yaml", "kind: [\n")], 0),
+            (&[("new.yaml", TWO), ("new.yaml.skip", "")], 0),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let old = objects(&directory.path().join("old.yaml"), TWO.as_bytes()).unwrap();
+            let recorded: Vec<Applied> = old.into_iter().map(|(object, _)| object).collect();
+            for (name, text) in files {
+                std::fs::write(directory.path().join(name), text).unwrap();
+            }
+            assert_eq!(stale(&recorded, &read(directory.path()).unwrap()).len(), pruned, "{files:?}");
+        }
+    }
+
+    #[test]
+    fn objects_that_hold_data_are_pruned_only_if_they_opt_in() {
+        for kind in ["PersistentVolumeClaim", "PersistentVolume", "Namespace", "CustomResourceDefinition"] {
+            assert!(!may_prune(kind, None) && may_prune(kind, Some("true")), "{kind}");
+        }
+        assert!(may_prune("ConfigMap", None) && !may_prune("ConfigMap", Some("false")));
     }
 }

@@ -200,6 +200,8 @@ pub fn start(
 
     let config = flags.flannel_config()?;
     if flags.has(Part::Flannel) {
+        // A user who can open the lock of the address leases can keep pods from starting.
+        kubelet::files::make_private(&config.cni_state_dir).context("create the CNI directory")?;
         let (client, runtime) = (clients.flannel, flags.container_runtime_endpoint.clone());
         components.keep_running("flannel", move |shutdown| {
             let (mut config, client, runtime) = (config.clone(), client.clone(), runtime.clone());

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use crate::component_flags;
 use crate::data_dir::{self, Marker};
 use crate::run_dir::Record;
-use crate::settings::{ServerFlags, join};
+use crate::settings::{Part, ServerFlags, join};
 
 /// Reports every problem that would prevent a server with these flags from starting.
 pub fn check(flags: &ServerFlags) -> Result<()> {
@@ -44,6 +44,10 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
     }
     if !flags.disable_agent {
         node(flags, &mut problems);
+        // A cluster that exists cannot change its ranges, and must still start.
+        if !flags.pki_dir().exists() && flags.server.is_none() {
+            problems.extend(overlap_with_machine(flags));
+        }
     }
     report(problems)
 }
@@ -225,18 +229,74 @@ fn node(flags: &ServerFlags, problems: &mut Vec<String>) {
             }
         }
     }
-    if find_program("nft").is_none() {
-        problems.push("nft is missing. Install it (apt-get install nftables)".into());
+    match find_program("nft").map(|nft| std::process::Command::new(nft).arg("--version").output()) {
+        None => problems.push("nft is missing. Install it (apt-get install nftables)".into()),
+        Some(Ok(output)) => problems.extend(old_nft(&String::from_utf8_lossy(&output.stdout))),
+        Some(Err(error)) => problems.push(format!("nft does not run: {error}")),
     }
-    let cgroups = Path::new("/sys/fs/cgroup");
-    let v2 = cgroups.join("cgroup.controllers").exists();
-    if !v2 && !["cpu", "memory", "pids"].iter().all(|c| cgroups.join(c).join("cgroup.procs").exists()) {
-        problems.push(
-            "the cpu, memory and pids cgroup controllers are not mounted below /sys/fs/cgroup. Mount cgroup v2 \
-             (mount -t cgroup2 none /sys/fs/cgroup), or run on a host where it is"
-                .into(),
-        );
+    problems.extend(missing_controllers(Path::new("/sys/fs/cgroup")));
+}
+
+/// `version` is what `nft --version` prints.
+fn old_nft(version: &str) -> Option<String> {
+    let number = version.split_whitespace().find_map(|word| word.strip_prefix('v'))?;
+    let parts: Vec<u32> = number.split('.').map_while(|part| part.parse().ok()).collect();
+    (!parts.is_empty() && parts[..] < [1, 0, 1][..])
+        .then(|| format!("nft {number} cannot load the rules for services. Install nftables 1.0.1 or later"))
+}
+
+fn missing_controllers(cgroups: &Path) -> Option<String> {
+    let unified = std::fs::read_to_string(cgroups.join("cgroup.controllers")).ok();
+    let is_there = |name: &str| match &unified {
+        Some(list) => list.split_whitespace().any(|known| known == name),
+        None => cgroups.join(name).join("cgroup.procs").exists(),
+    };
+    let missing: Vec<&str> = ["cpu", "memory", "pids"].into_iter().filter(|name| !is_there(name)).collect();
+    let remedy = match unified {
+        Some(_) => {
+            "Enable them for this cgroup; Raspberry Pi OS needs cgroup_enable=memory in /boot/firmware/cmdline.txt"
+        }
+        None => "Mount cgroup v2 (mount -t cgroup2 none /sys/fs/cgroup), or run on a host where it is",
+    };
+    (!missing.is_empty()).then(|| {
+        format!(
+            "{} lacks cgroup controllers that pods need: {}. {remedy}",
+            cgroups.display(),
+            missing.join(", ")
+        )
+    })
+}
+
+fn overlap_with_machine(flags: &ServerFlags) -> Option<String> {
+    let addresses = flags.node_ips().ok()?;
+    let ranges = [("cluster-cidr", &flags.cluster_cidr), ("service-cidr", &flags.service_cidr)];
+    ranges.into_iter().find_map(|(flag, ranges)| {
+        let (range, address) = ranges.iter().find_map(|r| Some((r, addresses.iter().find(|a| r.contains(*a))?)))?;
+        Some(format!("this machine's address {address} is in --{flag} {range}. Choose a range that your network does not use"))
+    })
+}
+
+/// What will not work on this machine, although a server starts.
+pub fn warnings(flags: &ServerFlags) -> Vec<String> {
+    if flags.disable_agent {
+        return Vec::new();
     }
+    let mut warnings = Vec::from_iter(overlap_with_machine(flags));
+    let disk = flags.data_dir.ancestors().find_map(|path| nix::sys::statvfs::statvfs(path).ok());
+    if disk.is_some_and(|disk| disk.blocks_available() < disk.blocks() / 20) {
+        let place = flags.data_dir.display();
+        warnings.push(format!(
+            "the disk of {place} has less than 5% free: by default no pod runs until there is more"
+        ));
+    }
+    for port in [80, 443].into_iter().filter(|_| flags.has(Part::Ingress)) {
+        if let Err(error) = transport::socket::listen(SocketAddr::from(([0, 0, 0, 0], port))) {
+            warnings.push(format!(
+                "no Ingress is served on port {port}: {error}. Free the port, or pass --disable ingress"
+            ));
+        }
+    }
+    warnings
 }
 
 /// Looks a program up on PATH, to which `main` added the usual system directories.
@@ -301,5 +361,19 @@ mod tests {
             }
         }
         assert!(!directory.path().join("data").exists(), "nothing was made");
+    }
+
+    #[test]
+    fn machines_on_which_no_pod_would_work_are_recognized() {
+        for (version, is_old) in [("v0.9.8", true), ("v1.0.0", true), ("v1.0.1", false), ("v1.1.3", false)] {
+            assert_eq!(old_nft(&format!("nftables {version} (A Name)")).is_some(), is_old, "{version}");
+        }
+        let cgroups = tempfile::tempdir().unwrap();
+        std::fs::write(cgroups.path().join("cgroup.controllers"), "cpuset cpu io pids\n").unwrap();
+        assert!(missing_controllers(cgroups.path()).unwrap().contains("need: memory."));
+        for (address, overlaps) in [("10.244.0.2", true), ("10.96.3.3", true), ("192.0.2.2", false)] {
+            let flags = Line::parse_from(["isopod", "--node-ip", address]).flags;
+            assert_eq!(overlap_with_machine(&flags).is_some(), overlaps, "{address}");
+        }
     }
 }

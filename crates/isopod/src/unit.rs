@@ -90,7 +90,8 @@ pub async fn start(given: &BTreeMap<String, Vec<String>>) -> Result<i32> {
     bail!("systemd failed to start {SERVER}; see systemctl status {SERVER}")
 }
 
-fn keep_flags(file: &Path, given: &BTreeMap<String, Vec<String>>) -> Result<()> {
+/// Adds flags to those that a file holds.
+pub fn keep_flags(file: &Path, given: &BTreeMap<String, Vec<String>>) -> Result<()> {
     if given.is_empty() {
         return Ok(());
     }

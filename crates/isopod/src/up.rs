@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::Node;
 use crate::output::print_line;
 use crate::run_dir::{self, Progress};
 use crate::settings::{Part, ServerFlags};
-use crate::{local_cluster, process, status, unit};
+use crate::{data_dir, local_cluster, process, status, unit};
 
 const READY_WITHIN: Duration = Duration::from_secs(120);
 /// When startup takes longer than this, the latest warning may explain why.
@@ -29,7 +29,8 @@ pub async fn run(
     arguments: &[OsString],
 ) -> Result<()> {
     if flags.nodes.is_some() || local_cluster::Plan::find(flags).is_some() {
-        return local_cluster::up(flags, arguments).await;
+        local_cluster::up(flags, arguments).await?;
+        return unit::keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given));
     }
     if let Some(pid) = run_dir::server(&flags.run_dir) {
         print_line!("isopod is running already (process {pid})");
@@ -46,6 +47,9 @@ pub async fn run(
     }
     crate::servers::life::resume(&flags.data_dir)?;
     crate::preflight::check(flags)?;
+    for warning in crate::preflight::warnings(flags) {
+        eprintln!("isopod: warning: {warning}");
+    }
     if unit::serves(flags).await {
         let pid = unit::start(given).await?;
         print_line!("starting isopod ({}, process {pid}, log: isopod logs)", unit::SERVER);
@@ -78,9 +82,24 @@ pub async fn run(
     }
     let child = command.spawn().context("start the server")?;
     print_line!("starting isopod (process {}, log {})", child.id(), log_path.display());
-    follow(flags, child.id() as i32, Log::File(log_begins)).await?;
+    let outcome = follow(flags, child.id() as i32, Log::File(log_begins)).await;
+    // Flags that a server did not start with must not spoil the next attempt.
+    if process::alive(child.id() as i32) {
+        let mut kept = lasting(given);
+        // Volumes and pods are bound to the name, so it outlasts a change of the host's.
+        kept.insert("node-name".into(), vec![flags.node_name()?]);
+        unit::keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &kept)?;
+    }
+    outcome?;
     report_address(flags);
     Ok(())
+}
+
+/// The flags that later starts get too: not those that find the data directory, act once, or are secrets.
+fn lasting(given: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String>> {
+    const PASSING: [&str; 7] =
+        ["name", "data-dir", "run-dir", "nodes", "cluster-reset", "token", "token-file"];
+    given.clone().into_iter().filter(|(flag, _)| !PASSING.contains(&flag.as_str())).collect()
 }
 
 /// Where a server logs to.

@@ -58,7 +58,11 @@ impl Cluster {
     }
 
     pub fn down(&self, purge: bool) -> String {
-        output(self.isopod("down", &[]).args(purge.then_some("--purge")))
+        output(
+            self.isopod("down", &[])
+                .arg("--force")
+                .args(purge.then_some(["--purge", "--yes"]).into_iter().flatten()),
+        )
     }
 
     /// The binary with the flags of this cluster.
@@ -188,7 +192,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        if let Err(why) = try_output(self.isopod("down", &[]).arg("--purge")) {
+        if let Err(why) = try_output(self.isopod("down", &[]).args(["--purge", "--force", "--yes"])) {
             println!("down: {why}");
         }
         let _ = std::fs::remove_dir_all(&self.directory);

@@ -97,7 +97,7 @@ impl Alone {
 
 impl Drop for Alone {
     fn drop(&mut self) {
-        let _ = self.isopod("down --purge").stdout(Stdio::null()).status();
+        let _ = self.isopod("down --purge --yes").stdout(Stdio::null()).status();
     }
 }
 
@@ -149,7 +149,7 @@ pub fn take_their_flags_from_everywhere(cluster: &Cluster) {
     assert!(alone.kubectl("get service kubernetes -o jsonpath={.spec.clusterIP}").starts_with("10.50."));
     assert!(alone.kubectl("get configmaps -o name").contains("/saved"));
     std::fs::remove_file(alone.directory.join(&snapshot)).expect("remove the snapshot");
-    output(&mut alone.isopod("down --purge"));
+    output(&mut alone.isopod("down --purge --yes"));
     for name in ["data", "run", "kubeconfig"] {
         assert!(!alone.directory.join(name).exists(), "{name} is left");
     }
@@ -166,8 +166,18 @@ fn manifests(alone: &Alone) {
     std::fs::write(manifests.join("two.yaml"), config_map("two")).expect("change the manifest");
     until("the end of the object that went", || (!names().contains("/one")).then_some(()));
     assert!(names().contains("/two"));
+    let kept = manifests.join("kept.yaml");
+    std::fs::write(&kept, "{apiVersion: v1, kind: Namespace, metadata: {name: kept}}")
+        .expect("write a manifest");
+    until("the namespace", || alone.kubectl("get namespaces -o name").contains("/kept").then_some(()));
+    std::fs::remove_file(kept).expect("remove the manifest");
     std::fs::remove_file(manifests.join("two.yaml")).expect("remove the manifest");
     until("the end of the other", || (!names().contains("/two")).then_some(()));
+    until("both in the log", || {
+        let log = std::fs::read_to_string(alone.directory.join("data/isopod.log")).unwrap_or_default();
+        (log.contains("deleted ConfigMap two") && log.contains("kept Namespace kept")).then_some(())
+    });
+    assert_eq!(alone.kubectl("get namespace kept -o jsonpath={.status.phase}"), "Active");
 }
 
 pub fn print_to_whom_listens(cluster: &Cluster) {

@@ -182,8 +182,7 @@ impl Faults<'_> {
         self.recovers("disk no longer full", "the node reports it", || {
             self.condition("DiskPressure").as_deref() == Some("False")
         });
-        // Unused images were deleted to make room.
-        self.import_image();
+        // Its image was imported, so making room has not deleted it.
         self.starts_pods("disk no longer full");
     }
 }

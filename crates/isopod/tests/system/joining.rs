@@ -70,7 +70,7 @@ impl Drop for Joiner<'_> {
         if std::thread::panicking() {
             println!("--- the agent's log\n{}", self.log());
         }
-        if let Err(why) = try_output(self.isopod("down").args(["--node-name", self.name])) {
+        if let Err(why) = try_output(self.isopod("down").args(["--force", "--node-name", self.name])) {
             println!("{}: {why}", self.name);
         }
         crate::cluster::remove_pod_logs(&self.directory.join("data"));
@@ -159,7 +159,7 @@ pub fn machines_that_may_not_join_log_why(cluster: &Cluster) {
     output(&mut impostor("up"));
     let refused =
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| refuse(&joiner, cluster, &expired)));
-    output(impostor("down").arg("--purge"));
+    output(impostor("down").args(["--purge", "--force", "--yes"]));
     if let Err(why) = refused {
         std::panic::resume_unwind(why);
     }

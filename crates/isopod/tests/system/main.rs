@@ -29,6 +29,7 @@ mod resizing;
 mod runtimes;
 mod servers;
 mod several;
+mod stopping;
 mod workloads;
 mod writing;
 
@@ -106,6 +107,10 @@ const SCENARIOS: &[Scenario] = &[
     (
         "down_ends_the_pods_in_a_runtime_that_was_there_before",
         runtimes::down_ends_the_pods_in_a_runtime_that_was_there_before,
+    ),
+    (
+        "down_is_graceful_and_up_brings_the_same_node_back",
+        stopping::down_is_graceful_and_up_brings_the_same_node_back,
     ),
     ("commands_touch_only_what_is_theirs", commands::touch_only_what_is_theirs),
     ("commands_reach_the_runtime_and_the_cluster", commands::reach_the_runtime_and_the_cluster),

@@ -159,7 +159,7 @@ impl Drop for SecondNode<'_> {
         for component in &mut self.components {
             let _ = component.wait();
         }
-        if let Err(why) = try_output(&mut self.isopod("down")) {
+        if let Err(why) = try_output(self.isopod("down").arg("--force")) {
             println!("{NAME}: {why}");
         }
         crate::cluster::remove_pod_logs(&self.directory.join("data"));

@@ -102,7 +102,7 @@ pub fn down_ends_the_pods_in_a_runtime_that_was_there_before(cluster: &Cluster) 
     until("the removal of the finished pod's volumes", || (!volumes.exists()).then_some(()));
     assert_eq!(containers(), 4);
 
-    output(isopod("down").arg("--purge"));
+    output(isopod("down").args(["--purge", "--force", "--yes"]));
     assert_eq!(containers(), 0);
     assert!(!host.interfaces().iter().any(|name| name == "cni0" || name.starts_with("veth")));
 }

@@ -115,7 +115,7 @@ impl Drop for Server<'_> {
             let lines: Vec<&str> = log.lines().collect();
             println!("--- the log of {}\n{}", self.name, lines[lines.len().saturating_sub(30)..].join("\n"));
         }
-        if let Err(why) = try_output(self.isopod("down").arg("--purge")) {
+        if let Err(why) = try_output(self.isopod("down").args(["--purge", "--force", "--yes"])) {
             println!("{}: {why}", self.name);
         }
     }
@@ -173,7 +173,7 @@ pub fn three_servers_outlive_each_of_them(cluster: &Cluster) {
     first.up(&[]);
     first.kubectl("create configmap from-before --from-literal=a=b");
     first.run_pod("on-first");
-    output(&mut first.isopod("down"));
+    output(first.isopod("down").arg("--force"));
     first.up(&["--cluster-init"]);
     let others = [Server::new(cluster, 3), Server::new(cluster, 4)];
     others[0].join(&first);
@@ -220,14 +220,14 @@ pub fn three_servers_outlive_each_of_them(cluster: &Cluster) {
 
     // A lost server is removed and replaced.
     let lost = &others[1];
-    output(lost.isopod("down").arg("--purge"));
+    output(lost.isopod("down").args(["--purge", "--force", "--yes"]));
     output(first.isopod("server").args(["remove", &lost.name]));
     until("two members", || all_follow(&first, 2));
     assert!(!first.kubectl("get nodes -o name").contains(&lost.name));
     lost.join(&others[0]);
     until("three members", || all_follow(&first, 3));
     // A server that rejoins without its data replaces its old member.
-    output(others[0].isopod("down").arg("--purge"));
+    output(others[0].isopod("down").args(["--purge", "--force", "--yes"]));
     others[0].join(&first);
     until("three members", || all_follow(&first, 3));
     assert!(lost.kubectl("get configmap from-before -o name").contains("from-before"));

@@ -36,7 +36,7 @@ pub fn with_nodes(
     if outcome.is_err() {
         println!("{}", several.try_kubectl("get pods,services,nodes -A -o wide").unwrap_or_else(|why| why));
     }
-    output(several.isopod("down").arg("--purge"));
+    output(several.isopod("down").args(["--purge", "--force", "--yes"]));
     assert!(outcome.is_ok(), "the cluster of {nodes} nodes failed");
     assert_eq!(several.host.interfaces(), interfaces);
     let mounts = std::fs::read_to_string("/proc/self/mounts").expect("mounts");
@@ -55,7 +55,7 @@ impl Several {
 
     /// Restarts the cluster with other flags.
     pub fn restart(&self, nodes: &str, flags: &[&str]) {
-        output(&mut self.isopod("down"));
+        output(self.isopod("down").arg("--force"));
         output(self.isopod("up").args(["--nodes", nodes]).args(flags));
     }
 
