@@ -39,6 +39,8 @@ pub struct Settings {
     pub token_ttl: Duration,
     pub allowed_ttl: Duration,
     pub denied_ttl: Duration,
+    /// Whether members of `system:masters` are allowed without asking the API server, which knows what is revoked.
+    pub trusts_masters: bool,
 }
 
 impl Default for Settings {
@@ -49,6 +51,7 @@ impl Default for Settings {
             token_ttl: Duration::from_secs(10),
             allowed_ttl: Duration::from_secs(10),
             denied_ttl: Duration::from_secs(10),
+            trusts_masters: true,
         }
     }
 }
@@ -118,7 +121,9 @@ impl Delegated {
         name: String,
         request: SubjectAccessReviewSpec,
     ) -> Result<bool, kube::Error> {
-        if user.groups.iter().any(|group| group == apimachinery::user::SYSTEM_MASTERS) {
+        if self.settings.trusts_masters
+            && user.groups.iter().any(|group| group == apimachinery::user::SYSTEM_MASTERS)
+        {
             return Ok(true);
         }
         let key = (user.clone(), name);

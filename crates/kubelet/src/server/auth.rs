@@ -40,6 +40,7 @@ impl Auth {
             anonymous: anonymous_auth,
             tokens: authenticate_tokens,
             token_ttl: authentication_ttl,
+            trusts_masters: false,
             ..Settings::default()
         };
         if let Authorization::Webhook { allowed_ttl, denied_ttl } = authorization {
