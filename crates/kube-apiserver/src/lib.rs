@@ -148,6 +148,11 @@ impl Handle {
         self.server.extensions.write().insert(path, Arc::new(extension));
     }
 
+    /// Lets nobody post to a path but the user of one of the server's own tokens, whatever the authorizers allow.
+    pub fn reserve(&self, path: &'static str, user: &'static str) {
+        self.server.reserved.write().insert(path, user);
+    }
+
     /// Where the server listens.
     pub fn address(&self) -> SocketAddr {
         self.address

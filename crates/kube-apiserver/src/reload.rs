@@ -42,7 +42,12 @@ impl Handle {
         if let (Some(chain), Some(key)) = (&security.proxy_client_certificate, &security.proxy_client_key) {
             self.renew(Certificate::ProxyClient, chain, key)?;
         }
-        self.tell_extension_servers(security).await.context("publish the CAs for extension servers")
+        let mut told = self.tell_extension_servers(security).await;
+        // All servers write it at about the same time.
+        if told.is_err() {
+            told = self.tell_extension_servers(security).await;
+        }
+        told.context("publish the CAs for extension servers")
     }
 
     async fn tell_extension_servers(&self, security: &security::Config) -> anyhow::Result<()> {

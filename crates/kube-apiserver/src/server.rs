@@ -53,6 +53,8 @@ pub struct Server {
     pub goaway_chance: f64,
     /// Handlers that the embedding program added, by path.
     pub extensions: RwLock<BTreeMap<&'static str, Arc<Extension>>>,
+    /// Paths to which only the user of a static token may post, and that user.
+    pub reserved: RwLock<BTreeMap<&'static str, &'static str>>,
 }
 
 impl Server {
@@ -85,6 +87,7 @@ impl Server {
             browsers: config.browsers.clone(),
             goaway_chance: config.goaway_chance,
             extensions: RwLock::default(),
+            reserved: RwLock::default(),
         })
     }
     pub fn control_plane(&self) -> ControlPlane<'_> {

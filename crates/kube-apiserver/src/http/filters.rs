@@ -269,6 +269,10 @@ async fn answer(
     {
         return Ok(broken(call, "failed to store audit event"));
     }
+    // Before impersonation, by which an administrator becomes anybody.
+    if call.method == Method::POST && !call.info.is_resource {
+        check_reserved(server, call)?;
+    }
     if !trusted && let Some(other) = policy.reviews.impersonate(&call.user, &call.headers, &call.info).await?
     {
         if let Some(record) = &mut call.record {
@@ -324,6 +328,16 @@ async fn answer(
             server.metrics.terminated(&call.request_labels(), 504);
             Err(Status::timeout("request did not complete within the allotted timeout", 0))
         }
+    }
+}
+
+fn check_reserved(server: &Server, call: &Call) -> Result<(), Status> {
+    match server.reserved.read().get(call.info.path.as_str()) {
+        // A certificate can be had for any name; its user has extra fields, and that of a static token has none.
+        Some(owner) if call.user.name != *owner || !call.user.extra.is_empty() => {
+            Err(failure::access_denied(&call.user, &call.info, &format!("this takes the token of {owner}")))
+        }
+        _ => Ok(()),
     }
 }
 
