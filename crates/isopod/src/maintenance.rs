@@ -126,7 +126,7 @@ impl Reloader {
         }
         let config = (self.configure)(&now.pki)?;
         self.api.reload_keys(&config).await?;
-        token::keep_own(&self.admin, &flags.data_dir, now.pki.ca_certificate()).await?;
+        self.keep_token_of(&now).await?;
         tracing::info!("the API server uses new certificates or keys");
         *loaded = now;
         Ok(())
@@ -134,8 +134,13 @@ impl Reloader {
 
     /// Writes this server's node token.
     pub async fn keep_token(&self) -> Result<()> {
-        let loaded = self.loaded.lock().await;
-        token::keep_own(&self.admin, &self.flags.data_dir, loaded.pki.ca_certificate()).await
+        self.keep_token_of(&*self.loaded.lock().await).await
+    }
+
+    async fn keep_token_of(&self, loaded: &Loaded) -> Result<()> {
+        let chosen = servers::token::chosen(&self.flags, loaded.password.as_deref());
+        token::keep_own(&self.admin, &self.flags.data_dir, loaded.pki.ca_certificate(), chosen.as_deref())
+            .await
     }
 }
 

@@ -78,6 +78,10 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues) -> Result<()> {
 /// Joins a cluster, then serves with the settings that it has.
 async fn join(flags: &ServerFlags, started: Instant, stop: impl Future<Output = ()>) -> Result<()> {
     tokio::pin!(stop);
+    tokio::select! {
+        () = &mut stop => return Ok(()),
+        pinned = servers::token::pin_chosen(flags) => pinned?,
+    }
     let initial = tokio::select! {
         () = &mut stop => return Ok(()),
         joined = servers::join::run(flags) => joined?,
@@ -165,6 +169,8 @@ async fn serve(
             let servers = servers.clone();
             async move { servers.answer(method, body).await }.boxed()
         };
+        // The answer to a join has the cluster's private keys, which a leaked kubeconfig must not give away.
+        handle.reserve(servers::members::PATH, servers::token::JOINING);
         handle.extend(servers::members::PATH, Box::new(answer));
     }
     if let Some(saver) = saver.clone() {

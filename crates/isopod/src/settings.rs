@@ -166,7 +166,7 @@ pub struct ServerFlags {
     /// URL of a running server, such as https://192.0.2.1:6443, whose cluster to join as an additional server
     #[arg(long, value_name = "URL", help_heading = SERVERS)]
     pub server: Option<String>,
-    /// Join token, from the file `server-token` in a server's data directory
+    /// Join token, from the file `server-token` in a server's data directory; on the first server, the token to set
     #[arg(long, hide_env_values = true, conflicts_with = "token_file", help_heading = SERVERS)]
     pub token: Option<String>,
     /// File containing the join token

@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{DeleteParams, ListParams, ObjectMeta, PostParams};
 use kube::config::KubeConfigOptions;
 
-use crate::agent::token::{pinned, split};
+use crate::agent::token::{derived, pinned, split};
 use crate::cluster_info::JOINERS;
 use crate::credentials::{Request, control};
 use crate::output::{self, print_line};
@@ -269,8 +269,8 @@ pub fn file(data_dir: &Path) -> PathBuf {
 }
 
 /// Maintains the server's own non-expiring token and its file. A token deleted from the cluster counts as revoked and
-/// is replaced with a new one.
-pub async fn keep_own(client: &kube::Client, data_dir: &Path, ca: &str) -> Result<()> {
+/// is replaced with a new one. The first is that of the `chosen` server token.
+pub async fn keep_own(client: &kube::Client, data_dir: &Path, ca: &str, chosen: Option<&str>) -> Result<()> {
     let path = file(data_dir);
     let stored = pki::files::read(&path)?.unwrap_or_default();
     let credential = stored.trim().rsplit("::").next().unwrap_or_default();
@@ -284,9 +284,24 @@ pub async fn keep_own(client: &kube::Client, data_dir: &Path, ca: &str) -> Resul
             return Ok(());
         }
     }
-    let (id, secret) = random();
-    create(client, &id, &secret, Duration::ZERO, OWN).await?;
+    let (id, secret) = match chosen.filter(|_| stored.is_empty()) {
+        Some(chosen) => create_chosen(client, chosen).await?,
+        None => {
+            let (id, secret) = random();
+            create(client, &id, &secret, Duration::ZERO, OWN).await?;
+            (id, secret)
+        }
+    };
     pki::write_private(&path, &format!("{}\n", pinned(ca, &id, &secret)))
+}
+
+/// Creates the bootstrap token that a chosen server token stands for, unless an interrupted start has done so.
+pub async fn create_chosen(client: &kube::Client, chosen: &str) -> Result<(String, String)> {
+    let (id, secret) = derived(chosen);
+    if all(client).await?.iter().all(|token| field(token, "token-id") != id) {
+        create(client, &id, &secret, Duration::ZERO, OWN).await?;
+    }
+    Ok((id, secret))
 }
 
 /// Deletes the own tokens of all servers, those of removed servers too.

@@ -287,6 +287,17 @@ mod tests {
     use crate::pki::authority::Authority;
 
     #[test]
+    fn only_certificates_of_the_clusters_earlier_cas_are_renewed_early() {
+        // A CA's own certificate stands for one that it has signed.
+        let [new, old, foreign] = [(); 3].map(|()| Authority::Cluster.successor().unwrap().certificate);
+        let bundle = format!("{new}{old}");
+        assert_eq!(
+            [&new, &old, &foreign].map(|signed| is_from_earlier_ca(signed, &bundle)),
+            [false, true, false]
+        );
+    }
+
+    #[test]
     fn a_token_that_pins_a_revoked_ca_is_not_taken_for_another_clusters() {
         let directory = tempfile::tempdir().unwrap();
         let certificates =

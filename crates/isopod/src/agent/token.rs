@@ -3,16 +3,23 @@
 //! Two forms are accepted: `K10<hash>::<id>.<secret>`, with the hash of the CA certificate file, and kubeadm's
 //! `<id>.<secret>` with separate public key hashes. Without a hash, anyone answering at the server's address would get
 //! the machine's secrets, and root access by running pods.
+//!
+//! The exception is a server token that was chosen before the cluster existed. A bootstrap token is derived from it, and
+//! the cluster shows that it is the right one by signing its CAs with that.
+
+use std::num::NonZeroU32;
 
 use anyhow::{Context, Result, bail};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use ring::{digest, hmac};
+use ring::{digest, hmac, pbkdf2};
 use x509_parser::pem::Pem;
 
 const PREFIX: &str = "K10";
 /// Earlier releases pinned the whole bundle, which each rotation adds to. The bound is for bundles of impostors.
 const ROTATIONS_MAX: usize = 100;
+/// Anybody can read the signature of a bootstrap token, and try to guess from it a token that a person chose.
+const DERIVATION_ROUNDS: NonZeroU32 = NonZeroU32::new(200_000).expect("not zero");
 const PUBLIC_KEY_PREFIX: &str = "sha256:";
 
 #[derive(Clone)]
@@ -29,6 +36,8 @@ pub enum Pin {
     Certificate(String),
     /// Hash of the public key (RFC 7469).
     PublicKey(String),
+    /// Whichever CAs are signed with a chosen token. Whoever could sign others controls the cluster anyway.
+    Signed,
 }
 
 impl Pin {
@@ -46,7 +55,11 @@ impl Pin {
 
     /// The CAs of a PEM bundle that the pin matches, in DER. Anybody can put others beside them.
     pub fn select(&self, authorities: &str) -> Vec<Vec<u8>> {
-        let is = |pem: &str| matches!(self, Pin::Certificate(hash) if *hash == certificate_hash(pem));
+        let is = |pem: &str| match self {
+            Pin::Certificate(hash) => *hash == certificate_hash(pem),
+            Pin::PublicKey(_) => false,
+            Pin::Signed => !pem.is_empty(),
+        };
         let has_key =
             |pem: &Pem| matches!(self, Pin::PublicKey(hash) if public_key_hash(pem).as_ref() == Some(hash));
         let bundle = crate::pki::certificate::blocks(authorities);
@@ -99,6 +112,10 @@ impl Token {
             }
             None => text,
         };
+        if is_chosen(text) {
+            let (id, secret) = derived(text);
+            return Ok(Token { id, secret, pins: if pins.is_empty() { vec![Pin::Signed] } else { pins } });
+        }
         let Some((id, secret)) = split(credential) else {
             bail!(
                 "this is not a token: expected {PREFIX}<hash>::<id>.<secret> as in the file `token` of a server's data \
@@ -165,6 +182,26 @@ pub fn pinned(ca: &str, id: &str, secret: &str) -> String {
 pub fn pinned_credential(ca: &str, credential: &str) -> String {
     let first = certificates(ca).next().map(|(text, _)| text);
     format!("{PREFIX}{}::{credential}", certificate_hash(first.as_deref().unwrap_or(ca)))
+}
+
+/// Whether a token is text that the user chose, and none of the forms that a cluster hands out.
+pub fn is_chosen(text: &str) -> bool {
+    let is_handed_out = split(text).is_some() || text.starts_with(PREFIX) && text.contains("::");
+    !text.is_empty() && text.bytes().all(|b| b.is_ascii_graphic()) && !is_handed_out
+}
+
+/// The ID and secret of the bootstrap token that a chosen token stands for.
+pub fn derived(chosen: &str) -> (String, String) {
+    let mut bytes = [0u8; 22];
+    pbkdf2::derive(
+        pbkdf2::PBKDF2_HMAC_SHA256,
+        DERIVATION_ROUNDS,
+        b"isopod node token",
+        chosen.as_bytes(),
+        &mut bytes,
+    );
+    let letter = |byte: &u8| char::from(b"abcdefghijklmnopqrstuvwxyz234567"[usize::from(byte % 32)]);
+    (bytes[..6].iter().map(letter).collect(), bytes[6..].iter().map(letter).collect())
 }
 
 /// The two parts of `<id>.<secret>`.
@@ -240,6 +277,23 @@ mod tests {
             }
         }
         assert!(Token::parse(BEARER, &["sha256:12".into()]).is_err());
+    }
+
+    #[test]
+    fn a_chosen_token_trusts_only_what_is_signed_with_it() {
+        let (own, token) = (authority("own"), Token::parse("chosen-in-advance\n", &[]).unwrap());
+        assert!(split(&token.bearer()).is_some() && !token.is_for(""));
+        for (chosen, trusted) in [("chosen-in-advance", true), ("guessed", false)] {
+            let signed = signature("kubeconfig", &derived(chosen).1);
+            assert_eq!(token.trusts(&own, "kubeconfig", Some(&signed)).is_ok(), trusted);
+        }
+    }
+
+    #[test]
+    fn a_pin_of_a_whole_bundle_outlives_rotations() {
+        let [first, second, third] = ["first", "second", "third"].map(authority);
+        let pin = Pin::Certificate(certificate_hash(&format!("{second}{first}")));
+        assert!(pin.is_among(&format!("{third}{second}{first}")) && !pin.is_among(&third));
     }
 
     #[test]

@@ -10,6 +10,7 @@ use rcgen::KeyPair;
 
 use super::{Key, Operator};
 use crate::agent::certificates::{ISSUER_ANNOTATION, issuer_id};
+use crate::agent::token::is_chosen;
 use crate::keyring::{Change, Wait};
 use crate::pki::authority::Authority;
 use crate::pki::certificate::blocks;
@@ -185,9 +186,11 @@ pub async fn token(operator: &Operator, new: Option<&str>) -> Result<String> {
         new.map_or_else(|| Ok(servers::token::random_password()), servers::token::chosen_password)?;
     let admin = &operator.running()?.admin;
     let mut change = operator.keyring.begin(Wait::Running).await?;
-    ensure!(change.read(SERVER_PASSWORD)?.as_ref() != Some(&password), "--new-token is the present token");
     // First, because each server replaces its deleted token when it applies the change.
     token::delete_own(admin).await?;
+    if new.is_some() && is_chosen(&password) {
+        token::create_chosen(admin, &password).await?;
+    }
     change.publish([(SERVER_PASSWORD.to_owned(), Some(password))].into()).await?;
     let done = format!(
         "replaced the server token and the servers' node tokens; the new ones are in {} and {}",

@@ -159,22 +159,22 @@ impl Records {
             keys.insert(server.key.clone()) && names.insert(name)
         });
         servers.sort_by(|a, b| a.server.name.cmp(&b.server.name));
-        let stranger = match &self.member {
-            Some(member) => {
-                let members = member.engine.members();
-                let is_member = |id| id == self.own.member || members.iter().any(|member| member.id == id);
-                servers.retain(|state| is_member(state.server.member));
-                let absent = members
-                    .iter()
-                    .find(|member| servers.iter().all(|state| state.server.member != member.id));
-                absent.map(|member| format!("the server {} at {}", member.name, member.peer_urls.join(",")))
-            }
-            None => {
-                let serving = self.store.range(RangeRequest::new(KeyRange::prefix(API_SERVERS))).await?.count;
-                let known = servers.iter().filter(|state| state.running).count();
-                (serving > known).then(|| format!("one of the {serving} running API servers"))
-            }
-        };
+        let (mut stranger, mut known) = (None, servers.iter().filter(|state| state.running).count());
+        if let Some(member) = &self.member {
+            let members = member.engine.members();
+            let is_member = |id| id == self.own.member || members.iter().any(|member| member.id == id);
+            servers.retain(|state| is_member(state.server.member));
+            let absent =
+                members.iter().find(|member| servers.iter().all(|state| state.server.member != member.id));
+            stranger =
+                absent.map(|member| format!("the server {} at {}", member.name, member.peer_urls.join(",")));
+            // The leases of a server that was just removed are still there.
+            known = running.len();
+        }
+        // A server that went back to an earlier release looks stopped, and serves.
+        let serving = self.store.range(RangeRequest::new(KeyRange::prefix(API_SERVERS))).await?.count;
+        let stranger = stranger
+            .or_else(|| (serving > known).then(|| format!("one of the {serving} running API servers")));
         Ok(Roster { servers, stranger })
     }
 

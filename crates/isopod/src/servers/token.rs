@@ -3,10 +3,13 @@
 //! through the API.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::agent::token::{Pin, pinned_credential};
+use crate::agent::discovery::{self, Failure};
+use crate::agent::server_url;
+use crate::agent::token::{Pin, Token, is_chosen, pinned_credential};
 use crate::keyring::Keyring;
 use crate::pki::{self, Pki, SERVER_PASSWORD, files};
 use crate::settings::ServerFlags;
@@ -16,6 +19,7 @@ const PASSWORD_LENGTH: usize = 32;
 /// A chosen password below this length gets a warning.
 const PASSWORD_SHORT: usize = 16;
 const PASSWORD_MAX: usize = 512;
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
 /// The identity that a joining server authenticates as.
 pub const JOINING: &str = "system:isopod:server";
@@ -69,6 +73,43 @@ pub fn file(data_dir: &Path) -> PathBuf {
 
 /// The token that a server was started with, or that it joined with before.
 pub fn given(flags: &ServerFlags) -> Result<ServerToken> {
+    let text = given_text(flags)?;
+    pinned_before(&flags.data_dir, &text).map_or_else(|| ServerToken::parse(&text), Ok)
+}
+
+/// The token in the data directory, if `password` is its password.
+fn pinned_before(data_dir: &Path, password: &str) -> Option<ServerToken> {
+    let token = ServerToken::parse(&std::fs::read_to_string(file(data_dir)).ok()?).ok()?;
+    (token.password == password).then_some(token)
+}
+
+/// Before a join with a chosen token, which has no hash: finds the CA that the cluster has signed with it, and pins that.
+pub async fn pin_chosen(flags: &ServerFlags) -> Result<()> {
+    let (Some(server), Ok(text)) = (&flags.server, given_text(flags)) else { return Ok(()) };
+    if !is_chosen(&text) || pinned_before(&flags.data_dir, &text).is_some() {
+        return Ok(());
+    }
+    let (server, token) = (server_url(server)?, Token::parse(&text, &[])?);
+    loop {
+        match discovery::authorities(&server, &token).await {
+            Ok(authorities) => return write(&flags.data_dir, &authorities, &text),
+            Err(Failure::Refused(_)) => bail!(
+                "{server} does not know the token. Use the one that its first server was started with, or the file \
+                 server-token of a server's data directory"
+            ),
+            Err(why) => tracing::warn!(server, "cannot join yet: {why}; trying again"),
+        }
+        tokio::time::sleep(ASK_AGAIN_AFTER).await;
+    }
+}
+
+/// The cluster's password, if this is its first server and the user chose it.
+pub fn chosen(flags: &ServerFlags, password: Option<&str>) -> Option<String> {
+    let is_given = flags.server.is_none() && (flags.token.is_some() || flags.token_file.is_some());
+    given_text(flags).ok().filter(|text| is_given && is_chosen(text) && Some(text.as_str()) == password)
+}
+
+fn given_text(flags: &ServerFlags) -> Result<String> {
     let path = flags.token_file.clone().unwrap_or_else(|| file(&flags.data_dir));
     let text = match &flags.token {
         Some(token) => token.clone(),
@@ -80,7 +121,7 @@ pub fn given(flags: &ServerFlags) -> Result<ServerToken> {
             std::fs::read_to_string(&path).with_context(|| format!("read the token of {}", path.display()))?
         }
     };
-    ServerToken::parse(&text)
+    Ok(text.trim().to_owned())
 }
 
 pub fn random_password() -> String {

@@ -95,10 +95,18 @@ impl Drop for Server {
 /// The steps of docs/credentials.md, with one server stopped for those that allow it.
 pub fn nothing_that_a_removed_server_held_stays_valid(cluster: &Cluster) {
     let [first, second, third, removed] = [2, 3, 4, 5].map(|number| Server::new(cluster, number));
-    first.up("--cluster-init");
+    first.up("--cluster-init --token chosen-in-advance");
     let join = |token: &str| format!("--server {} --token {token}", first.url());
     let server_token = first.read("data/server-token");
-    [&second, &third, &removed].iter().for_each(|server| server.up(&join(&server_token)));
+    [&second, &third].iter().for_each(|server| server.up(&join(&server_token)));
+    removed.up(&join("chosen-in-advance"));
+    let request = first.directory.join("join.json");
+    std::fs::write(&request, r#"{"name": "x", "url": "https://127.0.0.1:1", "disable": []}"#).unwrap();
+    for user in ["", " --as system:isopod:server"] {
+        let line = format!("create --raw /isopod/servers -f {}{user}", request.display());
+        let refusal = first.kubectl_as(&first.directory.join("kubeconfig"), &line).unwrap_err();
+        assert!(refusal.contains("this takes the token"), "an administrator gets no keys: {refusal}");
+    }
     until("a service account", || {
         first.kubectl_as(&first.directory.join("kubeconfig"), "get sa default").ok()
     });
@@ -160,6 +168,34 @@ pub fn nothing_that_a_removed_server_held_stays_valid(cluster: &Cluster) {
     assert!(removed.try_up(&join(&server_token)).is_err());
     removed.up(&join(&first.read("data/server-token")));
     assert!(removed.isopod("certificates revoke --admin").contains("keys-2, keys-3, keys-4, keys-5"));
+}
+
+pub fn kubelets_refuse_a_revoked_administrator(cluster: &Cluster) {
+    let (pki, leaked) = (cluster.data_dir().join("pki"), cluster.directory.join("leaked"));
+    output(Command::new("cp").arg("-a").arg(&pki).arg(&leaked));
+    let status = |directory: &Path, name: &str, path: &str| {
+        let mut curl = cluster.machine.command("curl");
+        curl.args([
+            "--silent",
+            "--insecure",
+            "--max-time",
+            "60",
+            "--output",
+            "/dev/null",
+            "--write-out",
+            "%{http_code}",
+        ]);
+        curl.arg("--cert").arg(directory.join(format!("{name}.crt")));
+        curl.arg("--key").arg(directory.join(format!("{name}.key")));
+        output(curl.arg(format!("https://{}:10250/{path}", cluster.machine.address)))
+    };
+    assert_eq!(status(&leaked, "admin", "metrics"), "200");
+    let mut revoke = cluster.machine.command(env!("CARGO_BIN_EXE_isopod"));
+    output(revoke.args(["certificates", "revoke", "--admin", "--data-dir"]).arg(cluster.data_dir()));
+    // The kubelet remembers its decisions, so these are requests that it has not seen.
+    assert_eq!(status(&leaked, "admin", "pods"), "403");
+    assert_eq!(status(&pki, "admin", "pods"), "200");
+    cluster.kubectl("get --raw /api/v1/nodes/node-1/proxy/pods");
 }
 
 pub fn a_colleagues_kubeconfig_is_limited_and_can_be_revoked(cluster: &Cluster) {

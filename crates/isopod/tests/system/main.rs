@@ -91,6 +91,7 @@ const SCENARIOS: &[Scenario] = &[
         "nothing_that_a_removed_server_held_stays_valid",
         credentials::nothing_that_a_removed_server_held_stays_valid,
     ),
+    ("kubelets_refuse_a_revoked_administrator", credentials::kubelets_refuse_a_revoked_administrator),
     ("etcd_members_outlive_every_fault", members::etcd_members_outlive_every_fault),
     ("servers_join_with_their_own_token_only", servers::servers_join_with_their_own_token_only),
     ("three_servers_outlive_each_of_them", servers::three_servers_outlive_each_of_them),
