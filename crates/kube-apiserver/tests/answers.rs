@@ -8,6 +8,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+#[path = "answers/access.rs"]
+mod access;
 mod common;
 
 use std::collections::{BTreeMap, BTreeSet};

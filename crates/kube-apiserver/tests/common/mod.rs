@@ -45,10 +45,7 @@ pub async fn cluster_on(engine: Engine, change: impl FnOnce(&mut kube_apiserver:
     );
     config.bind_address = IpAddr::from([127, 0, 0, 1]);
     config.secure_port = 0;
-    config.security.tokens = Some(
-        "t,admin,1,system:masters\nalice-token,alice,2,dev\nnode-token,system:node:node1,3,system:nodes\n"
-            .to_owned(),
-    );
+    config.security.tokens = Some(include_str!("tokens.csv").to_owned());
     config.security.service_account_signing_key =
         Some(rcgen::KeyPair::generate().unwrap().serialize_pem().into_bytes());
     config.security.advertise_address = IpAddr::from([192, 0, 2, 1]);
