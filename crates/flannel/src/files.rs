@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -73,7 +74,11 @@ pub fn conflist_path(config: &Config) -> PathBuf {
 }
 
 pub fn write_conflist(config: &Config) -> anyhow::Result<()> {
-    write_atomically(&conflist_path(config), &conflist(config))
+    let path = conflist_path(config);
+    write_atomically(&path, &conflist(config))?;
+    // As the CIS benchmark asks; only the runtime reads it.
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600))
+        .with_context(|| format!("setting the mode of {}", path.display()))
 }
 
 /// Links every plugin name to this binary. Third-party plugins with the same name are left in place.
