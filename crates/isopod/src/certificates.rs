@@ -25,6 +25,12 @@ pub struct Flags {
     write_kubeconfig: Option<PathBuf>,
 }
 
+impl Flags {
+    pub fn data_dir(&self) -> PathBuf {
+        data_dir(&self.run_dir, &self.data_dir)
+    }
+}
+
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
     /// List certificates and their expiry dates; fails if one is not valid now
@@ -74,7 +80,7 @@ impl Keys {
 }
 
 pub async fn run(flags: &Flags, command: &Command) -> Result<()> {
-    let data_dir = data_dir(&flags.run_dir, &flags.data_dir);
+    let data_dir = flags.data_dir();
     let request = match command {
         Command::Check => return check(&files(&data_dir.join("pki"))?),
         Command::Rotate(keys) if keys.chosen().is_empty() => return renew(&data_dir).await,

@@ -59,6 +59,13 @@ pub enum Command {
         #[command(subcommand)]
         command: crate::certificates::Command,
     },
+    /// Encrypt secrets in the store, and rotate their key
+    SecretsEncrypt {
+        #[command(flatten)]
+        flags: crate::certificates::Flags,
+        #[command(subcommand)]
+        command: crate::secrets_encryption::Command,
+    },
     /// Import container images into the node's runtime, or list them
     Images {
         #[command(flatten)]

@@ -50,6 +50,7 @@ mod process;
 mod progress;
 mod residency;
 mod run_dir;
+mod secrets_encryption;
 mod server;
 mod servers;
 mod settings;
@@ -180,6 +181,9 @@ async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
         Command::Policy { command } => policy::run(command).await,
         Command::Component(component) => components::run(component, flag_values).await,
         Command::Agent(flags) => agent::run(&flags).await,
+        Command::SecretsEncrypt { flags, command } => {
+            secrets_encryption::run(&flags.data_dir(), command).await
+        }
         Command::Certificates { flags, command } => certificates::run(&flags, &command).await,
         Command::Token { flags, command } => token::run(&flags, command).await,
         Command::Server { flags, command: Some(command) } => {

@@ -23,12 +23,14 @@ use crate::local::Local;
 use crate::maintenance::{Loaded, Reloader, Signers, with_signers};
 use crate::pki::{self, Pair, Pki, Subject};
 use crate::run_dir::{self, Lock, NodeRecord, Record};
+use crate::secrets_encryption::Secrets;
 use crate::settings::{Part, ServerFlags};
 use crate::snapshots::{self, Saver};
 use crate::supervisor::Supervisor;
 use crate::{
     approver, cluster_info, credentials, data_dir, forwarding, local_storage, log_files, maintenance,
-    manifests, network, node, node_lock, preflight, progress, residency, servers, settings, store, unit,
+    manifests, network, node, node_lock, preflight, progress, residency, secrets_encryption, servers,
+    settings, store, unit,
 };
 
 /// Runs until SIGTERM or SIGINT.
@@ -161,6 +163,10 @@ async fn serve(
     };
     let mut config = configure(&pki)?;
     config.flags = flag_values.clone();
+    let manages_encryption = config.encryption.is_none();
+    if manages_encryption {
+        config.encryption = Some(secrets_encryption::config(&flags.data_dir)?);
+    }
     let (handle, prepared) = kube_apiserver::prepare(config).await?;
     let apiserver_shutdown = CancellationToken::new();
     if flags.may_have_others() {
@@ -203,13 +209,20 @@ async fn serve(
     let admin = component(&local, "system:isopod", &[SYSTEM_MASTERS], "isopod");
     let reloader = Reloader::new(flags, &node_ips, handle.clone(), admin.kube(), configure, loaded)?;
     let advertised = flags.advertise_address.unwrap_or(node_ip);
+    let secrets = Secrets::new(&flags.data_dir, handle.clone(), opened.engine.clone(), manages_encryption)?;
     let running = credentials::Running {
+        secrets: secrets.clone(),
         node_name: node_name.clone(),
         url: settings::url(advertised, flags.https_listen_port),
         admin: admin.kube(),
         reloader: reloader.clone(),
     };
     start_keys(&mut components, flags, &keyring, running);
+    if flags.secrets_encryption {
+        // Before anything here writes a secret.
+        secrets.require(&keyring).await?;
+    }
+    drop(secrets);
     start_control_plane(&mut components, flags, &pki, reloader.signers(), &local)?;
     let cluster =
         ForCluster { flags: flags.clone(), flag_values, reloader, local: local.clone(), advertised };
@@ -283,6 +296,18 @@ fn start_keys(
     }));
     let reloader = running.reloader.clone();
     components.keep_running("maintenance", move |shutdown| maintenance::run(reloader.clone(), shutdown));
+    let secrets = running.secrets.clone();
+    keyring.on_change(Box::new(move || secrets.clone().apply().boxed()));
+    let secrets = running.secrets.clone();
+    // The last step of a rotation may have reached the disk while this server was stopping.
+    components.keep_running("secrets-encryption", move |shutdown| {
+        let applied = secrets.clone().apply();
+        async move {
+            shutdown.run_until_cancelled(applied).await.transpose()?;
+            shutdown.cancelled().await;
+            Ok(())
+        }
+    });
     let following = keyring.clone();
     components.keep_running("keyring", move |shutdown| {
         let keyring = following.clone();

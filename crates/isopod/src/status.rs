@@ -83,6 +83,11 @@ pub async fn run(flags: &ServerFlags) -> Result<()> {
         pods.items.len(),
         pods.items.iter().filter(is_running).count()
     );
+    if let Some(secrets) =
+        crate::secrets_encryption::status(record.as_ref().map_or(&flags.data_dir, |r| &r.data_dir)).await
+    {
+        print_line!("secrets     {secrets}");
+    }
     print_line!("kubeconfig  {}", kubeconfig.display());
     Ok(())
 }

@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::keyring::{Change, Keyring};
 use crate::maintenance::Reloader;
+use crate::secrets_encryption::{self, Secrets};
 
 /// What can be rotated and revoked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +45,7 @@ pub enum Request {
     RevokeUser {
         name: String,
     },
+    Secrets(secrets_encryption::Command),
 }
 
 impl Request {
@@ -66,6 +68,7 @@ pub struct Running {
     pub url: String,
     pub admin: kube::Client,
     pub reloader: Arc<Reloader>,
+    pub secrets: Arc<Secrets>,
 }
 
 impl Operator {
@@ -79,6 +82,7 @@ impl Operator {
             Request::AddUser(wanted) => users::add(self, wanted).await,
             Request::ListUsers => users::list(self),
             Request::RevokeUser { name } => users::revoke(self, name).await,
+            Request::Secrets(command) => self.running()?.secrets.perform(&self.keyring, *command).await,
         }
     }
 
