@@ -7,28 +7,28 @@ use crate::cluster::{Cluster, until};
 use crate::machine::{Machine, output, try_output};
 
 /// A machine with a control plane and no node.
-struct Server {
+pub struct Server {
     machine: Machine,
-    name: String,
-    directory: PathBuf,
+    pub name: String,
+    pub directory: PathBuf,
 }
 
 impl Server {
-    fn new(cluster: &Cluster, number: u8) -> Server {
+    pub fn new(cluster: &Cluster, number: u8) -> Server {
         let name = format!("keys-{number}");
         let directory = cluster.directory.join(&name);
         std::fs::create_dir_all(&directory).expect("make its directory");
         Server { machine: cluster.network.add(number), name, directory }
     }
 
-    fn try_isopod(&self, line: &str) -> Result<String, String> {
+    pub fn try_isopod(&self, line: &str) -> Result<String, String> {
         let mut isopod = self.machine.command(env!("CARGO_BIN_EXE_isopod"));
         isopod.args(line.split(' ')).arg("--data-dir").arg(self.directory.join("data"));
         isopod.arg("--run-dir").arg(self.directory.join("run"));
         try_output(isopod.arg("--write-kubeconfig").arg(self.directory.join("kubeconfig")))
     }
 
-    fn isopod(&self, line: &str) -> String {
+    pub fn isopod(&self, line: &str) -> String {
         self.try_isopod(line).unwrap_or_else(|why| panic!("{why}"))
     }
 
@@ -36,15 +36,15 @@ impl Server {
         self.try_isopod(format!("up --disable-agent --node-name {} {flags}", self.name).trim())
     }
 
-    fn up(&self, flags: &str) {
+    pub fn up(&self, flags: &str) {
         self.try_up(flags).unwrap_or_else(|why| panic!("{why}"));
     }
 
-    fn url(&self) -> String {
+    pub fn url(&self) -> String {
         format!("https://{}:6443", self.machine.address)
     }
 
-    fn read(&self, file: &str) -> String {
+    pub fn read(&self, file: &str) -> String {
         std::fs::read_to_string(self.directory.join(file)).expect(file).trim().to_owned()
     }
 
@@ -55,7 +55,7 @@ impl Server {
         try_output(kubectl.args(line.split(' ')).env("HOME", &self.directory))
     }
 
-    fn kubectl(&self, line: &str) -> String {
+    pub fn kubectl(&self, line: &str) -> String {
         self.kubectl_as(&self.directory.join("kubeconfig"), line).unwrap_or_else(|why| panic!("{why}"))
     }
 

@@ -15,6 +15,7 @@ mod devices;
 mod dual_stack;
 mod example;
 mod faults;
+mod hardening;
 mod joining;
 mod kubectl;
 mod lifecycle;
@@ -27,6 +28,7 @@ mod pods;
 mod recovery;
 mod resizing;
 mod runtimes;
+mod secrets_encryption;
 mod servers;
 mod several;
 mod stopping;
@@ -94,6 +96,11 @@ const SCENARIOS: &[Scenario] = &[
     ("kubelets_refuse_a_revoked_administrator", credentials::kubelets_refuse_a_revoked_administrator),
     ("etcd_members_outlive_every_fault", members::etcd_members_outlive_every_fault),
     ("servers_join_with_their_own_token_only", servers::servers_join_with_their_own_token_only),
+    (
+        "secrets_are_encrypted_and_rotated_on_all_servers",
+        secrets_encryption::secrets_are_encrypted_and_rotated_on_all_servers,
+    ),
+    ("the_hardened_example_meets_the_cis_benchmark", hardening::the_hardened_example_meets_the_cis_benchmark),
     ("three_servers_outlive_each_of_them", servers::three_servers_outlive_each_of_them),
     ("recovery_runbooks_work_as_printed", recovery::runbooks_work_as_printed),
     ("recovery_joins_resume_and_flags_must_agree", recovery::joins_resume_and_flags_must_agree),

@@ -24,16 +24,16 @@ fn number_from(variable: &str, default: u64) -> u64 {
 }
 
 /// A machine with a server on it.
-struct Server<'a> {
+pub struct Server<'a> {
     cluster: &'a Cluster,
-    machine: Machine,
-    name: String,
-    directory: PathBuf,
+    pub machine: Machine,
+    pub name: String,
+    pub directory: PathBuf,
 }
 
 impl<'a> Server<'a> {
     /// `number` is that of the machine.
-    fn new(cluster: &'a Cluster, number: u8) -> Server<'a> {
+    pub fn new(cluster: &'a Cluster, number: u8) -> Server<'a> {
         let name = format!("server-{number}");
         let directory = cluster.directory.join(&name);
         std::fs::create_dir_all(&directory).expect("make its directory");
@@ -56,7 +56,7 @@ impl<'a> Server<'a> {
         format!("https://{}:6443", self.machine.address)
     }
 
-    fn up(&self, arguments: &[&str]) {
+    pub fn up(&self, arguments: &[&str]) {
         output(self.isopod("up").args(arguments));
     }
 
@@ -72,13 +72,13 @@ impl<'a> Server<'a> {
         kill(Pid::from_raw(text.trim().parse().expect("a pid")), Signal::SIGKILL).expect("kill the server");
     }
 
-    fn try_kubectl(&self, line: &str) -> Result<String, String> {
+    pub fn try_kubectl(&self, line: &str) -> Result<String, String> {
         let mut kubectl = self.machine.command("timeout");
         kubectl.args(["-k", "5", "240", "kubectl", "--kubeconfig"]).arg(self.directory.join("kubeconfig"));
         try_output(kubectl.args(line.split(' ')).env("HOME", &self.directory))
     }
 
-    fn kubectl(&self, line: &str) -> String {
+    pub fn kubectl(&self, line: &str) -> String {
         self.try_kubectl(line).unwrap_or_else(|why| panic!("{why}"))
     }
 
@@ -97,7 +97,7 @@ impl<'a> Server<'a> {
         self.run_pod_on(&self.name, pod);
     }
 
-    fn import_images(&self) {
+    pub fn import_images(&self) {
         output(self.isopod("images").arg("import").arg(self.cluster.image("busybox.tar")));
     }
 
