@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Registry;
 use super::access::{Access, next_pass};
+use super::delete::DeleteOptions;
 use super::write::{Change, Write};
 use crate::interfaces::{Objects, Writer};
 use crate::resource::{Entry, Table, custom, meta};
@@ -94,7 +95,13 @@ impl Controller {
         outlines.sort_by_key(|(d, o)| (condition(o, "NamesAccepted") != Some("True"), d.resource_version));
         let mut names = Names::default();
         for (definition, outline) in outlines {
-            let accepted = names.accept(&outline);
+            let accepted = match self.is_built_in(&outline) {
+                true => Err((
+                    "PluralConflict".to_owned(),
+                    format!("{} is already in use", outline["spec"]["names"]["plural"]),
+                )),
+                false => names.accept(&outline),
+            };
             let done = self.known.get(definition.name()).and_then(|k| k.done.as_ref());
             if done == Some(&accepted) {
                 continue;
@@ -109,6 +116,19 @@ impl Controller {
             }
         }
         settled
+    }
+
+    /// Whether a definition has the name of a built-in resource. Served, it would replace that resource for authorizers and
+    /// admission too, and its deletion could take the built-in objects along.
+    fn is_built_in(&self, definition: &Value) -> bool {
+        let spec = &definition["spec"];
+        let [group, plural] =
+            [&spec["group"], &spec["names"]["plural"]].map(|v| v.as_str().unwrap_or_default());
+        self.registry
+            .table
+            .load()
+            .find_any(group, plural)
+            .is_some_and(|entry| !entry.strategy.is_unstructured())
     }
 
     /// Reads a definition that has changed; definitions may be large, and there may be hundreds.
@@ -146,7 +166,7 @@ impl Controller {
                 set_condition(&mut value, &now, "NamesAccepted", false, &reason, &message);
             }
         }
-        if names_ok || established_before {
+        if names_ok || established_before && !self.is_built_in(&value) {
             self.publish(definition, &value).await?;
             set_condition(
                 &mut value,
@@ -230,13 +250,15 @@ impl Controller {
         }
         if let Some(served) = self.served.get(definition.name()) {
             let (group, resource) = (served.group.clone(), served.resource.clone());
-            for object in self.access.list(&group, &resource, None) {
-                match Writer::delete(&self.access, &group, &resource, object.namespace(), object.name()).await
-                {
-                    Ok(()) => {}
-                    Err(status) if status.code == 404 => {}
-                    Err(status) => return Err(status),
-                }
+            let objects = self.access.list(&group, &resource, None);
+            // Another server may have finished already, and these may be the objects of a new definition of that name.
+            if Writer::read(&self.access, GROUP, RESOURCE, "", definition.name()).await?.uid()
+                != definition.uid()
+            {
+                return Ok(());
+            }
+            for object in objects {
+                self.delete(&group, &resource, &object).await?;
             }
             let left = self.access.list(&group, &resource, None).len();
             if left > 0 {
@@ -248,6 +270,9 @@ impl Controller {
         let user = apimachinery::user::UserInfo::default();
         let mut write = Write::own(&self.registry, entry, &user);
         let release = |old: &Value| {
+            if meta::text(old, "uid") != definition.uid() {
+                return Err(Status::not_found(RESOURCE, GROUP, definition.name()));
+            }
             let mut new = old.clone();
             let mut finalizers = meta::finalizers(&new);
             finalizers.retain(|f| f != CLEANUP);
@@ -260,11 +285,24 @@ impl Controller {
         };
         let released = write.update("", definition.name(), Change::With(&release)).await;
         // It has no grace period at whose end it would go by itself.
-        let gone = match released {
-            Ok(_) => Writer::delete(&self.access, GROUP, RESOURCE, "", definition.name()).await,
+        match released {
+            Ok(_) => self.delete(GROUP, RESOURCE, definition).await,
+            Err(status) if status.code == 404 => Ok(()),
             Err(status) => Err(status),
-        };
-        gone.or_else(|status| if status.code == 404 { Ok(()) } else { Err(status) })
+        }
+    }
+
+    /// Deletes this object, and no later one of its name.
+    async fn delete(&self, group: &str, resource: &str, object: &Encoded) -> Result<(), Status> {
+        let table = self.registry.table.load_full();
+        let entry = table.find_any(group, resource).ok_or_else(Status::no_such_resource)?;
+        let user = apimachinery::user::UserInfo::default();
+        let options = DeleteOptions { uid: Some(object.uid().to_owned()), ..DeleteOptions::default() };
+        let mut write = Write::own(&self.registry, entry, &user);
+        match write.delete(object.namespace(), object.name(), &options).await {
+            Err(status) if status.code != 404 => Err(status),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -343,5 +381,35 @@ impl Names {
         self.resources.extend(resources.into_iter().map(|(_, n)| ((group.to_owned(), n), ())));
         self.kinds.extend(kinds.into_iter().map(|(_, n)| ((group.to_owned(), n), ())));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_late_clean_up_spares_a_new_definition_of_the_same_name() {
+        const NAME: &str = "widgets.example.com";
+        let directory = tempfile::tempdir().unwrap();
+        let disk = Arc::new(etcd::Directory::open(directory.path()).unwrap());
+        let store =
+            etcd::Engine::open(disk, etcd::Options { sync: false, ..etcd::Options::default() }).unwrap();
+        let clock = apimachinery::clock::Clock::system();
+        let registry = Registry::new(Arc::new(store), clock, &|_| None, Duration::from_secs(60));
+        let (access, mut controller) = (Access(registry.clone()), Controller::new(registry));
+        let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
+        let spec = json!({"group": "example.com", "scope": "Cluster", "versions": [version],
+            "names": {"plural": "widgets", "kind": "Widget"}});
+        let definition = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+            "metadata": {"name": NAME}, "spec": spec});
+        access.create(GROUP, "v1", RESOURCE, definition.clone()).await.unwrap();
+        Writer::delete(&access, GROUP, RESOURCE, "", NAME).await.unwrap();
+        let old = Writer::read(&access, GROUP, RESOURCE, "", NAME).await.unwrap();
+        controller.clean_up(&old, old.to_value().unwrap()).await.unwrap();
+        let new = access.create(GROUP, "v1", RESOURCE, definition).await.unwrap();
+        controller.clean_up(&old, old.to_value().unwrap()).await.unwrap();
+        let stored = Writer::read(&access, GROUP, RESOURCE, "", NAME).await.unwrap();
+        assert_eq!(stored.resource_version, new.resource_version);
     }
 }

@@ -32,7 +32,7 @@ pub struct DeleteOptions {
 impl DeleteOptions {
     /// Reads the options in a body.
     pub fn from_value(value: &Value) -> Result<DeleteOptions, Status> {
-        let text = |v: &Value| v.as_str().filter(|s| !s.is_empty()).map(str::to_owned);
+        let text = |v: &Value| v.as_str().map(str::to_owned);
         let dry_run: Vec<&str> =
             value["dryRun"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         let options = DeleteOptions {

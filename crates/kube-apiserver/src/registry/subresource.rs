@@ -77,7 +77,7 @@ pub async fn serve_unstored(
             let table = registry.table.load_full();
             let pods = table.find("", "v1", "pods").ok_or_else(Status::no_such_resource)?;
             call.info.name = meta::text(&body, "name").to_owned();
-            bind(registry, pods, call, body).await
+            bind(registry, pods, entry, call, body).await
         }
         ("", "componentstatuses", "list") => {
             let (labels, fields) = (call.info.label_selector.as_deref(), call.info.field_selector.as_deref());
@@ -249,22 +249,25 @@ async fn bind_one(
         return Err(Status::bad_request("name in URL does not match name in Binding object"));
     }
     verbs::check_namespace(&call.info, &body)?;
-    bind(registry, entry, call, body).await
+    bind(registry, entry, entry, call, body).await
 }
 
-/// Puts a pod on a node.
+/// Puts a pod on a node. Admission sees the resource that was `requested`: `bindings`, or `pods` with its subresource.
 async fn bind(
     registry: &Registry,
     pods: &Arc<Entry>,
+    requested: &Entry,
     call: &mut Call,
     mut binding: Value,
 ) -> Result<Response<Body>, Status> {
     let user = call.user.clone();
     let (namespace, name) = (call.info.namespace.clone(), call.info.name.clone());
-    let mut write = call.write(registry, pods, &user, "binding")?;
+    let subresource = call.info.subresource.clone();
+    let mut write = call.write(registry, requested, &user, &subresource)?;
     let admitted = connect(&mut write, Operation::Create, &namespace, &name, "Binding", &mut binding).await;
     call.absorb(&mut write);
     admitted?;
+    let write = Write { entry: pods, subresource: "binding", ..write };
     let node = binding["target"]["name"].as_str().unwrap_or_default().to_owned();
     let kind = binding["target"]["kind"].as_str().unwrap_or_default();
     if node.is_empty() || !(kind.is_empty() || kind == "Node") {

@@ -359,6 +359,11 @@ async fn delete_options(call: &mut Call) -> Result<(DeleteOptions, Value), Statu
         if call.query.get("orphanDependents").is_some() {
             value["orphanDependents"] = call.query.flag("orphanDependents").into();
         }
+        for precondition in ["uid", "resourceVersion"] {
+            if let Some(given) = call.query.non_empty(precondition) {
+                value["preconditions"][precondition] = given.into();
+            }
+        }
         let dry_run: Vec<&str> = call.query.all("dryRun").collect();
         if !dry_run.is_empty() {
             value["dryRun"] = json!(dry_run);

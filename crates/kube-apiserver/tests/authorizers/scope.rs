@@ -252,3 +252,74 @@ async fn what_a_client_makes_up_becomes_no_label_of_a_metric() {
     assert!(metrics.contains("apiserver_request_total{"));
     assert_eq!(metrics.lines().find(|line| line.contains("made-up")), None);
 }
+
+#[tokio::test]
+async fn a_definition_does_not_replace_a_built_in_resource() {
+    const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+    let cluster = cluster().await;
+    add_widgets(&cluster).await;
+    for (group, plural) in
+        [("rbac.authorization.k8s.io", "clusterroles"), ("apiextensions.k8s.io", "customresourcedefinitions")]
+    {
+        let name = format!("{plural}.{group}");
+        let version = json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
+        let spec = json!({"group": group, "scope": "Cluster", "versions": [version], "names": {"plural": plural, "kind": "Other"}});
+        let metadata = json!({"name": name, "annotations": {"api-approved.kubernetes.io": "unapproved"}});
+        cluster.add(DEFINITIONS, json!({"metadata": metadata, "spec": spec})).await;
+        let read = format!("GET {DEFINITIONS}/{name}");
+        let accepted = loop {
+            let reply = cluster.send(ADMIN, &read, &[], &Value::Null).await;
+            assert_eq!(reply.code, 200);
+            if let Some(reason) = reply.json()["status"]["conditions"][0]["reason"].as_str() {
+                break reason.to_owned();
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        };
+        assert_eq!(accepted, "PluralConflict");
+        assert_eq!(cluster.code_of(ADMIN, &format!("DELETE {DEFINITIONS}/{name}")).await, 200);
+        while cluster.code_of(ADMIN, &read).await == 200 {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+        for kept in ["rbac.authorization.k8s.io/v1/clusterroles/view", "example.com/v1/widgets/w"] {
+            assert_eq!(
+                cluster.code_of(ADMIN, &format!("GET /apis/{kept}")).await,
+                200,
+                "{kept} after {name}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn preconditions_of_a_deletion_hold_in_the_query_and_when_empty() {
+    let cluster = cluster().await;
+    let secret = cluster.add(&format!("{DEFAULT}/secrets"), named("Secret", "s")).await;
+    let own = format!("?uid={}", secret["metadata"]["uid"].as_str().unwrap());
+    for (query, body, want) in [
+        ("?uid=other", Value::Null, 409),
+        ("?resourceVersion=1", Value::Null, 409),
+        ("", json!({"preconditions": {"uid": ""}}), 409),
+        ("", json!({"preconditions": {"resourceVersion": ""}}), 409),
+        (own.as_str(), Value::Null, 200),
+    ] {
+        let reply = cluster.send(ADMIN, &format!("DELETE {DEFAULT}/secrets/s{query}"), &[], &body).await;
+        assert_eq!(reply.code, want, "{query} {body}");
+    }
+}
+
+#[tokio::test]
+async fn a_policy_on_the_resource_bindings_is_enforced() {
+    let cluster = cluster().await;
+    cluster.add_pod("p", "").await;
+    let base = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolic";
+    let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["bindings"]});
+    let spec = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": "object.target.name == 'open'"}]});
+    cluster.add(&format!("{base}ies"), json!({"metadata": {"name": "b"}, "spec": spec})).await;
+    let spec = json!({"policyName": "b", "validationActions": ["Deny"]});
+    cluster.add(&format!("{base}ybindings"), json!({"metadata": {"name": "b"}, "spec": spec})).await;
+    for (node, want) in [("closed", 422), ("open", 201)] {
+        let binding = json!({"metadata": {"name": "p"}, "target": {"name": node}});
+        let reply = cluster.send(ADMIN, &format!("POST {DEFAULT}/bindings"), &[], &binding).await;
+        assert_eq!(reply.code, want, "{}", reply.text);
+    }
+}
