@@ -107,7 +107,9 @@ impl Log {
             .filter(|p| {
                 let name = p.file_name().unwrap_or_default().to_string_lossy().into_owned();
                 let name = name.strip_suffix(".gz").unwrap_or(&name);
-                name.starts_with(prefix) && name.ends_with(extension)
+                // Other files of the directory may begin alike, such as the policy or another server's log.
+                let time = name.strip_prefix(prefix).and_then(|rest| rest.strip_suffix(extension));
+                time.is_some_and(|time| jiff::civil::DateTime::strptime("%Y-%m-%dT%H-%M-%S%.f", time).is_ok())
             })
             .collect();
         // Names end in the time, so the newest come last.
@@ -170,6 +172,28 @@ mod tests {
             assert_eq!(names.len(), 3);
             assert_eq!(names.iter().filter(|n| n.ends_with(".log.gz")).count(), if compress { 2 } else { 0 });
             assert_eq!(path.metadata().unwrap().len(), 600 << 10);
+        }
+    }
+
+    #[test]
+    fn rotation_deletes_only_rotated_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let files = [
+            ("audit-1.log", true),
+            ("audit-1-2020-01-01T00-00-00.000.log", true),
+            ("audit-2020-01-01T00-00-00.000.log.gz", false),
+            ("audit-2020-01-02T00-00-00.000.log", false),
+            ("audit-2020-01-03T00-00-00.123.log", true),
+            ("audit-other.log", true),
+        ];
+        for (name, _) in files {
+            std::fs::write(directory.path().join(name), "").unwrap();
+        }
+        let config =
+            LogConfig { path: directory.path().join("audit.log"), backups_max: 1, ..LogConfig::default() };
+        Log::open(config).unwrap().forget("audit-", ".log").unwrap();
+        for (name, kept) in files {
+            assert_eq!(directory.path().join(name).exists(), kept, "{name}");
         }
     }
 }
