@@ -63,13 +63,13 @@ const SETTINGS: &[(&str, Set)] = settings! {
     requestheader_allowed_names => |f, c| c.security.request_header.allowed_names =
         f.requestheader_allowed_names.clone(),
     requestheader_username_headers => |f, c|
-        replace(&mut c.security.request_header.username_headers, &f.requestheader_username_headers),
+        c.security.request_header.username_headers = f.requestheader_username_headers.clone(),
     requestheader_uid_headers => |f, c|
-        replace(&mut c.security.request_header.uid_headers, &f.requestheader_uid_headers),
+        c.security.request_header.uid_headers = f.requestheader_uid_headers.clone(),
     requestheader_group_headers => |f, c|
-        replace(&mut c.security.request_header.group_headers, &f.requestheader_group_headers),
+        c.security.request_header.group_headers = f.requestheader_group_headers.clone(),
     requestheader_extra_headers_prefix => |f, c|
-        replace(&mut c.security.request_header.extra_header_prefixes, &f.requestheader_extra_headers_prefix),
+        c.security.request_header.extra_header_prefixes = f.requestheader_extra_headers_prefix.clone(),
     proxy_client_cert_file => |f, c| c.security.proxy_client_certificate = read(&f.proxy_client_cert_file)?,
     proxy_client_key_file => |f, c| c.security.proxy_client_key = read(&f.proxy_client_key_file)?,
     kubelet_client_certificate => |f, c| c.kubelet.certificate = read(&f.kubelet_client_certificate)?,
@@ -85,13 +85,6 @@ const SETTINGS: &[(&str, Set)] = settings! {
     event_ttl => |f, c| c.event_ttl = f.event_ttl,
     shutdown_delay_duration => |f, c| c.shutdown_delay = f.shutdown_delay_duration,
 };
-
-/// An empty list keeps upstream's default headers.
-fn replace(headers: &mut Vec<String>, given: &[String]) {
-    if !given.is_empty() {
-        *headers = given.to_vec();
-    }
-}
 
 fn token_lifetime(limit: Duration) -> anyhow::Result<Option<i64>> {
     const RANGE: std::ops::RangeInclusive<u64> = 3600..=1 << 32;
@@ -135,7 +128,7 @@ impl Flags {
         self.apply_feature_gates(&mut config.security);
         self.authorization.apply(&["AlwaysAllow"], &mut config.security)?;
         forbid_anonymous_everything(&mut config.security);
-        Ok(())
+        check_front_proxy(&config.security)
     }
 
     fn browsers(&self) -> anyhow::Result<Browsers> {
@@ -235,8 +228,24 @@ impl Flags {
             flags.authorization.apply(&["Node", "RBAC"], &mut config.security)?;
         }
         forbid_anonymous_everything(&mut config.security);
-        Ok(())
+        check_front_proxy(&config.security)
     }
+}
+
+/// Refuses CAs by which every user with a certificate would be a front proxy, free to name any user.
+fn check_front_proxy(security: &Security) -> anyhow::Result<()> {
+    if let (Some(clients), Some(proxies)) = (&security.client_ca, &security.request_header_ca)
+        && security.request_header.allowed_names.is_empty()
+    {
+        use crate::authentication::configuration::certificates;
+        let clients = certificates(clients)?;
+        ensure!(
+            !certificates(proxies)?.iter().any(|ca| clients.contains(ca)),
+            "--requestheader-client-ca-file and --client-ca-file contain overlapping certificates; \
+             --requestheader-allowed-names must be specified"
+        );
+    }
+    Ok(())
 }
 
 fn forbid_anonymous_everything(security: &mut Security) {
@@ -292,6 +301,36 @@ mod tests {
         let config = changed(|config| flags.apply(config)).unwrap();
         assert!(config.security.bootstrap_tokens);
         assert_eq!(config.security.request_header.allowed_names, ["front-proxy-client"]);
+    }
+
+    #[test]
+    fn a_front_proxy_is_believed_only_in_the_headers_that_flags_name() {
+        let flags = Flags::from_arg_matches(&parse("--requestheader-username-headers=X-User")).unwrap();
+        let options = changed(|config| flags.apply(config)).unwrap().security.request_header;
+        assert_eq!(options.username_headers, ["X-User"]);
+        assert!(
+            [options.uid_headers, options.group_headers, options.extra_header_prefixes].concat().is_empty()
+        );
+    }
+
+    #[test]
+    fn a_ca_of_both_clients_and_front_proxies_needs_allowed_names() {
+        let ca = || {
+            let key = rcgen::KeyPair::generate().unwrap();
+            rcgen::CertificateParams::default().self_signed(&key).unwrap().pem()
+        };
+        let (clients, proxies) = (ca(), ca());
+        let both = format!("{proxies}{clients}");
+        for (bundle, line, valid) in
+            [(&proxies, "", true), (&both, "", false), (&both, "--requestheader-allowed-names=p", true)]
+        {
+            let applied = changed(|config| {
+                config.security.client_ca = Some(clients.clone().into_bytes());
+                config.security.request_header_ca = Some(bundle.clone().into_bytes());
+                Flags::apply_given(&parse(line), config)
+            });
+            assert_eq!(applied.is_ok(), valid, "{line}");
+        }
     }
 
     #[test]

@@ -41,6 +41,13 @@ impl Browsers {
         }
         let transport_security =
             (!directives.is_empty()).then(|| HeaderValue::from_str(&directives.join("; "))).transpose()?;
+        for origin in origins {
+            // Otherwise `example.com` would also let `example.com.other.org` use a browser's credentials.
+            ensure!(
+                (origin.contains('^') || origin.contains("//")) && origin.contains(['$', ':']),
+                "--cors-allowed-origins has an invalid regular expression: {origin:?} does not pin to start/end of host in the origin header"
+            );
+        }
         let pattern = |origin: &String| {
             regexp::compile(origin)
                 .map_err(|why| anyhow!("--cors-allowed-origins has an invalid regular expression: {why}"))
@@ -97,5 +104,18 @@ mod tests {
         browsers.add_headers(&mut answer, None);
         assert_eq!(answer[header::STRICT_TRANSPORT_SECURITY], "max-age=31536000; includeSubDomains");
         assert!(Browsers::new(&[], &texts(&["maxage=1"])).is_err());
+    }
+
+    #[test]
+    fn cors_patterns_must_pin_the_host() {
+        for (pattern, valid) in [
+            ("", false),
+            ("a.example", false),
+            ("//a.example", false),
+            ("a.example$", false),
+            ("//a.example(:|$)", true),
+        ] {
+            assert_eq!(Browsers::new(&texts(&[pattern]), &[]).is_ok(), valid, "{pattern}");
+        }
     }
 }

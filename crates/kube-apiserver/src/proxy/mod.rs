@@ -276,11 +276,7 @@ pub async fn stream(
         "attach" => "PodAttachOptions",
         _ => "PodPortForwardOptions",
     };
-    if call.info.verb != "create" {
-        // A WebSocket begins with a GET, but this is no read.
-        let create = RequestInfo { verb: "create".to_owned(), ..call.info.clone() };
-        failure::require(&*registry.policy()?.authorizer, &call.user, &create).await?;
-    }
+    authorize_stream(registry, call).await?;
     let mut options = options_of(call, kind)?;
     let pod = target::pod(registry, &call.info).await?;
     // The kubelet gets the options as they were admitted.
@@ -325,6 +321,15 @@ pub async fn stream(
     request.headers_mut().insert(header::HOST, authority);
     let answer = kubelets.dialer.send(&kubelet, true, request).await?;
     splice(registry, &kubelets.tasks, call, answer).await
+}
+
+/// A WebSocket begins with a GET, but a stream into a container is no read.
+async fn authorize_stream(registry: &Registry, call: &mut Call) -> Result<(), Status> {
+    if call.info.verb == "create" {
+        return Ok(());
+    }
+    let create = RequestInfo { verb: "create".to_owned(), ..call.info.clone() };
+    failure::require(&*registry.policy()?.authorizer, &call.user, &create).await
 }
 
 fn upgrade_required() -> Status {
@@ -379,6 +384,11 @@ pub async fn forward(
     call: &mut Call,
 ) -> Result<Response<Body>, Status> {
     let (path, tail) = (call.uri.path().to_owned(), call.info.route.tail.clone());
+    let upgrading = request_info::upgrade(&call.headers).is_some();
+    if upgrading && call.info.resource == "nodes" {
+        // The kubelet sees this server's identity, so it cannot refuse the caller itself.
+        authorize_stream(registry, call).await?;
+    }
     let kind = match call.info.resource.as_str() {
         "nodes" => "NodeProxyOptions",
         "pods" => "PodProxyOptions",
@@ -392,7 +402,6 @@ pub async fn forward(
         "pods" => (target::pod_port(registry, &call.info).await?, false),
         _ => (target::service(registry, &call.info)?, false),
     };
-    let upgrading = request_info::upgrade(&call.headers).is_some();
     if tail.is_empty() && !upgrading && matches!(call.method, Method::GET | Method::HEAD) {
         let query = call.uri.query().map(|q| format!("?{q}")).unwrap_or_default();
         let mut response = Response::new(Body::Empty);

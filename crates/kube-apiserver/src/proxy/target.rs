@@ -128,7 +128,11 @@ pub async fn node(
     let found = tokio::net::lookup_host((target.host.clone(), target.port)).await;
     target.checked =
         found.map_err(|e| Status::bad_request(format!("lookup {}: {e}", target.host)))?.collect();
-    if target.checked.is_empty() || !target.checked.iter().all(|address| is_global_unicast(address.ip())) {
+    // The only node of a cluster may have a loopback address. Its volumes, like its logs, are at a path that callers cannot choose.
+    let volume = info.route.tail.strip_prefix("/localVolumes/");
+    let is_volume = is_kubelet && volume.is_some_and(apimachinery::validation::is_dns1123_subdomain);
+    let is_allowed = |address: IpAddr| is_global_unicast(address) || is_volume && address.is_loopback();
+    if target.checked.is_empty() || !target.checked.iter().all(|address| is_allowed(address.ip())) {
         return Err(not_allowed());
     }
     Ok((target, is_kubelet))

@@ -161,3 +161,39 @@ async fn extension_servers_get_the_request_that_was_authorized() {
     );
     assert!(received.lock()[0].path.ends_with("?fieldSelector=metadata.name%3Da%2Cb%21%3D%3B"));
 }
+
+#[tokio::test]
+async fn streams_through_the_node_proxy_need_the_verb_create() {
+    let Backend { cluster, _https, .. } = backend(200).await;
+    let base = "/apis/rbac.authorization.k8s.io/v1";
+    // 400: authorized, and then refused for the node's address.
+    for (verb, want) in [("get", 403), ("create", 400)] {
+        let rules = json!([{"verbs": [verb], "apiGroups": [""], "resources": ["nodes/proxy"]}]);
+        cluster
+            .add(&format!("{base}/clusterroles"), json!({"metadata": {"name": verb}, "rules": rules}))
+            .await;
+        let role = json!({"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": verb});
+        let binding = json!({"metadata": {"name": verb}, "roleRef": role, "subjects": [{"kind": "User", "name": "alice"}]});
+        cluster.add(&format!("{base}/clusterrolebindings"), binding).await;
+        let line = "GET /api/v1/nodes/n/proxy/exec/default/p/c";
+        assert_eq!(cluster.send(ALICE, line, UPGRADE, &Value::Null).await.code, want, "{verb}");
+        assert_eq!(cluster.code_of(ALICE, "GET /api/v1/nodes/n/proxy/pods").await, 400);
+    }
+}
+
+#[tokio::test]
+async fn a_node_with_a_loopback_address_is_reached_for_its_volumes_only() {
+    let Backend { cluster, port, received, _https } = backend(200).await;
+    // A node whose kubelet is at another port than the mock.
+    let status = json!({"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}]});
+    cluster.add("/api/v1/nodes", json!({"metadata": {"name": "m"}, "status": status})).await;
+    for (path, want) in [
+        ("n/proxy/localVolumes/pvc-1", 200),
+        ("n/proxy/localVolumes/../pods", 400),
+        ("n/proxy/localVolumes/%2E%2E", 400),
+        (format!("https:m:{port}/proxy/localVolumes/pvc-1").as_str(), 400),
+    ] {
+        assert_eq!(cluster.code_of(ADMIN, &format!("PUT /api/v1/nodes/{path}")).await, want, "{path}");
+    }
+    assert_eq!(received.lock().len(), 1);
+}
