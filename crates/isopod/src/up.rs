@@ -84,7 +84,8 @@ pub async fn run(
     print_line!("starting isopod (process {}, log {})", child.id(), log_path.display());
     let outcome = follow(flags, child.id() as i32, Log::File(log_begins)).await;
     // Flags that a server did not start with must not spoil the next attempt.
-    if process::alive(child.id() as i32) {
+    let has_refused = Progress::read(&flags.run_dir).is_some_and(|progress| progress.refusal.is_some());
+    if process::alive(child.id() as i32) && !has_refused {
         let mut kept = lasting(given);
         // Volumes and pods are bound to the name, so it outlasts a change of the host's.
         kept.insert("node-name".into(), vec![flags.node_name()?]);

@@ -204,6 +204,7 @@ pub fn joins_resume_and_flags_must_agree(cluster: &Cluster) {
     let differs = "--disable is ingress on this server and not set in the cluster";
     m.run("b", "isopod down");
     m.assert_refused("b", "ISOPOD_DISABLE=ingress isopod up", differs);
+    assert!(!m.run("b", "cat data/up.yaml").contains("ingress"), "the next start would be refused too");
     m.run("a", "kubectl create configmap second");
     m.assert_refused("a", "isopod server rejoin", "nothing was changed");
     // Now a majority has the flag.
