@@ -20,6 +20,7 @@ const CONFIGURED: &[&str] = &[
     "status",
     "images",
     "snapshot",
+    "config",
     "agent",
     "kubeconfig",
     "kubectl",
@@ -123,7 +124,7 @@ pub fn complete(definition: &Command, arguments: Vec<OsString>) -> Result<Vec<Os
             arguments = insert(definition, command, arguments, at, &settings);
         }
     }
-    if matches!(command.get_name(), "up" | "server")
+    if matches!(command.get_name(), "up" | "server" | "config")
         && let Some(data_dir) = value(definition, &arguments, "data_dir")
         && let Ok(Some(marker)) = Marker::read(Path::new(&data_dir))
     {

@@ -81,6 +81,13 @@ pub enum Command {
         #[command(subcommand)]
         command: crate::snapshots::command::Command,
     },
+    /// Check a server's configuration
+    Config {
+        #[command(flatten)]
+        flags: Box<ServerFlags>,
+        #[command(subcommand)]
+        command: ConfigCommand,
+    },
     /// Print the server log
     Logs {
         #[command(flatten)]
@@ -143,6 +150,12 @@ pub enum ImagesCommand {
     List,
 }
 
+#[derive(Debug, Subcommand)]
+pub enum ConfigCommand {
+    /// Check the flags that a start would get, and the files that they name; the server may be running
+    Check,
+}
+
 /// A parsed command line.
 pub struct Invocation {
     pub cli: Cli,
@@ -172,7 +185,7 @@ pub fn definition() -> clap::Command {
         definition = definition.mut_subcommand(name, |command| command.mut_args(hidden));
     }
     // These flags are accepted before and after the subcommand.
-    for name in ["images", "snapshot", "server"] {
+    for name in ["images", "snapshot", "server", "config"] {
         definition = definition.mut_subcommand(name, |command| command.mut_args(|flag| flag.global(true)));
     }
     // The last value of a repeated flag wins, as upstream: installers append the user's flags to their own.

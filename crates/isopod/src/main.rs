@@ -66,7 +66,7 @@ mod up;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use cli::{Command, ImagesCommand, Invocation};
+use cli::{Command, ConfigCommand, ImagesCommand, Invocation};
 use output::print_line;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
@@ -164,6 +164,7 @@ async fn dispatch(invocation: Invocation) -> anyhow::Result<()> {
         }
         Command::Images { flags, command: ImagesCommand::List } => images::list(&flags).await,
         Command::Snapshot { flags, command } => snapshots::command::run(&flags, &command).await,
+        Command::Config { flags, command: ConfigCommand::Check } => preflight::check_configuration(&flags),
         Command::Logs { place, follow, tail } => tools::logs(&place, follow, tail),
         Command::Kubeconfig { place, flags } => kubeconfig::run(&place, flags).await,
         Command::Kubectl(tool) => tools::kubectl(&tool),

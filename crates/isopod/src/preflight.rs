@@ -12,12 +12,10 @@ use crate::data_dir::{self, Marker};
 use crate::run_dir::Record;
 use crate::settings::{Part, ServerFlags, join};
 
-/// Reports every problem that would prevent a server with these flags from starting.
-pub fn check(flags: &ServerFlags) -> Result<()> {
+/// What is wrong with the flags and the files that they name, whether or not a server is running.
+fn mistakes(flags: &ServerFlags) -> Vec<String> {
     let mut problems = Vec::new();
-    for check in
-        [flags_agree, component_flags::check, files_are_usable, kubeconfig_is_free, previous_cluster_is_gone]
-    {
+    for check in [flags_agree, component_flags::check, files_are_usable] {
         if let Err(error) = check(flags) {
             problems.push(format!("{error:#}"));
         }
@@ -25,6 +23,28 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
     match Marker::read(&flags.data_dir).and_then(|marker| Ok((marker.unwrap_or_default(), flags.fixed()?))) {
         Ok((marker, fixed)) => problems.extend(data_dir::changes(&marker.flags, &fixed)),
         Err(error) => problems.push(format!("{error:#}")),
+    }
+    problems
+}
+
+/// `isopod config check`. It changes nothing, and needs no port, so that it can precede a restart.
+pub fn check_configuration(flags: &ServerFlags) -> Result<()> {
+    let mut problems = mistakes(flags);
+    if !flags.disable_agent {
+        problems.extend(kubelet_settings(flags).err().map(|error| format!("kubelet: {error:#}")));
+    }
+    if !problems.is_empty() {
+        bail!("the configuration is not valid:\n  - {}", problems.join("\n  - "));
+    }
+    crate::output::print_line!("the configuration is valid");
+    Ok(())
+}
+
+/// Reports every problem that would prevent a server with these flags from starting.
+pub fn check(flags: &ServerFlags) -> Result<()> {
+    let mut problems = mistakes(flags);
+    for check in [kubeconfig_is_free, previous_cluster_is_gone] {
+        problems.extend(check(flags).err().map(|error| format!("{error:#}")));
     }
     let address = SocketAddr::new(flags.bind_address, flags.https_listen_port);
     if let Err(error) = transport::socket::listen(address) {
@@ -315,6 +335,23 @@ mod tests {
     struct Line {
         #[command(flatten)]
         flags: ServerFlags,
+    }
+
+    #[test]
+    fn a_configuration_is_checked_beside_a_running_server() {
+        let directory = tempfile::tempdir().unwrap();
+        let running = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let flags = |more: &str| {
+            let (data_dir, port) = (directory.path().display(), running.local_addr().unwrap().port());
+            let common =
+                format!("--data-dir {data_dir} --https-listen-port {port} --node-name n --node-ip 192.0.2.1");
+            crate::servers::flags_of(&format!("{common} --disable-agent {more}"))
+        };
+        data_dir::claim(directory.path(), &flags("").fixed().unwrap()).unwrap();
+        check_configuration(&flags("")).unwrap();
+        let wrong = flags("--cluster-domain other --authentication-config /nonexistent");
+        let error = check_configuration(&wrong).unwrap_err().to_string();
+        assert!(error.contains("--cluster-domain is other") && error.contains("/nonexistent"), "{error}");
     }
 
     #[test]
