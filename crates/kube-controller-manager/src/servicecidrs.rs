@@ -88,7 +88,7 @@ async fn sync(
     let others: Vec<IpNet> = ranges
         .list_typed(None)
         .iter()
-        .filter(|r| r.metadata.name.as_deref() != Some(name))
+        .filter(|r| r.metadata.deletion_timestamp.is_none())
         .flat_map(prefixes)
         .collect();
     let used: Vec<IpAddr> = addresses.list(None).iter().filter_map(|a| a.name().parse().ok()).collect();
@@ -110,7 +110,9 @@ async fn set_finalizers(
     name: &str,
     wanted: Vec<String>,
 ) -> kube::Result<()> {
-    let patch = json!({"metadata": {"uid": range.metadata.uid, "finalizers": wanted}});
+    // The list is replaced, so it must not have changed.
+    let patch =
+        json!({"metadata": {"resourceVersion": range.metadata.resource_version, "finalizers": wanted}});
     let api = ctx.client.all::<ServiceCIDR>();
     api.patch(name, &PatchParams::default(), &Patch::Merge(patch)).await.ignore_not_found()?;
     Ok(())
