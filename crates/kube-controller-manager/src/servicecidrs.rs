@@ -173,4 +173,29 @@ mod tests {
             );
         }
     }
+
+    #[tokio::test]
+    async fn deleted_ranges_do_not_cover_each_other() {
+        let range = |name: &str| {
+            let metadata =
+                json!({"name": name, "finalizers": [FINALIZER], "deletionTimestamp": "2020-01-01T00:00:00Z"});
+            ("servicecidrs", json!({"metadata": metadata, "spec": {"cidrs": ["10.0.0.0/24"]}}))
+        };
+        let address = json!({"metadata": {"name": "10.0.0.1"}});
+        let api = crate::support::fake_api::FakeApi::with(vec![
+            range("a"),
+            range("b"),
+            ("ipaddresses", address.clone()),
+        ])
+        .await;
+        tokio::spawn(run(api.ctx.clone()));
+        for name in ["a", "b"] {
+            let path = format!("/apis/networking.k8s.io/v1/servicecidrs/{name}");
+            api.next(&format!("GET {path}")).await.answer(200, &range(name).1).await;
+            api.next(&format!("PUT {path}/status")).await.accept().await;
+        }
+        api.delete("ipaddresses", &address);
+        let release = api.next("PATCH /apis/networking.k8s.io/v1/servicecidrs/a").await;
+        assert_eq!(release.body["metadata"], json!({"resourceVersion": "1", "finalizers": []}));
+    }
 }
