@@ -336,6 +336,9 @@ impl Context<'_> {
     /// Returns whether the container is running or will run.
     fn main_container(&self, container: &Container, plan: &mut Plan) -> bool {
         let Some(instance) = self.observed.newest(&container.name) else {
+            if has_finished(self.pod, container) {
+                return false;
+            }
             self.start(Kind::Main, &container.name, 0, plan);
             return true;
         };
@@ -362,6 +365,16 @@ impl Context<'_> {
             }
         }
     }
+}
+
+/// Whether the pod's status says that a container has ended for good. The runtime forgets that at `isopod down`.
+fn has_finished(pod: &Pod, container: &Container) -> bool {
+    let mut statuses = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
+    let ended = statuses
+        .find(|status| status.name == container.name)
+        .and_then(|s| s.state.as_ref()?.terminated.as_ref());
+    !spec::could_restart_all(pod)
+        && ended.is_some_and(|ended| !spec::restarts(pod, container, ended.exit_code))
 }
 
 fn expired(backoff: &Backoff, ended: Timestamp) -> bool {

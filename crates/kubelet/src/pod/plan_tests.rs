@@ -290,3 +290,12 @@ fn a_container_that_was_interrupted_has_not_succeeded() {
         assert_eq!(actions(pod, observed(std::slice::from_ref(&stopped))), [want], "{policy}");
     }
 }
+
+#[test]
+fn a_finished_container_that_the_runtime_forgot_does_not_run_again() {
+    let mut pod = pod("OnFailure", json!([]), json!([{"name": "a"}, {"name": "b"}]));
+    let ended = |name, code| json!({"name": name, "state": {"terminated": {"exitCode": code}}});
+    pod.status =
+        serde_json::from_value(json!({"containerStatuses": [ended("a", 0), ended("b", 1)]})).unwrap();
+    assert_eq!(actions(pod, observed(&[])), [start(Kind::Main, "b", 0)]);
+}

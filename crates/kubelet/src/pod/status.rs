@@ -581,9 +581,14 @@ fn of_instance(
             ..ContainerStateTerminated::default()
         }),
     });
+    // The API lets no container leave a termination that its exit code makes final.
+    let is_exception =
+        instance.is_restarted(i.pod, container) && !spec::restarts(i.pod, container, instance.exit_code);
+    let restarting = ("ContainerCreating".to_owned(), String::new());
     if instance.exited()
         && !i.terminating
-        && let Some((reason, message)) = i.waiting.get(&container.name)
+        && let Some((reason, message)) =
+            i.waiting.get(&container.name).or(is_exception.then_some(&restarting))
     {
         // The container will restart, so its termination becomes the last state.
         status.last_state = status.state.take();

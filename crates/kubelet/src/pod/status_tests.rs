@@ -274,6 +274,8 @@ fn a_pod_whose_container_was_interrupted_is_not_complete() {
             instances: vec![Arc::new(Instance { interrupted, ..Instance::clone(&instance("a", EXITED, 0)) })],
             ..Case::default()
         };
+        let state = case.status().container_statuses.unwrap().remove(0).state.unwrap();
+        assert_eq!(state.waiting.is_some(), interrupted);
         assert_eq!(case.status().phase.as_deref(), Some(phase));
     }
 }
