@@ -92,7 +92,7 @@ pub fn complete(definition: &Command, arguments: Vec<OsString>) -> Result<Vec<Os
     if !CONFIGURED.contains(&command.get_name()) {
         return Ok(arguments);
     }
-    let settings = match read_configuration(&arguments[at + 1..]) {
+    let settings = match read_configuration(command, &arguments[at + 1..]) {
         Ok(settings) => settings,
         Err(error) if CLIENT_COMMANDS.contains(&command.get_name()) && is_denied(&error) => Vec::new(),
         Err(error) => return Err(error),
@@ -176,13 +176,16 @@ fn command_of<'a>(definition: &'a Command, arguments: &[OsString]) -> Option<(us
     None
 }
 
-fn read_configuration(flags: &[OsString]) -> Result<Vec<Setting>> {
+fn read_configuration(command: &Command, flags: &[OsString]) -> Result<Vec<Setting>> {
+    // After `isopod kubectl`, it names a container.
+    let has_short = command.get_arguments().any(|flag| flag.get_short() == Some('c'));
     let mut words = flags.iter().filter_map(|word| word.to_str());
     let mut named = None;
     while let Some(word) = words.next() {
         match word {
             "--" => break,
-            "--config" | "-c" => named = words.next().map(PathBuf::from),
+            "--config" => named = words.next().map(PathBuf::from),
+            "-c" if has_short => named = words.next().map(PathBuf::from),
             word => named = word.strip_prefix("--config=").map(PathBuf::from).or(named),
         }
     }
@@ -364,5 +367,11 @@ mod tests {
         let line =
             complete_line("purge: true\nforce: true\n", &["isopod", "down", "--data-dir=/nonexistent"]);
         assert_eq!(line.unwrap(), ["isopod", "down", "--data-dir=/nonexistent"]);
+    }
+
+    #[test]
+    fn a_container_named_to_kubectl_is_no_configuration_file() {
+        let line = ["isopod", "kubectl", "logs", "p", "-c", "no-such-file"].map(OsString::from);
+        assert!(complete(&crate::cli::definition(), line.into()).is_ok());
     }
 }
