@@ -71,10 +71,16 @@ impl Choice {
 }
 
 async fn is_ready(client: kube::Client) -> bool {
-    let Ok(request) = http::Request::get("/readyz").body(Body::empty()) else { return false };
-    let answer = tokio::time::timeout(PATIENCE, client.send(request)).await;
-    // A server that refuses the question is working; an expired certificate is not its fault.
-    answer.is_ok_and(|answer| answer.is_ok_and(|response| !response.status().is_server_error()))
+    // Servers of earlier releases call themselves ready without a quorum, so an object that all may read is read too.
+    for path in ["/readyz", "/api/v1/namespaces/kube-public/configmaps/cluster-info"] {
+        let Ok(request) = http::Request::get(path).body(Body::empty()) else { return false };
+        let answer = tokio::time::timeout(PATIENCE, client.send(request)).await;
+        // A server that refuses the question is working; an expired certificate is not its fault.
+        if !answer.is_ok_and(|answer| answer.is_ok_and(|response| !response.status().is_server_error())) {
+            return false;
+        }
+    }
+    true
 }
 
 /// Sends each request to the chosen server.
