@@ -345,17 +345,32 @@ async fn every_identity_is_refused_what_upstream_refuses_it() {
     let lines = answers(&format!("https://{}", cluster.handle.address())).await;
     let (upstream, isopod) = (parse(RECORDED.lines()), parse(lines.iter().map(String::as_str)));
     assert!(upstream.keys().eq(isopod.keys()), "the requests changed: run scripts/record-answers");
-    let mut wrong = Vec::new();
+    let (existing, mut wrong) = (objects_of("node1"), Vec::new());
     for (&(verb, path), allowed) in &isopod {
         let recorded = &upstream[&(verb, path)];
+        let upstream_lets = |verb: &str, path: &str, name: &str| {
+            upstream.get(&(verb, path)).is_some_and(|names| names.contains(name))
+        };
         // Isopod's controllers may patch what they may update.
-        let may_update = |name: &str| {
+        let is_more_on_purpose = |name: &str| {
             matches!(verb, "patch" | "apply")
                 && name.starts_with("sa:")
-                && upstream.get(&("update", path)).is_some_and(|names| names.contains(name))
+                && upstream_lets("update", path, name)
         };
-        let more: Vec<_> = allowed.difference(recorded).filter(|name| !may_update(name)).collect();
-        let fewer: Vec<_> = recorded.difference(allowed).collect();
+        let is_fewer_on_purpose = |name: &str| match (verb, path.rsplit_once('/').unwrap()) {
+            // Upstream finds a new object invalid before it asks whether the user may create it.
+            ("update" | "apply", (all, object))
+                if !existing.iter().any(|(info, _)| all == collection(info, Some(home(info)))) =>
+            {
+                let create = format!("{all}?fieldManager={object}");
+                upstream.contains_key(&("create", create.as_str())) && !upstream_lets("create", &create, name)
+            }
+            // Upstream protects the system's priority classes only from being deleted singly.
+            ("deletecollection", (_, "priorityclasses")) => true,
+            _ => false,
+        };
+        let more: Vec<_> = allowed.difference(recorded).filter(|name| !is_more_on_purpose(name)).collect();
+        let fewer: Vec<_> = recorded.difference(allowed).filter(|name| !is_fewer_on_purpose(name)).collect();
         if !more.is_empty() || !fewer.is_empty() {
             wrong.push(format!("{verb} {path}: only Isopod allows {more:?}, only upstream {fewer:?}"));
         }
