@@ -255,8 +255,8 @@ impl Provisioner {
         let text = format!("External provisioner is provisioning volume for claim {key:?}");
         self.recorder.normal(&reference(&claim), "Provisioning", text);
         self.report_parameters(&claim, &class);
-        let made = format!("{}?size={}", directory_name(&claim), bytes(&claim));
-        let path = match self.directory("PUT", node, &made).await {
+        let size = format!("?size={}", bytes(&claim));
+        let path = match self.directory("PUT", node, &directory_name(&claim), &size).await {
             Ok(path) => path,
             Err(error) => {
                 let why = format!("make its directory on node {node:?}: {}", message(&error));
@@ -309,9 +309,9 @@ impl Provisioner {
     }
 
     /// Calls a node's kubelet to create or delete a directory; returns its path.
-    async fn directory(&self, method: &str, node: &str, name: &str) -> kube::Result<String> {
+    async fn directory(&self, method: &str, node: &str, name: &str, query: &str) -> kube::Result<String> {
         let (node, name) = (client::path::segment(node)?, client::path::segment(name)?);
-        let uri = format!("/api/v1/nodes/{node}/proxy/localVolumes/{name}");
+        let uri = format!("/api/v1/nodes/{node}/proxy/localVolumes/{name}{query}");
         let request = http::Request::builder().method(method).uri(uri).body(Vec::new());
         let answer: Value = self.ctx.client.kube().request(request.map_err(kube::Error::HttpError)?).await?;
         Ok(answer["path"].as_str().unwrap_or_default().to_owned())
@@ -375,7 +375,7 @@ impl Provisioner {
             );
             return Ok(());
         }
-        self.directory("DELETE", node, name).await.map(drop)
+        self.directory("DELETE", node, name, "").await.map(drop)
     }
 }
 
