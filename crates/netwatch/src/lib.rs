@@ -3,6 +3,7 @@
 //! that the network components share.
 
 mod backoff;
+pub mod conntrack;
 mod events;
 mod firewall;
 pub mod netlink;

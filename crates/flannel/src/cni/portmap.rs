@@ -139,7 +139,7 @@ pub fn add(request: &Request) -> Result<Success, Error> {
         if snat && pod.is_ipv4() {
             allow_loopback_sources(&previous);
         }
-        forget_udp_flows(&mappings);
+        forget_udp_flows(&mappings, pod);
     }
     Ok(previous)
 }
@@ -156,15 +156,13 @@ fn allow_loopback_sources(previous: &Success) {
 }
 
 /// Deletes conntrack entries, which would keep existing UDP clients on the port's previous destination.
-fn forget_udp_flows(mappings: &[PortMapping]) {
-    for m in mappings.iter().filter(|m| m.protocol == "udp") {
-        let port = m.host_port.to_string();
-        // The tool is optional: without it such flows end by their timeout.
-        let _ = std::process::Command::new("conntrack")
-            .args(["-D", "-p", "udp", "--dport", &port])
-            .stdout(std::process::Stdio::null())
-            .stderr(std::process::Stdio::null())
-            .status();
+fn forget_udp_flows(mappings: &[PortMapping], pod: IpAddr) {
+    let ports: Vec<_> = mappings.iter().filter(|m| m.protocol == "udp").map(|m| m.host_port).collect();
+    if !ports.is_empty() {
+        // After a failure such flows still end by their timeout.
+        let _ = netwatch::conntrack::forget_udp(pod.is_ipv6(), |flow| {
+            ports.contains(&flow.destination.1) && flow.answered_by.0 != pod
+        });
     }
 }
 
