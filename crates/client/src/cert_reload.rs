@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use kube::config::KubeConfigOptions;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -16,7 +15,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) async fn load(path: &Path) -> Result<kube::Config, ClientError> {
     let wrong = |source| ClientError::Kubeconfig { path: path.display().to_string(), source };
     let kubeconfig = crate::kubeconfig::read(path)?;
-    kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await.map_err(wrong)
+    crate::kubeconfig::config(kubeconfig).await.map_err(wrong)
 }
 
 /// Reconnects when the files have changed.

@@ -52,6 +52,15 @@ pub fn read(path: impl AsRef<Path>) -> Result<Kubeconfig, KubeconfigError> {
     Ok(kubeconfig)
 }
 
+/// How to reach the cluster of the current context. `HTTPS_PROXY` is for image pulls, and does not apply.
+pub async fn config(kubeconfig: Kubeconfig) -> Result<kube::Config, kube::config::KubeconfigError> {
+    let names_proxy =
+        kubeconfig.clusters.iter().any(|named| named.cluster.as_ref().is_some_and(|c| c.proxy_url.is_some()));
+    let mut config = kube::Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await?;
+    config.proxy_url.take_if(|_| !names_proxy);
+    Ok(config)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

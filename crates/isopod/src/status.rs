@@ -4,7 +4,6 @@ use anyhow::{Context, Result, anyhow};
 use k8s_openapi::api::core::v1::{Node, Pod};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use kube::api::ListParams;
-use kube::config::KubeConfigOptions;
 
 use crate::output::print_line;
 use crate::run_dir::{self, Progress, Record};
@@ -20,7 +19,7 @@ async fn config(path: &std::path::Path) -> Result<kube::Config> {
     let kubeconfig = client::kubeconfig::read(path).map_err(|error| {
         anyhow!("{error}. Is the cluster up (isopod up), and are you allowed to read it?")
     })?;
-    Ok(kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?)
+    Ok(client::kubeconfig::config(kubeconfig).await?)
 }
 
 pub fn is_ready(node: &Node) -> bool {

@@ -10,7 +10,6 @@ use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{DeleteParams, ListParams, ObjectMeta, PostParams};
-use kube::config::KubeConfigOptions;
 
 use crate::agent::token::{derived, pinned, split};
 use crate::cluster_info::JOINERS;
@@ -112,7 +111,7 @@ async fn connect(flags: &Flags) -> Result<kube::Client> {
     let kubeconfig = client::kubeconfig::read(path).with_context(|| {
         format!("read {}; run this on a server, or pass its kubeconfig with --kubeconfig", path.display())
     })?;
-    let config = kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
+    let config = client::kubeconfig::config(kubeconfig).await?;
     Ok(kube::Client::try_from(config)?)
 }
 

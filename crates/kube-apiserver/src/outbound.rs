@@ -7,7 +7,6 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Limited};
 use kube::client::Body;
-use kube::config::KubeConfigOptions;
 use serde_json::Value;
 
 /// The timeout of one request.
@@ -76,7 +75,7 @@ impl Service {
     /// The cluster that a kubeconfig file's current context names.
     pub async fn from_kubeconfig(path: &Path) -> anyhow::Result<Service> {
         let config = client::kubeconfig::read(path)?;
-        let config = kube::Config::from_custom_kubeconfig(config, &KubeConfigOptions::default()).await?;
+        let config = client::kubeconfig::config(config).await?;
         Service::new(config)
     }
 

@@ -8,9 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use apimachinery::object::Encoded;
 use client::RawInformer;
-use kube::config::{
-    AuthInfo, Cluster, KubeConfigOptions, Kubeconfig, NamedAuthInfo, NamedCluster, NamedContext,
-};
+use kube::config::{AuthInfo, Cluster, Kubeconfig, NamedAuthInfo, NamedCluster, NamedContext};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -255,8 +253,7 @@ impl Extender {
             current_context: Some("extender".into()),
             ..Kubeconfig::default()
         };
-        let options = KubeConfigOptions::default();
-        let connection = kube::Config::from_custom_kubeconfig(kubeconfig, &options).await.with_context(at)?;
+        let connection = client::kubeconfig::config(kubeconfig).await.with_context(at)?;
         let timeout = match &config.http_timeout {
             Some(text) => apimachinery::duration::parse(text)
                 .with_context(|| format!("{}: httpTimeout {text:?}", at()))?,

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result};
 use client::{Client, Informers, RemoteSource};
-use kube::config::KubeConfigOptions;
 
 use super::certificates::{Certificates, Identity};
 use super::failover::{Choice, Service};
@@ -55,8 +54,7 @@ impl Connection {
                 pki::write_private(&shared.certificates.path(shared.identity, "kubeconfig"), &text)?;
             }
             let kubeconfig = client::kubeconfig::parse(text.as_bytes())?;
-            let config =
-                kube::Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()).await?;
+            let config = client::kubeconfig::config(kubeconfig).await?;
             clients.push((server.clone(), Client::from_config(config, shared.identity.file())?.kube()));
         }
         *shared.service.clients.write() = Arc::new(clients);
