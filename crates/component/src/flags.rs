@@ -119,6 +119,7 @@ impl ServingFlags {
             ..tls::Settings::default()
         };
         let callers = delegated::Settings {
+            trusts_masters: true,
             token_ttl: self.authentication_token_webhook_cache_ttl,
             allowed_ttl: self.authorization_webhook_cache_authorized_ttl,
             denied_ttl: self.authorization_webhook_cache_unauthorized_ttl,

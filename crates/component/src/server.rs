@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::delegated::{Delegated, Unknown, User, certificate_user};
+use crate::delegated::{Chain, Delegated, Unknown, presented};
 use crate::flags::Serving;
 use crate::tls::Tls;
 
@@ -98,12 +98,12 @@ fn is_open(open: &[String], path: &str) -> bool {
 }
 
 impl Server {
-    async fn authorize(&self, request: &Request<Incoming>, certificate: Option<User>) -> Result<(), Answer> {
+    async fn authorize(&self, request: &Request<Incoming>, chain: Chain) -> Result<(), Answer> {
         let path = request.uri().path();
         if is_open(&self.open_paths, path) {
             return Ok(());
         }
-        let user = match self.callers.user(request.headers(), certificate).await {
+        let user = match self.callers.user(request.headers(), &chain).await {
             Ok(user) => user,
             Err(Unknown::Unauthorized) => {
                 return Err(refusal(StatusCode::UNAUTHORIZED, "Unauthorized", "Unauthorized"));
@@ -185,8 +185,8 @@ pub async fn serve(
 ) -> Result<()> {
     let listener = transport::socket::listen(serving.address).and_then(TcpListener::from_std);
     let listener = listener.with_context(|| format!("cannot listen on {}", serving.address))?;
+    let callers = Delegated::new(client, serving.callers, serving.tls.client_ca.clone());
     let mut tls = Tls::new(serving.tls)?;
-    let callers = Delegated::new(client, serving.callers);
     let server = Arc::new(Server { diagnostics, callers, open_paths: serving.open_paths });
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = JoinSet::new();
@@ -210,11 +210,11 @@ pub async fn serve(
             let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_LIMIT, acceptor.accept(stream)).await else {
                 return;
             };
-            let user = certificate_user(stream.get_ref().1);
+            let chain = presented(stream.get_ref().1);
             let service = service_fn(move |request: Request<Incoming>| {
-                let (server, user) = (server.clone(), user.clone());
+                let (server, chain) = (server.clone(), chain.clone());
                 async move {
-                    let answer = match server.authorize(&request, user).await {
+                    let answer = match server.authorize(&request, chain).await {
                         Ok(()) => server.serve(request.uri().path()),
                         Err(refusal) => refusal,
                     };

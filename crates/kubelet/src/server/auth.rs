@@ -1,6 +1,6 @@
 //! Authentication and authorization of the kubelet API.
 
-use component::delegated::{Delegated, Settings, Unknown, User};
+use component::delegated::{Chain, Delegated, Settings, Unknown};
 use component::tls;
 use http::{Request, Response, StatusCode};
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReviewSpec};
@@ -47,7 +47,7 @@ impl Auth {
             (settings.allowed_ttl, settings.denied_ttl) = (allowed_ttl, denied_ttl);
         }
         Auth {
-            callers: Delegated::new(kubelet.client.clone(), settings),
+            callers: Delegated::new(kubelet.client.clone(), settings, kubelet.config.client_ca_file.clone()),
             node: kubelet.config.node_name.clone(),
             allows_all: authorization == Authorization::AlwaysAllow,
         }
@@ -57,9 +57,9 @@ impl Auth {
         &self,
         request: &Request<B>,
         call: &Call,
-        certificate: Option<User>,
+        chain: Chain,
     ) -> Result<(), Response<Body>> {
-        let user = self.callers.user(request.headers(), certificate).await.map_err(|unknown| {
+        let user = self.callers.user(request.headers(), &chain).await.map_err(|unknown| {
             let why = match unknown {
                 Unknown::Unauthorized => "Unauthorized".to_owned(),
                 Unknown::Failed(error) => api_message(&error),

@@ -115,12 +115,12 @@ where
 
 async fn serve_tls(kubelet: Arc<Kubelet>, auth: Arc<auth::Auth>, handshake: tokio_rustls::Accept<TcpStream>) {
     let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_LIMIT, handshake).await else { return };
-    let user = component::delegated::certificate_user(stream.get_ref().1);
-    serve_http(kubelet, stream, Some((auth, user))).await;
+    let chain = component::delegated::presented(stream.get_ref().1);
+    serve_http(kubelet, stream, Some((auth, chain))).await;
 }
 
-/// How a connection's requests are authorized, and the user of its certificate. `None` on the read-only port.
-type Guard = Option<(Arc<auth::Auth>, Option<component::delegated::User>)>;
+/// How a connection's requests are authorized, and its client's certificates. `None` on the read-only port.
+type Guard = Option<(Arc<auth::Auth>, component::delegated::Chain)>;
 
 async fn serve_http(
     kubelet: Arc<Kubelet>,
@@ -148,7 +148,7 @@ async fn answer(kubelet: Arc<Kubelet>, request: Request<Incoming>, guard: Guard)
     let (begun, method, path) = (Instant::now(), request.method().clone(), request.uri().path().to_owned());
     let call = Call::read(&method, &path);
     let (server, route) = match guard {
-        Some((auth, user)) => ("readwrite", auth.check(&request, &call, user).await.map(|()| call.route)),
+        Some((auth, chain)) => ("readwrite", auth.check(&request, &call, chain).await.map(|()| call.route)),
         None => ("readonly", Ok(if call.route.is_public() { call.route } else { Route::NotFound })),
     };
     let response = match route {
