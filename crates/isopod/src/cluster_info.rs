@@ -27,6 +27,9 @@ pub const NODES: &str = "system:nodes";
 
 /// The config map, in `kube-system`, with the flags of the server that its nodes must share.
 pub const SETTINGS: &str = "isopod-cluster";
+/// Its annotation with the cluster's CAs. Agents follow this copy, so that the right to write in `kube-public` does not
+/// control them.
+pub const AUTHORITIES_ANNOTATION: &str = "isopod.io/certificate-authorities";
 const SHARED_FLAGS: [&str; 8] = [
     "cluster-cidr",
     "service-cidr",
@@ -62,7 +65,10 @@ pub async fn publish(
     }
     for (namespace, name, data, role, subjects) in config_maps(flags, flag_values, server, ca)? {
         let data: BTreeMap<String, String> = data.into_iter().collect();
-        let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": namespace}, "data": data});
+        let mut object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": namespace}, "data": data});
+        if name == SETTINGS {
+            object["metadata"]["annotations"] = json!({AUTHORITIES_ANNOTATION: ca});
+        }
         apply(admin.namespaced::<ConfigMap>(namespace), name, object).await?;
         let object = json!({"apiVersion": format!("{RBAC}/v1"), "kind": "Role", "metadata": {"name": role, "namespace": namespace},
             "rules": [{"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [name], "verbs": ["get", "list", "watch"]}]});

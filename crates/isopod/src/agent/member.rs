@@ -16,7 +16,7 @@ use super::connection::Connection;
 use super::failover::Choice;
 use super::token::Token;
 use super::{Cluster, discovery, identify, parse_settings};
-use crate::cluster_info::SETTINGS;
+use crate::cluster_info::{AUTHORITIES_ANNOTATION, SETTINGS};
 use crate::node::Clients;
 
 /// How many servers are remembered after they have left; more than a cluster has.
@@ -100,9 +100,10 @@ impl Member {
                     return Ok(());
                 }
             }
-            let kubeconfig =
-                info.get_typed("kube-public", "cluster-info").and_then(|i| i.data?.remove("kubeconfig"));
-            let authorities = kubeconfig.and_then(|text| discovery::authorities_of(&text).ok());
+            let authorities = announced(
+                settings.get_typed("kube-system", SETTINGS),
+                info.get_typed("kube-public", "cluster-info"),
+            );
             let new_authorities = match authorities {
                 Some(bundle) => certificates::write_authorities(&self.certificates.directory, &bundle)?,
                 None => false,
@@ -164,6 +165,12 @@ impl Member {
     }
 }
 
+/// The cluster's CAs. Only where a server of an earlier release leads are they taken from the public `info`.
+fn announced(settings: Option<ConfigMap>, info: Option<ConfigMap>) -> Option<String> {
+    let own = settings?.metadata.annotations.unwrap_or_default().remove(AUTHORITIES_ANNOTATION);
+    own.or_else(|| discovery::authorities_of(info?.data?.get("kubeconfig")?).ok())
+}
+
 /// URLs of the API servers behind the `kubernetes` Service. The configured server comes first: a load balancer or DNS
 /// name is preferable to any one server's address. `known` ones that are absent come last: they may be the first to return.
 fn servers(slice: &EndpointSlice, first: &str, known: &[String]) -> Vec<String> {
@@ -196,5 +203,17 @@ mod tests {
         assert_eq!(servers(&slice, two, &[]), [two, one]);
         assert_eq!(servers(&slice, two, &["https://down".into(), one.into()]), [two, one, "https://down"]);
         assert_eq!(servers(&slice, "https://api:6443", &[]), ["https://api:6443", one, two]);
+    }
+
+    #[test]
+    fn whoever_writes_the_public_cluster_info_does_not_choose_a_nodes_cas() {
+        let map = |object: serde_json::Value| Some(serde_json::from_value::<ConfigMap>(object).unwrap());
+        let pair = crate::pki::Pair { certificate: "c".into(), key: "k".into() };
+        let kubeconfig = crate::pki::kubeconfig("https://192.0.2.1", "public", "user", &pair);
+        let info = || map(json!({"metadata": {}, "data": {"kubeconfig": kubeconfig}}));
+        let settings = map(json!({"metadata": {"annotations": {AUTHORITIES_ANNOTATION: "own"}}}));
+        assert_eq!(announced(settings, info()).as_deref(), Some("own"));
+        assert_eq!(announced(None, info()), None);
+        assert_eq!(announced(map(json!({"metadata": {}})), info()).as_deref(), Some("public"));
     }
 }
