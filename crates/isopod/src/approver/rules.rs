@@ -11,7 +11,7 @@ use k8s_openapi::api::certificates::v1::CertificateSigningRequestSpec;
 use k8s_openapi::api::core::v1::Node;
 use x509::{AlternativeNames, Request};
 
-use crate::cluster_info::{CLUSTER_DNS, FLANNEL, KUBE_PROXY, NETWORK_POLICY, NODES};
+use crate::cluster_info::{CLUSTER_DNS, FLANNEL, JOINERS, KUBE_PROXY, NETWORK_POLICY, NODES};
 use crate::settings::ServerFlags;
 
 const BOOTSTRAP_USER: &str = "system:bootstrap:";
@@ -43,13 +43,16 @@ pub enum Wanted<'a> {
 
 pub fn wanted<'a>(spec: &CertificateSigningRequestSpec, request: &'a Request) -> Option<Wanted<'a>> {
     let (user, subject) = (spec.username.as_deref().unwrap_or_default(), &request.subject);
-    let by_node = user.starts_with(NODE_USER) && spec.groups.iter().flatten().any(|group| group == NODES);
+    let is_in = |wanted: &str| spec.groups.iter().flatten().any(|group| group == wanted);
+    let by_node = user.starts_with(NODE_USER) && is_in(NODES);
+    // Tokens of other groups may be meant for nodes that an administrator approves.
+    let by_token = user.starts_with(BOOTSTRAP_USER) && is_in(JOINERS);
     let node = subject.common_name().strip_prefix(NODE_USER).filter(|_| subject.organizations().eq([NODES]));
     let component = [KUBE_PROXY, FLANNEL, CLUSTER_DNS, NETWORK_POLICY].contains(&subject.common_name())
         && subject.organizations().next().is_none();
     let nameless = request.names.issued().is_none();
     match spec.signer_name.as_str() {
-        CLIENT_KUBELET if user.starts_with(BOOTSTRAP_USER) && nameless => node.map(Wanted::Join),
+        CLIENT_KUBELET if by_token && nameless => node.map(Wanted::Join),
         KUBELET_SERVING if by_node && user == subject.common_name() => node.map(Wanted::Serving),
         CLIENT if by_node && component && nameless => Some(Wanted::Component),
         _ => None,
@@ -287,6 +290,7 @@ mod tests {
         for (user, signer, users, group, dns, want) in [
             ("system:bootstrap:t", CLIENT_KUBELET, &[NODE][..], Some(NODES), None, Some(Wanted::Join("a"))),
             ("system:bootstrap:t", CLIENT_KUBELET, &[NODE], Some("system:masters"), None, None),
+            ("system:bootstrap:other", CLIENT_KUBELET, &[NODE], Some(NODES), None, None),
             (NODE, CLIENT_KUBELET, &["system:node:b"], Some(NODES), None, None),
             (NODE, KUBELET_SERVING, &[NODE], Some(NODES), Some("a"), Some(Wanted::Serving("a"))),
             (NODE, KUBELET_SERVING, &[NODE, "system:node:b"], Some(NODES), Some("a"), None),
@@ -305,7 +309,7 @@ mod tests {
             let pem = params.serialize_request(&rcgen::KeyPair::generate().unwrap()).unwrap().pem().unwrap();
             let spec = CertificateSigningRequestSpec {
                 username: Some(user.into()),
-                groups: Some(vec![NODES.into()]),
+                groups: Some(vec![if user == "system:bootstrap:t" { JOINERS } else { NODES }.into()]),
                 signer_name: signer.into(),
                 ..Default::default()
             };
