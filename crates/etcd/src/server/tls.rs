@@ -51,6 +51,10 @@ pub fn config(tls: &Tls, access: &Access) -> Result<rustls::ServerConfig> {
         None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_cert_resolver(Arc::new(reloaded));
+    if tls.client_ca.is_some() {
+        // A resumed session is not verified again, and would outlive its certificate's revocation or expiry.
+        config.session_storage = Arc::new(rustls::server::NoServerSessionStorage {});
+    }
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     Ok(config)
 }
@@ -251,6 +255,32 @@ mod tests {
         {
             let found = versions(&(min.to_owned(), max.to_owned())).map_or(0, |versions| versions.len());
             assert_eq!(found, count, "{min} {max}");
+        }
+    }
+
+    #[tokio::test]
+    async fn clients_with_certificates_are_verified_at_every_connection() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        let directory = tempfile::tempdir().unwrap();
+        let (certificate, key) = (directory.path().join("crt"), directory.path().join("key"));
+        let made = rcgen::generate_simple_self_signed(vec!["a".to_owned()]).unwrap();
+        std::fs::write(&certificate, made.cert.pem()).unwrap();
+        std::fs::write(&key, made.signing_key.serialize_pem()).unwrap();
+        let mut client = client_config(&certificate, &key, None).unwrap();
+        client.resumption = rustls::client::Resumption::default();
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(client));
+        let tls = Tls { client_ca: Some(certificate.clone()), certificate, key };
+        let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config(&tls, &Access::default()).unwrap()));
+        for _ in 0..2 {
+            let (near, far) = tokio::io::duplex(1 << 16);
+            let name = ServerName::try_from("a").unwrap();
+            let (mut near, mut far) =
+                tokio::try_join!(connector.connect(name, near), acceptor.accept(far)).unwrap();
+            // Tickets arrive with the first data.
+            far.write_u8(1).await.unwrap();
+            far.flush().await.unwrap();
+            near.read_u8().await.unwrap();
+            assert_eq!(far.get_ref().1.handshake_kind(), Some(rustls::HandshakeKind::Full));
         }
     }
 }
