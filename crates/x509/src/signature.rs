@@ -3,6 +3,7 @@
 use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
 use ring::digest;
 use ring::signature::{self as algorithms, UnparsedPublicKey, VerificationAlgorithm};
+use x509_parser::asn1_rs::Oid;
 use x509_parser::signature_algorithm::RsaSsaPssParams;
 use x509_parser::x509::{AlgorithmIdentifier, SubjectPublicKeyInfo};
 
@@ -40,16 +41,24 @@ pub(crate) enum Strength {
     Legacy,
 }
 
+/// The longest identifier that is read; those of algorithms and curves have up to nine bytes.
+const ID_BYTES_MAX: usize = 16;
+
+/// An identifier's numbers. The time to print them grows with the square of their length, which a stranger chooses.
+fn dotted(id: &Oid<'_>) -> String {
+    if id.as_bytes().len() <= ID_BYTES_MAX { id.to_id_string() } else { String::new() }
+}
+
 impl Algorithm {
     pub fn named(id: &AlgorithmIdentifier<'_>) -> Result<Algorithm, Error> {
-        Ok(match id.algorithm.to_id_string().as_str() {
+        Ok(match dotted(&id.algorithm).as_str() {
             "1.2.840.113549.1.1.5" => Algorithm::Rsa(Hash::Sha1),
             "1.2.840.113549.1.1.11" => Algorithm::Rsa(Hash::Sha256),
             "1.2.840.113549.1.1.12" => Algorithm::Rsa(Hash::Sha384),
             "1.2.840.113549.1.1.13" => Algorithm::Rsa(Hash::Sha512),
             "1.2.840.113549.1.1.10" => {
                 let parameters = id.parameters.as_ref().and_then(|any| RsaSsaPssParams::try_from(any).ok());
-                match parameters.map(|p| p.hash_algorithm_oid().to_id_string()).as_deref() {
+                match parameters.map(|p| dotted(p.hash_algorithm_oid())).as_deref() {
                     Some("2.16.840.1.101.3.4.2.1") => Algorithm::RsaPss(Hash::Sha256),
                     Some("2.16.840.1.101.3.4.2.2") => Algorithm::RsaPss(Hash::Sha384),
                     Some("2.16.840.1.101.3.4.2.3") => Algorithm::RsaPss(Hash::Sha512),
@@ -75,9 +84,8 @@ impl Algorithm {
 
 impl KeyType {
     pub fn of(key: &SubjectPublicKeyInfo<'_>) -> Result<KeyType, Error> {
-        let curve =
-            key.algorithm.parameters.as_ref().and_then(|any| any.as_oid().ok()).map(|id| id.to_id_string());
-        Ok(match (key.algorithm.algorithm.to_id_string().as_str(), curve.as_deref()) {
+        let curve = key.algorithm.parameters.as_ref().and_then(|any| any.as_oid().ok()).map(|id| dotted(&id));
+        Ok(match (dotted(&key.algorithm.algorithm).as_str(), curve.as_deref()) {
             ("1.2.840.113549.1.1.1", _) => KeyType::Rsa,
             ("1.2.840.10045.2.1", Some("1.2.840.10045.3.1.7")) => KeyType::P256,
             ("1.2.840.10045.2.1", Some("1.3.132.0.34")) => KeyType::P384,
@@ -134,4 +142,16 @@ fn p521(key: &[u8], digest: &[u8], signature: &[u8]) -> Result<(), p521::ecdsa::
     number[66 - digest.len()..].copy_from_slice(digest);
     let signature = p521::ecdsa::Signature::from_der(signature)?;
     p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?.verify_prehash(&number, &signature)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn huge_identifiers_are_not_printed() {
+        let id = |bytes: Vec<u8>| dotted(&Oid::new(bytes.into()));
+        assert_eq!(id(vec![0x2b, 101, 112]), "1.3.101.112");
+        assert_eq!(id([vec![0x2b], vec![0xff; 1000], vec![1]].concat()), "");
+    }
 }
