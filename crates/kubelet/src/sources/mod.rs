@@ -11,7 +11,7 @@ use client::Delta;
 use tokio::sync::mpsc;
 
 use crate::kubelet::Kubelet;
-use crate::pods::PodHandle;
+use crate::pods::{PodHandle, Pods};
 
 /// The capacity of the pod update queue. The informer's callback must not block, so it is sized for the largest node.
 const QUEUE: usize = 4096;
@@ -65,16 +65,23 @@ fn mirrored(pod: &Encoded) -> Option<String> {
     Some(hash.to_owned())
 }
 
+/// The static pod behind a mirror. Whoever may create a pod can write the annotation, so the names must agree too.
+fn original(pods: &Pods, mirror: &Encoded) -> Option<Arc<PodHandle>> {
+    let handle = pods.get(&mirrored(mirror)?)?;
+    (handle.is_static && handle.namespace == mirror.namespace() && handle.name == mirror.name())
+        .then_some(handle)
+}
+
 fn present(kubelet: &Arc<Kubelet>, pod: Arc<Encoded>) {
     if let Some(handle) = kubelet.pods.get(pod.uid()) {
         handle.update(pod);
         return;
     }
-    if let Some(uid) = mirrored(&pod) {
+    if mirrored(&pod).is_some() {
         if pod.attributes.deleting {
             kubelet.mirror_lost.send_replace(());
         }
-        if let Some(handle) = kubelet.pods.get(&uid) {
+        if let Some(handle) = original(&kubelet.pods, &pod) {
             handle.set_mirror(Some(pod));
         }
         return;
@@ -93,8 +100,37 @@ fn gone(kubelet: &Arc<Kubelet>, pod: &Arc<Encoded>) {
     if let Some(handle) = kubelet.pods.get(pod.uid()) {
         handle.update(pod.clone());
         handle.set_gone();
-    } else if let Some(handle) = mirrored(pod).and_then(|uid| kubelet.pods.get(&uid)) {
+    } else if let Some(handle) = original(&kubelet.pods, pod) {
         handle.set_mirror(None);
         kubelet.mirror_lost.send_replace(());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn only_a_pod_of_the_same_namespace_and_name_mirrors_a_static_pod() {
+        let encoded = |metadata: Value| {
+            Encoded::new(json!({"metadata": metadata}).to_string().into(), 1, |_| vec![]).unwrap()
+        };
+        let pods = Pods::default();
+        for (uid, is_static) in [("static", true), ("ordinary", false)] {
+            let pod = encoded(json!({"namespace": "system", "name": "p", "uid": uid}));
+            pods.insert(Arc::new(PodHandle::new(Arc::new(pod), is_static)));
+        }
+        for (namespace, name, uid, want) in [
+            ("system", "p", "static", true),
+            ("tenant", "p", "static", false),
+            ("system", "other", "static", false),
+            ("system", "p", "ordinary", false),
+        ] {
+            let annotations = json!({(crate::pod::spec::MIRROR_ANNOTATION): uid});
+            let mirror = encoded(json!({"namespace": namespace, "name": name, "annotations": annotations}));
+            assert_eq!(original(&pods, &mirror).is_some(), want, "{namespace}/{name} {uid}");
+        }
     }
 }
