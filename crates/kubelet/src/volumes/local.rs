@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{LocalVolumeSource, PersistentVolume, Persistent
 use super::ownership::Ownership;
 use super::{disk, is_mount_point, mount_points_below};
 use crate::csi::expansion;
+use crate::csi::volumes::is_claimed_read_only;
 use crate::events::pod_reference;
 use crate::files::blocking;
 use crate::kubelet::Kubelet;
@@ -38,6 +39,11 @@ fn is_used(root: &Path, name: &str) -> Result<bool, String> {
     Ok(points.iter().any(|point| point.ends_with(&of_volume)))
 }
 
+/// A reader must not take the files from their group, or open them to its own.
+pub(super) fn ownership(pod: &Pod, volume: &PersistentVolume) -> Option<Ownership> {
+    Ownership::of(pod).filter(|_| !is_claimed_read_only(pod, volume))
+}
+
 /// Makes a volume available to a pod at `path`.
 pub async fn set_up(
     kubelet: &Kubelet,
@@ -60,7 +66,8 @@ pub async fn set_up(
         if !is_mount_point(&place)? {
             std::fs::create_dir_all(&place).map_err(|e| e.to_string())?;
             let options = super::mount_options(volume);
-            disk::mount_at(&from, &place, source.fs_type.as_deref(), &options, false).await?;
+            let read_only = is_claimed_read_only(pod, volume);
+            disk::mount_at(&from, &place, source.fs_type.as_deref(), &options, read_only).await?;
         }
         from = place;
     } else if !kind.is_dir() {
@@ -71,7 +78,7 @@ pub async fn set_up(
     std::fs::create_dir_all(path).map_err(|e| e.to_string())?;
     let target = path.to_owned();
     blocking(move || disk::bind_existing(&from, &target)).await?;
-    let Some(ownership) = Ownership::of(pod) else { return Ok(()) };
+    let Some(ownership) = ownership(pod, volume) else { return Ok(()) };
     if is_shared {
         let (wanted, has) = (ownership.group, metadata(path).await?.gid());
         if wanted != has {

@@ -29,8 +29,8 @@ use std::time::Instant;
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
-    DownwardAPIVolumeFile, KeyToPath, PersistentVolume, PersistentVolumeClaim, Pod, ProjectedVolumeSource,
-    Volume,
+    DownwardAPIVolumeFile, KeyToPath, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod,
+    ProjectedVolumeSource, Volume,
 };
 
 use crate::csi::{expansion, volumes as csi};
@@ -516,6 +516,9 @@ impl Setup<'_> {
             return Err(format!("PVC {namespace}/{name} is not bound"));
         };
         let volume: PersistentVolume = self.kubelet.client.all().get(&volume).await.map_err(api_error)?;
+        if is_being_released(&claim) {
+            return Err(format!("error processing PVC {namespace}/{name}: PVC is being deleted"));
+        }
         check_binding(&claim, &volume)?;
         let mode = volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref());
         check_mode(self.pod, &source.name, mode == Some("Block"))?;
@@ -527,7 +530,7 @@ impl Setup<'_> {
         let (namespace, name) =
             (spec::namespace(self.pod), claim.metadata.name.as_deref().unwrap_or_default());
         self.groups.extend(annotation(&volume, GID_ANNOTATION).and_then(|gid| gid.parse::<u32>().ok()));
-        let spec = volume.spec.clone().unwrap_or_default();
+        let spec = spec_as_claimed(self.pod, &volume);
         if spec.access_modes.as_deref() == Some(&["ReadWriteOncePod".to_owned()]) && self.is_in_use(name) {
             // The scheduler sees to this, but not for pods that name their node themselves.
             return Err(
@@ -595,7 +598,8 @@ impl Setup<'_> {
             if let Err(error) = local::expand(self.kubelet, self.pod, claim, &volume, source).await {
                 self.report_failed_expansion(&volume, &error);
             }
-            return Ok(Mounted::new(path, false).measured(Measure::FileSystem));
+            let relabel = !csi::is_claimed_read_only(self.pod, &volume);
+            return Ok(Mounted { relabel, ..Mounted::new(path, false) }.measured(Measure::FileSystem));
         }
         Err("this kind of persistent volume is not supported by this kubelet".into())
     }
@@ -609,6 +613,23 @@ fn refuse_git_repo(volume: &Volume) -> Result<(), String> {
         }
         None => Ok(()),
     }
+}
+
+/// A volume's spec as the pod uses it. Nodes may share an iSCSI disk through read-only claims, and a writable mount on one
+/// of them would corrupt it.
+fn spec_as_claimed(pod: &Pod, volume: &PersistentVolume) -> PersistentVolumeSpec {
+    let mut spec = volume.spec.clone().unwrap_or_default();
+    if let Some(source) = spec.iscsi.as_mut().filter(|_| csi::is_claimed_read_only(pod, volume)) {
+        source.read_only = Some(true);
+    }
+    spec
+}
+
+/// Whether a claim is deleted and no longer waits for its pods, so that its volume may be deleted under a new one.
+fn is_being_released(claim: &PersistentVolumeClaim) -> bool {
+    let mut finalizers = claim.metadata.finalizers.iter().flatten();
+    claim.metadata.deletion_timestamp.is_some()
+        && !finalizers.any(|name| name == "kubernetes.io/pvc-protection")
 }
 
 /// Anybody may name a volume in a claim; the volume's own reference says whose it is.
@@ -765,6 +786,34 @@ mod tests {
         {
             let volume = serde_json::from_value(json!({"spec": {"claimRef": reference}})).unwrap();
             assert_eq!(check_binding(&claim, &volume).is_ok(), fits, "{reference}");
+        }
+    }
+
+    #[test]
+    fn disks_of_read_only_claims_are_not_written_to() {
+        let iscsi = json!({"targetPortal": "p", "iqn": "i", "lun": 0});
+        let volume = json!({"spec": {"claimRef": {"name": "data"}, "iscsi": iscsi}});
+        let volume: PersistentVolume = serde_json::from_value(volume).unwrap();
+        for read_only in [true, false] {
+            let source =
+                json!({"name": "v", "persistentVolumeClaim": {"claimName": "data", "readOnly": read_only}});
+            let pod =
+                json!({"spec": {"containers": [], "securityContext": {"fsGroup": 7}, "volumes": [source]}});
+            let pod: Pod = serde_json::from_value(pod).unwrap();
+            assert_eq!(spec_as_claimed(&pod, &volume).iscsi.unwrap().read_only == Some(true), read_only);
+            assert_eq!(local::ownership(&pod, &volume).is_none(), read_only);
+        }
+    }
+
+    #[test]
+    fn a_deleted_claim_is_usable_only_while_it_is_protected() {
+        for (deleted, finalizer, want) in [
+            (None, "example.org/hold", false),
+            (Some("2026-01-01T00:00:00Z"), "kubernetes.io/pvc-protection", false),
+            (Some("2026-01-01T00:00:00Z"), "example.org/hold", true),
+        ] {
+            let claim = json!({"metadata": {"deletionTimestamp": deleted, "finalizers": [finalizer]}});
+            assert_eq!(is_being_released(&serde_json::from_value(claim).unwrap()), want, "{finalizer}");
         }
     }
 }
