@@ -9,7 +9,7 @@ use crate::check::{self, Report};
 use crate::equality;
 use crate::path::Path;
 use crate::strategy::Errors;
-use crate::value::{Read, Write};
+use crate::value::{Read, Write, same_quantity};
 
 const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
@@ -445,6 +445,38 @@ fn ephemeral_containers(new: &Value, old: &Value) -> Errors {
     errors
 }
 
+/// The kinds, of requests and limits, in which a container or a pod's spec has lost an entry.
+fn removed_resources(now: &Value, before: &Value) -> Vec<&'static str> {
+    let has_lost = |kind: &&str| {
+        let after = now.at("resources").at(kind);
+        before.at("resources").entries(kind).any(|(name, _)| after.get_or_null(name).is_null())
+    };
+    ["requests", "limits"].into_iter().filter(has_lost).collect()
+}
+
+/// Pod-level limits bound all containers, so a resize must not lift them.
+fn resize_pod_level(errors: &mut Errors, now: &Value, before: &Value, path: &Path<'_>) {
+    let (resources, removed) = (path.child("resources"), removed_resources(now, before));
+    if !removed.is_empty() && !now.has("resources") {
+        errors.forbidden(&resources, "pod-level resources cannot be removed");
+        return;
+    }
+    for kind in removed {
+        errors.forbidden(&resources.child(kind), format!("pod-level resource {kind} cannot be removed"));
+    }
+    let changes_others = |kind: &&str| {
+        let (now, before) = (now.at("resources"), before.at("resources"));
+        let mut names = now.entries(kind).chain(before.entries(kind)).map(|(name, _)| name.as_str());
+        names.any(|name| {
+            !matches!(name, "cpu" | "memory")
+                && !same_quantity(now.at(kind).get_or_null(name), before.at(kind).get_or_null(name))
+        })
+    };
+    if ["requests", "limits"].iter().any(changes_others) {
+        errors.forbidden(path, "only cpu and memory resources are mutable at pod-level");
+    }
+}
+
 fn resize(new: &Value, old: &Value) -> Errors {
     let mut errors = metadata_and_spec(new);
     let path = Path::new("spec");
@@ -486,18 +518,14 @@ fn resize(new: &Value, old: &Value) -> Errors {
             let holder = path.child(list);
             let item = holder.index(i);
             let path = item.child("resources");
-            for kind in ["requests", "limits"] {
-                let after = now.at("resources").at(kind);
-                let gone =
-                    before.at("resources").entries(kind).any(|(name, _)| after.get_or_null(name).is_null());
-                if gone {
-                    errors.forbidden(&path.child(kind), format!("resource {kind} cannot be removed"));
-                }
+            for kind in removed_resources(now, before) {
+                errors.forbidden(&path.child(kind), format!("resource {kind} cannot be removed"));
             }
         }
     }
     let mut munged = new.at("spec").clone();
     let before = old.at("spec");
+    resize_pod_level(&mut errors, &munged, before, &path);
     munged.copy_from(before, "resources");
     for list in ["containers", "initContainers"] {
         for (i, (container, was)) in munged.list_mut(list).zip(before.list(list)).enumerate() {
@@ -506,7 +534,6 @@ fn resize(new: &Value, old: &Value) -> Errors {
                     container.copy_from(was, &format!("resources.{kind}.{name}"));
                 }
             }
-            container.copy_from(was, "resources.claims");
             if equality::same(container, was) {
                 continue;
             }
