@@ -47,7 +47,7 @@ impl Check {
             resource: request.resource.to_owned(),
             subresource: request.subresource.to_owned(),
             namespace: request.namespace.to_owned(),
-            name: super::name(request).to_owned(),
+            name: request.name.to_owned(),
             ..RequestInfo::default()
         };
         Check { chain: chain.clone(), user: request.user.clone(), step: Step::Resource(info) }

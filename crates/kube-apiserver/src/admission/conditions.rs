@@ -133,7 +133,7 @@ impl RequestVariables {
             "requestKind": kind(request.version),
             "requestResource": resource(request.version),
             "requestSubResource": request.subresource,
-            "name": super::name(request),
+            "name": request.name,
             "namespace": request.namespace,
             "operation": matching::operation_name(request.operation),
             "userInfo": user_json(request.user),

@@ -109,6 +109,13 @@ fn selects(
     Ok(presented.filter(|_| selected))
 }
 
+/// Reviews are for webhooks only: a broad policy would stop other components from checking their callers.
+fn is_exempt(request: &AdmissionRequest<'_>) -> bool {
+    matching::is_exempt(request)
+        || matches!(request.group, "authentication.k8s.io" | "authorization.k8s.io")
+            && request.resource.ends_with("reviews")
+}
+
 fn own(request: &AdmissionRequest<'_>) -> Presented {
     Presented {
         group: request.group.to_owned(),
@@ -266,7 +273,7 @@ impl Policies {
     }
 
     pub fn validate(&self, context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-        if matching::is_exempt(request) {
+        if is_exempt(request) {
             return Ok(());
         }
         let policies = self.validating.load(context);
@@ -356,7 +363,7 @@ impl Policies {
         request: &mut AdmissionRequest<'_>,
         second: bool,
     ) -> Result<bool, Status> {
-        if matching::is_exempt(request) || !request.object.is_object() {
+        if is_exempt(request) || !request.object.is_object() {
             return Ok(false);
         }
         let policies = self.mutating.load(context);

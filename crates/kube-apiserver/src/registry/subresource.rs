@@ -120,7 +120,14 @@ pub async fn serve_unstored(
             let policy = registry.policy()?;
             let mut owned = object.clone();
             let user = call.user.clone();
-            super::ownership::created(&call.write(registry, entry, &user, "")?.owner(), &mut owned);
+            let mut write = call.write(registry, entry, &user, "")?;
+            super::ownership::created(&write.owner(), &mut owned);
+            let (namespace, name) = (call.info.namespace.clone(), meta::text(&object, "name").to_owned());
+            let admission =
+                connect(&mut write, Operation::Create, &namespace, &name, &entry.kind, &mut object);
+            let admitted = Box::pin(admission).await;
+            call.absorb(&mut write);
+            admitted?;
             let mut answer =
                 policy.reviews.review(&call.user, &entry.resource, &call.info.namespace, object).await?;
             // The answer about a user's rules is of its own.
@@ -348,7 +355,7 @@ pub(super) fn set_condition(pod: &mut Value, mut condition: Value) {
     }
 }
 
-/// Admission of a subresource whose object is not the resource's own.
+/// Admission of an object that is not stored.
 pub(super) async fn connect(
     write: &mut Write<'_>,
     operation: Operation,

@@ -655,3 +655,88 @@ async fn policies_for_the_scale_subresource_get_a_scale() {
     assert_eq!(scale(8).await.accepted()["spec"]["replicas"], 4);
     scale(10).await.refused(422, "denied request");
 }
+
+const REGISTRATION: &str = "/apis/admissionregistration.k8s.io/v1";
+
+fn creations_of(group: &str, resource: &str) -> Value {
+    json!([{"operations": ["CREATE"], "apiGroups": [group], "apiVersions": ["*"], "resources": [resource]}])
+}
+
+/// Registers a webhook whose every call fails: its Service does not exist.
+async fn failing_webhook(admin: &User, kind: &str, rules: Value, conditions: Value) {
+    let hook = json!({"name": "guard.example.org", "rules": rules, "matchConditions": conditions,
+        "clientConfig": {"service": {"namespace": "default", "name": "absent"}},
+        "sideEffects": "None", "admissionReviewVersions": ["v1"]});
+    let configuration = json!({"metadata": {"generateName": "guard-"}, "webhooks": [hook]});
+    admin.post(&format!("{REGISTRATION}/{kind}webhookconfigurations"), configuration).await.accepted();
+}
+
+#[tokio::test]
+async fn bindings_are_admitted_as_the_resource_that_was_requested() {
+    let server = Server::start(&[]).await;
+    let (admin, path) = (server.admin(), format!("{NAMESPACE}/bindings"));
+    let binding = |name: &str| json!({"metadata": {"name": name}, "target": {"name": "node1"}});
+    for name in ["a", "b"] {
+        let pod = json!({"metadata": {"name": name}, "spec": {"containers": [container(json!({}))]}});
+        admin.post(PODS, pod).await.accepted();
+    }
+    admin.post(&path, binding("a")).await.accepted();
+    let bound = admin.patch(&format!("{PODS}/a"), json!({})).await.accepted();
+    assert_eq!(bound["spec"]["nodeName"], "node1");
+    failing_webhook(&admin, "validating", creations_of("", "bindings"), json!([])).await;
+    admin.post(&path, binding("b")).await.refused(500, "guard.example.org");
+    admin.post(&format!("{PODS}/b/binding"), binding("b")).await.accepted();
+}
+
+#[tokio::test]
+async fn reviews_are_subject_to_webhooks_but_not_to_policies() {
+    const PATH: &str = "/apis/authentication.k8s.io/v1/tokenreviews";
+    let server = Server::start(&[]).await;
+    let (admin, review) = (server.admin(), json!({"spec": {"token": "alice-token"}}));
+    let rules = creations_of("authentication.k8s.io", "tokenreviews");
+    let policy = json!({"metadata": {"name": "p"},
+        "spec": {"matchConstraints": {"resourceRules": rules}, "validations": [{"expression": "false"}]}});
+    admin.post(&format!("{REGISTRATION}/validatingadmissionpolicies"), policy).await.accepted();
+    let binding =
+        json!({"metadata": {"name": "b"}, "spec": {"policyName": "p", "validationActions": ["Deny"]}});
+    admin.post(&format!("{REGISTRATION}/validatingadmissionpolicybindings"), binding).await.accepted();
+    assert_eq!(admin.post(PATH, review.clone()).await.accepted()["status"]["authenticated"], true);
+    failing_webhook(&admin, "validating", rules, json!([])).await;
+    admin.post(PATH, review).await.refused(500, "guard.example.org");
+}
+
+#[tokio::test]
+async fn a_prefix_for_generated_names_does_not_pass_for_a_name_in_conditions() {
+    let server = Server::start(&[]).await;
+    let (admin, path) = (server.admin(), format!("{NAMESPACE}/configmaps"));
+    let conditions = json!([{"name": "others", "expression": "request.name != 'exempt'"}]);
+    failing_webhook(&admin, "mutating", creations_of("", "configmaps"), conditions).await;
+    admin.post(&path, json!({"metadata": {"name": "exempt"}})).await.accepted();
+    admin
+        .post(&path, json!({"metadata": {"generateName": "exempt"}}))
+        .await
+        .refused(500, "guard.example.org");
+}
+
+#[tokio::test]
+async fn a_resize_neither_lifts_pod_level_limits_nor_hands_out_devices() {
+    let server = Server::start(&[]).await;
+    let (admin, path) = (server.admin(), format!("{PODS}/p/resize"));
+    let resources =
+        json!({"requests": {"cpu": "1", "memory": "1Gi"}, "limits": {"cpu": "2", "memory": "2Gi"}});
+    let own = json!({"requests": {"cpu": "1"}});
+    let pod = json!({"metadata": {"name": "p"}, "spec": {"resources": resources,
+        "containers": [container(json!({"resources": own}))],
+        "resourceClaims": [{"name": "gpu", "resourceClaimName": "gpu"}]}});
+    admin.post(PODS, pod).await.accepted();
+    let with_device = json!({"resources": {"requests": {"cpu": "1"}, "claims": [{"name": "gpu"}]}});
+    for (spec, why) in [
+        (json!({"resources": null}), "pod-level resources cannot be removed"),
+        (json!({"resources": {"limits": {"memory": null}}}), "pod-level resource limits cannot be removed"),
+        (json!({"resources": {"limits": {"hugepages-2Mi": "2Mi"}}}), "mutable at pod-level"),
+        (json!({"containers": [container(with_device)]}), "only cpu and memory resources are mutable"),
+    ] {
+        admin.patch(&path, json!({"spec": spec})).await.refused(422, why);
+    }
+    admin.patch(&path, json!({"spec": {"resources": {"limits": {"cpu": "3"}}}})).await.accepted();
+}
