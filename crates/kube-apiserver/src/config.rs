@@ -28,6 +28,8 @@ pub struct Config {
     pub named_certificates: Vec<NamedCertificate>,
     /// The probability that a request triggers an HTTP/2 GOAWAY.
     pub goaway_chance: f64,
+    /// The most requests that one HTTP/2 connection may have open.
+    pub http2_streams_max: u32,
     pub browsers: Browsers,
     pub tls_min_version: tls::Version,
     /// TLS 1.2 cipher suites by their Go names; empty for all secure ones.
@@ -66,6 +68,7 @@ impl Config {
             tls_key,
             named_certificates: Vec::new(),
             goaway_chance: 0.0,
+            http2_streams_max: 250,
             browsers: Browsers::default(),
             tls_min_version: tls::Version::default(),
             tls_cipher_suites: Vec::new(),

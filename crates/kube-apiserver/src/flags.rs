@@ -25,7 +25,7 @@ pub use admission::AdmissionFlags;
 pub use audit::{AuditFlags, AuditWebhookFlags};
 pub use authentication::AuthenticationFlags;
 pub use authorization::AuthorizationFlags;
-pub use connections::ConnectionFlags;
+pub use connections::{ConnectionFlags, Http2Streams};
 
 /// Flags of `kube-apiserver`.
 #[derive(Clone, Debug, clap::Args)]
@@ -158,6 +158,8 @@ pub struct Flags {
     pub event_ttl: Duration,
     #[command(flatten)]
     pub connections: ConnectionFlags,
+    #[command(flatten)]
+    pub http2_streams: Http2Streams,
     #[command(flatten)]
     pub encryption: EncryptionFlags,
     #[command(flatten)]

@@ -51,6 +51,8 @@ pub struct Server {
     pub browsers: Browsers,
     /// The probability that a request triggers an HTTP/2 GOAWAY.
     pub goaway_chance: f64,
+    /// The most requests that one HTTP/2 connection may have open.
+    pub http2_streams_max: u32,
     /// Handlers that the embedding program added, by path.
     pub extensions: RwLock<BTreeMap<&'static str, Arc<Extension>>>,
     /// Paths to which only the user of a static token may post, and that user.
@@ -86,6 +88,7 @@ impl Server {
             flags: config.flags.clone(),
             browsers: config.browsers.clone(),
             goaway_chance: config.goaway_chance,
+            http2_streams_max: config.http2_streams_max,
             extensions: RwLock::default(),
             reserved: RwLock::default(),
         })

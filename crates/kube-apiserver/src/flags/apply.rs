@@ -121,6 +121,7 @@ impl Flags {
         for (_, set) in SETTINGS {
             set(self, config)?;
         }
+        config.http2_streams_max = self.http2_streams.0.unwrap_or(config.http2_streams_max);
         config.encryption = self.encryption.config()?;
         config.audit = self.audit.config()?;
         self.admission.apply(&mut config.security)?;
@@ -204,6 +205,7 @@ impl Flags {
                 );
             }
         }
+        config.http2_streams_max = flags.http2_streams.0.unwrap_or(config.http2_streams_max);
         if has(belongs::<EncryptionFlags>) {
             config.encryption = flags.encryption.config()?;
         }

@@ -25,6 +25,40 @@ pub struct ConnectionFlags {
     pub goaway_chance: f64,
 }
 
+/// The value of `--http2-max-streams-per-connection`, unless it is 0. All components declare the flag together, but the
+/// others serve no HTTP/2.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Http2Streams(pub Option<u32>);
+
+impl clap::FromArgMatches for Http2Streams {
+    fn from_arg_matches(matches: &clap::ArgMatches) -> Result<Self, clap::Error> {
+        const FLAG: &str = "http2-max-streams-per-connection";
+        let given = matches.try_get_many::<String>(FLAG).ok().flatten();
+        let Some(mut given) = given else { return Ok(Http2Streams(None)) };
+        let text = given.next_back().map_or("", String::as_str);
+        let streams: u32 = text.parse().map_err(|why| {
+            let message = format!("invalid value '{text}' for '--{FLAG}': {why}");
+            clap::Error::raw(clap::error::ErrorKind::ValueValidation, message)
+        })?;
+        Ok(Http2Streams((streams > 0).then_some(streams)))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &clap::ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl clap::Args for Http2Streams {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        command
+    }
+}
+
 impl ConnectionFlags {
     pub(super) fn goaway_chance(&self) -> anyhow::Result<f64> {
         let chance = self.goaway_chance;

@@ -33,7 +33,6 @@ use crate::server::Server;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECTIONS_MAX: usize = 20_000;
-const H2_STREAMS_MAX: u32 = 250;
 const H2_STREAM_WINDOW: u32 = 256 << 10;
 const H2_CONNECTION_WINDOW: u32 = 1 << 20;
 const H2_SEND_BUFFER: usize = 128 << 10;
@@ -150,6 +149,7 @@ async fn requests(
     // Cancelled at shutdown, or earlier to make the client reconnect.
     let leaving = shutdown.child_token();
     let (goaway, chance) = (leaving.clone(), server.goaway_chance);
+    let streams_max = server.http2_streams_max;
     let service = service_fn(move |request: Request<Incoming>| {
         if is_http2 && chance > 0.0 && rand::random::<f64>() < chance {
             goaway.cancel();
@@ -178,7 +178,8 @@ async fn requests(
     let ended = if is_http2 {
         let begun = Begun::default();
         gathered(Gather::new(stream), |stream| async move {
-            let connection = Box::pin(http2(begun.clone()).serve_connection(TokioIo::new(stream), service));
+            let connection =
+                Box::pin(http2(begun.clone(), streams_max).serve_connection(TokioIo::new(stream), service));
             let mut serving = WithCalls::new(connection, begun);
             tokio::select! {
                 ended = &mut serving => ended,
@@ -229,11 +230,11 @@ fn takes_long(method: &Method, uri: &Uri) -> bool {
     !matches!((namespaced, parts.count()), (_, 2) | (true, 4))
 }
 
-fn http2(begun: Begun) -> http2::Builder<Begun> {
+fn http2(begun: Begun, streams_max: u32) -> http2::Builder<Begun> {
     let mut builder = http2::Builder::new(begun);
     builder
         .timer(TokioTimer::new())
-        .max_concurrent_streams(H2_STREAMS_MAX)
+        .max_concurrent_streams(streams_max)
         .initial_stream_window_size(H2_STREAM_WINDOW)
         .initial_connection_window_size(H2_CONNECTION_WINDOW)
         .max_send_buf_size(H2_SEND_BUFFER);

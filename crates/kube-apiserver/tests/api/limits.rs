@@ -110,3 +110,19 @@ async fn http2_floods_end_their_own_connection() {
         cluster.client.apiserver_version().await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn the_limit_of_http2_streams_follows_its_flag() {
+    use clap::Args as _;
+    use kube_apiserver::Flags;
+
+    let data = tempfile::tempdir().unwrap();
+    let store = std::sync::Arc::new(crate::common::engine(&data));
+    for (value, want) in [("7", Some(7)), ("0", Some(250)), ("-1", None), ("many", None)] {
+        let line = ["kube-apiserver".to_owned(), format!("--http2-max-streams-per-connection={value}")];
+        let matches = Flags::augment_args(clap::Command::new("kube-apiserver")).get_matches_from(line);
+        let mut config = kube_apiserver::Config::new(store.clone(), vec![], vec![]);
+        let applied = Flags::apply_given(&matches, &mut config);
+        assert_eq!(applied.ok().map(|()| config.http2_streams_max), want, "{value}");
+    }
+}
