@@ -201,7 +201,7 @@ fn make_optional(serving: &mut Option<component::flags::Serving>) {
 
 /// Fails if a component would reject its flags.
 pub fn check(flags: &ServerFlags) -> Result<()> {
-    flags.control_plane.kube_apiserver_matches()?;
+    kube_apiserver::Flags::from_arg_matches(&flags.control_plane.kube_apiserver_matches()?)?.check_given()?;
     flags.control_plane.kube_controller_manager(vec![], vec![])?;
     flags.control_plane.kube_scheduler(vec![])?;
     check_node(flags)
@@ -267,5 +267,24 @@ mod tests {
         assert_eq!(kubelet("kubeconfig=x"), "--kubelet-arg kubeconfig: this flag is managed by isopod");
         assert_eq!(kubelet("no-such=1"), "--kubelet-arg: unexpected argument '--no-such' found");
         assert!(kubelet("max-pods=many").starts_with("--kubelet-arg: invalid value 'many' for '--max-pods"));
+    }
+
+    #[test]
+    fn security_settings_that_cannot_be_honoured_are_refused_before_the_start() {
+        for (argument, want) in [
+            ("--kube-apiserver-arg=enable-admission-plugins=PodSecurityPolicy", "PodSecurityPolicy"),
+            ("--kube-apiserver-arg=allow-privileged=false", "allow-privileged"),
+            ("--kube-controller-manager-arg=enable-garbage-collector=false", "enable-garbage-collector"),
+            (
+                "--kube-controller-manager-arg=feature-gates=RotateKubeletServerCertificate=false",
+                "RotateKubelet",
+            ),
+            ("--kube-scheduler-arg=tls-sni-cert-key=a,b", "tls-sni-cert-key"),
+        ] {
+            let matches =
+                ServerFlags::augment_args(Command::new("isopod")).get_matches_from(["isopod", argument]);
+            let error = check(&ServerFlags::from_arg_matches(&matches).unwrap()).unwrap_err().to_string();
+            assert!(error.contains(want), "{error}");
+        }
     }
 }
