@@ -63,8 +63,6 @@ pub struct Settings {
     pub token_ttl: Duration,
     pub allowed_ttl: Duration,
     pub denied_ttl: Duration,
-    /// Whether members of `system:masters` are allowed without asking the API server, which knows what is revoked.
-    pub trusts_masters: bool,
 }
 
 impl Default for Settings {
@@ -76,7 +74,6 @@ impl Default for Settings {
             token_ttl: Duration::from_secs(10),
             allowed_ttl: Duration::from_secs(10),
             denied_ttl: Duration::from_secs(10),
-            trusts_masters: true,
         }
     }
 }
