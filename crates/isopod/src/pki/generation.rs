@@ -121,10 +121,13 @@ pub fn adopt(directory: &Path, files: &BTreeMap<String, String>) -> Result<()> {
         files.get(name).with_context(|| format!("the other server did not send {name}"))?;
     }
     let mut changes: Changes = files.iter().map(|(name, text)| (name.clone(), Some(text.clone()))).collect();
-    let published = Generation::among(&changes).unwrap_or_default().files;
+    make_directory(directory)?;
+    let directory = Locked::open(directory)?;
+    // A cluster that was restored may lack files that this server had from it. A damaged list must not prevent the join.
+    let mut published = directory.read_json::<Generation>(FILE).ok().flatten().unwrap_or_default().files;
+    published.extend(Generation::among(&changes).unwrap_or_default().files);
     for name in OPTIONAL.into_iter().chain([FILE]).map(str::to_owned).chain(published.into_keys()) {
         changes.entry(name).or_insert(None);
     }
-    make_directory(directory)?;
-    Locked::open(directory)?.commit(&changes)
+    directory.commit(&changes)
 }

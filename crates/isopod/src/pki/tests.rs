@@ -169,3 +169,17 @@ fn a_ca_that_is_not_valid_now_is_renewed_with_its_key() {
         assert!(certificate::is_signed_by(&serving(&directory).certificate, &old));
     }
 }
+
+#[test]
+fn a_server_that_joins_again_keeps_no_shared_file_that_the_cluster_lacks() {
+    let (_data_dir, directory) = directory();
+    let restored = shared(&directory).unwrap();
+    let locked = Locked::open(&directory).unwrap();
+    let later: Changes = [("later.json".to_owned(), Some("{}".to_owned()))].into();
+    let (_, all) = generation::Generation::read(&locked).unwrap().next(&locked, later, Vec::new()).unwrap();
+    locked.commit(&all).unwrap();
+    drop(locked);
+    assert!(directory.join("later.json").exists());
+    adopt(&directory, &restored).unwrap();
+    assert!(!directory.join("later.json").exists());
+}
