@@ -2,6 +2,7 @@
 //! membership.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
@@ -196,9 +197,13 @@ fn keep(flags: &ServerFlags, server: &str, token: &ServerToken, joined: &Joined)
     settings.insert(life::JOINED.into(), server.to_owned());
     let path = directory.join("encryption.yaml");
     let has_own_file = flags.encryption.encryption_provider_config.as_ref().is_some_and(|own| *own != path);
-    if let Some(encryption) = joined.encryption.as_ref().filter(|_| !has_own_file) {
-        pki::make_directory(&directory)?;
-        pki::write_private(&path, encryption)?;
+    let encryption = joined.encryption.as_ref().filter(|_| !has_own_file);
+    if let Some(encryption) = encryption {
+        // The marker names no file that is missing. An old one is replaced once it has been copied.
+        if !path.exists() {
+            pki::make_directory(&directory)?;
+            pki::write_private(&path, encryption)?;
+        }
         settings.insert("encryption-provider-config".into(), path.to_string_lossy().into_owned());
     }
     let own = peer_url(flags.node_ip()?);
@@ -209,18 +214,49 @@ fn keep(flags: &ServerFlags, server: &str, token: &ServerToken, joined: &Joined)
         marker.peers = others.collect();
         marker.version = Some(super::about::version());
     })?;
-    if std::fs::read_to_string(directory.join("ca.crt"))
-        .is_ok_and(|own| own != authority(joined.files.get("ca.crt")))
-    {
-        // The old store is of no use without its keys.
-        let aside = aside.join("pki");
-        pki::make_directory(&aside)?;
-        for file in std::fs::read_dir(&directory)?.flatten().filter(|entry| entry.path().is_file()) {
-            std::fs::copy(file.path(), aside.join(file.file_name()))
-                .with_context(|| format!("keep a copy of {}", file.path().display()))?;
-        }
+    copy_keys(&directory, &aside, &authority(joined.files.get("ca.crt")))?;
+    if let Some(encryption) = encryption {
+        pki::write_private(&path, encryption)?;
     }
     pki::adopt(&directory, &joined.files)?;
     token.write(&flags.data_dir, &authority(joined.files.get("ca.crt")))?;
     if joined.initial.is_empty() { life::settled(&flags.data_dir) } else { Ok(()) }
+}
+
+/// Copies the keys to `aside` if the old store is there, whose secrets they decrypt, or if the CA is about to change.
+fn copy_keys(directory: &Path, aside: &Path, new_ca: &str) -> Result<()> {
+    if !std::fs::read_to_string(directory.join("ca.crt")).is_ok_and(|own| own != new_ca || aside.exists()) {
+        return Ok(());
+    }
+    let aside = aside.join("pki");
+    pki::make_directory(&aside)?;
+    for file in std::fs::read_dir(directory)?.flatten().filter(|entry| entry.path().is_file()) {
+        std::fs::copy(file.path(), aside.join(file.file_name()))
+            .with_context(|| format!("keep a copy of {}", file.path().display()))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_that_is_moved_aside_keeps_its_keys() {
+        for (has_store, new_ca, copied) in
+            [(true, "same", true), (false, "other", true), (false, "same", false)]
+        {
+            let data_dir = tempfile::tempdir().unwrap();
+            let [directory, aside] = ["pki", "aside"].map(|name| data_dir.path().join(name));
+            pki::make_directory(&directory).unwrap();
+            for name in ["ca.crt", "secrets-encryption.json"] {
+                std::fs::write(directory.join(name), "same").unwrap();
+            }
+            if has_store {
+                pki::make_directory(&aside.join(life::STORE)).unwrap();
+            }
+            copy_keys(&directory, &aside, new_ca).unwrap();
+            assert_eq!(aside.join("pki/secrets-encryption.json").exists(), copied, "{has_store} {new_ca}");
+        }
+    }
 }
