@@ -268,7 +268,7 @@ pub fn file(data_dir: &Path) -> PathBuf {
 }
 
 /// Maintains the server's own non-expiring token and its file. A token deleted from the cluster counts as revoked and
-/// is replaced with a new one. The first is that of the `chosen` server token.
+/// is replaced with a new one. With the first, that of the `chosen` server token is created.
 pub async fn keep_own(client: &kube::Client, data_dir: &Path, ca: &str, chosen: Option<&str>) -> Result<()> {
     let path = file(data_dir);
     let stored = pki::files::read(&path)?.unwrap_or_default();
@@ -283,24 +283,22 @@ pub async fn keep_own(client: &kube::Client, data_dir: &Path, ca: &str, chosen: 
             return Ok(());
         }
     }
-    let (id, secret) = match chosen.filter(|_| stored.is_empty()) {
-        Some(chosen) => create_chosen(client, chosen).await?,
-        None => {
-            let (id, secret) = random();
-            create(client, &id, &secret, Duration::ZERO, OWN).await?;
-            (id, secret)
-        }
-    };
+    // That one is not handed out: its signature tells a joining server where to send the server token.
+    if let Some(chosen) = chosen.filter(|_| stored.is_empty()) {
+        create_chosen(client, chosen).await?;
+    }
+    let (id, secret) = random();
+    create(client, &id, &secret, Duration::ZERO, OWN).await?;
     pki::write_private(&path, &format!("{}\n", pinned(ca, &id, &secret)))
 }
 
 /// Creates the bootstrap token that a chosen server token stands for, unless an interrupted start has done so.
-pub async fn create_chosen(client: &kube::Client, chosen: &str) -> Result<(String, String)> {
+pub async fn create_chosen(client: &kube::Client, chosen: &str) -> Result<()> {
     let (id, secret) = derived(chosen);
     if all(client).await?.iter().all(|token| field(token, "token-id") != id) {
         create(client, &id, &secret, Duration::ZERO, OWN).await?;
     }
-    Ok((id, secret))
+    Ok(())
 }
 
 /// Deletes the own tokens of all servers, those of removed servers too.
@@ -355,5 +353,29 @@ mod tests {
             let secret = Secret { data: Some(data.into_iter().collect()), ..Secret::default() };
             assert_eq!(row(&secret, now)[1], ttl);
         }
+    }
+
+    #[tokio::test]
+    async fn the_node_token_is_not_the_one_that_vouches_for_a_chosen_token() {
+        use http_body_util::BodyExt as _;
+        let (sender, created) = std::sync::mpsc::channel::<Secret>();
+        let answer = move |request: http::Request<kube::client::Body>| {
+            let sender = sender.clone();
+            async move {
+                let mut body = br#"{"metadata": {}, "items": []}"#.to_vec();
+                if request.method() == http::Method::POST {
+                    body = request.into_body().collect().await.unwrap().to_bytes().to_vec();
+                    sender.send(serde_json::from_slice(&body).unwrap()).unwrap();
+                }
+                Ok::<_, std::convert::Infallible>(http::Response::new(kube::client::Body::from(body)))
+            }
+        };
+        let client = kube::Client::new(tower::service_fn(answer), "default");
+        let data_dir = tempfile::tempdir().unwrap();
+        keep_own(&client, data_dir.path(), "ca", Some("chosen-in-advance")).await.unwrap();
+        let secrets: Vec<String> = created.try_iter().map(|secret| field(&secret, "token-secret")).collect();
+        let written = std::fs::read_to_string(file(data_dir.path())).unwrap();
+        assert_eq!(secrets[0], derived("chosen-in-advance").1);
+        assert!(!written.contains(&secrets[0]) && written.contains(&secrets[1]));
     }
 }
