@@ -28,6 +28,8 @@ use holders::Holders;
 pub const SA_KEY: &str = "sa.key";
 /// The public keys that verify them.
 pub const SA_PUBLIC: &str = "sa.pub";
+/// The name in the certificate with which API servers call extension servers.
+pub const FRONT_PROXY_CLIENT: &str = "front-proxy-client";
 /// The secret part of the server token.
 pub const SERVER_PASSWORD: &str = "server-password";
 
@@ -146,7 +148,7 @@ impl Pki {
     }
 
     pub fn front_proxy_client(&self) -> Result<Pair> {
-        let subject = Subject { common_name: "front-proxy-client", ..Subject::default() };
+        let subject = Subject { common_name: FRONT_PROXY_CLIENT, ..Subject::default() };
         self.leaf_of(&self.front_proxy_ca, "", "front-proxy-client", &subject)
     }
 

@@ -399,6 +399,12 @@ fn apiserver_config(
     config.encryption = flags.encryption.config()?;
     config.audit = audit(flags)?;
     flags.control_plane.kube_apiserver(&mut config)?;
+    // A CA that the user put there may share a root with the cluster's, which would make every node a front proxy.
+    let is_own =
+        config.security.request_header_ca.as_deref() == Some(pki.front_proxy_ca_certificate().as_bytes());
+    if is_own && config.security.request_header.allowed_names.is_empty() {
+        config.security.request_header.allowed_names.push(pki::FRONT_PROXY_CLIENT.to_owned());
+    }
     config.security.service_account_keys.extend(pki.service_account_public_keys().map(Vec::from));
     if let Some(password) = servers::token::password(&flags.data_dir, pki)? {
         let name = servers::token::JOINING.to_owned();
@@ -598,4 +604,22 @@ fn start_control_plane(
         kube_scheduler::run_configured(configuration.clone(), client.clone(), shutdown)
     });
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_servers_own_certificate_is_a_front_proxy() {
+        let directory = tempfile::tempdir().unwrap();
+        let flags = servers::flags_of(&format!("--node-name a --data-dir {}", directory.path().display()));
+        let pki = Pki::open(&flags.pki_dir()).unwrap();
+        let disk = Arc::new(etcd::Directory::open(&directory.path().join("etcd")).unwrap());
+        let engine = etcd::Engine::open(disk, etcd::Options::default()).unwrap();
+        let config =
+            apiserver_config(&flags, &pki, Arc::new(engine), &[IpAddr::from([192, 0, 2, 1])]).unwrap();
+        let own = pki::certificate::common_name(&pki.front_proxy_client().unwrap().certificate).unwrap();
+        assert_eq!(config.security.request_header.allowed_names, [own]);
+    }
 }
