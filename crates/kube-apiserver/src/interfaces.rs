@@ -88,6 +88,9 @@ pub trait Authenticator: Send + Sync + 'static {
     -> Result<UserInfo, Status>;
     /// Removes every header that proves or claims an identity, so that no handler can pass one on.
     fn remove_credentials(&self, headers: &mut http::HeaderMap);
+    /// Whether the headers carry the token that the embedding program made for `user`. Other authenticators can be made
+    /// to give that name to anybody.
+    fn has_own_token(&self, headers: &http::HeaderMap, user: &str) -> bool;
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -382,4 +382,23 @@ mod tests {
         assert!(policy.reviews.jwks().is_some());
         assert!(objects.get("", "services", "default", "kubernetes").is_some());
     }
+
+    #[tokio::test]
+    async fn a_namesake_does_not_have_the_servers_own_token() {
+        let objects = Arc::new(FakeObjects::default());
+        let config = Config {
+            own_tokens: vec![("own".to_owned(), apimachinery::user::UserInfo::new("joiner", &[]))],
+            tokens: Some("listed,joiner,1".to_owned()),
+            ..Config::default()
+        };
+        let (families, tasks) = (Families::default(), Tasks::default());
+        let (policy, _bootstrap) = build(config, objects.clone(), objects, &families, &tasks).await.unwrap();
+        for (token, user, want) in
+            [("own", "joiner", true), ("own", "other", false), ("listed", "joiner", false)]
+        {
+            let mut headers = http::HeaderMap::new();
+            headers.insert("authorization", format!("Bearer {token}").parse().unwrap());
+            assert_eq!(policy.authenticator.has_own_token(&headers, user), want, "{token} {user}");
+        }
+    }
 }

@@ -196,6 +196,11 @@ impl Authenticator for Chain {
         Ok(UserInfo::anonymous())
     }
 
+    fn has_own_token(&self, headers: &http::HeaderMap, user: &str) -> bool {
+        let Ok(Some(token)) = bearer_token(headers) else { return false };
+        self.trust.load().own_tokens.get(&token).is_some_and(|own| own.name == user)
+    }
+
     fn remove_credentials(&self, headers: &mut http::HeaderMap) {
         let trust = self.trust.load();
         let claims_identity = |name: &str| {

@@ -271,7 +271,7 @@ async fn answer(
     }
     // Before impersonation, by which an administrator becomes anybody.
     if call.method == Method::POST && !call.info.is_resource {
-        check_reserved(server, call)?;
+        check_reserved(server, &policy, call)?;
     }
     if !trusted && let Some(other) = policy.reviews.impersonate(&call.user, &call.headers, &call.info).await?
     {
@@ -331,10 +331,9 @@ async fn answer(
     }
 }
 
-fn check_reserved(server: &Server, call: &Call) -> Result<(), Status> {
+fn check_reserved(server: &Server, policy: &Policy, call: &Call) -> Result<(), Status> {
     match server.reserved.read().get(call.info.path.as_str()) {
-        // A certificate can be had for any name; its user has extra fields, and that of a static token has none.
-        Some(owner) if call.user.name != *owner || !call.user.extra.is_empty() => {
+        Some(owner) if !policy.authenticator.has_own_token(&call.headers, owner) => {
             Err(failure::access_denied(&call.user, &call.info, &format!("this takes the token of {owner}")))
         }
         _ => Ok(()),
