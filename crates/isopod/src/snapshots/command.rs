@@ -93,7 +93,7 @@ pub async fn run(flags: &ServerFlags, command: &Command) -> Result<()> {
             }
         }
         Command::Prune { prefix } => {
-            for Snapshot { path, .. } in prune(&directory, prefix, flags.snapshots.etcd_snapshot_retention)? {
+            for Snapshot { path, .. } in prune(&directory, prefix, flags.snapshots.kept())? {
                 print_line!("deleted {}", path.display());
             }
         }

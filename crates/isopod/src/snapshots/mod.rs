@@ -39,7 +39,7 @@ pub struct SnapshotFlags {
     /// Snapshot schedule, in cron syntax
     #[arg(long, default_value = "0 */12 * * *", value_name = "SCHEDULE")]
     pub etcd_snapshot_schedule_cron: String,
-    /// Number of scheduled snapshots to keep
+    /// Number of scheduled snapshots to keep; 0 keeps all
     #[arg(long, default_value_t = 5, value_name = "N")]
     pub etcd_snapshot_retention: usize,
     /// Directory for snapshots [default: snapshots in the data directory]
@@ -51,6 +51,11 @@ pub struct SnapshotFlags {
 }
 
 impl SnapshotFlags {
+    /// How many snapshots of a name are kept.
+    fn kept(&self) -> usize {
+        if self.etcd_snapshot_retention == 0 { usize::MAX } else { self.etcd_snapshot_retention }
+    }
+
     pub fn directory(&self, data_dir: &Path) -> PathBuf {
         self.etcd_snapshot_dir.clone().unwrap_or_else(|| data_dir.join(DIRECTORY))
     }
@@ -186,7 +191,7 @@ impl Saver {
                 }
                 Err(error) => tracing::error!("failed to save a snapshot: {error:#}"),
             }
-            if let Err(error) = prune(&self.directory, SCHEDULED, flags.etcd_snapshot_retention) {
+            if let Err(error) = prune(&self.directory, SCHEDULED, flags.kept()) {
                 tracing::warn!("failed to delete old snapshots: {error:#}");
             }
         }
@@ -244,6 +249,8 @@ mod tests {
             let file = std::fs::File::create(path).unwrap();
             file.set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds)).unwrap();
         }
+        let unlimited = crate::servers::flags_of("--etcd-snapshot-retention 0").snapshots.kept();
+        assert!(prune(directory.path(), SCHEDULED, unlimited).unwrap().is_empty());
         prune(directory.path(), SCHEDULED, 2).unwrap();
         let left: Vec<String> = list(directory.path())
             .unwrap()
