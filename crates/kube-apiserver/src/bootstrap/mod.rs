@@ -267,6 +267,7 @@ impl Bootstrap {
         };
         let Ok(stored) = stored.to_value() else { return Ok(()) };
         let wanted = match item.group {
+            RBAC if rbac::is_protected(&stored) => None,
             RBAC if stored.get("roleRef").is_some() && !same_role(&stored, &item.object) => {
                 self.writer.delete(item.group, item.resource, text("namespace"), text("name")).await?;
                 self.writer.create(item.group, item.version, item.resource, item.object.clone()).await?;
@@ -456,6 +457,19 @@ mod tests {
         for name in ["view", "edit", "admin"] {
             let role = objects.get(RBAC, "clusterroles", "", name).unwrap().to_value().unwrap();
             assert!(role["rules"].as_array().unwrap().contains(&rule), "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_protected_binding_to_another_role_is_not_replaced() {
+        for (autoupdate, want) in [("false", "view"), ("true", "system:discovery")] {
+            let objects = Arc::new(FakeObjects::default());
+            let binding = json!({"roleRef": {"kind": "ClusterRole", "name": "view"},
+                "metadata": {"name": "system:discovery", "annotations": {rbac::AUTOUPDATE: autoupdate}}});
+            objects.put(RBAC, "clusterrolebindings", binding);
+            bootstrap(objects.clone()).make().await;
+            let binding = objects.get(RBAC, "clusterrolebindings", "", "system:discovery").unwrap();
+            assert_eq!(binding.to_value().unwrap()["roleRef"]["name"], want);
         }
     }
 }

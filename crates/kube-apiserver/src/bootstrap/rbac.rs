@@ -215,10 +215,15 @@ pub fn aggregated_rules(role: &Value, roles: &[Value]) -> Option<Value> {
     Some(Value::Array(rules))
 }
 
+/// Whether an administrator has taken a default role or binding into their own hands.
+pub fn is_protected(stored: &Value) -> bool {
+    stored["metadata"]["annotations"][AUTOUPDATE] == "false"
+}
+
 /// The stored object brought up to the default, or `None` when nothing is missing. Permissions and subjects that an
 /// administrator added stay.
 pub fn reconciled(stored: &Value, default: &Value) -> Option<Value> {
-    if stored["metadata"]["annotations"][AUTOUPDATE] == "false" {
+    if is_protected(stored) {
         return None;
     }
     let mut object = stored.clone();
