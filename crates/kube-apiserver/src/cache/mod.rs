@@ -47,7 +47,7 @@ type Owing = Vec<(Instant, Arc<ResourceCache>)>;
 pub struct Cache {
     store: Arc<dyn Store>,
     resources: ArcSwap<HashMap<String, Arc<ResourceCache>>>,
-    /// Serializes registrations, which read the store.
+    /// Held while a cache is added and filled, and while a listing of the whole store is handed out to all.
     registering: tokio::sync::Mutex<()>,
     progress: watch::Sender<u64>,
     progress_now: Arc<AtomicU64>,
@@ -97,7 +97,9 @@ impl Cache {
         if self.synced.load(Ordering::Acquire) {
             // Events that arrive meanwhile are applied; the listing only fills in what is older.
             let range = KeyRange::prefix(format!("{ROOT}{}", cache.prefix()));
-            let found = self.store.range(RangeRequest::new(range)).await?;
+            let found = self.store.range(RangeRequest::new(range)).await;
+            // Left in place, it would pass for filled at the next attempt.
+            let found = found.inspect_err(|_| self.remove(cache.prefix()))?;
             cache.fill(&found.kvs, found.revision as u64);
         }
         Ok(cache)
@@ -203,6 +205,8 @@ impl Cache {
     async fn follow(&self) -> Result<(), storage::Error> {
         let found = self.store.range(RangeRequest::new(KeyRange::prefix(ROOT))).await?;
         let revision = found.revision as u64;
+        // A cache that was added in between would miss its share.
+        let registering = self.registering.lock().await;
         let mut by_prefix: HashMap<String, Vec<Arc<KeyValue>>> = HashMap::new();
         for kv in found.kvs {
             if let Some((cache, _)) = self.route(&kv.key) {
@@ -214,6 +218,7 @@ impl Cache {
         }
         self.advance(revision);
         self.synced.store(true, Ordering::Release);
+        drop(registering);
         let mut events = self.store.watch(KeyRange::prefix(ROOT), found.revision + 1).await?;
         let mut owing: Owing = Vec::new();
         loop {
@@ -291,5 +296,59 @@ impl Cache {
             return Some((cache.clone(), ROOT.len() + second + 1));
         }
         resources.get(&rest[..=first]).map(|cache| (cache.clone(), ROOT.len() + first + 1))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use storage::{Error, LeaseId, RangeResponse, Revision, WatchStream, WriteOutcome, WriteRequest};
+
+    use super::*;
+
+    struct Unavailable;
+
+    fn down<T>() -> Result<T, Error> {
+        Err(Error::Unavailable("no leader".to_owned()))
+    }
+
+    #[async_trait::async_trait]
+    impl Store for Unavailable {
+        async fn range(&self, _: RangeRequest) -> Result<RangeResponse, Error> {
+            down()
+        }
+        async fn write(&self, _: WriteRequest) -> Result<WriteOutcome, Error> {
+            down()
+        }
+        async fn watch(&self, _: KeyRange, _: Revision) -> Result<WatchStream, Error> {
+            down()
+        }
+        async fn revision(&self) -> Result<Revision, Error> {
+            down()
+        }
+        async fn compact(&self, _: Revision) -> Result<(), Error> {
+            down()
+        }
+        async fn lease_grant(&self, _: i64) -> Result<LeaseId, Error> {
+            down()
+        }
+        async fn lease_keep_alive(&self, _: LeaseId) -> Result<(), Error> {
+            down()
+        }
+        async fn lease_revoke(&self, _: LeaseId) -> Result<(), Error> {
+            down()
+        }
+        async fn size_bytes(&self) -> Result<u64, Error> {
+            down()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_cache_that_could_not_be_filled_does_not_pass_for_empty() {
+        let cache = Cache::new(Arc::new(Unavailable));
+        cache.synced.store(true, Ordering::Release);
+        let kind =
+            ResourceKind { prefix: "a.b/things/".into(), fields: Arc::new(|_| Vec::new()), to_json: None };
+        assert!(cache.add_live(kind.clone()).await.is_err());
+        assert!(cache.add_live(kind).await.is_err());
     }
 }

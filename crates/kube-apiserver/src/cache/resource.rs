@@ -100,6 +100,8 @@ struct State {
     objects: BTreeMap<Box<str>, Arc<Encoded>>,
     /// Keys whose stored values cannot be read: a list that would hold them fails, as upstream's does.
     unreadable: BTreeSet<Box<str>>,
+    /// Keys that were deleted before [`ResourceCache::fill`] came with a listing that may still have them.
+    deleted_early: HashSet<Box<str>>,
     ring: VecDeque<Arc<CachedEvent>>,
     ring_bytes: usize,
     /// The ring holds every event after this revision.
@@ -225,11 +227,11 @@ impl ResourceCache {
     pub(super) fn fill(&self, kvs: &[Arc<KeyValue>], revision: u64) {
         let start = super::ROOT.len() + self.kind.prefix.len();
         let mut state = self.state.write();
-        let touched: HashSet<Box<str>> = state
-            .ring
-            .iter()
-            .map(|e| apimachinery::object::object_key(e.object.namespace(), e.object.name()).into())
-            .collect();
+        let mut touched = std::mem::take(&mut state.deleted_early);
+        let key_of = |e: &Arc<CachedEvent>| -> Box<str> {
+            apimachinery::object::object_key(e.object.namespace(), e.object.name()).into()
+        };
+        touched.extend(state.ring.iter().map(key_of));
         for kv in kvs {
             let Some(key) = key_text(&kv.key, start) else { continue };
             if state.objects.contains_key(key) || touched.contains(key) {
@@ -271,7 +273,10 @@ impl ResourceCache {
             {
                 continue;
             }
-            state.unreadable.remove(&key);
+            let known = state.unreadable.remove(&key) || state.objects.contains_key(&key);
+            if !known && matches!(put, Change::Delete) {
+                state.deleted_early.insert(key.clone());
+            }
             let put = match put {
                 Change::Put(object) => Some(object),
                 Change::Delete => None,
@@ -638,5 +643,15 @@ mod tests {
         assert_eq!(cache.apply([put(6)]), until);
         cache.notify();
         assert_eq!(received(&mut late), [6]);
+    }
+
+    #[test]
+    fn an_object_deleted_while_it_is_being_listed_stays_deleted() {
+        let cache = cache();
+        let Incoming { event: Event::Put { kv, .. }, at, .. } = put(2) else { unreachable!() };
+        let event = Event::Delete { key: kv.key.clone(), revision: 3, previous: None };
+        cache.apply([Incoming { event, at, prepared: None }]);
+        cache.fill(&[kv], 2);
+        assert!(cache.is_empty());
     }
 }
