@@ -177,13 +177,15 @@ pub trait Admission: Send + Sync + 'static {
 
 /// Values a write reserves outside its object (cluster IPs, node ports). Called inside create, update and delete of
 /// services, after admission and before storage; what `reserve` returns is undone with `release` when the write
-/// fails (or was a dry run), and confirmed by dropping it when it succeeds. On updates `reserve` also fills in what the
-/// client left out and the service has, so it runs before validation; values an update gives up need no further call.
+/// fails (or was a dry run), and passed to `confirm` when an update succeeds. On updates `reserve` also fills in what the
+/// client left out and the service has, so it runs before validation.
 #[async_trait]
 pub trait Allocators: Send + Sync + 'static {
     /// Fills `clusterIP(s)`, `nodePort`s, `healthCheckNodePort` of `service` and reserves them.
     async fn reserve(&self, service: &mut Value, old: Option<&Value>) -> Result<Reservation, Status>;
     async fn release(&self, reservation: Reservation);
+    /// Lets go of what a stored update gave up.
+    async fn confirm(&self, reservation: Reservation);
     /// Releases the values of a deleted Service, or those that it no longer uses.
     async fn service_deleted(&self, service: &Value);
 }
@@ -192,6 +194,8 @@ pub trait Allocators: Send + Sync + 'static {
 pub struct Reservation {
     pub addresses: Vec<std::net::IpAddr>,
     pub node_ports: Vec<(String, u16)>,
+    /// Cluster IPs that the Service has until the update is stored.
+    pub given_up: Vec<std::net::IpAddr>,
 }
 
 /// Read access to the watch caches. Never blocks; `group` is empty for the core group.

@@ -437,3 +437,62 @@ async fn informers_in_this_process_get_the_bytes() {
     let Some(SourceEvent::Applied(applied)) = events.next().await else { panic!("the addition") };
     assert_eq!(applied.name(), "new");
 }
+
+#[tokio::test]
+async fn a_grace_period_may_outlast_the_calendar() {
+    let cluster = cluster().await;
+    let pods: Api<Pod> = Api::namespaced(cluster.client.clone(), "default");
+    let pod = json!({"metadata": {"name": "p"}, "spec": {"nodeName": "n", "terminationGracePeriodSeconds": i64::MAX,
+        "containers": [{"name": "c", "image": "i"}]}});
+    pods.create(&PostParams::default(), &serde_json::from_value(pod).unwrap()).await.unwrap();
+    let end = async |options: DeleteParams| {
+        let pod = pods.delete("p", &options).await.unwrap().left().unwrap();
+        let end = json!(pod.metadata.deletion_timestamp);
+        end.as_str().unwrap().parse::<jiff::Timestamp>().unwrap()
+    };
+    let start = jiff::Timestamp::now();
+    assert_eq!(end(DeleteParams::default()).await.as_second(), jiff::Timestamp::MAX.as_second());
+    let sooner = end(DeleteParams::default().grace_period(30)).await;
+    assert!(start < sooner && sooner.as_second() <= jiff::Timestamp::now().as_second() + 30);
+}
+
+#[tokio::test]
+async fn an_applied_scale_keeps_its_precondition() {
+    let cluster = cluster().await;
+    let controllers: Api<k8s_openapi::api::core::v1::ReplicationController> =
+        Api::namespaced(cluster.client.clone(), "default");
+    let controller = json!({"metadata": {"name": "r"}, "spec": {"replicas": 3, "template": {
+        "metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}}}});
+    let made = controllers.create(&PostParams::default(), &serde_json::from_value(controller).unwrap()).await;
+    let apply = async |version: &str| {
+        let scale = json!({"apiVersion": "autoscaling/v1", "kind": "Scale",
+            "metadata": {"name": "r", "resourceVersion": version}, "spec": {"replicas": 1}});
+        controllers.patch_scale("r", &PatchParams::apply("test").force(), &Patch::Apply(scale)).await
+    };
+    assert_eq!(code(apply("1").await.unwrap_err()), (409, "Conflict".into()));
+    apply(&made.unwrap().metadata.resource_version.unwrap()).await.unwrap();
+}
+
+#[tokio::test]
+async fn an_address_is_given_up_only_by_a_stored_change() {
+    let cluster = cluster().await;
+    let services: Api<k8s_openapi::api::core::v1::Service> =
+        Api::namespaced(cluster.client.clone(), "default");
+    let kind = GroupVersionKind::gvk("networking.k8s.io", "v1", "IPAddress");
+    let addresses: Api<DynamicObject> =
+        Api::all_with(cluster.client.clone(), &ApiResource::from_gvk_with_plural(&kind, "ipaddresses"));
+    for (name, change) in [
+        ("renamed", json!({"spec": {"type": "ExternalName", "externalName": "example.com"}})),
+        ("released", json!({"metadata": {"finalizers": null}})),
+    ] {
+        let service = json!({"metadata": {"name": name, "finalizers": ["example.com/hold"]}, "spec": {"ports": [{"port": 80}]}});
+        let made = services.create(&PostParams::default(), &serde_json::from_value(service).unwrap()).await;
+        let ip = made.unwrap().spec.unwrap().cluster_ip.unwrap();
+        services.delete(name, &DeleteParams::default()).await.unwrap();
+        for dry_run in [true, false] {
+            let params = PatchParams { dry_run, ..PatchParams::default() };
+            services.patch(name, &params, &Patch::Merge(&change)).await.unwrap();
+            assert_eq!(addresses.get_opt(&ip).await.unwrap().is_some(), dry_run, "{name}");
+        }
+    }
+}

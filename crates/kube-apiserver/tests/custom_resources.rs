@@ -691,3 +691,75 @@ async fn deprecated_versions_return_a_warning() {
         assert_eq!(answer.headers().get("warning").map(|w| w.to_str().unwrap()), want, "{version}");
     }
 }
+
+const THINGS: &str = "things.stable.example.com";
+
+fn definitions(cluster: &Cluster) -> Api<DynamicObject> {
+    Api::all_with(cluster.client.clone(), &of_kind("apiextensions.k8s.io", "v1", "CustomResourceDefinition"))
+}
+
+fn coloured(colour: Value) -> Value {
+    json!([{"name": "v1", "served": true, "storage": true,
+        "schema": {"openAPIV3Schema": {"type": "object", "properties": {"colour": colour}}}}])
+}
+
+async fn redefine(cluster: &Cluster, patch: Value) {
+    definitions(cluster).patch(THINGS, &PatchParams::default(), &Patch::Merge(patch)).await.unwrap();
+}
+
+async fn until(holds: impl AsyncFn() -> bool) {
+    let waiting = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap();
+}
+
+#[tokio::test]
+async fn selectors_see_fields_and_defaults_that_are_newer_than_the_objects() {
+    let cluster = cluster().await;
+    define(&cluster, coloured(json!({"type": "string"})), json!({"strategy": "None"})).await;
+    let things = things(&cluster, "v1");
+    for (name, rest) in [("a", json!({"colour": "blue"})), ("b", json!({})), ("c", json!({"colour": "red"}))]
+    {
+        things.create(&PostParams::default(), &thing("v1", name, rest)).await.unwrap();
+    }
+    let mut versions = coloured(json!({"type": "string", "default": "blue"}));
+    versions[0]["selectableFields"] = json!([{"jsonPath": ".colour"}]);
+    redefine(&cluster, json!({"spec": {"versions": versions}})).await;
+    let others = ListParams::default().fields("colour!=blue");
+    until(async || things.list(&others).await.is_ok()).await;
+
+    things.delete_collection(&Default::default(), &others).await.unwrap();
+    let left = things.list(&ListParams::default()).await.unwrap().items;
+    assert_eq!(left.into_iter().filter_map(|thing| thing.metadata.name).collect::<Vec<_>>(), ["a", "b"]);
+}
+
+#[tokio::test]
+async fn a_definition_that_serves_no_version_takes_its_objects_along() {
+    let cluster = cluster().await;
+    let versions = coloured(json!({"type": "string"}));
+    define(&cluster, versions.clone(), json!({"strategy": "None"})).await;
+    let things = things(&cluster, "v1");
+    things.create(&PostParams::default(), &thing("v1", "a", json!({}))).await.unwrap();
+    let mut unserved = versions.clone();
+    unserved[0]["served"] = false.into();
+    redefine(&cluster, json!({"spec": {"versions": unserved}})).await;
+    definitions(&cluster).delete(THINGS, &Default::default()).await.unwrap();
+    until(async || definitions(&cluster).get_opt(THINGS).await.unwrap().is_none()).await;
+
+    define(&cluster, versions, json!({"strategy": "None"})).await;
+    assert!(things.list(&ListParams::default()).await.unwrap().items.is_empty());
+}
+
+#[tokio::test]
+async fn a_terminating_definition_goes_with_its_last_finalizer() {
+    let cluster = cluster().await;
+    define(&cluster, coloured(json!({"type": "string"})), json!({"strategy": "None"})).await;
+    let held = thing("v1", "a", json!({"metadata": {"name": "a", "finalizers": ["example.com/hold"]}}));
+    things(&cluster, "v1").create(&PostParams::default(), &held).await.unwrap();
+    definitions(&cluster).delete(THINGS, &Default::default()).await.unwrap();
+    redefine(&cluster, json!({"metadata": {"finalizers": null}})).await;
+    assert!(definitions(&cluster).get_opt(THINGS).await.unwrap().is_none());
+}

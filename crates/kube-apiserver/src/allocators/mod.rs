@@ -313,17 +313,13 @@ impl Allocators for ServiceAllocators {
             let mut state = self.state.lock();
             lost.iter().for_each(|(ip, owner)| state.addresses.give_up(*ip, owner));
         }
-        let reservation = reserved?;
-        if let Some(old) = old {
-            // A released address loses its IPAddress object, but stays allocated until the update is stored.
-            let kept = service::values(service).addresses;
-            for ip in service::values(old).addresses {
-                if !kept.contains(&ip) {
-                    self.delete_address(ip).await;
-                }
-            }
+        reserved
+    }
+
+    async fn confirm(&self, reservation: Reservation) {
+        for ip in reservation.given_up {
+            self.delete_address(ip).await;
         }
-        Ok(reservation)
     }
 
     async fn release(&self, reservation: Reservation) {

@@ -349,6 +349,7 @@ pub(super) fn reserve(
         let (before, after) = (values(old), values(service));
         for ip in before.addresses.iter().filter(|ip| !after.addresses.contains(ip)) {
             work.state.addresses.give_up(*ip, &work.key);
+            work.reservation.given_up.push(*ip);
         }
         for port in before.node_ports.iter().filter(|port| !after.node_ports.contains(port)) {
             work.state.ports.give_up(*port, &work.key);

@@ -27,6 +27,8 @@ struct Served {
     made_from: String,
     group: String,
     resource: String,
+    /// Reaches the objects even if no version is served.
+    stored: Option<Arc<Entry>>,
 }
 
 /// Whether a definition's names are free, or why not.
@@ -219,8 +221,9 @@ impl Controller {
             made_from,
             group: value["spec"]["group"].as_str().unwrap_or_default().to_owned(),
             resource: value["spec"]["names"]["plural"].as_str().unwrap_or_default().to_owned(),
+            stored: entries.stored,
         };
-        self.replace(&served, entries);
+        self.replace(&served, entries.served);
         self.served.insert(name, served);
         Ok(())
     }
@@ -248,9 +251,8 @@ impl Controller {
         if !meta::finalizers(&value).iter().any(|f| f == CLEANUP) {
             return Ok(());
         }
-        if let Some(served) = self.served.get(definition.name()) {
-            let (group, resource) = (served.group.clone(), served.resource.clone());
-            let objects = self.access.list(&group, &resource, None);
+        if let Some(entry) = self.served.get(definition.name()).and_then(|served| served.stored.as_ref()) {
+            let objects = self.registry.list_all(entry, "").await?;
             // Another server may have finished already, and these may be the objects of a new definition of that name.
             if Writer::read(&self.access, GROUP, RESOURCE, "", definition.name()).await?.uid()
                 != definition.uid()
@@ -258,9 +260,9 @@ impl Controller {
                 return Ok(());
             }
             for object in objects {
-                self.delete(&group, &resource, &object).await?;
+                self.delete(entry, &object).await?;
             }
-            let left = self.access.list(&group, &resource, None).len();
+            let left = self.registry.list_all(entry, "").await?.len();
             if left > 0 {
                 return Err(Status::service_unavailable(format!("{left} objects wait for their finalizers")));
             }
@@ -283,19 +285,14 @@ impl Controller {
             }
             Ok((new, Vec::new()))
         };
-        let released = write.update("", definition.name(), Change::With(&release)).await;
-        // It has no grace period at whose end it would go by itself.
-        match released {
-            Ok(_) => self.delete(GROUP, RESOURCE, definition).await,
-            Err(status) if status.code == 404 => Ok(()),
-            Err(status) => Err(status),
+        match write.update("", definition.name(), Change::With(&release)).await {
+            Err(status) if status.code != 404 => Err(status),
+            _ => Ok(()),
         }
     }
 
     /// Deletes this object, and no later one of its name.
-    async fn delete(&self, group: &str, resource: &str, object: &Encoded) -> Result<(), Status> {
-        let table = self.registry.table.load_full();
-        let entry = table.find_any(group, resource).ok_or_else(Status::no_such_resource)?;
+    async fn delete(&self, entry: &Entry, object: &Encoded) -> Result<(), Status> {
         let user = apimachinery::user::UserInfo::default();
         let options = DeleteOptions { uid: Some(object.uid().to_owned()), ..DeleteOptions::default() };
         let mut write = Write::own(&self.registry, entry, &user);

@@ -6,7 +6,7 @@ use api::strategy::GarbageCollection;
 use apimachinery::clock::rfc3339_seconds;
 use apimachinery::object::Encoded;
 use apimachinery::status::Status;
-use jiff::{SignedDuration, Timestamp};
+use jiff::Timestamp;
 use serde_json::Value;
 
 use super::write::{Write, encode};
@@ -136,10 +136,11 @@ pub fn plan(entry: &Entry, old: &Value, options: &DeleteOptions, now: Timestamp)
                     if grace == 0 && wanted.is_empty() {
                         return Plan::Remove;
                     }
-                    let began = meta::text(old, "deletionTimestamp")
-                        .parse::<Timestamp>()
-                        .map(|t| t - SignedDuration::from_secs(present))
-                        .unwrap_or(now);
+                    let end = meta::text(old, "deletionTimestamp").parse::<Timestamp>().ok();
+                    // An end that was cut to the last date does not tell when the period began.
+                    let end = end.map(Timestamp::as_second).filter(|end| *end < Timestamp::MAX.as_second());
+                    let began = end.and_then(|end| Timestamp::from_second(end.saturating_sub(present)).ok());
+                    let began = began.unwrap_or(now);
                     mark(&mut new, began, grace);
                     return Plan::Mark(new);
                 }
@@ -168,7 +169,8 @@ pub fn plan(entry: &Entry, old: &Value, options: &DeleteOptions, now: Timestamp)
 }
 
 fn mark(object: &mut Value, since: Timestamp, grace: i64) {
-    meta::set(object, "deletionTimestamp", rfc3339_seconds(since + SignedDuration::from_secs(grace)));
+    let end = since.as_second().saturating_add(grace).min(Timestamp::MAX.as_second());
+    meta::set(object, "deletionTimestamp", rfc3339_seconds(Timestamp::from_second(end).unwrap_or(since)));
     meta::set(object, "deletionGracePeriodSeconds", grace);
 }
 

@@ -17,6 +17,10 @@ use crate::http::{Body, respond};
 use crate::interfaces::{Notes, Operation};
 
 const VIOLATES: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
+/// Looks at a pod that keeps changing before the client is told to come back.
+const ATTEMPTS_MAX: usize = 8;
+/// Evictions that a budget records before its controller must confirm some.
+const DISRUPTED_PODS_MAX: usize = 2000;
 
 /// Deletes a pod when the disruption budgets over it allow.
 pub async fn evict(
@@ -40,56 +44,80 @@ pub async fn evict(
         return Err(Status::invalid("Eviction", "policy", &name, vec![error]));
     }
     let mut write = call.write(registry, entry, &user, "eviction")?;
-    let mut options = DeleteOptions::from_value(&eviction["deleteOptions"])?;
-    write.dry_run |= options.dry_run;
+    write.dry_run |= DeleteOptions::from_value(&eviction["deleteOptions"])?.dry_run;
     let admitted = connect(&mut write, Operation::Create, &namespace, &name, "Eviction", &mut eviction).await;
     call.absorb(&mut write);
     admitted?;
-    let cache = registry.cache_of(entry)?;
-    let pod = registry
-        .read(cache, &entry.key(&namespace, &name))
-        .await?
-        .ok_or_else(|| Status::not_found("pods", "", &name))?;
-    let pod = pod.to_value().map_err(Status::internal)?;
-    options.check_preconditions(entry, &pod)?;
-    // A pod that takes over the name meanwhile is not meant.
-    options.uid = Some(meta::text(&pod, "uid").to_owned());
-    let free = ignores_budgets(&pod);
-    if !free {
-        take_from_budget(registry, &write, &namespace, &name, &pod).await?;
-    }
-    let marked = write
-        .amend(&namespace, &name, &|pod| {
-            options.check_preconditions(entry, pod)?;
-            if free && !ignores_budgets(pod) {
-                // It has started meanwhile; the next attempt counts it.
-                return Err(Status::too_many_requests(VIOLATES, 1));
-            }
-            if meta::is_deleting(pod) {
-                return Ok(false);
-            }
-            set_condition(
-                pod,
-                json!({"type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
-                    "message": "Eviction API: evicting", "lastProbeTime": null,
-                    "lastTransitionTime": registry.clock.now_rfc3339()}),
-            );
-            Ok(true)
-        })
-        .await?;
-    if let Some(version) = &mut options.resource_version {
-        *version = marked.resource_version.to_string();
-    }
+    let mut options = DeleteOptions::from_value(&eviction["deleteOptions"])?;
+    write.dry_run |= options.dry_run;
     // Admission has seen the eviction; it does not see a deletion as well.
     write.policy = None;
-    write.delete(&namespace, &name, &options).await?;
-    let success = respond::status_value(&Status { code: 201, ..Status::success() });
-    Ok(respond::value(StatusCode::CREATED, &success, call.accept(false)?))
+    for _ in 0..ATTEMPTS_MAX {
+        let pod = registry.read(registry.cache_of(entry)?, &entry.key(&namespace, &name)).await?;
+        let pod = pod.ok_or_else(|| Status::not_found("pods", "", &name))?;
+        let pod = pod.to_value().map_err(Status::internal)?;
+        options.check_preconditions(entry, &pod)?;
+        // A pod that takes over the name meanwhile is not meant.
+        options.uid = Some(meta::text(&pod, "uid").to_owned());
+        if attempt(&mut write, &pod, options.clone()).await? {
+            let success = respond::status_value(&Status { code: 201, ..Status::success() });
+            return Ok(respond::value(StatusCode::CREATED, &success, call.accept(false)?));
+        }
+    }
+    Err(Status::too_many_requests(VIOLATES, 1))
 }
 
-fn ignores_budgets(pod: &Value) -> bool {
-    let phase = pod["status"]["phase"].as_str().unwrap_or_default();
-    matches!(phase, "Succeeded" | "Failed" | "Pending" | "") || meta::is_deleting(pod)
+/// Evicts the pod as it was read. False if it has changed since, and must be judged again.
+async fn attempt(write: &mut Write<'_>, pod: &Value, mut options: DeleteOptions) -> Result<bool, Status> {
+    let (entry, registry) = (write.entry, write.registry);
+    let (namespace, name) = (meta::text(pod, "namespace"), meta::text(pod, "name"));
+    let exempt = match pod["status"]["phase"].as_str().unwrap_or_default() {
+        _ if meta::is_deleting(pod) => false,
+        "Succeeded" | "Failed" => false,
+        "Pending" | "" => true,
+        _ => take_from_budget(registry, write, namespace, name, pod).await? == Charge::Unready,
+    };
+    // A pod that is exempt only because it is not ready may become ready at any time.
+    let pinned = exempt && options.resource_version.is_none();
+    if pinned {
+        options.resource_version = Some(meta::text(pod, "resourceVersion").to_owned());
+    }
+    let mark = |pod: &mut Value| {
+        options.check_preconditions(entry, pod)?;
+        if meta::is_deleting(pod) {
+            return Ok(false);
+        }
+        set_condition(
+            pod,
+            json!({"type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
+                "message": "Eviction API: evicting", "lastProbeTime": null,
+                "lastTransitionTime": registry.clock.now_rfc3339()}),
+        );
+        Ok(true)
+    };
+    let marked = write.amend(namespace, name, &mark).await;
+    let deleted = match marked {
+        Ok(marked) => {
+            if let Some(version) = &mut options.resource_version {
+                *version = marked.resource_version.to_string();
+            }
+            write.delete(namespace, name, &options).await.map(drop)
+        }
+        Err(status) => Err(status),
+    };
+    match deleted {
+        Err(status) if pinned && status.code == 409 => Ok(false),
+        other => other.map(|()| true),
+    }
+}
+
+/// What an eviction costs.
+#[derive(PartialEq)]
+enum Charge {
+    NoBudget,
+    /// Nothing, while the pod is not ready.
+    Unready,
+    Counted,
 }
 
 fn blocked(detail: String) -> Status {
@@ -106,10 +134,12 @@ async fn take_from_budget(
     namespace: &str,
     name: &str,
     pod: &Value,
-) -> Result<(), Status> {
+) -> Result<Charge, Status> {
     let table = registry.table.load_full();
-    let Some(budgets) = table.find("policy", "v1", "poddisruptionbudgets") else { return Ok(()) };
-    let all = registry.cache_of(budgets)?.snapshot(&format!("{namespace}/"), None).items;
+    let Some(budgets) = table.find("policy", "v1", "poddisruptionbudgets") else {
+        return Ok(Charge::NoBudget);
+    };
+    let all = registry.list_all(budgets, namespace).await?;
     let mut covering = Vec::new();
     for budget in all {
         let value = budget.to_value().map_err(Status::internal)?;
@@ -119,7 +149,7 @@ async fn take_from_budget(
         }
     }
     match covering.as_slice() {
-        [] => return Ok(()),
+        [] => return Ok(Charge::NoBudget),
         [_] => {}
         _ => {
             return Err(Status::internal(
@@ -133,6 +163,12 @@ async fn take_from_budget(
         .into_iter()
         .flatten()
         .any(|c| c["type"] == "Ready" && c["status"] == "True");
+    let [healthy, desired] =
+        ["currentHealthy", "desiredHealthy"].map(|field| covering[0]["status"][field].as_i64().unwrap_or(0));
+    let always = covering[0]["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow";
+    if !ready && (always || healthy >= desired && desired > 0) {
+        return Ok(Charge::Unready);
+    }
     let now = registry.clock.now_rfc3339();
     let budget_write = Write {
         registry,
@@ -149,15 +185,13 @@ async fn take_from_budget(
         .amend(namespace, &budget, &|stored| {
             let status = &stored["status"];
             let number = |field: &str| status[field].as_i64().unwrap_or(0);
-            let always = stored["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow";
-            let healthy_enough =
-                number("currentHealthy") >= number("desiredHealthy") && number("desiredHealthy") > 0;
-            if !ready && (always || healthy_enough) {
-                return Ok(false);
-            }
             if number("observedGeneration") < stored["metadata"]["generation"].as_i64().unwrap_or(0) {
                 let why = format!("The disruption budget {budget} is still being processed by the server.");
                 return Err(blocked(why).retry_after(10));
+            }
+            if status["disruptedPods"].as_object().is_some_and(|pods| pods.len() > DISRUPTED_PODS_MAX) {
+                let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
+                return Err(Status::forbidden("poddisruptionbudget", "policy", &budget, why));
             }
             if number("disruptionsAllowed") <= 0 {
                 return Err(blocked(format!(
@@ -172,5 +206,37 @@ async fn take_from_budget(
             Ok(true)
         })
         .await?;
-    Ok(())
+    Ok(Charge::Counted)
+}
+
+#[cfg(test)]
+mod tests {
+    use apimachinery::user::UserInfo;
+
+    use super::*;
+    use crate::registry::testing::{lagging_registry, put};
+
+    #[tokio::test]
+    async fn budgets_and_pods_count_as_they_are_in_the_store() {
+        let (registry, _data) = lagging_registry();
+        let (table, user) = (registry.table.load_full(), UserInfo::default());
+        let pods = table.find_any("", "pods").unwrap();
+        let mut write = Write::own(&registry, pods, &user);
+        let budget = json!({"metadata": {"namespace": "n", "name": "b"},
+            "spec": {"selector": {}, "unhealthyPodEvictionPolicy": "AlwaysAllow"}, "status": {"disruptionsAllowed": 0}});
+        put(&registry, "policy", "poddisruptionbudgets", budget).await;
+        let pod = json!({"metadata": {"namespace": "n", "name": "p"}, "spec": {},
+            "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});
+        let pod = put(&registry, "", "pods", pod).await;
+        assert_eq!(attempt(&mut write, &pod, DeleteOptions::default()).await.unwrap_err().code, 429);
+
+        for status in [json!({"phase": "Running"}), json!({"phase": "Pending"})] {
+            let mut earlier = pod.clone();
+            earlier["status"] = status;
+            meta::set(&mut earlier, "resourceVersion", "1");
+            assert!(!attempt(&mut write, &earlier, DeleteOptions::default()).await.unwrap());
+        }
+        let stored = registry.read(registry.cache_of(pods).unwrap(), "n/p").await.unwrap().unwrap();
+        assert_eq!(stored.to_value().unwrap(), pod);
+    }
 }

@@ -161,6 +161,12 @@ pub struct Page {
 }
 
 impl Registry {
+    /// The objects in a namespace or, if that is empty, everywhere: all that the store has now, or an error.
+    pub(super) async fn list_all(&self, entry: &Entry, namespace: &str) -> Result<Vec<Arc<Encoded>>, Status> {
+        let selection = Selection::parse(entry, namespace, None, None)?;
+        Ok(self.list(entry, &selection, &ListOptions::default()).await?.items)
+    }
+
     pub async fn list(
         &self,
         entry: &Entry,

@@ -17,6 +17,8 @@ mod pod_binding;
 mod pod_status;
 pub mod selection;
 pub mod subresource;
+#[cfg(test)]
+mod testing;
 pub mod verbs;
 pub mod watching;
 pub mod write;

@@ -17,7 +17,7 @@ pub struct Selection {
     pub namespace: String,
     pub labels: LabelSelector,
     pub fields: FieldSelector,
-    /// By fields that an object has only when it is in the version of the request, which a webhook makes it.
+    /// By fields of a custom resource, which has them only once it is defaulted and in the version of the request.
     converted: Option<FieldSelector>,
 }
 
@@ -37,7 +37,7 @@ impl Selection {
             Some(text) => parse_fields(entry, text)?,
         };
         let (mut stored, mut converted) = (fields, None);
-        if entry.strategy.converts() {
+        if entry.strategy.is_unstructured() {
             let of_metadata = |field: &str| field.starts_with("metadata.");
             converted = Some(stored.retained(|field| !of_metadata(field))).filter(|s| !s.is_everything());
             stored = stored.retained(of_metadata);

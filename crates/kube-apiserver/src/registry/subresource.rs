@@ -199,6 +199,11 @@ async fn scale(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Resu
             }
             let mut config = json!({"apiVersion": entry.api_version(), "kind": entry.kind,
                 "metadata": {"name": call.info.name}});
+            for precondition in ["uid", "resourceVersion"] {
+                if !meta::text(&applied, precondition).is_empty() {
+                    meta::set(&mut config, precondition, meta::text(&applied, precondition));
+                }
+            }
             if applied["spec"].get("replicas").is_some_and(|r| !r.is_null()) {
                 scale.apply(&applied, &mut config);
             }

@@ -10,7 +10,7 @@ use apimachinery::limits::Extent;
 use apimachinery::managed_fields::Unusual;
 use apimachinery::object::{Encoded, in_order};
 use apimachinery::status::{FieldError, Status};
-use apimachinery::user::UserInfo;
+use apimachinery::user::{SYSTEM_MASTERS, UserInfo};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
@@ -152,6 +152,17 @@ impl Write<'_> {
         Ok(())
     }
 
+    /// A grant outlasts the permissions of its author, so it must not be judged by roles that have been changed since.
+    async fn wait_for_roles(&self) -> Result<(), Status> {
+        if self.entry.group != "rbac.authorization.k8s.io" || self.user.in_group(SYSTEM_MASTERS) {
+            return Ok(());
+        }
+        match Box::pin(self.registry.cache.catch_up()).await.map_err(|e| respond::store_error(&e))? {
+            true => Ok(()),
+            false => Err(Status::service_unavailable("the roles are not up to date yet").retry_after(1)),
+        }
+    }
+
     async fn admit_as_given(
         &mut self,
         operation: Operation,
@@ -167,6 +178,9 @@ impl Write<'_> {
             && self.subresource.is_empty()
         {
             return Err(Status::forbidden(&self.entry.resource, &self.entry.group, name, why));
+        }
+        if matches!(phase, Phase::Validating) {
+            self.wait_for_roles().await?;
         }
         let kind = match self.entry.subresource(self.subresource) {
             Some(s) if !self.subresource.is_empty() => &s.kind,
@@ -236,7 +250,6 @@ impl Write<'_> {
         shown: bool,
     ) -> Result<Written, Status> {
         let (entry, registry) = (self.entry, self.registry);
-        let cache = registry.cache_of(entry)?;
         if entry.namespaced {
             meta::set(&mut object, "namespace", namespace);
         }
@@ -256,11 +269,38 @@ impl Write<'_> {
             metadata.remove("namespace");
         }
         let base = meta::text(&object, "generateName").to_owned();
-        let generated = meta::text(&object, "name").is_empty() && !base.is_empty();
-        if generated {
-            // Before preparing, which writes the name into labels of some kinds.
-            meta::set(&mut object, "name", apimachinery::names::generate(&base));
+        let managed = managed.as_deref();
+        if !meta::text(&object, "name").is_empty() || base.is_empty() {
+            return self.insert(namespace, &namespace_seen, object, managed).await;
         }
+        // Each name is prepared, validated and admitted anew: some kinds repeat it in labels, and policies may judge it.
+        let mut unnamed = Vec::with_capacity(1024);
+        write_json(&mut unnamed, &object);
+        let mut attempts = 0;
+        loop {
+            let name = apimachinery::names::generate(&base);
+            meta::set(&mut object, "name", name.as_str());
+            match self.insert(namespace, &namespace_seen, object, managed).await {
+                Err(status) if status.reason == "AlreadyExists" => attempts += 1,
+                done => return done,
+            }
+            if attempts == NAMES_MAX {
+                return Err(Status::generate_name_conflict(&entry.resource, &entry.group, &name));
+            }
+            object = serde_json::from_slice(&unnamed).map_err(Status::internal)?;
+        }
+    }
+
+    /// Prepares, validates and stores a new object that mutating admission is done with.
+    async fn insert(
+        &mut self,
+        namespace: &str,
+        namespace_seen: &str,
+        mut object: Value,
+        managed: Option<&str>,
+    ) -> Result<Written, Status> {
+        let (entry, registry) = (self.entry, self.registry);
+        let cache = registry.cache_of(entry)?;
         entry.rules.record_requester(&mut object, self.user);
         entry.strategy.prepare_for_create(&mut object);
         if entry.rules.named_by_uid && meta::text(&object, "name").is_empty() {
@@ -271,7 +311,7 @@ impl Write<'_> {
         self.check_expressions(&object, None, &mut errors);
         self.invalid(&name, errors)?;
         self.notes.warnings.extend(entry.strategy.warnings("", &object, None));
-        self.admit(Operation::Create, &namespace_seen, &name, &mut object, None, Phase::Validating).await?;
+        self.admit(Operation::Create, namespace_seen, &name, &mut object, None, Phase::Validating).await?;
         // What is no number counts as none, and a rehearsal does not come as far as this.
         let given = meta::text(&object, "resourceVersion").parse::<u64>().unwrap_or(0);
         if given != 0 && !self.dry_run {
@@ -280,7 +320,7 @@ impl Write<'_> {
         entry.strategy.to_stored(&mut object)?;
         next_stage().await;
         let reserved = self.reserve(&mut object, None).await?;
-        let encoded = encode_with(entry, &mut object, managed.as_deref());
+        let encoded = encode_with(entry, &mut object, managed);
         if let Err(status) = check_limits(&encoded, None) {
             self.release(reserved).await;
             return Err(status);
@@ -299,43 +339,18 @@ impl Write<'_> {
         }
         // A decoded object is ten times the size of its JSON, so it is not kept during the wait for the disk.
         drop(object);
-        self.insert(namespace, encoded, reserved, generated.then_some(&base)).await
-    }
-
-    /// Stores an admitted new object. If its name is taken and was generated from `base`, others are tried.
-    async fn insert(
-        &self,
-        namespace: &str,
-        mut encoded: Encoded,
-        mut reserved: Option<Reservation>,
-        base: Option<&str>,
-    ) -> Result<Written, Status> {
-        let (entry, registry) = (self.entry, self.registry);
-        let cache = registry.cache_of(entry)?;
-        let mut attempts = 0;
-        loop {
-            let (key, lease) = (entry.key(namespace, encoded.name()), self.lease().await?);
-            let there =
-                match registry.put(cache, &key, Expect::Absent, Arc::new(encoded.clone()), lease).await {
-                    Ok(Stored::Done { revision }) => {
-                        let object = Arc::new(Encoded { resource_version: revision, ..encoded });
-                        return Ok(Written { object, created: true });
-                    }
-                    Ok(Stored::Changed(there)) => Ok(there),
-                    Err(error) => Err(error),
-                };
-            self.release(reserved).await;
-            let there = there?;
-            let Some(base) = base else { return Err(self.taken(encoded.name(), there.as_deref())) };
-            attempts += 1;
-            if attempts == NAMES_MAX {
-                return Err(Status::generate_name_conflict(&entry.resource, &entry.group, encoded.name()));
+        let (key, lease) = (entry.key(namespace, encoded.name()), self.lease().await?);
+        let failure = match registry.put(cache, &key, Expect::Absent, Arc::new(encoded.clone()), lease).await
+        {
+            Ok(Stored::Done { revision }) => {
+                let object = Arc::new(Encoded { resource_version: revision, ..encoded });
+                return Ok(Written { object, created: true });
             }
-            let (mut object, managed) = encoded.to_value_and_managed_fields().map_err(Status::internal)?;
-            meta::set(&mut object, "name", apimachinery::names::generate(base));
-            reserved = self.reserve(&mut object, None).await?;
-            encoded = encode_with(entry, &mut object, managed.as_deref());
-        }
+            Ok(Stored::Changed(there)) => self.taken(encoded.name(), there.as_deref()),
+            Err(error) => error,
+        };
+        self.release(reserved).await;
+        Err(failure)
     }
 
     /// Another object has the name; one that is on its way out may free it soon.
@@ -368,6 +383,18 @@ impl Write<'_> {
     async fn release(&self, reserved: Option<Reservation>) {
         if let (Some(policy), Some(reserved)) = (self.registry.policy.load_full(), reserved) {
             policy.allocators.release(reserved).await;
+        }
+    }
+
+    /// Frees what a stored update gave up, which is everything if it `removed` the Service.
+    async fn confirm(&self, reserved: Reservation, removed: Option<&Encoded>) {
+        let Some(policy) = self.registry.policy.load_full() else { return };
+        match removed.and_then(|service| service.to_value().ok()) {
+            Some(service) => {
+                policy.allocators.release(reserved).await;
+                policy.allocators.service_deleted(&service).await;
+            }
+            None => policy.allocators.confirm(reserved).await,
         }
     }
 
@@ -427,7 +454,7 @@ impl Write<'_> {
                 return Ok(Written { object: stored, created: false });
             }
             let reserved = self.reserve(&mut new, Some(&old)).await?;
-            let removing = should_remove(entry, &new);
+            let removing = should_remove(entry, &new, &old);
             if !removing {
                 entry.strategy.to_stored(&mut new)?;
             }
@@ -455,6 +482,9 @@ impl Write<'_> {
             };
             match outcome {
                 Ok(Stored::Done { revision }) => {
+                    if let Some(reserved) = reserved {
+                        Box::pin(self.confirm(reserved, removing.then_some(&*stored))).await;
+                    }
                     let object = Arc::new(Encoded { resource_version: revision, ..encoded });
                     return Ok(Written { object, created: false });
                 }
@@ -689,13 +719,13 @@ impl Write<'_> {
 }
 
 /// Whether nothing blocks the removal of a terminating object any more.
-pub fn should_remove(entry: &Entry, new: &Value) -> bool {
-    if !meta::is_deleting(new) || !meta::finalizers(new).is_empty() {
+pub fn should_remove(entry: &Entry, new: &Value, old: &Value) -> bool {
+    if !meta::is_deleting(old) || !meta::finalizers(new).is_empty() {
         return false;
     }
     match entry.rules.held {
         Some(held) => !held(new),
-        None => new["metadata"]["deletionGracePeriodSeconds"].as_i64() == Some(0),
+        None => old["metadata"]["deletionGracePeriodSeconds"].as_i64().unwrap_or(0) == 0,
     }
 }
 
@@ -810,25 +840,70 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::interfaces::Admission;
+    use crate::registry::access::Access;
+    use crate::registry::testing::{lagging_registry, put};
+
+    /// Lets another object take the first name that it sees.
+    struct Rival(Arc<Registry>, Mutex<Vec<String>>);
+
+    #[async_trait::async_trait]
+    impl Admission for Rival {
+        async fn admit(&self, _: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+            Ok(())
+        }
+
+        async fn validate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+            self.1.lock().push(request.name.to_owned());
+            let first = self.1.lock().len() == 1;
+            if first {
+                put(&self.0, request.group, request.resource, request.object.clone()).await;
+            }
+            Ok(())
+        }
+    }
+
+    async fn policy(registry: &Arc<Registry>) -> Policy {
+        let access = Arc::new(Access(registry.clone()));
+        let (families, tasks) = (Default::default(), Default::default());
+        crate::security::build(Default::default(), access.clone(), access, &families, &tasks).await.unwrap().0
+    }
 
     #[tokio::test]
-    async fn a_generated_name_that_is_taken_is_replaced() {
-        let data = tempfile::tempdir().unwrap();
-        let disk = Arc::new(etcd::Directory::open(data.path()).unwrap());
-        let store = Arc::new(etcd::Engine::open(disk, etcd::Options::default()).unwrap());
-        let registry = Registry::new(store, Clock::system(), &|_| None, Duration::ZERO);
-        tokio::spawn(registry.cache.clone().run(registry.ending.clone()));
+    async fn a_generated_name_that_is_taken_is_replaced_and_admitted_again() {
+        let (registry, _data) = lagging_registry();
+        let rival = Arc::new(Rival(registry.clone(), Mutex::default()));
+        let policy = Some(Arc::new(Policy { admission: rival.clone(), ..policy(&registry).await }));
         let (table, user) = (registry.table.load_full(), UserInfo::default());
-        let mut write = Write::own(&registry, table.find("", "v1", "configmaps").unwrap(), &user);
+        let mut write =
+            Write { policy, ..Write::own(&registry, table.find_any("", "configmaps").unwrap(), &user) };
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"generateName": "a-"}});
-        let first = write.create("n", object).await.unwrap().object;
+        let made = write.create("n", object).await.unwrap().object;
+        let seen = rival.1.lock().clone();
+        assert_eq!(seen[1..], [made.name()]);
+        assert_ne!(seen[0], seen[1]);
+    }
 
-        let again = |base| write.insert("n", Encoded::clone(&first), None, base);
-        assert_eq!(again(None).await.err().unwrap().reason, "AlreadyExists");
-        let second = again(Some("a-")).await.unwrap().object;
-        assert!(second.name().starts_with("a-") && second.name() != first.name());
-        let json = |object: &Encoded| String::from_utf8_lossy(&object.body).replace(object.name(), "");
-        assert_eq!(json(&second), json(&first));
+    #[tokio::test]
+    async fn grants_are_not_judged_by_outdated_roles() {
+        const RBAC: &str = "rbac.authorization.k8s.io";
+        let (registry, _data) = lagging_registry();
+        let policy = Some(Arc::new(policy(&registry).await));
+        // The caches are filled, and then fall behind.
+        let following = tokio::spawn(registry.cache.clone().run(registry.ending.clone()));
+        put(&registry, RBAC, "clusterroles", json!({"metadata": {"name": "first"}})).await;
+        assert!(registry.cache.wait_for(1, Duration::from_secs(30)).await);
+        registry.ending.cancel();
+        following.await.unwrap();
+        let role = json!({"kind": "ClusterRole", "metadata": {"name": "r"}});
+        put(&registry, RBAC, "clusterroles", role).await;
+        let (table, user) = (registry.table.load_full(), UserInfo::new("alice", &[]));
+        let entry = table.find_any(RBAC, "clusterrolebindings").unwrap();
+        let binding = json!({"apiVersion": entry.api_version(), "kind": entry.kind, "metadata": {"name": "b"},
+            "roleRef": {"apiGroup": RBAC, "kind": "ClusterRole", "name": "r"}});
+        let mut write = Write { policy, ..Write::own(&registry, entry, &user) };
+        let refused = write.create("", binding).await.err().unwrap();
+        assert_eq!((refused.code, refused.message.as_str()), (503, "the roles are not up to date yet"));
     }
 
     #[test]

@@ -101,11 +101,7 @@ pub trait Resource: Send + Sync + 'static {
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)>;
     /// The stored name of a field label, or why it cannot be selected by.
     fn field_label(&self, label: &str) -> Result<String, String>;
-    /// Whether a webhook converts stored objects to this version, so that field selectors must use
-    /// [`Resource::selects_converted`].
-    fn converts(&self) -> bool {
-        false
-    }
+    /// Whether an unstructured object matches, as a client of this version would read it.
     fn selects_converted(&self, _selector: &FieldSelector, _object: &Encoded) -> bool {
         true
     }

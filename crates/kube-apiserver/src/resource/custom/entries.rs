@@ -67,35 +67,24 @@ fn deprecation_warning(spec: &Value, version: &Value) -> String {
 pub fn cache_kind(definition: &Value) -> ResourceKind {
     let group = definition["spec"]["group"].as_str().unwrap_or_default();
     let plural = definition["spec"]["names"]["plural"].as_str().unwrap_or_default();
-    let selectable = selectable(definition);
-    ResourceKind {
-        prefix: format!("{group}/{plural}/"),
-        fields: Arc::new(move |object| super::fields(&selectable, object)),
-        to_json: None,
-    }
+    ResourceKind { prefix: format!("{group}/{plural}/"), fields: Arc::new(|_| Vec::new()), to_json: None }
 }
 
-fn selectable(definition: &Value) -> Arc<[&'static str]> {
-    let mut all: Vec<&'static str> = Vec::new();
-    for version in definition["spec"]["versions"].as_array().into_iter().flatten() {
-        for field in version["selectableFields"].as_array().into_iter().flatten() {
-            let path = field["jsonPath"].as_str().unwrap_or_default();
-            let name = interned(plain_path(path));
-            if !all.contains(&name) {
-                all.push(name);
-            }
-        }
-    }
-    all.into()
+/// The rows of a definition.
+#[derive(Default)]
+pub struct Entries {
+    pub served: Vec<Arc<Entry>>,
+    /// Of the storage version, served or not.
+    pub stored: Option<Arc<Entry>>,
 }
 
-/// The rows of a definition's served versions; `value` is its [outline](outline::read).
+/// The rows of a definition; `value` is its [outline](outline::read).
 pub fn entries(
     definition: &Arc<Encoded>,
     value: &Value,
     cache: &Arc<ResourceCache>,
     objects: &Arc<dyn Objects>,
-) -> Vec<Arc<Entry>> {
+) -> Entries {
     let spec = &value["spec"];
     let text = |v: &Value| v.as_str().unwrap_or_default().to_owned();
     let names = &spec["names"];
@@ -103,16 +92,15 @@ pub fn entries(
     let namespaced = spec["scope"] == "Namespaced";
     let rules = if namespaced { &NAMESPACED } else { &CLUSTER };
     let versions: Vec<&Value> = spec["versions"].as_array().into_iter().flatten().collect();
-    let Some(stored) = versions.iter().find(|v| v["storage"] == true) else { return Vec::new() };
+    let Some(stored) = versions.iter().find(|v| v["storage"] == true) else { return Entries::default() };
     let storage_version = text(&stored["name"]);
     let schemas = Arc::new(Schemas::new(definition.clone()));
     let served =
         versions.iter().filter(|v| v["served"] == true).map(|v| text(&v["name"])).collect::<Arc<[_]>>();
-    let selectable = selectable(value);
     let verbs = |verbs: &[&str]| verbs.iter().map(|v| (*v).to_owned()).collect::<Vec<_>>();
     let conversion = Conversion::new(objects.clone(), spec).map(Arc::new);
-    let mut entries = Vec::new();
-    for version in versions.iter().filter(|v| v["served"] == true) {
+    let mut entries = Entries::default();
+    for version in versions.iter().filter(|v| v["served"] == true || v["storage"] == true) {
         let name = text(&version["name"]);
         let subresources = &version["subresources"];
         let has_status = subresources["status"].is_object();
@@ -155,7 +143,6 @@ pub fn entries(
             api_version: api_version(&group, &name),
             storage_api_version,
             table: CustomTable::new(version),
-            selectable: selectable.clone(),
             labels: labels.filter_map(|f| f["jsonPath"].as_str().map(|p| plain_path(p).to_owned())).collect(),
             selectable_fields: version["selectableFields"].clone(),
             has_status,
@@ -166,7 +153,7 @@ pub fn entries(
             conversion: conversion.clone(),
             fingerprint: format!("{}/{}", definition.uid(), value["metadata"]["generation"]),
         };
-        entries.push(Arc::new(Entry {
+        let entry = Arc::new(Entry {
             group: group.clone(),
             version: name,
             resource: text(&names["plural"]),
@@ -198,7 +185,13 @@ pub fn entries(
             cache: Some(cache.clone()),
             storage_version: storage_version.clone(),
             storage_group: group.clone(),
-        }));
+        });
+        if version["storage"] == true {
+            entries.stored = Some(entry.clone());
+        }
+        if version["served"] == true {
+            entries.served.push(entry);
+        }
     }
     entries
 }

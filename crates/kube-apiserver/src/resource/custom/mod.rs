@@ -63,8 +63,6 @@ pub struct CustomResource {
     /// The JSON prefix of objects in the storage version: fields are sorted by name, so `apiVersion` comes first.
     stored_prefix: String,
     table: CustomTable,
-    /// The selectable fields of all versions, which share the cache.
-    selectable: Arc<[&'static str]>,
     /// The field labels of this version.
     labels: Vec<String>,
     selectable_fields: Value,
@@ -78,10 +76,6 @@ pub struct CustomResource {
     /// Set where objects of other versions are converted by a webhook.
     conversion: Option<Arc<Conversion>>,
     fingerprint: String,
-}
-
-fn fields(selectable: &[&'static str], object: &Value) -> Vec<(&'static str, String)> {
-    selectable.iter().map(|name| (*name, field_text(object, name))).collect()
 }
 
 fn field_text(object: &Value, name: &str) -> String {
@@ -384,8 +378,9 @@ impl Resource for CustomResource {
         &self.deprecation_warning
     }
 
-    fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)> {
-        fields(&self.selectable, object)
+    /// None are cached: they change with the definition's fields, defaults and conversion, while the object does not.
+    fn selectable_fields(&self, _object: &Value) -> Vec<(&'static str, String)> {
+        Vec::new()
     }
 
     fn field_label(&self, label: &str) -> Result<String, String> {
@@ -393,10 +388,6 @@ impl Resource for CustomResource {
             return Ok(label.to_owned());
         }
         Err(format!("field label not supported: {label}"))
-    }
-
-    fn converts(&self) -> bool {
-        self.conversion.is_some() && self.api_version != self.storage_api_version
     }
 
     /// An object that cannot be converted has no selectable fields.
