@@ -135,9 +135,10 @@ impl Controller {
         for step in plan.steps {
             let result = match &step {
                 Step::Create(pod) => self.create(&set, &owner, pod).await,
-                // A surplus pod must own its claims before it goes.
+                // A surplus pod must own its claims before it goes, and one that is wanted again must not.
                 Step::Delete(pod)
-                    if unprepared.contains(&pods::name(pod)) && !plan::is_wanted(&set, pods::name(pod)) =>
+                    if unprepared.contains(&pods::name(pod))
+                        && (!plan::is_wanted(&set, pods::name(pod)) || self.owns_a_claim(&set, pod)) =>
                 {
                     continue;
                 }
@@ -244,6 +245,12 @@ impl Controller {
             self.claims.get_typed(&wanted.metadata.namespace?, &wanted.metadata.name?)
         };
         plan::claims(set, pod).into_iter().filter_map(cached).collect()
+    }
+
+    fn owns_a_claim(&self, set: &StatefulSet, pod: &Pod) -> bool {
+        let claims = self.claims_of(set, pod);
+        let mut owners = claims.iter().flat_map(|claim| claim.metadata.owner_references.iter().flatten());
+        owners.any(|owner| owner.uid == pods::uid(pod))
     }
 
     async fn apply_retention(&self, set: &StatefulSet, pod: &Pod) -> anyhow::Result<()> {

@@ -69,3 +69,24 @@ async fn a_revision_that_the_cache_lacks_is_not_created_under_a_second_name() {
     }
     assert_eq!(names[0], names[1]);
 }
+
+#[tokio::test]
+async fn a_pod_that_is_wanted_again_is_not_replaced_while_it_owns_its_claim() {
+    let mut set = set();
+    set["spec"]["replicas"] = json!(1);
+    set["spec"]["podManagementPolicy"] = json!("Parallel");
+    let (_, mut outdated) = pod("db-0", true);
+    outdated["metadata"]["labels"]["statefulset.kubernetes.io/pod-name"] = json!("db-0");
+    outdated["status"] = json!({"phase": "Running"});
+    let owner = json!({"apiVersion": "v1", "kind": "Pod", "name": "db-0", "uid": "db-0", "controller": true});
+    let claim =
+        json!({"metadata": {"namespace": "default", "name": "data-db-0", "ownerReferences": [owner]}});
+    let objects = vec![("statefulsets", set.clone()), ("pods", outdated), ("persistentvolumeclaims", claim)];
+    let api = FakeApi::with(objects).await;
+    tokio::spawn(super::run(api.ctx.clone()));
+    api.next(REVISE).await.accept().await;
+    api.next(&format!("GET {SET}")).await.answer(200, &set).await;
+    let release = api.next("PATCH /api/v1/namespaces/default/persistentvolumeclaims/data-db-0").await;
+    release.fail(409, "Conflict").await;
+    api.next(&format!("PUT {SET}/status")).await;
+}
