@@ -208,6 +208,8 @@ struct Controller {
     recorder: EventRecorder,
     operations: Operations,
     unwanted: Mutex<HashMap<String, Timestamp>>,
+    /// The nodes of the last sync, including deleted ones that still had attachments.
+    known_nodes: Mutex<HashMap<String, NodeState>>,
     /// Attachments whose success has been reported.
     reported: Mutex<BTreeSet<String>>,
     /// The last reported failure of each attachment.
@@ -225,6 +227,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         recorder: ctx.client.recorder("attachdetach-controller", ""),
         operations: Operations::new(ctx.families()),
         unwanted: Mutex::default(),
+        known_nodes: Mutex::default(),
         reported: Mutex::default(),
         failures: Mutex::default(),
         ctx: ctx.clone(),
@@ -293,13 +296,14 @@ impl Controller {
         let (wanted, users) = self.wanted(&volumes);
         let nodes: HashMap<_, _> = self.nodes.list_typed(None).iter().map(node_state).collect();
         let attachments = self.attachments.list_typed(None);
+        let known = self.with_deleted_nodes(&nodes, &attachments);
         let resolve = |attachment: &VolumeAttachment| {
             let found = present(attachment)?;
             // A PersistentVolume may have been created again under its name, for another volume.
             let is_its_own = |volume: &&Volume| !found.own || volume.attachment(&found.node) == found.name;
             // Detaching a mounted volume can corrupt it, so it must outlast its PersistentVolume.
             let mounted =
-                || Volume::in_use(attachment, nodes.get(&found.node)?).filter(|v| attaches(&v.driver));
+                || Volume::in_use(attachment, known.get(&found.node)?).filter(|v| attaches(&v.driver));
             let source = volumes.get(&found.volume).filter(is_its_own).cloned().or_else(mounted);
             Some(Present { source, ..found })
         };
@@ -315,7 +319,7 @@ impl Controller {
                 // Restarts the timeouts at each sync, so none expires.
                 unwanted.clear();
             }
-            plan(&wanted, present, &nodes, &mut unwanted, now)
+            plan(&wanted, present, &known, &mut unwanted, now)
         };
         let api = self.ctx.client.all::<VolumeAttachment>();
         let live = async { Ok(api.list(&ListParams::default()).await?.iter().filter_map(resolve).collect()) };
@@ -398,6 +402,22 @@ impl Controller {
         // Sync again when the timeout for an unresponsive node or a missing attacher expires.
         let waits = !self.unwanted.lock().is_empty() || present.iter().any(|p| !p.attached && !p.deleting);
         Ok(waits.then_some(Duration::from_secs(30)))
+    }
+
+    /// Deleting a Node does not stop its machine, so it counts as unresponsive, with the mounts that it last reported.
+    fn with_deleted_nodes(
+        &self,
+        nodes: &HashMap<String, NodeState>,
+        attachments: &[VolumeAttachment],
+    ) -> HashMap<String, NodeState> {
+        let attached: HashSet<&str> = attachments.iter().map(|a| a.spec.node_name.as_str()).collect();
+        let mut known = self.known_nodes.lock();
+        known.retain(|name, _| attached.contains(name.as_str()));
+        for node in known.values_mut() {
+            node.ready = false;
+        }
+        known.extend(nodes.clone());
+        known.clone()
     }
 
     fn record_finished_operations(&self) {
@@ -825,5 +845,23 @@ mod tests {
             let name = volume(false).attachment("a");
             api.expect(&format!("DELETE /apis/storage.k8s.io/v1/volumeattachments/{name}")).await;
         }
+    }
+
+    #[tokio::test]
+    async fn a_mounted_volume_stays_attached_when_its_node_is_deleted() {
+        let api = FakeApi::with(without_persistent_volume("kubernetes.io/csi/d^h")).await;
+        tokio::spawn(super::run(api.ctx.clone()));
+        let report = api.expect("PATCH /api/v1/nodes/a/status").await;
+        let node = json!({"metadata": {"name": "a"}});
+        api.delete("nodes", &node);
+        // The outdated status of this node makes the next sync report, which it does after detaching.
+        let status = json!({"volumesAttached": [{"name": "old", "devicePath": ""}]});
+        api.apply("nodes", &json!({"metadata": {"name": "b"}, "status": status}));
+        let nodes: Informer<Node> = api.ctx.client.informer();
+        while nodes.get("", "b").is_none() {
+            tokio::task::yield_now().await;
+        }
+        report.answer(200, &node).await;
+        api.expect("PATCH /api/v1/nodes/b/status").await;
     }
 }
