@@ -24,8 +24,8 @@ struct Controller {
     queue: WorkQueue<String>,
     /// NoExecute taints of the nodes that have any.
     taints: Mutex<HashMap<String, Vec<Taint>>>,
-    /// When each pod (by UID) was first observed on a tainted node.
-    since: Mutex<HashMap<String, Instant>>,
+    /// When each pod (by UID) was first observed on a tainted node, and how long it was allowed to stay then.
+    since: Mutex<HashMap<String, (Instant, Duration)>>,
     recorder: EventRecorder,
     evictions: Evictions,
 }
@@ -90,6 +90,12 @@ fn evaluate(taints: &[Taint], tolerations: &[Toleration]) -> Verdict {
     }
 }
 
+/// Delays count from the first taint, so the shorter toleration of a later one must not apply: it may be over
+/// before that taint was added. Only a taint that is not tolerated brings an eviction forward.
+fn revised_delay(first: Duration, current: Duration) -> Duration {
+    if current.is_zero() { current } else { current.max(first) }
+}
+
 impl Controller {
     fn node_changed(&self, delta: &Delta) {
         let object = delta.object();
@@ -134,7 +140,9 @@ impl Controller {
             }
             return Ok(None);
         };
-        let since = *self.since.lock().entry(object.uid().to_owned()).or_insert_with(Instant::now);
+        let (since, first) =
+            *self.since.lock().entry(object.uid().to_owned()).or_insert_with(|| (Instant::now(), delay));
+        let delay = revised_delay(first, delay);
         let left = delay.saturating_sub(since.elapsed());
         if !left.is_zero() {
             return Ok(Some(left));
@@ -203,6 +211,14 @@ mod tests {
             (vec![taint("a", "1"), taint("b", "1")], vec![toleration("a", "Exists", "", Some(7))], leave(0)),
         ] {
             assert_eq!(evaluate(&taints, &tolerations), want, "{taints:?} {tolerations:?}");
+        }
+    }
+
+    #[test]
+    fn a_later_tolerated_taint_does_not_bring_an_eviction_forward() {
+        for (first, current, want) in [(3600, 300, 3600), (300, 300, 300), (300, 3600, 3600), (3600, 0, 0)] {
+            let got = revised_delay(Duration::from_secs(first), Duration::from_secs(current));
+            assert_eq!(got.as_secs(), want, "{first} {current}");
         }
     }
 }
