@@ -144,6 +144,7 @@ impl Controller {
         cron.status.get_or_insert_default();
         let children: Vec<Job> = ownership::controlled_by(&self.jobs, &owner.uid)
             .iter()
+            .filter(|j| j.namespace() == owner.namespace)
             .filter_map(|j| self.jobs.decode(j))
             .collect();
         self.follow(&mut cron, &owner, &children).await?;
@@ -405,6 +406,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::support::fake_api::FakeApi;
 
     #[test]
     fn finds_the_latest_unmet_schedule_time_and_missed_runs() {
@@ -458,5 +460,32 @@ mod tests {
                 "{variable}"
             );
         }
+    }
+
+    const START: &str = "POST /apis/batch/v1/namespaces/default/jobs";
+
+    /// Runs a CronJob that is due and keeps one complete job. `jobs` are the namespaces and names of those it has.
+    async fn run_with_history(jobs: [(&str, &str); 2]) -> FakeApi {
+        let cron = json!({"metadata": {"namespace": "default", "name": "c", "uid": "c",
+                "creationTimestamp": "2020-01-01T00:00:00Z"},
+            "spec": {"schedule": "* * * * *", "timeZone": "UTC", "jobTemplate": {}, "successfulJobsHistoryLimit": 1}});
+        let owner =
+            json!({"apiVersion": "batch/v1", "kind": "CronJob", "name": "c", "uid": "c", "controller": true});
+        let mut objects = vec![("cronjobs", cron)];
+        for (namespace, name) in jobs {
+            let metadata =
+                json!({"namespace": namespace, "name": name, "uid": name, "ownerReferences": [owner]});
+            let status = json!({"conditions": [{"type": "Complete", "status": "True"}]});
+            objects.push(("jobs", json!({"metadata": metadata, "status": status})));
+        }
+        let api = FakeApi::with(objects).await;
+        tokio::spawn(run(api.ctx.clone()));
+        api
+    }
+
+    #[tokio::test]
+    async fn a_job_of_another_namespace_does_not_displace_the_history() {
+        let api = run_with_history([("default", "a"), ("other", "b")]).await;
+        api.next(START).await;
     }
 }
