@@ -148,7 +148,7 @@ impl Controller {
             .filter_map(|j| self.jobs.decode(j))
             .collect();
         self.follow(&mut cron, &owner, &children).await?;
-        self.clean_up(&cron, &owner, &spec, &children).await?;
+        self.clean_up(&cron, &owner, &spec, &children).await;
         let mut again = None;
         if !owner.deleting && !spec.suspend.unwrap_or(false) {
             again = self.start(&mut cron, &owner, &spec).await?;
@@ -216,14 +216,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Deletes finished jobs beyond the history limits.
-    async fn clean_up(
-        &self,
-        cron: &CronJob,
-        owner: &Owner,
-        spec: &CronJobSpec,
-        children: &[Job],
-    ) -> anyhow::Result<()> {
+    /// Deletes finished jobs beyond the history limits. A failure must not stop the schedule: it is recorded as an
+    /// event, and the next sync tries again.
+    async fn clean_up(&self, cron: &CronJob, owner: &Owner, spec: &CronJobSpec, children: &[Job]) {
         for (how, limit) in
             [("Complete", spec.successful_jobs_history_limit), ("Failed", spec.failed_jobs_history_limit)]
         {
@@ -238,10 +233,11 @@ impl Controller {
             });
             let surplus = ended.len().saturating_sub(limit.max(0) as usize);
             for job in ended.into_iter().take(surplus) {
-                self.delete(cron, owner, &reference(job)).await?;
+                if let Err(error) = self.delete(cron, owner, &reference(job)).await {
+                    tracing::debug!(error = format!("{error:#}"), "deleting a finished job");
+                }
             }
         }
-        Ok(())
     }
 
     async fn delete(&self, cron: &CronJob, owner: &Owner, job: &ObjectReference) -> anyhow::Result<()> {
@@ -486,6 +482,13 @@ mod tests {
     #[tokio::test]
     async fn a_job_of_another_namespace_does_not_displace_the_history() {
         let api = run_with_history([("default", "a"), ("other", "b")]).await;
+        api.next(START).await;
+    }
+
+    #[tokio::test]
+    async fn a_finished_job_that_cannot_be_deleted_does_not_stop_the_schedule() {
+        let api = run_with_history([("default", "a"), ("default", "b")]).await;
+        api.next("DELETE /apis/batch/v1/namespaces/default/jobs/a").await.fail(403, "Forbidden").await;
         api.next(START).await;
     }
 }
