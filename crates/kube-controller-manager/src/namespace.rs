@@ -336,9 +336,14 @@ async fn try_empty_resource(
         return Ok(Remains::default());
     }
     let path = resource.path(Some(namespace));
-    if found.can("deletecollection") {
-        delete(ctx, path).await?;
-    } else {
+    let one_by_one = !found.can("deletecollection")
+        || match delete(ctx, path).await {
+            Ok(()) => false,
+            // An extension server may refuse a verb that it advertises.
+            Err(error) if error.is_not_found() || error.code() == 405 => true,
+            Err(error) => return Err(error),
+        };
+    if one_by_one {
         futures::stream::iter(present)
             .map(|item| {
                 let path = resource.object_path(Some(namespace), &item.name);
@@ -440,5 +445,26 @@ mod tests {
         let both = async { tokio::join!(sync(&api.ctx, "n"), answers).0 };
         let again = tokio::time::timeout(Duration::from_secs(20), both).await.expect("it was finalized");
         assert!(again.unwrap().is_some());
+    }
+
+    #[tokio::test]
+    async fn objects_are_deleted_one_by_one_if_deleting_their_collection_is_refused() {
+        const PATH: &str = "/apis/example.com/v1/namespaces/n/things";
+        let api = crate::support::fake_api::FakeApi::with(Vec::new()).await;
+        let found = Discovered {
+            resource: Resource::new("example.com", "v1", "things"),
+            kind: "Thing".into(),
+            namespaced: true,
+            verbs: vec!["deletecollection".into()],
+        };
+        let listed = serde_json::json!({"items": [{"metadata": {"name": "a"}}]});
+        let answers = async {
+            api.next(&format!("GET {PATH}")).await.answer(200, &listed).await;
+            api.next(&format!("DELETE {PATH}")).await.fail(405, "MethodNotAllowed").await;
+            api.next(&format!("DELETE {PATH}/a")).await.accept().await;
+            api.next(&format!("GET {PATH}")).await.answer(200, &listed).await;
+        };
+        let (left, ()) = tokio::join!(empty_resource(&api.ctx, "n", &found, Timestamp::UNIX_EPOCH), answers);
+        assert_eq!(left.objects["things.example.com"], 1);
     }
 }
