@@ -210,8 +210,9 @@ fn end(volume: &PersistentVolume) -> End {
     let spec = volume.spec.clone().unwrap_or_default();
     let phase = volume.status.as_ref().and_then(|s| s.phase.as_deref()).unwrap_or_default();
     let deleting = volume.metadata.deletion_timestamp.is_some();
-    let protected =
-        volume.metadata.finalizers.iter().flatten().any(|f| f.as_str() == "kubernetes.io/pv-protection");
+    let has = |finalizer: &str| volume.metadata.finalizers.iter().flatten().any(|f| f == finalizer);
+    // Removing our finalizer is how an administrator deletes a volume and keeps its data.
+    let protected = has("kubernetes.io/pv-protection") || !has(FINALIZER);
     if annotation(volume, PROVISIONED_BY) != Some(PROVISIONER) || deleting && protected {
         return End::None;
     }
@@ -438,7 +439,7 @@ mod tests {
     fn directories_are_deleted_with_their_volume() {
         let volume = |policy: &str, phase: &str, deleted: bool, by: &str| -> PersistentVolume {
             serde_json::from_value(json!({
-                "metadata": {"name": "v", "annotations": {PROVISIONED_BY: by},
+                "metadata": {"name": "v", "annotations": {PROVISIONED_BY: by}, "finalizers": [FINALIZER],
                     "deletionTimestamp": deleted.then_some("2026-01-01T00:00:00Z")},
                 "spec": {"persistentVolumeReclaimPolicy": policy, "claimRef": {"uid": "u1"}}, "status": {"phase": phase}}))
             .unwrap()
@@ -453,6 +454,9 @@ mod tests {
         ] {
             assert_eq!(end(&volume(policy, phase, deleted, by)), want, "{policy} {phase} {deleted} {by}");
         }
+        let mut withdrawn = volume("Delete", "Released", true, PROVISIONER);
+        withdrawn.metadata.finalizers = Some(vec!["example.com/backup".to_owned()]);
+        assert_eq!(end(&withdrawn), End::None, "without our finalizer");
     }
 
     #[test]
