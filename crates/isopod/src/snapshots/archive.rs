@@ -15,6 +15,7 @@ use flate2::write::GzEncoder;
 use tar::{Archive, Builder, EntryType, Header};
 
 use crate::data_dir::{self, Marker};
+use crate::pki::files::Locked;
 use crate::servers::{agreement, life};
 use crate::settings::ServerFlags;
 
@@ -37,10 +38,16 @@ fn header(size: u64) -> Header {
 }
 
 /// The cluster's state outside of the store, by its names in the archive.
-fn entries(flags: &ServerFlags) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+pub type Entries = BTreeMap<PathBuf, Vec<u8>>;
+
+/// Reads the entries and calls `pin_store` while no key can change, so that these keys decrypt that store's secrets.
+pub fn capture<T>(flags: &ServerFlags, pin_store: impl FnOnce() -> T) -> Result<(T, Entries)> {
+    let _keys = Locked::open(&flags.pki_dir())?;
+    Ok((pin_store(), entries(flags)?))
+}
+
+fn entries(flags: &ServerFlags) -> Result<Entries> {
     let read = |path: &Path| std::fs::read(path).with_context(|| format!("read {}", path.display()));
-    // A rotation changes several keys at once.
-    let _keys = crate::pki::files::Locked::open(&flags.pki_dir())?;
     let (mut entries, mut directories) = (BTreeMap::new(), vec![flags.pki_dir()]);
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(&directory).with_context(|| format!("read {}", directory.display()))? {
@@ -73,9 +80,9 @@ fn entries(flags: &ServerFlags) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
 }
 
 /// Atomically writes an archive of the store's snapshot and the rest of the cluster's state.
-pub fn write(path: &Path, store: BackupFile, flags: &ServerFlags) -> Result<()> {
+pub fn write(path: &Path, store: BackupFile, entries: Entries) -> Result<()> {
     let temporary = path.with_extension("tmp");
-    let written = write_to(&temporary, store, flags);
+    let written = write_to(&temporary, store, entries);
     let renamed = written.and_then(|()| {
         std::fs::rename(&temporary, path).with_context(|| format!("write {}", path.display()))
     });
@@ -86,13 +93,13 @@ pub fn write(path: &Path, store: BackupFile, flags: &ServerFlags) -> Result<()> 
     path.parent().map_or(Ok(()), data_dir::sync)
 }
 
-fn write_to(path: &Path, store: BackupFile, flags: &ServerFlags) -> Result<()> {
+fn write_to(path: &Path, store: BackupFile, entries: Entries) -> Result<()> {
     let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path);
     let file = file.with_context(|| format!("write {}", path.display()))?;
     let mut archive = Builder::new(GzEncoder::new(file, Compression::fast()));
     let store = store.with_checksum();
     archive.append_data(&mut header(store.len()), STORE, store).context("write the store")?;
-    for (name, text) in entries(flags)? {
+    for (name, text) in entries {
         archive.append_data(&mut header(text.len() as u64), name, &*text)?;
     }
     let mut file = archive.into_inner()?.finish()?;

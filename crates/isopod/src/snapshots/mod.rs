@@ -127,9 +127,10 @@ impl Saver {
         let path = self.directory.join(format!("{name}-{}-{time}{SUFFIX}", self.node));
         let identity = Identity::read(&self.engine).unwrap_or_default();
         let index = self.engine.applied_index();
-        let store = etcd::backup::write(self.engine.snapshot(), &identity, index, &self.directory)
+        let (snapshot, entries) = archive::capture(&self.flags, || self.engine.snapshot())?;
+        let store = etcd::backup::write(snapshot, &identity, index, &self.directory)
             .context("write a snapshot of the store")?;
-        archive::write(&path, store, &self.flags)?;
+        archive::write(&path, store, entries)?;
         describe(path)
     }
 
@@ -258,5 +259,15 @@ mod tests {
             .map(|s| s.path.file_name().unwrap().to_string_lossy().into())
             .collect();
         assert_eq!(left, ["mine-n-0.tar.gz", "scheduled-n-2.tar.gz", "scheduled-n-3.tar.gz"]);
+    }
+
+    #[test]
+    fn no_key_changes_between_the_store_and_the_keys_of_a_snapshot() {
+        let directory = tempfile::tempdir().unwrap();
+        let flags = crate::servers::flags_of(&format!("--data-dir {}", directory.path().display()));
+        crate::pki::Pki::open(&flags.pki_dir()).unwrap();
+        let is_locked = || std::fs::File::open(flags.pki_dir()).unwrap().try_lock().is_err();
+        let (was_locked, entries) = archive::capture(&flags, is_locked).unwrap();
+        assert!(was_locked && entries.contains_key(Path::new("pki/ca.key")));
     }
 }
