@@ -16,6 +16,7 @@ use tar::{Archive, Builder, EntryType, Header};
 
 use crate::data_dir::{self, Marker};
 use crate::pki::files::Locked;
+use crate::pki::generation::Generation;
 use crate::servers::{agreement, life};
 use crate::settings::ServerFlags;
 
@@ -42,7 +43,9 @@ pub type Entries = BTreeMap<PathBuf, Vec<u8>>;
 
 /// Reads the entries and calls `pin_store` while no key can change, so that these keys decrypt that store's secrets.
 pub fn capture<T>(flags: &ServerFlags, pin_store: impl FnOnce() -> T) -> Result<(T, Entries)> {
-    let _keys = Locked::open(&flags.pki_dir())?;
+    let keys = Locked::open(&flags.pki_dir())?;
+    // Snapshots that lack a lost key would push out those from which it can be copied back.
+    Generation::read(&keys)?.files(&keys)?;
     Ok((pin_store(), entries(flags)?))
 }
 

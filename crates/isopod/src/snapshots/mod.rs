@@ -223,7 +223,7 @@ mod tests {
     async fn the_first_start_of_another_version_saves_a_snapshot() {
         let directory = tempfile::tempdir().unwrap();
         let flags = crate::servers::flags_of(&format!("--data-dir {}", directory.path().display()));
-        crate::pki::make_directory(&flags.pki_dir()).unwrap();
+        crate::pki::Pki::open(&flags.pki_dir()).unwrap();
         let disk = Arc::new(etcd::Directory::open(&directory.path().join("etcd")).unwrap());
         let engine = Engine::open(disk, etcd::Options::default()).unwrap();
         let saver = Arc::new(Saver::new(&flags, engine.clone()).unwrap());
@@ -269,5 +269,19 @@ mod tests {
         let is_locked = || std::fs::File::open(flags.pki_dir()).unwrap().try_lock().is_err();
         let (was_locked, entries) = archive::capture(&flags, is_locked).unwrap();
         assert!(was_locked && entries.contains_key(Path::new("pki/ca.key")));
+    }
+
+    #[tokio::test]
+    async fn no_snapshot_is_saved_while_a_key_is_lost() {
+        let directory = tempfile::tempdir().unwrap();
+        let flags = crate::servers::flags_of(&format!("--data-dir {}", directory.path().display()));
+        crate::pki::Pki::open(&flags.pki_dir()).unwrap();
+        let keyring = crate::keyring::Keyring::single(directory.path());
+        let mut change = keyring.begin(crate::keyring::Wait::All).await.unwrap();
+        change.publish([("secrets.key".to_owned(), Some("key".to_owned()))].into()).await.unwrap();
+        archive::capture(&flags, || ()).unwrap();
+        std::fs::remove_file(flags.pki_dir().join("secrets.key")).unwrap();
+        let error = archive::capture(&flags, || ()).unwrap_err();
+        assert!(error.to_string().contains("secrets.key is missing"), "{error}");
     }
 }

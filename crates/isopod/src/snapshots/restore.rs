@@ -188,7 +188,8 @@ mod tests {
         let (old, new) = (directory.path().join("old"), directory.path().join("new"));
         let encryption = directory.path().join("elsewhere.yaml");
         pki::make_directory(&old.join("pki/more")).unwrap();
-        for name in ["pki/ca.crt", "pki/ca.key", "pki/more/key", "server-token", "../elsewhere.yaml"] {
+        pki::Pki::open(&old.join("pki")).unwrap();
+        for name in ["pki/more/key", "server-token", "../elsewhere.yaml"] {
             std::fs::write(old.join(name), name).unwrap();
         }
         let more = format!(
