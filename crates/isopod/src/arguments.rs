@@ -226,7 +226,10 @@ fn insert(
     let mut new = Vec::new();
     for setting in settings {
         let Some(flag) = find(definition, command, &setting.flag) else { continue };
-        if given(flag, &arguments[1..]) || DELIBERATE.contains(&setting.flag.as_str()) {
+        let other =
+            configuration::alternative(&setting.flag).and_then(|name| find(definition, command, name));
+        let is_set = given(flag, &arguments[1..]) || other.is_some_and(|other| given(other, &arguments[1..]));
+        if is_set || DELIBERATE.contains(&setting.flag.as_str()) {
             continue;
         }
         new.extend(setting.values.iter().map(|value| OsString::from(format!("--{}={value}", setting.flag))));
@@ -373,5 +376,19 @@ mod tests {
     fn a_container_named_to_kubectl_is_no_configuration_file() {
         let line = ["isopod", "kubectl", "logs", "p", "-c", "no-such-file"].map(OsString::from);
         assert!(complete(&crate::cli::definition(), line.into()).is_ok());
+    }
+
+    #[test]
+    fn a_token_file_replaces_a_configured_token_now_and_at_later_starts() {
+        let line = ["isopod", "up", "--data-dir=/nonexistent", "--token-file=/new"];
+        assert_eq!(complete_line("token: old", &line).unwrap(), line);
+
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("up.yaml");
+        for (flag, value) in [("token", "old"), ("token-file", "/new")] {
+            crate::unit::keep_flags(&file, &[(flag.to_owned(), vec![value.to_owned()])].into()).unwrap();
+        }
+        let later = complete_line(&std::fs::read_to_string(file).unwrap(), &line[..3]).unwrap();
+        assert_eq!(later[2..], ["--token-file=/new", "--data-dir=/nonexistent"]);
     }
 }

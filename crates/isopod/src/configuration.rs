@@ -13,6 +13,15 @@ pub struct Setting {
     pub file: PathBuf,
 }
 
+/// The flag that gives the same value in another way. Setting one overrides an earlier setting of the other.
+pub fn alternative(flag: &str) -> Option<&'static str> {
+    match flag {
+        "token" => Some("token-file"),
+        "token-file" => Some("token"),
+        _ => None,
+    }
+}
+
 /// Reads the file, then its drop-in files in name order. A later file replaces a flag's values, or appends to them if
 /// the flag has a `+` suffix.
 pub fn read(file: &Path, must_exist: bool) -> Result<Vec<Setting>> {

@@ -98,6 +98,9 @@ pub fn keep_flags(file: &Path, given: &BTreeMap<String, Vec<String>>) -> Result<
     let old = if file.exists() { crate::configuration::read(file, true)? } else { Vec::new() };
     let mut flags: BTreeMap<String, Vec<String>> =
         old.into_iter().map(|setting| (setting.flag, setting.values)).collect();
+    // An empty list also clears the value of an earlier file.
+    let replaced = given.keys().filter_map(|flag| crate::configuration::alternative(flag));
+    flags.extend(replaced.map(|flag| (flag.to_owned(), Vec::new())));
     flags.extend(given.clone());
     let mut text =
         "# Flags that isopod up was given. It adds to them; edit or delete this file to change that.\n"
