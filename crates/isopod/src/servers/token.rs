@@ -168,6 +168,14 @@ pub fn prepare(flags: &ServerFlags, pki: &Pki) -> Result<()> {
         }
         _ => None,
     };
+    let chosen = match chosen {
+        // Earlier releases ignored the flag without --server, so it may name a token for agents, or a file that is gone.
+        Some(Err(error)) if super::store_version(data_dir).is_some() => {
+            tracing::warn!("the configured token is not used: {error:#}");
+            None
+        }
+        chosen => chosen,
+    };
     let stored = files::read(&path)?;
     let present = match (&stored, files::read(&file(data_dir))?) {
         (None, Some(token)) => Some(
@@ -285,5 +293,19 @@ mod tests {
         pki::make_directory(&directory.path().join(crate::keyring::DIRECTORY)).unwrap();
         std::fs::write(directory.path().join("keyring/server.key"), "").unwrap();
         assert_eq!(start().unwrap(), None);
+    }
+
+    #[test]
+    fn an_unusable_token_stops_only_the_first_start() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        let flags =
+            crate::servers::flags_of(&format!("--data-dir {0} --token-file {0}/gone", data.display()));
+        let pki = Pki::open(&flags.pki_dir()).unwrap();
+        assert!(prepare(&flags, &pki).is_err());
+        std::fs::create_dir(data.join("etcd")).unwrap();
+        std::fs::write(data.join("etcd/VERSION"), "2 single").unwrap();
+        prepare(&flags, &pki).unwrap();
+        assert!(!file(data).exists());
     }
 }
