@@ -224,9 +224,12 @@ pub fn delete_entries(directory: &Path, own: impl Fn(&str) -> bool) -> Result<Ve
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error).with_context(|| format!("read {}", directory.display())),
     };
+    let mut entries =
+        entries.collect::<Result<Vec<_>, _>>().with_context(|| format!("read {}", directory.display()))?;
+    // Without the marker, a deletion that was interrupted could not be repeated.
+    entries.sort_by_key(|entry| entry.file_name() == MARKER);
     let mut left = Vec::new();
     for entry in entries {
-        let entry = entry.with_context(|| format!("read {}", directory.display()))?;
         let (name, path) = (entry.file_name(), entry.path());
         let is_user_directory = USER_DIRECTORIES.iter().any(|user| name == **user);
         // An empty directory is safe to delete.
@@ -293,6 +296,15 @@ mod tests {
         let error = delete(directory.path()).unwrap_err().to_string();
         assert!(error.contains("not a data directory of Isopod"), "{error}");
         assert!(directory.path().join("thesis.txt").exists() && directory.path().join("etcd/notes").exists());
+    }
+
+    #[test]
+    fn an_interrupted_deletion_leaves_the_marker() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path().join("data");
+        files(&data, ENTRIES);
+        let is_marked = |_: &str| data.join(MARKER).exists();
+        assert!(delete_entries(&data, is_marked).unwrap().is_empty());
     }
 
     #[test]
