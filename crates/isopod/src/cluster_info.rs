@@ -30,6 +30,8 @@ pub const SETTINGS: &str = "isopod-cluster";
 /// Its annotation with the cluster's CAs. Agents follow this copy, so that the right to write in `kube-public` does not
 /// control them.
 pub const AUTHORITIES_ANNOTATION: &str = "isopod.io/certificate-authorities";
+/// Its annotation with the URL for join commands, for the same reason.
+pub const SERVER_ANNOTATION: &str = "isopod.io/server";
 const SHARED_FLAGS: [&str; 8] = [
     "cluster-cidr",
     "service-cidr",
@@ -67,7 +69,8 @@ pub async fn publish(
         let data: BTreeMap<String, String> = data.into_iter().collect();
         let mut object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": namespace}, "data": data});
         if name == SETTINGS {
-            object["metadata"]["annotations"] = json!({AUTHORITIES_ANNOTATION: ca});
+            object["metadata"]["annotations"] =
+                json!({AUTHORITIES_ANNOTATION: ca, SERVER_ANNOTATION: server});
         }
         apply(admin.namespaced::<ConfigMap>(namespace), name, object).await?;
         let object = json!({"apiVersion": format!("{RBAC}/v1"), "kind": "Role", "metadata": {"name": role, "namespace": namespace},

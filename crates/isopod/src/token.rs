@@ -12,7 +12,7 @@ use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::api::{DeleteParams, ListParams, ObjectMeta, PostParams};
 
 use crate::agent::token::{derived, pinned, split};
-use crate::cluster_info::JOINERS;
+use crate::cluster_info::{AUTHORITIES_ANNOTATION, JOINERS, SERVER_ANNOTATION, SETTINGS};
 use crate::credentials::{Request, control};
 use crate::output::{self, print_line};
 use crate::pki;
@@ -156,9 +156,15 @@ pub async fn run(flags: &Flags, command: Command) -> Result<()> {
     }
 }
 
-/// The cluster's external URL and its CA.
+/// The cluster's external URL and its CA. They decide whom a machine joins, so the public copy counts only while the
+/// leading server has published no other.
 async fn reach(client: &kube::Client) -> Result<(String, String)> {
     use base64::Engine as _;
+    let settings = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE).get_opt(SETTINGS).await?;
+    let mut own = settings.and_then(|map| map.metadata.annotations).unwrap_or_default();
+    if let Some(both) = own.remove(SERVER_ANNOTATION).zip(own.remove(AUTHORITIES_ANNOTATION)) {
+        return Ok(both);
+    }
     let info: ConfigMap = Api::namespaced(client.clone(), "kube-public").get("cluster-info").await?;
     let text =
         info.data.and_then(|mut data| data.remove("kubeconfig")).context("cluster-info has no kubeconfig")?;
@@ -377,5 +383,23 @@ mod tests {
         let written = std::fs::read_to_string(file(data_dir.path())).unwrap();
         assert_eq!(secrets[0], derived("chosen-in-advance").1);
         assert!(!written.contains(&secrets[0]) && written.contains(&secrets[1]));
+    }
+
+    #[tokio::test]
+    async fn whoever_writes_the_public_cluster_info_does_not_choose_what_a_token_pins() {
+        let answer = |request: http::Request<kube::client::Body>| async move {
+            let map = if request.uri().path().contains("/kube-system/") {
+                let own = serde_json::json!({SERVER_ANNOTATION: "https://192.0.2.1", AUTHORITIES_ANNOTATION: "own"});
+                serde_json::json!({"metadata": {"annotations": own}})
+            } else {
+                let pair = pki::Pair { certificate: "c".into(), key: "k".into() };
+                let kubeconfig = pki::kubeconfig("https://192.0.2.9", "public", "user", &pair);
+                serde_json::json!({"metadata": {}, "data": {"kubeconfig": kubeconfig}})
+            };
+            let body = kube::client::Body::from(map.to_string().into_bytes());
+            Ok::<_, std::convert::Infallible>(http::Response::new(body))
+        };
+        let client = kube::Client::new(tower::service_fn(answer), "default");
+        assert_eq!(reach(&client).await.unwrap(), ("https://192.0.2.1".to_owned(), "own".to_owned()));
     }
 }
