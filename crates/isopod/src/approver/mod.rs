@@ -148,12 +148,17 @@ async fn add_servers(client: &Client, reserved: &mut Reserved) -> kube::Result<(
         Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
         servers => servers?,
     };
-    for server in servers {
-        reserved.add_server(&server.name);
-        let url = server.url.parse::<http::Uri>().unwrap_or_default();
-        reserved.add_server(url.host().unwrap_or_default().trim_matches(['[', ']']));
+    for server in &servers {
+        add_member(server, reserved);
     }
     Ok(())
+}
+
+fn add_member(server: &members::Server, reserved: &mut Reserved) {
+    reserved.add_server(&server.name);
+    let url = server.url.parse::<http::Uri>().unwrap_or_default();
+    reserved.add_server(url.host().unwrap_or_default().trim_matches(['[', ']']));
+    server.about.names.iter().for_each(|name| reserved.add_server(name));
 }
 
 /// The index of nodes by their names and addresses.
@@ -179,5 +184,22 @@ mod tests {
         let object = serde_json::json!({"metadata": {"name": "b"}, "status": {"addresses": addresses}});
         let encoded = Encoded::with_value(object.to_string().into(), 1, &object, vec![]);
         assert_eq!(claimed(&encoded), ["2001:db8::2", "b.example.com", "b"]);
+    }
+
+    #[test]
+    fn no_node_gets_a_name_that_only_another_server_has() {
+        let flags = crate::servers::flags_of("--data-dir /nonexistent --tls-san api.example.com,192.0.2.7");
+        let about = crate::servers::about::About::this_server(&flags);
+        let mut reserved = Reserved::default();
+        add_member(&members::Server { about, ..members::Server::default() }, &mut reserved);
+        for (name, address, is_denied) in
+            [("a", "192.0.2.3", false), ("api.example.com", "192.0.2.3", true), ("a", "192.0.2.7", true)]
+        {
+            let mut names = x509::AlternativeNames::default();
+            names.dns.push(name.into());
+            names.addresses.push(address.parse().unwrap());
+            let decision = rules::serves(name, &names, None, |_| None, &reserved);
+            assert_eq!(matches!(decision, Decision::Deny(_)), is_denied, "{name} {address}");
+        }
     }
 }

@@ -16,17 +16,21 @@ pub struct About {
     pub last_snapshot: Option<Timestamp>,
     /// When the API server's certificate expires.
     pub certificate_expires: Option<Timestamp>,
+    /// The names and addresses that its flags add to that certificate.
+    pub names: Vec<String>,
 }
 
 impl About {
     pub fn this_server(flags: &ServerFlags) -> About {
         let snapshots = snapshots::list(&flags.snapshots.directory(&flags.data_dir)).unwrap_or_default();
         let certificate = std::fs::read_to_string(flags.pki_dir().join("apiserver.crt")).unwrap_or_default();
+        let addresses = flags.node_ip.iter().chain(&flags.advertise_address).map(ToString::to_string);
         About {
             version: Some(version()),
             settings: agreement::of(flags),
             last_snapshot: snapshots.last().map(|snapshot| snapshot.saved),
             certificate_expires: pki::expires(&certificate),
+            names: flags.tls_san.iter().cloned().chain(addresses).collect(),
         }
     }
 
