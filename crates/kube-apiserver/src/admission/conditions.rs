@@ -13,8 +13,7 @@ use serde_json::{Value, json};
 
 use super::Context;
 use super::authorizer_value::Check;
-use super::matching;
-use crate::authorization::reviews::user_json;
+use super::description::describe;
 use crate::interfaces::{AdmissionRequest, Presented};
 
 const COMPILED_MAX: usize = 4096;
@@ -123,25 +122,6 @@ impl RequestVariables {
         presented: &Presented,
         request: &AdmissionRequest<'_>,
     ) -> Result<RequestVariables, Status> {
-        let kind = |version: &str| json!({"group": request.group, "version": version, "kind": request.kind});
-        let resource =
-            |version: &str| json!({"group": request.group, "version": version, "resource": request.resource});
-        let mut described = json!({
-            "kind": kind(&presented.version),
-            "resource": resource(&presented.version),
-            "subResource": request.subresource,
-            "requestKind": kind(request.version),
-            "requestResource": resource(request.version),
-            "requestSubResource": request.subresource,
-            "name": request.name,
-            "namespace": request.namespace,
-            "operation": matching::operation_name(request.operation),
-            "userInfo": user_json(request.user),
-            "dryRun": request.dry_run,
-        });
-        if !request.options.is_null() {
-            described["options"] = request.options.clone();
-        }
         let is_namespace = request.group.is_empty() && request.kind == "Namespace";
         let namespace = if request.namespace.is_empty() || is_namespace {
             None
@@ -152,7 +132,7 @@ impl RequestVariables {
         Ok(RequestVariables {
             object: request.versions.present(request.object, presented)?,
             old: old.unwrap_or(Value::Null),
-            request: described,
+            request: describe(presented, request),
             namespace: namespace.and_then(|n| n.to_value().ok()).unwrap_or(Value::Null),
             authorizer: Check::authorizer(&context.authorizers, request.user),
             request_resource: Check::of_request(&context.authorizers, request),

@@ -9,6 +9,7 @@ pub(crate) mod configuration;
 pub mod configuration_file;
 mod defaults;
 mod derived;
+mod description;
 mod event_rate_limit;
 mod external_ips;
 mod image_policy;

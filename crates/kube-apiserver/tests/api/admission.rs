@@ -709,7 +709,8 @@ async fn reviews_are_subject_to_webhooks_but_not_to_policies() {
 async fn a_prefix_for_generated_names_does_not_pass_for_a_name_in_conditions() {
     let server = Server::start(&[]).await;
     let (admin, path) = (server.admin(), format!("{NAMESPACE}/configmaps"));
-    let conditions = json!([{"name": "others", "expression": "request.name != 'exempt'"}]);
+    let expression = "!has(request.name) || request.name != 'exempt'";
+    let conditions = json!([{"name": "others", "expression": expression}]);
     failing_webhook(&admin, "mutating", creations_of("", "configmaps"), conditions).await;
     admin.post(&path, json!({"metadata": {"name": "exempt"}})).await.accepted();
     admin

@@ -144,3 +144,29 @@ fn a_long_chain_of_variables_fails_instead_of_overflowing_the_stack() {
         );
     }
 }
+
+#[test]
+fn conditions_find_only_the_fields_that_a_request_has() {
+    let objects = Arc::new(FakeObjects::default());
+    let condition = "!has(request.subResource) && !has(request.name) && has(request.namespace)";
+    let spec = json!({"matchConditions": [{"name": "c", "expression": condition}],
+        "validations": [{"expression": "false"}]});
+    put_policy(&objects, "validating", spec, json!({"validationActions": ["Deny"]}));
+    let mut request = deployment(1);
+    request.object["metadata"] = json!({"namespace": "a", "generateName": "d-"});
+    let refused = request.with(|r| Policies::default().validate(&context(&objects), r)).unwrap_err();
+    assert!(refused.message.ends_with("failed expression: false"), "{}", refused.message);
+}
+
+#[test]
+fn expressions_see_the_kind_of_a_subresource() {
+    let objects = Arc::new(FakeObjects::default());
+    let scale =
+        json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "metadata": {"namespace": "a", "name": "d"}});
+    let mut request = Request { subresource: "scale", ..Request::create("apps", "deployments", scale) };
+    let conditions =
+        json!([{"expression": "request.kind.group == 'autoscaling' && request.resource.group == 'apps'"}]);
+    let context = context(&objects);
+    let holds = request.with(|r| crate::admission::conditions::all_hold(&context, &conditions, &own(r), r));
+    assert_eq!(holds, Ok(true));
+}

@@ -14,10 +14,10 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::derived::{Current, Derived};
+use super::description::describe;
 use super::matching;
 use super::metrics::{CallOutcome, Step};
 use super::{Context, items};
-use crate::authorization::reviews::user_json;
 use crate::interfaces::{AdmissionRequest, Notes, Operation, Presented};
 use crate::security::failure;
 
@@ -129,64 +129,11 @@ fn review(
     request: &AdmissionRequest<'_>,
     version: &str,
 ) -> Result<Value, Status> {
-    let kind = |p: &Presented| json!({"group": p.group, "version": p.version, "kind": p.kind});
-    let resource = |p: &Presented| json!({"group": p.group, "version": p.version, "resource": p.resource});
-    let own = Presented {
-        group: request.group.to_owned(),
-        version: request.version.to_owned(),
-        resource: request.resource.to_owned(),
-        kind: request.kind.to_owned(),
-    };
-    let of_object = |object: &Value, p: &Presented| {
-        // A subresource's object has a kind of its own (Scale, Binding, PodExecOptions …).
-        let given = object["apiVersion"].as_str().zip(object["kind"].as_str());
-        match given.filter(|_| !request.subresource.is_empty()) {
-            Some((api_version, kind)) => {
-                let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));
-                json!({"group": group, "version": version, "kind": kind})
-            }
-            None => kind(p),
-        }
-    };
-    let sample = if request.object.is_object() {
-        &*request.object
-    } else {
-        request.old_object.unwrap_or(&Value::Null)
-    };
-    let namespace = if request.group.is_empty() && request.resource == "namespaces" {
-        super::name(request)
-    } else {
-        request.namespace
-    };
-    let name = if request.name.is_empty() {
-        request.object["metadata"]["name"].as_str().unwrap_or_default()
-    } else {
-        request.name
-    };
     let old = request.old_object.map(|o| request.versions.present(o, presented)).transpose()?;
-    let mut body = json!({
-        "uid": uid,
-        "kind": of_object(sample, presented),
-        "resource": resource(presented),
-        "requestKind": of_object(sample, &own),
-        "requestResource": resource(&own),
-        "operation": matching::operation_name(request.operation),
-        "userInfo": user_json(request.user),
-        "object": request.versions.present(request.object, presented)?,
-        "oldObject": old,
-        "dryRun": request.dry_run,
-        "options": request.options,
-    });
-    if !request.subresource.is_empty() {
-        body["subResource"] = json!(request.subresource);
-        body["requestSubResource"] = json!(request.subresource);
-    }
-    if !name.is_empty() {
-        body["name"] = json!(name);
-    }
-    if !namespace.is_empty() {
-        body["namespace"] = json!(namespace);
-    }
+    let mut body = describe(presented, request);
+    body["uid"] = json!(uid);
+    body["object"] = request.versions.present(request.object, presented)?;
+    body["oldObject"] = old.unwrap_or(Value::Null);
     Ok(
         json!({"kind": "AdmissionReview", "apiVersion": format!("admission.k8s.io/{version}"), "request": body}),
     )
