@@ -44,12 +44,16 @@ pub async fn run(kubelet: Arc<Kubelet>, pods: Informer<Pod>) {
     let mut known: HashMap<String, Arc<PodHandle>> = HashMap::new();
     // Manifests are reread periodically; each error is logged only once.
     let mut reported: BTreeSet<String> = BTreeSet::new();
+    let mut remote = Remote::default();
     loop {
-        let mut texts = path.as_deref().map(read_all).unwrap_or_default();
+        let node = &kubelet.config.node_name;
+        let texts = path.as_deref().map(read_all).unwrap_or_default();
+        let (mut found, mut complaints, _) = collect(node, texts);
         if let Some(url) = &url {
-            texts.push(("http", url.clone(), fetch(url, &kubelet.config.manifest_url_header).await));
+            let answer = fetch(url, &kubelet.config.manifest_url_header).await;
+            complaints.extend(remote.update(node, url, answer));
+            found.extend(remote.pods.clone());
         }
-        let (found, complaints) = collect(&kubelet.config.node_name, texts);
         for complaint in complaints.difference(&reported) {
             tracing::warn!("{complaint}");
         }
@@ -148,18 +152,37 @@ fn read_all(path: &Path) -> Vec<Text> {
         .collect()
 }
 
-/// The pods of all manifests by their identity, and the manifests' errors.
-fn collect(node: &str, texts: Vec<Text>) -> (BTreeMap<String, Pod>, BTreeSet<String>) {
+/// The pods behind the URL.
+#[derive(Default)]
+struct Remote {
+    pods: BTreeMap<String, Pod>,
+}
+
+impl Remote {
+    /// Returns the answer's errors. Only a valid answer removes pods, because their volumes are deleted with them.
+    fn update(&mut self, node: &str, url: &str, answer: Result<Vec<u8>, String>) -> BTreeSet<String> {
+        let (pods, complaints, is_complete) = collect(node, vec![("http", url.to_owned(), answer)]);
+        if is_complete || self.pods.is_empty() {
+            self.pods = pods;
+        }
+        complaints
+    }
+}
+
+/// The pods of all manifests by their identity, the manifests' errors, and whether every pod could be read.
+fn collect(node: &str, texts: Vec<Text>) -> (BTreeMap<String, Pod>, BTreeSet<String>, bool) {
+    let mut is_complete = true;
     let (mut found, mut complaints) = (BTreeMap::new(), BTreeSet::new());
     for (source, name, text) in texts {
         let manifest = match text {
             Ok(text) => static_pod::read(&text, Origin { node, source, name: &name }),
-            Err(why) => Manifest { complaints: vec![why], ..Manifest::default() },
+            Err(why) => Manifest { complaints: vec![why], is_incomplete: true, ..Manifest::default() },
         };
+        is_complete &= !manifest.is_incomplete;
         complaints.extend(manifest.complaints.iter().map(|why| format!("static pods of {name}: {why}")));
         found.extend(manifest.pods.into_iter().map(|pod| (spec::uid(&pod).to_owned(), pod)));
     }
-    (found, complaints)
+    (found, complaints, is_complete)
 }
 
 /// Over HTTPS the server's certificate must be trusted by the host, because its manifests run here as root.
@@ -247,5 +270,39 @@ async fn remove_mirror(kubelet: &Kubelet, mirror: &Encoded) {
     let params = DeleteParams { grace_period_seconds: Some(0), ..DeleteParams::default() };
     if let Err(error) = api.delete(mirror.name(), &params).await {
         tracing::debug!(pod = mirror.name(), %error, "removing a mirror");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const URL: &str = "http://manifests.invalid/";
+
+    fn list(names: &[&str]) -> Vec<u8> {
+        let pod = |name: &&str| {
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
+                "spec": {"containers": [{"name": "c", "image": "i"}]}})
+        };
+        let items: Vec<_> = names.iter().map(pod).collect();
+        json!({"apiVersion": "v1", "kind": "PodList", "items": items}).to_string().into_bytes()
+    }
+
+    #[test]
+    fn only_a_valid_answer_removes_the_pods_of_a_url() {
+        let mut remote = Remote::default();
+        for (answer, pods) in [
+            (Ok(list(&["a", "b"])), 2),
+            (Err("status 503".to_owned()), 2),
+            (Ok(b"{".to_vec()), 2),
+            (Ok(list(&["a", ""])), 2),
+            (Ok(list(&["a"])), 1),
+            (Ok(list(&[])), 0),
+        ] {
+            let complaints = remote.update("n", URL, answer);
+            assert_eq!(remote.pods.len(), pods, "{complaints:?}");
+        }
     }
 }

@@ -24,6 +24,8 @@ pub struct Origin<'a> {
 pub struct Manifest {
     pub pods: Vec<Pod>,
     pub complaints: Vec<String>,
+    /// Whether an error kept some pods from being read.
+    pub is_incomplete: bool,
 }
 
 /// Reads a manifest: a Pod or a list of pods, from the first non-empty document.
@@ -33,6 +35,7 @@ pub fn read(bytes: &[u8], origin: Origin<'_>) -> Manifest {
         Ok(file) => file,
         Err(problem) => {
             manifest.complaints.push(problem.to_string());
+            manifest.is_incomplete = true;
             return manifest;
         }
     };
@@ -42,7 +45,10 @@ pub fn read(bytes: &[u8], origin: Origin<'_>) -> Manifest {
     }
     let mut take = |pod: Result<Pod, String>| match pod {
         Ok(pod) => manifest.pods.push(pod),
-        Err(why) => manifest.complaints.push(why),
+        Err(why) => {
+            manifest.complaints.push(why);
+            manifest.is_incomplete = true;
+        }
     };
     let mut warnings = Vec::new();
     match (&file.value, file.text("apiVersion"), file.text("kind")) {
