@@ -13,6 +13,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{DeleteParams, PostParams};
 use nix::sys::inotify::AddWatchFlags;
+use tokio_util::sync::CancellationToken;
 
 use super::static_pod::{self, Manifest, Origin};
 use crate::inotify::Watcher;
@@ -27,9 +28,11 @@ const MIRROR_RETRY: Duration = Duration::from_secs(2);
 /// How long static pods wait for the services of their environment variables. The API server may itself be a static pod.
 const API_WAIT: Duration = Duration::from_secs(2);
 
-pub async fn run(kubelet: Arc<Kubelet>, pods: Informer<Pod>) {
+/// Cancels `all_read` once the static pods of every source are known to the kubelet.
+pub async fn run(kubelet: Arc<Kubelet>, pods: Informer<Pod>, all_read: CancellationToken) {
     let (path, url) = (kubelet.config.manifest_path.clone(), kubelet.config.manifest_url.clone());
     if path.is_none() && url.is_none() {
+        all_read.cancel();
         return;
     }
     let watch = path.as_deref().and_then(|p| match watch(p) {
@@ -83,6 +86,9 @@ pub async fn run(kubelet: Arc<Kubelet>, pods: Informer<Pod>) {
             let handle = Arc::new(PodHandle::new(Arc::new(encoded), true));
             known.insert(uid.clone(), handle.clone());
             kubelet.start_pod(handle);
+        }
+        if url.is_none() || remote.is_read {
+            all_read.cancel();
         }
         let waiting = found.len() > known.len();
         let mut incomplete = !pods.raw().has_synced();
@@ -156,12 +162,15 @@ fn read_all(path: &Path) -> Vec<Text> {
 #[derive(Default)]
 struct Remote {
     pods: BTreeMap<String, Pod>,
+    /// Whether there has been a valid answer.
+    is_read: bool,
 }
 
 impl Remote {
     /// Returns the answer's errors. Only a valid answer removes pods, because their volumes are deleted with them.
     fn update(&mut self, node: &str, url: &str, answer: Result<Vec<u8>, String>) -> BTreeSet<String> {
         let (pods, complaints, is_complete) = collect(node, vec![("http", url.to_owned(), answer)]);
+        self.is_read |= is_complete;
         if is_complete || self.pods.is_empty() {
             self.pods = pods;
         }
@@ -303,6 +312,18 @@ mod tests {
         ] {
             let complaints = remote.update("n", URL, answer);
             assert_eq!(remote.pods.len(), pods, "{complaints:?}");
+        }
+    }
+
+    #[test]
+    fn a_url_counts_as_read_from_its_first_valid_answer() {
+        let mut remote = Remote::default();
+        let down = || Err("status 503".to_owned());
+        for (answer, is_read) in
+            [(down(), false), (Ok(list(&[""])), false), (Ok(list(&[])), true), (down(), true)]
+        {
+            let complaints = remote.update("n", URL, answer);
+            assert_eq!(remote.is_read, is_read, "{complaints:?}");
         }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use apimachinery::object::Encoded;
 use client::Delta;
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
 use crate::kubelet::Kubelet;
 use crate::pods::{PodHandle, Pods};
@@ -23,7 +24,8 @@ enum News {
 
 pub async fn run(kubelet: Arc<Kubelet>) {
     let pods = crate::pods_of(&kubelet.client, &kubelet.config.node_name);
-    let statics = kubelet.tasks.spawn(manifests::run(kubelet.clone(), pods.clone()));
+    let statics_read = CancellationToken::new();
+    let statics = kubelet.tasks.spawn(manifests::run(kubelet.clone(), pods.clone(), statics_read.clone()));
     // Even the first container must get the Service environment variables.
     let ready = async {
         kubelet.services.synced().await;
@@ -42,7 +44,7 @@ pub async fn run(kubelet: Arc<Kubelet>) {
             tracing::error!("the queue of pods is full; a change was lost");
         }
     });
-    let orphans = kubelet.tasks.spawn(orphans::run(kubelet.clone(), pods.clone()));
+    let orphans = kubelet.tasks.spawn(orphans::run(kubelet.clone(), pods.clone(), statics_read));
     loop {
         let item = tokio::select! {
             _ = kubelet.shutdown.cancelled() => break,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use tokio_util::sync::CancellationToken;
 
 use crate::cri::{CriError, POD_UID_LABEL};
 use crate::dra::Dra;
@@ -12,16 +13,17 @@ use crate::kubelet::Kubelet;
 use crate::pod_logs;
 use crate::volumes::{self, teardown};
 
-/// Time to read the static pods, which would otherwise be taken for orphans.
-const STATIC_POD_DELAY: Duration = Duration::from_secs(5);
+/// Time to take up the listed pods, which would otherwise be taken for orphans.
+const START_DELAY: Duration = Duration::from_secs(5);
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(60);
 const GRACE_SECONDS: i64 = 2;
 
-pub async fn run(kubelet: Arc<Kubelet>, pods: client::Informer<Pod>) {
+pub async fn run(kubelet: Arc<Kubelet>, pods: client::Informer<Pod>, statics_read: CancellationToken) {
     let work = async {
         pods.synced().await;
-        tokio::time::sleep(STATIC_POD_DELAY).await;
+        statics_read.cancelled().await;
+        tokio::time::sleep(START_DELAY).await;
         kubelet.devices.retain(|uid| kubelet.pods.get(uid).is_some());
         kubelet.alignment.retain(|uid| kubelet.pods.get(uid).is_some());
         // CSI and DRA drivers may register long after the kubelet has started.
