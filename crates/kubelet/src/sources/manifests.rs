@@ -11,7 +11,7 @@ use client::Informer;
 use http_body_util::{BodyExt as _, Limited};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::api::{DeleteParams, PostParams};
+use kube::api::{DeleteParams, PostParams, Preconditions};
 use nix::sys::inotify::AddWatchFlags;
 use tokio_util::sync::CancellationToken;
 
@@ -232,7 +232,9 @@ async fn mirror(kubelet: &Kubelet, handle: &Arc<PodHandle>, pod: &Pod, pods: &In
             handle.set_mirror(Some(existing));
             return true;
         }
-        remove_mirror(kubelet, &existing).await;
+        if is_replaceable(&existing) {
+            remove_mirror(kubelet, &existing).await;
+        }
         return false;
     }
     let mut mirror = pod.clone();
@@ -263,6 +265,11 @@ async fn mirror(kubelet: &Kubelet, handle: &Arc<PodHandle>, pod: &Pod, pods: &In
     }
 }
 
+/// Whether a pod that has a mirror's name may be deleted for it. An ordinary pod is a user's.
+fn is_replaceable(existing: &Encoded) -> bool {
+    super::mirrored(existing).is_some()
+}
+
 /// Deletes mirror pods whose static pods no longer exist.
 async fn sweep(kubelet: &Kubelet, found: &BTreeMap<String, Pod>, pods: &Informer<Pod>) {
     for pod in pods.raw().list(None) {
@@ -276,7 +283,9 @@ async fn sweep(kubelet: &Kubelet, found: &BTreeMap<String, Pod>, pods: &Informer
 
 async fn remove_mirror(kubelet: &Kubelet, mirror: &Encoded) {
     let api = kubelet.client.namespaced::<Pod>(mirror.namespace());
-    let params = DeleteParams { grace_period_seconds: Some(0), ..DeleteParams::default() };
+    // The cache may be behind, and the name taken by another pod.
+    let preconditions = Some(Preconditions { uid: Some(mirror.uid().to_owned()), resource_version: None });
+    let params = DeleteParams { grace_period_seconds: Some(0), preconditions, ..DeleteParams::default() };
     if let Err(error) = api.delete(mirror.name(), &params).await {
         tracing::debug!(pod = mirror.name(), %error, "removing a mirror");
     }
@@ -324,6 +333,15 @@ mod tests {
         {
             let complaints = remote.update("n", URL, answer);
             assert_eq!(remote.is_read, is_read, "{complaints:?}");
+        }
+    }
+
+    #[test]
+    fn an_ordinary_pod_is_not_deleted_for_a_mirror_of_its_name() {
+        for (annotations, want) in [(json!({}), false), (json!({(spec::MIRROR_ANNOTATION): "old"}), true)] {
+            let pod = json!({"metadata": {"namespace": "a", "name": "p-n", "annotations": annotations}});
+            let pod = Encoded::new(pod.to_string().into(), 1, |_| vec![]).unwrap();
+            assert_eq!(is_replaceable(&pod), want);
         }
     }
 }
