@@ -3,7 +3,7 @@
 
 use k8s_openapi::api::core::v1::{Pod, Taint};
 
-use pod_rules::placement::{NodeView, node_matches, tolerates};
+use pod_rules::placement::{NodeView, node_matches, tolerates, untolerated};
 use pod_rules::ports::host_ports;
 use pod_rules::{Asks, HostPort};
 
@@ -61,6 +61,16 @@ pub fn admit_under(pressure: Pressure, pod: &Pod) -> Result<(), Refusal> {
     }
     let message = format!("Pod was rejected: The node had condition: [{}]. ", conditions.join(" "));
     Err(Refusal { reason: "Evicted".into(), message })
+}
+
+/// Rejects a pod that a `NoExecute` taint of the node would evict: by naming the node, it would run there until then.
+pub fn admit_tainted(taints: &[Taint], pod: &Pod) -> Result<(), Refusal> {
+    let tolerations = spec::spec(pod).tolerations.as_deref().unwrap_or_default();
+    if untolerated(tolerations, taints, &["NoExecute"]).is_none() {
+        return Ok(());
+    }
+    let text = "Predicate TaintToleration failed: node(s) had taints that the pod didn't tolerate";
+    Err(Refusal { reason: "TaintToleration".into(), message: format!("Pod was rejected: {text}") })
 }
 
 /// Checks a request against what other pods have left of a resource.
@@ -143,6 +153,18 @@ mod tests {
             "resources": {"requests": {"cpu": cpu}},
         }]}}))
         .unwrap()
+    }
+
+    #[test]
+    fn a_pod_must_tolerate_the_no_execute_taints_of_its_node() {
+        for (effect, tolerated, fits) in
+            [("NoExecute", "other", false), ("NoExecute", "reserved", true), ("NoSchedule", "other", true)]
+        {
+            let taint = Taint { key: "reserved".into(), effect: effect.into(), ..Taint::default() };
+            let spec = json!({"containers": [], "tolerations": [{"key": tolerated, "operator": "Exists"}]});
+            let pod: Pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+            assert_eq!(admit_tainted(&[taint], &pod).is_ok(), fits, "{effect} {tolerated}");
+        }
     }
 
     #[test]

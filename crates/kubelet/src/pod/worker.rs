@@ -258,11 +258,15 @@ impl Worker {
         let is_deleted = pod.metadata.deletion_timestamp.is_some();
         let runs = self.handle().is_static || !observed.sandboxes.is_empty() || is_deleted;
         let has_ended = is_deleted || matches!(old.phase.as_deref(), Some("Failed" | "Succeeded"));
-        if !has_ended && observed.sandboxes.is_empty() && spec::is_critical(pod) {
+        let taints = kubelet.node.get_typed("", &kubelet.config.node_name).and_then(|node| node.spec?.taints);
+        let tolerated =
+            if runs { Ok(()) } else { admission::admit_tainted(&taints.unwrap_or_default(), pod) };
+        if tolerated.is_ok() && !has_ended && observed.sandboxes.is_empty() && spec::is_critical(pod) {
             Box::pin(super::preemption::make_room(kubelet, pod)).await;
         }
         let pressure = *kubelet.pressure.lock();
-        let allocated = match if runs { Ok(()) } else { admission::admit_under(pressure, pod) } {
+        let allocated = match if runs { Ok(()) } else { admission::admit_under(pressure, pod).and(tolerated) }
+        {
             Ok(()) if !has_ended => crate::allocation::allocate(kubelet, pod, observed).await,
             outcome => outcome,
         };
