@@ -3,7 +3,7 @@
 
 use std::fs;
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -111,7 +111,7 @@ pub fn write(
     scratch: &Path,
 ) -> io::Result<BackupFile> {
     let path = scratch.join(format!("snapshot-{:016x}.tmp", rand::random::<u64>()));
-    let file = fs::OpenOptions::new().read(true).write(true).create_new(true).open(&path)?;
+    let file = fs::OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
     fs::remove_file(&path)?;
     let mut writer = bolt::Writer::new(file)?;
     let header = snapshot.header.clone();
