@@ -1,11 +1,13 @@
 //! `subPath` mounts. A container could replace the subpath with a symlink, so it is opened without leaving the volume,
 //! and the opened file is bind-mounted to a path that the kubelet owns.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Component, Path, PathBuf};
 
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2};
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, mkdirat};
 
@@ -60,18 +62,9 @@ fn make(root: &OwnedFd, part: &Path) -> nix::Result<()> {
         let parent = if so_far.as_os_str().is_empty() { None } else { Some(beneath(root, &so_far)?) };
         let Component::Normal(name) = component else { continue };
         so_far.push(name);
-        let made = mkdirat(parent.as_ref().unwrap_or(root), name, Mode::from_bits_truncate(0o750));
-        match made {
-            Ok(()) => {
-                // As open as the volume itself: the container's user has to get in.
-                let fd = beneath(root, &so_far)?;
-                let path = path_of(&fd);
-                if let Ok(meta) = fs::metadata(path_of(root)) {
-                    let _ = fs::set_permissions(&path, meta.permissions());
-                    use std::os::unix::fs::MetadataExt;
-                    let _ = std::os::unix::fs::chown(&path, Some(meta.uid()), Some(meta.gid()));
-                }
-            }
+        let parent = parent.as_ref().unwrap_or(root);
+        match mkdirat(parent, name, Mode::from_bits_truncate(0o750)) {
+            Ok(()) => share(root, parent, name)?,
             Err(nix::errno::Errno::EEXIST) => {}
             Err(e) => return Err(e),
         }
@@ -79,9 +72,22 @@ fn make(root: &OwnedFd, part: &Path) -> nix::Result<()> {
     Ok(())
 }
 
+/// Makes a new directory as open as the volume itself: the container's user has to get in. A running container may have
+/// replaced it with a link to a file that it may not read.
+fn share(root: &OwnedFd, parent: &OwnedFd, name: &OsStr) -> nix::Result<()> {
+    let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    let directory = openat(parent, name, flags, Mode::empty())?;
+    let path = path_of(&directory);
+    if let Ok(meta) = fs::metadata(path_of(root)) {
+        let _ = fs::set_permissions(&path, meta.permissions());
+        let _ = chown(&path, Some(meta.uid()), Some(meta.gid()));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::symlink;
+    use std::os::unix::fs::{PermissionsExt, symlink};
 
     use super::super::teardown;
     use super::*;
@@ -101,6 +107,26 @@ mod tests {
             assert!(bind(&volume, part, &place).is_err(), "{part}");
         }
         assert!(!place.exists() && !host.join("new").exists());
+    }
+
+    #[test]
+    fn only_a_new_directory_gets_the_mode_of_the_volume() {
+        let directory = tempfile::tempdir().unwrap();
+        let volume = directory.path();
+        fs::write(volume.join("key"), "private").unwrap();
+        fs::create_dir(volume.join("closed")).unwrap();
+        for (name, mode) in [(".", 0o777), ("key", 0o600), ("closed", 0o700)] {
+            fs::set_permissions(volume.join(name), fs::Permissions::from_mode(mode)).unwrap();
+        }
+        symlink("key", volume.join("to-file")).unwrap();
+        symlink("closed", volume.join("to-directory")).unwrap();
+        let root = OwnedFd::from(fs::File::open(volume).unwrap());
+        for name in ["to-file", "to-directory", "key"] {
+            assert!(share(&root, &root, OsStr::new(name)).is_err(), "{name}");
+        }
+        open(volume, Path::new("new/below")).unwrap();
+        let mode = |name: &str| fs::metadata(volume.join(name)).unwrap().permissions().mode() & 0o777;
+        assert_eq!(["key", "closed", "new", "new/below"].map(mode), [0o600, 0o700, 0o777, 0o777]);
     }
 
     /// CVE-2021-25741.
