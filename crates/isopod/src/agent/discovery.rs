@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::config::AuthInfo;
 use tokio::time::Instant;
 
-use super::token::{Token, TrustError};
+use super::token::{Pin, Token, TrustError};
 
 /// How long to wait for a new token's signature.
 const SIGNED_WITHIN: Duration = Duration::from_secs(5);
@@ -64,7 +64,7 @@ pub async fn presented(server: &str) -> Result<String> {
 
 /// The CA bundle, in PEM, from a server that has a certificate of the `pinned` CAs (DER). Only this bundle may be
 /// trusted: the one that anybody presents can list a pinned CA beside their own.
-pub async fn vouched(server: &str, pinned: Vec<Vec<u8>>) -> Result<String> {
+async fn vouched(server: &str, pinned: Vec<Vec<u8>>) -> Result<String> {
     ensure!(!pinned.is_empty(), "{server} does not present the token's CA");
     let info = cluster_info(server, Some(pinned)).await.context("verify the server with the token's CA")?;
     authorities_of(info.get("kubeconfig").map(String::as_str).unwrap_or_default())
@@ -73,13 +73,21 @@ pub async fn vouched(server: &str, pinned: Vec<Vec<u8>>) -> Result<String> {
 
 /// A connection that verifies the server, and acts as the holder of the token.
 pub fn bootstrap_client(server: &str, authorities: &str, token: &Token) -> Result<kube::Client> {
-    client(server, authorities, &token.bearer(), "isopod-agent")
+    client(server, der(authorities)?, &token.bearer(), "isopod-agent")
+}
+
+/// A connection for the server token, which gives away the cluster's keys. It trusts only the pinned CAs of the
+/// `presented` bundle: whoever may write in `kube-public` can add others. After a rotation they vouch for the new CA.
+pub fn pinned_client(server: &str, presented: &str, pin: &Pin, password: &str) -> Result<kube::Client> {
+    let pinned = pin.select(presented);
+    ensure!(!pinned.is_empty(), "{server} does not present the token's CA");
+    client(server, pinned, password, "isopod-server")
 }
 
 /// A connection that verifies the server before sending the token.
-pub fn client(server: &str, authorities: &str, bearer: &str, name: &str) -> Result<kube::Client> {
+fn client(server: &str, trusted: Vec<Vec<u8>>, bearer: &str, name: &str) -> Result<kube::Client> {
     let mut config = kube::Config::new(server.parse().context("the server's address")?);
-    config.root_cert = Some(der(authorities)?);
+    config.root_cert = Some(trusted);
     config.auth_info = AuthInfo { token: Some(bearer.to_owned().into()), ..AuthInfo::default() };
     Ok(::client::Client::from_config(config, name)?.kube())
 }
@@ -131,6 +139,8 @@ mod tests {
     use tokio_util::task::AbortOnDropHandle;
 
     use super::*;
+    use crate::pki::authority::Authority;
+    use crate::pki::files::Locked;
     use crate::pki::{Pki, Subject};
 
     const SECRET: &str = "0123456789abcdef";
@@ -183,5 +193,28 @@ mod tests {
         let (impostor, _serving) = serve(&other, &bundle).await;
         let refused = authorities(&impostor, &token).await.unwrap_err().to_string();
         assert!(refused.starts_with("verify the server with the token's CA"), "{refused}");
+    }
+
+    #[tokio::test]
+    async fn the_server_token_goes_only_to_the_pinned_ca_and_its_successors() {
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let directory = tempfile::tempdir().unwrap();
+        let open = |name: &str| Pki::open(&directory.path().join(name)).unwrap();
+        let (own, other) = (open("own"), open("other"));
+        let token = crate::agent::token::pinned_credential(own.ca_certificate(), "server:password");
+        let (pin, _) = Pin::split(&token).unwrap();
+        {
+            let files = Locked::open(&directory.path().join("own")).unwrap();
+            let next = Authority::Cluster.successor().unwrap();
+            files.commit(&Authority::Cluster.promote(&files, &next).unwrap()).unwrap();
+        }
+        let rotated = open("own");
+        let bundle = [rotated.ca_certificate(), other.ca_certificate()].concat();
+        for (pki, is_reached) in [(&own, true), (&rotated, true), (&other, false)] {
+            let (server, _serving) = serve(pki, &bundle).await;
+            let client = pinned_client(&server, &bundle, &pin, "password").unwrap();
+            let answer = kube::Api::<ConfigMap>::namespaced(client, "kube-public").get("cluster-info").await;
+            assert_eq!(answer.is_ok(), is_reached, "{answer:?}");
+        }
     }
 }

@@ -150,8 +150,7 @@ async fn request<T: DeserializeOwned>(
              the server"
         )));
     }
-    let authorities = discovery::vouched(server, token.pin.select(&authorities)).await?;
-    let client = discovery::client(server, &authorities, &token.password, "isopod-server")?;
+    let client = discovery::pinned_client(server, &authorities, &token.pin, &token.password)?;
     let body = serde_json::to_vec(body)?;
     let request =
         http::Request::post(PATH).header(http::header::CONTENT_TYPE, "application/json").body(body)?;
