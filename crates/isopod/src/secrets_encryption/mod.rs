@@ -23,7 +23,7 @@ use crate::pki::{self, files};
 use keys::{Key, Keys};
 
 /// In the directory `pki`.
-const FILE: &str = "secrets-encryption.json";
+pub const FILE: &str = "secrets-encryption.json";
 /// In this server's own directory: the name of the key after whose rotation the store's files were rewritten.
 const ERASED: &str = "secrets-erased";
 const SECRETS: &str = "/registry/secrets/";

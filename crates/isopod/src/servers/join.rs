@@ -16,7 +16,7 @@ use super::{agreement, api_url, peer_url};
 use crate::agent::{discovery, server_url};
 use crate::data_dir::{self, Marker};
 use crate::settings::ServerFlags;
-use crate::{pki, progress};
+use crate::{pki, progress, secrets_encryption};
 
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
@@ -213,7 +213,7 @@ fn keep(flags: &ServerFlags, server: &str, token: &ServerToken, joined: &Joined)
         marker.peers = others.collect();
         marker.version = Some(super::about::version());
     })?;
-    copy_keys(&directory, &aside, &authority(joined.files.get("ca.crt")))?;
+    copy_keys(&directory, &aside, &joined.files)?;
     if let Some(encryption) = encryption {
         pki::write_private(&path, encryption)?;
     }
@@ -222,9 +222,14 @@ fn keep(flags: &ServerFlags, server: &str, token: &ServerToken, joined: &Joined)
     if joined.initial.is_empty() { life::settled(&flags.data_dir) } else { Ok(()) }
 }
 
-/// Copies the keys to `aside` if the old store is there, whose secrets they decrypt, or if the CA is about to change.
-fn copy_keys(directory: &Path, aside: &Path, new_ca: &str) -> Result<()> {
-    if !std::fs::read_to_string(directory.join("ca.crt")).is_ok_and(|own| own != new_ca || aside.exists()) {
+/// Copies the keys to `aside` if the old store is there, whose secrets they decrypt, or if the CA or the key of the
+/// secrets is about to change: an interrupted join may have moved the store aside without them.
+fn copy_keys(directory: &Path, aside: &Path, new: &BTreeMap<String, String>) -> Result<()> {
+    let is_needed = |name: &str| {
+        let own = std::fs::read_to_string(directory.join(name));
+        own.is_ok_and(|own| new.get(name) != Some(&own) || aside.exists())
+    };
+    if !is_needed("ca.crt") && !is_needed(secrets_encryption::FILE) {
         return Ok(());
     }
     let aside = aside.join("pki");
@@ -242,9 +247,12 @@ mod tests {
 
     #[test]
     fn a_store_that_is_moved_aside_keeps_its_keys() {
-        for (has_store, new_ca, copied) in
-            [(true, "same", true), (false, "other", true), (false, "same", false)]
-        {
+        for (has_store, new_ca, new_key, copied) in [
+            (true, "same", "same", true),
+            (false, "other", "same", true),
+            (false, "same", "other", true),
+            (false, "same", "same", false),
+        ] {
             let data_dir = tempfile::tempdir().unwrap();
             let [directory, aside] = ["pki", "aside"].map(|name| data_dir.path().join(name));
             pki::make_directory(&directory).unwrap();
@@ -254,8 +262,10 @@ mod tests {
             if has_store {
                 pki::make_directory(&aside.join(life::STORE)).unwrap();
             }
-            copy_keys(&directory, &aside, new_ca).unwrap();
-            assert_eq!(aside.join("pki/secrets-encryption.json").exists(), copied, "{has_store} {new_ca}");
+            let new = [("ca.crt", new_ca), ("secrets-encryption.json", new_key)];
+            let new = BTreeMap::from(new.map(|(name, text)| (name.to_owned(), text.to_owned())));
+            copy_keys(&directory, &aside, &new).unwrap();
+            assert_eq!(aside.join("pki/secrets-encryption.json").exists(), copied, "{has_store} {new:?}");
         }
     }
 }
