@@ -138,6 +138,23 @@ impl Handle {
         renewable.context("the server was started without this certificate")?.renew(chain, key)
     }
 
+    /// Takes the certificates, CAs, service account keys and static tokens from `config`, and ignores the rest of it.
+    /// Closes the connections of clients that may no longer be trusted.
+    pub async fn reload_keys(&self, config: &Config) -> anyhow::Result<()> {
+        let security = &security::Config { clock: config.clock.clone(), ..config.security.clone() };
+        self.keys.replace(&Keys::new(security, &self.server.metrics.families)?);
+        self.admitting.send_replace(reload::admitting(config, &self.serving, &self.keys)?);
+        self.renew(Certificate::Serving, &config.tls_certificate, &config.tls_key)?;
+        if let (Some(chain), Some(key)) = (&config.kubelet.certificate, &config.kubelet.key) {
+            self.renew(Certificate::KubeletClient, chain, key)?;
+        }
+        self.server.kubelets.trust(config.kubelet.ca.as_deref())?;
+        if let (Some(chain), Some(key)) = (&security.proxy_client_certificate, &security.proxy_client_key) {
+            self.renew(Certificate::ProxyClient, chain, key)?;
+        }
+        reload::publish_cas(&self.server.registry, security).await
+    }
+
     /// The encrypting store, if the server was started with an encryption configuration.
     pub fn encryption(&self) -> Option<&Arc<encryption::Encrypted>> {
         self.server.encrypted.as_ref()
