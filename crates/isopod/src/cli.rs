@@ -272,6 +272,12 @@ mod tests {
     }
 
     #[test]
+    fn the_help_of_down_shows_its_own_flags() {
+        let help = definition().find_subcommand_mut("down").unwrap().render_help().to_string();
+        assert!(["--purge", "--force", "--yes"].iter().all(|flag| help.contains(flag)), "{help}");
+    }
+
+    #[test]
     fn images_accepts_flags_before_and_after_the_subcommand() {
         for line in [
             "images --run-dir /r import a.tar",

@@ -17,6 +17,7 @@ const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
 
 /// The flags of `down` alone. Only the command line sets them.
 #[derive(Clone, Copy, Debug, clap::Args)]
+#[command(next_help_heading = None)]
 pub struct Options {
     /// Delete all state as well, including the pods' volumes
     #[arg(long)]
