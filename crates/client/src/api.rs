@@ -191,6 +191,7 @@ mod tests {
     use super::*;
     use crate::Resource;
 
+    /// CVE-2026-126533: an owner's name led the garbage collector, with its token, to a proxy subresource.
     #[tokio::test]
     async fn names_reach_the_server_as_one_segment_or_not_at_all() {
         let echo = tower::service_fn(|request: http::Request<kube::client::Body>| async move {

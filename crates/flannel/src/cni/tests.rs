@@ -75,6 +75,7 @@ fn flannel_config(dir: &Path) -> Value {
         "delegate": {"hairpinMode": true, "isDefaultGateway": true}})
 }
 
+/// Also CVE-2020-8558 (pods reach the node's loopback addresses) and CVE-2020-10749 (they advertise routes to it).
 #[test]
 fn pods_talk_and_host_ports_reach_them() {
     if !privileged("pods_talk_and_host_ports_reach_them") {

@@ -189,8 +189,8 @@ async fn admission_sees_the_old_state_of_an_updated_node() {
     }
 }
 
-/// CVE-2021-25737: endpoints led traffic to a node's loopback and link-local addresses. CVE-2021-29923: parsers disagree
-/// about leading zeros. The requests are dry runs.
+/// CVE-2021-25737: endpoints led traffic to a node's loopback and link-local addresses. CVE-2021-29923: parsers
+/// disagree about leading zeros. The requests are dry runs.
 #[tokio::test]
 async fn endpoints_cannot_name_local_addresses_in_any_notation() {
     let server = Server::start(&[]).await;

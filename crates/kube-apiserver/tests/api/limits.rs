@@ -76,7 +76,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// Rapid reset is CVE-2023-44487 and CVE-2019-9514, empty frames CVE-2019-9518, endless headers CVE-2023-45288.
+/// Rapid reset is CVE-2023-44487, provoked resets CVE-2019-9514, empty frames CVE-2019-9518, endless headers
+/// CVE-2023-45288.
 #[tokio::test]
 async fn http2_floods_end_their_own_connection() {
     let cluster = cluster().await;

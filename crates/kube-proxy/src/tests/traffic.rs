@@ -312,6 +312,7 @@ fn the_proxy_follows_the_api() {
     end.recv_timeout(Duration::from_secs(5)).expect("the proxy ends");
 }
 
+/// CVE-2020-8558.
 #[test]
 fn neighbours_never_reach_the_loopback_addresses() {
     let Some(c) = cluster("neighbours_never_reach_the_loopback_addresses") else { return };

@@ -108,6 +108,7 @@ mod tests {
         assert_eq!(value, serde_json::json!({"free": {"a": 511, "b": 8, "c": "123e4567", "d": 1000.5}}));
     }
 
+    /// CVE-2019-11254.
     #[test]
     fn nesting_depth_is_bounded() {
         let deep = ["[", "{a: ", "- ", "? "].map(|open| open.repeat(1_000_000));
