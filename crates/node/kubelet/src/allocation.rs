@@ -75,17 +75,17 @@ pub fn release(kubelet: &Kubelet, uid: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cri::api::container_state::{CREATED, EXITED};
+    use crate::cri::api::ContainerState::{Created, Exited};
     use crate::pod::observed::{Instance, Sandbox};
 
     #[test]
     fn an_init_container_that_completed_in_the_running_sandbox_needs_no_devices() {
         for (case, ready, sandbox, state, exit_code, want) in [
-            ("completed", true, "s", EXITED, 0, true),
-            ("failed", true, "s", EXITED, 1, false),
-            ("not started", true, "s", CREATED, 0, false),
-            ("in an earlier sandbox", true, "old", EXITED, 0, false),
-            ("after a reboot", false, "s", EXITED, 0, false),
+            ("completed", true, "s", Exited, 0, true),
+            ("failed", true, "s", Exited, 1, false),
+            ("not started", true, "s", Created, 0, false),
+            ("in an earlier sandbox", true, "old", Exited, 0, false),
+            ("after a reboot", false, "s", Exited, 0, false),
         ] {
             let (name, sandbox) = ("init".into(), sandbox.into());
             let observed = Observed {

@@ -198,7 +198,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
 async fn remove_secrets_of_stopped_pods(cri: &cri::Cri, root: &std::path::Path) {
     let removed = async {
         let containers = cri.list_containers(None).await?;
-        let running = containers.iter().filter(|c| c.state == cri::api::container_state::RUNNING);
+        let running = containers.iter().filter(|c| c.state() == cri::api::ContainerState::Running);
         let running: Vec<&String> = running.filter_map(|c| c.labels.get(cri::POD_UID_LABEL)).collect();
         anyhow::Ok(remove_secrets_from_disk(root, |uid| running.iter().any(|other| *other == uid))?)
     };

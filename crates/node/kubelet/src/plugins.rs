@@ -19,28 +19,7 @@ const RETRY: Duration = Duration::from_secs(5);
 const CHANGES: AddWatchFlags =
     AddWatchFlags::IN_CREATE.union(AddWatchFlags::IN_DELETE).union(AddWatchFlags::IN_MOVED_TO);
 
-#[derive(Clone, Copy, PartialEq, ::prost::Message)]
-pub struct Empty {}
-
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PluginInfo {
-    #[prost(string, tag = "1")]
-    pub r#type: String,
-    #[prost(string, tag = "2")]
-    pub name: String,
-    #[prost(string, tag = "3")]
-    pub endpoint: String,
-    #[prost(string, repeated, tag = "4")]
-    pub supported_versions: Vec<String>,
-}
-
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct RegistrationStatus {
-    #[prost(bool, tag = "1")]
-    pub plugin_registered: bool,
-    #[prost(string, tag = "2")]
-    pub error: String,
-}
+include!(concat!(env!("OUT_DIR"), "/plugin_registration.rs"));
 
 /// A socket in the registry. A plugin that restarts after a crash replaces its socket faster than the directory is read
 /// again, so the path alone does not tell that it must register again.

@@ -204,7 +204,7 @@ impl Cri {
         if let Ok(answer) = self.runtime::<_, RuntimeConfigResponse>("RuntimeConfig", Empty {}).await
             && let Some(linux) = answer.linux
         {
-            return Some(linux.cgroup_driver == 0);
+            return Some(linux.cgroup_driver == CgroupDriver::Systemd as i32);
         }
         systemd_in(self.status(true).await.ok()?.info.get("config")?)
     }

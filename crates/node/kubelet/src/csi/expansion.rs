@@ -139,7 +139,7 @@ fn capability(spec: &PersistentVolumeSpec, driver: Capabilities) -> VolumeCapabi
             mount_flags: spec.mount_options.clone().unwrap_or_default(),
             volume_mount_group: String::new(),
         }),
-        access_mode: Some(AccessMode { mode }),
+        access_mode: Some(AccessMode { mode: mode.into() }),
     }
 }
 

@@ -19,12 +19,13 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use self::api::NodeCapability;
 pub use crate::grpc::Plugin;
 
 /// Where drivers' manifests expect a kubelet's files.
 const USUAL_ROOT: &str = "/var/lib/kubelet";
 
-/// A driver's node service capabilities, with CSI's numbers.
+/// A driver's node service capabilities.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Capabilities {
     pub stages: bool,
@@ -39,16 +40,16 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
-    fn of(types: impl Iterator<Item = i32>) -> Capabilities {
+    fn of(types: impl Iterator<Item = NodeCapability>) -> Capabilities {
         let mut out = Capabilities::default();
         for capability in types {
             match capability {
-                1 => out.stages = true,
-                2 => out.measures = true,
-                3 => out.expands = true,
-                5 => out.single_node_multi_writer = true,
-                6 => out.mount_group = true,
-                _ => {}
+                NodeCapability::StageUnstageVolume => out.stages = true,
+                NodeCapability::GetVolumeStats => out.measures = true,
+                NodeCapability::ExpandVolume => out.expands = true,
+                NodeCapability::SingleNodeMultiWriter => out.single_node_multi_writer = true,
+                NodeCapability::VolumeMountGroup => out.mount_group = true,
+                NodeCapability::Unknown => {}
             }
         }
         out

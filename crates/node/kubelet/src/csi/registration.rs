@@ -27,7 +27,7 @@ pub async fn connect(kubelet: &Arc<Kubelet>, info: &PluginInfo) -> Result<(), St
     let node: NodeGetInfoResponse = plugin.call("/csi.v1.Node/NodeGetInfo", Empty {}).await?;
     let capabilities: NodeGetCapabilitiesResponse =
         plugin.call("/csi.v1.Node/NodeGetCapabilities", Empty {}).await?;
-    let types = capabilities.capabilities.iter().filter_map(|c| c.rpc.as_ref()).map(|rpc| rpc.r#type);
+    let types = capabilities.capabilities.iter().filter_map(|c| c.rpc.as_ref()).map(|rpc| rpc.r#type());
     let capabilities = Capabilities::of(types);
     enter(kubelet, &info.name, Some(&node)).await?;
     kubelet.csi.drivers.lock().insert(info.name.clone(), Driver { plugin, capabilities });

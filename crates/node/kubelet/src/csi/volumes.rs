@@ -11,9 +11,9 @@ use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment, VolumeAttachmen
 use sha2::{Digest, Sha256};
 
 use super::api::{
-    AccessMode, Empty, MountVolume, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse,
-    NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest, VolumeCapability,
-    VolumeUsage,
+    Access, AccessMode, Empty, MountVolume, NodeGetVolumeStatsRequest, NodeGetVolumeStatsResponse,
+    NodePublishVolumeRequest, NodeStageVolumeRequest, NodeUnpublishVolumeRequest, UsageUnit,
+    VolumeCapability, VolumeUsage,
 };
 use super::staging::{self, Volume};
 use super::{Capabilities, limits};
@@ -46,15 +46,15 @@ pub fn attachment_name(handle: &str, driver: &str, node: &str) -> String {
     format!("csi-{}", hash(&[handle, driver, node]))
 }
 
-/// CSI's number for how a volume is used; a driver without SINGLE_NODE_MULTI_WRITER gets the older one.
-pub(super) fn access_mode(modes: &[String], capabilities: Capabilities) -> i32 {
+/// How a volume is used; a driver without SINGLE_NODE_MULTI_WRITER gets the older one.
+pub(super) fn access_mode(modes: &[String], capabilities: Capabilities) -> Access {
     let fine = capabilities.single_node_multi_writer;
     match modes.first().map(String::as_str) {
-        Some("ReadOnlyMany") => 3,
-        Some("ReadWriteMany") => 5,
-        Some("ReadWriteOncePod") if fine => 6,
-        Some("ReadWriteOnce") | None if fine => 7,
-        _ => 1,
+        Some("ReadOnlyMany") => Access::MultiNodeReaderOnly,
+        Some("ReadWriteMany") => Access::MultiNodeMultiWriter,
+        Some("ReadWriteOncePod") if fine => Access::SingleNodeSingleWriter,
+        Some("ReadWriteOnce") | None if fine => Access::SingleNodeMultiWriter,
+        _ => Access::SingleNodeWriter,
     }
 }
 
@@ -162,9 +162,11 @@ fn sum(parts: &[VolumeUsage]) -> Usage {
     let mut usage = Usage::default();
     for part in parts {
         let [available, total, used] = [part.available, part.total, part.used].map(|n| n.max(0) as u64);
-        match part.unit {
-            1 => (usage.available, usage.capacity, usage.used) = (available, total, used),
-            2 => (usage.inodes_free, usage.inodes, usage.inodes_used) = (available, total, used),
+        match part.unit() {
+            UsageUnit::Bytes => (usage.available, usage.capacity, usage.used) = (available, total, used),
+            UsageUnit::Inodes => {
+                (usage.inodes_free, usage.inodes, usage.inodes_used) = (available, total, used)
+            }
             _ => {}
         }
     }
@@ -270,7 +272,7 @@ async fn set_up(
             volume_mount_group: by_driver.map(|g| g.to_string()).unwrap_or_default(),
         }),
         access_mode: Some(AccessMode {
-            mode: access_mode(wanted.modes.as_deref().unwrap_or_default(), driver.capabilities),
+            mode: access_mode(wanted.modes.as_deref().unwrap_or_default(), driver.capabilities).into(),
         }),
     };
     let io = |e: io::Error| e.to_string();
@@ -490,7 +492,7 @@ mod tests {
     fn access_modes_map_to_csi_modes() {
         let mode = |mode: &str, fine: bool| {
             let capabilities = Capabilities { single_node_multi_writer: fine, ..Capabilities::default() };
-            access_mode(&[mode.to_owned()], capabilities)
+            access_mode(&[mode.to_owned()], capabilities) as i32
         };
         assert_eq!([mode("ReadWriteOnce", false), mode("ReadWriteOnce", true)], [1, 7]);
         assert_eq!([mode("ReadWriteOncePod", false), mode("ReadWriteOncePod", true)], [1, 6]);

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::Health;
-use super::api::{Empty, HealthResponse, SERVICES, Service, WATCH_HEALTH};
+use super::api::{Empty, HealthResponse, HealthStatus, SERVICES, Service, WATCH_HEALTH};
 use crate::grpc::{self, Plugin};
 use crate::kubelet::{Kubelet, api_message};
 use crate::plugins::PluginInfo;
@@ -207,11 +207,12 @@ fn update_health(kubelet: &Kubelet, driver: &str, report: HealthResponse) {
     {
         let mut health = kubelet.dra.health.lock();
         for device in report.devices {
+            let status = device.health();
             let id = device.device.unwrap_or_default();
-            let state = match device.health {
-                1 => "Healthy",
-                2 => "Unhealthy",
-                _ => "Unknown",
+            let state = match status {
+                HealthStatus::Healthy => "Healthy",
+                HealthStatus::Unhealthy => "Unhealthy",
+                HealthStatus::Unknown => "Unknown",
             };
             let known_for = u64::try_from(device.health_check_timeout_seconds).ok().filter(|s| *s > 0);
             let known_for = known_for.map_or(HEALTH_TIMEOUT, Duration::from_secs);

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::container_edits::ContainerEdits;
-use crate::cri::api::{Device, Mount, propagation};
+use crate::cri::api::{Device, Mount, MountPropagation};
 
 /// The CDI spec directories; the second takes precedence.
 const DIRECTORIES: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
@@ -127,9 +127,9 @@ impl ContainerEdits {
                 host_path: mount.host_path.clone(),
                 readonly: has("ro"),
                 propagation: match () {
-                    () if has("rshared") || has("shared") => propagation::BIDIRECTIONAL,
-                    () if has("rslave") || has("slave") => propagation::HOST_TO_CONTAINER,
-                    () => propagation::PRIVATE,
+                    () if has("rshared") || has("shared") => MountPropagation::Bidirectional.into(),
+                    () if has("rslave") || has("slave") => MountPropagation::HostToContainer.into(),
+                    () => MountPropagation::Private.into(),
                 },
                 ..Mount::default()
             }

@@ -114,7 +114,7 @@ fn security(parts: &Parts<'_>, config: &Config) -> Result<LinuxContainerSecurity
     let capabilities = own.and_then(|c| c.capabilities.as_ref());
     let mut namespaces = sandbox::namespaces(parts.pod, parts.users);
     if let Some(target) = &parts.target_id {
-        namespaces.pid = namespace_mode::TARGET;
+        namespaces.pid = NamespaceMode::Target.into();
         namespaces.target_id.clone_from(target);
     }
     let (apparmor, apparmor_profile) = security_context::apparmor(parts.pod, parts.container);
@@ -131,7 +131,7 @@ fn security(parts: &Parts<'_>, config: &Config) -> Result<LinuxContainerSecurity
         run_as_username: if user.is_none() { image_name.clone() } else { String::new() },
         readonly_rootfs: own.and_then(|c| c.read_only_root_filesystem).unwrap_or(false),
         supplemental_groups: sandbox::supplemental_groups(parts.pod),
-        supplemental_groups_policy: sandbox::has_strict_groups(parts.pod).into(),
+        supplemental_groups_policy: sandbox::groups_policy(parts.pod).into(),
         no_new_privs: own.and_then(|c| c.allow_privilege_escalation) == Some(false),
         masked_paths: if unmasked { vec![] } else { masked_paths() },
         readonly_paths: if unmasked { vec![] } else { READ_ONLY.map(str::to_owned).into() },
@@ -200,7 +200,9 @@ pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Result<Co
             .lifecycle
             .as_ref()
             .and_then(|l| l.stop_signal.as_deref())
-            .map_or(0, stop_signal_number),
+            .and_then(Signal::from_str_name)
+            .unwrap_or_default()
+            .into(),
         // The container's own variables win.
         envs: parts
             .edits
@@ -226,52 +228,9 @@ pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Result<Co
     })
 }
 
-/// CRI numbers the signals by their names in alphabetical order; these are the ones in use.
-const SIGNALS: [&str; 35] = [
-    "SIGABRT",
-    "SIGALRM",
-    "SIGBUS",
-    "SIGCHLD",
-    "SIGCLD",
-    "SIGCONT",
-    "SIGFPE",
-    "SIGHUP",
-    "SIGILL",
-    "SIGINT",
-    "SIGIO",
-    "SIGIOT",
-    "SIGKILL",
-    "SIGPIPE",
-    "SIGPOLL",
-    "SIGPROF",
-    "SIGPWR",
-    "SIGQUIT",
-    "SIGSEGV",
-    "SIGSTKFLT",
-    "SIGSTOP",
-    "SIGSYS",
-    "SIGTERM",
-    "SIGTRAP",
-    "SIGTSTP",
-    "SIGTTIN",
-    "SIGTTOU",
-    "SIGURG",
-    "SIGUSR1",
-    "SIGUSR2",
-    "SIGVTALRM",
-    "SIGWINCH",
-    "SIGXCPU",
-    "SIGXFSZ",
-    "SIGRTMIN",
-];
-
-fn stop_signal_number(name: &str) -> i32 {
-    SIGNALS.iter().position(|s| *s == name).map_or(0, |n| n as i32 + 1)
-}
-
 /// The name of a stop signal that the runtime reports.
-pub fn stop_signal_name(number: i32) -> Option<&'static str> {
-    SIGNALS.get(usize::try_from(number).ok()?.checked_sub(1)?).copied()
+pub fn stop_signal_name(signal: Signal) -> Option<&'static str> {
+    (signal != Signal::RuntimeDefault).then(|| signal.as_str_name())
 }
 
 #[cfg(test)]
@@ -305,6 +264,15 @@ mod tests {
         security(&parts, config)
     }
 
+    #[test]
+    fn stop_signals_have_the_numbers_of_cri() {
+        for (name, number) in [("SIGABRT", 1), ("SIGTERM", 23), ("SIGRTMIN", 35)] {
+            let signal = Signal::from_str_name(name).unwrap();
+            assert_eq!((signal as i32, stop_signal_name(signal)), (number, Some(name)));
+        }
+        assert_eq!(stop_signal_name(Signal::default()), None);
+    }
+
     /// CVE-2019-11245.
     #[test]
     fn a_restarted_container_still_runs_as_its_images_user() {
@@ -335,16 +303,16 @@ mod tests {
     fn a_container_is_unconfined_only_if_nobody_asks_for_seccomp() {
         let local = |name: &str| json!({"type": "Localhost", "localhostProfile": name});
         for (profile, seccomp_default, want) in [
-            (json!(null), false, Some(profile_type::UNCONFINED)),
-            (json!(null), true, Some(profile_type::RUNTIME_DEFAULT)),
-            (local("mine.json"), false, Some(profile_type::LOCALHOST)),
+            (json!(null), false, Some(ProfileType::Unconfined)),
+            (json!(null), true, Some(ProfileType::RuntimeDefault)),
+            (local("mine.json"), false, Some(ProfileType::Localhost)),
             (local(""), false, None),
             (local("../pods/u/open.json"), false, None),
             (json!({"type": "Other"}), false, None),
         ] {
             let config = Config { seccomp_default, ..Config::new("n", "/d", "/r") };
             let security = security_of(&pod(json!({"seccompProfile": profile})), 0, &config);
-            assert_eq!(security.ok().and_then(|s| s.seccomp).map(|s| s.profile_type), want, "{profile}");
+            assert_eq!(security.ok().and_then(|s| s.seccomp).map(|s| s.profile_type()), want, "{profile}");
         }
     }
 }

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::spec;
 use crate::cri;
-use crate::cri::api::{self, container_state};
+use crate::cri::api::{self, ContainerState};
 use crate::kubelet::Kubelet;
 
 /// A container instance in the runtime: one run of a container in the spec.
@@ -17,8 +17,7 @@ pub struct Instance {
     pub name: String,
     pub sandbox: String,
     pub restarts: u32,
-    /// One of `container_state`.
-    pub state: i32,
+    pub state: ContainerState,
     pub created_at: i64,
     pub started_at: i64,
     pub finished_at: i64,
@@ -30,8 +29,7 @@ pub struct Instance {
     pub hash: String,
     pub log_path: String,
     pub user: Option<(i64, i64, Vec<i64>)>,
-    /// The stop signal's number in CRI; 0 where the runtime reports none.
-    pub stop_signal: i32,
+    pub stop_signal: api::Signal,
     pub message_path: String,
     pub message_policy: String,
     /// The kubelet stopped it before its work was done, so its exit code is no sign of success.
@@ -40,16 +38,16 @@ pub struct Instance {
 
 impl Instance {
     pub fn running(&self) -> bool {
-        self.state == container_state::RUNNING
+        self.state == ContainerState::Running
     }
 
     pub fn exited(&self) -> bool {
-        self.state == container_state::EXITED
+        self.state == ContainerState::Exited
     }
 
     /// Whether the container was started, even if it exited at once or the start failed.
     pub fn was_started(&self) -> bool {
-        self.state != container_state::CREATED
+        self.state != ContainerState::Created
     }
 
     /// Whether the container runs again after this instance has exited.
@@ -69,7 +67,7 @@ impl Instance {
         let interrupted = ["context canceled", "start failed: : signal: killed"];
         if self.exited() && self.started_at <= 0 && interrupted.iter().any(|text| self.message.contains(text))
         {
-            (self.state, self.exit_code, self.finished_at) = (container_state::CREATED, 0, 0);
+            (self.state, self.exit_code, self.finished_at) = (ContainerState::Created, 0, 0);
             (self.reason, self.message) = (String::new(), String::new());
         }
     }
@@ -141,7 +139,7 @@ impl Observer {
             tokio::try_join!(cri.list_sandboxes(Some(uid)), cri.list_containers(Some(uid)))?;
         let mut observed = Observed::default();
         for sandbox in sandboxes {
-            let ready = sandbox.state == api::SANDBOX_READY;
+            let ready = sandbox.state == api::PodSandboxState::Ready as i32;
             let known = self.addresses.get(&sandbox.id).filter(|ips| !ips.is_empty()).cloned();
             let ips = match known {
                 Some(ips) => ips,
@@ -222,7 +220,7 @@ fn instance(container: api::Container, status: api::ContainerStatus) -> Instance
         message_policy: annotation(cri::MESSAGE_POLICY_ANNOTATION),
         name,
         sandbox: container.pod_sandbox_id,
-        state: status.state,
+        state: ContainerState::try_from(status.state).unwrap_or(ContainerState::Unknown),
         created_at: status.created_at,
         started_at: status.started_at,
         finished_at: status.finished_at,
@@ -237,7 +235,7 @@ fn instance(container: api::Container, status: api::ContainerStatus) -> Instance
         message: status.message,
         log_path: status.log_path,
         user: status.user.and_then(|u| u.linux).map(|l| (l.uid, l.gid, l.supplemental_groups)),
-        stop_signal: status.stop_signal,
+        stop_signal: api::Signal::try_from(status.stop_signal).unwrap_or_default(),
         interrupted: false,
         id: status.id,
     }
@@ -311,18 +309,18 @@ mod tests {
             (
                 "failed to create containerd task: failed to create shim task: context canceled: unknown",
                 0,
-                container_state::CREATED,
+                ContainerState::Created,
             ),
             (
                 "failed to create containerd task: failed to start shim: start failed: : signal: killed: unknown",
                 0,
-                container_state::CREATED,
+                ContainerState::Created,
             ),
-            ("exec: \"nothing\": executable file not found in $PATH: unknown", 0, container_state::EXITED),
-            ("context canceled", 1, container_state::EXITED),
+            ("exec: \"nothing\": executable file not found in $PATH: unknown", 0, ContainerState::Exited),
+            ("context canceled", 1, ContainerState::Exited),
         ] {
             let mut instance = Instance {
-                state: container_state::EXITED,
+                state: ContainerState::Exited,
                 exit_code: 128,
                 reason: "StartError".into(),
                 message: message.into(),
@@ -332,7 +330,7 @@ mod tests {
             };
             instance.forget_interrupted_start();
             assert_eq!(instance.state, state, "{message}");
-            assert_eq!(instance.next_restarts(), if state == container_state::CREATED { 2 } else { 3 });
+            assert_eq!(instance.next_restarts(), if state == ContainerState::Created { 2 } else { 3 });
         }
     }
 

@@ -15,7 +15,7 @@ use super::{
     cdi, container, env, env_file, lifecycle, log_links, network, sandbox, security_context, stopping,
     user_namespace,
 };
-use crate::cri::api::{Device, Mount, PodSandboxConfig, propagation};
+use crate::cri::api::{Device, Mount, MountPropagation, PodSandboxConfig};
 use crate::events::{container_reference, pod_reference};
 use crate::kubelet::Kubelet;
 use crate::pods::PodHandle;
@@ -291,9 +291,9 @@ impl PodContext {
                 selinux_relabel: volume.relabel,
                 recursive_read_only: security_context::recursive_read_only(mount, || recursive)?,
                 propagation: match mount.mount_propagation.as_deref() {
-                    Some("HostToContainer") => propagation::HOST_TO_CONTAINER,
-                    Some("Bidirectional") => propagation::BIDIRECTIONAL,
-                    _ => propagation::PRIVATE,
+                    Some("HostToContainer") => MountPropagation::HostToContainer.into(),
+                    Some("Bidirectional") => MountPropagation::Bidirectional.into(),
+                    _ => MountPropagation::Private.into(),
                 },
                 ..Mount::default()
             });

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::observed::{Instance, Observed};
 use super::spec::{self, Kind};
-use crate::cri::api::container_state;
+use crate::cri::api::ContainerState;
 
 pub const CRASH_LOOP_FIRST: SignedDuration = SignedDuration::from_secs(10);
 pub const CRASH_LOOP_MAX: SignedDuration = SignedDuration::from_mins(5);
@@ -309,16 +309,16 @@ impl Context<'_> {
                 return Init::Pending;
             };
             let ready = match instance.state {
-                container_state::RUNNING => {
+                ContainerState::Running => {
                     let leaving = self.replace(container, instance, plan);
                     sidecar && !leaving && (self.know.started)(container, instance)
                 }
-                container_state::EXITED if sidecar => {
+                ContainerState::Exited if sidecar => {
                     self.restart(Kind::Init, container, instance, plan);
                     false
                 }
-                container_state::EXITED if instance.exit_code == 0 => true,
-                container_state::EXITED if !spec::restarts(self.pod, container, instance.exit_code) => {
+                ContainerState::Exited if instance.exit_code == 0 => true,
+                ContainerState::Exited if !spec::restarts(self.pod, container, instance.exit_code) => {
                     return Init::Failed;
                 }
                 _ => {
@@ -347,11 +347,11 @@ impl Context<'_> {
             return true;
         }
         match instance.state {
-            container_state::RUNNING => {
+            ContainerState::Running => {
                 self.replace(container, instance, plan);
                 true
             }
-            container_state::EXITED => {
+            ContainerState::Exited => {
                 if instance.is_restarted(self.pod, container) {
                     self.restart(Kind::Main, container, instance, plan);
                     true

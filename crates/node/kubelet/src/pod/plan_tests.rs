@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::observed::{Instance, Observed, Sandbox};
 use super::plan::{Action, Backoff, CRASH_LOOP_FIRST, CRASH_LOOP_MAX, Knowledge, Plan, Unhealthy, plan};
 use super::spec::Kind;
-use crate::cri::api::container_state::{CREATED, EXITED, RUNNING};
+use crate::cri::api::ContainerState::{self, Created, Exited, Running};
 
 const NOW: i64 = 1_000_000;
 
@@ -22,7 +22,7 @@ fn pod(restart: &str, init: Value, main: Value) -> Pod {
     .unwrap()
 }
 
-fn instance(name: &str, state: i32, exit_code: i32) -> Arc<Instance> {
+fn instance(name: &str, state: ContainerState, exit_code: i32) -> Arc<Instance> {
     Arc::new(Instance {
         id: format!("{name}-id"),
         name: name.into(),
@@ -95,13 +95,13 @@ fn actions_follow_from_spec_and_runtime_state() {
         (
             "starts were interrupted",
             pod("Never", none(), two()),
-            observed(&[instance("a", CREATED, 0), instance("b", RUNNING, 0)]),
+            observed(&[instance("a", Created, 0), instance("b", Running, 0)]),
             vec![start(Kind::Main, "a", 0)],
         ),
         (
             "the start of an init container was interrupted",
             pod("Always", init(), one()),
-            observed(&[instance("i", CREATED, 0)]),
+            observed(&[instance("i", Created, 0)]),
             vec![start(Kind::Init, "i", 0)],
         ),
         (
@@ -110,54 +110,54 @@ fn actions_follow_from_spec_and_runtime_state() {
             observed(&[]),
             vec![start(Kind::Init, "i", 0)],
         ),
-        ("init container runs", pod("Always", init(), one()), observed(&[instance("i", RUNNING, 0)]), vec![]),
+        ("init container runs", pod("Always", init(), one()), observed(&[instance("i", Running, 0)]), vec![]),
         (
             "init container is done",
             pod("Always", init(), one()),
-            observed(&[instance("i", EXITED, 0)]),
+            observed(&[instance("i", Exited, 0)]),
             vec![start(Kind::Init, "s", 0)],
         ),
         (
             "sidecar runs",
             pod("Always", init(), one()),
-            observed(&[instance("s", RUNNING, 0), instance("i", EXITED, 0)]),
+            observed(&[instance("s", Running, 0), instance("i", Exited, 0)]),
             vec![start(Kind::Main, "a", 0)],
         ),
         (
             "init container failed for good",
             pod("Never", init(), one()),
-            observed(&[instance("i", EXITED, 1)]),
+            observed(&[instance("i", Exited, 1)]),
             vec![Action::Finish],
         ),
         (
             "init container failed",
             pod("Always", init(), one()),
-            observed(&[instance("i", EXITED, 1)]),
+            observed(&[instance("i", Exited, 1)]),
             vec![start(Kind::Init, "i", 1)],
         ),
-        ("all runs", pod("Always", none(), one()), observed(&[instance("a", RUNNING, 0)]), vec![]),
+        ("all runs", pod("Always", none(), one()), observed(&[instance("a", Running, 0)]), vec![]),
         (
             "restart always",
             pod("Always", none(), one()),
-            observed(&[instance("a", EXITED, 0)]),
+            observed(&[instance("a", Exited, 0)]),
             vec![start(Kind::Main, "a", 1)],
         ),
         (
             "succeeded on failure",
             pod("OnFailure", none(), one()),
-            observed(&[instance("a", EXITED, 0)]),
+            observed(&[instance("a", Exited, 0)]),
             vec![Action::Finish],
         ),
         (
             "one of two succeeded",
             pod("OnFailure", none(), two()),
-            observed(&[instance("a", EXITED, 0), instance("b", RUNNING, 0)]),
+            observed(&[instance("a", Exited, 0), instance("b", Running, 0)]),
             vec![],
         ),
         (
             "failed never",
             pod("Never", none(), one()),
-            observed(&[instance("a", EXITED, 1)]),
+            observed(&[instance("a", Exited, 1)]),
             vec![Action::Finish],
         ),
     ];
@@ -168,7 +168,7 @@ fn actions_follow_from_spec_and_runtime_state() {
 
 #[test]
 fn a_lost_sandbox_is_handled_by_restart_policy() {
-    let mut lost = observed(&[instance("a", EXITED, 0)]);
+    let mut lost = observed(&[instance("a", Exited, 0)]);
     lost.sandboxes[0].ready = false;
     let main = || json!([{"name": "a"}]);
     assert_eq!(
@@ -185,7 +185,7 @@ fn crash_loops_back_off() {
     let with = |backoff: Option<Backoff>| {
         run(&Case {
             pod: pod("Always", json!([]), json!([{"name": "a"}])),
-            observed: observed(&[instance("a", EXITED, 1)]),
+            observed: observed(&[instance("a", Exited, 1)]),
             crash_loops: backoff.map(|b| ("a".to_owned(), b)).into_iter().collect(),
             unhealthy: HashMap::new(),
         })
@@ -211,7 +211,7 @@ fn crash_loops_back_off() {
 fn unhealthy_containers_are_killed() {
     let plan = run(&Case {
         pod: pod("Always", json!([]), json!([{"name": "a"}])),
-        observed: observed(&[instance("a", RUNNING, 0)]),
+        observed: observed(&[instance("a", Running, 0)]),
         crash_loops: HashMap::new(),
         unhealthy: HashMap::from([("a-id".into(), Unhealthy { message: "m".into(), grace: Some(3) })]),
     });
@@ -226,8 +226,8 @@ fn a_restart_rule_restarts_all_containers() {
     let rule = json!([{"action": "RestartAllContainers", "exitCodes": {"operator": "In", "values": [42]}}]);
     let source = json!({"name": "a", "restartPolicy": "Never", "restartPolicyRules": rule});
     let pod = pod("Never", json!([{"name": "i"}]), json!([source, {"name": "b"}]));
-    let run = |name: &str, created: i64, state: i32, exit_code: i32| {
-        let finished_at = if state == EXITED { created + 5 } else { 0 };
+    let run = |name: &str, created: i64, state: ContainerState, exit_code: i32| {
+        let finished_at = if state == Exited { created + 5 } else { 0 };
         let id = format!("{name}{created}");
         Arc::new(Instance {
             id,
@@ -236,18 +236,18 @@ fn a_restart_rule_restarts_all_containers() {
             ..(*instance(name, state, exit_code)).clone()
         })
     };
-    let done = run("i", 1, EXITED, 0);
+    let done = run("i", 1, Exited, 0);
     let kill = Action::Kill {
         id: "b11".into(),
         name: "b".into(),
         message: "Container b restarts with all others of the pod".into(),
         grace: Some(0),
     };
-    let (ended, stopped) = (run("a", 10, EXITED, 42), run("b", 11, EXITED, 137));
+    let (ended, stopped) = (run("a", 10, Exited, 42), run("b", 11, Exited, 137));
     for (what, instances, want) in [
         (
             "the others are stopped first",
-            vec![ended.clone(), run("b", 11, RUNNING, 0), done.clone()],
+            vec![ended.clone(), run("b", 11, Running, 0), done.clone()],
             vec![kill],
         ),
         (
@@ -257,15 +257,15 @@ fn a_restart_rule_restarts_all_containers() {
         ),
         (
             "then the rest",
-            vec![run("i", 30, EXITED, 0), ended.clone(), stopped.clone(), done.clone()],
+            vec![run("i", 30, Exited, 0), ended.clone(), stopped.clone(), done.clone()],
             vec![start(Kind::Main, "a", 1), start(Kind::Main, "b", 1)],
         ),
         (
             "and that is it",
             vec![
-                run("b", 41, RUNNING, 0),
-                run("a", 40, RUNNING, 0),
-                run("i", 30, EXITED, 0),
+                run("b", 41, Running, 0),
+                run("a", 40, Running, 0),
+                run("i", 30, Exited, 0),
                 ended,
                 stopped,
                 done,
@@ -274,7 +274,7 @@ fn a_restart_rule_restarts_all_containers() {
         ),
         (
             "another exit code ends the pod",
-            vec![run("a", 10, EXITED, 1), run("b", 11, EXITED, 0), run("i", 1, EXITED, 0)],
+            vec![run("a", 10, Exited, 1), run("b", 11, Exited, 0), run("i", 1, Exited, 0)],
             vec![Action::Finish],
         ),
     ] {
@@ -284,7 +284,7 @@ fn a_restart_rule_restarts_all_containers() {
 
 #[test]
 fn a_container_that_was_interrupted_has_not_succeeded() {
-    let stopped = Arc::new(Instance { interrupted: true, ..Instance::clone(&instance("a", EXITED, 0)) });
+    let stopped = Arc::new(Instance { interrupted: true, ..Instance::clone(&instance("a", Exited, 0)) });
     for (policy, want) in [("OnFailure", start(Kind::Main, "a", 1)), ("Never", Action::Finish)] {
         let pod = pod(policy, json!([]), json!([{"name": "a"}]));
         assert_eq!(actions(pod, observed(std::slice::from_ref(&stopped))), [want], "{policy}");

@@ -18,17 +18,17 @@ pub fn log_dir(config: &Config, pod: &Pod) -> PathBuf {
 pub fn namespaces(pod: &Pod, users: Users) -> NamespaceOption {
     let s = spec::spec(pod);
     let node_if = |host: Option<bool>| {
-        if host == Some(true) { namespace_mode::NODE } else { namespace_mode::POD }
+        if host == Some(true) { NamespaceMode::Node.into() } else { NamespaceMode::Pod.into() }
     };
     NamespaceOption {
         network: node_if(s.host_network),
         ipc: node_if(s.host_ipc),
         pid: if s.host_pid == Some(true) {
-            namespace_mode::NODE
+            NamespaceMode::Node.into()
         } else if s.share_process_namespace == Some(true) {
-            namespace_mode::POD
+            NamespaceMode::Pod.into()
         } else {
-            namespace_mode::CONTAINER
+            NamespaceMode::Container.into()
         },
         target_id: String::new(),
         userns_options: Some(users.options()),
@@ -38,8 +38,8 @@ pub fn namespaces(pod: &Pod, users: Users) -> NamespaceOption {
 /// A profile that cannot be applied is an error, never "unconfined".
 pub fn seccomp(profile: Option<&SeccompProfile>, root: &Path) -> Result<SecurityProfile, String> {
     let (profile_type, localhost_ref) = match profile.map(|p| p.type_.as_str()) {
-        None | Some("Unconfined") => (profile_type::UNCONFINED, String::new()),
-        Some("RuntimeDefault") => (profile_type::RUNTIME_DEFAULT, String::new()),
+        None | Some("Unconfined") => (ProfileType::Unconfined.into(), String::new()),
+        Some("RuntimeDefault") => (ProfileType::RuntimeDefault.into(), String::new()),
         Some("Localhost") => {
             let name = profile.and_then(|p| p.localhost_profile.as_deref()).unwrap_or_default();
             if name.is_empty() {
@@ -50,7 +50,7 @@ pub fn seccomp(profile: Option<&SeccompProfile>, root: &Path) -> Result<Security
                     "localhostProfile {name:?} is outside the directory of seccomp profiles"
                 ));
             }
-            (profile_type::LOCALHOST, root.join("seccomp").join(name).to_string_lossy().into_owned())
+            (ProfileType::Localhost.into(), root.join("seccomp").join(name).to_string_lossy().into_owned())
         }
         Some(other) => return Err(format!("unknown seccompProfile type {other:?}")),
     };
@@ -64,9 +64,12 @@ pub fn supplemental_groups(pod: &Pod) -> Vec<i64> {
     groups
 }
 
-pub fn has_strict_groups(pod: &Pod) -> bool {
+pub fn groups_policy(pod: &Pod) -> SupplementalGroupsPolicy {
     let context = spec::spec(pod).security_context.as_ref();
-    context.and_then(|c| c.supplemental_groups_policy.as_deref()) == Some("Strict")
+    match context.and_then(|c| c.supplemental_groups_policy.as_deref()) {
+        Some("Strict") => SupplementalGroupsPolicy::Strict,
+        _ => SupplementalGroupsPolicy::Merge,
+    }
 }
 
 pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &Cgroups) -> PodSandboxConfig {
@@ -90,9 +93,9 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
         .flat_map(|c| c.ports.iter().flatten())
         .map(|p| PortMapping {
             protocol: match p.protocol.as_deref() {
-                Some("UDP") => 1,
-                Some("SCTP") => 2,
-                _ => 0,
+                Some("UDP") => Protocol::Udp.into(),
+                Some("SCTP") => Protocol::Sctp.into(),
+                _ => Protocol::Tcp.into(),
             },
             container_port: p.container_port,
             host_port: p.host_port.unwrap_or(0),
@@ -122,11 +125,11 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
                 run_as_group: context.and_then(|c| c.run_as_group).map(|value| Int64Value { value }),
                 readonly_rootfs: false,
                 supplemental_groups: supplemental_groups(pod),
-                supplemental_groups_policy: has_strict_groups(pod).into(),
+                supplemental_groups_policy: groups_policy(pod).into(),
                 privileged,
                 // The pause process does nothing, so it gets the runtime's default seccomp profile.
                 seccomp: Some(SecurityProfile {
-                    profile_type: profile_type::RUNTIME_DEFAULT,
+                    profile_type: ProfileType::RuntimeDefault.into(),
                     localhost_ref: String::new(),
                 }),
                 apparmor: None,

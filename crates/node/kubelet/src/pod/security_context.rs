@@ -5,7 +5,7 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod, SELinuxOptions, VolumeMount};
 
 use super::spec;
-use crate::cri::api::{SeLinuxOption, SecurityProfile, profile_type};
+use crate::cri::api::{ProfileType, SeLinuxOption, SecurityProfile};
 
 const APPARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 const UNCONFINED: &str = "Unconfined";
@@ -35,9 +35,9 @@ pub fn apparmor(pod: &Pod, container: &Container) -> (Option<SecurityProfile>, S
     let Some(profile) = apparmor_profile(pod, container) else { return (None, String::new()) };
     let name = profile.localhost_profile.unwrap_or_default();
     let (profile_type, localhost_ref, old) = match profile.type_.as_str() {
-        "Localhost" => (profile_type::LOCALHOST, name.clone(), format!("localhost/{name}")),
-        UNCONFINED => (profile_type::UNCONFINED, String::new(), "unconfined".to_owned()),
-        _ => (profile_type::RUNTIME_DEFAULT, String::new(), "runtime/default".to_owned()),
+        "Localhost" => (ProfileType::Localhost.into(), name.clone(), format!("localhost/{name}")),
+        UNCONFINED => (ProfileType::Unconfined.into(), String::new(), "unconfined".to_owned()),
+        _ => (ProfileType::RuntimeDefault.into(), String::new(), "runtime/default".to_owned()),
     };
     (Some(SecurityProfile { profile_type, localhost_ref }), old)
 }

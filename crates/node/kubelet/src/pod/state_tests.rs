@@ -13,7 +13,7 @@ use super::plan;
 use super::spec::Kind;
 use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, View, Volumes, step};
 use super::status::Verdict;
-use crate::cri::api::container_state::{EXITED, RUNNING};
+use crate::cri::api::ContainerState::{self, Exited, Running};
 
 /// A pod, its runtime state, and a fake clock.
 struct World {
@@ -34,7 +34,7 @@ fn pod(spec: Value) -> Pod {
     serde_json::from_value(pod).unwrap()
 }
 
-fn instance(name: &str, state: i32) -> Arc<Instance> {
+fn instance(name: &str, state: ContainerState) -> Arc<Instance> {
     let id = format!("{name}-id");
     Arc::new(Instance { id, name: name.into(), sandbox: "s".into(), state, ..Instance::default() })
 }
@@ -50,7 +50,7 @@ impl World {
 
     /// One container that runs.
     fn running(spec: Value) -> World {
-        let observed = Observed { sandboxes: sandbox(), instances: vec![instance("a", RUNNING)] };
+        let observed = Observed { sandboxes: sandbox(), instances: vec![instance("a", Running)] };
         World::taking_over(pod(spec), observed)
     }
 
@@ -131,7 +131,7 @@ fn a_pod_gets_a_sandbox_and_then_its_containers() {
     assert!(world.state.is_starting("a"));
     assert_eq!(world.observe(), []);
     assert_eq!(world.ended(start("a"), Ok(())), [Action::Observe]);
-    world.observed.instances = vec![instance("a", RUNNING)];
+    world.observed.instances = vec![instance("a", Running)];
     assert_eq!(world.observe(), []);
     assert!(!world.state.is_starting("a"));
 }
@@ -285,7 +285,7 @@ fn nothing_starts_while_the_machine_shuts_down() {
 #[test]
 fn a_pod_whose_containers_have_run_finishes() {
     let mut world = World::running(json!({"restartPolicy": "Never"}));
-    world.observed.instances = vec![instance("a", EXITED)];
+    world.observed.instances = vec![instance("a", Exited)];
     assert_eq!(world.observe(), [Action::Begin(Operation::Terminate { grace: 7 })]);
 }
 
@@ -295,7 +295,7 @@ fn a_pod_that_ended_under_an_earlier_kubelet_is_only_cleaned_up() {
     ended.status = Some(PodStatus { phase: Some("Failed".into()), ..PodStatus::default() });
     let mut world = World::taking_over(ended.clone(), Observed::default());
     assert_eq!(world.observe(), [Action::Begin(Operation::Clean)]);
-    let observed = Observed { sandboxes: sandbox(), instances: vec![instance("a", RUNNING)] };
+    let observed = Observed { sandboxes: sandbox(), instances: vec![instance("a", Running)] };
     let mut world = World::taking_over(ended, observed);
     assert_eq!(world.observe(), [Action::Begin(Operation::Terminate { grace: 7 })], "something still runs");
 }

@@ -15,7 +15,7 @@ use pod_rules::Asks;
 use super::observed::{Instance, Observed};
 use super::plan::{last_reset, timestamp};
 use super::spec::{self, Kind};
-use crate::cri::api::container_state;
+use crate::cri::api::ContainerState as RuntimeState;
 
 /// An external reason to terminate a pod, such as eviction or the active deadline.
 #[derive(Clone, Debug, PartialEq)]
@@ -561,12 +561,12 @@ fn of_instance(
         status.resources = Some(resources);
     }
     status.state = Some(match instance.state {
-        container_state::RUNNING => ContainerState {
+        RuntimeState::Running => ContainerState {
             running: Some(ContainerStateRunning { started_at: time(instance.started_at) }),
             ..ContainerState::default()
         },
-        container_state::EXITED => terminated(i, instance),
-        container_state::CREATED => {
+        RuntimeState::Exited => terminated(i, instance),
+        RuntimeState::Created => {
             let reason = i.waiting.get(&container.name);
             waiting_state(
                 reason.map_or_else(|| "ContainerCreating".to_owned(), |r| r.0.clone()),

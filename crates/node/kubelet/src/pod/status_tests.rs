@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::observed::{Instance, Observed, Sandbox};
 use super::status::{Inputs, Verdict, generate};
-use crate::cri::api::container_state::{CREATED, EXITED, RUNNING, UNKNOWN};
+use crate::cri::api::ContainerState::{self, Created, Exited, Running, Unknown};
 
 const NOW: i64 = 1_000_000;
 
@@ -43,7 +43,7 @@ impl Default for Case {
     }
 }
 
-fn instance(name: &str, state: i32, exit_code: i32) -> Arc<Instance> {
+fn instance(name: &str, state: ContainerState, exit_code: i32) -> Arc<Instance> {
     let id = format!("{name}-id");
     Arc::new(Instance { id, name: name.into(), sandbox: "s".into(), state, exit_code, ..Instance::default() })
 }
@@ -99,13 +99,13 @@ fn phases_follow_from_containers_and_restart_policy() {
     let init = || json!([{"name": "i"}]);
     let sidecar = || json!([{"name": "s", "restartPolicy": "Always"}]);
     let none = || json!([]);
-    let ran = |name: &str, code: i32| instance(name, EXITED, code);
-    let runs = |name: &str| instance(name, RUNNING, 0);
+    let ran = |name: &str, code: i32| instance(name, Exited, code);
+    let runs = |name: &str| instance(name, Running, 0);
     // Restart policy, init containers, main containers, runtime instances; whether the pod is terminating.
     type Row = (&'static str, &'static str, Value, Value, Vec<Arc<Instance>>, bool, &'static str);
     let rows: Vec<Row> = vec![
         ("nothing yet", "Always", none(), one(), vec![], false, "Pending"),
-        ("created", "Always", none(), one(), vec![instance("a", CREATED, 0)], false, "Pending"),
+        ("created", "Always", none(), one(), vec![instance("a", Created, 0)], false, "Pending"),
         ("runs", "Always", none(), one(), vec![runs("a")], false, "Running"),
         ("one of two", "Always", none(), two(), vec![runs("a")], false, "Pending"),
         ("ended, starts again", "Always", none(), one(), vec![ran("a", 0)], false, "Running"),
@@ -132,7 +132,7 @@ fn phases_follow_from_containers_and_restart_policy() {
         ("initialization starts again", "Always", init(), one(), vec![ran("i", 1)], false, "Pending"),
         ("initialized", "Always", init(), one(), vec![ran("i", 0), runs("a")], false, "Running"),
         ("sidecar and main run", "Never", sidecar(), one(), vec![runs("s"), runs("a")], false, "Running"),
-        ("lost by the runtime", "Never", none(), one(), vec![instance("a", UNKNOWN, 0)], false, "Failed"),
+        ("lost by the runtime", "Never", none(), one(), vec![instance("a", Unknown, 0)], false, "Failed"),
     ];
     for (name, restart, init, main, instances, terminating, want) in rows {
         let case = Case { pod: spec(restart, init, main), instances, terminating, ..Case::default() };
@@ -150,11 +150,11 @@ fn conditions_name_containers_that_are_not_ready() {
     assert_eq!(condition(&status, "ContainersReady"), unready);
 
     let pod = spec("Always", json!([{"name": "i"}, {"name": "j"}]), json!([{"name": "a"}]));
-    let status = Case { pod, instances: vec![instance("i", RUNNING, 0)], ..Case::default() }.status();
+    let status = Case { pod, instances: vec![instance("i", Running, 0)], ..Case::default() }.status();
     let incomplete = "False/ContainersNotInitialized/containers with incomplete status: [i j]";
     assert_eq!(condition(&status, "Initialized"), incomplete);
 
-    let running = || vec![instance("a", RUNNING, 0)];
+    let running = || vec![instance("a", Running, 0)];
     let status = Case { instances: running(), ..Case::default() }.status();
     assert_eq!(condition(&status, "Ready"), "True");
     let status = Case { instances: running(), ready: false, ..Case::default() }.status();
@@ -163,7 +163,7 @@ fn conditions_name_containers_that_are_not_ready() {
     assert_eq!(condition(&status, "Ready"), unready, "a container that has not started up is not ready");
 
     let pod = json!({"restartPolicy": "Never", "containers": [{"name": "a"}]});
-    let status = Case { pod, instances: vec![instance("a", EXITED, 0)], ..Case::default() }.status();
+    let status = Case { pod, instances: vec![instance("a", Exited, 0)], ..Case::default() }.status();
     assert_eq!(condition(&status, "Initialized"), "True/PodCompleted");
     assert_eq!(condition(&status, "Ready"), "False/PodCompleted");
 }
@@ -184,7 +184,7 @@ fn readiness_gates_hold_a_pod_back() {
         (gate("True"), "True"),
     ];
     for (old, want) in cases {
-        let instances = vec![instance("a", RUNNING, 0)];
+        let instances = vec![instance("a", Running, 0)];
         let status = Case { pod: pod.clone(), old: old.clone(), instances, ..Case::default() }.status();
         assert_eq!(condition(&status, "Ready"), want);
         assert_eq!(condition(&status, "ContainersReady"), "True");
@@ -205,9 +205,9 @@ fn a_verdict_is_reported_once_no_container_runs() {
         ..Case::default()
     };
     for (instances, holds_devices, phase, reason) in [
-        (vec![instance("a", RUNNING, 0)], false, "Running", None),
-        (vec![instance("a", EXITED, 137)], true, "Running", None),
-        (vec![instance("a", EXITED, 137)], false, "Failed", Some("Evicted")),
+        (vec![instance("a", Running, 0)], false, "Running", None),
+        (vec![instance("a", Exited, 137)], true, "Running", None),
+        (vec![instance("a", Exited, 137)], false, "Failed", Some("Evicted")),
     ] {
         let status = case(instances, holds_devices).status();
         assert_eq!((status.phase.as_deref(), status.reason.as_deref()), (Some(phase), reason));
@@ -222,7 +222,7 @@ fn a_verdict_is_reported_once_no_container_runs() {
 fn a_phase_that_is_final_stays() {
     for phase in ["Failed", "Succeeded"] {
         let old = json!({"phase": phase, "reason": "r", "message": "m"});
-        let status = Case { old, instances: vec![instance("a", RUNNING, 0)], ..Case::default() }.status();
+        let status = Case { old, instances: vec![instance("a", Running, 0)], ..Case::default() }.status();
         assert_eq!(status.phase.as_deref(), Some(phase));
         assert_eq!((status.reason.as_deref(), status.message.as_deref()), (Some("r"), Some("m")));
     }
@@ -239,7 +239,7 @@ fn containers_that_wait_show_why_and_how_they_ended_before() {
 
     let back_off = ("CrashLoopBackOff".to_owned(), "back-off 10s".to_owned());
     let waiting = BTreeMap::from([("a".to_owned(), back_off)]);
-    let status = of(Case { instances: vec![instance("a", EXITED, 3)], waiting, ..Case::default() });
+    let status = of(Case { instances: vec![instance("a", Exited, 3)], waiting, ..Case::default() });
     assert_eq!(
         status["state"],
         json!({"waiting": {"reason": "CrashLoopBackOff", "message": "back-off 10s"}})
@@ -271,7 +271,7 @@ fn a_pod_whose_container_was_interrupted_is_not_complete() {
     for (interrupted, phase) in [(false, "Succeeded"), (true, "Running")] {
         let case = Case {
             pod: json!({"restartPolicy": "OnFailure", "containers": [{"name": "a"}]}),
-            instances: vec![Arc::new(Instance { interrupted, ..Instance::clone(&instance("a", EXITED, 0)) })],
+            instances: vec![Arc::new(Instance { interrupted, ..Instance::clone(&instance("a", Exited, 0)) })],
             ..Case::default()
         };
         let state = case.status().container_statuses.unwrap().remove(0).state.unwrap();

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::spec;
-use crate::cri::api::{IdMapping, RuntimeHandler, UserNamespace, namespace_mode};
+use crate::cri::api::{IdMapping, NamespaceMode, RuntimeHandler, UserNamespace};
 use crate::volumes::pod_dir;
 
 /// The number of user and group IDs per pod.
@@ -53,7 +53,7 @@ impl Users {
     }
 
     pub fn options(self) -> UserNamespace {
-        let mode = if self == Users::Host { namespace_mode::NODE } else { namespace_mode::POD };
+        let mode = if self == Users::Host { NamespaceMode::Node.into() } else { NamespaceMode::Pod.into() };
         UserNamespace { mode, uids: self.mappings(), gids: self.mappings() }
     }
 }

@@ -292,7 +292,10 @@ impl Worker {
         }
         let (reason, why) = match sysctls::refusal(pod, &kubelet.config.allowed_unsafe_sysctls) {
             Some(why) => ("SysctlForbidden", why),
-            None if !runs && sandbox::has_strict_groups(pod) && !runtime_has_strict_groups(kubelet).await => {
+            None if !runs
+                && sandbox::groups_policy(pod) == crate::cri::api::SupplementalGroupsPolicy::Strict
+                && !runtime_has_strict_groups(kubelet).await =>
+            {
                 (
                     "SupplementalGroupsPolicyNotSupported",
                     "SupplementalGroupsPolicy=Strict is not supported in this node".to_owned(),

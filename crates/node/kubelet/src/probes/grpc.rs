@@ -4,19 +4,12 @@ use std::time::Duration;
 
 use tonic::transport::Endpoint;
 
-#[derive(Clone, PartialEq, ::prost::Message)]
-struct HealthCheckRequest {
-    #[prost(string, tag = "1")]
-    service: String,
-}
+use api::{HealthCheckRequest, HealthCheckResponse, ServingStatus};
 
-#[derive(Clone, Copy, PartialEq, ::prost::Message)]
-struct HealthCheckResponse {
-    #[prost(int32, tag = "1")]
-    status: i32,
+#[allow(dead_code, reason = "generated")]
+mod api {
+    include!(concat!(env!("OUT_DIR"), "/health.rs"));
 }
-
-const SERVING: i32 = 1;
 
 pub async fn check(host: &str, port: u16, service: String, timeout: Duration) -> Result<(), String> {
     let address = crate::net::host_port(host, port);
@@ -35,12 +28,12 @@ pub async fn check(host: &str, port: u16, service: String, timeout: Duration) ->
         let path = http::uri::PathAndQuery::from_static("/grpc.health.v1.Health/Check");
         let answer = grpc.unary(tonic::Request::new(HealthCheckRequest { service }), path, codec).await;
         match answer {
-            Ok(answer) if answer.get_ref().status == SERVING => Ok(()),
+            Ok(answer) if answer.get_ref().status() == ServingStatus::Serving => Ok(()),
             Ok(answer) => Err(format!(
                 "service unhealthy (responded with \"{}\")",
-                match answer.get_ref().status {
-                    2 => "NOT_SERVING",
-                    3 => "SERVICE_UNKNOWN",
+                match answer.get_ref().status() {
+                    ServingStatus::NotServing => "NOT_SERVING",
+                    ServingStatus::ServiceUnknown => "SERVICE_UNKNOWN",
                     _ => "UNKNOWN",
                 }
             )),

@@ -39,7 +39,7 @@ pub async fn drain(
 ) -> cri::Result<()> {
     let cri = Cri::new(endpoint);
     let mut containers = cri.list_containers(None).await?;
-    containers.retain(|container| container.state == api::container_state::RUNNING);
+    containers.retain(|container| container.state() == api::ContainerState::Running);
     let sandboxes = cri.list_sandboxes(None).await?.into_iter();
     let pods = sandboxes.filter(|sandbox| sandbox.metadata.as_ref().is_some_and(|meta| chosen(&meta.uid)));
     let pods = pods.map(|sandbox| Running {

@@ -24,9 +24,9 @@ pub async fn own(kubelet: &Kubelet) -> String {
     for handle in &pods {
         for instance in &handle.observed().instances {
             let state = match instance.state {
-                api::container_state::CREATED => "created",
-                api::container_state::RUNNING => "running",
-                api::container_state::EXITED => "exited",
+                api::ContainerState::Created => "created",
+                api::ContainerState::Running => "running",
+                api::ContainerState::Exited => "exited",
                 _ => "unknown",
             };
             *states.entry(state).or_default() += 1;
