@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::Unopened;
 use super::kms_api::{
-    DecryptRequest, EncryptRequest, EncryptedObject, Plugin, SOURCE_SEED, StatusResponse, key_id_problem,
+    DecryptRequest, EncryptRequest, EncryptedObject, Plugin, SourceType, StatusResponse, key_id_problem,
 };
 use crate::metrics::{Families, Family, hash};
 use crate::tasks::Tasks;
@@ -332,7 +332,7 @@ impl Kms {
                 key_id: answer.key_id,
                 encrypted_dek_source: answer.ciphertext,
                 annotations: answer.annotations,
-                encrypted_dek_source_type: SOURCE_SEED,
+                encrypted_dek_source_type: SourceType::Seed.into(),
             };
             object.check_source()?;
             Ok(object)
@@ -436,7 +436,7 @@ impl Kms {
                 _ => Unopened::Wrong(failure),
             }
         })?;
-        let is_seed = object.encrypted_dek_source_type == SOURCE_SEED;
+        let is_seed = object.encrypted_dek_source_type() == SourceType::Seed;
         let source = Source::new(&answer.plaintext, is_seed).map_err(|e| Unopened::Wrong(e.to_string()))?;
         Ok(Arc::new(source))
     }

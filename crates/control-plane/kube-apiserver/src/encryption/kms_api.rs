@@ -1,7 +1,6 @@
 //! The KMS v2 API (KEP-3299): its messages, the calls over a plugin's unix socket, and the storage format of encrypted
 //! values.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
@@ -9,73 +8,11 @@ use hyper_util::rt::TokioIo;
 use tokio::net::UnixStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct StatusRequest {}
+pub use messages::*;
 
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct StatusResponse {
-    #[prost(string, tag = "1")]
-    pub version: String,
-    #[prost(string, tag = "2")]
-    pub healthz: String,
-    #[prost(string, tag = "3")]
-    pub key_id: String,
-}
-
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DecryptRequest {
-    #[prost(bytes = "vec", tag = "1")]
-    pub ciphertext: Vec<u8>,
-    #[prost(string, tag = "2")]
-    pub uid: String,
-    #[prost(string, tag = "3")]
-    pub key_id: String,
-    #[prost(btree_map = "string, bytes", tag = "4")]
-    pub annotations: BTreeMap<String, Vec<u8>>,
-}
-
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DecryptResponse {
-    #[prost(bytes = "vec", tag = "1")]
-    pub plaintext: Vec<u8>,
-}
-
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct EncryptRequest {
-    #[prost(bytes = "vec", tag = "1")]
-    pub plaintext: Vec<u8>,
-    #[prost(string, tag = "2")]
-    pub uid: String,
-}
-
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct EncryptResponse {
-    #[prost(bytes = "vec", tag = "1")]
-    pub ciphertext: Vec<u8>,
-    #[prost(string, tag = "2")]
-    pub key_id: String,
-    #[prost(btree_map = "string, bytes", tag = "3")]
-    pub annotations: BTreeMap<String, Vec<u8>>,
-}
-
-/// The plaintext of the source is the key itself.
-pub const SOURCE_KEY: i32 = 0;
-/// It is a seed, from which each value's own key is derived.
-pub const SOURCE_SEED: i32 = 1;
-
-/// A value as it is stored.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct EncryptedObject {
-    #[prost(bytes = "vec", tag = "1")]
-    pub encrypted_data: Vec<u8>,
-    #[prost(string, tag = "2")]
-    pub key_id: String,
-    #[prost(bytes = "vec", tag = "3")]
-    pub encrypted_dek_source: Vec<u8>,
-    #[prost(btree_map = "string, bytes", tag = "4")]
-    pub annotations: BTreeMap<String, Vec<u8>>,
-    #[prost(int32, tag = "5")]
-    pub encrypted_dek_source_type: i32,
+#[allow(dead_code, reason = "generated")]
+mod messages {
+    include!(concat!(env!("OUT_DIR"), "/kms.rs"));
 }
 
 const KEY_ID_BYTES_MAX: usize = 1 << 10;
@@ -97,7 +34,7 @@ pub fn key_id_problem(key_id: &str) -> Option<(&'static str, String)> {
 impl EncryptedObject {
     /// Validates all fields except the encrypted data.
     pub fn check_source(&self) -> Result<()> {
-        if !matches!(self.encrypted_dek_source_type, SOURCE_KEY | SOURCE_SEED) {
+        if SourceType::try_from(self.encrypted_dek_source_type).is_err() {
             bail!("unknown encryptedDEKSourceType: {}", self.encrypted_dek_source_type);
         }
         match self.encrypted_dek_source.len() {
@@ -215,7 +152,7 @@ mod tests {
             key_id: "k".into(),
             encrypted_dek_source: vec![1],
             annotations: [("a.example.com".to_owned(), vec![1])].into(),
-            encrypted_dek_source_type: SOURCE_SEED,
+            encrypted_dek_source_type: SourceType::Seed.into(),
         };
         good.check().unwrap();
         let wrong: [(fn(&mut EncryptedObject), &str); 6] = [
