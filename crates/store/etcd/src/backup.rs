@@ -186,7 +186,7 @@ pub fn write(
 
 fn alarm_record(alarm: &Alarm) -> Vec<u8> {
     let kind = match alarm.kind {
-        AlarmKind::NoSpace => AlarmType::NoSpace,
+        AlarmKind::NoSpace => AlarmType::Nospace,
         AlarmKind::Corrupt => AlarmType::Corrupt,
     };
     api::AlarmMember { member_id: alarm.member, alarm: kind as i32 }.encode_to_vec()

@@ -231,30 +231,40 @@ impl<E: EnumNames> Enumerations<E> {
     }
 }
 
-/// The JSON form of a oneof, whose members are inlined with the message's other fields.
-macro_rules! oneof_json {
-    ($message:ident, $field:ident, $oneof:path, { $($variant:ident $name:literal),+ $(,)? } $(, plain { $($p:ident)+ })?) => {
+/// Implements [`Json`] for a message, from the JSON name and the form of each field. The members of a oneof are inlined
+/// with the other fields.
+macro_rules! message {
+    ($message:ident { $($field:ident $name:literal $form:expr;)* } $($oneof:ident $union:ty { $($variant:ident $member:literal;)+ })?) => {
         impl $crate::api::json::Json for $message {
-            fn write(&self, out: &mut ::serde_json::Map<String, ::serde_json::Value>) {
-                use $oneof as Oneof;
-                match &self.$field {
-                    $(Some(Oneof::$variant(inner)) => { out.insert($name.into(), $crate::api::json::OneofMember::member(inner)); })+
-                    None => {}
-                }
+            fn write(&self, _out: &mut ::serde_json::Map<String, ::serde_json::Value>) {
+                $($form.write(_out, $name, &self.$field);)*
+                $(
+                    type Union = $union;
+                    match &self.$oneof {
+                        $(Some(Union::$variant(inner)) => { _out.insert($member.into(), $crate::api::json::OneofMember::member(inner)); })+
+                        None => {}
+                    }
+                )?
             }
-            fn read(&mut self, name: &str, value: &::serde_json::Value) -> Result<bool, String> {
-                use $oneof as Oneof;
-                $(if $crate::api::json::same_name(name, $name) {
-                    let inner = $crate::api::json::OneofMember::from_member(value).map_err(|e| format!("{name}: {e}"))?;
-                    self.$field = Some(Oneof::$variant(inner));
+            fn read(&mut self, _name: &str, _value: &::serde_json::Value) -> Result<bool, String> {
+                $(if $crate::api::json::same_name(_name, $name) {
+                    self.$field = $form.read(_value).map_err(|e| format!("{_name}: {e}"))?;
                     return Ok(true);
-                })+
+                })*
+                $(
+                    type Union = $union;
+                    $(if $crate::api::json::same_name(_name, $member) {
+                        let inner = $crate::api::json::OneofMember::from_member(_value).map_err(|e| format!("{_name}: {e}"))?;
+                        self.$oneof = Some(Union::$variant(inner));
+                        return Ok(true);
+                    })+
+                )?
                 Ok(false)
             }
         }
     };
 }
-pub(crate) use oneof_json;
+pub(crate) use message;
 
 /// A member of a oneof: set even when it has its default.
 pub trait OneofMember: Sized {

@@ -382,7 +382,7 @@ impl Auth {
         if name == ROOT {
             let range_end = Bytes::from_static(b"\0");
             return Ok(vec![Permission {
-                perm_type: PermissionType::ReadWrite as i32,
+                perm_type: PermissionType::Readwrite as i32,
                 key: Bytes::new(),
                 range_end,
             }]);

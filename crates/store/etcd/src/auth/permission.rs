@@ -109,7 +109,7 @@ mod tests {
         use PermissionType::*;
         let all = [
             permission(Read, "a", "c"),
-            permission(ReadWrite, "c", "f"),
+            permission(Readwrite, "c", "f"),
             permission(Write, "x", ""),
             permission(Read, "z", "\0"),
         ];

@@ -25,7 +25,7 @@ const DEFAULT_QUOTA_BYTES: i64 = 2 << 30;
 
 fn alarm_message(alarm: &Alarm) -> api::AlarmMember {
     let kind = match alarm.kind {
-        AlarmKind::NoSpace => AlarmType::NoSpace,
+        AlarmKind::NoSpace => AlarmType::Nospace,
         AlarmKind::Corrupt => AlarmType::Corrupt,
     };
     api::AlarmMember { member_id: alarm.member, alarm: kind as i32 }
@@ -83,7 +83,7 @@ impl Member {
             _ => self.auth.check_admin(who)?,
         }
         let wanted = match AlarmType::try_from(request.alarm) {
-            Ok(AlarmType::NoSpace) => Some(AlarmKind::NoSpace),
+            Ok(AlarmType::Nospace) => Some(AlarmKind::NoSpace),
             Ok(AlarmType::Corrupt) => Some(AlarmKind::Corrupt),
             _ => None,
         };

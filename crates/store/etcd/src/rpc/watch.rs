@@ -261,8 +261,8 @@ impl Stream {
         let watcher = Watcher {
             range,
             next: if begins_now { request.start_revision.max(revision + 1) } else { request.start_revision },
-            no_put: request.filters.contains(&(FilterType::NoPut as i32)),
-            no_delete: request.filters.contains(&(FilterType::NoDelete as i32)),
+            no_put: request.filters.contains(&(FilterType::Noput as i32)),
+            no_delete: request.filters.contains(&(FilterType::Nodelete as i32)),
             previous: request.prev_kv,
             fragment: request.fragment,
             progress: request.progress_notify,
