@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use tokio::time::Instant;
 
+use super::published;
 use crate::pki::certificate::{blocks, is_signed_by, public_key};
 use crate::pki::files::{self, Locked};
 use crate::pki::{self, Pair, Subject};
@@ -126,17 +127,11 @@ impl Certificates {
             Identity::Serving => {
                 f(&Subject { dns_names: &names, addresses: &self.addresses, server: true, ..node })
             }
-            Identity::KubeProxy => {
-                f(&Subject { common_name: crate::cluster_info::KUBE_PROXY, ..Subject::default() })
-            }
-            Identity::Flannel => {
-                f(&Subject { common_name: crate::cluster_info::FLANNEL, ..Subject::default() })
-            }
-            Identity::ClusterDns => {
-                f(&Subject { common_name: crate::cluster_info::CLUSTER_DNS, ..Subject::default() })
-            }
+            Identity::KubeProxy => f(&Subject { common_name: published::KUBE_PROXY, ..Subject::default() }),
+            Identity::Flannel => f(&Subject { common_name: published::FLANNEL, ..Subject::default() }),
+            Identity::ClusterDns => f(&Subject { common_name: published::CLUSTER_DNS, ..Subject::default() }),
             Identity::NetworkPolicy => {
-                f(&Subject { common_name: crate::cluster_info::NETWORK_POLICY, ..Subject::default() })
+                f(&Subject { common_name: published::NETWORK_POLICY, ..Subject::default() })
             }
         }
     }

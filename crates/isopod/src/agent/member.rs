@@ -14,9 +14,9 @@ use tokio_util::sync::CancellationToken;
 use super::certificates::{self, Certificates, Identity};
 use super::connection::Connection;
 use super::failover::Choice;
+use super::published::{AUTHORITIES_ANNOTATION, SETTINGS};
 use super::token::Token;
 use super::{Cluster, discovery, identify, parse_settings};
-use crate::cluster_info::{AUTHORITIES_ANNOTATION, SETTINGS};
 use crate::node::Clients;
 
 /// How many servers are remembered after they have left; more than a cluster has.

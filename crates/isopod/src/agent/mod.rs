@@ -9,6 +9,7 @@ mod connection;
 pub mod discovery;
 mod failover;
 mod member;
+pub mod published;
 pub mod token;
 
 use std::collections::BTreeMap;
@@ -28,12 +29,13 @@ use member::Member;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-use crate::component_flags::NodeFlags;
+use crate::host::run_dir::{self, Lock, Record};
+use crate::host::supervisor::Supervisor;
+use crate::host::{data_dir, heap, log_files, node_lock, process, progress, requirements};
 use crate::node::{self, Node};
-use crate::run_dir::{self, Lock, Record};
+use crate::pki;
 use crate::settings::ServerFlags;
-use crate::supervisor::Supervisor;
-use crate::{cluster_info, data_dir, log_files, node_lock, pki, preflight, progress, residency, server};
+use crate::settings::component_flags::NodeFlags;
 use token::Token;
 
 const RETRY_FIRST: Duration = Duration::from_millis(500);
@@ -160,18 +162,18 @@ pub fn server_url(server: &str) -> Result<String> {
 
 /// Runs until SIGTERM or SIGINT.
 pub async fn run(flags: &AgentFlags) -> Result<()> {
-    let shutdown = crate::components::shutdown_on_signal()?;
+    let shutdown = process::shutdown_on_signal()?;
     let plain = flags.as_server(&BTreeMap::new())?;
     // Must come first: until the lock is held, the directories may belong to another server or agent.
     let _lock = Lock::take(&flags.run_dir)?;
-    preflight::check_node(&plain)?;
+    requirements::check_node(&plain)?;
     let _node_lock = node_lock::take()?
         .context("another Isopod node is running on this machine. Stop it with isopod down")?;
     let token = flags.token()?;
     data_dir::claim(&flags.data_dir, &BTreeMap::new())?;
     run_dir::write_pid(&flags.run_dir)?;
     let kubeconfig = plain.pki_dir().join("node.kubeconfig");
-    Record { kubeconfig, ..server::record(&plain)? }.write(&flags.run_dir)?;
+    Record { kubeconfig, ..Record::of(&plain)? }.write(&flags.run_dir)?;
     progress::begin(&flags.run_dir);
     let outcome = loop {
         // Returns without a shutdown when the cluster's settings change, which requires restarting all components.
@@ -227,7 +229,7 @@ async fn serve(
         let (member, token) = (renewing.clone(), token.clone());
         async move { member.keep_certificates(token.as_ref(), shutdown).await }
     });
-    tokio::spawn(residency::release_when_idle(end.clone()));
+    tokio::spawn(heap::release_when_idle(end.clone()));
     let logs = vec![plain.log_file(), flags.data_dir.join("containerd/containerd.log")];
     tokio::spawn(log_files::rotate_periodically(logs, end.clone()));
     end.cancelled().await;
@@ -357,6 +359,6 @@ fn denied(error: anyhow::Error) -> Failure {
 
 async fn settings(client: &kube::Client) -> Result<BTreeMap<String, String>> {
     let maps = kube::Api::<ConfigMap>::namespaced(client.clone(), "kube-system");
-    let map = maps.get(cluster_info::SETTINGS).await.context("read the cluster's settings")?;
+    let map = maps.get(published::SETTINGS).await.context("read the cluster's settings")?;
     Ok(map.data.unwrap_or_default())
 }

@@ -1,0 +1,15 @@
+//! The names of what servers publish for their agents.
+
+/// The identities of a node's components. Their writes use the node's identity.
+pub const KUBE_PROXY: &str = "system:kube-proxy";
+pub const FLANNEL: &str = "system:flannel";
+pub const CLUSTER_DNS: &str = "system:cluster-dns";
+pub const NETWORK_POLICY: &str = "system:network-policy";
+
+/// The config map, in `kube-system`, with the flags of the server that its nodes must share.
+pub const SETTINGS: &str = "isopod-cluster";
+/// Its annotation with the cluster's CAs. Agents follow this copy, so that the right to write in `kube-public` does not
+/// control them.
+pub const AUTHORITIES_ANNOTATION: &str = "isopod.io/certificate-authorities";
+/// Its annotation with the URL for join commands, for the same reason.
+pub const SERVER_ANNOTATION: &str = "isopod.io/server";

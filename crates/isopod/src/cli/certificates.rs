@@ -1,0 +1,169 @@
+//! `isopod certificates`: shows when this machine's certificates expire, and rotates and revokes certificates and keys.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail};
+use jiff::Timestamp;
+
+use crate::host::output::print_line;
+use crate::host::run_dir::Record;
+use crate::pki::certificate;
+use crate::server::credentials::{Key, Request, control};
+use crate::settings::{DATA_DIR, RUN_DIR};
+
+#[derive(Debug, clap::Args)]
+pub struct Flags {
+    /// The data directory of the server or agent
+    #[arg(long, global = true, default_value = DATA_DIR, env = "ISOPOD_DATA_DIR")]
+    data_dir: PathBuf,
+    /// The run directory, which names the data directory of a running server
+    #[arg(long, global = true, hide = true, default_value = RUN_DIR, env = "ISOPOD_RUN_DIR")]
+    run_dir: PathBuf,
+    /// Ignored; accepted so that all commands take the same directory flags
+    #[allow(dead_code, reason = "accepted, not needed")]
+    #[arg(long, global = true, hide = true)]
+    write_kubeconfig: Option<PathBuf>,
+}
+
+impl Flags {
+    pub fn data_dir(&self) -> PathBuf {
+        data_dir(&self.run_dir, &self.data_dir)
+    }
+}
+
+#[derive(Debug, clap::Subcommand)]
+pub enum Command {
+    /// List certificates and their expiry dates; fails if one is not valid now
+    Check,
+    /// Renew this machine's certificates, or replace the named keys on all servers
+    Rotate(Keys),
+    /// Make all servers refuse the named credentials; the CA and the service account key must be rotated first
+    Revoke {
+        #[command(flatten)]
+        keys: Keys,
+        /// Revoke earlier CAs although nodes may depend on them
+        #[arg(long, requires = "ca")]
+        force: bool,
+    },
+}
+
+#[derive(Debug, clap::Args)]
+pub struct Keys {
+    /// The cluster CA. After a rotation, earlier CAs stay trusted until they are revoked
+    #[arg(long)]
+    ca: bool,
+    /// The key of service account tokens. After a rotation, earlier keys stay trusted until they are revoked
+    #[arg(long)]
+    service_account_key: bool,
+    /// The administrator's kubeconfig and the servers' other certificates in system:masters; replaced and revoked at once
+    #[arg(long)]
+    admin: bool,
+    /// The CA by which extension API servers know the servers; replaced and revoked at once
+    #[arg(long)]
+    front_proxy_ca: bool,
+    /// The CA of the replicated store's members; replaced and revoked at once
+    #[arg(long)]
+    store_ca: bool,
+}
+
+impl Keys {
+    fn chosen(&self) -> Vec<Key> {
+        let all = [
+            (self.store_ca, Key::StoreCa),
+            (self.front_proxy_ca, Key::FrontProxyCa),
+            (self.ca, Key::Ca),
+            (self.service_account_key, Key::ServiceAccount),
+            (self.admin, Key::Admin),
+        ];
+        all.into_iter().filter_map(|(chosen, key)| chosen.then_some(key)).collect()
+    }
+}
+
+pub async fn run(flags: &Flags, command: &Command) -> Result<()> {
+    let data_dir = flags.data_dir();
+    let request = match command {
+        Command::Check => return check(&files(&data_dir.join("pki"))?),
+        Command::Rotate(keys) if keys.chosen().is_empty() => return renew(&data_dir).await,
+        Command::Rotate(keys) => Request::Rotate { keys: keys.chosen() },
+        Command::Revoke { keys, .. } if keys.chosen().is_empty() => {
+            bail!("name what to revoke: --admin, --ca, --service-account-key, --front-proxy-ca or --store-ca")
+        }
+        Command::Revoke { keys, force } => Request::Revoke { keys: keys.chosen(), force: *force },
+    };
+    print_line!("{}", control::send(&data_dir, &request).await?);
+    Ok(())
+}
+
+/// The data directory that the user named, or else that of the running server.
+pub fn data_dir(run_dir: &Path, named: &Path) -> PathBuf {
+    let recorded = Record::read(run_dir).ok().flatten().filter(|_| named == Path::new(DATA_DIR));
+    recorded.map_or_else(|| named.to_owned(), |record| record.data_dir)
+}
+
+/// The certificates of a directory, in order.
+fn files(directory: &Path) -> Result<Vec<PathBuf>> {
+    let entries = std::fs::read_dir(directory)
+        .with_context(|| format!("read {}; set the data directory with --data-dir", directory.display()))?;
+    let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
+    files.retain(|path| path.extension().is_some_and(|extension| extension == "crt"));
+    files.sort();
+    if files.is_empty() {
+        bail!("there are no certificates in {}", directory.display());
+    }
+    Ok(files)
+}
+
+fn name(path: &Path) -> String {
+    path.file_stem().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+fn check(files: &[PathBuf]) -> Result<()> {
+    let now = Timestamp::now();
+    let mut invalid = Vec::new();
+    print_line!("{:<28} {:<22} LEFT", "CERTIFICATE", "EXPIRES");
+    for path in files {
+        let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+        let validity = certificate::validity(&text);
+        let (begin, end) = validity.with_context(|| format!("{} is not a certificate", path.display()))?;
+        let fault = match (now < begin, end <= now) {
+            (true, _) => Some(format!("not valid before {begin}")),
+            (_, true) => Some("expired".to_owned()),
+            _ => None,
+        };
+        let days = (end.as_second() - now.as_second()).div_euclid(24 * 3600);
+        // Only clients that still trust an earlier CA depend on these.
+        if fault.is_some() && !name(path).starts_with("ca-") {
+            invalid.push(name(path));
+        }
+        let left = fault.unwrap_or_else(|| format!("{days} days"));
+        print_line!("{:<28} {:<22} {left}", name(path), end.to_string());
+    }
+    if !invalid.is_empty() {
+        bail!(
+            "expired or not yet valid: {}. If this machine's clock ({now:.0}) is right, restart Isopod, or run: isopod \
+             certificates rotate",
+            invalid.join(", ")
+        );
+    }
+    Ok(())
+}
+
+/// Deletes this machine's own certificates, so that they are issued again.
+async fn renew(data_dir: &Path) -> Result<()> {
+    let is_authority = |path: &PathBuf| {
+        name(path).starts_with("ca") || ["front-proxy-ca", "etcd-ca"].contains(&name(path).as_str())
+    };
+    for path in files(&data_dir.join("pki"))?.iter().filter(|path| !is_authority(path)) {
+        std::fs::remove_file(path).with_context(|| format!("remove {}", path.display()))?;
+        print_line!("{} will be replaced", name(path));
+    }
+    match control::ask(data_dir, &Request::Reload).await? {
+        Some(_) => print_line!(
+            "the server has reissued them. Copies of the old kubeconfig stay valid until: isopod certificates revoke --admin"
+        ),
+        None => print_line!(
+            "a running agent reissues them within a minute, a stopped server or agent at its next start"
+        ),
+    }
+    Ok(())
+}

@@ -1,0 +1,219 @@
+//! `isopod down`: tears down what a server created on this machine, according to the record in its run directory.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use kubelet::runtime::drain::{Progress, drain};
+
+use crate::cli::local_cluster;
+use crate::host::output::print_line;
+use crate::host::run_dir::{self, NodeRecord, Record};
+use crate::host::{data_dir, forwarding, node_cleanup, node_lock, process, unit};
+use crate::settings::ServerFlags;
+
+const SERVER_ENDS_WITHIN: Duration = Duration::from_secs(40);
+
+/// The flags of `down` alone. Only the command line sets them.
+#[derive(Clone, Copy, Debug, clap::Args)]
+#[command(next_help_heading = None)]
+pub struct Options {
+    /// Delete all state as well, including the pods' volumes
+    #[arg(long)]
+    pub purge: bool,
+    /// Kill pods at once, without preStop hooks and grace periods
+    #[arg(long)]
+    pub force: bool,
+    /// Do not ask before --purge deletes
+    #[arg(short, long)]
+    pub yes: bool,
+}
+
+/// `given` names the flags that the user set.
+pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, options: Options) -> Result<()> {
+    let Options { purge, force, yes } = options;
+    if let Some(plan) = local_cluster::Plan::find(flags) {
+        if purge {
+            confirm_purge(&plan.data_dirs(), yes)?;
+        }
+        return local_cluster::down(&plan, &flags.write_kubeconfig, options).await;
+    }
+    let record = match Record::read(&flags.run_dir)? {
+        Some(record) => {
+            let other = given.contains_key("data-dir") && record.data_dir != flags.data_dir;
+            if other {
+                bail!(
+                    "the cluster of the run directory {} keeps its data in {}, not in {}. Omit --data-dir, or pass the run directory \
+                     of the cluster you mean with --run-dir",
+                    flags.run_dir.display(),
+                    record.data_dir.display(),
+                    flags.data_dir.display()
+                );
+            }
+            Some(record)
+        }
+        None => unrecorded(flags)?,
+    };
+    let data_dir = record.as_ref().map_or(&flags.data_dir, |record| &record.data_dir).clone();
+    if purge {
+        // Check before stopping anything: a wrong directory fails the whole command.
+        data_dir::check_own(&data_dir)?;
+        confirm_purge(std::slice::from_ref(&data_dir), yes)?;
+    }
+    unit::stop(&flags.run_dir, run_dir::server(&flags.run_dir)).await?;
+    if let Some(pid) = run_dir::server(&flags.run_dir) {
+        print_line!("stopping the server (process {pid})");
+        process::end(pid, SERVER_ENDS_WITHIN, || run_dir::server(&flags.run_dir) == Some(pid)).await?;
+    }
+    match &record {
+        Some(record) => {
+            if let Some(node) = &record.node {
+                end_node(node, &record.data_dir, &flags.run_dir, force).await?;
+            }
+            Record::remove(&flags.run_dir);
+        }
+        None => print_line!("no cluster runs with the run directory {}", flags.run_dir.display()),
+    }
+    if purge {
+        let kubeconfig = record.as_ref().map_or(&flags.write_kubeconfig, |record| &record.kubeconfig);
+        delete(&data_dir, &flags.run_dir, kubeconfig)?;
+    }
+    print_line!("the cluster is down");
+    Ok(())
+}
+
+/// Finds nodes without a record (older releases, standalone components) by the containerd that belongs to both
+/// directories.
+fn unrecorded(flags: &ServerFlags) -> Result<Option<Record>> {
+    let runtime = data_dir::runtime_state(&flags.data_dir);
+    let own_runtime =
+        runtime.is_some_and(|state| state == flags.run_dir.join("containerd") && state.exists());
+    if !own_runtime && run_dir::server(&flags.run_dir).is_none() {
+        return Ok(None);
+    }
+    let node = NodeRecord {
+        name: flags.node_name()?,
+        container_runtime_endpoint: flags.container_runtime_endpoint.clone(),
+        cgroup_root: flags.cgroup_root.clone(),
+        enabled_forwarding: Vec::new(),
+    };
+    Ok(Some(Record {
+        data_dir: flags.data_dir.clone(),
+        kubeconfig: flags.write_kubeconfig.clone(),
+        unit: None,
+        node: (!flags.disable_agent).then_some(node),
+    }))
+}
+
+/// Lists the volumes that a purge deletes and, on a terminal, asks.
+fn confirm_purge(data_dirs: &[PathBuf], yes: bool) -> Result<()> {
+    let mut volumes = Vec::new();
+    for directory in data_dirs.iter().map(|data_dir| data_dir.join("volumes")) {
+        volumes.extend(
+            kubelet::files::entries(&directory).with_context(|| format!("read {}", directory.display()))?,
+        );
+    }
+    volumes.sort();
+    if !volumes.is_empty() {
+        print_line!("--purge deletes these volumes:");
+    }
+    for volume in &volumes {
+        print_line!("  {}", volume.display());
+    }
+    if yes || !std::io::stdin().is_terminal() || !data_dirs.iter().any(|directory| directory.exists()) {
+        return Ok(());
+    }
+    eprint!("Delete the cluster's state and {} volumes? This cannot be undone. [y/N] ", volumes.len());
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer).context("read the answer")?;
+    if !matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+        bail!("nothing was stopped or deleted");
+    }
+    Ok(())
+}
+
+fn show(progress: Progress) {
+    match progress {
+        Progress::Stopping { pods, seconds } => {
+            let pods = if pods == 1 { "1 pod".to_owned() } else { format!("{pods} pods") };
+            print_line!("stopping {pods}, within {seconds} s (--force does not wait)");
+        }
+        Progress::Stopped { pod } => print_line!("  stopped {pod}"),
+        Progress::Failed { pod, why } => eprintln!("isopod: pod {pod}: {why}"),
+    }
+}
+
+async fn end_node(node: &NodeRecord, data_dir: &Path, run_dir: &Path, force: bool) -> Result<()> {
+    let config = kubelet::Config::new(&node.name, data_dir, run_dir);
+    let ungraceful =
+        |error: &dyn std::fmt::Display| eprintln!("isopod: pods cannot be stopped gracefully: {error:#}");
+    match &node.container_runtime_endpoint {
+        None => {
+            let runtime = &config.containerd;
+            runtime.revive().await.unwrap_or_else(|error| ungraceful(&error));
+            if !force && kubelet::runtime::containerd::answers(&runtime.endpoint()).await {
+                drain(&runtime.endpoint(), |_| true, show).await.unwrap_or_else(|error| ungraceful(&error));
+            }
+            print_line!("stopping the runtime");
+            runtime.stop().await.context("stop the runtime")?;
+        }
+        Some(endpoint) => {
+            // The runtime may also run pods that are not this node's.
+            let own = kubelet::pod_logs::known_pods(&config.root_dir);
+            let is_own = |uid: &str| own.iter().any(|own| own == uid);
+            if !force {
+                drain(endpoint, is_own, show).await.unwrap_or_else(|error| ungraceful(&error));
+            }
+            print_line!("removing pods");
+            if let Err(error) = kubelet::runtime::end_pods(endpoint, is_own).await {
+                eprintln!("isopod: failed to stop the pods in {endpoint}: {error}");
+            }
+        }
+    }
+    // Pod network and cgroup names are global, so they belong to the running node.
+    if let Some(_lock) = node_lock::take()? {
+        kube_proxy::cleanup().await.context("remove kube-proxy's rules")?;
+        service_lb::cleanup().await.context("remove the rules of load balancers")?;
+        network_policy::cleanup().await.context("remove the rules of network policies")?;
+        let mut network = crate::settings::flannel_files(&node.name, data_dir, run_dir);
+        if let Some(endpoint) = &node.container_runtime_endpoint
+            && let Err(error) = crate::node::place_for_runtime(&mut network, endpoint).await
+        {
+            eprintln!("isopod: failed to remove flannel's CNI plugins: {error:#}");
+        }
+        flannel::cleanup(&network).context("remove flannel's network")?;
+        forwarding::disable(&node.enabled_forwarding);
+    } else {
+        print_line!("another Isopod node is running on this machine: keeping its pod network");
+    }
+    for path in node_cleanup::unmount_below(&node_cleanup::of_node(data_dir, run_dir))? {
+        eprintln!("isopod: {} could not be unmounted", path.display());
+    }
+    if let Err(error) = kubelet::remove_secrets_from_disk(&config.root_dir, |_| false) {
+        eprintln!("isopod: failed to delete the secrets that pods have on the disk: {error}");
+    }
+    node_cleanup::remove_cgroups(&node.cgroup_root);
+    Ok(())
+}
+
+fn delete(data_dir: &Path, run_dir: &Path, kubeconfig: &Path) -> Result<()> {
+    let authority = std::fs::read_to_string(data_dir.join("pki/ca.crt")).ok();
+    if let Some(authority) = authority
+        && crate::pki::kubeconfigs::has_only_ca(kubeconfig, &authority)
+    {
+        std::fs::remove_file(kubeconfig).with_context(|| format!("delete {}", kubeconfig.display()))?;
+    }
+    node_cleanup::remove_pod_logs(data_dir);
+    let existed = data_dir.exists();
+    let mut left = data_dir::delete(data_dir)?;
+    left.extend(data_dir::delete_entries(run_dir, |name| run_dir::ENTRIES.contains(&name))?);
+    for path in &left {
+        print_line!("kept {}, which Isopod did not create", path.display());
+    }
+    if existed {
+        print_line!("deleted {}", data_dir.display());
+    }
+    Ok(())
+}

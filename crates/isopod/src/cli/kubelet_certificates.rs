@@ -1,0 +1,347 @@
+//! TLS bootstrapping and certificate rotation for a standalone kubelet, with the file names of upstream's kubelet and
+//! kubeadm.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use client::Client;
+use k8s_openapi::api::core::v1::Node;
+use kube::api::Api;
+use kube::config::{AuthInfo, Context as KubeContext, Kubeconfig, NamedAuthInfo, NamedCluster, NamedContext};
+use tokio_util::sync::CancellationToken;
+
+use crate::agent::certificates::{NODE_SIGNER, SERVING_SIGNER, request_certificate};
+use crate::cli::api_connection;
+use crate::pki::{self, Subject};
+
+/// An administrator may have to approve a request.
+const ISSUED_WITHIN: Duration = Duration::from_secs(15 * 60);
+const RETRY_AFTER: Duration = Duration::from_secs(10);
+/// The longest interval between certificate checks: clocks jump, and machines suspend.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Upstream's default certificate directory.
+const DIRECTORY: &str = "/var/lib/kubelet/pki";
+
+/// Host names and addresses.
+type Names = (Vec<String>, Vec<IpAddr>);
+
+#[derive(Clone, Debug)]
+struct KubeletCertificates {
+    directory: PathBuf,
+    node: String,
+}
+
+/// Builds the kubelet's client from its flags and configuration. If they enable it, requests certificates and rotates
+/// them until `shutdown`.
+pub async fn connect(
+    flags: &kubelet::Flags,
+    config: &mut kubelet::Config,
+    shutdown: &CancellationToken,
+) -> Result<Client> {
+    let certificates = KubeletCertificates {
+        directory: flags.cert_dir.clone().unwrap_or_else(|| DIRECTORY.into()),
+        node: config.node_name.clone(),
+    };
+    if let Some(bootstrap) = &flags.bootstrap_kubeconfig {
+        let kubeconfig = flags.kubeconfig.as_deref().context("--bootstrap-kubeconfig needs --kubeconfig")?;
+        let requested = shutdown.run_until_cancelled(certificates.bootstrap(bootstrap, kubeconfig)).await;
+        requested.context("stopped before the node had a certificate")?;
+    }
+    let client = api_connection::connect(flags.kubeconfig.as_deref(), "kubelet").await?;
+    let mut purposes = Vec::new();
+    if config.rotate_certificates {
+        let current = certificates.current(Purpose::Client);
+        if flags.kubeconfig.as_deref().is_some_and(|kubeconfig| names_certificate(kubeconfig, &current)) {
+            purposes.push(Purpose::Client);
+        } else {
+            tracing::warn!(
+                "certificates are not renewed: the kubeconfig does not name {}",
+                current.display()
+            );
+        }
+    }
+    if config.server_tls_bootstrap {
+        let current = certificates.current(Purpose::Server);
+        config.tls = Some((current.clone(), current));
+        purposes.push(Purpose::Server);
+    }
+    if !purposes.is_empty() {
+        tokio::spawn(certificates.keep(client.kube(), purposes, shutdown.clone()));
+    }
+    Ok(client)
+}
+
+/// Whether a user in the kubeconfig authenticates with this certificate file.
+fn names_certificate(kubeconfig: &Path, file: &Path) -> bool {
+    let users = client::kubeconfig::read(kubeconfig).map(|k| k.auth_infos).unwrap_or_default();
+    let mut files = users.into_iter().filter_map(|user| user.auth_info?.client_certificate);
+    files.any(|named| Path::new(&named) == file)
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    /// The kubelet's client certificate.
+    Client,
+    /// The kubelet's serving certificate.
+    Server,
+}
+
+impl Purpose {
+    fn stem(self) -> &'static str {
+        match self {
+            Purpose::Client => "kubelet-client",
+            Purpose::Server => "kubelet-server",
+        }
+    }
+
+    fn signer(self) -> &'static str {
+        match self {
+            Purpose::Client => NODE_SIGNER,
+            Purpose::Server => SERVING_SIGNER,
+        }
+    }
+}
+
+impl KubeletCertificates {
+    /// The node's user name.
+    fn user(&self) -> String {
+        format!("system:node:{}", self.node)
+    }
+
+    /// The certificate that is in use, with its key.
+    fn current(&self, purpose: Purpose) -> PathBuf {
+        self.directory.join(format!("{}-current.pem", purpose.stem()))
+    }
+
+    /// Requests a certificate for the names, and makes it the current one.
+    async fn renew(&self, client: &kube::Client, purpose: Purpose, names: &Names) -> Result<String> {
+        let (request, key) = pki::request(&subject(&self.user(), purpose, names))?;
+        let certificate = request_certificate(client, purpose.signer(), request, ISSUED_WITHIN)
+            .await
+            .with_context(|| format!("request the certificate {} of node {}", purpose.stem(), self.node))?;
+        pki::make_directory(&self.directory)?;
+        let time = jiff::Timestamp::now().strftime("%Y-%m-%d-%H-%M-%S");
+        let name = format!("{}-{time}.pem", purpose.stem());
+        pki::write_private(&self.directory.join(&name), &format!("{certificate}{key}"))?;
+        // Atomic: readers of the symlink see either the old certificate or the new one.
+        let link = self.directory.join(format!("{}-new.pem", purpose.stem()));
+        let _ = std::fs::remove_file(&link);
+        std::os::unix::fs::symlink(&name, &link)?;
+        std::fs::rename(&link, self.current(purpose))?;
+        Ok(certificate)
+    }
+
+    /// Ensures that `kubeconfig` is usable. If it is missing or its certificate has expired, bootstraps it with the
+    /// credentials in `bootstrap`. Retries until it succeeds.
+    async fn bootstrap(&self, bootstrap: &Path, kubeconfig: &Path) {
+        if is_valid(kubeconfig) {
+            return;
+        }
+        tracing::info!(node = self.node, "requesting a certificate for the node");
+        while let Err(error) = self.try_bootstrap(bootstrap, kubeconfig).await {
+            tracing::warn!("the node has no certificate yet: {error:#}; trying again");
+            tokio::time::sleep(RETRY_AFTER).await;
+        }
+    }
+
+    async fn try_bootstrap(&self, bootstrap: &Path, kubeconfig: &Path) -> Result<()> {
+        let client = Client::from_kubeconfig(bootstrap, "kubelet").await?;
+        self.renew(&client.kube(), Purpose::Client, &Default::default()).await?;
+        let text = self.kubeconfig(&client::kubeconfig::read(bootstrap)?)?;
+        pki::write_private(kubeconfig, &text)
+    }
+
+    /// A kubeconfig for the cluster of another one, with this node's certificate.
+    fn kubeconfig(&self, bootstrap: &Kubeconfig) -> Result<String> {
+        const NAMES: [&str; 3] = ["default-cluster", "default-auth", "default-context"];
+        let [cluster, user, context] = NAMES.map(str::to_owned);
+        let current = bootstrap.contexts.iter().find(|c| Some(&c.name) == bootstrap.current_context.as_ref());
+        let current =
+            current.and_then(|c| c.context.as_ref()).context("the kubeconfig has no current context")?;
+        let reached = bootstrap.clusters.iter().find(|c| c.name == current.cluster);
+        let certificate = Some(self.current(Purpose::Client).to_string_lossy().into_owned());
+        let kubeconfig = Kubeconfig {
+            clusters: vec![NamedCluster {
+                name: cluster.clone(),
+                cluster: reached.and_then(|c| c.cluster.clone()),
+                ..NamedCluster::default()
+            }],
+            auth_infos: vec![NamedAuthInfo {
+                name: user.clone(),
+                auth_info: Some(AuthInfo {
+                    client_certificate: certificate.clone(),
+                    client_key: certificate,
+                    ..AuthInfo::default()
+                }),
+                ..NamedAuthInfo::default()
+            }],
+            contexts: vec![NamedContext {
+                name: context.clone(),
+                context: Some(KubeContext { cluster, user: Some(user), ..KubeContext::default() }),
+                ..NamedContext::default()
+            }],
+            current_context: Some(context),
+            kind: Some("Config".to_owned()),
+            api_version: Some("v1".to_owned()),
+            ..Kubeconfig::default()
+        };
+        Ok(serde_saphyr::to_string(&kubeconfig)?)
+    }
+
+    /// Rotates the certificates until `shutdown`. The serving certificate is also renewed when the node's addresses
+    /// change.
+    async fn keep(self, client: kube::Client, purposes: Vec<Purpose>, shutdown: CancellationToken) {
+        let nodes: Api<Node> = Api::all(client.clone());
+        let work = async {
+            loop {
+                let mut next = CHECK_INTERVAL;
+                for purpose in &purposes {
+                    next = next.min(match self.renew_if_due(&client, &nodes, *purpose).await {
+                        Ok(left) => left,
+                        Err(error) => {
+                            tracing::warn!("failed to renew a certificate: {error:#}");
+                            RETRY_AFTER
+                        }
+                    });
+                }
+                // A certificate that is due at once must not be requested in a tight loop.
+                tokio::time::sleep(next.max(Duration::from_secs(1))).await;
+            }
+        };
+        let _: Option<()> = shutdown.run_until_cancelled(work).await;
+    }
+
+    /// Renews a certificate if it is due. Returns the delay until the next check.
+    async fn renew_if_due(
+        &self,
+        client: &kube::Client,
+        nodes: &Api<Node>,
+        purpose: Purpose,
+    ) -> Result<Duration> {
+        let names = match purpose {
+            Purpose::Client => Default::default(),
+            Purpose::Server => match nodes.get_opt(&self.node).await?.map(|node| names_of(&node)) {
+                Some(names) if !names.1.is_empty() => names,
+                // The kubelet has not registered the node yet.
+                _ => return Ok(Duration::from_secs(1)),
+            },
+        };
+        let stored = std::fs::read_to_string(self.current(purpose)).unwrap_or_default();
+        let is_ours = pki::names(&stored, &subject(&self.user(), purpose, &names));
+        let left = pki::renew_in(&stored).filter(|_| is_ours).unwrap_or_default();
+        if !left.is_zero() {
+            return Ok(left);
+        }
+        let certificate = self.renew(client, purpose, &names).await?;
+        let until = pki::expires(&certificate).map(|t| t.to_string()).unwrap_or_default();
+        tracing::info!(certificate = purpose.stem(), until, "renewed a certificate");
+        Ok(pki::renew_in(&certificate).unwrap_or_default())
+    }
+}
+
+fn subject<'a>(user: &'a str, purpose: Purpose, (dns_names, addresses): &'a Names) -> Subject<'a> {
+    Subject {
+        common_name: user,
+        organizations: &["system:nodes"],
+        dns_names,
+        addresses,
+        server: purpose == Purpose::Server,
+        ..Subject::default()
+    }
+}
+
+/// The names and addresses at which the API server may reach a node.
+fn names_of(node: &Node) -> Names {
+    let all = node.status.iter().flat_map(|status| status.addresses.iter().flatten());
+    let (mut names, mut addresses) = (Vec::new(), Vec::new());
+    for address in all {
+        match (address.type_.ends_with("IP"), address.address.parse()) {
+            (true, Ok(ip)) => addresses.push(ip),
+            (true, Err(_)) => {}
+            (false, _) => names.push(address.address.clone()),
+        }
+    }
+    (names, addresses)
+}
+
+/// Whether a kubeconfig exists, and the certificate in it, if there is one, has not expired.
+fn is_valid(kubeconfig: &Path) -> bool {
+    let Ok(kubeconfig) = client::kubeconfig::read(kubeconfig) else { return false };
+    let certificates = kubeconfig.auth_infos.iter().filter_map(|user| {
+        let user = user.auth_info.as_ref()?;
+        match (&user.client_certificate_data, &user.client_certificate) {
+            (Some(data), _) => {
+                use base64::Engine;
+                base64::engine::general_purpose::STANDARD
+                    .decode(data)
+                    .ok()
+                    .and_then(|pem| String::from_utf8(pem).ok())
+            }
+            (None, Some(file)) => Some(std::fs::read_to_string(file).unwrap_or_default()),
+            (None, None) => None,
+        }
+    });
+    let now = jiff::Timestamp::now();
+    !kubeconfig.auth_infos.is_empty()
+        && certificates.into_iter().all(|pem| pki::expires(&pem).is_some_and(|end| end > now))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_kubeconfig_of_a_node_names_the_cluster_and_the_certificates_file() {
+        let certificates = KubeletCertificates { directory: "/pki".into(), node: "a".into() };
+        let bootstrap = "apiVersion: v1\nkind: Config\ncurrent-context: c\nclusters:\n- name: x\n  cluster: {server: https://h, \
+            certificate-authority-data: QQ==}\n- name: y\n  cluster: {server: https://other}\nusers:\n- name: u\n  user: {token: t}\n\
+            contexts:\n- name: c\n  context: {cluster: x, user: u}\n";
+        let text = certificates.kubeconfig(&Kubeconfig::from_yaml(bootstrap).unwrap()).unwrap();
+        let kubeconfig = Kubeconfig::from_yaml(&text).unwrap();
+        let cluster = kubeconfig.clusters[0].cluster.as_ref().unwrap();
+        assert_eq!(cluster.server.as_deref(), Some("https://h"));
+        assert_eq!(cluster.certificate_authority_data.as_deref(), Some("QQ=="));
+        let user = kubeconfig.auth_infos[0].auth_info.as_ref().unwrap();
+        assert_eq!(user.client_key.as_deref(), Some("/pki/kubelet-client-current.pem"));
+        assert!(!text.contains("token"), "{text}");
+    }
+
+    #[test]
+    fn a_kubeconfig_is_valid_while_its_certificate_is() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("kubeconfig");
+        assert!(!is_valid(&file));
+        let write = |user: &str| {
+            let text = format!("apiVersion: v1\nkind: Config\nusers:\n- name: a\n  user: {user}\n");
+            std::fs::write(&file, text).unwrap();
+        };
+        write("{token: t}");
+        assert!(is_valid(&file));
+        write("{client-certificate: missing.pem, client-key: missing.pem}");
+        assert!(!is_valid(&file));
+        let mut params = rcgen::CertificateParams::default();
+        for (year, valid) in [(2020, false), (2100, true)] {
+            params.not_after = rcgen::date_time_ymd(year, 1, 1);
+            params.not_before = rcgen::date_time_ymd(2019, 1, 1);
+            let certificate = params.self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
+            std::fs::write(directory.path().join("a.pem"), certificate.pem()).unwrap();
+            write("{client-certificate: a.pem, client-key: a.pem}");
+            assert_eq!(is_valid(&file), valid, "{year}");
+        }
+    }
+
+    #[test]
+    fn a_servers_certificate_is_for_the_nodes_names_and_addresses() {
+        let node: Node = serde_json::from_value(json!({"metadata": {}, "status": {"addresses": [
+            {"type": "InternalIP", "address": "192.0.2.1"}, {"type": "Hostname", "address": "a"},
+            {"type": "ExternalIP", "address": "2001:db8::1"}, {"type": "ExternalDNS", "address": "a.example"}]}}))
+        .unwrap();
+        let addresses = ["192.0.2.1", "2001:db8::1"].map(|ip| ip.parse().unwrap()).to_vec();
+        assert_eq!(names_of(&node), (vec!["a".to_owned(), "a.example".to_owned()], addresses));
+    }
+}

@@ -1,0 +1,612 @@
+//! `isopod up --nodes N`: a multi-node cluster on one host. Each machine is a set of namespaces running a server or an
+//! agent. All attach to one switch, which connects to an interface of the host.
+
+use std::collections::hash_map::DefaultHasher;
+use std::ffi::OsString;
+use std::fs::OpenOptions;
+use std::hash::{Hash, Hasher};
+use std::io::Write;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use ipnet::IpNet;
+use k8s_openapi::api::core::v1::Node;
+use serde::{Deserialize, Serialize};
+
+use crate::cli::status;
+use crate::host::namespaces::{Machine, NamespaceDir, Overlay};
+use crate::host::output::print_line;
+use crate::host::{data_dir, process, run_dir};
+use crate::server::node_token;
+use crate::settings::{Part, ServerFlags};
+use crate::{node, settings};
+
+const FILE: &str = "nodes.json";
+const SWITCH: &str = "switch";
+const READY_WITHIN: Duration = Duration::from_secs(180);
+/// An agent that is not running this long after its start has exited.
+const RUNS_AFTER: Duration = Duration::from_secs(5);
+
+/// Flags with per-machine values.
+const OWN_FLAGS: [&str; 7] =
+    ["nodes", "data-dir", "run-dir", "node-name", "node-ip", "cgroup-root", "advertise-address"];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+enum Family {
+    #[serde(rename = "IPv4")]
+    V4,
+    #[serde(rename = "IPv6")]
+    V6,
+}
+
+/// The default for clusters created before other IP families were supported.
+fn ipv4() -> Vec<Family> {
+    vec![Family::V4]
+}
+
+/// The machines of a cluster and their layout on this host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Plan {
+    nodes: u8,
+    /// The prefix of node names.
+    prefix: String,
+    /// Distinguishes this cluster's resources from those of other clusters on the host.
+    id: String,
+    /// The first three octets of the machines' addresses.
+    subnet: [u8; 3],
+    /// Whether the machines have IPv4 addresses in the cluster, IPv6 ones or both, in the cluster's order.
+    #[serde(default = "ipv4")]
+    families: Vec<Family>,
+    /// Load balancer address ranges within the machines' network. Older clusters without a pool use the node addresses.
+    #[serde(default)]
+    load_balancer_pool: Vec<String>,
+    data_dir: PathBuf,
+    run_dir: PathBuf,
+    cgroup_root: String,
+}
+
+impl Plan {
+    /// The plan of the cluster that the flags select, if it has several machines.
+    pub fn find(flags: &ServerFlags) -> Option<Plan> {
+        [&flags.run_dir, &flags.data_dir]
+            .into_iter()
+            .find_map(|d| serde_json::from_slice(&std::fs::read(d.join(FILE)).ok()?).ok())
+    }
+
+    fn new(flags: &ServerFlags, nodes: u8) -> Result<Plan> {
+        // In the form used by the mount table.
+        let real = |directory: &Path| {
+            std::fs::create_dir_all(directory)
+                .and_then(|()| std::fs::canonicalize(directory))
+                .with_context(|| format!("create {}", directory.display()))
+        };
+        let (data_dir, run_dir) = (real(&flags.data_dir)?, real(&flags.run_dir)?);
+        let mut hasher = DefaultHasher::new();
+        (&data_dir, &run_dir).hash(&mut hasher);
+        let hash = hasher.finish();
+        let id = format!("{:06x}", hash & 0xff_ffff);
+        let cgroup_root = match flags.cgroup_root.trim_end_matches('/') {
+            "" => format!("/isopod-{id}"),
+            root => root.to_owned(),
+        };
+        let subnet = free_subnet(hash)?;
+        let prefix = flags.node_name.clone().unwrap_or_else(|| "node".into());
+        let family = |range: &IpNet| if range.addr().is_ipv4() { Family::V4 } else { Family::V6 };
+        let families = flags.cluster_cidr.iter().map(family).collect();
+        let mut plan = Plan {
+            nodes,
+            prefix,
+            id,
+            subnet,
+            families,
+            load_balancer_pool: Vec::new(),
+            data_dir,
+            run_dir,
+            cgroup_root,
+        };
+        // Above the machines' addresses.
+        let (first, last) = (plan.addresses(150), plan.addresses(249));
+        plan.load_balancer_pool =
+            first.iter().zip(&last).map(|(first, last)| format!("{first}-{last}")).collect();
+        Ok(plan)
+    }
+
+    fn save(&self) -> Result<()> {
+        for directory in [&self.data_dir, &self.run_dir] {
+            std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+            crate::pki::write_private(&directory.join(FILE), &serde_json::to_string_pretty(self)?)?;
+        }
+        Ok(())
+    }
+
+    fn numbers(&self) -> std::ops::RangeInclusive<u8> {
+        1..=self.nodes
+    }
+
+    fn name(&self, number: u8) -> String {
+        format!("{}-{number}", self.prefix)
+    }
+
+    /// This host has the first address, the machines those after it.
+    fn address(&self, number: u8) -> Ipv4Addr {
+        let [a, b, c] = self.subnet;
+        Ipv4Addr::new(a, b, c, number + 1)
+    }
+
+    /// As [`Plan::address`], of a range for private use (RFC 4193).
+    fn ipv6_address(&self, number: u8) -> Ipv6Addr {
+        let [a, b, c] = self.subnet.map(u16::from);
+        Ipv6Addr::new(0xfd69, 0x736f, a << 8 | b, c, 0, 0, 0, u16::from(number) + 1)
+    }
+
+    fn has_ipv6(&self) -> bool {
+        self.families.contains(&Family::V6)
+    }
+
+    /// A machine's node IPs.
+    fn addresses(&self, number: u8) -> Vec<IpAddr> {
+        let address = |family: &Family| match family {
+            Family::V4 => IpAddr::V4(self.address(number)),
+            Family::V6 => IpAddr::V6(self.ipv6_address(number)),
+        };
+        self.families.iter().map(address).collect()
+    }
+
+    /// The API server's address.
+    fn server_address(&self) -> IpAddr {
+        self.addresses(1).first().copied().unwrap_or(IpAddr::V4(self.address(1)))
+    }
+
+    fn range(&self) -> String {
+        let [a, b, c] = self.subnet;
+        format!("{a}.{b}.{c}.0/24")
+    }
+
+    fn data_of(&self, number: u8) -> PathBuf {
+        self.data_dir.join("nodes").join(self.name(number))
+    }
+
+    fn run_of(&self, number: u8) -> PathBuf {
+        self.run_dir.join("nodes").join(self.name(number))
+    }
+
+    /// The data directories of the machines.
+    pub fn data_dirs(&self) -> Vec<PathBuf> {
+        self.numbers().map(|number| self.data_of(number)).collect()
+    }
+
+    /// The sockets of the machines' runtimes.
+    pub fn runtimes(&self) -> Vec<PathBuf> {
+        self.numbers().map(|n| self.run_of(n).join("containerd/containerd.sock")).collect()
+    }
+
+    /// The process that serves the API.
+    pub fn server(&self) -> Option<i32> {
+        run_dir::server(&self.run_of(1))
+    }
+
+    fn namespace_dir(&self) -> NamespaceDir {
+        NamespaceDir::new(self.run_dir.join("machines"))
+    }
+
+    /// This host's interface to the machines, and its table of rules for them.
+    fn host_link(&self) -> String {
+        format!("iso{}", self.id)
+    }
+
+    /// A machine's directories, in the form that every command accepts.
+    fn place(&self, number: u8) -> Vec<OsString> {
+        let cgroup_root = format!("{}/{}", self.cgroup_root, self.name(number));
+        let mut flags: Vec<OsString> = Vec::new();
+        for (flag, value) in [
+            ("--data-dir", self.data_of(number).into_os_string()),
+            ("--run-dir", self.run_of(number).into_os_string()),
+            ("--node-name", self.name(number).into()),
+            ("--cgroup-root", cgroup_root.into()),
+        ] {
+            flags.extend([flag.into(), value]);
+        }
+        flags
+    }
+}
+
+/// A subnet of the benchmarking range (RFC 2544) that this host has no route to.
+fn free_subnet(hash: u64) -> Result<[u8; 3]> {
+    for i in 0..512u64 {
+        let n = (hash >> 24).wrapping_add(i) % 512;
+        let subnet = [198, 18 + (n / 256) as u8, (n % 256) as u8];
+        let [a, b, c] = subnet;
+        if run(ip(&["-4", "route", "show", "exact", &format!("{a}.{b}.{c}.0/24")]))?.trim().is_empty() {
+            return Ok(subnet);
+        }
+    }
+    bail!("this host has routes to all of 198.18.0.0/15, so no subnet is free for the nodes")
+}
+
+fn ip(arguments: &[&str]) -> Command {
+    let mut command = Command::new("ip");
+    command.args(arguments);
+    command
+}
+
+/// Runs a command and returns its standard output.
+fn run(mut command: Command) -> Result<String> {
+    let shown = format!("{command:?}").replace('"', "");
+    let output = command.stdin(Stdio::null()).output().with_context(|| format!("run {shown}"))?;
+    if !output.status.success() {
+        bail!("{shown}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// The arguments after `up`, without the per-machine flags.
+fn common_flags(arguments: &[OsString]) -> Vec<OsString> {
+    let mut common = Vec::new();
+    let mut words = arguments.iter();
+    while let Some(word) = words.next() {
+        let flag = word.to_str().and_then(|w| w.strip_prefix("--")).unwrap_or_default();
+        let (name, value) = flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
+        if !OWN_FLAGS.contains(&name) {
+            common.push(word.clone());
+        } else if value.is_none() {
+            words.next();
+        }
+    }
+    common
+}
+
+/// Starts the cluster and waits until all nodes are Ready. `arguments` are the arguments after `up`.
+pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
+    if flags.disable_agent || flags.container_runtime_endpoint.is_some() {
+        bail!(
+            "--nodes gives each node its own runtime: omit --disable-agent and --container-runtime-endpoint"
+        );
+    }
+    for program in ["ip", "nft"] {
+        if process::find_program(program).is_none() {
+            bail!("{program} is missing. Install it (apt-get install iproute2 nftables)");
+        }
+    }
+    let started = Instant::now();
+    let progress = |what: &str| print_line!("  {:>6.2} s  {what}", started.elapsed().as_secs_f64());
+    let plan = match (Plan::find(flags), flags.nodes) {
+        (Some(plan), Some(nodes)) if nodes < plan.nodes => bail!(
+            "the cluster has {} nodes. To make it smaller, remove it first: isopod down --purge",
+            plan.nodes
+        ),
+        (Some(plan), nodes) => Plan { nodes: nodes.unwrap_or(plan.nodes), ..plan },
+        (None, nodes) if flags.data_dir.join("etcd").exists() => bail!(
+            "{} holds a cluster whose node is this machine itself. Choose another --data-dir and --run-dir for one of {} nodes",
+            flags.data_dir.display(),
+            nodes.unwrap_or(1)
+        ),
+        (None, nodes) => Plan::new(flags, nodes.unwrap_or(1))?,
+    };
+    plan.save()?;
+    make_machines(&plan, flags)?;
+    print_line!("starting {} nodes (logs {}/nodes/*/isopod.log)", plan.nodes, plan.data_dir.display());
+
+    let program = std::env::current_exe().context("find the isopod executable")?;
+    let mut server = machine(&plan, 1)?.command(&program)?;
+    server.arg("up").args(common_flags(arguments)).args(plan.place(1));
+    let address = plan.server_address().to_string();
+    server.args(["--node-ip", &settings::join(&plan.addresses(1)), "--advertise-address", &address]);
+    if flags.load_balancer_pool.is_empty() && !plan.load_balancer_pool.is_empty() {
+        server.args(["--load-balancer-pool", &plan.load_balancer_pool.join(",")]);
+    }
+    let server = tokio::task::spawn_blocking(move || run(server));
+    // With an existing token, agents can start concurrently: they retry until the server responds.
+    let token = node_token::file(&plan.data_of(1));
+    while !token.exists() && !server.is_finished() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    if !server.is_finished() {
+        start_agents(&plan, flags, &program, &token)?;
+    }
+    server.await?.with_context(|| format!("start {}", plan.name(1)))?;
+    let word = if flags.has(Part::Flannel) { "Ready" } else { "there" };
+    progress(&format!("node {} is {word}", plan.name(1)));
+    // When readiness is not awaited, the node may register before the token exists.
+    while plan.nodes > 1 && !token.exists() && started.elapsed() < READY_WITHIN {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    // The cluster may already have existed, with this command only adding nodes.
+    start_agents(&plan, flags, &program, &token)?;
+    wait_ready(&plan, flags, &progress).await?;
+    print_line!(
+        "\nThe cluster is up. Reach it with:\n  export KUBECONFIG={}",
+        flags.write_kubeconfig.display()
+    );
+    print_line!("  kubectl get nodes");
+    Ok(())
+}
+
+fn machine(plan: &Plan, number: u8) -> Result<Machine> {
+    plan.namespace_dir().find(&plan.name(number)).with_context(|| format!("{} is gone", plan.name(number)))
+}
+
+fn start_agents(plan: &Plan, flags: &ServerFlags, program: &Path, token: &Path) -> Result<()> {
+    let server = settings::url(plan.server_address(), flags.https_listen_port);
+    for number in plan.numbers().skip(1) {
+        if run_dir::server(&plan.run_of(number)).is_some() {
+            continue;
+        }
+        let path = plan.data_of(number).join("isopod.log");
+        let mut options = OpenOptions::new();
+        options.create(true).append(true).mode(0o600);
+        let log = options.open(&path).with_context(|| format!("open {}", path.display()))?;
+        let mut agent = machine(plan, number)?.command(program)?;
+        agent.arg("agent").args(plan.place(number)).args(["--server", &server, "--token-file"]).arg(token);
+        agent.args(["--node-ip", &settings::join(&plan.addresses(number))]);
+        agent.args(flags.node.words());
+        if let Some(image) = &flags.pod_infra_container_image {
+            agent.args(["--pod-infra-container-image", image]);
+        }
+        agent.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+        // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
+        unsafe {
+            agent.pre_exec(|| nix::unistd::setsid().map(drop).map_err(std::io::Error::from));
+        }
+        let child = agent.spawn().with_context(|| format!("start {}", plan.name(number)))?;
+        tracing::debug!(process = child.id(), node = plan.name(number), "started an agent");
+    }
+    Ok(())
+}
+
+async fn wait_ready(plan: &Plan, flags: &ServerFlags, progress: &impl Fn(&str)) -> Result<()> {
+    let nodes: kube::Api<Node> = kube::Api::all(status::client(flags).await?);
+    let started = Instant::now();
+    let mut waiting: Vec<u8> = plan.numbers().skip(1).collect();
+    let word = if flags.has(Part::Flannel) { "Ready" } else { "there" };
+    while !waiting.is_empty() {
+        if let Ok(list) = nodes.list(&Default::default()).await {
+            waiting.retain(|number| {
+                let name = plan.name(*number);
+                let node = list.items.iter().find(|n| n.metadata.name.as_ref() == Some(&name));
+                // Without flannel, nodes become Ready only after the user installs a network plugin.
+                let ready = node.is_some_and(|node| status::is_ready(node) || !flags.has(Part::Flannel));
+                if ready {
+                    progress(&format!("node {name} is {word}"));
+                }
+                !ready
+            });
+        }
+        let ended = waiting.iter().find(|number| run_dir::server(&plan.run_of(**number)).is_none());
+        if let Some(number) = ended.filter(|_| started.elapsed() > RUNS_AFTER) {
+            let log = std::fs::read_to_string(plan.data_of(*number).join("isopod.log")).unwrap_or_default();
+            let lines: Vec<&str> = log.lines().collect();
+            let last = lines[lines.len().saturating_sub(15)..].join("\n");
+            bail!("the agent of {} exited during startup:\n{last}", plan.name(*number));
+        }
+        if started.elapsed() > READY_WITHIN {
+            let names: Vec<String> = waiting.iter().map(|n| plan.name(*n)).collect();
+            bail!(
+                "gave up after {} s; not Ready: {}. See their logs",
+                READY_WITHIN.as_secs(),
+                names.join(", ")
+            );
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
+}
+
+/// Creates any missing machines and the network between them.
+fn make_machines(plan: &Plan, flags: &ServerFlags) -> Result<()> {
+    let namespace_dir = plan.namespace_dir();
+    namespace_dir.prepare()?;
+    let switch = match namespace_dir.find(SWITCH) {
+        Some(switch) => switch,
+        None => {
+            let switch = namespace_dir.make_network(SWITCH)?;
+            connect_host(plan, flags, &switch).context("create the node network")?;
+            switch
+        }
+    };
+    for number in plan.numbers() {
+        let name = plan.name(number);
+        if namespace_dir.find(&name).is_some() {
+            continue;
+        }
+        let machine = namespace_dir.make_machine(&name, overlays(plan, flags, number)?)?;
+        connect(plan, number, &switch, &machine).with_context(|| format!("connect {name}"))?;
+    }
+    Ok(())
+}
+
+fn on(machine: &Machine, arguments: &[&str]) -> Result<String> {
+    let mut command = machine.command("ip")?;
+    command.args(arguments);
+    run(command)
+}
+
+/// Connects the switch to the host, for traffic to and from the machines.
+fn connect_host(plan: &Plan, flags: &ServerFlags, switch: &Machine) -> Result<()> {
+    let (link, range) = (plan.host_link(), plan.range());
+    let switch_path = switch.network.display().to_string();
+    on(switch, &["link", "add", "br0", "type", "bridge"])?;
+    on(switch, &["link", "set", "br0", "up"])?;
+    let _ = run(ip(&["link", "delete", &link]));
+    run(ip(&["link", "add", &link, "type", "veth", "peer", "name", "host", "netns", &switch_path]))?;
+    run(ip(&["address", "add", &format!("{}/24", plan.address(0)), "dev", &link]))?;
+    if plan.has_ipv6() {
+        run(ip(&["address", "add", &format!("{}/64", plan.ipv6_address(0)), "dev", &link, "nodad"]))?;
+    }
+    run(ip(&["link", "set", &link, "up"]))?;
+    on(switch, &["link", "set", "host", "master", "br0", "up"])?;
+    // Services can be reached from here through the first node, unless another cluster has the same addresses.
+    for services in &flags.service_cidr {
+        let first =
+            plan.addresses(1).into_iter().find(|address| address.is_ipv4() == services.addr().is_ipv4());
+        let Some(first) = first else { continue };
+        if run(ip(&["route", "add", &services.to_string(), "via", &first.to_string()])).is_err() {
+            print_line!(
+                "this host already has a route to {services}: it can reach services only through node ports"
+            );
+        }
+    }
+    // Machines reach what this host reaches.
+    masquerade(plan, "ip", &range)?;
+    if plan.has_ipv6() {
+        masquerade(plan, "ip6", &ipnet::Ipv6Net::new(plan.ipv6_address(0), 64)?.trunc().to_string())?;
+        crate::host::forwarding::enable_ipv6().context("turn on IPv6 forwarding")?;
+    }
+    let forwarding = Path::new("/proc/sys/net/ipv4/ip_forward");
+    if std::fs::read_to_string(forwarding).is_ok_and(|on| on.trim() == "0") {
+        std::fs::write(forwarding, "1").context("turn on forwarding")?;
+    }
+    Ok(())
+}
+
+fn masquerade(plan: &Plan, family: &str, range: &str) -> Result<()> {
+    let (delete, id, link) = (delete_table(plan, family), &plan.id, plan.host_link());
+    nft(&format!(
+        "{delete}table {family} isopod-{id} {{\n chain postrouting {{\n  type nat hook postrouting priority srcnat;\n  \
+         {family} saddr {range} oifname != \"{link}\" masquerade\n }}\n}}\n"
+    ))
+}
+
+/// The commands that delete this host's table for the machines, whether or not it exists.
+fn delete_table(plan: &Plan, family: &str) -> String {
+    format!("add table {family} isopod-{0}\ndelete table {family} isopod-{0}\n", plan.id)
+}
+
+fn nft(rules: &str) -> Result<()> {
+    let program = process::find_program("nft").context("nft is missing")?;
+    let mut child =
+        Command::new(program).args(["-f", "-"]).stdin(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    child.stdin.take().context("nft's input")?.write_all(rules.as_bytes())?;
+    let output = child.wait_with_output()?;
+    if !output.status.success() {
+        bail!("nft: {}", String::from_utf8_lossy(&output.stderr).trim());
+    }
+    Ok(())
+}
+
+fn connect(plan: &Plan, number: u8, switch: &Machine, machine: &Machine) -> Result<()> {
+    let (port, network) = (format!("node{number}"), machine.network.display().to_string());
+    let (address, gateway) = (format!("{}/24", plan.address(number)), plan.address(0).to_string());
+    on(switch, &["link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &network])?;
+    on(switch, &["link", "set", &port, "master", "br0", "up"])?;
+    on(machine, &["link", "set", "lo", "up"])?;
+    on(machine, &["address", "add", &address, "dev", "eth0"])?;
+    on(machine, &["link", "set", "eth0", "up"])?;
+    on(machine, &["route", "add", "default", "via", &gateway])?;
+    if plan.has_ipv6() {
+        let (address, gateway) =
+            (format!("{}/64", plan.ipv6_address(number)), plan.ipv6_address(0).to_string());
+        on(machine, &["address", "add", &address, "dev", "eth0", "nodad"])?;
+        // Service IPs are not routable outside the cluster.
+        on(machine, &["route", "add", "default", "via", &gateway])?;
+    }
+    Ok(())
+}
+
+/// Host directories that need a per-machine copy, because nodes would conflict in them.
+fn overlays(plan: &Plan, flags: &ServerFlags, number: u8) -> Result<Vec<Overlay>> {
+    let mut overlays: Vec<Overlay> = vec![
+        ("/run/netns".into(), plan.run_of(number).join("netns")),
+        ("/var/log/pods".into(), plan.data_of(number).join("pod-logs")),
+    ];
+    if !flags.has(Part::Flannel) {
+        for directory in [node::CNI_BIN_DIR, node::CNI_CONF_DIR] {
+            let own = plan.data_of(number).join(directory.trim_start_matches('/').replace('/', "-"));
+            overlays.push((directory.into(), own));
+        }
+    }
+    for (path, own) in &overlays {
+        for directory in [path, own] {
+            std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+        }
+    }
+    // Machines cannot reach a resolver on the host's loopback; systemd-resolved lists its upstream servers.
+    let resolvers = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+    let mut servers = resolvers.lines().filter_map(|l| l.trim().strip_prefix("nameserver"));
+    let real = Path::new("/run/systemd/resolve/resolv.conf");
+    if real.exists() && servers.all(|s| s.trim().starts_with("127.")) {
+        overlays.push((std::fs::canonicalize("/etc/resolv.conf")?, real.to_owned()));
+    }
+    Ok(overlays)
+}
+
+/// Stops the cluster and removes its machines and their network; with `purge` its state too.
+pub async fn down(plan: &Plan, kubeconfig: &Path, options: crate::cli::down::Options) -> Result<()> {
+    if !options.force {
+        print_line!("stopping the nodes; pods get their grace periods (--force does not wait)");
+    }
+    let program = std::env::current_exe().context("find the isopod executable")?;
+    let mut ending = Vec::new();
+    // Stop the server last, so that agents log no connection errors.
+    for number in plan.numbers().rev() {
+        let Ok(machine) = machine(plan, number) else { continue };
+        let mut command = machine.command(&program)?;
+        command.arg("down").args(plan.place(number)).args(options.force.then_some("--force"));
+        ending.push((number, tokio::task::spawn_blocking(move || run(command))));
+    }
+    let mut failure = None;
+    for (number, end) in ending {
+        match end.await? {
+            Ok(_) => print_line!("stopped {}", plan.name(number)),
+            Err(error) => failure = Some(error.context(format!("end {}", plan.name(number)))),
+        }
+    }
+    if let Some(error) = failure {
+        return Err(error);
+    }
+    let _ = run(ip(&["link", "delete", &plan.host_link()]));
+    nft(&delete_table(plan, "ip"))?;
+    if plan.has_ipv6() {
+        nft(&delete_table(plan, "ip6"))?;
+    }
+    plan.namespace_dir().remove()?;
+    crate::host::node_cleanup::remove_cgroups(&plan.cgroup_root);
+    let nodes = plan.run_dir.join("nodes");
+    kubelet::files::remove_tree(&nodes).with_context(|| format!("delete {}", nodes.display()))?;
+    let _ = std::fs::remove_file(plan.run_dir.join(FILE));
+    if options.purge {
+        for directory in plan.data_dirs() {
+            for path in
+                data_dir::delete_entries(&directory, |name| !data_dir::USER_DIRECTORIES.contains(&name))?
+            {
+                print_line!("kept {}, which Isopod did not create", path.display());
+            }
+        }
+        let _ = std::fs::remove_dir(plan.data_dir.join("nodes"));
+        for file in [&plan.data_dir.join(FILE), &plan.data_dir.join(data_dir::UP_FLAGS), kubeconfig] {
+            let _ = std::fs::remove_file(file);
+        }
+        for directory in [&plan.data_dir, &plan.run_dir] {
+            // Foreign files are kept, and so is their directory.
+            let _ = std::fs::remove_dir(directory);
+        }
+        print_line!("deleted {}", plan.data_dir.display());
+    }
+    print_line!("the cluster is down");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn machines_get_flags_of_their_own() {
+        for (line, want) in [
+            ("--nodes 3 --tls-san a", "--tls-san a"),
+            ("--nodes=3 --data-dir=/d --write-kubeconfig /k", "--write-kubeconfig /k"),
+            ("--flannel-backend host-gw --run-dir /r --node-name x", "--flannel-backend host-gw"),
+            ("", ""),
+        ] {
+            let words: Vec<OsString> = line.split_whitespace().map(OsString::from).collect();
+            let common = common_flags(&words);
+            let common: Vec<&str> = common.iter().filter_map(|w| w.to_str()).collect();
+            assert_eq!(common.join(" "), want, "{line}");
+        }
+    }
+}

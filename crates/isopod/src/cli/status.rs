@@ -1,0 +1,152 @@
+//! `isopod status`: reports what is running, from the run directory and the API.
+
+use anyhow::{Context, Result, anyhow};
+use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::api::ListParams;
+
+use crate::host::output::print_line;
+use crate::host::run_dir::{self, Progress, Record};
+use crate::server::servers::members::Server;
+use crate::settings::ServerFlags;
+
+/// A client with the administrator's kubeconfig.
+pub async fn client(flags: &ServerFlags) -> Result<kube::Client> {
+    Ok(kube::Client::try_from(config(&flags.write_kubeconfig).await?)?)
+}
+
+async fn config(path: &std::path::Path) -> Result<kube::Config> {
+    let kubeconfig = client::kubeconfig::read(path).map_err(|error| {
+        anyhow!("{error}. Is the cluster up (isopod up), and are you allowed to read it?")
+    })?;
+    Ok(client::kubeconfig::config(kubeconfig).await?)
+}
+
+pub fn is_ready(node: &Node) -> bool {
+    let conditions = node.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default();
+    conditions.iter().any(|c| c.type_ == "Ready" && c.status == "True")
+}
+
+pub async fn run(flags: &ServerFlags) -> Result<()> {
+    let record = Record::read(&flags.run_dir)?;
+    let of_several = crate::cli::local_cluster::Plan::find(flags).map(|plan| plan.server());
+    match of_several.unwrap_or_else(|| run_dir::server(&flags.run_dir)) {
+        Some(pid) => {
+            print_line!("server      running (process {pid}, {} MB of anonymous memory)", anonymous_mb(pid));
+            if let Some(progress) = Progress::read(&flags.run_dir).filter(|p| p.pid == pid && !p.ready) {
+                let step = progress.steps.last().map_or("just started", |step| &step.what);
+                print_line!(
+                    "starting    {step}{}",
+                    progress.warning.map(|w| format!("; {w}")).unwrap_or_default()
+                );
+            }
+        }
+        None => print_line!("server      not running (start it with isopod up)"),
+    }
+    let kubeconfig = record.as_ref().map_or(&flags.write_kubeconfig, |record| &record.kubeconfig);
+    let config = config(kubeconfig).await?;
+    let server = config.cluster_url.to_string().trim_end_matches('/').to_owned();
+    let client = kube::Client::try_from(config)?;
+    let version = client.apiserver_version().await.context("ask the API server for its version")?;
+    print_line!("API server  {} at {}", version.git_version, address(&client, server).await);
+    print_line!("readyz      {}", readiness(&client).await?);
+    for server in crate::cli::servers::list(&client).await {
+        let state = match (server.answers, server.leads, server.votes) {
+            (false, ..) => "does not answer",
+            (_, true, _) => "leads the store",
+            (_, _, true) => "follows",
+            _ => "joins",
+        };
+        let name = if server.name.is_empty() { "(new)" } else { &server.name };
+        print_line!("member      {name} at {}: {state}", server.url);
+        for line in health(&server) {
+            print_line!("              {line}");
+        }
+    }
+    for node in kube::Api::<Node>::all(client.clone()).list(&Default::default()).await?.items {
+        let state = if is_ready(&node) { "Ready" } else { "NotReady" };
+        print_line!("node        {} {state}", node.metadata.name.unwrap_or_default());
+    }
+    let pods = kube::Api::<Pod>::all(client);
+    let pods = match (pods.list(&ListParams::default()).await, record.as_ref().and_then(|r| r.node.as_ref()))
+    {
+        // A worker's identity may only read the pods on its own node.
+        (Err(kube::Error::Api(status)), Some(node)) if status.code == 403 => {
+            pods.list(&ListParams::default().fields(&format!("spec.nodeName={}", node.name))).await?
+        }
+        (pods, _) => pods?,
+    };
+    let is_running = |pod: &&Pod| pod.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Running");
+    print_line!(
+        "pods        {} ({} running)",
+        pods.items.len(),
+        pods.items.iter().filter(is_running).count()
+    );
+    if let Some(secrets) =
+        crate::cli::secrets_encrypt::status(record.as_ref().map_or(&flags.data_dir, |r| &r.data_dir)).await
+    {
+        print_line!("secrets     {secrets}");
+    }
+    print_line!("kubeconfig  {}", kubeconfig.display());
+    Ok(())
+}
+
+/// `ok`, or the checks that fail and why.
+async fn readiness(client: &kube::Client) -> Result<String> {
+    let ask = async |path: &str| {
+        anyhow::Ok(match client.request_text(http::Request::get(path).body(Vec::new())?).await {
+            Ok(text) => text,
+            Err(kube::Error::Api(status)) => status.message,
+            Err(error) => error.to_string(),
+        })
+    };
+    let answer = ask("/readyz").await?;
+    let mut failures = Vec::new();
+    for name in answer.split("[-]").skip(1).filter_map(|rest| rest.split(' ').next()) {
+        let why = ask(&format!("/readyz/{name}")).await?;
+        let why = why.trim_matches('"').trim_end_matches("\\n").trim_start_matches("internal server error: ");
+        failures.push(format!("{name} fails: {}", why.trim()));
+    }
+    Ok(if failures.is_empty() { answer.trim().to_owned() } else { failures.join("; ") })
+}
+
+/// The lines below that of a member.
+fn health(server: &Server) -> Vec<String> {
+    let about = &server.about;
+    let facts = about.version.as_ref().map(|version| {
+        let snapshot = about.last_snapshot.map(|at| at.strftime("%F %R UTC").to_string());
+        let certificate =
+            about.certificate_expires.map(|at| format!(", certificate until {}", at.strftime("%F")));
+        format!(
+            "version {version}, {} entries behind, {} MB, last snapshot {}{}",
+            server.lag.unwrap_or_default(),
+            server.bytes.unwrap_or_default().div_ceil(1_000_000),
+            snapshot.as_deref().unwrap_or("never"),
+            certificate.unwrap_or_default()
+        )
+    });
+    let facts = facts
+        .or_else(|| server.answers.then(|| "an earlier version, which does not report its health".into()));
+    facts.into_iter().chain(server.problems.iter().map(|problem| format!("PROBLEM: {problem}"))).collect()
+}
+
+/// The API server's external address, if the kubeconfig has only a local one.
+async fn address(client: &kube::Client, server: String) -> String {
+    if !["//127.", "//localhost", "//[::1]"].iter().any(|local| server.contains(local)) {
+        return server;
+    }
+    let slices = kube::Api::<EndpointSlice>::namespaced(client.clone(), "default");
+    let Ok(slice) = slices.get("kubernetes").await else { return server };
+    let address = slice.endpoints.iter().flatten().flat_map(|endpoint| &endpoint.addresses).next();
+    let port = slice.ports.iter().flatten().find_map(|port| port.port);
+    match (address.and_then(|address| address.parse().ok()), port.and_then(|port| u16::try_from(port).ok())) {
+        (Some(address), Some(port)) => format!("https://{}", std::net::SocketAddr::new(address, port)),
+        _ => server,
+    }
+}
+
+fn anonymous_mb(pid: i32) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let line = status.lines().find(|l| l.starts_with("RssAnon:")).unwrap_or_default();
+    line.split_whitespace().nth(1).and_then(|kb| kb.parse::<u64>().ok()).unwrap_or(0) / 1024
+}

@@ -1,0 +1,232 @@
+//! `isopod up`: starts a server in the background and returns when its node is Ready.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ffi::OsString;
+use std::fs::OpenOptions;
+use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use k8s_openapi::api::core::v1::Node;
+
+use crate::cli::{local_cluster, status};
+use crate::host::output::print_line;
+use crate::host::run_dir::{self, Progress};
+use crate::host::{data_dir, process, unit};
+use crate::settings::{Part, ServerFlags};
+
+const READY_WITHIN: Duration = Duration::from_secs(120);
+/// When startup takes longer than this, the latest warning may explain why.
+const QUIET: Duration = Duration::from_secs(3);
+
+/// Starts `isopod server` with `arguments`, those after `up`: as the installed unit if there is one, otherwise as a
+/// background process. `given` holds the same flags by name.
+pub async fn run(
+    flags: &ServerFlags,
+    given: &BTreeMap<String, Vec<String>>,
+    arguments: &[OsString],
+) -> Result<()> {
+    if flags.nodes.is_some() || local_cluster::Plan::find(flags).is_some() {
+        local_cluster::up(flags, arguments).await?;
+        return unit::keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &lasting(given));
+    }
+    if let Some(pid) = run_dir::server(&flags.run_dir) {
+        print_line!("isopod is running already (process {pid})");
+        if Progress::read(&flags.run_dir).is_some_and(|progress| progress.pid == pid) {
+            follow(flags, pid, Log::File(0)).await?;
+        }
+        return answers(flags, pid).await;
+    }
+    if flags.cluster_reset {
+        // The unit would keep the flag, and never start again.
+        bail!(
+            "--cluster-reset does not start a server. Run isopod server --cluster-reset, and then isopod up"
+        );
+    }
+    crate::server::servers::life::resume(&flags.data_dir)?;
+    crate::server::preflight::check(flags)?;
+    for warning in crate::host::requirements::warnings(flags) {
+        eprintln!("isopod: warning: {warning}");
+    }
+    if unit::serves(flags).await {
+        let pid = unit::start(given).await?;
+        print_line!("starting isopod ({}, process {pid}, log: isopod logs)", unit::SERVER);
+        if let Err(error) = follow(flags, pid, Log::Journal).await {
+            if !process::alive(pid) {
+                // Otherwise systemd would keep restarting it.
+                unit::stop(&flags.run_dir, None).await?;
+            }
+            return Err(error);
+        }
+        report_address(flags);
+        return Ok(());
+    }
+    let log_path = flags.log_file();
+    std::fs::create_dir_all(&flags.data_dir)
+        .with_context(|| format!("create {}", flags.data_dir.display()))?;
+    let log = OpenOptions::new()
+        .create(true)
+        .append(true)
+        .mode(0o600)
+        .open(&log_path)
+        .with_context(|| format!("open {}", log_path.display()))?;
+    let log_begins = log.metadata()?.len();
+    // It starts in this directory, which is what relative paths among its flags refer to.
+    let mut command = Command::new(std::env::current_exe().context("find the isopod executable")?);
+    command.arg("server").args(arguments).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
+    // SAFETY: setsid is async-signal-safe and touches nothing of the parent's.
+    unsafe {
+        command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(std::io::Error::from));
+    }
+    let child = command.spawn().context("start the server")?;
+    print_line!("starting isopod (process {}, log {})", child.id(), log_path.display());
+    let outcome = follow(flags, child.id() as i32, Log::File(log_begins)).await;
+    // Flags that a server did not start with must not spoil the next attempt.
+    let has_refused = Progress::read(&flags.run_dir).is_some_and(|progress| progress.refusal.is_some());
+    if process::alive(child.id() as i32) && !has_refused {
+        let mut kept = lasting(given);
+        // Volumes and pods are bound to the name, so it outlasts a change of the host's.
+        kept.insert("node-name".into(), vec![flags.node_name()?]);
+        unit::keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &kept)?;
+    }
+    outcome?;
+    report_address(flags);
+    Ok(())
+}
+
+/// The flags that later starts get too: not those that find the data directory, act once, or are secrets.
+fn lasting(given: &BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<String>> {
+    const PASSING: [&str; 7] =
+        ["name", "data-dir", "run-dir", "nodes", "cluster-reset", "token", "token-file"];
+    given.clone().into_iter().filter(|(flag, _)| !PASSING.contains(&flag.as_str())).collect()
+}
+
+/// Where a server logs to.
+enum Log {
+    Journal,
+    /// From this offset on.
+    File(u64),
+}
+
+/// Prints the startup progress of the server `pid` until startup completes.
+async fn follow(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
+    let began = Instant::now();
+    let (mut steps, mut shown, mut quiet_since) = (0, None, began);
+    loop {
+        // Checked first, so that progress written just before the server exited is not missed.
+        let alive = process::alive(pid);
+        let progress =
+            Progress::read(&flags.run_dir).filter(|progress| progress.pid == pid).unwrap_or_default();
+        for step in progress.steps.iter().skip(steps) {
+            print_line!("  {:>6.2} s  {}", step.seconds, step.what);
+            quiet_since = Instant::now();
+        }
+        steps = progress.steps.len().max(steps);
+        if progress.ready {
+            return Ok(());
+        }
+        if let Some(why) = progress.refusal {
+            bail!("{why}");
+        }
+        if !alive {
+            let last = match log {
+                Log::Journal => unit::log_tail().await,
+                Log::File(begins) => log_tail(&flags.log_file(), begins),
+            };
+            bail!("the server exited during startup:\n{last}");
+        }
+        if progress.warning.is_some() && progress.warning != shown && quiet_since.elapsed() > QUIET {
+            print_line!(
+                "  {:>6.2} s  {}",
+                began.elapsed().as_secs_f64(),
+                progress.warning.as_deref().unwrap_or_default()
+            );
+            shown = progress.warning;
+            quiet_since = Instant::now();
+        }
+        if began.elapsed() > READY_WITHIN {
+            bail!(
+                "not ready after {} s; the server is still running. Its latest warning: {}. See isopod logs",
+                READY_WITHIN.as_secs(),
+                shown.as_deref().unwrap_or("none")
+            );
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Waits until an already running server reports the node as Ready.
+async fn answers(flags: &ServerFlags, pid: i32) -> Result<()> {
+    let deadline = Instant::now() + READY_WITHIN;
+    loop {
+        let problem = match ready(flags).await {
+            Ok(None) => break,
+            Ok(Some(why)) => why,
+            Err(error) => format!("{error:#}"),
+        };
+        if !process::alive(pid) {
+            bail!("the server has exited. See isopod logs");
+        }
+        if Instant::now() > deadline {
+            bail!("gave up after {} s: {problem}. See isopod logs", READY_WITHIN.as_secs());
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    report_address(flags);
+    Ok(())
+}
+
+/// Describes what is not ready yet, if anything.
+async fn ready(flags: &ServerFlags) -> Result<Option<String>> {
+    let client = status::client(flags).await?;
+    client.apiserver_version().await?;
+    if flags.disable_agent || !flags.has(Part::Flannel) {
+        return Ok(None);
+    }
+    let name = flags.node_name()?;
+    let node = kube::Api::<Node>::all(client).get_opt(&name).await?;
+    Ok((!node.as_ref().is_some_and(status::is_ready)).then(|| format!("node {name} is not Ready")))
+}
+
+fn report_address(flags: &ServerFlags) {
+    print_line!(
+        "\nThe cluster is up. Reach it with:\n  export KUBECONFIG={}",
+        flags.write_kubeconfig.display()
+    );
+    print_line!("  kubectl get nodes");
+    if flags.cluster_init
+        && let Ok(node) = flags.node_ip()
+    {
+        print_line!(
+            "Add servers with isopod up --server {} --token-file FILE, a copy of {}",
+            crate::settings::url(flags.advertise_address.unwrap_or(node), flags.https_listen_port),
+            crate::server::servers::token::file(&flags.data_dir).display()
+        );
+    }
+    if std::env::var_os("SUDO_UID").is_some() {
+        print_line!(
+            "As an ordinary user, add it to your own kubeconfig first:\n  sudo isopod kubeconfig --merge"
+        );
+    }
+}
+
+/// The last lines of a log beyond an offset.
+fn log_tail(path: &Path, from: u64) -> String {
+    use std::io::{BufRead, BufReader, Seek, SeekFrom};
+    const LINES: usize = 15;
+    let mut last = VecDeque::with_capacity(LINES);
+    if let Ok(mut file) = std::fs::File::open(path)
+        && file.seek(SeekFrom::Start(from)).is_ok()
+    {
+        for line in BufReader::new(file).split(b'\n').map_while(Result::ok) {
+            if last.len() == LINES {
+                last.pop_front();
+            }
+            last.push_back(String::from_utf8_lossy(&line).into_owned());
+        }
+    }
+    Vec::from(last).join("\n")
+}

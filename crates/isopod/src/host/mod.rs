@@ -1,0 +1,18 @@
+//! The machine and this process on it: directories, locks, systemd, kernel settings, memory and output.
+
+pub mod allocator;
+pub mod data_dir;
+pub mod forwarding;
+pub mod heap;
+pub mod log_files;
+pub mod namespaces;
+pub mod node_cleanup;
+pub mod node_lock;
+pub mod open_files;
+pub mod output;
+pub mod process;
+pub mod progress;
+pub mod requirements;
+pub mod run_dir;
+pub mod supervisor;
+pub mod unit;

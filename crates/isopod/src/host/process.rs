@@ -1,0 +1,68 @@
+//! Finds programs, checks and terminates processes by PID, and receives the signals that end this one.
+
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio_util::sync::CancellationToken;
+
+/// Whether the process exists and is no zombie.
+pub fn alive(pid: i32) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    match stat.rsplit_once(')') {
+        Some((_, rest)) => !rest.trim_start().starts_with('Z'),
+        None => false,
+    }
+}
+
+/// Terminates a process gracefully, and kills it after a timeout. `is_it` guards against PID reuse.
+pub async fn end(pid: i32, within: Duration, is_it: impl Fn() -> bool) -> Result<()> {
+    let target = Pid::from_raw(pid);
+    kill(target, Signal::SIGTERM).with_context(|| format!("stop process {pid}"))?;
+    if gone(pid, within).await {
+        return Ok(());
+    }
+    if is_it() {
+        let _ = kill(target, Signal::SIGKILL);
+    }
+    if gone(pid, Duration::from_secs(5)).await {
+        return Ok(());
+    }
+    bail!("process {pid} did not exit")
+}
+
+async fn gone(pid: i32, within: Duration) -> bool {
+    let deadline = Instant::now() + within;
+    while alive(pid) {
+        if Instant::now() > deadline {
+            return false;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    true
+}
+
+/// Cancelled by SIGTERM and SIGINT.
+pub fn shutdown_on_signal() -> Result<CancellationToken> {
+    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    let shutdown = CancellationToken::new();
+    let signalled = shutdown.clone();
+    // Lives as long as the process does.
+    tokio::spawn(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+        signalled.cancel();
+    });
+    Ok(shutdown)
+}
+
+/// Looks a program up on PATH, to which `main` added the usual system directories.
+pub fn find_program(name: &str) -> Option<PathBuf> {
+    let path = std::env::var("PATH").unwrap_or_default();
+    path.split(':').filter(|d| !d.is_empty()).map(|d| Path::new(d).join(name)).find(|p| p.is_file())
+}

@@ -1,0 +1,161 @@
+//! What a node needs of its machine. Each error message includes the remedy.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use anyhow::{Result, bail};
+
+use crate::host::process::find_program;
+use crate::settings::component_flags;
+use crate::settings::{Part, ServerFlags};
+
+/// Checks the requirements of a node that joins a remote server.
+pub fn check_node(flags: &ServerFlags) -> Result<()> {
+    let mut problems = Vec::new();
+    if let Err(error) = component_flags::check_node(flags) {
+        problems.push(format!("{error:#}"));
+    }
+    node(flags, &mut problems);
+    report(problems)
+}
+
+pub fn report(problems: Vec<String>) -> Result<()> {
+    if problems.is_empty() {
+        return Ok(());
+    }
+    bail!("this machine is not ready for Isopod:\n  - {}", problems.join("\n  - "))
+}
+
+/// Reads the kubelet's settings as it will, so that one that cannot be honoured stops the start.
+pub fn kubelet_settings(flags: &ServerFlags) -> Result<()> {
+    // Mistakes in the flags themselves are reported with those of the other components.
+    let Ok(given) = flags.node.kubelet() else { return Ok(()) };
+    let mut config = kubelet::Config::new("", &flags.data_dir, &flags.run_dir);
+    // The kubelet logs the warnings when it starts.
+    let silent = tracing::subscriber::NoSubscriber::default();
+    tracing::subscriber::with_default(silent, || given.apply(&mut config))?;
+    // The node's own certificates are issued during the start.
+    config.tls.take_if(|(certificate, _)| certificate.starts_with(flags.pki_dir()));
+    config.client_ca_file.take_if(|authority| authority.starts_with(flags.pki_dir()));
+    config.check()
+}
+
+pub fn node(flags: &ServerFlags, problems: &mut Vec<String>) {
+    if let Err(error) = kubelet_settings(flags) {
+        problems.push(format!("kubelet: {error:#}"));
+    }
+    // Some features work without the modules, so failing to load them is not fatal.
+    for missing in [flannel::modules::load_bridge_filter(), flannel::modules::load_overlay()] {
+        if let Err(warning) = missing {
+            eprintln!("isopod: warning: {warning}");
+        }
+    }
+    if flags.flannel_backend.starts_with("wireguard")
+        && let Err(missing) = flannel::modules::load_wireguard()
+    {
+        problems.push(format!("{missing}. Choose another --flannel-backend"));
+    }
+    if !nix::unistd::geteuid().is_root() {
+        problems.push(
+            "a node needs root. Run it with sudo, or start the control plane alone with --disable-agent"
+                .into(),
+        );
+    }
+    if flags.container_runtime_endpoint.is_none() {
+        for (program, package) in [("containerd", "containerd"), ("runc", "runc")] {
+            if find_program(program).is_none() {
+                problems.push(format!(
+                    "{program} is missing. Install it (apt-get install {package}), or use a running runtime with \
+                     --container-runtime-endpoint"
+                ));
+            }
+        }
+    }
+    match find_program("nft").map(|nft| std::process::Command::new(nft).arg("--version").output()) {
+        None => problems.push("nft is missing. Install it (apt-get install nftables)".into()),
+        Some(Ok(output)) => problems.extend(old_nft(&String::from_utf8_lossy(&output.stdout))),
+        Some(Err(error)) => problems.push(format!("nft does not run: {error}")),
+    }
+    problems.extend(missing_controllers(Path::new("/sys/fs/cgroup")));
+}
+
+/// `version` is what `nft --version` prints.
+fn old_nft(version: &str) -> Option<String> {
+    let number = version.split_whitespace().find_map(|word| word.strip_prefix('v'))?;
+    let parts: Vec<u32> = number.split('.').map_while(|part| part.parse().ok()).collect();
+    (!parts.is_empty() && parts[..] < [1, 0, 1][..])
+        .then(|| format!("nft {number} cannot load the rules for services. Install nftables 1.0.1 or later"))
+}
+
+fn missing_controllers(cgroups: &Path) -> Option<String> {
+    let unified = std::fs::read_to_string(cgroups.join("cgroup.controllers")).ok();
+    let is_there = |name: &str| match &unified {
+        Some(list) => list.split_whitespace().any(|known| known == name),
+        None => cgroups.join(name).join("cgroup.procs").exists(),
+    };
+    let missing: Vec<&str> = ["cpu", "memory", "pids"].into_iter().filter(|name| !is_there(name)).collect();
+    let remedy = match unified {
+        Some(_) => {
+            "Enable them for this cgroup; Raspberry Pi OS needs cgroup_enable=memory in /boot/firmware/cmdline.txt"
+        }
+        None => "Mount cgroup v2 (mount -t cgroup2 none /sys/fs/cgroup), or run on a host where it is",
+    };
+    (!missing.is_empty()).then(|| {
+        format!(
+            "{} lacks cgroup controllers that pods need: {}. {remedy}",
+            cgroups.display(),
+            missing.join(", ")
+        )
+    })
+}
+
+pub fn overlap_with_machine(flags: &ServerFlags) -> Option<String> {
+    let addresses = flags.node_ips().ok()?;
+    let ranges = [("cluster-cidr", &flags.cluster_cidr), ("service-cidr", &flags.service_cidr)];
+    ranges.into_iter().find_map(|(flag, ranges)| {
+        let (range, address) = ranges.iter().find_map(|r| Some((r, addresses.iter().find(|a| r.contains(*a))?)))?;
+        Some(format!("this machine's address {address} is in --{flag} {range}. Choose a range that your network does not use"))
+    })
+}
+
+/// What will not work on this machine, although a server starts.
+pub fn warnings(flags: &ServerFlags) -> Vec<String> {
+    if flags.disable_agent {
+        return Vec::new();
+    }
+    let mut warnings = Vec::from_iter(overlap_with_machine(flags));
+    let disk = flags.data_dir.ancestors().find_map(|path| nix::sys::statvfs::statvfs(path).ok());
+    if disk.is_some_and(|disk| disk.blocks_available() < disk.blocks() / 20) {
+        let place = flags.data_dir.display();
+        warnings.push(format!(
+            "the disk of {place} has less than 5% free: by default no pod runs until there is more"
+        ));
+    }
+    for port in [80, 443].into_iter().filter(|_| flags.has(Part::Ingress)) {
+        if let Err(error) = transport::socket::listen(SocketAddr::from(([0, 0, 0, 0], port))) {
+            warnings.push(format!(
+                "no Ingress is served on port {port}: {error}. Free the port, or pass --disable ingress"
+            ));
+        }
+    }
+    warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn machines_on_which_no_pod_would_work_are_recognized() {
+        for (version, is_old) in [("v0.9.8", true), ("v1.0.0", true), ("v1.0.1", false), ("v1.1.3", false)] {
+            assert_eq!(old_nft(&format!("nftables {version} (A Name)")).is_some(), is_old, "{version}");
+        }
+        let cgroups = tempfile::tempdir().unwrap();
+        std::fs::write(cgroups.path().join("cgroup.controllers"), "cpuset cpu io pids\n").unwrap();
+        assert!(missing_controllers(cgroups.path()).unwrap().contains("need: memory."));
+        for (address, overlaps) in [("10.244.0.2", true), ("10.96.3.3", true), ("192.0.2.2", false)] {
+            let flags = crate::settings::flags_of(&format!("--node-ip {address}"));
+            assert_eq!(overlap_with_machine(&flags).is_some(), overlaps, "{address}");
+        }
+    }
+}

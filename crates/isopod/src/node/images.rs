@@ -1,0 +1,111 @@
+//! Imports images into containerd and lists them, through `ctr`.
+
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+
+use anyhow::{Context, Result, bail};
+use tokio::io::AsyncWriteExt;
+use tokio::process::Command;
+
+use crate::host::process::find_program;
+use crate::settings::ServerFlags;
+
+/// The namespace in which the CRI keeps its images.
+const NAMESPACE: &str = "k8s.io";
+
+/// The runtime's socket as a path.
+pub fn socket(flags: &ServerFlags) -> PathBuf {
+    match &flags.container_runtime_endpoint {
+        Some(endpoint) => endpoint.strip_prefix("unix://").unwrap_or(endpoint).into(),
+        None => flags.run_dir.join("containerd/containerd.sock"),
+    }
+}
+
+fn ctr(socket: &Path) -> Result<Command> {
+    let Some(program) = find_program("ctr") else {
+        bail!("ctr is missing; it comes with containerd (apt-get install containerd)")
+    };
+    let mut command = Command::new(program);
+    command.arg("--address").arg(socket).arg("--namespace").arg(NAMESPACE);
+    if let Ok(snapshotter) = std::fs::read_to_string(socket.with_file_name("snapshotter")) {
+        command.env("CONTAINERD_SNAPSHOTTER", snapshotter);
+    }
+    command.kill_on_drop(true);
+    Ok(command)
+}
+
+/// Imports an archive and returns the names of its images.
+pub async fn import_one(socket: &Path, archive: &Path) -> Result<Vec<String>> {
+    let before = names(socket).await?;
+    let mut command = ctr(socket)?;
+    command.args(["images", "import"]);
+    let unpacked =
+        crate::node::archive::unpacked(archive).with_context(|| format!("read {}", archive.display()))?;
+    let output = match unpacked {
+        None => command.arg(archive).output().await.context("run ctr")?,
+        Some(mut content) => {
+            let (theirs, mut ours) = std::io::pipe()?;
+            command.arg("-").stdin(theirs).stdout(Stdio::piped()).stderr(Stdio::piped());
+            let child = command.spawn().context("run ctr")?;
+            // The command holds its end of the pipe, which would stay open.
+            drop(command);
+            let copy = tokio::task::spawn_blocking(move || std::io::copy(&mut content, &mut ours));
+            let output = child.wait_with_output().await?;
+            match copy.await? {
+                // The command stopped reading; its own error gives the reason.
+                Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {}
+                copied => {
+                    copied.context("unpack")?;
+                }
+            }
+            output
+        }
+    };
+    if !output.status.success() {
+        bail!("import {}: {}", archive.display(), String::from_utf8_lossy(&output.stderr).trim());
+    }
+    // The output differs between releases, so also compare the image lists before and after.
+    let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    let mut images: Vec<String> = printed
+        .lines()
+        .filter_map(|line| Some(line.strip_prefix("unpacking ")?.split_once(' ')?.0.to_owned()))
+        .collect();
+    images.extend(names(socket).await?.into_iter().filter(|name| !before.contains(name)));
+    images.sort();
+    images.dedup();
+    Ok(images)
+}
+
+/// The images that the runtime holds.
+pub async fn names(socket: &Path) -> Result<Vec<String>> {
+    let output = ctr(socket)?.args(["images", "list", "-q"]).output().await.context("run ctr")?;
+    if !output.status.success() {
+        bail!("list images: {}", String::from_utf8_lossy(&output.stderr).trim());
+    }
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    Ok(text.lines().filter(|name| !name.starts_with("sha256:")).map(str::to_owned).collect())
+}
+
+/// Imports an archive from memory unless an image of that name is there.
+pub async fn ensure(socket: &Path, name: &str, archive: impl FnOnce() -> Result<Vec<u8>>) -> Result<()> {
+    let filter = format!("name=={name}");
+    let listed = ctr(socket)?.args(["images", "list", "-q", &filter]).output().await.context("run ctr")?;
+    if String::from_utf8_lossy(&listed.stdout).lines().any(|line| line == name) {
+        return Ok(());
+    }
+    let mut child = ctr(socket)?
+        .args(["images", "import", "-"])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .spawn()
+        .context("run ctr")?;
+    if let Some(mut stdin) = child.stdin.take() {
+        stdin.write_all(&archive()?).await.context("pipe the image to ctr")?;
+    }
+    let output = child.wait_with_output().await?;
+    if !output.status.success() {
+        bail!("import {name}: {}", String::from_utf8_lossy(&output.stderr).trim());
+    }
+    Ok(())
+}

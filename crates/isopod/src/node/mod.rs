@@ -1,0 +1,197 @@
+//! The node's components: kubelet with its runtime, kube-proxy, flannel, cluster DNS.
+
+pub mod addons;
+mod archive;
+mod archives;
+pub mod dns_endpoints;
+pub mod images;
+pub mod network;
+pub mod pause;
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use client::Client;
+use tokio::sync::watch;
+
+use crate::host::progress;
+use crate::host::supervisor::Supervisor;
+use crate::pki::{Pki, Subject};
+use crate::settings::{Part, ServerFlags};
+
+pub const CNI_BIN_DIR: &str = "/opt/cni/bin";
+pub const CNI_CONF_DIR: &str = "/etc/cni/net.d";
+
+/// The machine as a node of its cluster.
+#[derive(Clone, Debug)]
+pub struct Node {
+    pub name: String,
+    /// At most one per IP family; the first is the primary node IP.
+    pub addresses: Vec<IpAddr>,
+    /// Additional kubelet settings, such as labels.
+    pub kubelet: kubelet::Flags,
+    /// Where `ca.crt`, `kubelet.crt` and `kubelet.key` are.
+    pub pki: PathBuf,
+}
+
+/// How the components reach the API, each under its own identity.
+pub struct Clients {
+    pub kubelet: Client,
+    pub kube_proxy: Client,
+    pub flannel: Client,
+    pub cluster_dns: Client,
+    pub network_policy: Client,
+    /// `None` if this node serves no Ingresses: that requires reading all secrets, which joined nodes may not do.
+    pub ingress: Option<Client>,
+}
+
+/// Reports startup as complete once the node is Ready or only lacks a user-installed network plugin.
+pub fn report_ready(flags: &ServerFlags, mut ready: watch::Receiver<bool>, name: String) {
+    let configured = |mut files: std::fs::ReadDir| files.next().is_some();
+    if !flags.has(Part::Flannel) && !std::fs::read_dir(CNI_CONF_DIR).is_ok_and(configured) {
+        progress::step(format!("node {name} waits for a network plugin, as flannel is disabled"));
+        progress::ready();
+        return;
+    }
+    tokio::spawn(async move {
+        // Fails only when the kubelet's configuration is dropped, which means that the process is exiting.
+        if ready.wait_for(|ready| *ready).await.is_ok() {
+            progress::step(format!("node {name} is Ready"));
+            progress::ready();
+        }
+    });
+}
+
+/// Issues the kubelet's serving certificate if it is missing or due for renewal.
+pub fn kubelet_certificate(pki: &Pki, node_name: &str, node_ips: &[IpAddr]) -> Result<()> {
+    let names = [node_name.to_owned()];
+    let addresses: Vec<IpAddr> = node_ips.iter().copied().chain([IpAddr::from([127, 0, 0, 1])]).collect();
+    let subject = Subject {
+        common_name: &format!("system:node:{node_name}"),
+        organizations: &["system:nodes"],
+        dns_names: &names,
+        addresses: &addresses,
+        server: true,
+        ..Subject::default()
+    };
+    pki.leaf("kubelet", &subject).map(drop)
+}
+
+/// Points flannel at the CNI directories that an external runtime searches.
+pub async fn place_for_runtime(config: &mut flannel::Config, endpoint: &str) -> Result<()> {
+    let directories = kubelet::cri::Cri::new(endpoint).cni_directories().await;
+    let directories = directories.context("find the container runtime's CNI plugin directory")?;
+    (config.cni_bin_dir, config.cni_conf_dir) = (directories.programs, directories.configuration);
+    Ok(())
+}
+
+/// Starts the components. The returned value becomes true once this run has reported the node Ready to the API.
+pub fn start(
+    components: &mut Supervisor,
+    flags: &ServerFlags,
+    node: Node,
+    clients: Clients,
+) -> Result<watch::Receiver<bool>> {
+    let mut config = kubelet::Config::new(&node.name, &flags.data_dir, &flags.run_dir);
+    config.node_ips = node.addresses.clone();
+    config.container_runtime_endpoint = flags.container_runtime_endpoint.clone();
+    if let Some(image) = &flags.pod_infra_container_image {
+        config.containerd.sandbox_image = image.clone();
+    }
+    config.containerd.selinux = flags.node.selinux;
+    if flags.node.selinux && !Path::new("/sys/fs/selinux/enforce").exists() {
+        tracing::warn!("--selinux has no effect, as SELinux is not enabled on this host");
+    }
+    config.cluster_dns = flags.cluster_dns()?;
+    config.cluster_domain = flags.cluster_domain.clone();
+    config.cgroup_root = flags.cgroup_root.clone();
+    if flags.has(Part::ClusterDns) {
+        config.labels.insert(dns_endpoints::LABEL.into(), "true".into());
+    }
+    if !flags.has(Part::Flannel) {
+        // Where other network plugins install themselves.
+        config.containerd.cni_bin_dir = CNI_BIN_DIR.into();
+        config.containerd.cni_conf_dir = CNI_CONF_DIR.into();
+    }
+    config.manifest_path = flags.pod_manifest_path.clone();
+    config.client_ca_file = Some(node.pki.join("ca.crt"));
+    config.tls = Some((node.pki.join("kubelet.crt"), node.pki.join("kubelet.key")));
+    // This process renews the node's certificates itself.
+    config.rotate_certificates = true;
+    node.kubelet.apply(&mut config)?;
+    if flags.container_runtime_endpoint.is_none() {
+        // Import the sandbox image and the user's images before the first pod needs them.
+        let pause = flags.pod_infra_container_image.is_none().then(pause::importer);
+        let (data_dir, socket) = (flags.data_dir.clone(), images::socket(flags));
+        let (archives, archives_socket) = (data_dir.clone(), socket.clone());
+        let import: kubelet::RuntimeReady = Arc::new(move |endpoint: String| {
+            let (pause, data_dir, socket) = (pause.clone(), data_dir.clone(), socket.clone());
+            Box::pin(async move {
+                if let Some(pause) = pause {
+                    pause(endpoint).await?;
+                }
+                archives::import_new(&data_dir, &socket).await;
+                Ok(())
+            })
+        });
+        config.on_runtime_ready = Some(import);
+        components.keep_running("images", move |shutdown| {
+            archives::run(archives.clone(), archives_socket.clone(), shutdown)
+        });
+    }
+    let ready = config.ready.subscribe();
+    let client = clients.kubelet;
+    components
+        .keep_running("kubelet", move |shutdown| kubelet::run(config.clone(), client.clone(), shutdown));
+
+    let load_balancers = clients.kube_proxy.clone();
+    if flags.has(Part::KubeProxy) {
+        let client = clients.kube_proxy;
+        let config = flags.node.kube_proxy(flags, &node.name)?;
+        components.keep_running("kube-proxy", move |shutdown| {
+            kube_proxy::run(config.clone(), client.clone(), shutdown)
+        });
+    } else {
+        network::keep_removed(components, "kube-proxy", kube_proxy::cleanup);
+    }
+
+    let config = flags.flannel_config()?;
+    if flags.has(Part::Flannel) {
+        // A user who can open the lock of the address leases can keep pods from starting.
+        kubelet::files::make_private(&config.cni_state_dir).context("create the CNI directory")?;
+        let (client, runtime) = (clients.flannel, flags.container_runtime_endpoint.clone());
+        components.keep_running("flannel", move |shutdown| {
+            let (mut config, client, runtime) = (config.clone(), client.clone(), runtime.clone());
+            async move {
+                if let Some(endpoint) = runtime {
+                    place_for_runtime(&mut config, &endpoint).await?;
+                }
+                flannel::run(config, client, shutdown).await
+            }
+        });
+    } else if flannel::is_set_up(&config) {
+        network::keep_removed(components, "flannel", move || {
+            let config = config.clone();
+            async move { tokio::task::spawn_blocking(move || flannel::cleanup(&config)).await? }
+        });
+    }
+
+    let network_clients =
+        network::Clients { network_policy: clients.network_policy, load_balancers, ingress: clients.ingress };
+    network::start_on_node(components, flags, network_clients, &node)?;
+
+    if !flags.has(Part::ClusterDns) {
+        return Ok(ready);
+    }
+    let client = clients.cluster_dns;
+    let listen = node.addresses.iter().map(|address| SocketAddr::new(*address, addons::DNS_PORT));
+    let mut config = cluster_dns::Config::new(listen.collect());
+    config.cluster_domain = flags.cluster_domain.clone();
+    config.allow_from = network::dns_clients(flags);
+    components.keep_running("cluster-dns", move |shutdown| {
+        cluster_dns::run(config.clone(), client.clone(), shutdown)
+    });
+    Ok(ready)
+}

@@ -1,0 +1,152 @@
+//! Starts the network components other than kube-proxy and flannel: network policies, load balancers and Ingress.
+
+use anyhow::Result;
+use client::Client;
+use ipnet::IpNet;
+
+use crate::host::supervisor::Supervisor;
+use crate::node::Node;
+use crate::node::addons;
+use crate::settings::{Part, ServerFlags};
+
+const KUBELET_PORT: i32 = 10250;
+/// The ports of the machine and the cluster that a new load balancer does not get.
+const PROTECTED_PORTS: [(&str, u16, &str); 13] = [
+    ("TCP", 22, "SSH"),
+    ("TCP", 2379, "the store"),
+    ("TCP", crate::settings::PEER_PORT, "the store"),
+    ("UDP", 8472, "the pod network"),
+    ("UDP", 51820, "the pod network"),
+    ("UDP", 51821, "the pod network"),
+    ("TCP", addons::DNS_PORT, "cluster DNS"),
+    ("UDP", addons::DNS_PORT, "cluster DNS"),
+    ("TCP", 10248, "the kubelet"),
+    ("TCP", 10249, "kube-proxy"),
+    ("TCP", 10256, "kube-proxy"),
+    ("TCP", 10257, "the controller manager"),
+    ("TCP", 10259, "the scheduler"),
+];
+const PRIVATE_RANGES: [&str; 5] =
+    ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"];
+
+/// The ranges that cluster DNS answers besides the nodes. Another network plugin may take pods' addresses from anywhere.
+pub fn dns_clients(flags: &ServerFlags) -> Vec<IpNet> {
+    let private = PRIVATE_RANGES.iter().filter(|_| !flags.has(Part::Flannel));
+    private.filter_map(|range| range.parse().ok()).chain(flags.cluster_cidr.iter().copied()).collect()
+}
+
+/// API clients of the per-node components.
+pub struct Clients {
+    pub network_policy: Client,
+    /// Reads what kube-proxy reads.
+    pub load_balancers: Client,
+    /// `None` if Ingress is disabled.
+    pub ingress: Option<Client>,
+}
+
+/// Runs instead of a disabled component, and removes the kernel state that an earlier run left.
+pub fn keep_removed<F, W>(components: &mut Supervisor, name: &'static str, cleanup: F)
+where
+    F: Fn() -> W + Send + Sync + 'static,
+    W: Future<Output = Result<()>> + Send + 'static,
+{
+    components.keep_running(name, move |shutdown| {
+        let cleaned = cleanup();
+        async move {
+            cleaned.await?;
+            shutdown.cancelled().await;
+            Ok(())
+        }
+    });
+}
+
+/// Starts the components that run on every node.
+pub fn start_on_node(
+    components: &mut Supervisor,
+    flags: &ServerFlags,
+    clients: Clients,
+    node: &Node,
+) -> Result<()> {
+    if flags.has(Part::NetworkPolicy) {
+        let client = clients.network_policy;
+        let config =
+            network_policy::Config { node_name: node.name.clone(), cluster_dns: flags.cluster_dns()? };
+        let bridge = flags.has(Part::Flannel).then(|| flannel::BRIDGE.to_owned());
+        components.keep_running("network-policy", move |shutdown| {
+            network_policy::run_with(config.clone(), bridge.clone(), client.clone(), shutdown)
+        });
+    } else {
+        keep_removed(components, "network-policy", network_policy::cleanup);
+    }
+    if flags.has(Part::Servicelb) && !flags.load_balancer_pool.is_empty() {
+        let client = clients.load_balancers;
+        let mode = flags.load_balancer_mode.unwrap_or_default();
+        let config = service_lb::AnnounceConfig {
+            node_name: node.name.clone(),
+            node_ips: node.addresses.clone(),
+            pools: flags.load_balancer_pool.clone(),
+        };
+        components.keep_running("load-balancers", move |shutdown| {
+            service_lb::announce_with(config.clone(), mode, client.clone(), shutdown)
+        });
+    } else {
+        keep_removed(components, "load-balancers", service_lb::cleanup);
+    }
+    if let Some(client) = clients.ingress.filter(|_| flags.has(Part::Ingress)) {
+        let config = ingress::Config {
+            node_name: node.name.clone(),
+            node_ips: node.addresses.clone(),
+            http_port: 80,
+            https_port: 443,
+        };
+        components
+            .keep_running("ingress", move |shutdown| ingress::run(config.clone(), client.clone(), shutdown));
+    }
+    Ok(())
+}
+
+/// Starts the components that run once per cluster. `clients` creates clients for service accounts of kube-system.
+pub fn start_for_cluster(
+    components: &mut Supervisor,
+    flags: &ServerFlags,
+    clients: &impl Fn(&str) -> Client,
+    admin: Client,
+) {
+    let client = clients("service-controller");
+    if flags.has(Part::Servicelb) {
+        let reserved_ports =
+            vec![(i32::from(flags.https_listen_port), "the API server"), (KUBELET_PORT, "the kubelet")];
+        let config = service_lb::Config { reserved_ports, pools: flags.load_balancer_pool.clone() };
+        let mut ports = PROTECTED_PORTS.to_vec();
+        // WireGuard servers run as load balancers on the usual port.
+        ports.retain(|(_, port, _)| *port < 51820 || flags.flannel_backend.starts_with("wireguard"));
+        let allowed = flags.load_balancer_allow_ports.clone();
+        let protected = service_lb::Protected { ports, listening: !flags.disable_agent, allowed };
+        components.keep_running("service-controller", move |shutdown| {
+            service_lb::run_with(config.clone(), protected.clone(), client.clone(), shutdown)
+        });
+    } else {
+        components.keep_running("service-controller", move |shutdown| {
+            let client = client.clone();
+            async move {
+                service_lb::release(&client, &shutdown).await?;
+                shutdown.cancelled().await;
+                Ok(())
+            }
+        });
+    }
+    let serves_ingresses = flags.has(Part::Ingress);
+    let own_addresses = flags.has(Part::Servicelb) && !flags.load_balancer_pool.is_empty();
+    let client = clients("ingress");
+    components.keep_running("ingress-status", move |shutdown| {
+        let (admin, client) = (admin.clone(), client.clone());
+        async move {
+            addons::apply_ingress_class(&admin, serves_ingresses).await?;
+            if serves_ingresses {
+                return ingress::run_status_with(client, own_addresses, shutdown).await;
+            }
+            shutdown.cancelled().await;
+            Ok(())
+        }
+    });
+}

@@ -1,0 +1,145 @@
+//! `isopod kube-apiserver`: the API server alone, with an external etcd.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context, Result, bail};
+use etcd::remote::{self, Remote};
+use kube_apiserver::{Certificate, Flags, Handle};
+use tokio_util::sync::CancellationToken;
+
+use crate::host::heap;
+use crate::settings::FlagValues;
+use crate::settings::addresses;
+use crate::{pki, settings};
+
+/// How often the certificate files are checked for changes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Serves until `shutdown`.
+pub async fn run(flags: &Flags, flag_values: FlagValues, shutdown: CancellationToken) -> Result<()> {
+    flags.validate()?;
+    let options = remote::Options {
+        endpoints: flags.etcd_servers.clone(),
+        ca: read(flags.etcd_cafile.as_deref())?,
+        certificate: read(flags.etcd_certfile.as_deref())?,
+        key: read(flags.etcd_keyfile.as_deref())?,
+        prefix: Some(flags.etcd_prefix.clone()),
+    };
+    let store = Remote::connect(options).await?;
+    let advertised = match advertised(flags.advertise_address, flags.bind_address) {
+        Some(address) => address,
+        None => {
+            addresses::default().context("find an address to advertise; set it with --advertise-address")?
+        }
+    };
+    let (certificate, key) = match (&flags.tls_cert_file, &flags.tls_private_key_file) {
+        (Some(certificate), Some(key)) => (file(certificate)?, file(key)?),
+        (None, None) => self_signed(flags, advertised)?,
+        _ => bail!("--tls-cert-file and --tls-private-key-file must be set together"),
+    };
+    let mut config = kube_apiserver::Config::new(Arc::new(store), certificate, key);
+    config.security.advertise_address = advertised;
+    flags.apply(&mut config)?;
+    config.flags = flag_values;
+    let (handle, prepared) = kube_apiserver::prepare(config).await?;
+    tokio::spawn(heap::release_freed(handle.freed(), shutdown.clone()));
+    tokio::spawn(follow_certificates(handle, flags.clone(), shutdown.clone()));
+    prepared.run(shutdown).await
+}
+
+/// Reloads the certificates when their files change.
+async fn follow_certificates(handle: Handle, flags: Flags, shutdown: CancellationToken) {
+    let files = [
+        (Certificate::Serving, flags.tls_cert_file, flags.tls_private_key_file),
+        (Certificate::KubeletClient, flags.kubelet_client_certificate, flags.kubelet_client_key),
+        (Certificate::ProxyClient, flags.proxy_client_cert_file, flags.proxy_client_key_file),
+    ];
+    let mut followed: Vec<_> = files
+        .into_iter()
+        .filter_map(|(certificate, chain, key)| {
+            let files = [chain?, key?];
+            let changed = changed(&files);
+            Some((certificate, files, changed))
+        })
+        .collect();
+    while shutdown.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
+        for (certificate, files, before) in &mut followed {
+            let now = changed(files);
+            if now == *before {
+                continue;
+            }
+            let renewed = || handle.renew(*certificate, &file(&files[0])?, &file(&files[1])?);
+            match renewed() {
+                Ok(()) => {
+                    tracing::info!(file = %files[0].display(), "using a renewed certificate");
+                    *before = now;
+                }
+                // Certificate and key mismatch between their two writes.
+                Err(error) => tracing::warn!("the old certificate stays in use: {error:#}"),
+            }
+        }
+    }
+}
+
+fn changed(files: &[PathBuf; 2]) -> [Option<SystemTime>; 2] {
+    [0, 1].map(|i| std::fs::metadata(&files[i]).and_then(|m| m.modified()).ok())
+}
+
+/// The advertise address, if the flags specify one. Host-local addresses are ignored.
+fn advertised(advertise: Option<IpAddr>, bind: IpAddr) -> Option<IpAddr> {
+    advertise
+        .filter(|a| !a.is_unspecified())
+        .or(Some(bind).filter(|a| !a.is_unspecified() && !a.is_loopback()))
+}
+
+/// The self-signed certificate in the certificate directory, generated if missing.
+fn self_signed(flags: &Flags, advertised: IpAddr) -> Result<(Vec<u8>, Vec<u8>)> {
+    let directory = &flags.cert_dir;
+    let (certificate, key) = (directory.join("apiserver.crt"), directory.join("apiserver.key"));
+    if !certificate.exists() || !key.exists() {
+        std::fs::create_dir_all(directory).with_context(|| format!("create {}", directory.display()))?;
+        let names =
+            ["localhost", "kubernetes", "kubernetes.default", "kubernetes.default.svc"].map(String::from);
+        let mut addresses = vec![IpAddr::from([127, 0, 0, 1]), advertised];
+        if let Some(range) = flags.service_cluster_ip_range.first() {
+            addresses.push(settings::nth_address(range, 1)?);
+        }
+        let pair = pki::self_signed(&advertised.to_string(), &names, &addresses)?;
+        pki::write_private(&key, &pair.key)?;
+        pki::write_private(&certificate, &pair.certificate)?;
+        tracing::info!(certificate = %certificate.display(), "generated a self-signed serving certificate");
+    }
+    Ok((file(&certificate)?, file(&key)?))
+}
+
+pub fn read(path: Option<&Path>) -> Result<Option<Vec<u8>>> {
+    path.map(file).transpose()
+}
+
+fn file(path: &Path) -> Result<Vec<u8>> {
+    std::fs::read(path).with_context(|| format!("read {}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advertise_address_falls_back_to_a_routable_bind_address() {
+        for (advertise, bind, want) in [
+            (Some("10.0.0.1"), "0.0.0.0", Some("10.0.0.1")),
+            (Some("10.0.0.1"), "10.0.0.2", Some("10.0.0.1")),
+            (Some("0.0.0.0"), "10.0.0.2", Some("10.0.0.2")),
+            (None, "10.0.0.2", Some("10.0.0.2")),
+            (None, "0.0.0.0", None),
+            (None, "127.0.0.1", None),
+            (None, "::1", None),
+        ] {
+            let address = |text: &str| text.parse::<IpAddr>().unwrap();
+            assert_eq!(advertised(advertise.map(address), address(bind)), want.map(address), "{bind}");
+        }
+    }
+}

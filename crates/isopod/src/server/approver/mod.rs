@@ -1,0 +1,205 @@
+//! Approves or denies node CSRs: a bootstrap token can add a new node but never impersonate a running one or a server,
+//! and a node gets certificates only for itself. `rules` decides; this module gathers what it needs.
+//!
+//! Renewals of a node's own client certificate are approved by upstream's standard CSR approver.
+
+mod rules;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::Result;
+use apimachinery::object::Encoded;
+use client::{Client, Delta, WorkQueue, run_workers};
+use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition};
+use k8s_openapi::api::core::v1::{Node, Service};
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use kube::api::PostParams;
+use tokio_util::sync::CancellationToken;
+use x509::Request;
+
+use crate::server::servers::members;
+pub use rules::Reserved;
+use rules::{Decision, Wanted};
+
+/// How often a request that waits for its node or for an administrator is looked at again.
+const WAIT: Duration = Duration::from_secs(5);
+
+/// Runs until `shutdown`.
+pub async fn run(client: Client, reserved: Reserved, shutdown: CancellationToken) -> Result<()> {
+    let queue = WorkQueue::<String>::new();
+    let requests = client.informer::<CertificateSigningRequest>();
+    let q = queue.clone();
+    requests.subscribe(move |delta| {
+        if !matches!(delta, Delta::Deleted(_)) {
+            q.add(delta.key());
+        }
+    });
+    requests.synced().await;
+    client.informer::<Node>().synced().await;
+    client.informer::<Service>().synced().await;
+    client.informer::<EndpointSlice>().synced().await;
+    run_workers(queue, 1, shutdown, move |key| {
+        let (csr, client, reserved) = (requests.get_key_typed(&key), client.clone(), reserved.clone());
+        async move {
+            let Some(csr) = csr else { return Ok(None) };
+            let decision = decide(&client, &csr, reserved).await?;
+            if let Decision::Wait(why) = &decision {
+                tracing::debug!(csr = key, "not approved automatically: {why}");
+                return Ok(Some(WAIT));
+            }
+            carry_out(&client, csr, decision).await?;
+            Ok::<_, kube::Error>(None)
+        }
+    })
+    .await;
+    Ok(())
+}
+
+async fn carry_out(
+    client: &Client,
+    mut csr: CertificateSigningRequest,
+    decision: Decision,
+) -> kube::Result<()> {
+    let (type_, reason, message) = match decision {
+        Decision::Approve(message) => ("Approved", "AutoApproved", message.to_owned()),
+        Decision::Deny(message) => {
+            let user = csr.spec.username.as_deref().unwrap_or_default();
+            tracing::warn!(user, "denied a node's certificate: {message}");
+            ("Denied", "NotAllowed", message)
+        }
+        Decision::None | Decision::Wait(_) => return Ok(()),
+    };
+    let name = csr.metadata.name.clone().unwrap_or_default();
+    let conditions = csr.status.get_or_insert_default().conditions.get_or_insert_default();
+    conditions.push(CertificateSigningRequestCondition {
+        type_: type_.into(),
+        status: "True".into(),
+        reason: Some(reason.into()),
+        message: Some(message),
+        ..CertificateSigningRequestCondition::default()
+    });
+    let requests = client.all::<CertificateSigningRequest>();
+    let answer: kube::Result<CertificateSigningRequest> =
+        requests.replace_subresource("approval", &name, &PostParams::default(), &csr).await;
+    match answer {
+        // Deleted, or already handled by another server.
+        Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => Ok(()),
+        answer => answer.map(drop),
+    }
+}
+
+async fn decide(
+    client: &Client,
+    csr: &CertificateSigningRequest,
+    mut reserved: Reserved,
+) -> kube::Result<Decision> {
+    let conditions = csr.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default();
+    let (true, Ok(request)) = (conditions.is_empty(), Request::parse(&csr.spec.request.0)) else {
+        return Ok(Decision::None);
+    };
+    let Some(wanted) = rules::wanted(&csr.spec, &request) else { return Ok(Decision::None) };
+    if let Some(why) = request.ambiguity() {
+        return Ok(Decision::Deny(why.to_owned()));
+    }
+    let (Wanted::Join(name) | Wanted::Serving(name)) = wanted else {
+        return Ok(Decision::Approve("Approved automatically: client certificate of a node component."));
+    };
+    if let Some(why) = reserved.unfit_for_node(name) {
+        return Ok(Decision::Deny(why));
+    }
+    add_servers(client, &mut reserved).await?;
+    // Not from the cache, in which a node that has just joined may be missing.
+    let node = client.all::<Node>().get_opt(name).await?;
+    if matches!(wanted, Wanted::Join(_)) {
+        return Ok(rules::joins(name, node.as_ref(), &reserved));
+    }
+    // Pods reach services by `SERVICE.NAMESPACE`.
+    let service =
+        name.split_once('.').and_then(|(name, namespace)| client.informer::<Service>().get(namespace, name));
+    if service.is_some() {
+        return Ok(Decision::Deny(format!("{name} is the name of a service, not of a node")));
+    }
+    let nodes = client.informer::<Node>();
+    // Not before the first request: the index decodes every change of a node.
+    nodes.add_index(CLAIMED, claimed);
+    let owner = |text: &str| {
+        nodes
+            .by_index(CLAIMED, text)
+            .iter()
+            .map(|node| node.name())
+            .find(|other| *other != name)
+            .map(str::to_owned)
+    };
+    Ok(rules::serves(name, &request.names, node.as_ref(), owner, &reserved))
+}
+
+/// Adds the other servers: those that serve now, and the store's members, which may be down or have no node.
+async fn add_servers(client: &Client, reserved: &mut Reserved) -> kube::Result<()> {
+    let slice = client.informer::<EndpointSlice>().get_typed("default", "kubernetes");
+    let endpoints = slice.and_then(|slice| slice.endpoints).unwrap_or_default();
+    endpoints
+        .iter()
+        .flat_map(|endpoint| &endpoint.addresses)
+        .for_each(|address| reserved.add_server(address));
+    let request = http::Request::get(members::PATH).body(Vec::new()).map_err(kube::Error::HttpError)?;
+    let servers: Vec<members::Server> = match client.kube().request(request).await {
+        // A single server.
+        Err(kube::Error::Api(status)) if status.code == 404 => Vec::new(),
+        servers => servers?,
+    };
+    for server in &servers {
+        add_member(server, reserved);
+    }
+    Ok(())
+}
+
+fn add_member(server: &members::Server, reserved: &mut Reserved) {
+    reserved.add_server(&server.name);
+    let url = server.url.parse::<http::Uri>().unwrap_or_default();
+    reserved.add_server(url.host().unwrap_or_default().trim_matches(['[', ']']));
+    server.about.names.iter().for_each(|name| reserved.add_server(name));
+}
+
+/// The index of nodes by their names and addresses.
+const CLAIMED: &str = "names and addresses";
+
+fn claimed(node: &Encoded) -> Vec<String> {
+    let status = node.decode::<Node>().ok().and_then(|node| node.status).unwrap_or_default();
+    let addresses = status.addresses.into_iter().flatten().map(|a| a.address);
+    // An IPv6 address has several notations.
+    let plain =
+        |text: String| text.parse::<IpAddr>().map_or(text.to_lowercase(), |a| a.to_canonical().to_string());
+    addresses.map(plain).chain([node.name().to_owned()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_are_found_by_names_and_addresses() {
+        let addresses =
+            ["2001:DB8:0::2", "B.example.com"].map(|a| serde_json::json!({"type": "t", "address": a}));
+        let object = serde_json::json!({"metadata": {"name": "b"}, "status": {"addresses": addresses}});
+        let encoded = Encoded::with_value(object.to_string().into(), 1, &object, vec![]);
+        assert_eq!(claimed(&encoded), ["2001:db8::2", "b.example.com", "b"]);
+    }
+
+    #[test]
+    fn no_node_gets_a_name_that_only_another_server_has() {
+        let flags = crate::settings::flags_of("--data-dir /nonexistent --tls-san api.example.com,192.0.2.7");
+        let about = crate::server::servers::about::About::this_server(&flags);
+        let mut reserved = Reserved::default();
+        add_member(&members::Server { about, ..members::Server::default() }, &mut reserved);
+        for (name, address, is_denied) in
+            [("a", "192.0.2.3", false), ("api.example.com", "192.0.2.3", true), ("a", "192.0.2.7", true)]
+        {
+            let mut names = x509::AlternativeNames::default();
+            names.dns.push(name.into());
+            names.addresses.push(address.parse().unwrap());
+            let decision = rules::serves(name, &names, None, |_| None, &reserved);
+            assert_eq!(matches!(decision, Decision::Deny(_)), is_denied, "{name} {address}");
+        }
+    }
+}

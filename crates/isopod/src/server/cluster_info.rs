@@ -1,0 +1,191 @@
+//! Publishes the objects that a machine needs to join: the CA (`cluster-info`), node settings, and the RBAC rules to
+//! read them. They match kubeadm's, so `kubeadm join` and upstream's kubelet work too.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context, Result};
+use base64::Engine as _;
+use client::{Api, Client};
+use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
+use kube::api::{Patch, PatchParams};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::agent::published::{
+    AUTHORITIES_ANNOTATION, CLUSTER_DNS, FLANNEL, NETWORK_POLICY, SERVER_ANNOTATION, SETTINGS,
+};
+use crate::settings::{FlagValues, ServerFlags, join};
+
+/// The group of bootstrap tokens with which machines join.
+pub const JOINERS: &str = "system:bootstrappers:kubeadm:default-node-token";
+pub const NODES: &str = "system:nodes";
+
+const SHARED_FLAGS: [&str; 8] = [
+    "cluster-cidr",
+    "service-cidr",
+    "cluster-dns",
+    "cluster-domain",
+    "flannel-backend",
+    "load-balancer-pool",
+    "load-balancer-mode",
+    "disable",
+];
+
+const KUBERNETES_VERSION: &str = "v1.36.2";
+const MANAGER: &str = "isopod";
+const RBAC: &str = "rbac.authorization.k8s.io";
+
+/// Applies all these objects. `server` is the URL at which other machines reach this server.
+pub async fn publish(
+    admin: &Client,
+    flags: &ServerFlags,
+    flag_values: &FlagValues,
+    server: &str,
+    ca: &str,
+) -> Result<()> {
+    for (name, rules, subjects) in cluster_roles() {
+        if let Some(rules) = rules {
+            let role = json!({"apiVersion": format!("{RBAC}/v1"), "kind": "ClusterRole", "metadata": {"name": name}, "rules": rules});
+            apply(admin.all::<ClusterRole>(), name, role).await?;
+        }
+        let (binding, role) = name.split_once('=').unwrap_or((name, name));
+        let object = json!({"apiVersion": format!("{RBAC}/v1"), "kind": "ClusterRoleBinding", "metadata": {"name": binding},
+            "roleRef": {"apiGroup": RBAC, "kind": "ClusterRole", "name": role}, "subjects": subjects});
+        apply(admin.all::<ClusterRoleBinding>(), binding, object).await?;
+    }
+    for (namespace, name, data, role, subjects) in config_maps(flags, flag_values, server, ca)? {
+        let data: BTreeMap<String, String> = data.into_iter().collect();
+        let mut object = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": namespace}, "data": data});
+        if name == SETTINGS {
+            object["metadata"]["annotations"] =
+                json!({AUTHORITIES_ANNOTATION: ca, SERVER_ANNOTATION: server});
+        }
+        apply(admin.namespaced::<ConfigMap>(namespace), name, object).await?;
+        let object = json!({"apiVersion": format!("{RBAC}/v1"), "kind": "Role", "metadata": {"name": role, "namespace": namespace},
+            "rules": [{"apiGroups": [""], "resources": ["configmaps"], "resourceNames": [name], "verbs": ["get", "list", "watch"]}]});
+        apply(admin.namespaced::<Role>(namespace), role, object).await?;
+        let object = json!({"apiVersion": format!("{RBAC}/v1"), "kind": "RoleBinding", "metadata": {"name": role, "namespace": namespace},
+            "roleRef": {"apiGroup": RBAC, "kind": "Role", "name": role}, "subjects": subjects});
+        apply(admin.namespaced::<RoleBinding>(namespace), role, object).await?;
+    }
+    Ok(())
+}
+
+async fn apply<K>(api: Api<K>, name: &str, object: Value) -> Result<()>
+where
+    K: DeserializeOwned + Clone + std::fmt::Debug,
+{
+    let params = PatchParams::apply(MANAGER).force();
+    api.patch(name, &params, &Patch::Apply(object)).await.with_context(|| format!("apply {name}"))?;
+    Ok(())
+}
+
+fn group(name: &str) -> Value {
+    json!({"apiGroup": RBAC, "kind": "Group", "name": name})
+}
+
+fn user(name: &str) -> Value {
+    json!({"apiGroup": RBAC, "kind": "User", "name": name})
+}
+
+/// Roles with their rules and subjects; `binding=role` binds one of the API server's bootstrap roles.
+fn cluster_roles() -> Vec<(&'static str, Option<Value>, Value)> {
+    let read = |group: &str, resources: &[&str]| json!({"apiGroups": [group], "resources": resources, "verbs": ["get", "list", "watch"]});
+    vec![
+        (
+            "kubeadm:get-nodes",
+            Some(json!([{"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]}])),
+            json!([group(JOINERS)]),
+        ),
+        ("kubeadm:kubelet-bootstrap=system:node-bootstrapper", None, json!([group(JOINERS)])),
+        (
+            "kubeadm:node-autoapprove-certificate-rotation=system:certificates.k8s.io:certificatesigningrequests:selfnodeclient",
+            None,
+            json!([group(NODES)]),
+        ),
+        (
+            crate::server::servers::token::JOINING,
+            Some(json!([{"nonResourceURLs": [crate::server::servers::members::PATH], "verbs": ["post"]}])),
+            json!([user(crate::server::servers::token::JOINING)]),
+        ),
+        ("system:isopod:node-flannel", Some(json!([read("", &["nodes"])])), json!([user(FLANNEL)])),
+        (
+            "system:isopod:node-dns",
+            Some(json!([
+                read("", &["services", "namespaces", "nodes"]),
+                read("discovery.k8s.io", &["endpointslices"])
+            ])),
+            json!([user(CLUSTER_DNS)]),
+        ),
+        (
+            "system:isopod:node-network-policy",
+            Some(json!([
+                read("", &["pods", "namespaces", "nodes"]),
+                read("networking.k8s.io", &["networkpolicies"]),
+                read("apiextensions.k8s.io", &["customresourcedefinitions"]),
+                read("policy.networking.k8s.io", &["*"]),
+            ])),
+            json!([user(NETWORK_POLICY)]),
+        ),
+    ]
+}
+
+type Published = (&'static str, &'static str, Vec<(String, String)>, &'static str, Value);
+
+/// Config maps: namespace, name, data, the role that grants read access, and its subjects.
+fn config_maps(
+    flags: &ServerFlags,
+    flag_values: &FlagValues,
+    server: &str,
+    ca: &str,
+) -> Result<Vec<Published>> {
+    let joining = json!([group(JOINERS), group(NODES)]);
+    let kubeconfig = json!({"apiVersion": "v1", "kind": "Config", "current-context": "", "preferences": {},
+        "contexts": null, "users": null, "clusters": [{"name": "", "cluster": {
+            "certificate-authority-data": base64::engine::general_purpose::STANDARD.encode(ca), "server": server}}]});
+    let cluster = json!({"apiVersion": "kubeadm.k8s.io/v1beta4", "kind": "ClusterConfiguration", "clusterName": "isopod",
+        "controlPlaneEndpoint": server.trim_start_matches("https://"),
+        "kubernetesVersion": KUBERNETES_VERSION,
+        "networking": {"dnsDomain": flags.cluster_domain, "podSubnet": join(&flags.cluster_cidr),
+            "serviceSubnet": join(&flags.service_cidr)}});
+    // The API server accepts only certificates of the cluster's authority, not those that kubelets sign themselves.
+    let kubelet = json!({"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration",
+        "authentication": {"anonymous": {"enabled": false}, "webhook": {"enabled": true},
+            "x509": {"clientCAFile": "/etc/kubernetes/pki/ca.crt"}},
+        "authorization": {"mode": "Webhook"}, "clusterDNS": flags.cluster_dns()?,
+        "clusterDomain": flags.cluster_domain, "rotateCertificates": true, "serverTLSBootstrap": true,
+        "staticPodPath": "/etc/kubernetes/manifests"});
+    let yaml = |value: &Value| serde_saphyr::to_string(value).context("write YAML");
+    let cluster_dns = join(&flags.cluster_dns()?);
+    let shared = SHARED_FLAGS.iter().filter_map(|name| {
+        // Nodes restart when a value changes, and `cluster-dns` has no static default.
+        let value = if *name == "cluster-dns" { &cluster_dns } else { flag_values.get(*name)? };
+        let value = value.trim_matches(['[', ']']);
+        (!value.is_empty()).then(|| ((*name).to_owned(), value.to_owned()))
+    });
+    Ok(vec![
+        (
+            "kube-public",
+            "cluster-info",
+            vec![("kubeconfig".to_owned(), yaml(&kubeconfig)?)],
+            "kubeadm:bootstrap-signer-clusterinfo",
+            json!([user("system:anonymous"), group(JOINERS), group(NODES)]),
+        ),
+        (
+            "kube-system",
+            "kubeadm-config",
+            vec![("ClusterConfiguration".to_owned(), yaml(&cluster)?)],
+            "kubeadm:nodes-kubeadm-config",
+            joining.clone(),
+        ),
+        (
+            "kube-system",
+            "kubelet-config",
+            vec![("kubelet".to_owned(), yaml(&kubelet)?)],
+            "kubeadm:kubelet-config",
+            joining.clone(),
+        ),
+        ("kube-system", SETTINGS, shared.collect(), "system:isopod:cluster-settings", joining),
+    ])
+}

@@ -1,0 +1,109 @@
+//! Rotates and revokes credentials on all servers, and gives colleagues limited access.
+//!
+//! A command sends a [`Request`] to the server on its machine ([`control`]), which performs it in steps of the keyring.
+
+pub mod control;
+mod rotation;
+pub mod users;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+
+use crate::pki::keyring::{Change, Keyring};
+use crate::server::maintenance::Reloader;
+use crate::server::secrets_encryption::{self, Secrets};
+
+/// What can be rotated and revoked.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Key {
+    Ca,
+    ServiceAccount,
+    Admin,
+    FrontProxyCa,
+    StoreCa,
+}
+
+#[derive(Serialize, Deserialize)]
+pub enum Request {
+    /// Reissues this server's certificates that are missing.
+    Reload,
+    Rotate {
+        keys: Vec<Key>,
+    },
+    Revoke {
+        keys: Vec<Key>,
+        force: bool,
+    },
+    RotateToken {
+        new: Option<String>,
+    },
+    AddUser(users::Wanted),
+    ListUsers,
+    RevokeUser {
+        name: String,
+    },
+    Secrets(secrets_encryption::Command),
+}
+
+impl Request {
+    fn only_reads(&self) -> bool {
+        matches!(self, Request::ListUsers)
+    }
+}
+
+/// Performs requests.
+pub struct Operator {
+    pub data_dir: PathBuf,
+    pub keyring: Arc<Keyring>,
+    /// `None` within a command whose server is stopped.
+    pub running: Option<Running>,
+}
+
+pub struct Running {
+    pub node_name: String,
+    /// Where other machines reach this server.
+    pub url: String,
+    pub admin: kube::Client,
+    pub reloader: Arc<Reloader>,
+    pub secrets: Arc<Secrets>,
+}
+
+impl Operator {
+    /// Returns what to tell the user.
+    pub async fn perform(&self, request: &Request) -> Result<String> {
+        match request {
+            Request::Reload => self.running()?.reloader.reload().await.map(|()| String::new()),
+            Request::Rotate { keys } => rotation::rotate(self, keys).await,
+            Request::Revoke { keys, force } => rotation::revoke(self, keys, *force).await,
+            Request::RotateToken { new } => rotation::token(self, new.as_deref()).await,
+            Request::AddUser(wanted) => users::add(self, wanted).await,
+            Request::ListUsers => users::list(self),
+            Request::RevokeUser { name } => users::revoke(self, name).await,
+            Request::Secrets(command) => self.running()?.secrets.perform(&self.keyring, *command).await,
+        }
+    }
+
+    fn running(&self) -> Result<&Running> {
+        self.running.as_ref().context("the server is not running. Start it first: isopod up")
+    }
+
+    /// Logs what a change did, and says which servers have it.
+    fn conclude(&self, change: &Change<'_>, mut lines: Vec<String>) -> String {
+        if self.running.is_some() {
+            lines.iter().for_each(|line| tracing::info!("{line}"));
+        }
+        for (applied, what) in
+            [(true, "applied on"), (false, "not running, and applied before they serve again")]
+        {
+            let servers = change.servers().iter().filter(|state| state.applied == applied);
+            let names: Vec<&str> = servers.map(|state| state.server.name.as_str()).collect();
+            if !names.is_empty() {
+                lines.push(format!("{what}: {}", names.join(", ")));
+            }
+        }
+        lines.join("\n")
+    }
+}

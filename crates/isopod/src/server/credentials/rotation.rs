@@ -1,0 +1,222 @@
+//! The steps of each rotation and revocation. All servers trust a new key before any signs with it.
+//!
+//! A new key stays in memory until it signs. So a command that is run again after an interruption starts with another
+//! key, which no server that was removed meanwhile has seen.
+
+use anyhow::{Context, Result, ensure};
+use k8s_openapi::api::core::v1::Node;
+use kube::api::Api;
+use rcgen::KeyPair;
+
+use super::{Key, Operator};
+use crate::agent::certificates::{ISSUER_ANNOTATION, issuer_id};
+use crate::agent::token::is_chosen;
+use crate::pki::authority::Authority;
+use crate::pki::certificate::blocks;
+use crate::pki::files::{Changes, Locked};
+use crate::pki::holders::Holders;
+use crate::pki::keyring::{Change, Wait};
+use crate::pki::{self, Pki, SA_KEY, SA_PUBLIC, SERVER_PASSWORD};
+use crate::server::{node_token, servers};
+
+/// How many nodes a refusal names.
+const NODES_SHOWN: usize = 10;
+
+pub async fn rotate(operator: &Operator, keys: &[Key]) -> Result<String> {
+    let (mut change, mut lines) = (begin(operator, keys).await?, Vec::new());
+    for key in keys {
+        lines.push(rotate_one(&mut change, *key).await?.to_owned());
+    }
+    Ok(operator.conclude(&change, lines))
+}
+
+pub async fn revoke(operator: &Operator, keys: &[Key], force: bool) -> Result<String> {
+    let (mut change, mut lines) = (begin(operator, keys).await?, Vec::new());
+    let mut dropped = Changes::new();
+    if keys.contains(&Key::Ca) {
+        let changes = Authority::Cluster.drop_others(&change.files()?)?;
+        dropped.extend(changes.context(
+            "no earlier CA is trusted. To replace the present one: isopod certificates rotate --ca",
+        )?);
+        if !force {
+            check_nodes(operator, &change).await?;
+        }
+        lines.push(
+            "revoked the earlier CAs, and with them their certificates and the tokens that pin them"
+                .to_owned(),
+        );
+    }
+    if keys.contains(&Key::ServiceAccount) {
+        let public = blocks(&change.read(SA_PUBLIC)?.unwrap_or_default());
+        ensure!(
+            public.len() > 1,
+            "no earlier service account key is trusted. To replace the present one: isopod certificates rotate \
+             --service-account-key"
+        );
+        dropped.insert(SA_PUBLIC.to_owned(), Some(public_half(&change.files()?)?));
+        lines.push(
+            "revoked the earlier service account keys; restart pods that still have a token of theirs"
+                .to_owned(),
+        );
+    }
+    if !dropped.is_empty() {
+        change.publish(dropped).await?;
+    }
+    // The rotation of the others revokes them.
+    for key in keys.iter().filter(|key| !matches!(key, Key::Ca | Key::ServiceAccount)) {
+        lines.push(rotate_one(&mut change, *key).await?.to_owned());
+    }
+    Ok(operator.conclude(&change, lines))
+}
+
+async fn begin<'a>(operator: &'a Operator, keys: &[Key]) -> Result<Change<'a>> {
+    let pki = Pki::open(&operator.data_dir.join("pki"))?;
+    let of_store = keys.contains(&Key::StoreCa);
+    ensure!(
+        !of_store || pki.path(&Authority::Store.certificate_file()).exists(),
+        "--store-ca: only a replicated store has a CA"
+    );
+    // A server that missed a step of the store's CA could not reach the store to catch up.
+    Ok(operator.keyring.begin(if of_store { Wait::All } else { Wait::Running }).await?)
+}
+
+/// Publishes what `make` derives from the present files.
+async fn step(change: &mut Change<'_>, make: impl FnOnce(&Locked) -> Result<Changes>) -> Result<()> {
+    let changes = make(&change.files()?)?;
+    Ok(change.publish(changes).await?)
+}
+
+async fn rotate_one(change: &mut Change<'_>, key: Key) -> Result<&'static str> {
+    match key {
+        Key::Ca => {
+            succeed(change, Authority::Cluster).await?;
+            Ok(
+                "created a new cluster CA. The earlier ones stay trusted until: isopod certificates revoke --ca",
+            )
+        }
+        Key::FrontProxyCa => {
+            replace(change, Authority::FrontProxy).await?;
+            Ok("replaced the front-proxy CA and revoked the earlier one")
+        }
+        Key::StoreCa => {
+            replace(change, Authority::Store).await?;
+            Ok("replaced the store's CA and revoked the earlier one")
+        }
+        Key::ServiceAccount => {
+            let next = KeyPair::generate()?;
+            step(change, |files| {
+                let (mut public, own) =
+                    (blocks(&files.read(SA_PUBLIC)?.unwrap_or_default()), public_half(files)?);
+                public.retain(|key| *key != own);
+                public.splice(0..0, [next.public_key_pem(), own]);
+                Ok([(SA_PUBLIC.to_owned(), Some(public.concat()))].into())
+            })
+            .await?;
+            change.publish([(SA_KEY.to_owned(), Some(next.serialize_pem()))].into()).await?;
+            Ok(
+                "created a new service account key. Tokens of the earlier ones stay valid until: isopod certificates revoke \
+                --service-account-key",
+            )
+        }
+        Key::Admin => {
+            step(change, |files| {
+                Holders { admin: Some(pki::random_text(20)), ..Holders::read(files)? }.changes()
+            })
+            .await?;
+            Ok(
+                "revoked all kubeconfigs of the administrator. Each server writes a new one; copy it again where you need it",
+            )
+        }
+    }
+}
+
+async fn succeed(change: &mut Change<'_>, authority: Authority) -> Result<()> {
+    let next = authority.successor()?;
+    step(change, |files| authority.trust(files, &next)).await?;
+    step(change, |files| authority.promote(files, &next)).await
+}
+
+/// For a CA from which only servers have certificates.
+async fn replace(change: &mut Change<'_>, authority: Authority) -> Result<()> {
+    succeed(change, authority).await?;
+    step(change, |files| Ok(authority.drop_others(files)?.unwrap_or_default())).await
+}
+
+/// The public key of the key that signs service account tokens.
+fn public_half(files: &Locked) -> Result<String> {
+    let key = KeyPair::from_pem(&files.require(SA_KEY)?);
+    Ok(key.context("read sa.key; to be rotated, it must be in PKCS #8 form")?.public_key_pem())
+}
+
+/// Fails unless every node has reported that its certificates are from the present CA.
+async fn check_nodes(operator: &Operator, change: &Change<'_>) -> Result<()> {
+    let running = operator
+        .running()
+        .context("cannot tell whether nodes depend on an earlier CA; --force skips that")?;
+    let nodes =
+        Api::<Node>::all(running.admin.clone()).list(&Default::default()).await.context("list the nodes")?;
+    let mut servers: Vec<&str> = change.servers().iter().map(|state| state.server.name.as_str()).collect();
+    servers.push(&running.node_name);
+    let present = issuer_id(&change.files()?.require(&Authority::Cluster.certificate_file())?);
+    let mut late = dependents(&nodes.items, &servers, &present);
+    let count = late.len();
+    late.truncate(NODES_SHOWN);
+    ensure!(
+        count == 0,
+        "{count} of the nodes may still depend on an earlier CA: {}. Running agents get new certificates within two minutes \
+         of a rotation. With --force, these nodes must join again",
+        late.join(", ")
+    );
+    Ok(())
+}
+
+fn dependents<'a>(nodes: &'a [Node], servers: &[&str], present: &str) -> Vec<&'a str> {
+    let is_renewed = |node: &&Node| {
+        let annotations = node.metadata.annotations.as_ref();
+        annotations.and_then(|all| all.get(ISSUER_ANNOTATION)).is_some_and(|issuer| issuer == present)
+    };
+    let names =
+        nodes.iter().filter(|node| !is_renewed(node)).filter_map(|node| node.metadata.name.as_deref());
+    names.filter(|name| !servers.contains(name)).collect()
+}
+
+/// Replaces the server token, and the node tokens that servers keep in their data directories.
+pub async fn token(operator: &Operator, new: Option<&str>) -> Result<String> {
+    let password =
+        new.map_or_else(|| Ok(servers::token::random_password()), servers::token::chosen_password)?;
+    let admin = &operator.running()?.admin;
+    let mut change = operator.keyring.begin(Wait::Running).await?;
+    // First, because each server replaces its deleted token when it applies the change.
+    node_token::delete_own(admin).await?;
+    if new.is_some() && is_chosen(&password) {
+        node_token::create_chosen(admin, &password).await?;
+    }
+    change.publish([(SERVER_PASSWORD.to_owned(), Some(password))].into()).await?;
+    let done = format!(
+        "replaced the server token and the servers' node tokens; the new ones are in {} and {}",
+        servers::token::file(&operator.data_dir).display(),
+        node_token::file(&operator.data_dir).display()
+    );
+    Ok(operator.conclude(&change, vec![done]))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn nodes_depend_on_an_earlier_ca_until_they_report_the_present_one() {
+        let node = |name: &str, annotations| {
+            serde_json::from_value(json!({"metadata": {"name": name, "annotations": annotations}})).unwrap()
+        };
+        let nodes: [Node; 4] = [
+            node("server", json!({})),
+            node("renewed", json!({ISSUER_ANNOTATION: "new"})),
+            node("late", json!({ISSUER_ANNOTATION: "old"})),
+            node("silent", json!({})),
+        ];
+        assert_eq!(dependents(&nodes, &["server"], "new"), ["late", "silent"]);
+    }
+}

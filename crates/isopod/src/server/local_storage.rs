@@ -1,0 +1,36 @@
+//! The default StorageClass `local-path` and the RBAC rules of its provisioner.
+
+use anyhow::{Context, Result};
+use client::Client;
+use k8s_openapi::api::storage::v1::StorageClass;
+use kube::api::PostParams;
+use serde_json::json;
+
+use crate::node::addons::apply_role;
+
+const CLASS: &str = "local-path";
+
+/// Creates the class unless it exists, so that user changes are preserved.
+pub async fn apply(admin: &Client) -> Result<()> {
+    let rules = json!([
+        {"apiGroups": [""], "resources": ["persistentvolumeclaims"], "verbs": ["get", "list", "watch", "update"]},
+        {"apiGroups": [""], "resources": ["persistentvolumes"], "verbs": ["get", "list", "watch", "create", "update", "delete"]},
+        {"apiGroups": ["storage.k8s.io"], "resources": ["storageclasses"], "verbs": ["get", "list", "watch"]},
+        {"apiGroups": [""], "resources": ["nodes"], "verbs": ["get"]},
+        // Kubelets allow exec with `create` and `get`; these two verbs only give access to volumes.
+        {"apiGroups": [""], "resources": ["nodes/proxy"], "verbs": ["update", "delete"]},
+        {"apiGroups": [""], "resources": ["events"], "verbs": ["create", "patch"]},
+    ]);
+    apply_role(admin, "local-path-provisioner", "system:local-path-provisioner", rules).await?;
+    let class: StorageClass = serde_json::from_value(json!({
+        "metadata": {"name": CLASS, "annotations": {
+            "storageclass.kubernetes.io/is-default-class": "true", "defaultVolumeType": "local"}},
+        "provisioner": "rancher.io/local-path",
+        "volumeBindingMode": "WaitForFirstConsumer",
+        "reclaimPolicy": "Delete",
+    }))?;
+    match admin.all::<StorageClass>().create(&PostParams::default(), &class).await {
+        Err(kube::Error::Api(status)) if status.code == 409 => Ok(()),
+        made => made.map(drop).with_context(|| format!("create the storage class {CLASS}")),
+    }
+}

@@ -1,0 +1,189 @@
+//! Periodic server maintenance: renews certificates, makes the running server use the keys that are on its disk, and
+//! detects changes of the machine's address or host name.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use kube_apiserver::Handle;
+use tokio::sync::{Mutex, watch};
+use tokio_util::sync::CancellationToken;
+
+use crate::node;
+use crate::pki::Pki;
+use crate::server::{Certificates, write_kubeconfig};
+use crate::server::{node_token, servers};
+use crate::settings::{ServerFlags, join};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Makes the API server's configuration from the keys on the disk.
+pub type Configure = Box<dyn Fn(&Pki) -> Result<kube_apiserver::Config> + Send + Sync>;
+
+/// The keys that components read only when they start.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Signers {
+    /// The bundle of the cluster's CAs.
+    pub ca: String,
+    service_account: String,
+}
+
+impl Signers {
+    fn of(pki: &Pki) -> Signers {
+        Signers { ca: pki.ca_certificate().to_owned(), service_account: pki.service_account_key().to_owned() }
+    }
+}
+
+/// Runs a component until `shutdown`, and starts it again whenever the signers change.
+pub async fn with_signers<F: Future<Output = Result<()>>>(
+    mut signers: watch::Receiver<Signers>,
+    shutdown: CancellationToken,
+    start: impl Fn(Signers, CancellationToken) -> F,
+) -> Result<()> {
+    while !shutdown.is_cancelled() {
+        let (stop, present) = (shutdown.child_token(), signers.borrow_and_update().clone());
+        let mut running = std::pin::pin!(start(present, stop.clone()));
+        tokio::select! {
+            outcome = &mut running => return outcome,
+            Ok(()) = signers.changed() => stop.cancel(),
+        }
+        running.await?;
+    }
+    Ok(())
+}
+
+/// The keys that the API server uses.
+#[derive(PartialEq, Eq)]
+pub struct Loaded {
+    pki: Pki,
+    certificates: Certificates,
+    password: Option<String>,
+}
+
+impl Loaded {
+    /// Reissues the certificates that are due.
+    pub fn open(flags: &ServerFlags, pki: Pki, addresses: &[IpAddr]) -> Result<Loaded> {
+        let certificates = Certificates::open(flags, &pki, addresses)?;
+        Ok(Loaded { password: servers::token::password(&flags.data_dir, &pki)?, pki, certificates })
+    }
+}
+
+/// Makes a running server use the keys that are on its disk.
+pub struct Reloader {
+    flags: ServerFlags,
+    /// The machine's name and addresses at startup.
+    name: String,
+    addresses: Vec<IpAddr>,
+    api: Handle,
+    admin: kube::Client,
+    configure: Configure,
+    signers: watch::Sender<Signers>,
+    loaded: Mutex<Loaded>,
+}
+
+impl Reloader {
+    pub fn new(
+        flags: &ServerFlags,
+        addresses: &[IpAddr],
+        api: Handle,
+        admin: kube::Client,
+        configure: Configure,
+        loaded: Loaded,
+    ) -> Result<Arc<Reloader>> {
+        Ok(Arc::new(Reloader {
+            flags: flags.clone(),
+            name: flags.node_name()?,
+            addresses: addresses.to_vec(),
+            api,
+            admin,
+            configure,
+            signers: watch::Sender::new(Signers::of(&loaded.pki)),
+            loaded: Mutex::new(loaded),
+        }))
+    }
+
+    pub fn signers(&self) -> watch::Receiver<Signers> {
+        self.signers.subscribe()
+    }
+
+    pub async fn reload(&self) -> Result<()> {
+        let (flags, mut loaded) = (&self.flags, self.loaded.lock().await);
+        let now = Loaded::open(flags, Pki::open(&flags.pki_dir())?, &self.addresses)?;
+        // The store and the kubelet read their files again when they change.
+        if flags.is_replicated() {
+            now.pki.store_peer(&self.name, self.addresses[0])?;
+        }
+        if !flags.disable_agent {
+            node::kubelet_certificate(&now.pki, &self.name, &self.addresses)?;
+        }
+        write_kubeconfig(flags, &now.pki)?;
+        if now == *loaded {
+            return Ok(());
+        }
+        let signers = Signers::of(&now.pki);
+        if *self.signers.borrow() != signers {
+            self.signers.send_replace(signers);
+        }
+        let config = (self.configure)(&now.pki)?;
+        self.api.reload_keys(&config).await?;
+        self.keep_token_of(&now).await?;
+        tracing::info!("the API server uses new certificates or keys");
+        *loaded = now;
+        Ok(())
+    }
+
+    /// Writes this server's node token.
+    pub async fn keep_token(&self) -> Result<()> {
+        self.keep_token_of(&*self.loaded.lock().await).await
+    }
+
+    async fn keep_token_of(&self, loaded: &Loaded) -> Result<()> {
+        let chosen = servers::token::chosen(&self.flags, loaded.password.as_deref());
+        node_token::keep_own(
+            &self.admin,
+            &self.flags.data_dir,
+            loaded.pki.ca_certificate(),
+            chosen.as_deref(),
+        )
+        .await
+    }
+}
+
+/// Runs until `shutdown`.
+pub async fn run(reloader: Arc<Reloader>, shutdown: CancellationToken) -> Result<()> {
+    let Reloader { flags, name, addresses, .. } = &*reloader;
+    let mut reported = (addresses.clone(), name.clone());
+    while shutdown.run_until_cancelled(tokio::time::sleep(CHECK_INTERVAL)).await.is_some() {
+        if let Some(Err(error)) = shutdown.run_until_cancelled(reloader.reload()).await {
+            tracing::error!("cannot renew certificates; going on with the present ones: {error:#}");
+        }
+        // While the network is down there is no address to compare.
+        let now = (flags.node_ips().unwrap_or_else(|_| addresses.clone()), flags.node_name()?);
+        if now != reported {
+            report_change((addresses, name), (&now.0, &now.1));
+            reported = now;
+        }
+    }
+    Ok(())
+}
+
+fn report_change(known: (&[IpAddr], &str), now: (&[IpAddr], &str)) {
+    if known.0 != now.0 {
+        tracing::warn!(
+            "this machine's address has changed from {} to {}: it is unreachable until Isopod is restarted. Keep the old \
+             address, or pin one with --node-ip",
+            join(known.0),
+            join(now.0)
+        );
+    }
+    if known.1 != now.1 {
+        tracing::warn!(
+            "this machine's host name has changed from {} to {}: at the next start it would register as a new node. Pin the \
+             name with --node-name {}",
+            known.1,
+            now.1,
+            known.1
+        );
+    }
+}

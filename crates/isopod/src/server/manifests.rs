@@ -1,0 +1,470 @@
+//! Applies the files in `<data-dir>/manifests` at startup and on change, and prunes objects removed from them
+//! unless that would destroy data.
+
+use std::collections::{BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use client::{Api, Client};
+use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, Preconditions, PropagationPolicy};
+use kube::core::GroupVersionKind;
+use kube::discovery::{ApiResource, Scope, pinned_kind};
+use kubelet::inotify::Watcher;
+use nix::sys::inotify::AddWatchFlags;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio_util::sync::CancellationToken;
+
+const MANAGER: &str = "isopod-manifests";
+/// On an object, `"true"` lets pruning delete it and `"false"` forbids that.
+const PRUNE_ANNOTATION: &str = "isopod.io/prune";
+/// Kinds whose deletion destroys data, and which are pruned only with the annotation.
+const HOLD_DATA: [&str; 6] = [
+    "CustomResourceDefinition",
+    "Namespace",
+    "PersistentVolume",
+    "PersistentVolumeClaim",
+    "VolumeSnapshot",
+    "VolumeSnapshotContent",
+];
+/// The record of applied objects, stored outside the manifests directory.
+const RECORD: &str = "applied.json";
+const RETRY_FIRST: Duration = Duration::from_secs(1);
+const RETRY_MAX: Duration = Duration::from_secs(60);
+/// Debounce delay: editors save in several steps, and files arrive in batches.
+const SETTLE: Duration = Duration::from_millis(500);
+
+/// An object defined in a manifest.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Applied {
+    file: PathBuf,
+    api_version: String,
+    kind: String,
+    namespace: String,
+    name: String,
+    /// None: not applied yet.
+    uid: Option<String>,
+}
+
+impl Applied {
+    fn of(file: &Path, object: &Value) -> Result<Applied> {
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let metadata = &object["metadata"];
+        let applied = Applied {
+            file: file.to_owned(),
+            api_version: text(&object["apiVersion"]),
+            kind: text(&object["kind"]),
+            namespace: text(&metadata["namespace"]),
+            name: text(&metadata["name"]),
+            uid: None,
+        };
+        if applied.api_version.is_empty() || applied.kind.is_empty() || applied.name.is_empty() {
+            bail!("an object needs apiVersion, kind and metadata.name");
+        }
+        Ok(applied)
+    }
+
+    /// Whether both are the same object, regardless of API version and file.
+    fn is(&self, other: &Applied) -> bool {
+        let group = |version: &str| version.rsplit_once('/').map_or("", |(group, _)| group).to_owned();
+        // A namespace that is left out is the default one.
+        let namespace =
+            |applied: &Applied| Some(applied.namespace.clone()).filter(|n| !n.is_empty() && n != "default");
+        self.kind == other.kind
+            && self.name == other.name
+            && namespace(self) == namespace(other)
+            && group(&self.api_version) == group(&other.api_version)
+    }
+}
+
+/// The desired state, read from the directory.
+#[derive(Default)]
+struct Wanted {
+    objects: Vec<(Applied, Value)>,
+    /// Files whose objects are left as they are: empty ones, and those with a file `NAME.skip` beside them.
+    unread: BTreeSet<PathBuf>,
+    /// The objects in skipped files.
+    skipped: Vec<Applied>,
+    /// Something cannot be read, and any object may have moved there.
+    is_partial: bool,
+}
+
+/// Syncs the cluster with the files until `shutdown`.
+pub async fn run(data_dir: PathBuf, admin: Client, shutdown: CancellationToken) -> Result<()> {
+    let directory = data_dir.join("manifests");
+    let record = data_dir.join(RECORD);
+    // A directory that disappeared may mean a missing disk, so do not prune everything.
+    if !record.exists() || directory.exists() {
+        // Manifests may hold secrets.
+        kubelet::files::make_private(&directory)
+            .with_context(|| format!("create {}", directory.display()))?;
+    }
+    let mut retry = RETRY_FIRST;
+    while !shutdown.is_cancelled() {
+        let watcher = watch(&directory)?;
+        let complete = match read(&directory) {
+            Ok(wanted) => apply_all(&admin, &directory, &record, wanted).await?,
+            Err(error) => {
+                tracing::warn!("{error:#}; the objects of its manifests are left unchanged");
+                true
+            }
+        };
+        let pause = (!complete).then_some(retry);
+        let again = async move {
+            match pause {
+                Some(pause) => tokio::time::sleep(pause).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            () = shutdown.cancelled() => {}
+            () = again => retry = (retry * 2).min(RETRY_MAX),
+            () = watcher.changed() => {
+                retry = RETRY_FIRST;
+                tokio::time::sleep(SETTLE).await;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn watch(directory: &Path) -> Result<Watcher> {
+    let watcher = Watcher::new().context("watch the manifests")?;
+    let flags = AddWatchFlags::IN_CLOSE_WRITE
+        | AddWatchFlags::IN_CREATE
+        | AddWatchFlags::IN_MOVE
+        | AddWatchFlags::IN_DELETE;
+    let mut directories = vec![directory.to_owned()];
+    while let Some(directory) = directories.pop() {
+        // If the directory was deleted meanwhile, the watch on its parent reports that.
+        if watcher.add(&directory, flags).is_ok() {
+            let entries = std::fs::read_dir(&directory).into_iter().flatten().flatten();
+            directories.extend(entries.map(|entry| entry.path()).filter(|path| path.is_dir()));
+        }
+    }
+    Ok(watcher)
+}
+
+fn read(directory: &Path) -> Result<Wanted> {
+    let mut wanted = Wanted::default();
+    let mut directories = vec![directory.to_owned()];
+    let mut files = Vec::new();
+    while let Some(directory) = directories.pop() {
+        for entry in std::fs::read_dir(&directory).with_context(|| format!("read {}", directory.display()))? {
+            let path = entry?.path();
+            let hidden = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with('.'));
+            let extension = path.extension().map(|e| e.to_string_lossy().to_lowercase()).unwrap_or_default();
+            if hidden {
+                continue;
+            } else if path.is_dir() {
+                directories.push(path);
+            } else if matches!(extension.as_str(), "yaml" | "yml" | "json") {
+                files.push(path);
+            } else if !path.exists() {
+                tracing::warn!("{} leads nowhere; nothing is pruned", path.display());
+                wanted.is_partial = true;
+            }
+        }
+    }
+    files.sort();
+    for file in files {
+        let skip = PathBuf::from(format!("{}.skip", file.display())).exists();
+        let bytes = std::fs::read(&file);
+        // As a failed `generate > file` leaves it.
+        let is_empty = bytes.as_ref().is_ok_and(|bytes| bytes.trim_ascii().is_empty());
+        if skip || is_empty {
+            wanted.unread.insert(file.clone());
+        }
+        match bytes.map_err(anyhow::Error::new).and_then(|bytes| objects(&file, &bytes)) {
+            Ok(objects) if skip => wanted.skipped.extend(objects.into_iter().map(|(object, _)| object)),
+            Ok(objects) => wanted.objects.extend(objects),
+            Err(_) if skip => {}
+            Err(error) => {
+                tracing::warn!("{}: {error:#}; it is not applied, and nothing is pruned", file.display());
+                wanted.is_partial = true;
+            }
+        }
+    }
+    // Other objects depend on these.
+    let rank = |object: &Applied| match object.kind.as_str() {
+        "Namespace" => 0,
+        "CustomResourceDefinition" => 1,
+        _ => 2,
+    };
+    wanted.objects.sort_by_key(|(object, _)| rank(object));
+    Ok(wanted)
+}
+
+/// The objects of a file with any number of documents and lists.
+fn objects(file: &Path, bytes: &[u8]) -> Result<Vec<(Applied, Value)>> {
+    let text = crate::settings::configuration::decode(bytes)?;
+    let mut documents = vec![String::new()];
+    for line in text.split_inclusive('\n') {
+        if line
+            .strip_prefix("---")
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with(char::is_whitespace))
+        {
+            documents.push(String::new());
+        } else if let Some(document) = documents.last_mut() {
+            document.push_str(line);
+        }
+    }
+    let mut objects = Vec::new();
+    for document in documents {
+        if document.lines().all(|line| line.trim().is_empty() || line.trim_start().starts_with('#')) {
+            continue;
+        }
+        let (json, warnings) = apimachinery::codec::yaml::to_json(document.as_bytes())
+            .map_err(|error| anyhow::anyhow!("{error}"))?;
+        if let Some(warning) = warnings.first() {
+            bail!("{warning}");
+        }
+        let object: Value = serde_json::from_slice(&json)?;
+        let is_list = object["kind"].as_str().is_some_and(|kind| kind.ends_with("List"));
+        match object["items"].as_array().filter(|_| is_list) {
+            Some(items) => objects.extend(items.iter().cloned()),
+            None => objects.push(object),
+        }
+    }
+    objects.into_iter().map(|object| Ok((Applied::of(file, &object)?, object))).collect()
+}
+
+/// Previously applied objects that are no longer in any file.
+fn stale(recorded: &[Applied], wanted: &Wanted) -> Vec<Applied> {
+    let is_held = |old: &Applied| {
+        let mut named = wanted.objects.iter().map(|(new, _)| new).chain(&wanted.skipped);
+        wanted.is_partial || named.any(|new| new.is(old)) || wanted.unread.contains(&old.file)
+    };
+    recorded.iter().filter(|old| !is_held(old)).cloned().collect()
+}
+
+/// Returns false if something failed and should be retried.
+async fn apply_all(admin: &Client, directory: &Path, record: &Path, wanted: Wanted) -> Result<bool> {
+    let recorded = read_record(record)?;
+    if recorded.is_empty() && wanted.objects.is_empty() {
+        return Ok(true);
+    }
+    let mut now: Vec<Applied> = recorded.clone();
+    now.extend(
+        wanted
+            .objects
+            .iter()
+            .map(|(new, _)| new)
+            .filter(|new| !recorded.iter().any(|old| old.is(new)))
+            .cloned(),
+    );
+    // Record objects before creating them, so that none is ever untracked.
+    write_record(record, &now)?;
+    let mut complete = true;
+    let mut kinds = HashMap::new();
+    for (object, value) in &wanted.objects {
+        match apply(admin, &mut kinds, object, value).await {
+            Ok(uid) => {
+                for entry in now.iter_mut().filter(|entry| entry.is(object)) {
+                    *entry = Applied { uid: uid.clone(), ..object.clone() };
+                }
+            }
+            Err(error) => {
+                complete = false;
+                tracing::warn!("{}: {} {}: {error:#}", object.file.display(), object.kind, object.name);
+            }
+        }
+    }
+    // Files may have come back while the others were applied. An object's replacement may be what failed.
+    let stale = match read(directory) {
+        Ok(latest) if complete => stale(&stale(&now, &wanted), &latest),
+        _ => Vec::new(),
+    };
+    for object in stale {
+        // One object can be written in two ways, as with a namespace that its kind ignores.
+        let is_wanted = now.iter().any(|other| other.uid == object.uid && !other.is(&object));
+        let pruned = if is_wanted { Ok(()) } else { prune(admin, &mut kinds, &object).await };
+        match pruned {
+            Ok(()) => now.retain(|entry| !entry.is(&object)),
+            Err(error) => {
+                complete = false;
+                tracing::warn!(
+                    "delete {} {}, which is no longer in any manifest: {error:#}",
+                    object.kind,
+                    object.name
+                );
+            }
+        }
+    }
+    write_record(record, &now)?;
+    Ok(complete)
+}
+
+fn read_record(path: &Path) -> Result<Vec<Applied>> {
+    match std::fs::read(path) {
+        Ok(text) => serde_json::from_slice(&text).with_context(|| format!("read {}", path.display())),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(Vec::new()),
+        Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
+    }
+}
+
+fn write_record(path: &Path, record: &[Applied]) -> Result<()> {
+    crate::pki::write_private(path, &serde_json::to_string_pretty(record)?)
+}
+
+type Kinds = HashMap<(String, String), (ApiResource, bool)>;
+
+/// The API of a kind, which the server may only just have started serving.
+async fn api(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<Api<DynamicObject>> {
+    let key = (object.api_version.clone(), object.kind.clone());
+    if !kinds.contains_key(&key) {
+        let (group, version) = object.api_version.rsplit_once('/').unwrap_or(("", &object.api_version));
+        let kind = GroupVersionKind::gvk(group, version, &object.kind);
+        let (resource, capabilities) = pinned_kind(&admin.kube(), &kind).await?;
+        kinds.insert(key.clone(), (resource, capabilities.scope == Scope::Namespaced));
+    }
+    let (resource, namespaced) = &kinds[&key];
+    Ok(match (namespaced, object.namespace.as_str()) {
+        (false, _) => Api::all_with(admin.kube(), resource),
+        (true, "") => Api::namespaced_with(admin.kube(), "default", resource),
+        (true, namespace) => Api::namespaced_with(admin.kube(), namespace, resource),
+    })
+}
+
+async fn apply(admin: &Client, kinds: &mut Kinds, object: &Applied, value: &Value) -> Result<Option<String>> {
+    let api = api(admin, kinds, object).await?;
+    let applied = api.patch(&object.name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(value)).await?;
+    Ok(applied.metadata.uid)
+}
+
+fn may_prune(kind: &str, annotation: Option<&str>) -> bool {
+    annotation.map_or(!HOLD_DATA.contains(&kind), |value| value == "true")
+}
+
+async fn prune(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<()> {
+    // Never applied, so an object of that name is not ours.
+    let Some(uid) = &object.uid else { return Ok(()) };
+    let api = match api(admin, kinds, object).await {
+        Ok(api) => api,
+        // The kind was removed, and its objects with it.
+        Err(error) if error.downcast_ref::<kube::Error>().is_some_and(is_missing_kind) => return Ok(()),
+        Err(error) => return Err(error),
+    };
+    // Gone, or replaced by another of that name.
+    let live = api.get_opt(&object.name).await?.filter(|live| live.metadata.uid.as_ref() == Some(uid));
+    let Some(metadata) = live.map(|live| live.metadata) else { return Ok(()) };
+    let (kind, name, namespace, file) =
+        (&object.kind, &object.name, &metadata.namespace, object.file.display());
+    let annotation = metadata.annotations.as_ref().and_then(|all| all.get(PRUNE_ANNOTATION));
+    if !may_prune(kind, annotation.map(String::as_str)) {
+        tracing::warn!(
+            namespace,
+            "kept {kind} {name}, which is no longer in {file}; delete it with kubectl if it should go"
+        );
+        return Ok(());
+    }
+    let params = DeleteParams {
+        preconditions: Some(Preconditions { uid: Some(uid.clone()), resource_version: None }),
+        propagation_policy: Some(PropagationPolicy::Background),
+        ..DeleteParams::default()
+    };
+    match api.delete(name, &params).await {
+        Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => {}
+        Err(error) => return Err(error.into()),
+        Ok(_) => tracing::info!(namespace, "deleted {kind} {name}, which is no longer in {file}"),
+    }
+    Ok(())
+}
+
+fn is_missing_kind(error: &kube::Error) -> bool {
+    matches!(error, kube::Error::Discovery(_))
+        || matches!(error, kube::Error::Api(status) if status.code == 404)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn in_file(file: &str, text: &str) -> Vec<(Applied, Value)> {
+        objects(Path::new(file), text.as_bytes()).unwrap()
+    }
+
+    const TWO: &str = "# both\n---\napiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n---\r\n---\napiVersion: v1\nkind: List\n\
+                       items:\n- apiVersion: apps/v1\n  kind: Deployment\n  metadata: {name: b, namespace: other}\n";
+
+    #[test]
+    fn a_file_has_any_number_of_objects() {
+        let names: Vec<String> =
+            in_file("f", TWO).iter().map(|(o, _)| format!("{}/{}/{}", o.kind, o.namespace, o.name)).collect();
+        assert_eq!(names, ["ConfigMap//a", "Deployment/other/b"]);
+        assert!(objects(Path::new("f"), b"kind: ConfigMap\n").is_err());
+        assert!(in_file("f", "\u{feff}# nothing\n").is_empty());
+    }
+
+    #[test]
+    fn only_objects_that_no_file_holds_any_more_are_stale() {
+        let recorded: Vec<Applied> = in_file("old", TWO).into_iter().map(|(object, _)| object).collect();
+        let stale = |wanted: &Wanted| -> Vec<String> {
+            stale(&recorded, wanted).into_iter().map(|o| o.name).collect()
+        };
+        assert_eq!(stale(&Wanted::default()), ["a", "b"]);
+        let unread = Wanted { unread: BTreeSet::from([PathBuf::from("old")]), ..Wanted::default() };
+        assert_eq!(stale(&unread), [""; 0]);
+        // Moved to another file, and written with its namespace.
+        let moved =
+            in_file("new", "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a, namespace: default}\n");
+        assert_eq!(stale(&Wanted { objects: moved, ..Wanted::default() }), ["b"]);
+    }
+
+    #[test]
+    fn directories_are_read_recursively() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path();
+        std::fs::create_dir(path.join("more")).unwrap();
+        let config_map =
+            |name: &str| format!("apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: {name}}}\n");
+        for (file, text) in [
+            ("a.yaml", config_map("a")),
+            ("more/b.YML", config_map("b")),
+            ("c.yaml", "kind: [\n".to_owned()),
+            ("d.yaml", config_map("d")),
+            ("d.yaml.skip", String::new()),
+            (".e.yaml", config_map("e")),
+            ("f.yaml~", config_map("f")),
+            ("z.json", r#"{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "z"}}"#.to_owned()),
+        ] {
+            std::fs::write(path.join(file), text).unwrap();
+        }
+        let wanted = read(path).unwrap();
+        let names: Vec<&str> = wanted.objects.iter().map(|(object, _)| object.name.as_str()).collect();
+        assert_eq!(names, ["z", "a", "b"]);
+        assert_eq!(wanted.unread, BTreeSet::from([path.join("d.yaml")]));
+        assert!(wanted.is_partial);
+        assert!(read(&path.join("none")).is_err());
+    }
+
+    #[test]
+    fn a_file_that_is_emptied_or_renamed_and_broken_prunes_nothing() {
+        for (files, pruned) in [
+            (&[][..], 2),
+            (&[("old.yaml", "# on purpose\n")], 2),
+            (&[("old.yaml", "")], 0),
+            (&[("new.yaml", TWO)], 0),
+            (&[("new.yaml", "kind: [\n")], 0),
+            (&[("new.yaml", TWO), ("new.yaml.skip", "")], 0),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let old = objects(&directory.path().join("old.yaml"), TWO.as_bytes()).unwrap();
+            let recorded: Vec<Applied> = old.into_iter().map(|(object, _)| object).collect();
+            for (name, text) in files {
+                std::fs::write(directory.path().join(name), text).unwrap();
+            }
+            assert_eq!(stale(&recorded, &read(directory.path()).unwrap()).len(), pruned, "{files:?}");
+        }
+    }
+
+    #[test]
+    fn objects_that_hold_data_are_pruned_only_if_they_opt_in() {
+        for kind in ["PersistentVolumeClaim", "PersistentVolume", "Namespace", "CustomResourceDefinition"] {
+            assert!(!may_prune(kind, None) && may_prune(kind, Some("true")), "{kind}");
+        }
+        assert!(may_prune("ConfigMap", None) && !may_prune("ConfigMap", Some("false")));
+    }
+}

@@ -1,0 +1,214 @@
+//! `isopod secrets-encrypt` and `--secrets-encryption`: encrypts secrets in the store with a key that Isopod manages.
+//!
+//! Enabling is a rotation whose old key is none. Every step of a rotation is a generation of the keyring that all
+//! servers have applied before the next begins, so no server ever meets a key that it lacks.
+
+mod keys;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use etcd::Engine;
+use kube_apiserver::Handle;
+use kube_apiserver::encryption::{self, Census, Encrypted};
+use serde::{Deserialize, Serialize};
+use storage::Store;
+
+use crate::pki::keyring::{self, Change, Keyring, Wait};
+use crate::pki::{self, files};
+use keys::{Key, Keys};
+
+/// In the directory `pki`.
+pub const FILE: &str = "secrets-encryption.json";
+/// In this server's own directory: the name of the key after whose rotation the store's files were rewritten.
+const ERASED: &str = "secrets-erased";
+const SECRETS: &str = "/registry/secrets/";
+/// How long `--secrets-encryption` waits for servers that are starting, this one included.
+const STARTED_WITHIN: Duration = Duration::from_secs(20);
+const OWN_CONFIGURATION: &str =
+    "secrets are encrypted as --encryption-provider-config says, whose keys Isopod does not manage";
+
+#[derive(Clone, Copy, Debug, clap::Subcommand, Serialize, Deserialize)]
+pub enum Command {
+    /// Show the key, and how many secrets are encrypted with it
+    Status,
+    /// Encrypt all secrets, on all servers
+    Enable,
+    /// Encrypt all secrets with a new key, and forget the old one
+    RotateKeys,
+}
+
+fn read_keys(data_dir: &Path) -> Result<Keys> {
+    let path = data_dir.join("pki").join(FILE);
+    Keys::parse(files::read(&path)?.as_deref()).with_context(|| format!("read {}", path.display()))
+}
+
+/// The API server's configuration, unless the user has one. Without a key it stores secrets as they are.
+pub fn config(data_dir: &Path) -> Result<encryption::Config> {
+    Ok(encryption::Config { text: read_keys(data_dir)?.text().into_bytes(), follow: None })
+}
+
+/// The encryption of a running server.
+pub struct Secrets {
+    data_dir: PathBuf,
+    api: Handle,
+    /// `None` with an external datastore.
+    engine: Option<Engine>,
+    /// False if the user has a configuration of their own.
+    is_managed: bool,
+    /// The keys that the API server has.
+    applied: tokio::sync::Mutex<Keys>,
+    erasing: tokio::sync::Mutex<()>,
+}
+
+impl Secrets {
+    pub fn new(
+        data_dir: &Path,
+        api: Handle,
+        engine: Option<Engine>,
+        is_managed: bool,
+    ) -> Result<Arc<Secrets>> {
+        let applied = read_keys(data_dir)?.into();
+        let (data_dir, erasing) = (data_dir.to_owned(), tokio::sync::Mutex::default());
+        Ok(Arc::new(Secrets { data_dir, api, engine, is_managed, applied, erasing }))
+    }
+
+    fn store(&self) -> Result<&Arc<Encrypted>> {
+        self.api.encryption().context("the API server was started without encryption")
+    }
+
+    /// Makes the API server use the keys on the disk, and removes from the disk what older ones protected.
+    pub async fn apply(self: Arc<Self>) -> Result<()> {
+        let (keys, mut applied) = (read_keys(&self.data_dir)?, self.applied.lock().await);
+        if keys != *applied {
+            ensure!(self.is_managed, "on this server {OWN_CONFIGURATION}");
+            // Events that the watch cache has yet to see may need a key that is about to go.
+            self.api.registry().cache.catch_up().await?;
+            self.store()?.reconfigure(keys.text().as_bytes()).await?;
+            *applied = keys.clone();
+        }
+        drop(applied);
+        match keys.active().filter(|_| !keys.is_rotating()).cloned() {
+            // A large store takes longer than the keyring waits for one attempt.
+            Some(key) => tokio::spawn(async move { self.erase_before(&key).await }).await?,
+            None => Ok(()),
+        }
+    }
+
+    /// Rewrites the store's files, once for each key. The rotation has compacted the older versions of all secrets.
+    async fn erase_before(&self, key: &Key) -> Result<()> {
+        let Some(engine) = &self.engine else { return Ok(()) };
+        let _one = self.erasing.lock().await;
+        let directory = self.data_dir.join(keyring::DIRECTORY);
+        if files::read(&directory.join(ERASED))?.is_some_and(|name| name == key.name) {
+            return Ok(());
+        }
+        engine.linearize().await?;
+        engine.defragment().await.context("remove earlier versions of secrets from the store's files")?;
+        pki::make_directory(&directory)?;
+        pki::write_private(&directory.join(ERASED), &key.name)
+    }
+
+    /// Returns what to print.
+    pub async fn perform(&self, keyring: &Keyring, command: Command) -> Result<String> {
+        match command {
+            Command::Status => self.status().await,
+            Command::Enable if self.is_enabled()? => self.status().await,
+            Command::Enable | Command::RotateKeys => self.rotate(keyring).await,
+        }
+    }
+
+    fn is_enabled(&self) -> Result<bool> {
+        let keys = read_keys(&self.data_dir)?;
+        Ok(self.is_managed && keys.active().is_some() && !keys.is_rotating())
+    }
+
+    /// Honours `--secrets-encryption`. A rotation that was interrupted needs all servers, so it must not keep one from
+    /// starting.
+    pub async fn require(&self, keyring: &Keyring) -> Result<()> {
+        let began = Instant::now();
+        while !self.is_managed || read_keys(&self.data_dir)?.active().is_none() {
+            let Err(error) = self.rotate(keyring).await else { break };
+            let may_pass =
+                matches!(error.downcast_ref(), Some(keyring::Error::Stopped(_) | keyring::Error::Overtaken));
+            if !may_pass || began.elapsed() > STARTED_WITHIN {
+                return Err(error).context("--secrets-encryption");
+            }
+        }
+        Ok(())
+    }
+
+    async fn rotate(&self, keyring: &Keyring) -> Result<String> {
+        ensure!(self.is_managed, OWN_CONFIGURATION);
+        let store = self.store()?;
+        let mut change = keyring.begin(Wait::All).await?;
+        all_readable(store.census(SECRETS).await?)?;
+        let key = Key::generate();
+        step(&mut change, |keys| {
+            keys.add(&key);
+            Ok(())
+        })
+        .await?;
+        step(&mut change, |keys| keys.activate(&key)).await?;
+        all_readable(store.rewrite(SECRETS).await?)?;
+        let census = all_readable(store.census(SECRETS).await?)?;
+        ensure!(
+            census.plain + census.outdated == 0,
+            "a server still writes secrets with another key; the old keys are kept. Run the command again"
+        );
+        match store.compact(store.revision().await?).await {
+            Ok(()) | Err(storage::Error::Compacted { .. }) => {}
+            Err(error) => return Err(error).context("forget earlier versions of secrets"),
+        }
+        step(&mut change, |keys| keys.keep_only(&key)).await?;
+        tracing::info!(key = key.name, secrets = census.current, "encrypted all secrets with a new key");
+        let left = match self.engine {
+            Some(_) => "Snapshots that were saved before still hold them as they were",
+            None => {
+                "Defragment the datastore: until then its files hold earlier versions, as do its older snapshots"
+            }
+        };
+        Ok(format!("encrypted {} secrets with the key {}. {left}", census.current, key.name))
+    }
+
+    /// One line.
+    async fn status(&self) -> Result<String> {
+        let (keys, census) = (read_keys(&self.data_dir)?, self.store()?.census(SECRETS).await?);
+        let state = match keys.active() {
+            _ if !self.is_managed => "encryption by --encryption-provider-config".to_owned(),
+            _ if keys.is_rotating() => {
+                "a rotation is unfinished (isopod secrets-encrypt rotate-keys)".to_owned()
+            }
+            Some(key) => format!("encryption with the key {}", key.name),
+            None => "encryption is off (isopod secrets-encrypt enable)".to_owned(),
+        };
+        let counts = [
+            (census.current, "encrypted"),
+            (census.outdated, "encrypted with an older key"),
+            (census.plain, "not encrypted"),
+            (census.unreadable, "that this server CANNOT DECRYPT"),
+        ];
+        let counts =
+            counts.iter().filter(|(count, _)| *count > 0).map(|(count, how)| format!("; {count} {how}"));
+        Ok(state + &counts.collect::<String>())
+    }
+}
+
+async fn step(change: &mut Change<'_>, edit: impl FnOnce(&mut Keys) -> Result<()>) -> Result<()> {
+    let mut keys = Keys::parse(change.read(FILE)?.as_deref())?;
+    edit(&mut keys)?;
+    Ok(change.publish([(FILE.to_owned(), Some(keys.text()))].into()).await?)
+}
+
+fn all_readable(census: Census) -> Result<Census> {
+    if census.unreadable > 0 {
+        bail!(
+            "{} secrets are encrypted with a key that this server lacks; its log names them. Start it with their \
+             --encryption-provider-config, and decrypt them first",
+            census.unreadable
+        );
+    }
+    Ok(census)
+}

@@ -1,0 +1,273 @@
+//! Joins a new server: verifies the cluster against the token, then obtains its keys, its settings and store
+//! membership.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::life;
+use super::members::{Joined, Joining, PATH, disabled};
+use super::token::{self, ServerToken};
+use super::{agreement, api_url, peer_url};
+use crate::agent::{discovery, server_url};
+use crate::host::data_dir::{self, Marker, Stage};
+use crate::host::progress;
+use crate::pki;
+use crate::server::secrets_encryption;
+use crate::settings::ServerFlags;
+
+const RETRY_FIRST: Duration = Duration::from_millis(500);
+const RETRY_MAX: Duration = Duration::from_secs(10);
+/// Longer than a server takes to answer a join, so that one that has fallen silent holds up no other for good.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
+
+/// Joins, retrying until success or a permanent failure. Returns the store's members, including this one.
+pub async fn run(flags: &ServerFlags) -> Result<Vec<(String, String)>> {
+    let marker = Marker::read(&flags.data_dir)?.unwrap_or_default();
+    let servers = match marker.stage {
+        Some(Stage::Rejoining { server }) => vec![server],
+        _ => candidates(flags, &marker.peers)?,
+    };
+    let (tokens, body) = (tokens(flags)?, serde_json::to_value(joining(flags)?)?);
+    let mut pause = RETRY_FIRST;
+    let (server, token, joined): (_, _, Joined) = loop {
+        let why =
+            match first_of(&servers, &tokens, |server, token| request(flags, server, token, &body)).await {
+                Ok(joined) => break joined,
+                Err(error) if is_final(&error) => return Err(error),
+                Err(error) => error,
+            };
+        tracing::warn!("cannot join yet: {why:#}; trying again");
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(RETRY_MAX);
+    };
+    if joined.initial.is_empty() == flags.datastore_endpoint.is_empty() {
+        bail!("all servers need the same --datastore-endpoint, or none");
+    }
+    keep(flags, server, token, &joined)?;
+    progress::step(format!("joined {server}"));
+    Ok(joined.initial)
+}
+
+/// A server that would admit this one, from `--server` and those `known`. Changes nothing.
+pub async fn find_willing(flags: &ServerFlags, known: &[String]) -> Result<String> {
+    let servers = candidates(flags, known)?;
+    // Servers of earlier releases refuse this form after they have accepted the token, and do not take it for a join.
+    let (tokens, body) = (tokens(flags)?, &json!({ "check": joining(flags)? }));
+    let is_earlier_release = |error: &anyhow::Error| format!("{error:#}").contains("missing field `name`");
+    let asked = first_of(&servers, &tokens, |server, token| async move {
+        match request::<Value>(flags, server, token, body).await {
+            Err(error) if !is_earlier_release(&error) => Err(error),
+            _ => Ok(()),
+        }
+    });
+    Ok(asked.await?.0.to_owned())
+}
+
+fn candidates(flags: &ServerFlags, known: &[String]) -> Result<Vec<String>> {
+    let mut servers = Vec::from_iter(flags.server.as_deref().map(server_url).transpose()?);
+    let given = servers.first().cloned();
+    servers.extend(known.iter().filter(|url| given.as_ref() != Some(url)).cloned());
+    Ok(servers)
+}
+
+/// The token of the flags and the one in the data directory: either may be from before a rotation or a restore.
+fn tokens(flags: &ServerFlags) -> Result<Vec<ServerToken>> {
+    let has_flag = flags.token.is_some() || flags.token_file.is_some();
+    let kept = std::fs::read_to_string(token::file(&flags.data_dir)).ok().filter(|_| has_flag);
+    let kept = kept.and_then(|text| ServerToken::parse(&text).ok());
+    match (token::given(flags), kept) {
+        (Err(error), Some(kept)) => {
+            tracing::warn!("{error:#}; using the token in the data directory");
+            Ok(vec![kept])
+        }
+        (given, kept) => Ok([given?].into_iter().chain(kept).collect()),
+    }
+}
+
+/// The first server and token that get an answer without an error, or else the most telling error.
+async fn first_of<'a, T, F>(
+    servers: &'a [String],
+    tokens: &'a [ServerToken],
+    ask: impl Fn(&'a str, &'a ServerToken) -> F,
+) -> Result<(&'a str, &'a ServerToken, T)>
+where
+    F: Future<Output = Result<T>>,
+{
+    let mut errors = Vec::new();
+    for server in servers {
+        for token in tokens {
+            let answer = tokio::time::timeout(ANSWERED_WITHIN, ask(server, token)).await;
+            match answer.with_context(|| format!("{server} does not answer")).and_then(|answer| answer) {
+                Ok(answer) => return Ok((server, token, answer)),
+                Err(error) => errors.push(error),
+            }
+            // Another token helps only against a refusal.
+            if !errors.last().is_some_and(is_final) {
+                break;
+            }
+        }
+    }
+    let error = errors.into_iter().min_by_key(|error| (!error.is::<Deferred>(), !is_final(error)));
+    Err(error.unwrap_or_else(|| Refused("no other server is known: name one with --server".into()).into()))
+}
+
+fn joining(flags: &ServerFlags) -> Result<Joining> {
+    let (name, url) = (flags.node_name()?, peer_url(flags.node_ip()?));
+    Ok(Joining { name, url, disable: disabled(flags), settings: agreement::of(flags) })
+}
+
+/// Whether the error is permanent.
+fn is_final(error: &anyhow::Error) -> bool {
+    error.chain().any(|cause| {
+        cause.is::<Refused>()
+            || matches!(cause.downcast_ref(), Some(kube::Error::Api(status)) if (400..500).contains(&status.code) && status.code != 429)
+    })
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Refused(String);
+
+/// The cluster cannot take a new member at present.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Deferred(String);
+
+async fn request<T: DeserializeOwned>(
+    flags: &ServerFlags,
+    server: &str,
+    token: &ServerToken,
+    body: &Value,
+) -> Result<T> {
+    let authorities = discovery::presented(server).await?;
+    check_same_cluster(flags, &authorities)?;
+    if !token.is_for(&authorities) {
+        bail!(Refused(format!(
+            "{server} does not match the token's CA hash: either --server points to another cluster, or somebody impersonates \
+             the server"
+        )));
+    }
+    let client = discovery::pinned_client(server, &authorities, &token.pin, &token.password)?;
+    let body = serde_json::to_vec(body)?;
+    let request =
+        http::Request::post(PATH).header(http::header::CONTENT_TYPE, "application/json").body(body)?;
+    match client.request(request).await {
+        Err(kube::Error::Api(status)) if status.code == 401 => {
+            bail!(Refused(format!(
+                "{server} does not know the token. The server token is in the file server-token of its data directory"
+            )))
+        }
+        Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => bail!(Refused(format!(
+            "{server} is a single-server cluster. Restart it with --cluster-init to let others join"
+        ))),
+        Err(kube::Error::Api(status)) if matches!(status.code, 400 | 409) => bail!(Refused(status.message)),
+        Err(kube::Error::Api(status)) if status.code == 503 => bail!(Deferred(status.message)),
+        joined => joined.with_context(|| format!("request membership from {server}")),
+    }
+}
+
+/// Fails if the data directory has keys, and no certificate in common with `authorities`. A server that has had others
+/// beside it may have missed the replacement of all of them.
+fn check_same_cluster(flags: &ServerFlags, authorities: &str) -> Result<()> {
+    const END: &str = "-----END CERTIFICATE-----";
+    if Marker::read(&flags.data_dir)?.is_some_and(|marker| life::has_had_others(&marker)) {
+        return Ok(());
+    }
+    let own = std::fs::read_to_string(flags.pki_dir().join("ca.crt")).unwrap_or_default();
+    let mut certificates = own.split(END).map(str::trim).filter(|pem| !pem.is_empty()).peekable();
+    if certificates.peek().is_some() && !certificates.any(|pem| authorities.contains(pem)) {
+        let directory = flags.data_dir.display();
+        bail!(Refused(format!("{directory} has the keys of another cluster. Choose another --data-dir")));
+    }
+    Ok(())
+}
+
+/// Persists the cluster's shared state, from which the next start resumes.
+fn keep(flags: &ServerFlags, server: &str, token: &ServerToken, joined: &Joined) -> Result<()> {
+    let directory = flags.pki_dir();
+    let authority = |text: Option<&String>| text.cloned().unwrap_or_default();
+    let mut settings: BTreeMap<String, String> = joined.settings.clone();
+    let backend = settings.remove_entry(agreement::INHERITED);
+    data_dir::claim(&flags.data_dir, &settings)?;
+    settings.extend(backend);
+    settings.insert(life::JOINED.into(), server.to_owned());
+    let path = directory.join("encryption.yaml");
+    let has_own_file = flags.encryption.encryption_provider_config.as_ref().is_some_and(|own| *own != path);
+    let encryption = joined.encryption.as_ref().filter(|_| !has_own_file);
+    if let Some(encryption) = encryption {
+        // The marker names no file that is missing. An old one is replaced once it has been copied.
+        if !path.exists() {
+            pki::make_directory(&directory)?;
+            pki::write_private(&path, encryption)?;
+        }
+        settings.insert("encryption-provider-config".into(), path.to_string_lossy().into_owned());
+    }
+    let own = peer_url(flags.node_ip()?);
+    let others =
+        joined.initial.iter().filter(|(_, url)| *url != own).filter_map(|(_, url)| api_url(flags, url));
+    let aside = life::admitted(&flags.data_dir, |marker| {
+        marker.flags.extend(settings);
+        marker.peers = others.collect();
+        marker.version = Some(super::about::version());
+    })?;
+    copy_keys(&directory, &aside, &joined.files)?;
+    if let Some(encryption) = encryption {
+        pki::write_private(&path, encryption)?;
+    }
+    pki::adopt(&directory, &joined.files)?;
+    token.write(&flags.data_dir, &authority(joined.files.get("ca.crt")))?;
+    if joined.initial.is_empty() { life::settled(&flags.data_dir) } else { Ok(()) }
+}
+
+/// Copies the keys to `aside` if the old store is there, whose secrets they decrypt, or if the CA or the key of the
+/// secrets is about to change: an interrupted join may have moved the store aside without them.
+fn copy_keys(directory: &Path, aside: &Path, new: &BTreeMap<String, String>) -> Result<()> {
+    let is_needed = |name: &str| {
+        let own = std::fs::read_to_string(directory.join(name));
+        own.is_ok_and(|own| new.get(name) != Some(&own) || aside.exists())
+    };
+    if !is_needed("ca.crt") && !is_needed(secrets_encryption::FILE) {
+        return Ok(());
+    }
+    let aside = aside.join("pki");
+    pki::make_directory(&aside)?;
+    for file in std::fs::read_dir(directory)?.flatten().filter(|entry| entry.path().is_file()) {
+        std::fs::copy(file.path(), aside.join(file.file_name()))
+            .with_context(|| format!("keep a copy of {}", file.path().display()))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_that_is_moved_aside_keeps_its_keys() {
+        for (has_store, new_ca, new_key, copied) in [
+            (true, "same", "same", true),
+            (false, "other", "same", true),
+            (false, "same", "other", true),
+            (false, "same", "same", false),
+        ] {
+            let data_dir = tempfile::tempdir().unwrap();
+            let [directory, aside] = ["pki", "aside"].map(|name| data_dir.path().join(name));
+            pki::make_directory(&directory).unwrap();
+            for name in ["ca.crt", "secrets-encryption.json"] {
+                std::fs::write(directory.join(name), "same").unwrap();
+            }
+            if has_store {
+                pki::make_directory(&aside.join(life::STORE)).unwrap();
+            }
+            let new = [("ca.crt", new_ca), ("secrets-encryption.json", new_key)];
+            let new = BTreeMap::from(new.map(|(name, text)| (name.to_owned(), text.to_owned())));
+            copy_keys(&directory, &aside, &new).unwrap();
+            assert_eq!(aside.join("pki/secrets-encryption.json").exists(), copied, "{has_store} {new:?}");
+        }
+    }
+}

@@ -1,0 +1,325 @@
+//! The membership endpoint on the API server: servers and administrators use it to list, add and remove servers.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use anyhow::Result;
+use apimachinery::status::Status;
+use bytes::Bytes;
+use clap::ValueEnum;
+use etcd::cluster::members::{Record, is_majority};
+use etcd::rpc::Member;
+use http::Method;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use super::about::About;
+use super::agreement::{self, Settings};
+use super::label;
+use crate::pki;
+use crate::pki::keyring::{self, Keyring};
+use crate::settings::ServerFlags;
+
+pub const PATH: &str = "/isopod/servers";
+
+const CHANGED_WITHIN: Duration = Duration::from_secs(10);
+const TRY_AGAIN_AFTER: Duration = Duration::from_millis(250);
+
+/// An entry in the list of servers.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Server {
+    /// Empty until it has started.
+    pub name: String,
+    pub url: String,
+    pub votes: bool,
+    pub leads: bool,
+    pub answers: bool,
+    /// Entries of the log that it has yet to apply.
+    #[serde(default)]
+    pub lag: Option<u64>,
+    /// The size of its store.
+    #[serde(default)]
+    pub bytes: Option<u64>,
+    /// What is wrong with it, with the remedy.
+    #[serde(default)]
+    pub problems: Vec<String>,
+    #[serde(default)]
+    pub about: About,
+}
+
+/// A join request.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Joining {
+    pub name: String,
+    /// The peer URL of its store member.
+    pub url: String,
+    /// Its disabled components, as named in `--disable`.
+    pub disable: Vec<String>,
+    /// Its cluster-wide flags; earlier releases send only `disable`.
+    #[serde(default)]
+    pub settings: Settings,
+}
+
+/// Asks whether a join would succeed.
+#[derive(Deserialize)]
+struct Check {
+    check: Joining,
+}
+
+/// The response to a join request.
+#[derive(Serialize, Deserialize)]
+pub struct Joined {
+    /// Keys and certificates, by their files.
+    pub files: BTreeMap<String, String>,
+    /// Flags that all servers share, by their names.
+    pub settings: BTreeMap<String, String>,
+    pub encryption: Option<String>,
+    /// Names and URLs of all store members; none with an external datastore.
+    pub initial: Vec<(String, String)>,
+}
+
+/// A request to remove a server.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Removal {
+    pub name: String,
+}
+
+pub struct Servers {
+    flags: ServerFlags,
+    /// `None` with an external datastore.
+    member: Option<Arc<Member>>,
+    /// Weak, because the keyring holds the API server, which holds this.
+    keyring: Weak<Keyring>,
+    /// One change at a time.
+    changing: Mutex<()>,
+}
+
+impl Servers {
+    pub fn new(flags: &ServerFlags, member: Option<Arc<Member>>, keyring: &Arc<Keyring>) -> Servers {
+        Servers { flags: flags.clone(), member, keyring: Arc::downgrade(keyring), changing: Mutex::default() }
+    }
+
+    pub async fn answer(&self, method: Method, body: Bytes) -> Result<Value, Status> {
+        match method {
+            Method::GET => value(&self.list().await?),
+            Method::POST => match read::<Check>(&body) {
+                Ok(Check { check }) => value(&self.check(&check).await?),
+                Err(_) => value(&self.admit(read(&body)?).await?),
+            },
+            Method::DELETE => value(&self.remove(read(&body)?).await?),
+            _ => Err(Status::no_such_method()),
+        }
+    }
+
+    async fn list(&self) -> Result<Vec<Server>, Status> {
+        let Some(member) = &self.member else { return Ok(Vec::new()) };
+        let reports = member.engine.reports().await;
+        let newest = reports.iter().filter_map(|report| report.applied).max().unwrap_or_default();
+        let (alarms, cluster) = (member.engine.alarms(), agreement::stored(member));
+        let leader =
+            if member.engine.is_replicated() { member.engine.lead().leader } else { member.header.member_id };
+        let server = |record: Record| {
+            let report = reports.iter().find(|report| report.member == record.id);
+            let about = report.map(About::of).unwrap_or_default();
+            let mut problems = Vec::from_iter(report.and_then(|report| report.trouble.clone()));
+            if alarms.iter().any(|alarm| alarm.member == record.id && alarm.kind == etcd::AlarmKind::Corrupt)
+            {
+                problems.push("alarm CORRUPT: run isopod server rejoin on this server".into());
+            }
+            problems.extend(
+                agreement::differences(&cluster, &about.settings).map(|flags| format!("{flags}: restart it")),
+            );
+            Server {
+                url: record.peer_urls.first().cloned().unwrap_or_default(),
+                votes: !record.learner,
+                leads: record.id == leader,
+                answers: report.is_some(),
+                lag: report.and_then(|report| report.applied).map(|applied| newest - applied),
+                bytes: report.and_then(|report| report.bytes),
+                name: record.name,
+                problems,
+                about,
+            }
+        };
+        Ok(member.engine.members().into_iter().map(server).collect())
+    }
+
+    fn check_flags(&self, joining: &Joining) -> Result<(), Status> {
+        let mut theirs = joining.settings.clone();
+        theirs.insert("disable".into(), joining.disable.join(","));
+        theirs.remove(agreement::INHERITED);
+        match agreement::differences(&agreement::of(&self.flags), &theirs) {
+            Some(differences) => {
+                Err(Status::bad_request(format!("{differences}. All servers need the same")))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the cluster could admit a server if that stopped first.
+    async fn check(&self, joining: &Joining) -> Result<(), Status> {
+        self.check_flags(joining)?;
+        let Some(member) = &self.member else { return Ok(()) };
+        let answering = answering(member).await?;
+        let members = member.engine.members();
+        if let Some(own) = members.iter().find(|r| r.id == member.header.member_id && joining.replaces(r)) {
+            return Err(already_running(joining, own));
+        }
+        let stays =
+            |id| answering.contains(&id) && !members.iter().any(|r| r.id == id && joining.replaces(r));
+        if !is_majority(&members, stays) {
+            return Err(Status::service_unavailable(format!(
+                "the other servers have no quorum without {}. Start those that are down, or continue with one of them alone \
+                 (isopod server --cluster-reset) and rejoin then",
+                joining.name
+            )));
+        }
+        all_others_answer(&members, &answering, joining)
+    }
+
+    async fn admit(&self, joining: Joining) -> Result<Joined, Status> {
+        self.check_flags(&joining)?;
+        let _one = self.changing.lock().await;
+        let initial = match &self.member {
+            Some(member) => place(member, &joining).await?,
+            None => Vec::new(),
+        };
+        let failed = |error: anyhow::Error| Status::internal(format!("{error:#}"));
+        let mut settings = self.flags.fixed().map_err(failed)?;
+        settings.insert(agreement::INHERITED.into(), self.flags.flannel_backend.clone());
+        let encryption = self.flags.encryption.encryption_provider_config.as_deref();
+        let encryption =
+            encryption.map(std::fs::read_to_string).transpose().map_err(|error| failed(error.into()))?;
+        tracing::info!(server = joining.name, url = joining.url, "a server is joining");
+        let files = pki::shared(&self.flags.pki_dir()).map_err(failed)?;
+        Ok(Joined { files, settings, encryption, initial })
+    }
+
+    async fn remove(&self, removal: Removal) -> Result<Vec<Server>, Status> {
+        let Some(member) = &self.member else { return self.leave_out(&removal.name).await };
+        let _one = self.changing.lock().await;
+        let mut records = member.engine.members().into_iter();
+        let Some(record) =
+            records.find(|record| record.name == removal.name || record.peer_urls.contains(&removal.name))
+        else {
+            return Err(Status::not_found("servers", "isopod.io", &removal.name));
+        };
+        let refused = |why: &str| Status::conflict("servers", "isopod.io", &removal.name, why);
+        with_retries(|| member.member_remove(record.id)).await.map_err(|why| refused(why.message()))?;
+        tracing::info!(server = record.name, "removed a server from the cluster");
+        self.list().await
+    }
+
+    /// Removes a server that uses an external datastore: it gets no more keys, and therefore stops.
+    async fn leave_out(&self, name: &str) -> Result<Vec<Server>, Status> {
+        let keyring =
+            self.keyring.upgrade().ok_or_else(|| Status::service_unavailable("the server is stopping"))?;
+        let refused = |error: keyring::Error| Status::conflict("servers", "isopod.io", name, error);
+        keyring.leave_out(name).await.map_err(refused)?;
+        tracing::info!(server = name, "removed a server from the cluster");
+        let server = |state: keyring::ServerState| Server {
+            name: state.server.name,
+            answers: state.running,
+            ..Server::default()
+        };
+        Ok(keyring.servers().await.map_err(refused)?.into_iter().map(server).collect())
+    }
+}
+
+impl Joining {
+    /// Whether the member has this server's name or address.
+    fn replaces(&self, record: &Record) -> bool {
+        record.peer_urls.contains(&self.url) || record.name == self.name
+    }
+}
+
+fn already_running(joining: &Joining, record: &Record) -> Status {
+    let why = format!("server {} is already running at {}", record.name, record.peer_urls.join(","));
+    Status::conflict("servers", "isopod.io", &joining.name, why)
+}
+
+/// The members that answer, this one included. Fails without a quorum.
+async fn answering(member: &Member) -> Result<Vec<u64>, Status> {
+    let no_quorum = |error| Status::service_unavailable(format!("the cluster has no quorum: {error}"));
+    member.engine.linearize().await.map_err(no_quorum)?;
+    let mut answering = member.engine.answering().await;
+    answering.push(member.header.member_id);
+    Ok(answering)
+}
+
+/// A new member raises the quorum, so none is added beside one that is down.
+fn all_others_answer(members: &[Record], answering: &[u64], joining: &Joining) -> Result<(), Status> {
+    match members
+        .iter()
+        .find(|record| !answering.contains(&record.id) && !joining.replaces(record))
+        .map(label)
+    {
+        Some(silent) => Err(Status::service_unavailable(format!(
+            "server {silent} does not answer. Start it, or run on another server: isopod server remove {silent}"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Adds a member, replacing a lost one with the same name or address. Returns all members.
+async fn place(member: &Arc<Member>, joining: &Joining) -> Result<Vec<(String, String)>, Status> {
+    let answering = answering(member).await?;
+    let members = member.engine.members();
+    let replaced = || members.iter().filter(|record| joining.replaces(record));
+    if let Some(record) = replaced().find(|record| answering.contains(&record.id)) {
+        return Err(already_running(joining, record));
+    }
+    for record in replaced() {
+        // A server that lost its data is a new member, even under the same name.
+        let removed = with_retries(|| member.member_remove(record.id)).await;
+        removed.map_err(|why| Status::service_unavailable(why.message()))?;
+        tracing::info!(server = record.name, "removed a lost server to replace it");
+    }
+    all_others_answer(&members, &answering, joining)?;
+    let added = with_retries(|| member.add_member(vec![joining.url.clone()], true)).await;
+    let mut members = added.map_err(|why| Status::service_unavailable(why.message()))?;
+    for (name, url) in &mut members {
+        if *url == joining.url {
+            *name = joining.name.clone();
+        }
+    }
+    Ok(members)
+}
+
+/// Retries for a while: membership changes are rejected just after a leader change.
+async fn with_retries<T, E, F>(mut attempt: impl FnMut() -> F) -> Result<T, E>
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let began = Instant::now();
+    loop {
+        match attempt().await {
+            Err(_) if began.elapsed() < CHANGED_WITHIN => tokio::time::sleep(TRY_AGAIN_AFTER).await,
+            outcome => return outcome,
+        }
+    }
+}
+
+/// A server's disabled components, sorted.
+pub fn disabled(flags: &ServerFlags) -> Vec<String> {
+    let mut names: Vec<String> = flags
+        .disable
+        .iter()
+        .filter_map(|part| Some(part.to_possible_value()?.get_name().to_owned()))
+        .collect();
+    names.sort();
+    names.dedup();
+    names
+}
+
+fn read<T: DeserializeOwned>(body: &Bytes) -> Result<T, Status> {
+    serde_json::from_slice(body).map_err(|error| Status::bad_request(format!("invalid request: {error}")))
+}
+
+fn value(answer: &impl Serialize) -> Result<Value, Status> {
+    serde_json::to_value(answer).map_err(Status::internal)
+}

@@ -1,0 +1,124 @@
+//! A server's store: an embedded engine, standalone or replicated, or an external datastore.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow, bail};
+use etcd::rpc::Member;
+use etcd::{Directory, Engine, Options};
+use storage::Store;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::host::data_dir::Marker;
+use crate::pki::Pki;
+use crate::server::servers::life;
+use crate::server::{apiserver, servers};
+use crate::settings::ServerFlags;
+
+/// The timeout for closing the store.
+const CLOSED_WITHIN: Duration = Duration::from_secs(2);
+
+pub struct Opened {
+    pub store: Arc<dyn Store>,
+    /// Set if the store is replicated.
+    pub member: Option<Arc<Member>>,
+    /// Set if the store is embedded.
+    pub engine: Option<Engine>,
+    data_dir: PathBuf,
+    /// The store's background tasks.
+    work: TaskTracker,
+    shutdown: CancellationToken,
+}
+
+/// `initial` are the members that this server joins, itself among them.
+pub async fn open(flags: &ServerFlags, pki: &Pki, initial: Vec<(String, String)>) -> Result<Opened> {
+    let (work, shutdown) = (TaskTracker::new(), CancellationToken::new());
+    let opened = |store: Arc<dyn Store>, member, engine, work: TaskTracker, shutdown| {
+        work.close();
+        anyhow::Ok(Opened { store, member, engine, data_dir: flags.data_dir.clone(), work, shutdown })
+    };
+    if !flags.datastore_endpoint.is_empty() {
+        let options = etcd::remote::Options {
+            endpoints: flags.datastore_endpoint.clone(),
+            ca: apiserver::read(flags.datastore_cafile.as_deref())?,
+            certificate: apiserver::read(flags.datastore_certfile.as_deref())?,
+            key: apiserver::read(flags.datastore_keyfile.as_deref())?,
+            prefix: None,
+        };
+        return opened(Arc::new(etcd::remote::Remote::connect(options).await?), None, None, work, shutdown);
+    }
+    if flags.is_replicated() {
+        let data_dir = &flags.data_dir;
+        let prepared = servers::open(flags, pki, initial).await;
+        let prepared = prepared.map_err(|error| with_remedy(error, data_dir))?;
+        Marker::update(data_dir, |marker| drop(marker.flags.insert(life::REPLICATED.into(), "true".into())))?;
+        let member = prepared.member();
+        // Its error is the engine's, which `Opened::ended` returns.
+        work.spawn(prepared.run(shutdown.child_token()));
+        let engine = member.engine.clone();
+        let following = servers::follow_members(flags.clone(), engine.downgrade(), member.header.member_id);
+        let opened = opened(Arc::new(engine.clone()), Some(member.clone()), Some(engine), work, shutdown)?;
+        let seated = tokio::select! {
+            seated = servers::take_seat(flags, &member) => seated,
+            error = opened.ended() => Err(error),
+        };
+        drop(member);
+        if let Err(error) = seated {
+            opened.close().await;
+            return Err(error);
+        }
+        opened.work.spawn(opened.shutdown.clone().run_until_cancelled_owned(following));
+        return Ok(opened);
+    }
+    if servers::is_member(&flags.data_dir) {
+        bail!(
+            "the state in {} is shared with other servers: start with --cluster-init",
+            flags.data_dir.display()
+        );
+    }
+    let store_dir = flags.data_dir.join("etcd");
+    let directory = Directory::open(&store_dir).with_context(|| format!("open {}", store_dir.display()))?;
+    // Half the usual cache of values: the API server reads from its watch cache.
+    let options = Options { sync: flags.durable_writes, cache_bytes: 4 << 20, ..Options::default() };
+    let engine = Engine::open(Arc::new(directory), options).context("open the store");
+    let engine = engine.map_err(|error| with_remedy(error, &flags.data_dir))?;
+    life::single(&flags.data_dir)?;
+    let (leases, ended) = (engine.clone(), shutdown.clone());
+    work.spawn(async move { leases.run_leases(ended.cancelled_owned()).await });
+    opened(Arc::new(engine.clone()), None, Some(engine), work, shutdown)
+}
+
+/// Adds what to do about damaged files.
+fn with_remedy(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
+    if !etcd::server::is_damage(&error) {
+        return error;
+    }
+    let restore = "restore a snapshot (isopod snapshot list, isopod snapshot restore --force FILE)";
+    match servers::is_member(data_dir) {
+        true => anyhow!("{error:#}. {}. Only if no other server is intact, {restore}", life::REJOIN),
+        false => anyhow!("{error:#}. To recover, {restore}"),
+    }
+}
+
+impl Opened {
+    /// Completes when the store has stopped for good: it has failed, or the other servers have removed this one.
+    pub async fn ended(&self) -> anyhow::Error {
+        let Some(engine) = &self.engine else { return std::future::pending().await };
+        tokio::select! {
+            () = engine.left() => life::removed(&self.data_dir),
+            error = engine.failure() => with_remedy(anyhow!(error).context("the store has stopped"), &self.data_dir),
+        }
+    }
+
+    /// Closes the store, after transferring leadership to another server.
+    pub async fn close(self) {
+        let Opened { store, member, engine, work, shutdown, .. } = self;
+        drop((store, member, engine));
+        shutdown.cancel();
+        if tokio::time::timeout(CLOSED_WITHIN, work.wait()).await.is_err() {
+            tracing::debug!("the store is still in use");
+        }
+    }
+}

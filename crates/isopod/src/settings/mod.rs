@@ -1,0 +1,406 @@
+//! The flags of `isopod server` and `isopod up`, and the settings derived from them.
+
+pub mod addresses;
+pub mod component_flags;
+pub mod configuration;
+mod snapshot_flags;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail};
+use ipnet::IpNet;
+
+use component_flags::{ControlPlaneFlags, NodeFlags};
+pub use snapshot_flags::SnapshotFlags;
+
+const AUDIT: &str = "Audit";
+const SERVERS: &str = "High availability";
+
+pub const DATA_DIR: &str = "/var/lib/isopod";
+pub const RUN_DIR: &str = "/run/isopod";
+pub const KUBECONFIG: &str = "/etc/isopod/kubeconfig.yaml";
+/// The store's peer port.
+pub const PEER_PORT: u16 = 2380;
+
+/// The values of a command's flags by their names, given or by default; `/flagz` reports them.
+pub type FlagValues = BTreeMap<String, String>;
+
+/// Which cluster of this machine is meant.
+#[derive(Clone, Debug, clap::Args)]
+pub struct Place {
+    /// Name of the cluster
+    #[arg(long)]
+    pub name: Option<String>,
+    /// Directory for persistent state
+    #[arg(long, default_value = DATA_DIR)]
+    pub data_dir: PathBuf,
+    /// Directory for sockets and PID files
+    #[arg(long, default_value = RUN_DIR)]
+    pub run_dir: PathBuf,
+    /// The administrator's kubeconfig
+    #[arg(long, default_value = KUBECONFIG)]
+    pub write_kubeconfig: PathBuf,
+    /// Configuration file
+    #[arg(long)]
+    #[allow(dead_code, reason = "read before the flags are, by crate::cli::arguments")]
+    pub config: Option<PathBuf>,
+}
+
+/// What `--disable` leaves out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub enum Part {
+    /// NetworkPolicy enforcement
+    NetworkPolicy,
+    /// Addresses for services of type LoadBalancer
+    Servicelb,
+    /// The Ingress controller on ports 80 and 443
+    Ingress,
+    /// The storage class local-path and its provisioner
+    LocalStorage,
+    /// The pod network; nodes then wait for another network plugin
+    Flannel,
+    /// Cluster IPs, node ports and load balancer addresses of services
+    KubeProxy,
+    /// The cluster DNS server
+    #[value(alias = "coredns")]
+    ClusterDns,
+}
+
+/// A control plane and, unless disabled, a node.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ServerFlags {
+    /// YAML configuration file with flag names as keys; files in FILE.d are applied after it [default: /etc/isopod/config.yaml]
+    #[arg(short, long, value_name = "FILE")]
+    #[allow(dead_code, reason = "read before the flags are, by crate::cli::arguments")]
+    pub config: Option<PathBuf>,
+    /// Cluster name, for running several clusters on one machine; changes the default directories and kubeconfig path
+    #[arg(long)]
+    #[allow(dead_code, reason = "turned into other flags by crate::cli::arguments")]
+    pub name: Option<String>,
+    /// Directory for persistent state
+    #[arg(long, default_value = DATA_DIR, env = "ISOPOD_DATA_DIR")]
+    pub data_dir: PathBuf,
+    /// Directory for sockets and PID files
+    #[arg(long, default_value = RUN_DIR, env = "ISOPOD_RUN_DIR")]
+    pub run_dir: PathBuf,
+    /// Address the API server listens on
+    #[arg(long, default_value = "0.0.0.0")]
+    pub bind_address: IpAddr,
+    /// API server address advertised to clients and written to the administrator's kubeconfig [default: the node's address]
+    #[arg(long)]
+    pub advertise_address: Option<IpAddr>,
+    /// Port the API server listens on
+    #[arg(long, default_value_t = 6443)]
+    pub https_listen_port: u16,
+    /// Path to write the administrator's kubeconfig to
+    #[arg(long, default_value = KUBECONFIG)]
+    pub write_kubeconfig: PathBuf,
+    /// File mode of that kubeconfig; anyone who can read it is a cluster administrator
+    #[arg(long, default_value = "600", value_parser = file_mode)]
+    pub write_kubeconfig_mode: u32,
+    /// Name of this node [default: the host name]
+    #[arg(long)]
+    pub node_name: Option<String>,
+    /// IP address of this node, or one per IP family [default: the addresses of the default route interfaces]
+    #[arg(long, value_delimiter = ',')]
+    pub node_ip: Vec<IpAddr>,
+    /// Number of nodes to run on this machine, each in its own Linux namespaces (isopod up only)
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=100))]
+    pub nodes: Option<u8>,
+    /// Additional host names and addresses for the API server's certificate
+    #[arg(long, value_delimiter = ',')]
+    pub tls_san: Vec<String>,
+    /// Pod CIDR, or one per IP family: 10.244.0.0/16,fd00:10:244::/56
+    #[arg(long, value_delimiter = ',', default_value = "10.244.0.0/16")]
+    pub cluster_cidr: Vec<IpNet>,
+    /// Service CIDR, or one per IP family; the first sets the default family of services
+    #[arg(long, value_delimiter = ',', default_value = "10.96.0.0/16")]
+    pub service_cidr: Vec<IpNet>,
+    /// Cluster IPs of the DNS service [default: the tenth address of each --service-cidr]
+    #[arg(long, value_delimiter = ',')]
+    pub cluster_dns: Vec<IpAddr>,
+    /// DNS domain of the cluster
+    #[arg(long, default_value = "cluster.local")]
+    pub cluster_domain: String,
+    /// CRI socket to use, such as unix:///run/containerd/containerd.sock [default: Isopod starts its own containerd]
+    #[arg(long)]
+    pub container_runtime_endpoint: Option<String>,
+    /// Sandbox (pause) image [default: the built-in image]
+    #[arg(long)]
+    pub pod_infra_container_image: Option<String>,
+    /// Directory of static pod manifests
+    #[arg(long)]
+    pub pod_manifest_path: Option<PathBuf>,
+    /// Parent cgroup of all pod cgroups [default: the root cgroup]
+    #[arg(long, default_value = "", hide_default_value = true, value_name = "PATH")]
+    pub cgroup_root: String,
+    /// Network backend between nodes: vxlan, host-gw or wireguard
+    #[arg(long, default_value = "vxlan")]
+    pub flannel_backend: String,
+    /// Address pool that gives each LoadBalancer service its own address, such as 192.0.2.200-192.0.2.220 [default: services
+    /// share the nodes' addresses]
+    #[arg(long, value_delimiter = ',', value_name = "RANGE")]
+    pub load_balancer_pool: Vec<service_lb::Pool>,
+    /// Which nodes serve a pool address with externalTrafficPolicy Local: single (the one that announces it) or spread
+    /// (all with endpoints) [default: single]
+    // No default value: it would be published to agents, and those of earlier releases reject unknown settings.
+    #[arg(long, value_name = "MODE")]
+    pub load_balancer_mode: Option<service_lb::Mode>,
+    /// Ports that LoadBalancer services may take on the nodes although SSH, the cluster or another program uses them
+    #[arg(long, value_delimiter = ',', value_name = "PORT")]
+    pub load_balancer_allow_ports: Vec<u16>,
+    /// Built-in components to disable, for example to replace them with your own
+    #[arg(long, value_delimiter = ',', value_name = "PART")]
+    pub disable: Vec<Part>,
+    /// Run only the control plane, without a node
+    #[arg(long)]
+    pub disable_agent: bool,
+    /// Endpoints of an etcd v3 cluster that holds the state [default: Isopod's own store in the data directory]
+    #[arg(long, value_delimiter = ',')]
+    pub datastore_endpoint: Vec<String>,
+    /// CA file for verifying the datastore's certificates
+    #[arg(long, requires = "datastore_endpoint")]
+    pub datastore_cafile: Option<PathBuf>,
+    /// Client certificate for the datastore
+    #[arg(long, requires = "datastore_keyfile")]
+    pub datastore_certfile: Option<PathBuf>,
+    /// Key of the client certificate for the datastore
+    #[arg(long, requires = "datastore_certfile")]
+    pub datastore_keyfile: Option<PathBuf>,
+    /// Start a multi-server cluster with a replicated store; an existing single server becomes its first member
+    #[arg(long, help_heading = SERVERS)]
+    pub cluster_init: bool,
+    /// URL of a running server, such as https://192.0.2.1:6443, whose cluster to join as an additional server
+    #[arg(long, value_name = "URL", help_heading = SERVERS)]
+    pub server: Option<String>,
+    /// Join token, from the file `server-token` in a server's data directory; on the first server, the token to set
+    #[arg(long, hide_env_values = true, conflicts_with = "token_file", help_heading = SERVERS)]
+    pub token: Option<String>,
+    /// File containing the join token
+    #[arg(long, help_heading = SERVERS)]
+    pub token_file: Option<PathBuf>,
+    /// Recover from quorum loss: make this server the only member, keeping its state, and exit
+    #[arg(long, help_heading = SERVERS)]
+    pub cluster_reset: bool,
+    #[command(flatten, next_help_heading = "Snapshots")]
+    pub snapshots: SnapshotFlags,
+    /// Sync each write to disk before acknowledging it; if false, a power loss may lose the latest writes
+    #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
+    pub durable_writes: bool,
+    #[command(flatten, next_help_heading = "Components")]
+    pub node: NodeFlags,
+    #[command(flatten, next_help_heading = "Components")]
+    pub control_plane: ControlPlaneFlags,
+    /// Encrypt secrets in the store with a key that Isopod manages; it stays on without the flag
+    #[arg(long, conflicts_with = "encryption_provider_config", help_heading = "Encryption")]
+    pub secrets_encryption: bool,
+    #[command(flatten, next_help_heading = "Encryption")]
+    pub encryption: kube_apiserver::EncryptionFlags,
+    #[command(flatten, next_help_heading = "Authentication")]
+    pub authentication: kube_apiserver::AuthenticationFlags,
+    #[command(flatten, next_help_heading = "Authorization")]
+    pub authorization: kube_apiserver::AuthorizationFlags,
+    /// Audit policy file (audit.k8s.io/v1 Policy): which requests are logged, and at what level
+    #[arg(long, help_heading = AUDIT)]
+    pub audit_policy_file: Option<PathBuf>,
+    /// Path of the audit log; - means standard output
+    #[arg(long, requires = "audit_policy_file", help_heading = AUDIT)]
+    pub audit_log_path: Option<PathBuf>,
+    #[command(flatten, next_help_heading = AUDIT)]
+    pub audit_webhook: kube_apiserver::AuditWebhookFlags,
+}
+
+impl ServerFlags {
+    pub fn has(&self, part: Part) -> bool {
+        !self.disable.contains(&part)
+    }
+
+    pub fn node_name(&self) -> Result<String> {
+        if let Some(name) = &self.node_name {
+            return Ok(name.clone());
+        }
+        let name = nix::unistd::gethostname().context("read the host name")?;
+        Ok(name.to_string_lossy().to_lowercase())
+    }
+
+    /// The primary node IP.
+    pub fn node_ip(&self) -> Result<IpAddr> {
+        self.node_ips()?.first().copied().context("this node has no address")
+    }
+
+    /// All node IPs: those configured, or else the machine's addresses in the pod network's IP families.
+    pub fn node_ips(&self) -> Result<Vec<IpAddr>> {
+        if !self.node_ip.is_empty() {
+            return Ok(self.node_ip.clone());
+        }
+        let found = self.cluster_cidr.iter().map(|range| addresses::default_of(range.addr().is_ipv4()));
+        let (found, failed): (Vec<_>, Vec<_>) = found.partition(Result::is_ok);
+        match failed.into_iter().next() {
+            Some(error) if found.is_empty() => {
+                error.context("find this node's address; set it with --node-ip").map(|ip| vec![ip])
+            }
+            _ => found.into_iter().collect(),
+        }
+    }
+
+    /// The address of the `kubernetes` service.
+    pub fn api_service_ip(&self) -> Result<IpAddr> {
+        nth_address(self.service_cidr.first().context("--service-cidr is empty")?, 1)
+    }
+
+    /// The service addresses of the cluster's DNS, one of each family that services have.
+    pub fn cluster_dns(&self) -> Result<Vec<IpAddr>> {
+        if !self.cluster_dns.is_empty() {
+            return Ok(self.cluster_dns.clone());
+        }
+        self.service_cidr.iter().map(|range| nth_address(range, 10)).collect()
+    }
+
+    pub fn pki_dir(&self) -> PathBuf {
+        self.data_dir.join("pki")
+    }
+
+    /// The flags that are immutable once the cluster exists, by name.
+    pub fn fixed(&self) -> Result<BTreeMap<String, String>> {
+        let flags = [
+            ("cluster-cidr", join(&self.cluster_cidr)),
+            ("service-cidr", join(&self.service_cidr)),
+            ("cluster-dns", join(&self.cluster_dns()?)),
+            ("cluster-domain", self.cluster_domain.clone()),
+        ];
+        Ok(flags.map(|(name, value)| (name.to_owned(), value)).into())
+    }
+
+    /// Whether the store is replicated across the cluster's servers.
+    pub fn is_replicated(&self) -> bool {
+        self.datastore_endpoint.is_empty() && (self.cluster_init || self.server.is_some())
+    }
+
+    /// Whether the cluster may have other servers.
+    pub fn may_have_others(&self) -> bool {
+        self.is_replicated() || !self.datastore_endpoint.is_empty()
+    }
+
+    pub fn log_file(&self) -> PathBuf {
+        self.data_dir.join("isopod.log")
+    }
+
+    /// Flannel's configuration for this node.
+    pub fn flannel_config(&self) -> Result<flannel::Config> {
+        let mut config = flannel::Config::of(self.node_name()?, self.cluster_cidr.clone());
+        config.backend = match self.flannel_backend.as_str() {
+            "vxlan" => flannel::Backend::default(),
+            "host-gw" => flannel::Backend::HostGw,
+            // The second is k3s' name for it.
+            "wireguard" | "wireguard-native" => {
+                flannel::Backend::Wireguard(flannel::WireguardSettings::default())
+            }
+            "none" => bail!("--flannel-backend none: use --disable flannel for another network plugin"),
+            other => bail!("--flannel-backend {other}: choose vxlan, host-gw or wireguard"),
+        };
+        // The node IP selects the network over which other nodes reach it.
+        config.iface = self.node_ip.first().map(|address| address.to_string());
+        place_flannel(&mut config, &self.data_dir, &self.run_dir);
+        Ok(config)
+    }
+
+    /// Where local clients reach the API server.
+    pub fn local_url(&self) -> String {
+        let host = match self.advertise_address.unwrap_or(self.bind_address) {
+            address if address.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
+            address => address,
+        };
+        url(host, self.https_listen_port)
+    }
+}
+
+/// Formats the values of a multi-valued flag.
+pub fn join<T: ToString>(values: &[T]) -> String {
+    values.iter().map(T::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// The URL of an API server.
+pub fn url(host: IpAddr, port: u16) -> String {
+    format!("https://{}", std::net::SocketAddr::new(host, port))
+}
+
+fn place_flannel(config: &mut flannel::Config, data_dir: &Path, run_dir: &Path) {
+    config.cni_bin_dir = data_dir.join("cni/bin");
+    config.cni_conf_dir = data_dir.join("cni/net.d");
+    config.cni_state_dir = data_dir.join("cni");
+    config.subnet_env = run_dir.join("flannel/subnet.env");
+}
+
+/// The part of flannel's configuration that cleanup needs.
+pub fn flannel_files(node: &str, data_dir: &Path, run_dir: &Path) -> flannel::Config {
+    let mut config = flannel::Config::of(node, vec![]);
+    place_flannel(&mut config, data_dir, run_dir);
+    config
+}
+
+/// Parses an octal file mode. YAML turns an unquoted 0644 into 420, so a number that would deny the owner write access
+/// is read as decimal.
+fn file_mode(text: &str) -> Result<u32, String> {
+    let usable = |mode: &u32| mode & !0o666 == 0 && mode & 0o600 == 0o600;
+    let octal = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok().filter(usable);
+    octal
+        .or_else(|| text.parse().ok().filter(usable))
+        .ok_or_else(|| "expected a mode such as 600 or 0644".into())
+}
+
+pub fn nth_address(range: &IpNet, n: u32) -> Result<IpAddr> {
+    let address = match range.network() {
+        IpAddr::V4(base) => IpAddr::V4((u32::from(base) + n).into()),
+        IpAddr::V6(base) => IpAddr::V6((u128::from(base) + u128::from(n)).into()),
+    };
+    if !range.contains(&address) {
+        bail!("{range} is too small for a service range");
+    }
+    Ok(address)
+}
+
+/// Parses the flags of a server.
+#[cfg(test)]
+pub fn flags_of(line: &str) -> ServerFlags {
+    #[derive(clap::Parser)]
+    struct Line {
+        #[command(flatten)]
+        flags: ServerFlags,
+    }
+    <Line as clap::Parser>::parse_from(std::iter::once("isopod").chain(line.split_whitespace())).flags
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_octal_and_decimal_file_modes() {
+        for (text, want) in [
+            ("600", Some(0o600)),
+            ("0644", Some(0o644)),
+            ("0o640", Some(0o640)),
+            ("420", Some(0o644)),
+            ("384", Some(0o600)),
+            ("0777", None),
+            ("rw", None),
+        ] {
+            assert_eq!(file_mode(text).ok(), want, "{text}");
+        }
+    }
+
+    #[test]
+    fn nth_address_stays_within_the_cidr() {
+        for (range, n, want) in [
+            ("10.96.0.0/16", 1, Some("10.96.0.1")),
+            ("10.96.0.0/16", 10, Some("10.96.0.10")),
+            ("10.96.0.0/30", 10, None),
+            ("fd00::/108", 1, Some("fd00::1")),
+        ] {
+            let got = nth_address(&range.parse().unwrap(), n).ok().map(|a| a.to_string());
+            assert_eq!(got.as_deref(), want, "{range} {n}");
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! The flags about snapshots.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Result, anyhow};
+use apimachinery::cron::Schedule;
+
+const DIRECTORY: &str = "snapshots";
+
+/// Flags about snapshots, with k3s' names.
+#[derive(Clone, Debug, clap::Args)]
+pub struct SnapshotFlags {
+    /// Snapshot schedule, in cron syntax
+    #[arg(long, default_value = "0 */12 * * *", value_name = "SCHEDULE")]
+    pub etcd_snapshot_schedule_cron: String,
+    /// Number of scheduled snapshots to keep; 0 keeps all
+    #[arg(long, default_value_t = 5, value_name = "N")]
+    pub etcd_snapshot_retention: usize,
+    /// Directory for snapshots [default: snapshots in the data directory]
+    #[arg(long, value_name = "DIR")]
+    pub etcd_snapshot_dir: Option<PathBuf>,
+    /// Disable scheduled snapshots
+    #[arg(long)]
+    pub etcd_disable_snapshots: bool,
+}
+
+impl SnapshotFlags {
+    /// How many snapshots of a name are kept.
+    pub fn kept(&self) -> usize {
+        if self.etcd_snapshot_retention == 0 { usize::MAX } else { self.etcd_snapshot_retention }
+    }
+
+    pub fn directory(&self, data_dir: &Path) -> PathBuf {
+        self.etcd_snapshot_dir.clone().unwrap_or_else(|| data_dir.join(DIRECTORY))
+    }
+
+    pub fn schedule(&self) -> Result<Schedule> {
+        let text = &self.etcd_snapshot_schedule_cron;
+        Schedule::parse(text).map_err(|why| anyhow!("--etcd-snapshot-schedule-cron {text:?}: {why}"))
+    }
+}
