@@ -1,0 +1,79 @@
+//! Calls the API servers as their administrator.
+
+use std::cell::RefCell;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde_json::Value;
+use tokio::runtime::Runtime;
+
+use crate::machine::Machine;
+
+struct Server {
+    url: String,
+    kubeconfig: PathBuf,
+    client: RefCell<Option<kube::Client>>,
+}
+
+pub struct Api {
+    servers: Vec<Server>,
+    timeout: Duration,
+    runtime: Runtime,
+}
+
+impl Api {
+    pub fn new(machines: &[Machine], timeout: Duration) -> Api {
+        let server = |machine: &Machine| Server {
+            url: machine.url(),
+            kubeconfig: machine.home.join("kubeconfig"),
+            client: RefCell::default(),
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+        Api { servers: machines.iter().map(server).collect(), timeout, runtime }
+    }
+
+    pub fn get(&self, at: usize, path: &str) -> Result<Value, String> {
+        self.call(at, "GET", path, None)
+    }
+
+    /// The answer of one server; text that is no JSON comes as a string. After an error the kubeconfig is read again,
+    /// because rotations and restores replace it.
+    pub fn call(&self, at: usize, method: &str, path: &str, body: Option<&Value>) -> Result<Value, String> {
+        let server = &self.servers[at];
+        let cached = server.client.take();
+        let request = http::Request::builder().method(method).uri(path);
+        let body = body.map(|body| body.to_string().into_bytes()).unwrap_or_default();
+        let request = request.header("content-type", "application/json").body(body).expect("a request");
+        let exchange = async {
+            let client = match cached {
+                Some(client) => client,
+                None => server.connect().await?,
+            };
+            let text = tokio::time::timeout(self.timeout, client.request_text(request)).await??;
+            anyhow::Ok((client, text))
+        };
+        let outcome = self.runtime.block_on(exchange);
+        let (client, text) = outcome.map_err(|error| format!("{method} {}{path}: {error:#}", server.url))?;
+        server.client.replace(Some(client));
+        let parsed = serde_json::from_str::<Value>(&text);
+        Ok(parsed.unwrap_or(Value::String(text)))
+    }
+}
+
+impl Server {
+    async fn connect(&self) -> anyhow::Result<kube::Client> {
+        let mut config = client::kubeconfig::config(client::kubeconfig::read(&self.kubeconfig)?).await?;
+        config.cluster_url = self.url.parse()?;
+        config.default_retry = false;
+        Ok(kube::Client::try_from(config)?)
+    }
+}
+
+/// The items of a list.
+pub fn items(list: &Value) -> &[Value] {
+    list["items"].as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+pub fn name(object: &Value) -> &str {
+    object["metadata"]["name"].as_str().expect("a name")
+}

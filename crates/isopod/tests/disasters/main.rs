@@ -1,0 +1,66 @@
+//! Three servers and a worker, as real processes, go through random disasters and through an upgrade. The tests need what
+//! those of `system` need, and `ISOPOD_SYSTEM_TESTS=off` leaves them out too. docs/development.md lists their variables.
+
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod api;
+mod cluster;
+mod machine;
+mod operator;
+mod sandbox;
+mod sequences;
+mod steps;
+mod upgrade;
+mod waiting;
+mod workloads;
+mod writer;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use sandbox::Sandbox;
+
+const SEQUENCES: &str = "random_disasters_lose_nothing";
+const UPGRADE: &str = "an_upgrade_and_its_rollback_disturb_nothing";
+
+/// The program that a variable names.
+fn program(variable: &str) -> Option<PathBuf> {
+    let path = std::env::var_os(variable).filter(|path| !path.is_empty())?;
+    Some(std::fs::canonicalize(path).unwrap_or_else(|error| panic!("{variable}: {error}")))
+}
+
+fn main() -> ExitCode {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let filters: Vec<&String> = arguments.iter().filter(|a| !a.starts_with('-')).collect();
+    let is_chosen = |name: &&str| filters.is_empty() || filters.iter().any(|f| name.contains(f.as_str()));
+    let chosen: Vec<&str> = [SEQUENCES, UPGRADE].into_iter().filter(is_chosen).collect();
+    if arguments.iter().any(|a| a == "--list") {
+        chosen.iter().for_each(|name| println!("{name}: test"));
+        return ExitCode::SUCCESS;
+    }
+    if chosen.is_empty() || std::env::var("ISOPOD_SYSTEM_TESTS").is_ok_and(|v| v == "off") {
+        println!("test result: ok. 0 passed; 0 failed; {} ignored", chosen.len());
+        return ExitCode::SUCCESS;
+    }
+    let Some(sandbox) = Sandbox::around_this_process() else { return sandbox::run_again_inside() };
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let tested = program("ISOPOD_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_isopod").into());
+    println!("\nrunning {} tests", chosen.len());
+    let (mut passed, mut failed, mut ignored) = (0, 0, 0);
+    for name in chosen {
+        let has_passed = match (name, program("ISOPOD_EARLIER_PROGRAM")) {
+            (SEQUENCES, _) => sequences::run(&sandbox, &tested),
+            (_, Some(earlier)) => upgrade::run(&sandbox, &earlier, &tested),
+            (_, None) => {
+                println!("test {name} ... ignored, scripts/upgrade-check runs it with an earlier program");
+                ignored += 1;
+                continue;
+            }
+        };
+        println!("test {name} ... {}", if has_passed { "ok" } else { "FAILED" });
+        if has_passed { passed += 1 } else { failed += 1 }
+    }
+    let word = if failed == 0 { "ok" } else { "FAILED" };
+    println!("\ntest result: {word}. {passed} passed; {failed} failed; {ignored} ignored");
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}

@@ -1,0 +1,75 @@
+//! Runs commands, and in an interrupted step kills each halfway first.
+
+use std::time::{Duration, Instant};
+
+use rand::Rng;
+
+use super::Operator;
+use crate::cluster::WORKER;
+use crate::waiting::until;
+
+/// Of a command that has not run yet.
+const USUAL_DURATION: Duration = Duration::from_millis(700);
+
+impl Operator<'_> {
+    pub(super) fn run(&mut self, at: usize, line: &str) -> String {
+        let outcome = self.try_run(at, line);
+        outcome.unwrap_or_else(|why| panic!("isopod {line} failed on {}:\n{why}", self.machine(at).name))
+    }
+
+    pub(super) fn try_run(&mut self, at: usize, line: &str) -> Result<String, String> {
+        let kind = line.split(' ').take(2).collect::<Vec<_>>().join(" ");
+        if self.interrupts {
+            let usual = self.known.durations.get(&kind).copied().unwrap_or(USUAL_DURATION);
+            return self.interrupt(at, line, usual);
+        }
+        let began = Instant::now();
+        let outcome = self.cluster.finish(self.cluster.start(at, line));
+        self.known.durations.insert(kind, began.elapsed());
+        outcome
+    }
+
+    /// Kills the command, or its whole machine, after a random part of its `usual` duration, and runs it again.
+    fn interrupt(&mut self, at: usize, line: &str, usual: Duration) -> Result<String, String> {
+        let after = usual.mul_f64(self.random.random::<f64>());
+        let cuts_power = self.random.random_bool(0.6) && at != WORKER;
+        let (mut command, began) = (self.cluster.start(at, line), Instant::now());
+        while began.elapsed() < after && !command.has_ended() {
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        if command.has_ended() {
+            return self.cluster.finish(command);
+        }
+        self.cluster.note(format!("  {} after {after:.0?}", if cuts_power { "power cut" } else { "killed" }));
+        if cuts_power {
+            self.machine(at).crash();
+        }
+        command.kill();
+        let asks_server = ["token", "certificates", "secrets-encrypt", "snapshot save", "server remove"];
+        if cuts_power && asks_server.iter().any(|begin| line.starts_with(begin)) {
+            self.cluster.run(at, "up");
+        }
+        let again = until("a command that is not too early", || {
+            match self.cluster.finish(self.cluster.start(at, line)) {
+                // The server that the first one started had not taken its lock yet.
+                Err(why) if why.contains("another isopod (process") => Err(why),
+                outcome => Ok(outcome),
+            }
+        });
+        again.or_else(|why| self.finish_as_told(at, line, why))
+    }
+
+    /// A command that was killed after it had done its work is refused the second time.
+    fn finish_as_told(&self, at: usize, line: &str, why: String) -> Result<String, String> {
+        let is = |command: &str, refusal: &str| line.starts_with(command) && why.contains(refusal);
+        if is("server remove", "not found") || is("certificates revoke", "no earlier") {
+            Ok(why)
+        } else if is("snapshot restore", "restore with --force") {
+            self.cluster.finish(self.cluster.start(at, &format!("{line} --force")))
+        } else if is("server rejoin", "no quorum") {
+            self.cluster.finish(self.cluster.start(at, "up"))
+        } else {
+            Err(why)
+        }
+    }
+}

@@ -1,0 +1,146 @@
+//! Takes the steps of a sequence. A fault stays until a later step needs it mended, so that steps meet each other's
+//! leftovers. Nothing is mended by other means than those of docs/recovery.md and docs/credentials.md.
+
+mod commands;
+mod faults;
+mod rotations;
+mod runbooks;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+
+use crate::cluster::{Cluster, WORKER};
+use crate::machine::Machine;
+use crate::steps::{Kind, Step};
+use crate::workloads::Workload;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    Stopped,
+    CutOff,
+    FullDisk,
+    /// It is stopped too.
+    LostKey(&'static str),
+}
+
+/// What a snapshot must bring back.
+#[derive(Clone, Default)]
+struct Saved {
+    writes: Vec<String>,
+    claims: Vec<Workload>,
+    ca: u64,
+}
+
+/// What is known about a cluster, from one sequence to the next.
+#[derive(Default)]
+pub struct Situation {
+    /// By machine.
+    faults: BTreeMap<usize, Fault>,
+    /// Servers that may ask for a rejoin: their stores were damaged, which they notice only when they read that part.
+    damaged: BTreeSet<usize>,
+    /// Tells the cluster's CAs apart.
+    ca: u64,
+    snapshot: Saved,
+    /// All whose files must be there, and those whose claims must be, too.
+    workloads: Vec<Workload>,
+    claims: Vec<Workload>,
+    /// How long each kind of command took last.
+    durations: BTreeMap<String, Duration>,
+}
+
+pub struct Operator<'a> {
+    cluster: &'a mut Cluster,
+    known: &'a mut Situation,
+    random: StdRng,
+    interrupts: bool,
+}
+
+impl<'a> Operator<'a> {
+    pub fn new(cluster: &'a mut Cluster, known: &'a mut Situation) -> Operator<'a> {
+        Operator { cluster, known, random: StdRng::seed_from_u64(0), interrupts: false }
+    }
+
+    /// Starts the cluster, with a pod and a snapshot.
+    pub fn install(&mut self) {
+        self.cluster.install();
+        self.conclude();
+        self.save_snapshot();
+    }
+
+    pub fn take(&mut self, step: Step) {
+        self.cluster.note(format!("{step:?}"));
+        (self.random, self.interrupts) = (StdRng::seed_from_u64(step.seed), step.is_interrupted);
+        match step.kind {
+            Kind::Join => self.join(),
+            Kind::Remove => self.remove(),
+            Kind::Replace => self.replace(),
+            Kind::Rejoin => self.rejoin(),
+            Kind::Snapshot => self.save_snapshot(),
+            Kind::Restore => self.restore(),
+            Kind::RestoreAnew => self.restore_anew(),
+            Kind::Reset => self.reset(),
+            Kind::RotateToken => self.rotate("token rotate"),
+            Kind::RotateServiceAccountKey => self.rotate_service_account_key(),
+            Kind::RotateAdmin => self.rotate("certificates revoke --admin"),
+            Kind::RotateCa => self.rotate_ca(),
+            Kind::RotateOtherCas => self.rotate_with_all("certificates revoke --store-ca --front-proxy-ca"),
+            Kind::RotateSecretsKey => self.rotate_with_all("secrets-encrypt rotate-keys"),
+            Kind::Down => self.down(),
+            Kind::DownAndUp => self.down_and_up(),
+            Kind::Kill => self.kill(),
+            Kind::Partition => self.partition(),
+            Kind::FillDisk => self.fill_disk(),
+            Kind::DamageStore => self.damage_store(),
+            Kind::DamageKey => self.damage_key(),
+        }
+        if self.has_quorum() {
+            self.cluster.writer.await_write();
+        }
+    }
+
+    /// Mends what is left, and asserts what must hold after every sequence.
+    pub fn conclude(&mut self) {
+        self.cluster.note("the rest is mended");
+        self.mend_to_three();
+        self.mend_worker();
+        self.cluster.assert_whole();
+        let name = format!("pod-{}", self.known.workloads.len());
+        let workload = Workload::start(self.cluster, WORKER, &name);
+        workload.delete_others(self.cluster);
+        self.known.workloads.push(workload.clone());
+        self.known.claims.push(workload);
+        self.known.workloads.iter().for_each(Workload::assert_files);
+        self.known.claims.iter().for_each(|workload| workload.assert_claim(self.cluster));
+        self.cluster.machines.iter().for_each(Machine::assert_volume);
+    }
+
+    fn machine(&self, at: usize) -> &Machine {
+        &self.cluster.machines[at]
+    }
+
+    fn any(&mut self, among: &[usize]) -> usize {
+        among[self.random.random_range(0..among.len())]
+    }
+
+    /// The members with a fault.
+    fn ailing(&self) -> Vec<usize> {
+        self.cluster.members.iter().copied().filter(|at| self.known.faults.contains_key(at)).collect()
+    }
+
+    /// The members without one.
+    fn sound(&self) -> Vec<usize> {
+        self.cluster.members.iter().copied().filter(|at| !self.known.faults.contains_key(at)).collect()
+    }
+
+    fn any_sound(&mut self) -> usize {
+        let sound = self.sound();
+        self.any(&sound)
+    }
+
+    fn has_quorum(&self) -> bool {
+        2 * self.sound().len() > self.cluster.members.len()
+    }
+}

@@ -1,0 +1,23 @@
+//! Waits on conditions.
+
+use std::time::{Duration, Instant};
+
+/// Generous, because test machines are busy, and longer than `isopod up` waits.
+const TIMEOUT: Duration = Duration::from_secs(150);
+const PAUSE_MAX: Duration = Duration::from_millis(400);
+
+/// Polls until there is a value. Panics with the last reason why there was none.
+pub fn until<T>(what: &str, mut poll: impl FnMut() -> Result<T, String>) -> T {
+    let began = Instant::now();
+    loop {
+        match poll() {
+            Ok(seen) => return seen,
+            Err(why) => assert!(began.elapsed() < TIMEOUT, "gave up waiting for {what}: {why}"),
+        }
+        std::thread::sleep((began.elapsed() / 8).clamp(Duration::from_millis(10), PAUSE_MAX));
+    }
+}
+
+pub fn until_true(what: &str, mut poll: impl FnMut() -> bool) {
+    until(what, || if poll() { Ok(()) } else { Err("it did not happen".into()) });
+}
