@@ -17,3 +17,5 @@ pub mod packages;
 pub mod pods;
 #[cfg(feature = "load")]
 pub mod schedule;
+#[cfg(feature = "load")]
+pub mod workload;

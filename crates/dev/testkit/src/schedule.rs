@@ -11,7 +11,7 @@ use kube::api::ListParams;
 use serde_json::json;
 
 use crate::load::connection::Connection;
-use crate::load::process::{Usage, resident};
+use crate::load::process::{Usage, anonymous_memory};
 use crate::load::{Request, Target};
 
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -126,12 +126,12 @@ pub async fn run(flags: Flags) -> Result<()> {
 /// CPU time and memory of the server up to now.
 struct Used {
     cpu: Usage,
-    resident: u64,
+    memory: u64,
 }
 
 impl Used {
     fn now(flags: &Flags) -> Result<Used> {
-        Ok(Used { cpu: Usage::of(&flags.server_pid)?, resident: resident(&flags.server_pid)?.0 })
+        Ok(Used { cpu: Usage::of(&flags.server_pid)?, memory: anonymous_memory(&flags.server_pid)? })
     }
 }
 
@@ -141,10 +141,10 @@ fn report(flags: &Flags, before: &Used, what: &str, count: usize) -> Result<()> 
     }
     let now = Used::now(flags)?;
     let cpu = (now.cpu.since(&before.cpu).cpu / count as u32).as_micros();
-    let memory = now.resident.saturating_sub(before.resident) / count as u64;
+    let memory = now.memory.saturating_sub(before.memory) / count as u64;
     println!(
-        "the server for each {what}: {cpu}µs of CPU, {memory} B more memory; {} MB resident",
-        now.resident / 1_000_000
+        "the server for each {what}: {cpu}µs of CPU, {memory} B more memory; {} MB in all",
+        now.memory / 1_000_000
     );
     Ok(())
 }
@@ -177,7 +177,7 @@ async fn create(connections: &[Connection], path: &str, objects: impl Iterator<I
     stream::iter(requests).buffer_unordered(IN_FLIGHT).try_collect().await
 }
 
-fn node(i: usize) -> String {
+pub(crate) fn node(i: usize) -> String {
     let now = k8s_openapi::jiff::Timestamp::now();
     let resources = json!({"cpu": "32", "memory": "256Gi", "pods": "110"});
     json!({
@@ -189,7 +189,7 @@ fn node(i: usize) -> String {
     }).to_string()
 }
 
-fn lease(i: usize) -> String {
+pub(crate) fn lease(i: usize) -> String {
     let name = format!("node-{i}");
     let now = format!("{:.6}", k8s_openapi::jiff::Timestamp::now());
     json!({

@@ -142,8 +142,8 @@ impl Server {
         Ok(server)
     }
 
-    fn resident_mb(&self) -> f64 {
-        self.pids.iter().map(|pid| process::memory_mb(&pid.to_string(), "VmRSS")).sum()
+    fn anonymous_mb(&self) -> f64 {
+        self.pids.iter().map(|pid| process::memory_mb(&pid.to_string(), "RssAnon")).sum()
     }
 
     fn cpu_seconds(&self) -> f64 {
@@ -401,10 +401,10 @@ async fn fill(server: &Server, keys: usize) -> Result<()> {
         ended??;
     }
     println!(
-        "{:<7} {keys} keys of 256 B put in {:.1} s; resident {:.0} MB",
+        "{:<7} {keys} keys of 256 B put in {:.1} s; anonymous memory {:.0} MB",
         server.name,
         begun.elapsed().as_secs_f64(),
-        server.resident_mb()
+        server.anonymous_mb()
     );
     Ok(())
 }
@@ -430,7 +430,7 @@ async fn measure(server: &Server, options: &Options) -> Result<()> {
     if wanted("watch") {
         watches(server, options).await?;
     }
-    println!("{:<7} resident after that: {:.0} MB", server.name, server.resident_mb());
+    println!("{:<7} anonymous memory after that: {:.0} MB", server.name, server.anonymous_mb());
     Ok(())
 }
 

@@ -114,14 +114,14 @@ fn report(engine: &Engine, counters: &Counters, seconds: f64, cpu: f64) {
     let (writes, size, (keys, events)) =
         (counters.writes.swap(0, Ordering::Relaxed), engine.size(), engine.statistics());
     println!(
-        "{:.0} writes/s ({:.1} µs CPU each in all), p50 {:.1} ms, p99 {:.1} ms, longest {:.1} ms; resident {:.0} MB; disk \
+        "{:.0} writes/s ({:.1} µs CPU each in all), p50 {:.1} ms, p99 {:.1} ms, longest {:.1} ms; anonymous memory {:.0} MB; disk \
          {:.0} MB, in use {:.0} MB; {keys} keys, {events} events kept, {} leases granted, {} watches begun, {:.0} events/s seen",
         writes as f64 / seconds,
         cpu / writes.max(1) as f64 * 1e6,
         at(0.5),
         at(0.99),
         at(1.0 - 1e-9),
-        process::memory_mb("self", "VmRSS"),
+        process::memory_mb("self", "RssAnon"),
         size.bytes as f64 / 1e6,
         size.bytes_in_use as f64 / 1e6,
         counters.leases.swap(0, Ordering::Relaxed),

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Parser;
-use testkit::{custom, example_images, load, pods, schedule};
+use testkit::{custom, example_images, load, pods, schedule, workload};
 
 #[derive(Parser)]
 enum Cli {
@@ -11,6 +11,8 @@ enum Cli {
     ExampleImages { directory: PathBuf },
     /// Print a manifest with the public images' names replaced by the stand-ins'
     Substitute { manifests: Vec<PathBuf> },
+    /// Deploy, roll and delete applications on simulated nodes, and print what that costs the control plane
+    Workload(Box<workload::Flags>),
     /// Print how long pods of a cluster take to become Ready
     Pods(Box<pods::Flags>),
     /// Print how soon pods are bound, on a control plane without nodes of its own
@@ -25,6 +27,10 @@ fn main() -> anyhow::Result<()> {
     match Cli::parse() {
         Cli::ExampleImages { directory } => example_images::build(&directory),
         Cli::Substitute { manifests } => example_images::print_substituted(&manifests),
+        Cli::Workload(flags) => {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(workload::run(*flags))
+        }
         Cli::Pods(flags) => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(pods::run(*flags))

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use connection::{Connection, JSON, MERGE_PATCH, PROTOBUF};
 use process::Usage;
 use report::Row;
-pub use target::Target;
+pub use target::{Flags as TargetFlags, Target};
 
 /// What to do, how often, and how much of it at a time.
 #[derive(Clone, Debug, clap::Args)]
@@ -93,17 +93,17 @@ struct Load<'a> {
 
 /// One request of a phase.
 pub(crate) struct Request {
-    method: Method,
-    path: String,
-    content_type: &'static str,
-    accept: &'static str,
+    pub method: Method,
+    pub path: String,
+    pub content_type: &'static str,
+    pub accept: &'static str,
     /// Requests gzip, as client-go does.
-    gzip: bool,
-    body: Bytes,
+    pub gzip: bool,
+    pub body: Bytes,
 }
 
 impl Request {
-    fn get(path: String, accept: &'static str) -> Request {
+    pub(crate) fn get(path: String, accept: &'static str) -> Request {
         Request { method: Method::GET, path, content_type: JSON, accept, gzip: false, body: Bytes::new() }
     }
 
@@ -310,8 +310,8 @@ impl Narrow<'_> {
         }
         let elapsed = started.elapsed();
         let used = Usage::of(&self.load.flags.server_pid)?.since(&before);
-        let (resident, _) = process::resident(&self.load.flags.server_pid)?;
-        Row { what, count, elapsed, used, took, bytes, resident }.print();
+        let memory = process::anonymous_memory(&self.load.flags.server_pid)?;
+        Row { what, count, elapsed, used, took, bytes, memory }.print();
         Ok(())
     }
 }

@@ -42,21 +42,18 @@ fn parse_ticks(stat: &str) -> Option<u64> {
     Some(user + system)
 }
 
-/// The current and peak resident memory of some processes, in bytes.
-pub fn resident(pids: &[u32]) -> Result<(u64, u64)> {
-    let (mut now, mut peak) = (0, 0);
+/// The memory of some processes that is not backed by files, in bytes.
+pub fn anonymous_memory(pids: &[u32]) -> Result<u64> {
+    let mut bytes = 0;
     for pid in pids {
         let path = format!("/proc/{pid}/status");
         let text = std::fs::read_to_string(&path).with_context(|| path.clone())?;
-        let kilobytes = |name: &str| {
-            text.lines()
-                .find_map(|l| l.strip_prefix(name)?.split_ascii_whitespace().next()?.parse::<u64>().ok())
-                .unwrap_or_default()
-        };
-        now += kilobytes("VmRSS:") * 1024;
-        peak += kilobytes("VmHWM:") * 1024;
+        let kilobytes = text
+            .lines()
+            .find_map(|l| l.strip_prefix("RssAnon:")?.split_ascii_whitespace().next()?.parse::<u64>().ok());
+        bytes += kilobytes.with_context(|| format!("{path} has no RssAnon"))? * 1024;
     }
-    Ok((now, peak))
+    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ pub struct Row<'a> {
     /// The total size of the responses.
     pub bytes: usize,
     /// Memory of the server afterwards, in bytes.
-    pub resident: u64,
+    pub memory: u64,
 }
 
 pub fn heading(flags: &Flags) {
@@ -42,7 +42,7 @@ impl Row<'_> {
             quantile(&self.took, 0.5).as_secs_f64() * 1e3,
             quantile(&self.took, 0.99).as_secs_f64() * 1e3,
             self.bytes as f64 / 1e6 / seconds,
-            self.resident as f64 / 1e6,
+            self.memory as f64 / 1e6,
         );
     }
 }
@@ -57,8 +57,7 @@ pub fn memory(pids: &[u32]) -> Result<()> {
     if pids.is_empty() {
         return Ok(());
     }
-    let (now, peak) = process::resident(pids)?;
-    println!("resident memory: {:.1} MB, at most {:.1} MB", now as f64 / 1e6, peak as f64 / 1e6);
+    println!("anonymous memory: {:.1} MB", process::anonymous_memory(pids)? as f64 / 1e6);
     Ok(())
 }
 

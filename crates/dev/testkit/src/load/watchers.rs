@@ -77,8 +77,8 @@ pub async fn phase(load: &Load<'_>, target: &Target) -> Result<()> {
         .collect();
     let what = format!("watch event ({} watchers)", flags.watchers);
     let bytes = deliveries.bytes.load(Ordering::Relaxed);
-    let (resident, _) = process::resident(&flags.server_pid)?;
-    Row { what: &what, count: total, elapsed, used, took, bytes, resident }.print();
+    let memory = process::anonymous_memory(&flags.server_pid)?;
+    Row { what: &what, count: total, elapsed, used, took, bytes, memory }.print();
     Ok(())
 }
 
