@@ -1,9 +1,11 @@
-# make up     install what is missing, build, start a cluster on this machine, run examples/two-services
-# make test   install what is missing, run the whole test suite
-# make package   build a Debian package and a tarball
-# make demo   reach the example every way a user would
-# make bench  print the figures of docs/performance.md
-# make down   stop the cluster and leave nothing behind (make purge also deletes its state)
+# make up       install what is missing, build, start a cluster on this machine, run examples/two-services
+# make test     install what is missing, run the whole test suite
+# make check    formatting, lints and the tests without containers
+# make deny     check the licences and sources of the dependencies
+# make package  build Debian packages and tarballs for amd64 and arm64 (ARCH=amd64: only that)
+# make demo     reach the example every way a user would
+# make bench    print the figures of docs/performance.md
+# make down     stop the cluster and leave nothing behind (make purge also deletes its state)
 
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
@@ -12,7 +14,7 @@ ISOPOD := target/release/isopod
 KUBECONFIG ?= /etc/isopod/kubeconfig.yaml
 export KUBECONFIG
 
-.PHONY: up test demo bench down purge deps build quick example lint package
+.PHONY: up test check deny demo bench down purge deps build quick example lint package
 
 # Updates the release build if one exists; otherwise uses the quick profile, to avoid waiting for the optimizer.
 up: deps $(if $(wildcard target/release/deps),build,quick)
@@ -40,12 +42,17 @@ demo:
 test: deps
 	scripts/test
 
+check:
+	scripts/check
+
+deny:
+	scripts/deny
+
 package:
 	scripts/package
 
 lint:
-	cargo fmt --all --check
-	cargo clippy --workspace --all-targets --locked -- -D warnings
+	scripts/lint
 
 bench: deps
 	scripts/bench
