@@ -74,11 +74,11 @@ impl Plugin {
             let path = http::uri::PathAndQuery::from_static(path);
             Ok(grpc.unary(tonic::Request::new(request), path, codec).await?.into_inner())
         };
-        let begun = std::time::Instant::now();
+        let started_at = std::time::Instant::now();
         let outcome = tokio::time::timeout(CALL_TIMEOUT, work).await;
         let outcome = outcome.unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")));
         if let Some(metrics) = &self.metrics {
-            metrics.record(path, outcome.as_ref().err().map(Status::code), begun.elapsed());
+            metrics.record(path, outcome.as_ref().err().map(Status::code), started_at.elapsed());
         }
         outcome
     }

@@ -109,11 +109,11 @@ impl Images {
         let requested = Instant::now();
         let (pull, result) = {
             let _guard = self.serial.acquire().await;
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let pull = Pull::begin(&self.access, &name);
             let attempt = |login| self.cri.pull_image(&name, login, Some(sandbox.clone()));
             let result = first_accepted(&credentials, attempt).await;
-            (pull, result.map(|(pulled, credential)| (pulled, credential, begun.elapsed())))
+            (pull, result.map(|(pulled, credential)| (pulled, credential, started_at.elapsed())))
         };
         // Recorded even if its status cannot be read: an image without a record is open to all pods.
         let image = match &result {

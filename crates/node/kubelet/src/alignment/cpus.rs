@@ -8,7 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::distribution;
-use super::hints::{Hint, Mask, mask, of_things};
+use super::hints::{Hint, Mask, mask, of_units};
 use super::machine::{CpuSet, Machine, Place, format, parse};
 
 const FILE: &str = "cpu_manager_state";
@@ -167,8 +167,8 @@ impl Cpus {
         let nodes: Vec<usize> = nodes.into_iter().collect();
         match self.of(pod, container) {
             Some(own) if own.len() != wanted => Vec::new(),
-            Some(own) => of_things(&nodes, &all, &places(own), &[], wanted),
-            None => of_things(&nodes, &all, &places(&self.free()), &places(reusable), wanted),
+            Some(own) => of_units(&nodes, &all, &places(own), &[], wanted),
+            None => of_units(&nodes, &all, &places(&self.free()), &places(reusable), wanted),
         }
     }
 

@@ -34,14 +34,8 @@ pub fn choices(nodes: &[usize]) -> Vec<Mask> {
 
 /// Topology hints for `wanted` units of a resource. Each unit is given as the mask of its NUMA nodes. `reusable` units
 /// are left by the pod's init containers and must be used first.
-pub fn of_things(
-    nodes: &[usize],
-    all: &[Mask],
-    free: &[Mask],
-    reusable: &[Mask],
-    wanted: usize,
-) -> Vec<Hint> {
-    let count = |things: &[Mask], mask: Mask| things.iter().filter(|at| **at & mask != 0).count();
+pub fn of_units(nodes: &[usize], all: &[Mask], free: &[Mask], reusable: &[Mask], wanted: usize) -> Vec<Hint> {
+    let count = |units: &[Mask], mask: Mask| units.iter().filter(|at| **at & mask != 0).count();
     let mut least = nodes.len() as u32;
     let mut hints = Vec::new();
     for mask in choices(nodes) {
@@ -154,7 +148,7 @@ mod tests {
             (&all[1..], &[1], 1, vec![hint(1, true), hint(3, false)]),
             (&[], &[], 1, vec![]),
         ] {
-            assert_eq!(of_things(&[0, 1], &all, free, reusable, wanted), want, "{free:?} {wanted}");
+            assert_eq!(of_units(&[0, 1], &all, free, reusable, wanted), want, "{free:?} {wanted}");
         }
     }
 

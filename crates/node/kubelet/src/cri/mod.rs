@@ -131,7 +131,7 @@ impl Cri {
             }
             Ok(grpc.unary(request, path, codec).await?.into_inner())
         };
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let answer = match timeout {
             None => work.await,
             Some(limit) => tokio::time::timeout(limit, work)
@@ -139,7 +139,7 @@ impl Cri {
                 .unwrap_or_else(|_| Err(CriError::Timeout(format!("{method} took longer than {limit:?}")))),
         };
         if let Some(calls) = self.calls.as_ref().filter(|_| service.starts_with("runtime.")) {
-            calls.ended(method, begun.elapsed(), answer.is_err());
+            calls.ended(method, started_at.elapsed(), answer.is_err());
         }
         answer
     }

@@ -20,7 +20,7 @@ use self::api::{
     PreferredAllocationRequest, PreferredAllocationResponse,
 };
 use self::state::{Allocation, Allocations, Choice, NumaMask};
-use crate::alignment::hints::{Hints, of_things};
+use crate::alignment::hints::{Hints, of_units};
 use crate::grpc::Plugin;
 use crate::pod::spec;
 use crate::{alignment, quantity};
@@ -229,11 +229,11 @@ impl Devices {
         let nodes: Vec<usize> = nodes.iter().copied().filter(|node| anywhere >> node & 1 == 1).collect();
         Some(match held {
             Some(held) if held.len() != wanted => Vec::new(),
-            Some(held) => of_things(&nodes, &all, &masks(&held), &[], wanted),
+            Some(held) => of_units(&nodes, &all, &masks(&held), &[], wanted),
             None => {
                 let used = state.in_use(resource);
                 let free: BTreeSet<String> = known.healthy().difference(&used).cloned().collect();
-                of_things(&nodes, &all, &masks(&free), &masks(reusable), wanted)
+                of_units(&nodes, &all, &masks(&free), &masks(reusable), wanted)
             }
         })
     }

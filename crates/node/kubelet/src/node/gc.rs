@@ -13,11 +13,11 @@ use crate::kubelet::Kubelet;
 const IMAGE_PERIOD: Duration = Duration::from_secs(300);
 
 pub async fn run(kubelet: Arc<Kubelet>) {
-    let mut looked = Instant::now();
+    let mut last_image_gc = Instant::now();
     while kubelet.pause(kubelet.config.container_log_monitor_interval).await {
         rotate_logs(&kubelet).await;
-        if looked.elapsed() >= IMAGE_PERIOD {
-            looked = Instant::now();
+        if last_image_gc.elapsed() >= IMAGE_PERIOD {
+            last_image_gc = Instant::now();
             crate::pod::log_links::sweep(&kubelet.config.pod_logs_dir);
             let used =
                 free_disk(&kubelet.image_dir).map_or(0, |(free, total, ..)| 100 - free * 100 / total.max(1));

@@ -588,13 +588,13 @@ impl PodContext {
     pub async fn clean(&self) -> Result<(), String> {
         crate::allocation::release(&self.kubelet, &self.handle.uid);
         let _volumes = self.volumes.lock().await;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let result = volumes::teardown::pod(&self.kubelet, &self.handle.uid).await;
         for volume in self.handle.volumes().values() {
             self.kubelet.metrics.volume_operation(
                 &volume.plugin,
                 "volume_unmount",
-                begun.elapsed(),
+                started_at.elapsed(),
                 result.is_ok(),
             );
         }

@@ -35,17 +35,17 @@ mod tests {
     #[tokio::test]
     async fn a_cancelled_start_runs_to_completion() {
         let starts = Starts::default();
-        let (begun, has_begun) = oneshot::channel();
+        let (started, has_started) = oneshot::channel();
         let (answer, answered) = oneshot::channel::<()>();
         let own = starts.clone();
         let step = tokio::spawn(async move {
             own.run(async move {
-                let _ = begun.send(());
+                let _ = started.send(());
                 let _ = answered.await;
             })
             .await
         });
-        has_begun.await.unwrap();
+        has_started.await.unwrap();
         step.abort();
         assert!(step.await.unwrap_err().is_cancelled());
         assert!(starts.ended().now_or_never().is_none(), "the call is under way");

@@ -237,11 +237,11 @@ fn initialized(
     if phase == "Succeeded" {
         return (true, "PodCompleted", String::new());
     }
-    let begun = main.iter().any(|s| {
+    let main_started = main.iter().any(|s| {
         s.started == Some(true)
             || s.state.as_ref().is_some_and(|s| s.running.is_some() || s.terminated.is_some())
     });
-    if begun {
+    if main_started {
         return (true, "", String::new());
     }
     let incomplete: Vec<&str> = spec::init_containers(pod)
@@ -287,18 +287,19 @@ fn containers_ready(
 }
 
 fn readiness_gates(pod: &Pod, old: &PodStatus) -> Vec<String> {
-    let mut complaints = Vec::new();
+    let mut unmet = Vec::new();
     for gate in spec::spec(pod).readiness_gates.as_deref().unwrap_or_default() {
         let kind = &gate.condition_type;
         match old.conditions.iter().flatten().find(|c| c.type_ == *kind) {
-            None => complaints
-                .push(format!("corresponding condition of pod readiness gate {kind:?} does not exist.")),
-            Some(c) if c.status != "True" => complaints
+            None => {
+                unmet.push(format!("corresponding condition of pod readiness gate {kind:?} does not exist."))
+            }
+            Some(c) if c.status != "True" => unmet
                 .push(format!("the status of pod readiness gate {kind:?} is not \"True\", but {}", c.status)),
             _ => {}
         }
     }
-    complaints
+    unmet
 }
 
 /// The last exit code of a container that is not running.
@@ -313,7 +314,7 @@ fn ended(status: &ContainerStatus) -> Option<i32> {
 
 fn phase(pod: &Pod, init: &[ContainerStatus], main: &[ContainerStatus], terminating: bool) -> &'static str {
     let running = |s: &ContainerStatus| s.state.as_ref().is_some_and(|s| s.running.is_some());
-    let begun = main.iter().any(|s| running(s) || ended(s).is_some());
+    let main_started = main.iter().any(|s| running(s) || ended(s).is_some());
     let mut initializing = false;
     for container in spec::init_containers(pod) {
         let Some(status) = status_of(init, &container.name) else { continue };
@@ -328,7 +329,7 @@ fn phase(pod: &Pod, init: &[ContainerStatus], main: &[ContainerStatus], terminat
             }
         }
     }
-    if initializing && !begun {
+    if initializing && !main_started {
         return if terminating { terminal_before_start(pod) } else { "Pending" };
     }
     let (mut up, mut waiting, mut stopped, mut succeeded, mut again) = (0, 0, 0, 0, 0);
@@ -377,13 +378,13 @@ fn container_statuses(
         Kind::Ephemeral => &i.old.ephemeral_container_statuses,
     };
     let old = old.as_deref().unwrap_or_default();
-    let mains_begun = spec::spec(i.pod).containers.iter().any(|c| i.observed.newest(&c.name).is_some());
+    let mains_started = spec::spec(i.pod).containers.iter().any(|c| i.observed.newest(&c.name).is_some());
     let mut out: Vec<ContainerStatus> = containers
         .iter()
         .map(|c| {
             let mut status = match i.observed.newest(&c.name) {
                 Some(instance) => of_instance(i, kind, c, instance, status_of(old, &c.name)),
-                None => of_absent(i, kind, c, status_of(old, &c.name), has_init, mains_begun),
+                None => of_absent(i, kind, c, status_of(old, &c.name), has_init, mains_started),
             };
             status.volume_mounts = volume_mounts(c);
             if kind == Kind::Main {
@@ -429,7 +430,7 @@ fn of_absent(
     container: &Container,
     old: Option<&ContainerStatus>,
     has_init: bool,
-    mains_begun: bool,
+    mains_started: bool,
 ) -> ContainerStatus {
     let mut status = ContainerStatus {
         name: container.name.clone(),
@@ -452,7 +453,7 @@ fn of_absent(
         status.restart_count = old.restart_count;
         status.last_state = old.last_state.clone();
     }
-    if kind == Kind::Init && !spec::is_sidecar(container) && mains_begun {
+    if kind == Kind::Init && !spec::is_sidecar(container) && mains_started {
         status.state = Some(terminated_state(ContainerStateTerminated {
             exit_code: 0,
             reason: Some("Completed".into()),

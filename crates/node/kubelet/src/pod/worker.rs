@@ -39,7 +39,7 @@ struct Worker {
     operations: HashMap<Id, Operation>,
     /// Containers and sandboxes whose exit event has arrived but is not yet in the runtime's status, and the number of reads so far.
     expected: Vec<String>,
-    looks: u32,
+    reads: u32,
 }
 
 /// Runs until the pod is fully removed, or the kubelet stops.
@@ -65,13 +65,13 @@ pub async fn run(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, stop: Cancellati
         tasks: JoinSet::new(),
         operations: HashMap::new(),
         expected: vec![],
-        looks: 0,
+        reads: 0,
     };
     let mut pace = Pace::new();
     loop {
-        let (begun, is_first) = (Instant::now(), worker.state.is_none());
+        let (started_at, is_first) = (Instant::now(), worker.state.is_none());
         let wake_at = Box::pin(worker.sync()).await;
-        worker.context.kubelet.metrics.worked(is_first, begun.elapsed());
+        worker.context.kubelet.metrics.worked(is_first, started_at.elapsed());
         // Rate-limited, so that a bug here cannot starve other tasks of CPU.
         pace.keep().await;
         let now = Timestamp::now();
@@ -96,22 +96,22 @@ pub async fn run(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, stop: Cancellati
 /// Rate-limits a worker's syncs.
 struct Pace {
     since: tokio::time::Instant,
-    looks: u32,
+    syncs: u32,
 }
 
 const SYNCS_PER_SECOND_MAX: u32 = 100;
 
 impl Pace {
     fn new() -> Pace {
-        Pace { since: tokio::time::Instant::now(), looks: 0 }
+        Pace { since: tokio::time::Instant::now(), syncs: 0 }
     }
 
     async fn keep(&mut self) {
         if self.since.elapsed() > Duration::from_secs(1) {
             *self = Pace::new();
         }
-        self.looks += 1;
-        if self.looks > SYNCS_PER_SECOND_MAX {
+        self.syncs += 1;
+        if self.syncs > SYNCS_PER_SECOND_MAX {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -210,11 +210,11 @@ impl Worker {
         });
         self.observed = Some(observed);
         if self.expected.is_empty() {
-            self.looks = 0;
+            self.reads = 0;
             return None;
         }
-        let pause = (4i64 << self.looks.min(9)).min(1000);
-        self.looks += 1;
+        let pause = (4i64 << self.reads.min(9)).min(1000);
+        self.reads += 1;
         self.handle().runtime_changed.store(true, Ordering::Release);
         Some(Timestamp::now() + SignedDuration::from_millis(pause))
     }

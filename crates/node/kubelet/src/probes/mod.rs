@@ -212,9 +212,9 @@ impl Task {
         // The first tick is immediate; later probes follow at the configured period.
         loop {
             timer.tick().await;
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let outcome = self.probe().await;
-            self.count(&outcome, begun.elapsed());
+            self.count(&outcome, started_at.elapsed());
             let (ok, message) = match outcome {
                 Outcome::Success => (true, String::new()),
                 Outcome::Warning(text) => {

@@ -145,7 +145,8 @@ async fn serve_http(
 }
 
 async fn answer(kubelet: Arc<Kubelet>, request: Request<Incoming>, guard: Guard) -> Response<Body> {
-    let (begun, method, path) = (Instant::now(), request.method().clone(), request.uri().path().to_owned());
+    let (started_at, method, path) =
+        (Instant::now(), request.method().clone(), request.uri().path().to_owned());
     let call = Call::read(&method, &path);
     let (server, route) = match guard {
         Some((auth, chain)) => ("readwrite", auth.check(&request, &call, chain).await.map(|()| call.route)),
@@ -155,7 +156,7 @@ async fn answer(kubelet: Arc<Kubelet>, request: Request<Incoming>, guard: Guard)
         Ok(route) => handle(&kubelet, route, request).await.unwrap_or_else(|refusal| *refusal),
         Err(refusal) => refusal,
     };
-    kubelet.metrics.requested(&method, &path, server, begun.elapsed());
+    kubelet.metrics.requested(&method, &path, server, started_at.elapsed());
     response
 }
 

@@ -51,16 +51,16 @@ pub async fn run(kubelet: Arc<Kubelet>, pods: Informer<Pod>, all_read: Cancellat
     loop {
         let node = &kubelet.config.node_name;
         let texts = path.as_deref().map(read_all).unwrap_or_default();
-        let (mut found, mut complaints, _) = collect(node, texts);
+        let (mut found, mut errors, _) = collect(node, texts);
         if let Some(url) = &url {
             let answer = fetch(url, &kubelet.config.manifest_url_header).await;
-            complaints.extend(remote.update(node, url, answer));
+            errors.extend(remote.update(node, url, answer));
             found.extend(remote.pods.clone());
         }
-        for complaint in complaints.difference(&reported) {
-            tracing::warn!("{complaint}");
+        for error in errors.difference(&reported) {
+            tracing::warn!("{error}");
         }
-        reported = complaints;
+        reported = errors;
         known.retain(|uid, handle| {
             let keep = found.contains_key(uid);
             if !keep {
@@ -169,29 +169,29 @@ struct Remote {
 impl Remote {
     /// Returns the answer's errors. Only a valid answer removes pods, because their volumes are deleted with them.
     fn update(&mut self, node: &str, url: &str, answer: Result<Vec<u8>, String>) -> BTreeSet<String> {
-        let (pods, complaints, is_complete) = collect(node, vec![("http", url.to_owned(), answer)]);
+        let (pods, errors, is_complete) = collect(node, vec![("http", url.to_owned(), answer)]);
         self.is_read |= is_complete;
         if is_complete || self.pods.is_empty() {
             self.pods = pods;
         }
-        complaints
+        errors
     }
 }
 
 /// The pods of all manifests by their identity, the manifests' errors, and whether every pod could be read.
 fn collect(node: &str, texts: Vec<Text>) -> (BTreeMap<String, Pod>, BTreeSet<String>, bool) {
     let mut is_complete = true;
-    let (mut found, mut complaints) = (BTreeMap::new(), BTreeSet::new());
+    let (mut found, mut errors) = (BTreeMap::new(), BTreeSet::new());
     for (source, name, text) in texts {
         let manifest = match text {
             Ok(text) => static_pod::read(&text, Origin { node, source, name: &name }),
-            Err(why) => Manifest { complaints: vec![why], is_incomplete: true, ..Manifest::default() },
+            Err(why) => Manifest { errors: vec![why], is_incomplete: true, ..Manifest::default() },
         };
         is_complete &= !manifest.is_incomplete;
-        complaints.extend(manifest.complaints.iter().map(|why| format!("static pods of {name}: {why}")));
+        errors.extend(manifest.errors.iter().map(|why| format!("static pods of {name}: {why}")));
         found.extend(manifest.pods.into_iter().map(|pod| (spec::uid(&pod).to_owned(), pod)));
     }
-    (found, complaints, is_complete)
+    (found, errors, is_complete)
 }
 
 /// Over HTTPS the server's certificate must be trusted by the host, because its manifests run here as root.
@@ -319,8 +319,8 @@ mod tests {
             (Ok(list(&["a"])), 1),
             (Ok(list(&[])), 0),
         ] {
-            let complaints = remote.update("n", URL, answer);
-            assert_eq!(remote.pods.len(), pods, "{complaints:?}");
+            let errors = remote.update("n", URL, answer);
+            assert_eq!(remote.pods.len(), pods, "{errors:?}");
         }
     }
 
@@ -331,8 +331,8 @@ mod tests {
         for (answer, is_read) in
             [(down(), false), (Ok(list(&[""])), false), (Ok(list(&[])), true), (down(), true)]
         {
-            let complaints = remote.update("n", URL, answer);
-            assert_eq!(remote.is_read, is_read, "{complaints:?}");
+            let errors = remote.update("n", URL, answer);
+            assert_eq!(remote.is_read, is_read, "{errors:?}");
         }
     }
 

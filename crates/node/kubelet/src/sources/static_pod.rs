@@ -23,7 +23,7 @@ pub struct Origin<'a> {
 #[derive(Debug, Default)]
 pub struct Manifest {
     pub pods: Vec<Pod>,
-    pub complaints: Vec<String>,
+    pub errors: Vec<String>,
     /// Whether an error kept some pods from being read.
     pub is_incomplete: bool,
 }
@@ -34,19 +34,19 @@ pub fn read(bytes: &[u8], origin: Origin<'_>) -> Manifest {
     let file = match config_file::read(bytes) {
         Ok(file) => file,
         Err(problem) => {
-            manifest.complaints.push(problem.to_string());
+            manifest.errors.push(problem.to_string());
             manifest.is_incomplete = true;
             return manifest;
         }
     };
-    manifest.complaints.extend(file.repeated.iter().map(ToString::to_string));
+    manifest.errors.extend(file.repeated.iter().map(ToString::to_string));
     if let Some(line) = file.next_document {
-        manifest.complaints.push(format!("line {line}: only the first document is read"));
+        manifest.errors.push(format!("line {line}: only the first document is read"));
     }
     let mut take = |pod: Result<Pod, String>| match pod {
         Ok(pod) => manifest.pods.push(pod),
         Err(why) => {
-            manifest.complaints.push(why);
+            manifest.errors.push(why);
             manifest.is_incomplete = true;
         }
     };
@@ -65,7 +65,7 @@ pub fn read(bytes: &[u8], origin: Origin<'_>) -> Manifest {
             take(Err(format!("no static pod can be made of kind {kind:?} in version {version:?}")))
         }
     }
-    manifest.complaints.extend(warnings);
+    manifest.errors.extend(warnings);
     manifest
 }
 
@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn runs_the_first_document_whatever_its_encoding() {
         let second = format!("{POD}---\n{}", POD.replace("name: a", "name: b"));
-        for (bytes, complaints) in [
+        for (bytes, errors) in [
             (POD.as_bytes().to_vec(), 0),
             (format!("\u{feff}{}", POD.replace('\n', "\r\n")).into_bytes(), 0),
             (utf16(POD), 0),
@@ -214,14 +214,9 @@ mod tests {
         ] {
             let manifest = read(&bytes, ORIGIN);
             let names: Vec<_> = manifest.pods.iter().map(spec::name).collect();
-            assert_eq!(
-                (names, manifest.complaints.len()),
-                (vec!["a-node-1"], complaints),
-                "{:?}",
-                manifest.complaints
-            );
+            assert_eq!((names, manifest.errors.len()), (vec!["a-node-1"], errors), "{:?}", manifest.errors);
         }
-        assert!(read(b"", ORIGIN).complaints.is_empty());
+        assert!(read(b"", ORIGIN).errors.is_empty());
         let list = "apiVersion: v1\nkind: List\nitems:\n- apiVersion: v1\n  kind: Pod\n  metadata: {name: a}\n  spec: {containers: [{name: a, image: a}]}\n";
         assert_eq!(read(list.as_bytes(), ORIGIN).pods.len(), 1);
     }
@@ -282,11 +277,11 @@ mod tests {
         ] {
             let manifest = read(&bytes, ORIGIN);
             assert!(manifest.pods.is_empty(), "{why}");
-            assert_eq!(manifest.complaints.first().map(String::as_str), Some(why));
+            assert_eq!(manifest.errors.first().map(String::as_str), Some(why));
         }
         let manifest = read(format!("{POD}  hostnetwork: true\n").as_bytes(), ORIGIN);
         assert_eq!(
-            (manifest.pods.len(), manifest.complaints),
+            (manifest.pods.len(), manifest.errors),
             (1, vec!["unknown field \"spec.hostnetwork\"".to_owned()])
         );
     }

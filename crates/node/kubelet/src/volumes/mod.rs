@@ -168,11 +168,16 @@ impl PodVolumes {
                 }
             };
             let plugin = plugin(volume, claim.as_ref().map(|bound| &bound.1));
-            let begun = Instant::now();
+            let started_at = Instant::now();
             let outcome = setup.volume(volume, claim).await;
             let step = outcome.as_ref().err().map_or(Step::SetUp, SetupError::step);
             if !mounted && step == Step::SetUp {
-                kubelet.metrics.volume_operation(&plugin, "volume_mount", begun.elapsed(), outcome.is_ok());
+                kubelet.metrics.volume_operation(
+                    &plugin,
+                    "volume_mount",
+                    started_at.elapsed(),
+                    outcome.is_ok(),
+                );
                 if outcome.is_ok() {
                     kubelet.metrics.volume_ready(&plugin, handle.seen_since.elapsed());
                 }

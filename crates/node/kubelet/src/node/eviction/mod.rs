@@ -167,10 +167,10 @@ fn is_of_disk(signal: Signal) -> bool {
 
 /// Whether the pressure is gone. After `layers_were_removed`, gives the runtime time to free their space.
 async fn resolves(kubelet: &Kubelet, watch: &Watch, layers_were_removed: bool) -> bool {
-    let begun = Instant::now();
+    let started_at = Instant::now();
     while !watch.is_resolved(&observe(kubelet)) {
         if !layers_were_removed
-            || begun.elapsed() > LAYERS_SETTLE
+            || started_at.elapsed() > LAYERS_SETTLE
             || !kubelet.pause(Duration::from_secs(1)).await
         {
             return false;
@@ -185,13 +185,13 @@ fn same_disk(a: &Path, b: &Path) -> bool {
 }
 
 async fn wait_for_end(kubelet: &Kubelet, victim: &PodHandle) {
-    let (begun, root) = (Instant::now(), &kubelet.config.root_dir);
-    while begun.elapsed() < TERMINATION_TIMEOUT && !victim.cleaned.is_cancelled() {
+    let (started_at, root) = (Instant::now(), &kubelet.config.root_dir);
+    while started_at.elapsed() < TERMINATION_TIMEOUT && !victim.cleaned.is_cancelled() {
         if !kubelet.pause(Duration::from_secs(1)).await {
             return;
         }
         let is_full = || free_disk(root).is_some_and(|(free, ..)| free < ROOM);
-        if begun.elapsed() > NEEDS_ROOM_AFTER && is_full() && reserve::release(root) {
+        if started_at.elapsed() > NEEDS_ROOM_AFTER && is_full() && reserve::release(root) {
             tracing::warn!(
                 pod = victim.name,
                 "the disk is full; gave up the room that was set aside, so that pods can end"
