@@ -12,6 +12,11 @@ use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::{Mode, fstat};
 use nix::unistd::{UnlinkatFlags, unlinkat};
 
+/// Puts a path before an error's message; for `map_err`.
+pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
 /// Creates a directory if it is missing, and closes it to all users but its owner and group.
 pub fn make_private(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)?;
@@ -96,12 +101,12 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
 
 /// Runs `work` on a blocking thread. A call into a dead network mount never returns, and the async threads also serve
 /// the other components of the process. `work` continues if the caller is cancelled.
-pub async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, String> + Send + 'static,
-) -> Result<T, String> {
+pub async fn blocking<T: Send + 'static, E: From<io::Error> + Send + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, E> {
     // Boxed, so that the task machinery is instantiated per result type instead of per closure.
-    let work: Box<dyn FnOnce() -> Result<T, String> + Send> = Box::new(work);
-    tokio::task::spawn_blocking(work).await.map_err(|e| e.to_string())?
+    let work: Box<dyn FnOnce() -> Result<T, E> + Send> = Box::new(work);
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
 /// The entries of a directory; none if there is no such directory.
@@ -175,10 +180,10 @@ pub(crate) mod tests {
     async fn blocked_work_does_not_stall_the_runtime() {
         let (sender, receiver) = std::sync::mpsc::channel();
         let work = blocking(move || {
-            receiver.recv_timeout(std::time::Duration::from_secs(30)).map_err(|e| e.to_string())
+            receiver.recv_timeout(std::time::Duration::from_secs(30)).map_err(io::Error::other)
         });
         let (result, ()) = futures::join!(work, async { sender.send(1).unwrap() });
-        assert_eq!(result, Ok(1));
+        assert_eq!(result.unwrap(), 1);
     }
 
     #[test]

@@ -37,6 +37,11 @@ pub fn describe(status: &Status) -> String {
     format!("rpc error: code = {:?} desc = {}", status.code(), status.message())
 }
 
+/// A failed call, shown as [`describe`] shows it.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", describe(.0))]
+pub struct RpcError(pub Status);
+
 impl Plugin {
     pub fn new(socket: &Path) -> Plugin {
         let path = socket.to_owned();
@@ -53,12 +58,12 @@ impl Plugin {
     }
 
     /// Calls `/service/method`.
-    pub async fn call<Req, Resp>(&self, path: &'static str, request: Req) -> Result<Resp, String>
+    pub async fn call<Req, Resp>(&self, path: &'static str, request: Req) -> Result<Resp, RpcError>
     where
         Req: Message + Send + Sync + 'static,
         Resp: Message + Default + Send + Sync + 'static,
     {
-        self.try_call(path, request).await.map_err(|status| describe(&status))
+        self.try_call(path, request).await.map_err(RpcError)
     }
 
     /// As [`Self::call`], for callers that distinguish errors.

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::alignment::Alignment;
+use crate::api_error::RequestError;
 use crate::cgroup::Cgroups;
 use crate::config::Config;
 use crate::cri::Cri;
@@ -76,14 +77,6 @@ pub struct Kubelet {
     pub pressure: parking_lot::Mutex<crate::node::eviction::Pressure>,
     /// Notified when the node's status may have changed.
     pub node_changed: tokio::sync::Notify,
-}
-
-/// The API server's error message, without the client's wrapping.
-pub fn api_message(error: &kube::Error) -> String {
-    match error {
-        kube::Error::Api(status) => status.message.clone(),
-        other => other.to_string(),
-    }
 }
 
 /// An error with its chain of causes: the client's own message is rarely specific.
@@ -151,19 +144,14 @@ impl Kubelet {
         }
     }
 
-    /// The message of a failed request, for the caller to log. `None` if the API server is unreachable, which is logged
-    /// centrally here.
-    pub fn refusal(&self, error: &kube::Error) -> Option<String> {
-        match error {
-            kube::Error::Api(status) => {
-                self.outage.answered();
-                Some(status.message.clone())
-            }
-            other => {
-                self.outage.failed(&sources(other));
-                None
-            }
+    /// Classifies a failed request, and logs it if the API server is unreachable.
+    pub fn refusal(&self, error: kube::Error) -> RequestError {
+        if let kube::Error::Api(_) = error {
+            self.outage.answered();
+            return RequestError::Refused(error.into());
         }
+        self.outage.failed(&sources(&error));
+        RequestError::Unreachable
     }
 
     /// Writes a pod's status. `None` if that pod is gone already.
@@ -173,24 +161,23 @@ impl Kubelet {
         name: &str,
         uid: &str,
         status: Value,
-    ) -> Result<Option<Arc<Encoded>>, Option<String>> {
+    ) -> Result<Option<Arc<Encoded>>, RequestError> {
         let body = json!({"metadata": {"uid": uid}, "status": status});
         let request = http::Request::patch(format!("/api/v1/namespaces/{namespace}/pods/{name}/status"))
             .header(http::header::CONTENT_TYPE, "application/strategic-merge-patch+json")
-            .body(body.to_string().into_bytes())
-            .map_err(|e| Some(e.to_string()))?;
+            .body(body.to_string().into_bytes())?;
         match self.client.kube().request_text(request).await {
             Ok(text) => {
                 self.outage.answered();
-                encoded(&text).map(|p| Some(Arc::new(p))).map_err(Some)
+                Ok(Some(Arc::new(encoded(&text)?)))
             }
             Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => Ok(None),
-            Err(error) => Err(self.refusal(&error)),
+            Err(error) => Err(self.refusal(error)),
         }
     }
 
     /// Deletes a terminated pod from the API.
-    pub async fn delete_pod(&self, pod: &Pod) -> Result<(), Option<String>> {
+    pub async fn delete_pod(&self, pod: &Pod) -> Result<(), RequestError> {
         let pods = self.client.namespaced::<Pod>(spec::namespace(pod));
         let params = DeleteParams {
             grace_period_seconds: Some(0),
@@ -203,7 +190,7 @@ impl Kubelet {
         match pods.delete(spec::name(pod), &params).await {
             Ok(_) => Ok(()),
             Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => Ok(()),
-            Err(error) => Err(self.refusal(&error)),
+            Err(error) => Err(self.refusal(error)),
         }
     }
 
@@ -217,8 +204,8 @@ impl Kubelet {
 }
 
 /// Converts an API response into an encoded object with its resource version.
-pub fn encoded(text: &str) -> Result<Encoded, String> {
-    let mut value: Value = serde_json::from_str(text).map_err(|e| e.to_string())?;
+pub fn encoded(text: &str) -> serde_json::Result<Encoded> {
+    let mut value: Value = serde_json::from_str(text)?;
     let version = value["metadata"]["resourceVersion"].as_str().and_then(|v| v.parse().ok()).unwrap_or(0);
     if let Some(metadata) = value["metadata"].as_object_mut() {
         metadata.remove("resourceVersion");

@@ -6,6 +6,7 @@
 
 pub mod alignment;
 mod allocation;
+mod api_error;
 pub mod cgroup;
 pub mod config;
 pub mod cri;

@@ -74,8 +74,8 @@ pub fn mount_points_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(MountTable::read()?.mounts().map(|mount| mount.point).filter(|p| p.starts_with(dir)).collect())
 }
 
-pub(crate) fn is_mount_point(path: &Path) -> Result<bool, String> {
-    is_mount_point_in(Path::new(MOUNTINFO), path).map_err(|e| e.to_string())
+pub(crate) fn is_mount_point(path: &Path) -> io::Result<bool> {
+    is_mount_point_in(Path::new(MOUNTINFO), path)
 }
 
 fn is_mount_point_in(table: &Path, path: &Path) -> io::Result<bool> {

@@ -12,8 +12,29 @@ use tokio_rustls::TlsConnector;
 /// How much of a response body a probe reads.
 const BODY_BYTES_MAX: usize = 10 << 10;
 const REDIRECTS_MAX: usize = 10;
-/// The error of an HTTPS request to a server without TLS.
-pub const NOT_TLS: &str = "http: server gave HTTP response to HTTPS client";
+
+/// Why a request or connection failed, in the words of Go's client, which users know from events.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("dial tcp {address}: connect: {}", plain(error))]
+    Connect { address: String, error: std::io::Error },
+    #[error("dial tcp {0}: i/o timeout")]
+    ConnectTimeout(String),
+    #[error("context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
+    Timeout,
+    #[error("stopped after {REDIRECTS_MAX} redirects")]
+    TooManyRedirects,
+    #[error("http: server gave HTTP response to HTTPS client")]
+    NotTls,
+    #[error(transparent)]
+    Tls(std::io::Error),
+    #[error(transparent)]
+    ServerName(#[from] rustls_pki_types::InvalidDnsNameError),
+    #[error(transparent)]
+    Request(#[from] http::Error),
+    #[error(transparent)]
+    Http(#[from] hyper::Error),
+}
 
 pub struct Target {
     pub https: bool,
@@ -32,7 +53,7 @@ pub struct Answer {
 }
 
 /// GETs `target`, following redirections within the same host.
-pub async fn get(target: &Target, timeout: Duration) -> Result<Answer, String> {
+pub async fn get(target: &Target, timeout: Duration) -> Result<Answer, Error> {
     let work = async {
         let mut path = target.path.clone();
         for _ in 0..=REDIRECTS_MAX {
@@ -45,11 +66,11 @@ pub async fn get(target: &Target, timeout: Duration) -> Result<Answer, String> {
                 None => return Ok(Answer { status, body, redirected_away: true }),
             }
         }
-        Err(format!("stopped after {REDIRECTS_MAX} redirects"))
+        Err(Error::TooManyRedirects)
     };
     match tokio::time::timeout(timeout, work).await {
         Ok(result) => result,
-        Err(_) => Err("context deadline exceeded (Client.Timeout exceeded while awaiting headers)".into()),
+        Err(_) => Err(Error::Timeout),
     }
 }
 
@@ -81,11 +102,11 @@ pub fn host_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-async fn once(target: &Target, path: &str) -> Result<(u16, Option<String>, String), String> {
+async fn once(target: &Target, path: &str) -> Result<(u16, Option<String>, String), Error> {
     let address = host_port(&target.host, target.port);
     let tcp = TcpStream::connect((target.host.as_str(), target.port))
         .await
-        .map_err(|e| format!("dial tcp {address}: connect: {}", plain(&e)))?;
+        .map_err(|error| Error::Connect { address: address.clone(), error })?;
     let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
     let mut request = http::Request::get(&path)
         .header(http::header::HOST, &address)
@@ -111,16 +132,16 @@ async fn once(target: &Target, path: &str) -> Result<(u16, Option<String>, Strin
             headers.insert(http::header::ACCEPT, http::HeaderValue::from_static("*/*"));
         }
     }
-    let request = request.body(Empty::<Bytes>::new()).map_err(|e| e.to_string())?;
+    let request = request.body(Empty::<Bytes>::new())?;
     if target.https {
-        let name = rustls_pki_types::ServerName::try_from(target.host.clone()).map_err(|e| e.to_string())?;
+        let name = rustls_pki_types::ServerName::try_from(target.host.clone())?;
         let tls =
             TlsConnector::from(unchecked_tls()).connect(name, tcp).await.map_err(|error| {
                 match error.get_ref().and_then(|inner| inner.downcast_ref()) {
                     Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
-                        NOT_TLS.to_owned()
+                        Error::NotTls
                     }
-                    _ => error.to_string(),
+                    _ => Error::Tls(error),
                 }
             })?;
         send(tls, request).await
@@ -132,14 +153,13 @@ async fn once(target: &Target, path: &str) -> Result<(u16, Option<String>, Strin
 async fn send<S>(
     stream: S,
     request: http::Request<Empty<Bytes>>,
-) -> Result<(u16, Option<String>, String), String>
+) -> Result<(u16, Option<String>, String), Error>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
 {
-    let (mut sender, connection) =
-        hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|e| e.to_string())?;
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let exchange = async {
-        let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
+        let response = sender.send_request(request).await?;
         let status = response.status().as_u16();
         let location =
             response.headers().get(http::header::LOCATION).and_then(|l| l.to_str().ok()).map(str::to_owned);
@@ -148,7 +168,7 @@ where
             Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
             Err(_) => String::new(),
         };
-        Ok((status, location, body))
+        Ok::<_, Error>((status, location, body))
     };
     tokio::pin!(connection);
     tokio::pin!(exchange);
@@ -167,12 +187,12 @@ where
 }
 
 /// Checks that a TCP connection can be established.
-pub async fn connect(host: &str, port: u16, timeout: Duration) -> Result<(), String> {
+pub async fn connect(host: &str, port: u16, timeout: Duration) -> Result<(), Error> {
     let address = host_port(host, port);
     match tokio::time::timeout(timeout, TcpStream::connect((host, port))).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(error)) => Err(format!("dial tcp {address}: connect: {}", plain(&error))),
-        Err(_) => Err(format!("dial tcp {address}: i/o timeout")),
+        Ok(Err(error)) => Err(Error::Connect { address, error }),
+        Err(_) => Err(Error::ConnectTimeout(address)),
     }
 }
 

@@ -10,7 +10,7 @@ use nix::sys::inotify::AddWatchFlags;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::grpc::Plugin;
+use crate::grpc::{Plugin, RpcError};
 use crate::inotify::Watcher;
 use crate::kubelet::Kubelet;
 use crate::{csi, devices, dra};
@@ -20,6 +20,20 @@ const CHANGES: AddWatchFlags =
     AddWatchFlags::IN_CREATE.union(AddWatchFlags::IN_DELETE).union(AddWatchFlags::IN_MOVED_TO);
 
 include!(concat!(env!("OUT_DIR"), "/plugin_registration.rs"));
+
+/// Why a plugin is not registered.
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error("plugins of type {0:?} are not supported by this kubelet")]
+    UnsupportedType(String),
+    /// By the handler of its type.
+    #[error(transparent)]
+    Refused(Box<dyn std::error::Error + Send + Sync>),
+    #[error(transparent)]
+    Call(#[from] RpcError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
 
 /// A socket in the registry. A plugin that restarts after a crash replaces its socket faster than the directory is read
 /// again, so the path alone does not tell that it must register again.
@@ -66,7 +80,7 @@ async fn follow<A, R>(
     add: impl Fn(PathBuf) -> A,
     remove: impl Fn(PluginInfo) -> R,
 ) where
-    A: Future<Output = Result<PluginInfo, String>> + Send + 'static,
+    A: Future<Output = Result<PluginInfo, Error>> + Send + 'static,
     R: Future<Output = ()>,
 {
     let mut known: BTreeMap<Socket, PluginInfo> = BTreeMap::new();
@@ -90,7 +104,7 @@ async fn follow<A, R>(
         }
         let retry = retry_at.values().min().copied();
         let (id, outcome) = tokio::select! {
-            Some(ended) = attempts.join_next_with_id() => ended.unwrap_or_else(|e| (e.id(), Err(e.to_string()))),
+            Some(ended) = attempts.join_next_with_id() => ended.unwrap_or_else(|e| (e.id(), Err(e.into()))),
             () = watcher.changed() => {
                 retry_at.clear();
                 continue;
@@ -107,7 +121,7 @@ async fn follow<A, R>(
                 // A socket often appears shortly before its plugin is serving.
                 if !failed.insert(socket.path.clone()) {
                     let socket = socket.path.display();
-                    tracing::warn!(%socket, error, "a plugin could not be registered");
+                    tracing::warn!(%socket, %error, "a plugin could not be registered");
                 }
                 retry_at.insert(socket, Instant::now() + RETRY);
             }
@@ -140,13 +154,13 @@ fn sockets(registry: &Path, watcher: &Watcher) -> HashSet<Socket> {
 }
 
 /// Gets a plugin's info, registers it, and notifies it of the result.
-async fn register(kubelet: &Arc<Kubelet>, socket: &Path) -> Result<PluginInfo, String> {
+async fn register(kubelet: &Arc<Kubelet>, socket: &Path) -> Result<PluginInfo, Error> {
     let registrar = Plugin::new(socket);
     let info = get_info(&kubelet.csi, &registrar, socket).await?;
     let outcome = connect(kubelet, &info).await;
     let status = RegistrationStatus {
         plugin_registered: outcome.is_ok(),
-        error: outcome.clone().err().unwrap_or_default(),
+        error: outcome.as_ref().err().map(ToString::to_string).unwrap_or_default(),
     };
     let path = "/pluginregistration.Registration/NotifyRegistrationStatus";
     if let Err(error) = registrar.call::<_, Empty>(path, status).await {
@@ -154,13 +168,13 @@ async fn register(kubelet: &Arc<Kubelet>, socket: &Path) -> Result<PluginInfo, S
         if outcome.is_ok() {
             disconnect(kubelet, &info).await;
         }
-        return Err(error);
+        return Err(error.into());
     }
     outcome.map(|()| info)
 }
 
 /// The endpoint is optional: a plugin that names none serves at its registration socket.
-async fn get_info(csi: &csi::Csi, registrar: &Plugin, socket: &Path) -> Result<PluginInfo, String> {
+async fn get_info(csi: &csi::Csi, registrar: &Plugin, socket: &Path) -> Result<PluginInfo, Error> {
     let mut info: PluginInfo = registrar.call("/pluginregistration.Registration/GetInfo", Empty {}).await?;
     if info.endpoint.is_empty() {
         info.endpoint = csi.as_seen(socket);
@@ -168,22 +182,22 @@ async fn get_info(csi: &csi::Csi, registrar: &Plugin, socket: &Path) -> Result<P
     Ok(info)
 }
 
-async fn connect(kubelet: &Arc<Kubelet>, info: &PluginInfo) -> Result<(), String> {
+async fn connect(kubelet: &Arc<Kubelet>, info: &PluginInfo) -> Result<(), Error> {
     match info.r#type.as_str() {
-        "CSIPlugin" => csi::registration::connect(kubelet, info).await,
+        "CSIPlugin" => csi::registration::connect(kubelet, info).await.map_err(|e| Error::Refused(e.into())),
         "DevicePlugin" => {
             let version = devices::api::VERSION;
             if !info.supported_versions.iter().any(|v| v == version) {
-                let versions = info.supported_versions.join(" ");
-                return Err(format!(
-                    "manager version, {version}, is not among plugin supported versions [{versions}]"
-                ));
+                let error = devices::Error::UnsupportedVersions(info.supported_versions.clone());
+                return Err(Error::Refused(error.into()));
             }
             let socket = kubelet.csi.host_path(Path::new(&info.endpoint));
-            devices::registration::connect(kubelet, &info.name, &socket).await
+            devices::registration::connect(kubelet, &info.name, &socket)
+                .await
+                .map_err(|e| Error::Refused(e.into()))
         }
-        "DRAPlugin" => dra::registration::connect(kubelet, info).await,
-        other => Err(format!("plugins of type {other:?} are not supported by this kubelet")),
+        "DRAPlugin" => dra::registration::connect(kubelet, info).await.map_err(|e| Error::Refused(e.into())),
+        other => Err(Error::UnsupportedType(other.to_owned())),
     }
 }
 

@@ -57,7 +57,7 @@ pub fn remove(root: &Path, logs: &Path, uids: &[String]) -> io::Result<()> {
     for directory in entries(logs)? {
         let Some(uid) = uids.iter().find(|uid| uid_of(&directory) == Some(uid)) else { continue };
         if let Err(error) = remove_tree(&directory) {
-            outcome = Err(io::Error::new(error.kind(), format!("{}: {error}", directory.display())));
+            outcome = Err(crate::files::at(&directory)(error));
             remaining.push(uid);
         }
     }
@@ -69,9 +69,9 @@ pub fn remove(root: &Path, logs: &Path, uids: &[String]) -> io::Result<()> {
 }
 
 /// As [`remove`], on a thread that may block.
-pub(crate) async fn remove_async(config: &Config, uids: Vec<String>) -> Result<(), String> {
+pub(crate) async fn remove_async(config: &Config, uids: Vec<String>) -> io::Result<()> {
     let (root, logs) = (config.root_dir.clone(), config.pod_logs_dir.clone());
-    blocking(move || remove(&root, &logs, &uids).map_err(|e| e.to_string())).await
+    blocking(move || remove(&root, &logs, &uids)).await
 }
 
 #[cfg(test)]

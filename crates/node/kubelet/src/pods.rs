@@ -350,7 +350,7 @@ impl Pods {
         handle: &PodHandle,
         request: Request,
         allocatable: &crate::quantity::Resources,
-    ) -> Result<(), String> {
+    ) -> Result<(), admission::InsufficientResource> {
         let _guard = self.admission.lock();
         // Recorded first, so that a pod that frees resources during the check wakes this one.
         let before = handle.state.lock().deferred_resize.replace(request.clone());

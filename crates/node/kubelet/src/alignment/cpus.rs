@@ -14,11 +14,30 @@ use super::machine::{CpuSet, Machine, Place, format, parse};
 const FILE: &str = "cpu_manager_state";
 
 /// Why exclusive CPUs could not be allocated.
-#[derive(Debug, PartialEq)]
-pub enum Refused {
-    /// There are not enough whole cores.
-    Alignment(String),
-    Other(String),
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum AllocationError {
+    #[error("SMT Alignment Error: requested {wanted} cpus not multiple cpus per core = {threads}")]
+    PartialCore { wanted: usize, threads: usize },
+    #[error(
+        "SMT Alignment Error: not enough free physical CPUs: available physical CPUs = {available}, \
+         requested CPUs = {wanted}, CPUs per core = {threads}"
+    )]
+    TooFewCores { available: usize, wanted: usize, threads: usize },
+    #[error("not enough cpus available to satisfy request: requested={wanted}, available={available}")]
+    TooFewCpus { wanted: usize, available: usize },
+}
+
+/// Why the static policy cannot start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("[cpumanager] unable to reserve the required amount of CPUs: {0}")]
+    Reservation(AllocationError),
+    #[error(
+        "[cpumanager] the static policy requires systemreserved.cpu + kubereserved.cpu to be greater than zero"
+    )]
+    NothingReserved,
+    #[error("invalid state, please drain node and remove policy state file {}: {why}", file.display())]
+    Checkpoint { file: std::path::PathBuf, why: String },
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -63,26 +82,20 @@ impl Cpus {
         machine: Machine,
         options: CpuOptions,
         reserved: Result<usize, CpuSet>,
-    ) -> Result<Cpus, String> {
+    ) -> Result<Cpus, StartError> {
         let reserved = match reserved {
-            Ok(count) => select(&machine, options, &machine.all(), count)
-                .map_err(|e| format!("[cpumanager] unable to reserve the required amount of CPUs: {e}"))?,
+            Ok(count) => select(&machine, options, &machine.all(), count).map_err(StartError::Reservation)?,
             Err(cpus) => cpus,
         };
         if reserved.is_empty() {
-            return Err("[cpumanager] the static policy requires systemreserved.cpu + kubereserved.cpu to be greater than zero".into());
+            return Err(StartError::NothingReserved);
         }
         let mut shared = machine.all();
         if options.strict_reservation {
             shared.retain(|cpu| !reserved.contains(cpu));
         }
         let mut cpus = Cpus { machine, options, reserved, shared, own: BTreeMap::new() };
-        cpus.read(root).map_err(|e| {
-            format!(
-                "invalid state, please drain node and remove policy state file {}: {e}",
-                root.join(FILE).display()
-            )
-        })?;
+        cpus.read(root).map_err(|why| StartError::Checkpoint { file: root.join(FILE), why })?;
         Ok(cpus)
     }
 
@@ -180,22 +193,16 @@ impl Cpus {
         wanted: usize,
         reusable: &CpuSet,
         affinity: Option<Mask>,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), AllocationError> {
         if self.options.whole_cores {
             let threads = self.machine.threads_per_core();
             if !wanted.is_multiple_of(threads) {
-                let text = format!(
-                    "SMT Alignment Error: requested {wanted} cpus not multiple cpus per core = {threads}"
-                );
-                return Err(Refused::Alignment(text));
+                return Err(AllocationError::PartialCore { wanted, threads });
             }
             let busy: CpuSet = self.reserved.iter().flat_map(|cpu| self.machine.siblings(*cpu)).collect();
             let available = self.shared.difference(&busy).count();
             if wanted > available && self.of(pod, container).is_none() {
-                return Err(Refused::Alignment(format!(
-                    "SMT Alignment Error: not enough free physical CPUs: available physical CPUs = {available}, \
-                     requested CPUs = {wanted}, CPUs per core = {threads}"
-                )));
+                return Err(AllocationError::TooFewCores { available, wanted, threads });
             }
         }
         if self.of(pod, container).is_some() {
@@ -208,13 +215,10 @@ impl Cpus {
             let near =
                 |cpu: &&usize| self.machine.cpus.get(cpu).is_some_and(|p| mask([p.node]) & affinity != 0);
             let aligned: CpuSet = available.iter().filter(near).copied().collect();
-            chosen = select(&self.machine, self.options, &aligned, wanted.min(aligned.len()))
-                .map_err(Refused::Other)?;
+            chosen = select(&self.machine, self.options, &aligned, wanted.min(aligned.len()))?;
         }
         let rest: CpuSet = available.difference(&chosen).copied().collect();
-        chosen.extend(
-            select(&self.machine, self.options, &rest, wanted - chosen.len()).map_err(Refused::Other)?,
-        );
+        chosen.extend(select(&self.machine, self.options, &rest, wanted - chosen.len())?);
         self.shared.retain(|cpu| !chosen.contains(cpu));
         self.own.entry(pod.to_owned()).or_default().insert(container.to_owned(), chosen);
         Ok(())
@@ -233,7 +237,7 @@ impl Cpus {
 }
 
 /// Selects CPUs with the default options: whole NUMA nodes and sockets, then whole cores, then single threads.
-pub fn take(machine: &Machine, available: &CpuSet, wanted: usize) -> Result<CpuSet, String> {
+pub fn take(machine: &Machine, available: &CpuSet, wanted: usize) -> Result<CpuSet, AllocationError> {
     select(machine, CpuOptions::default(), available, wanted)
 }
 
@@ -243,12 +247,9 @@ fn select(
     options: CpuOptions,
     available: &CpuSet,
     wanted: usize,
-) -> Result<CpuSet, String> {
+) -> Result<CpuSet, AllocationError> {
     if wanted > available.len() {
-        let available = available.len();
-        return Err(format!(
-            "not enough cpus available to satisfy request: requested={wanted}, available={available}"
-        ));
+        return Err(AllocationError::TooFewCpus { wanted, available: available.len() });
     }
     let mut accumulator = Accumulator { machine, left: available.clone(), taken: CpuSet::new(), wanted };
     let kinds = |of: fn(&Place) -> usize| machine.cpus.values().map(of).collect::<BTreeSet<_>>().len();
@@ -407,13 +408,16 @@ mod tests {
         let mut cpus = start().unwrap();
         let none = CpuSet::new();
         assert_eq!(format(&cpus.reserved), "0");
-        assert!(matches!(cpus.allocate("p", "odd", 1, &none, None), Err(Refused::Alignment(_))));
+        assert!(matches!(
+            cpus.allocate("p", "odd", 1, &none, None),
+            Err(AllocationError::PartialCore { .. })
+        ));
         cpus.allocate("p", "a", 2, &none, Some(0b10)).unwrap();
         assert_eq!(
             (format(cpus.of("p", "a").unwrap()).as_str(), format(&cpus.shared).as_str()),
             ("2,6", "0-1,3-5,7")
         );
-        assert!(matches!(cpus.allocate("q", "a", 6, &none, None), Err(Refused::Alignment(_))));
+        assert!(matches!(cpus.allocate("q", "a", 6, &none, None), Err(AllocationError::TooFewCores { .. })));
         cpus.write(root.path()).unwrap();
 
         let mut again = start().unwrap();
@@ -424,7 +428,7 @@ mod tests {
         let smaller = Machine { cpus: machine().cpus.into_iter().take(4).collect(), ..Machine::default() };
         assert!(Cpus::start(root.path(), smaller, options, Ok(1)).is_err());
         let nothing = Cpus::start(Path::new("/nowhere"), machine(), options, Ok(0));
-        assert!(nothing.unwrap_err().contains("greater than zero"));
+        assert!(nothing.unwrap_err().to_string().contains("greater than zero"));
     }
 
     #[test]

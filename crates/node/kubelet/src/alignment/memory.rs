@@ -11,6 +11,20 @@ use super::machine::Machine;
 
 const FILE: &str = "memory_manager_state";
 
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("[memorymanager] you should specify the system reserved memory")]
+    NothingReserved,
+    #[error("[memorymanager] invalid state, please drain node and remove {FILE}: {0}")]
+    Checkpoint(String),
+    #[error(
+        "[memorymanager] failed to get the default NUMA affinity, no NUMA nodes with enough memory is available"
+    )]
+    NoRoom,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// Bytes by resource: `memory` and huge pages of each size.
 pub type Amounts = BTreeMap<String, u64>;
 
@@ -88,17 +102,16 @@ impl Memory {
         root: &Path,
         machine: &Machine,
         reserved: &BTreeMap<usize, Amounts>,
-    ) -> Result<Memory, String> {
+    ) -> Result<Memory, Error> {
         if reserved.values().filter_map(|r| r.get("memory")).sum::<u64>() == 0 {
-            return Err("[memorymanager] you should specify the system reserved memory".into());
+            return Err(Error::NothingReserved);
         }
         let mut memory = Memory { nodes: unused(machine, reserved), ..Memory::default() };
         let text = match std::fs::read(root.join(FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(memory),
-            read => read.map_err(|e| e.to_string())?,
+            read => read?,
         };
-        let invalid =
-            |why: &str| format!("[memorymanager] invalid state, please drain node and remove {FILE}: {why}");
+        let invalid = |why: &str| Error::Checkpoint(why.to_owned());
         let file: File = serde_json::from_slice(&text).map_err(|e| invalid(&e.to_string()))?;
         if file.policy_name != "Static" {
             return Err(invalid("it is of another policy"));
@@ -207,7 +220,7 @@ impl Memory {
         wanted: &Amounts,
         affinity: Option<Mask>,
         ends: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Error> {
         if !self.of(pod, container).is_empty() {
             return Ok(());
         }
@@ -216,7 +229,7 @@ impl Memory {
         let covers = |hint: &&Hint| affinity.is_none_or(|a| hint.nodes.is_some_and(|m| m & a == a));
         let best = hints.iter().find(within).or_else(|| hints.iter().find(covers));
         let best = best.or_else(|| hints.iter().find(|h| h.preferred)).and_then(|h| h.nodes);
-        let best = best.ok_or("[memorymanager] failed to get the default NUMA affinity, no NUMA nodes with enough memory is available")?;
+        let best = best.ok_or(Error::NoRoom)?;
         let nodes: Vec<usize> = self.nodes.keys().copied().filter(|id| best >> id & 1 == 1).collect();
         let mut blocks = Vec::new();
         for (resource, size) in wanted {
@@ -278,7 +291,7 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
-    fn start(root: &Path) -> Result<Memory, String> {
+    fn start(root: &Path) -> Result<Memory, Error> {
         let memory = BTreeMap::from([("memory".to_owned(), 10 * GIB)]);
         let machine = Machine { memory: [(0, memory.clone()), (1, memory)].into(), ..Machine::default() };
         let kept = BTreeMap::from([("memory".to_owned(), GIB)]);

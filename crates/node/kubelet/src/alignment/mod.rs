@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::cpus::{CpuOptions, Cpus, Refused};
+use self::cpus::{AllocationError, CpuOptions, Cpus};
 use self::hints::{Hint, Hints, Mask};
 use self::machine::{CpuSet, Machine};
 use self::memory::{Amounts, Block, Memory};
@@ -140,13 +140,13 @@ impl Alignment {
                 false => Err(settings.reserved_cpus.clone()),
             };
             let started = Cpus::start(&root, machine.clone(), settings.cpu_options, reserved);
-            cpus = Some(started.map_err(anyhow::Error::msg)?);
+            cpus = Some(started?);
         }
         let mut memory = None;
         if settings.static_memory {
             check_reserved_memory(config, &machine)?;
             let started = Memory::start(&root, &machine, &settings.reserved_memory);
-            memory = Some(started.map_err(anyhow::Error::msg)?);
+            memory = Some(started?);
         }
         let (cpus, memory) = (Mutex::new(cpus), Mutex::new(memory));
         let alignment = Alignment { root, settings, machine, cpus, memory, moved: Notify::new() };
@@ -241,8 +241,8 @@ impl Alignment {
             if wanted > 0 {
                 changed = true;
                 cpus.allocate(uid, &container.name, wanted, reusable, affinity).map_err(|why| match why {
-                    Refused::Alignment(text) => refusal("SMTAlignmentError", &text),
-                    Refused::Other(text) => unexpected(text),
+                    AllocationError::TooFewCpus { .. } => unexpected(why),
+                    _ => refusal("SMTAlignmentError", &why.to_string()),
                 })?;
             }
             for cpu in cpus.of(uid, &container.name).into_iter().flatten() {

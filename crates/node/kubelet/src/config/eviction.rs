@@ -29,7 +29,7 @@ impl Default for Eviction {
 }
 
 impl Eviction {
-    pub fn thresholds(&self, hard: &Texts) -> Result<Vec<Threshold>, String> {
+    pub fn thresholds(&self, hard: &Texts) -> Result<Vec<Threshold>, thresholds::Error> {
         thresholds::parse(hard, &self.soft, &self.soft_grace_period, &self.minimum_reclaim)
     }
 }

@@ -510,7 +510,7 @@ fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
         pod_grace_max: file.eviction_max_pod_grace_period,
         transition: file.eviction_pressure_transition_period.set().unwrap_or(config.eviction.transition),
     };
-    config.eviction.thresholds(&config.eviction_hard).map_err(|why| anyhow!(why))?;
+    config.eviction.thresholds(&config.eviction_hard)?;
     if let Some(max) = file.node_status_max_images {
         ensure!(max >= -1, "nodeStatusMaxImages: {max} must be -1 or greater");
         config.node_status_max_images = usize::try_from(max).unwrap_or(usize::MAX);

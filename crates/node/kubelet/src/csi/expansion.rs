@@ -13,13 +13,14 @@ use parking_lot::Mutex;
 use tonic::{Code, Status};
 
 use super::Capabilities;
+use super::Error;
 use super::api::{AccessMode, CapacityRange, Empty, MountVolume, NodeExpandVolumeRequest, VolumeCapability};
 use super::staging::{Volume, is_final};
 use super::volumes::{access_mode, is_claimed_read_only, recorded, secrets, staging_directory};
 use crate::events::pod_reference;
 use crate::files::is_listed;
-use crate::grpc::describe;
-use crate::kubelet::{Kubelet, api_message};
+use crate::grpc::{RpcError, describe};
+use crate::kubelet::Kubelet;
 use crate::quantity;
 
 /// How far a claim's growth has come, in its `allocatedResourceStatuses`.
@@ -121,11 +122,11 @@ fn note_failure(claim: &mut PersistentVolumeClaim, size: &Quantity, status: &Sta
 async fn write_status(
     kubelet: &Kubelet,
     claim: &PersistentVolumeClaim,
-) -> Result<PersistentVolumeClaim, String> {
+) -> Result<PersistentVolumeClaim, Error> {
     let (namespace, name) = (claim.metadata.namespace.as_deref(), claim.metadata.name.as_deref());
     let claims = kubelet.client.namespaced::<PersistentVolumeClaim>(namespace.unwrap_or_default());
     let written = claims.replace_status(name.unwrap_or_default(), &PostParams::default(), claim).await;
-    written.map_err(|e| api_message(&e))
+    Ok(written?)
 }
 
 /// How the volume is used. CSI requires the access mode in every capability.
@@ -150,7 +151,7 @@ pub async fn expand(
     mut claim: PersistentVolumeClaim,
     volume: &PersistentVolume,
     path: &Path,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     let spec = volume.spec.clone().unwrap_or_default();
     let Some(source) = spec.csi.clone() else { return Ok(()) };
     let (sizes, key) = (&kubelet.csi.sizes, (source.driver.clone(), source.volume_handle.clone()));
@@ -195,7 +196,7 @@ pub async fn expand(
                 note_failure(&mut claim, &size, &status);
                 write_status(kubelet, &claim).await?;
             }
-            return Err(describe(&status));
+            return Err(RpcError(status).into());
         }
         if is_claim_updated {
             report_success(kubelet, pod, volume);
@@ -212,7 +213,7 @@ pub async fn report(
     mut claim: PersistentVolumeClaim,
     volume: &PersistentVolume,
     size: Quantity,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     let status = claim.status.get_or_insert_default();
     status.capacity.get_or_insert_default().insert("storage".into(), size);
     let over = ["FileSystemResizePending", "Resizing", "ControllerResizeError", FAILED];

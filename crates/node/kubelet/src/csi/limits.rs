@@ -10,10 +10,11 @@ use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachmentSt
 use tokio::time::Instant;
 use tonic::Code;
 
+use super::Error;
 use super::api::{Empty, NodeGetInfoResponse};
 use super::registration;
 use crate::events::pod_reference;
-use crate::kubelet::{Kubelet, api_message};
+use crate::kubelet::Kubelet;
 use crate::pod::spec;
 use crate::pod::status::Verdict;
 
@@ -36,7 +37,7 @@ pub async fn run(kubelet: Arc<Kubelet>) {
         for name in names {
             let last = *updated.entry(name.clone()).or_insert_with(Instant::now);
             if let Err(error) = update_if_due(&kubelet, &name, last, &mut updated).await {
-                tracing::debug!(driver = name, error, "the node's limit of volumes was not updated");
+                tracing::debug!(driver = name, %error, "the node's limit of volumes was not updated");
             }
         }
     }
@@ -47,9 +48,8 @@ async fn update_if_due(
     name: &str,
     last: Instant,
     updated: &mut HashMap<String, Instant>,
-) -> Result<(), String> {
-    let driver: Option<CSIDriver> =
-        kubelet.client.all().get_opt(name).await.map_err(|e: kube::Error| api_message(&e))?;
+) -> Result<(), Error> {
+    let driver: Option<CSIDriver> = kubelet.client.all().get_opt(name).await?;
     if driver.and_then(|d| period(&d.spec)).is_some_and(|period| last.elapsed() >= period) {
         updated.insert(name.to_owned(), Instant::now());
         update(kubelet, name).await?;
@@ -57,7 +57,7 @@ async fn update_if_due(
     Ok(())
 }
 
-async fn update(kubelet: &Arc<Kubelet>, name: &str) -> Result<(), String> {
+async fn update(kubelet: &Arc<Kubelet>, name: &str) -> Result<(), Error> {
     let driver = kubelet.csi.driver(name)?;
     let node: NodeGetInfoResponse = driver.plugin.call("/csi.v1.Node/NodeGetInfo", Empty {}).await?;
     registration::enter(kubelet, name, Some(&node)).await
@@ -87,7 +87,7 @@ pub async fn check(
         handle.set_verdict(Verdict { reason: EXCEEDED.into(), message, disruption: false }, None);
     }
     if let Err(error) = update(kubelet, driver.0).await {
-        tracing::warn!(driver = driver.0, error, "the node's limit of volumes was not updated");
+        tracing::warn!(driver = driver.0, %error, "the node's limit of volumes was not updated");
     }
 }
 

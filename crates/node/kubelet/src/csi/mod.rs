@@ -4,6 +4,7 @@
 //! that means the kubelet's own directory ([`Csi::host_path`]), and drivers get paths as they see them.
 
 pub mod api;
+mod error;
 pub mod expansion;
 pub mod limits;
 pub mod registration;
@@ -20,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use self::api::NodeCapability;
+pub use self::error::Error;
 pub use crate::grpc::Plugin;
 
 /// Where drivers' manifests expect a kubelet's files.
@@ -72,14 +74,14 @@ impl VolumeLock {
         &self,
         tasks: &TaskTracker,
         shutdown: &CancellationToken,
-        call: impl Future<Output = Result<T, String>> + Send + 'static,
-    ) -> Result<T, String> {
+        call: impl Future<Output = Result<T, Error>> + Send + 'static,
+    ) -> Result<T, Error> {
         let lock = self.0.clone();
         let task = tasks.spawn(shutdown.clone().run_until_cancelled_owned(async move {
             let _lock = lock;
             call.await
         }));
-        task.await.map_err(|e| e.to_string())?.unwrap_or_else(|| Err("the kubelet is shutting down".into()))
+        task.await.map_err(std::io::Error::other)?.unwrap_or(Err(Error::ShuttingDown))
     }
 }
 
@@ -110,10 +112,8 @@ impl Csi {
         }
     }
 
-    pub fn driver(&self, name: &str) -> Result<Driver, String> {
-        self.drivers.lock().get(name).cloned().ok_or_else(|| {
-            format!("kubernetes.io/csi: driver name {name} not found in the list of registered CSI drivers")
-        })
+    pub fn driver(&self, name: &str) -> Result<Driver, Error> {
+        self.drivers.lock().get(name).cloned().ok_or_else(|| Error::NotRegistered(name.to_owned()))
     }
 
     /// Translates a path from a manifest or a driver to the path on this host.
@@ -171,7 +171,7 @@ mod tests {
         let (csi, tasks, shutdown) =
             (Csi::new(Path::new("/data")), TaskTracker::new(), CancellationToken::new());
         let (respond, response) = tokio::sync::oneshot::channel();
-        let call = async { response.await.map_err(|e| e.to_string()) };
+        let call = async { response.await.map_err(|_| Error::ShuttingDown) };
         let setup = async { csi.lock_volume("v").await.complete(&tasks, &shutdown, call).await };
         assert!(setup.now_or_never().is_none());
         assert!(csi.lock_volume("v").now_or_never().is_none(), "the call is still in flight");

@@ -9,18 +9,19 @@ use k8s_openapi::api::storage::v1::CSINode;
 use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 
+use super::Error;
 use super::api::{Empty, NodeGetCapabilitiesResponse, NodeGetInfoResponse};
 use super::{Capabilities, Driver, Plugin};
-use crate::kubelet::{Kubelet, api_message};
+use crate::kubelet::Kubelet;
 use crate::plugins::PluginInfo;
 
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 
 /// Takes up a driver that has registered.
-pub async fn connect(kubelet: &Arc<Kubelet>, info: &PluginInfo) -> Result<(), String> {
+pub async fn connect(kubelet: &Arc<Kubelet>, info: &PluginInfo) -> Result<(), Error> {
     if !info.supported_versions.iter().any(|v| v.trim_start_matches('v').starts_with("1.")) {
-        let versions = info.supported_versions.join(" ");
-        return Err(format!("none of the CSI versions of {} is supported: [{versions}]", info.name));
+        let (driver, versions) = (info.name.clone(), info.supported_versions.clone());
+        return Err(Error::UnsupportedVersions { driver, versions });
     }
     let socket = kubelet.csi.host_path(Path::new(&info.endpoint));
     let plugin = Plugin::new(&socket).with_metrics(kubelet.metrics.csi_calls(&info.name));
@@ -40,7 +41,7 @@ pub async fn disconnect(kubelet: &Arc<Kubelet>, name: &str) {
     kubelet.csi.drivers.lock().remove(name);
     tracing::info!(driver = name, "a CSI driver has deregistered");
     if let Err(error) = enter(kubelet, name, None).await {
-        tracing::warn!(driver = name, error, "failed to remove the driver from the CSINode");
+        tracing::warn!(driver = name, %error, "failed to remove the driver from the CSINode");
     }
 }
 
@@ -79,12 +80,11 @@ fn updates(old: &Value, name: &str, node: Option<&NodeGetInfoResponse>) -> Vec<V
 fn check_topology(
     reported: &BTreeMap<&String, &String>,
     labels: &BTreeMap<String, String>,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     for (key, value) in reported {
         if let Some(old) = labels.get(*key).filter(|old| old != value) {
-            return Err(format!(
-                "detected topology value collision: driver reported {key:?}:{value:?} but existing label is {key:?}:{old:?}"
-            ));
+            let (key, reported, label) = (key.to_string(), value.to_string(), old.clone());
+            return Err(Error::TopologyCollision { key, reported, label });
         }
     }
     Ok(())
@@ -95,11 +95,11 @@ pub(super) async fn enter(
     kubelet: &Arc<Kubelet>,
     name: &str,
     info: Option<&NodeGetInfoResponse>,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     let _guard = kubelet.csi.entering.lock().await;
-    let (own, api_error) = (&kubelet.config.node_name, |e: kube::Error| api_message(&e));
+    let own = &kubelet.config.node_name;
     let nodes = kubelet.client.all::<Node>();
-    let node = nodes.get(own).await.map_err(api_error)?;
+    let node = nodes.get(own).await?;
     let annotations = node.metadata.annotations.clone().unwrap_or_default();
     let mut ids: BTreeMap<String, String> =
         annotations.get(NODE_IDS).and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
@@ -112,12 +112,12 @@ pub(super) async fn enter(
         info.iter().flat_map(|i| i.accessible_topology.iter()).flat_map(|t| &t.segments).collect();
     check_topology(&labels, &node.metadata.labels.clone().unwrap_or_default())?;
     let patch = json!({"metadata": {"annotations": {NODE_IDS: ids}, "labels": labels}});
-    nodes.patch(own, &PatchParams::default(), &Patch::Merge(patch)).await.map_err(api_error)?;
+    nodes.patch(own, &PatchParams::default(), &Patch::Merge(patch)).await?;
 
     let all = kubelet.client.all::<CSINode>();
-    let old = all.get_opt(own).await.map_err(api_error)?;
+    let old = all.get_opt(own).await?;
     let (known, mut value) = match old {
-        Some(old) => (true, serde_json::to_value(old).map_err(|e| e.to_string())?),
+        Some(old) => (true, serde_json::to_value(old)?),
         None => (
             false,
             json!({"metadata": {"name": own, "ownerReferences": [
@@ -126,12 +126,12 @@ pub(super) async fn enter(
     };
     for drivers in updates(&value["spec"]["drivers"], name, info) {
         value["spec"]["drivers"] = json!(drivers);
-        let wanted: CSINode = apimachinery::object::typed(&value).map_err(|e| e.to_string())?;
+        let wanted: CSINode = apimachinery::object::typed(&value)?;
         let written = match known {
             true => all.replace(own, &PostParams::default(), &wanted).await,
             false => all.create(&PostParams::default(), &wanted).await,
         };
-        value["metadata"]["resourceVersion"] = json!(written.map_err(api_error)?.metadata.resource_version);
+        value["metadata"]["resourceVersion"] = json!(written?.metadata.resource_version);
     }
     Ok(())
 }

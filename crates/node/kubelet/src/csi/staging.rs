@@ -10,11 +10,12 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
 
+use super::Error;
 use super::Plugin;
 use super::api::{Empty, NodeStageVolumeRequest, NodeUnstageVolumeRequest};
 use super::volumes::{DATA, records_to_unpublish};
 use crate::files::{entries, is_listed};
-use crate::grpc::describe;
+use crate::grpc::RpcError;
 use crate::kubelet::Kubelet;
 use crate::mount_table::is_mount_point;
 
@@ -51,8 +52,8 @@ impl Volume {
     }
 
     /// Whether a pod on this node has it, or is about to get it. Fails at a record that cannot be read, which may be this volume's.
-    fn is_used(&self, root: &Path, is_mounted: fn(&Path) -> Result<bool, String>) -> Result<bool, String> {
-        for pod in entries(&root.join("pods")).map_err(|e| format!("listing pods: {e}"))? {
+    fn is_used(&self, root: &Path, is_mounted: fn(&Path) -> std::io::Result<bool>) -> Result<bool, Error> {
+        for pod in entries(&root.join("pods")).map_err(|e| Error::Listing("pods", e))? {
             let uid = pod.file_name().unwrap_or_default().to_string_lossy();
             let records = records_to_unpublish(root, &uid, is_mounted)?;
             if records.iter().any(|(_, record)| Volume::of(record) == *self) {
@@ -119,12 +120,12 @@ pub(super) async fn stage(
     plugin: Plugin,
     request: NodeStageVolumeRequest,
     directory: PathBuf,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     if let Err(status) = plugin.try_call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request).await {
         if is_final(&status) {
             kubelet.csi.staging.forget(&directory);
         }
-        return Err(describe(&status));
+        return Err(RpcError(status).into());
     }
     kubelet.csi.staging.staged(&directory);
     Ok(())
@@ -156,7 +157,7 @@ pub fn release(kubelet: &Arc<Kubelet>, volume: Volume) {
             tracing::warn!(
                 driver = volume.driver,
                 volume = volume.handle,
-                error,
+                %error,
                 "a volume was not unstaged"
             );
             if kubelet.shutdown.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
@@ -167,7 +168,7 @@ pub fn release(kubelet: &Arc<Kubelet>, volume: Volume) {
     });
 }
 
-async fn unstage(kubelet: &Kubelet, volume: &Volume, directory: &Path, attempt: u64) -> Result<(), String> {
+async fn unstage(kubelet: &Kubelet, volume: &Volume, directory: &Path, attempt: u64) -> Result<(), Error> {
     let (csi, root) = (&kubelet.csi, &kubelet.config.root_dir);
     let _guard = csi.lock_volume(&volume.handle).await;
     if !csi.staging.is_latest(directory, attempt)
@@ -183,7 +184,7 @@ async fn unstage(kubelet: &Kubelet, volume: &Volume, directory: &Path, attempt: 
     };
     if let Err(status) = driver.plugin.try_call::<_, Empty>("/csi.v1.Node/NodeUnstageVolume", request).await {
         csi.staging.certain.lock().remove(directory);
-        return Err(describe(&status));
+        return Err(RpcError(status).into());
     }
     csi.staging.forget(directory);
     csi.staging.attempts.lock().remove(directory);

@@ -8,12 +8,23 @@ use k8s_openapi::api::storage::v1::CSIDriverSpec;
 use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
-use crate::kubelet::{Kubelet, api_message};
+use crate::api_error::ApiError;
+use crate::kubelet::Kubelet;
 use crate::pod::spec;
 
 /// Under which drivers find the tokens.
 pub const KEY: &str = "csi.storage.k8s.io/serviceAccount.tokens";
 const SECONDS: i64 = 3600;
+
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    InvalidName(ApiError),
+    #[error(transparent)]
+    Http(#[from] http::Error),
+    #[error("failed to fetch token: {0}")]
+    Refused(ApiError),
+}
 
 /// The pod's uid, the audience and the lifetime in seconds.
 type Key = (String, String, i64);
@@ -31,12 +42,12 @@ pub(super) struct Cache(Mutex<HashMap<Key, Issued>>);
 
 impl Cache {
     /// Awaits `request` once a fifth of the token's life is left, and once a day in any case.
-    async fn get(
+    async fn get<E: std::fmt::Display>(
         &self,
         key: Key,
         now: Timestamp,
-        request: impl Future<Output = Result<Value, String>>,
-    ) -> Result<Value, String> {
+        request: impl Future<Output = Result<Value, E>>,
+    ) -> Result<Value, E> {
         let old = self.0.lock().get(&key).filter(|old| now < old.expires).cloned();
         if let Some(old) = old.as_ref().filter(|old| now < old.renew_at) {
             return Ok(old.status.clone());
@@ -44,7 +55,7 @@ impl Cache {
         let status = match (request.await, old) {
             (Ok(status), _) => status,
             (Err(error), Some(old)) => {
-                tracing::warn!(pod = key.0, error, "failed to renew a token for a CSI driver");
+                tracing::warn!(pod = key.0, %error, "failed to renew a token for a CSI driver");
                 return Ok(old.status);
             }
             (Err(error), None) => return Err(error),
@@ -66,7 +77,7 @@ impl Cache {
 }
 
 /// Has a token issued that is good as long as the pod is there; the answer is the status of a TokenRequest.
-pub async fn request(kubelet: &Kubelet, pod: &Pod, audience: &str, seconds: i64) -> Result<Value, String> {
+pub async fn request(kubelet: &Kubelet, pod: &Pod, audience: &str, seconds: i64) -> Result<Value, Error> {
     let account = spec::spec(pod).service_account_name.as_deref().unwrap_or("default");
     let namespace = spec::namespace(pod);
     let audiences: Vec<&str> = if audience.is_empty() { vec![] } else { vec![audience] };
@@ -82,18 +93,18 @@ pub async fn request(kubelet: &Kubelet, pod: &Pod, audience: &str, seconds: i64)
         },
     });
     let accounts = client::Resource::new("", "v1", "serviceaccounts");
-    let uri = accounts.object_path(Some(namespace), account).map_err(|e| e.to_string())? + "/token";
+    let uri =
+        accounts.object_path(Some(namespace), account).map_err(|e| Error::InvalidName(e.into()))? + "/token";
     let request = http::Request::post(uri)
         .header(http::header::CONTENT_TYPE, "application/json")
-        .body(body.to_string().into_bytes())
-        .map_err(|e| e.to_string())?;
+        .body(body.to_string().into_bytes())?;
     let answer = kubelet.client.kube().request::<Value>(request).await;
-    let mut answer = answer.map_err(|e| format!("failed to fetch token: {}", api_message(&e)))?;
+    let mut answer = answer.map_err(|e| Error::Refused(e.into()))?;
     Ok(answer["status"].take())
 }
 
 /// The tokens that a driver wants, by audience, as JSON.
-pub async fn of_pod(kubelet: &Kubelet, pod: &Pod, driver: &CSIDriverSpec) -> Result<Option<String>, String> {
+pub async fn of_pod(kubelet: &Kubelet, pod: &Pod, driver: &CSIDriverSpec) -> Result<Option<String>, Error> {
     let wanted = driver.token_requests.as_deref().unwrap_or_default();
     let mut tokens = Map::new();
     for token in wanted {

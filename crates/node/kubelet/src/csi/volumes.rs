@@ -18,10 +18,12 @@ use super::api::{
 use super::staging::{self, Volume};
 use super::{Capabilities, limits};
 use crate::files::{entries, is_listed};
-use crate::kubelet::{Kubelet, api_message};
+use crate::kubelet::Kubelet;
 use crate::mount_table::is_mount_point;
 use crate::pod::spec;
-use crate::volumes::failure::SetupError;
+
+use super::Error;
+use crate::api_error::ApiError;
 use crate::volumes::ownership::Ownership;
 use crate::volumes::usage::Usage;
 
@@ -111,9 +113,9 @@ pub async fn persistent(
     pod: &Pod,
     volume: &PersistentVolume,
     group: Option<u32>,
-) -> Result<PathBuf, SetupError> {
+) -> Result<PathBuf, Error> {
     let spec = volume.spec.clone().unwrap_or_default();
-    let source = spec.csi.ok_or("the volume has no CSI source")?;
+    let source = spec.csi.ok_or(Error::NoSource)?;
     let secret = |r: Option<k8s_openapi::api::core::v1::SecretReference>| {
         r.map(|r| (r.namespace.unwrap_or_default(), r.name.unwrap_or_default()))
     };
@@ -152,7 +154,7 @@ pub async fn usage(kubelet: &Kubelet, driver: &str, handle: &str, path: &Path) -
     match answer {
         Ok(NodeGetVolumeStatsResponse { usage }) => Some(sum(&usage)),
         Err(error) => {
-            tracing::debug!(driver, handle, error, "failed to get volume statistics from the driver");
+            tracing::debug!(driver, handle, %error, "failed to get volume statistics from the driver");
             None
         }
     }
@@ -180,7 +182,7 @@ pub async fn inline(
     name: &str,
     source: &CSIVolumeSource,
     group: Option<u32>,
-) -> Result<PathBuf, SetupError> {
+) -> Result<PathBuf, Error> {
     let secret = source.node_publish_secret_ref.as_ref();
     let wanted = Wanted {
         name: name.to_owned(),
@@ -199,14 +201,21 @@ pub async fn inline(
     set_up(kubelet, pod, wanted, group).await
 }
 
-pub async fn secrets(kubelet: &Kubelet, named: &Option<(String, String)>) -> Result<Strings, String> {
+#[derive(Debug, thiserror::Error)]
+#[error("fetching secret {namespace}/{name} failed: {error}")]
+pub struct SecretError {
+    namespace: String,
+    name: String,
+    error: ApiError,
+}
+
+pub async fn secrets(kubelet: &Kubelet, named: &Option<(String, String)>) -> Result<Strings, SecretError> {
     let Some((namespace, name)) = named else { return Ok(Strings::new()) };
-    let secret: Secret = kubelet
-        .client
-        .namespaced(namespace)
-        .get(name)
-        .await
-        .map_err(|e| format!("fetching secret {namespace}/{name} failed: {}", api_message(&e)))?;
+    let secret: Secret = kubelet.client.namespaced(namespace).get(name).await.map_err(|e| SecretError {
+        namespace: namespace.clone(),
+        name: name.clone(),
+        error: e.into(),
+    })?;
     let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
     Ok(secret.data.unwrap_or_default().into_iter().map(|(key, data)| (key, text(data.0))).collect())
 }
@@ -225,8 +234,8 @@ async fn set_up(
     pod: &Pod,
     wanted: Wanted,
     group: Option<u32>,
-) -> Result<PathBuf, SetupError> {
-    let (csi, root, api_error) = (&kubelet.csi, &kubelet.config.root_dir, |e: kube::Error| api_message(&e));
+) -> Result<PathBuf, Error> {
+    let (csi, root) = (&kubelet.csi, &kubelet.config.root_dir);
     let own = directory(root, spec::uid(pod), &wanted.name);
     let target = own.join(if wanted.block { BLOCK_TARGET } else { TARGET });
     let known = if is_mount_point(&target)? { completed_record(&own) } else { None };
@@ -235,16 +244,12 @@ async fn set_up(
         return Ok(target);
     }
     let driver = csi.driver(&wanted.driver)?;
-    let known: Option<CSIDriver> = kubelet.client.all().get_opt(&wanted.driver).await.map_err(api_error)?;
+    let known: Option<CSIDriver> = kubelet.client.all().get_opt(&wanted.driver).await?;
     let known = known.map(|d| d.spec).unwrap_or_default();
     let mode = if wanted.ephemeral { "Ephemeral" } else { "Persistent" };
     let modes = known.volume_lifecycle_modes.clone().unwrap_or_else(|| vec!["Persistent".into()]);
     if !modes.iter().any(|m| m == mode) {
-        return Err(format!(
-            "volume mode {mode:?} not supported by driver {} (only supports {modes:?})",
-            wanted.driver
-        )
-        .into());
+        return Err(Error::UnsupportedMode { mode, driver: wanted.driver, supported: modes });
     }
     let node = &kubelet.config.node_name;
     let mut publish_context = Strings::new();
@@ -253,12 +258,12 @@ async fn set_up(
         let attachment: Option<VolumeAttachment> = match kubelet.client.all().get_opt(&name).await {
             // Nodes may read attachments to themselves alone, and one that is not there yet is to nobody.
             Err(kube::Error::Api(status)) if status.code == 403 => None,
-            found => found.map_err(api_error)?,
+            found => found?,
         };
         let status = attachment_status(attachment);
         if !status.attached {
             limits::check(kubelet, pod, (&wanted.driver, &known), &status).await;
-            return Err(SetupError::NotAttached);
+            return Err(Error::NotAttached);
         }
         publish_context = status.attachment_metadata.unwrap_or_default();
     }
@@ -275,7 +280,7 @@ async fn set_up(
             mode: access_mode(wanted.modes.as_deref().unwrap_or_default(), driver.capabilities).into(),
         }),
     };
-    let io = |e: io::Error| e.to_string();
+
     let mut record: Strings = [
         ("specVolID", wanted.name.as_str()),
         ("volumeHandle", wanted.handle.as_str()),
@@ -297,7 +302,7 @@ async fn set_up(
         record.insert(FS_GROUP_PENDING.into(), "true".into());
     }
     // Written first: whatever the driver does from here on can be undone.
-    write_record(&own, &record).map_err(io)?;
+    write_record(&own, &record)?;
     kubelet.node_changed.notify_one();
     let mut staging = String::new();
     if driver.capabilities.stages && !wanted.ephemeral {
@@ -313,7 +318,7 @@ async fn set_up(
                 secrets: secrets(kubelet, &wanted.stage_secret).await?,
                 volume_context: wanted.context.clone(),
             };
-            staging::record(&directory, &volume).map_err(io)?;
+            staging::record(&directory, &volume)?;
             let stage = staging::stage(kubelet.clone(), driver.plugin.clone(), request, directory);
             lock.complete(&kubelet.tasks, &kubelet.shutdown, stage).await?;
         }
@@ -348,13 +353,13 @@ async fn set_up(
         volume_context: context,
     };
     let publish =
-        async move { driver.plugin.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request).await };
+        async move { Ok(driver.plugin.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request).await?) };
     lock.complete(&kubelet.tasks, &kubelet.shutdown, publish).await?;
     if let Some(ownership) = ownership {
         let applied = ownership.apply(&target).await;
-        applied.map_err(|e| format!("applyFSGroup failed for vol {}: {e}", wanted.handle))?;
+        applied.map_err(|error| Error::FsGroup { volume: wanted.handle.clone(), error })?;
         record.remove(FS_GROUP_PENDING);
-        write_record(&own, &record).map_err(io)?;
+        write_record(&own, &record)?;
     }
     Ok(target)
 }
@@ -392,15 +397,15 @@ fn completed_record(directory: &Path) -> Option<Strings> {
 pub(super) fn records_to_unpublish(
     root: &Path,
     uid: &str,
-    is_mounted: fn(&Path) -> Result<bool, String>,
-) -> Result<Vec<(PathBuf, Strings)>, String> {
+    is_mounted: fn(&Path) -> std::io::Result<bool>,
+) -> Result<Vec<(PathBuf, Strings)>, Error> {
     let mut records = Vec::new();
-    for dir in entries(&directory(root, uid, "")).map_err(|e| format!("listing CSI volumes: {e}"))? {
+    for dir in entries(&directory(root, uid, "")).map_err(|e| Error::Listing("CSI volumes", e))? {
         let file = dir.join(DATA);
-        match read_record(&dir).map_err(|e| format!("{}: {e}", file.display()))? {
+        match read_record(&dir).map_err(crate::files::at(&file))? {
             Some(record) => records.push((dir, record)),
             None if is_mounted(&dir.join(TARGET))? || is_mounted(&dir.join(BLOCK_TARGET))? => {
-                return Err(format!("{} is missing or corrupt, and its volume is mounted", file.display()));
+                return Err(Error::RecordLost(file));
             }
             None => {}
         }
@@ -420,7 +425,7 @@ pub fn recorded(root: &Path) -> Vec<(PathBuf, Strings)> {
 }
 
 /// Has drivers take back the volumes of a pod, before anything else of it is removed.
-pub async fn tear_down(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> {
+pub async fn tear_down(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), Error> {
     let csi = &kubelet.csi;
     csi.tokens.forget(uid);
     for (directory, record) in records_to_unpublish(&csi.root, uid, is_mount_point)? {
@@ -441,14 +446,14 @@ pub async fn tear_down(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> 
             driver.plugin.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request).await?;
         }
         if is_mount_point(&target)? {
-            return Err(format!("driver {} has left {} mounted", volume.driver, target.display()));
+            return Err(Error::LeftMounted { driver: volume.driver, target });
         }
         let _ = std::fs::remove_dir(&target).or_else(|_| std::fs::remove_file(&target));
         if is_staged {
             // Releases that unstaged a volume with its last pod wrote no record of it.
-            staging::record(&staging, &volume).map_err(|e| e.to_string())?;
+            staging::record(&staging, &volume)?;
         }
-        std::fs::remove_file(directory.join(DATA)).map_err(|e| e.to_string())?;
+        std::fs::remove_file(directory.join(DATA))?;
         csi.sizes.release(&csi.root, &volume);
         if is_staged {
             staging::release(kubelet, volume);

@@ -3,6 +3,7 @@
 
 pub mod api;
 mod checkpoint;
+mod error;
 pub mod registration;
 pub mod state;
 
@@ -19,6 +20,7 @@ use self::api::{
     ContainerPreferredAllocationRequest, Device, Empty, Options, PreStartContainerRequest,
     PreferredAllocationRequest, PreferredAllocationResponse,
 };
+pub use self::error::Error;
 use self::state::{Allocation, Allocations, Choice, NumaMask};
 use crate::alignment::hints::{Hints, of_units};
 use crate::grpc::Plugin;
@@ -151,7 +153,7 @@ impl Devices {
         reusable: &Named,
         affinity: Option<NumaMask>,
         runs: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), Error> {
         let mut changed = false;
         for (resource, wanted) in self.wanted(container) {
             let reusable = reusable.get(&resource).cloned().unwrap_or_default();
@@ -166,9 +168,10 @@ impl Devices {
             let request =
                 ContainerAllocateRequest { devices_ids: ids.iter().cloned().collect::<Vec<String>>() };
             let request = AllocateRequest { container_requests: vec![request] };
-            let answer: AllocateResponse = plugin.call("/v1beta1.DevicePlugin/Allocate", request).await?;
+            let answer: AllocateResponse =
+                plugin.call("/v1beta1.DevicePlugin/Allocate", request).await.map_err(Error::Allocate)?;
             let response = answer.container_responses.into_iter().next();
-            let response = response.ok_or("no containers return in allocation response")?;
+            let response = response.ok_or(Error::EmptyAllocation)?;
             let mut state = self.state.lock();
             let known = state.resources.get(&resource).map(|r| r.devices.clone()).unwrap_or_default();
             let of_pod = state.allocations.entry(uid.to_owned()).or_default();
@@ -249,30 +252,26 @@ impl Devices {
         reusable: &BTreeSet<String>,
         affinity: Option<NumaMask>,
         runs: bool,
-    ) -> Result<Option<Choice>, String> {
+    ) -> Result<Option<Choice>, Error> {
         let state = self.state.lock();
         let held = state.of(uid, container).and_then(|c| c.get(resource)).map(Allocation::ids);
         if let Some(held) = held.as_ref().filter(|held| held.len() != wanted) {
-            return Err(format!(
-                "pod {uid:?} container {container:?} changed request for resource {resource:?} from {} to {wanted}",
-                held.len()
-            ));
+            let (uid, container, resource) = (uid.into(), container.into(), resource.into());
+            return Err(Error::RequestChanged { uid, container, resource, held: held.len(), wanted });
         }
         if runs {
             return Ok(None);
         }
         let known = state.resources.get(resource).filter(|r| !r.is_forgotten());
-        let known = known.ok_or_else(|| format!("cannot allocate unregistered device {resource}"))?;
+        let known = known.ok_or_else(|| Error::NotRegistered(resource.into()))?;
         let healthy = known.healthy();
         if healthy.is_empty() {
-            return Err(format!("no healthy devices present; cannot allocate unhealthy devices {resource}"));
+            return Err(Error::NoneHealthy(resource.into()));
         }
         if let Some(held) = held {
             return match held.is_subset(&healthy) {
                 true => Ok(None),
-                false => Err(format!(
-                    "previously allocated devices are no longer healthy; cannot allocate unhealthy devices {resource}"
-                )),
+                false => Err(Error::NoLongerHealthy(resource.into())),
             };
         }
         if wanted == 0 {
@@ -282,16 +281,14 @@ impl Devices {
         let choice = Choice::new(wanted, reusable, &free, &known.devices, affinity);
         choice.map(Some).map_err(|available| {
             let missing = wanted - reusable.len().min(wanted);
-            format!(
-                "requested number of devices unavailable for {resource}. Requested: {missing}, Available: {available}"
-            )
+            Error::TooFew { resource: resource.into(), missing, available }
         })
     }
 
-    fn plugin(&self, resource: &str) -> Result<(Plugin, Options), String> {
+    fn plugin(&self, resource: &str) -> Result<(Plugin, Options), Error> {
         let state = self.state.lock();
         let found = state.resources.get(resource).and_then(|r| Some((r.plugin.clone()?, r.options)));
-        found.ok_or_else(|| format!("endpoint not found in cache for a registered resource: {resource}"))
+        found.ok_or_else(|| Error::NoEndpoint(resource.into()))
     }
 
     async fn preferred(
@@ -299,7 +296,7 @@ impl Devices {
         resource: &str,
         choice: &Choice,
         wanted: usize,
-    ) -> Result<BTreeSet<String>, String> {
+    ) -> Result<BTreeSet<String>, Error> {
         let (plugin, options) = self.plugin(resource)?;
         if choice.offered.is_empty() || !options.get_preferred_allocation_available {
             return Ok(BTreeSet::new());
@@ -313,7 +310,7 @@ impl Devices {
         let answer: PreferredAllocationResponse = plugin
             .call("/v1beta1.DevicePlugin/GetPreferredAllocation", request)
             .await
-            .map_err(|e| format!("device plugin GetPreferredAllocation rpc failed with err: {e}"))?;
+            .map_err(|e| Error::Call("GetPreferredAllocation", e))?;
         let first = answer.container_responses.into_iter().next();
         Ok(first.map(|r| r.device_ids.into_iter().collect()).unwrap_or_default())
     }
@@ -323,7 +320,7 @@ impl Devices {
         &self,
         uid: &str,
         container: &Container,
-    ) -> Result<Vec<ContainerAllocateResponse>, String> {
+    ) -> Result<Vec<ContainerAllocateResponse>, Error> {
         let wanted = self.wanted(container);
         for (resource, _) in wanted.iter().filter(|(_, count)| *count > 0) {
             let held = self.state.lock().of(uid, &container.name).and_then(|c| c.get(resource).cloned());
@@ -348,7 +345,7 @@ impl Devices {
                 plugin
                     .call::<_, Empty>("/v1beta1.DevicePlugin/PreStartContainer", request)
                     .await
-                    .map_err(|e| format!("device plugin PreStartContainer rpc failed with err: {e}"))?;
+                    .map_err(|e| Error::Call("PreStartContainer", e))?;
             }
         }
         let state = self.state.lock();
@@ -429,7 +426,7 @@ mod tests {
         let container = serde_json::json!({"name": "c", "resources": {"limits": {"example.com/gpu": "1"}}});
         let container = serde_json::from_value(container).unwrap();
         let after = Devices::new(root.path());
-        assert_eq!(after.prepare("u", &container).await.map(|settings| settings.len()), Ok(1));
+        assert_eq!(after.prepare("u", &container).await.unwrap().len(), 1);
         assert!(after.prepare("new", &container).await.is_err(), "new devices need the plugin");
     }
 }

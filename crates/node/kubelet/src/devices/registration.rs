@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::api::{Empty, ListAndWatchResponse, Options, RegisterRequest, VERSION};
-use super::{FORGOTTEN_AFTER, Resource, state};
+use super::{Error, FORGOTTEN_AFTER, Resource, state};
 use crate::grpc::{self, Plugin};
 use crate::kubelet::Kubelet;
 
@@ -60,22 +60,22 @@ async fn register(kubelet: &Arc<Kubelet>, request: RegisterRequest) -> Result<Em
         return Err(Status::unknown(format!("the endpoint {:?} is not a file's name", request.endpoint)));
     }
     let socket = kubelet.devices.directory.join(&request.endpoint);
-    connect(kubelet, &request.resource_name, &socket).await.map_err(Status::unknown)?;
+    connect(kubelet, &request.resource_name, &socket).await.map_err(|e| Status::unknown(e.to_string()))?;
     Ok(Empty {})
 }
 
 /// Connects to the device plugin of a resource.
-pub async fn connect(kubelet: &Arc<Kubelet>, name: &str, socket: &Path) -> Result<(), String> {
+pub async fn connect(kubelet: &Arc<Kubelet>, name: &str, socket: &Path) -> Result<(), Error> {
     if !api::core_v1::resources::is_extended(name) {
-        return Err(format!("the ResourceName {name:?} is invalid"));
+        return Err(Error::InvalidResourceName(name.to_owned()));
     }
     let reachable = grpc::reachable(socket, CONNECT_TIMEOUT).await;
-    reachable.map_err(|e| format!("failed to dial device plugin: {e}"))?;
+    reachable.map_err(Error::Dial)?;
     let plugin = Plugin::new(socket);
     let options: Options = plugin
         .call("/v1beta1.DevicePlugin/GetDevicePluginOptions", Empty {})
         .await
-        .map_err(|e| format!("failed to get device plugin options: {e}"))?;
+        .map_err(Error::Options)?;
     let watch = kubelet.shutdown.child_token();
     {
         let mut state = kubelet.devices.state.lock();

@@ -3,6 +3,7 @@
 
 pub mod api;
 pub(crate) mod checkpoint;
+mod error;
 pub mod registration;
 
 use std::collections::{BTreeMap, HashMap};
@@ -15,9 +16,13 @@ use pod_rules::claims::{self, ClaimOf};
 
 use self::api::{PrepareResponse, Request, UnprepareResponse};
 use self::checkpoint::{Claim, Device, Driver, Nothing};
+pub use self::error::Error;
 use self::registration::Plugins;
-use crate::kubelet::{Kubelet, api_message};
+use crate::kubelet::Kubelet;
 use crate::pod::spec;
+
+const PREPARE: &str = "NodePrepareResources";
+const UNPREPARE: &str = "NodeUnprepareResources";
 
 /// Driver, pool and name of a device.
 type DeviceId = (String, String, String);
@@ -87,9 +92,9 @@ impl Dra {
         }
     }
 
-    fn save(&self) -> Result<(), String> {
+    fn save(&self) -> Result<(), Error> {
         let all = self.claims.lock().values().cloned().collect();
-        checkpoint::write(&self.root, all).map_err(|e| format!("checkpoint ResourceClaim state: {e}"))
+        checkpoint::write(&self.root, all).map_err(Error::Checkpoint)
     }
 
     /// Whether a pod still has prepared claims.
@@ -98,7 +103,7 @@ impl Dra {
     }
 
     /// Calls the drivers to prepare all claims of a pod.
-    pub async fn prepare(&self, kubelet: &Kubelet, pod: &Pod) -> Result<(), String> {
+    pub async fn prepare(&self, kubelet: &Kubelet, pod: &Pod) -> Result<(), Error> {
         let extended = pod.status.as_ref().is_some_and(|s| s.extended_resource_claim_status.is_some());
         if claims::entries(pod).is_empty() && !extended {
             return Ok(());
@@ -119,10 +124,7 @@ impl Dra {
             let mut known = self.claims.lock();
             let entry = known.entry(key).or_insert_with(|| claim.clone());
             if entry.uid != claim.uid {
-                return Err(format!(
-                    "old ResourceClaim with same name {} and different UID {} still exists (previous pod force-deleted?!)",
-                    claim.name, entry.uid
-                ));
+                return Err(Error::OldClaimRemains { claim: claim.name.clone(), uid: entry.uid.clone() });
             }
             entry.pods.insert(spec::uid(pod).to_owned(), Nothing {});
             if !entry.prepared {
@@ -141,18 +143,13 @@ impl Dra {
         for (driver, claims) in batches {
             let (plugin, service) = self.plugins.lock().find(&driver)?;
             let request = Request { claims: claims.clone() };
-            let answer: PrepareResponse = plugin
-                .call(service.prepare, request)
-                .await
-                .map_err(|e| format!("NodePrepareResources: {e}"))?;
+            let answer: PrepareResponse =
+                plugin.call(service.prepare, request).await.map_err(|e| Error::Call(PREPARE, e))?;
             for claim in &claims {
-                let result =
-                    answer.claims.get(&claim.uid).ok_or("NodePrepareResources skipped 1 ResourceClaims")?;
+                let result = answer.claims.get(&claim.uid).ok_or(Error::Skipped(PREPARE))?;
                 if !result.error.is_empty() {
-                    return Err(format!(
-                        "NodePrepareResources failed for ResourceClaim {}: {}",
-                        claim.name, result.error
-                    ));
+                    let (claim, message) = (claim.name.clone(), result.error.clone());
+                    return Err(Error::Refused { method: PREPARE, claim, message });
                 }
                 let devices = result.devices.iter().cloned().map(|d| Device {
                     pool_name: d.pool_name,
@@ -178,7 +175,7 @@ impl Dra {
     }
 
     /// Fetches the pod's claims from the API, and checks that the pod may use them.
-    async fn fetch(&self, kubelet: &Kubelet, pod: &Pod) -> Result<Vec<Claim>, String> {
+    async fn fetch(&self, kubelet: &Kubelet, pod: &Pod) -> Result<Vec<Claim>, Error> {
         let namespace = spec::namespace(pod);
         let mut names = Vec::new();
         for entry in claims::entries(pod) {
@@ -186,10 +183,8 @@ impl Dra {
                 ClaimOf::Named { name, made_for_pod } => names.push((name, made_for_pod)),
                 ClaimOf::NotNeeded => {}
                 ClaimOf::NotThereYet => {
-                    return Err(format!(
-                        "pod \"{namespace}/{}\": ResourceClaim not created yet",
-                        spec::name(pod)
-                    ));
+                    let (namespace, pod) = (namespace.into(), spec::name(pod).into());
+                    return Err(Error::NotCreated { namespace, pod });
                 }
             }
         }
@@ -199,23 +194,18 @@ impl Dra {
         for (name, made_for_pod) in names {
             let api = kubelet.client.namespaced::<ResourceClaim>(namespace);
             let claim = api.get(name).await;
-            let claim = claim.map_err(|e| format!("fetch ResourceClaim {name}: {}", api_message(&e)))?;
+            let claim = claim.map_err(|e| Error::Fetch { claim: name.into(), error: e.into() })?;
             if made_for_pod && !claims::is_made_for(&claim, pod) {
-                return Err(format!(
-                    "ResourceClaim {namespace}/{name} was not created for Pod {namespace}/{} (Pod is not owner)",
-                    spec::name(pod)
-                ));
+                let (namespace, pod) = (namespace.into(), spec::name(pod).into());
+                return Err(Error::NotOwner { namespace, claim: name.into(), pod });
             }
             let uid = claim.metadata.uid.clone().unwrap_or_default();
             if !claims::is_reserved_for(&claim, pod) {
-                return Err(format!(
-                    "pod {} ({}) is not allowed to use ResourceClaim {name} ({uid})",
-                    spec::name(pod),
-                    spec::uid(pod)
-                ));
+                let (pod, pod_uid) = (spec::name(pod).into(), spec::uid(pod).into());
+                return Err(Error::NotReserved { pod, pod_uid, claim: name.into(), uid });
             }
             let allocation = claim.status.and_then(|s| s.allocation);
-            let allocation = allocation.ok_or_else(|| format!("ResourceClaim {name}: not allocated"))?;
+            let allocation = allocation.ok_or_else(|| Error::NotAllocated(name.into()))?;
             let results = allocation.devices.and_then(|d| d.results).unwrap_or_default();
             let drivers = results.into_iter().map(|r| (r.driver, Driver::default())).collect();
             let (namespace, name) = (namespace.to_owned(), name.to_owned());
@@ -225,12 +215,12 @@ impl Dra {
     }
 
     /// A container's CDI device names, for the runtime.
-    pub fn devices(&self, pod: &Pod, container: &Container) -> Result<Vec<String>, String> {
+    pub fn devices(&self, pod: &Pod, container: &Container) -> Result<Vec<String>, Error> {
         let mut out = Vec::new();
         let known = self.claims.lock();
         for (name, request, _) in uses(pod, container) {
             let claim = known.get(&(spec::namespace(pod).to_owned(), name.to_owned()));
-            let claim = claim.ok_or_else(|| format!("unable to get information for ResourceClaim {name}"))?;
+            let claim = claim.ok_or_else(|| Error::NotPrepared(name.into()))?;
             let devices = claim.drivers.values().flat_map(|d| d.devices.iter().flatten());
             let devices = devices.filter(|device| serves(device, request));
             out.extend(devices.flat_map(|device| device.cdi_ids.iter().flatten()).cloned());
@@ -239,7 +229,7 @@ impl Dra {
     }
 
     /// Unprepares the claims that only this pod used.
-    pub async fn unprepare(&self, uid: &str) -> Result<(), String> {
+    pub async fn unprepare(&self, uid: &str) -> Result<(), Error> {
         if !self.holds(uid) {
             return Ok(());
         }
@@ -264,18 +254,13 @@ impl Dra {
         for (driver, claims) in batches {
             let (plugin, service) = self.plugins.lock().find(&driver)?;
             let request = Request { claims: claims.clone() };
-            let answer: UnprepareResponse = plugin
-                .call(service.unprepare, request)
-                .await
-                .map_err(|e| format!("NodeUnprepareResources: {e}"))?;
+            let answer: UnprepareResponse =
+                plugin.call(service.unprepare, request).await.map_err(|e| Error::Call(UNPREPARE, e))?;
             for claim in claims {
-                let result =
-                    answer.claims.get(&claim.uid).ok_or("NodeUnprepareResources skipped 1 ResourceClaims")?;
+                let result = answer.claims.get(&claim.uid).ok_or(Error::Skipped(UNPREPARE))?;
                 if !result.error.is_empty() {
-                    return Err(format!(
-                        "NodeUnprepareResources failed for ResourceClaim {}: {}",
-                        claim.name, result.error
-                    ));
+                    let (claim, message) = (claim.name, result.error.clone());
+                    return Err(Error::Refused { method: UNPREPARE, claim, message });
                 }
             }
         }

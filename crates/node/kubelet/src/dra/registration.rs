@@ -11,10 +11,11 @@ use kube::api::{DeleteParams, ListParams};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::Health;
 use super::api::{Empty, HealthResponse, HealthStatus, SERVICES, Service, WATCH_HEALTH};
+use super::{Error, Health};
+use crate::api_error::api_message;
 use crate::grpc::{self, Plugin};
-use crate::kubelet::{Kubelet, api_message};
+use crate::kubelet::Kubelet;
 use crate::plugins::PluginInfo;
 
 /// How long a driver has to register or answer again, as after an update, before its slices are deleted.
@@ -37,9 +38,9 @@ struct Instance {
 pub struct Plugins(BTreeMap<String, Vec<Instance>>);
 
 impl Plugins {
-    pub fn find(&self, driver: &str) -> Result<(Plugin, Service), String> {
+    pub fn find(&self, driver: &str) -> Result<(Plugin, Service), Error> {
         let newest = self.0.get(driver).and_then(|all| all.iter().rfind(|i| i.is_connected).or(all.last()));
-        let newest = newest.ok_or_else(|| format!("DRA driver {driver} is not registered"))?;
+        let newest = newest.ok_or_else(|| Error::NotRegistered(driver.into()))?;
         Ok((newest.plugin.clone(), newest.service))
     }
 
@@ -55,13 +56,12 @@ impl Plugins {
 }
 
 /// Connects to a newly registered driver.
-pub async fn connect(kubelet: &Arc<Kubelet>, info: &PluginInfo) -> Result<(), String> {
+pub async fn connect(kubelet: &Arc<Kubelet>, info: &PluginInfo) -> Result<(), Error> {
     let service = SERVICES.into_iter().find(|s| info.supported_versions.iter().any(|v| v == s.name));
-    let service = service.ok_or_else(|| {
-        format!(
-            "invalid supported gRPC versions of DRA driver plugin {} at endpoint {}: none of {:?} is supported",
-            info.name, info.endpoint, info.supported_versions
-        )
+    let service = service.ok_or_else(|| Error::UnsupportedVersions {
+        driver: info.name.clone(),
+        endpoint: info.endpoint.clone(),
+        versions: info.supported_versions.clone(),
     })?;
     let endpoint = kubelet.csi.host_path(info.endpoint.as_ref());
     let plugin = Plugin::new(&endpoint);

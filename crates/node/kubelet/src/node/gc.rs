@@ -121,25 +121,24 @@ async fn rotate_logs(kubelet: &Kubelet) {
             let large =
                 std::fs::metadata(path).is_ok_and(|m| m.len() > kubelet.config.container_log_max_size);
             if large && let Err(error) = rotate(kubelet, path, &instance.id).await {
-                tracing::warn!(log = instance.log_path, error, "rotating a log");
+                tracing::warn!(log = instance.log_path, %error, "rotating a log");
             }
         }
     }
 }
 
-async fn rotate(kubelet: &Kubelet, path: &Path, id: &str) -> Result<(), String> {
+async fn rotate(kubelet: &Kubelet, path: &Path, id: &str) -> anyhow::Result<()> {
     let stamp = Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string();
     let rotated = format!("{}.{stamp}", path.display());
-    std::fs::rename(path, &rotated).map_err(|e| e.to_string())?;
+    std::fs::rename(path, &rotated)?;
     if let Err(error) = kubelet.cri.reopen_log(id).await {
         // Restore the name, or the runtime would keep writing to a file that is never read.
         let _ = std::fs::rename(&rotated, path);
-        return Err(error.to_string());
+        return Err(error.into());
     }
     let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
     let prefix = format!("{}.", name.to_string_lossy());
-    let mut old: Vec<_> = std::fs::read_dir(dir)
-        .map_err(|e| e.to_string())?
+    let mut old: Vec<_> = std::fs::read_dir(dir)?
         .flatten()
         .map(|e| e.path())
         .filter(|p| p.file_name().is_some_and(|n| n.to_string_lossy().starts_with(&prefix)))

@@ -16,6 +16,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, OwnerReference};
 use kube::api::PostParams;
 use serde_json::{Value, json};
 
+use crate::api_error::RequestError;
 use crate::kubelet::Kubelet;
 
 /// The number of renewals per lease duration.
@@ -64,8 +65,8 @@ async fn register(kubelet: &Arc<Kubelet>) -> bool {
         };
         match answered(kubelet, attempt).await {
             Ok(_) => return true,
-            Err(Some(error)) => tracing::warn!(error, "registering the node"),
-            Err(None) => {}
+            Err(RequestError::Unreachable) => {}
+            Err(error) => tracing::warn!(%error, "registering the node"),
         }
         if !kubelet.pause(Duration::from_millis(500)).await {
             return false;
@@ -73,21 +74,20 @@ async fn register(kubelet: &Arc<Kubelet>) -> bool {
     }
 }
 
-/// Awaits a request with a timeout. The error has the API server's message, or `None` if there was no response, which
-/// is logged.
+/// Awaits a request with a timeout.
 async fn answered<T>(
     kubelet: &Kubelet,
     request: impl Future<Output = kube::Result<T>>,
-) -> Result<T, Option<String>> {
+) -> Result<T, RequestError> {
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(Ok(answer)) => {
             kubelet.outage.answered();
             Ok(answer)
         }
-        Ok(Err(error)) => Err(kubelet.refusal(&error)),
+        Ok(Err(error)) => Err(kubelet.refusal(error)),
         Err(_) => {
             kubelet.outage.failed("no answer within 10 s");
-            Err(None)
+            Err(RequestError::Unreachable)
         }
     }
 }
@@ -135,8 +135,8 @@ async fn keep_status(kubelet: &Arc<Kubelet>) {
                 }
                 Err(error) => {
                     sent = None;
-                    if let Some(error) = error {
-                        tracing::warn!(error, "reporting the node's status");
+                    if !matches!(error, RequestError::Unreachable) {
+                        tracing::warn!(%error, "reporting the node's status");
                     }
                 }
             }
@@ -181,10 +181,9 @@ async fn runtime_fails(kubelet: &Kubelet) {
     }
 }
 
-async fn send(kubelet: &Kubelet, old: &NodeStatus, new: &NodeStatus) -> Result<(), Option<String>> {
-    let unreadable = |e: serde_json::Error| Some(e.to_string());
-    let old = serde_json::to_value(old).map_err(unreadable)?;
-    let mut new = serde_json::to_value(new).map_err(unreadable)?;
+async fn send(kubelet: &Kubelet, old: &NodeStatus, new: &NodeStatus) -> Result<(), RequestError> {
+    let old = serde_json::to_value(old)?;
+    let mut new = serde_json::to_value(new)?;
     if old["addresses"] != new["addresses"]
         && !old["addresses"].is_null()
         && let Some(list) = new["addresses"].as_array_mut()
@@ -196,8 +195,7 @@ async fn send(kubelet: &Kubelet, old: &NodeStatus, new: &NodeStatus) -> Result<(
     let body = json!({"status": patch});
     let request = http::Request::patch(format!("/api/v1/nodes/{}/status", kubelet.config.node_name))
         .header(http::header::CONTENT_TYPE, "application/strategic-merge-patch+json")
-        .body(body.to_string().into_bytes())
-        .map_err(|e| Some(e.to_string()))?;
+        .body(body.to_string().into_bytes())?;
     let client = kubelet.client.kube();
     let attempt = async {
         match client.request_text(request).await {
@@ -212,7 +210,7 @@ async fn send(kubelet: &Kubelet, old: &NodeStatus, new: &NodeStatus) -> Result<(
     };
     match answered(kubelet, attempt).await? {
         true => Ok(()),
-        false => Err(Some("the node was gone and has been registered again".into())),
+        false => Err(RequestError::NodeRegisteredAgain),
     }
 }
 
@@ -271,7 +269,7 @@ async fn renew(
     leases: &client::Api<Lease>,
     name: &str,
     held: Option<Lease>,
-) -> Result<Lease, Option<String>> {
+) -> Result<Lease, RequestError> {
     let lease = match held {
         Some(lease) => Some(lease),
         None => answered(kubelet, leases.get_opt(name)).await?,

@@ -95,7 +95,7 @@ async fn stop(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, pod: Pod, limit: Du
         starts: Default::default(),
     };
     if let Err(error) = context.terminate(&seen, grace).await {
-        tracing::warn!(pod = name, error, "stopping a pod for the shutdown");
+        tracing::warn!(pod = name, %error, "stopping a pod for the shutdown");
     }
 }
 

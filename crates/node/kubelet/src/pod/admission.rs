@@ -73,14 +73,23 @@ pub fn admit_tainted(taints: &[Taint], pod: &Pod) -> Result<(), Refusal> {
     Err(Refusal { reason: "TaintToleration".into(), message: format!("Pod was rejected: {text}") })
 }
 
+#[derive(Debug, PartialEq, thiserror::Error)]
+#[error(
+    "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {capacity}"
+)]
+pub struct InsufficientResource {
+    name: String,
+    requested: i64,
+    used: i64,
+    capacity: i64,
+}
+
 /// Checks a request against what other pods have left of a resource.
-pub fn check_room(name: &str, requested: i64, used: i64, capacity: i64) -> Result<(), String> {
+pub fn check_room(name: &str, requested: i64, used: i64, capacity: i64) -> Result<(), InsufficientResource> {
     if requested <= 0 || used + requested <= capacity {
         return Ok(());
     }
-    Err(format!(
-        "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {capacity}"
-    ))
+    Err(InsufficientResource { name: name.to_owned(), requested, used, capacity })
 }
 
 /// Checks a pod against the node and the pods admitted before it.
@@ -104,9 +113,10 @@ pub fn admit(
         let text = "Failed to admit pod as the OS field doesn't match node OS";
         return refuse("PodOSNotSupported", text.into());
     }
-    if let Err(text) = super::security_context::check_apparmor(pod, super::security_context::apparmor_enabled)
+    if let Err(error) =
+        super::security_context::check_apparmor(pod, super::security_context::apparmor_enabled)
     {
-        return refuse("AppArmor", text);
+        return refuse("AppArmor", error.to_string());
     }
     let room = quantity::of(Some(allocatable), "pods").unwrap_or(i64::MAX);
     let count = others.len() as i64;
@@ -123,8 +133,8 @@ pub fn admit(
     for name in names.chain(others_known) {
         let (requested, capacity) = (wanted.requests.get(name), known.get(name));
         let used: i64 = others.iter().map(|c| c.requests.get(name)).sum();
-        if let Err(text) = check_room(name, requested, used, capacity) {
-            return refuse(&format!("OutOf{name}"), text);
+        if let Err(error) = check_room(name, requested, used, capacity) {
+            return refuse(&format!("OutOf{name}"), error.to_string());
         }
     }
     if others.iter().any(|o| conflict(wanted, o)) {

@@ -12,6 +12,16 @@ use crate::cri::api::{Device, Mount, MountPropagation};
 /// The CDI spec directories; the second takes precedence.
 const DIRECTORIES: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
 
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("unresolvable CDI devices {0}")]
+    UnknownDevice(String),
+    #[error(
+        "the CDI device {0} needs hooks, which this container runtime cannot run: containerd 1.7 or newer can"
+    )]
+    NeedsHooks(String),
+}
+
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct Spec {
@@ -78,11 +88,11 @@ fn specs(directories: &[&Path]) -> Vec<Spec> {
 
 impl ContainerEdits {
     /// Replaces CDI device names with their container edits.
-    pub fn resolve_cdi(&mut self) -> Result<(), String> {
+    pub fn resolve_cdi(&mut self) -> Result<(), Error> {
         self.resolve_cdi_in(&DIRECTORIES.map(Path::new))
     }
 
-    fn resolve_cdi_in(&mut self, directories: &[&Path]) -> Result<(), String> {
+    fn resolve_cdi_in(&mut self, directories: &[&Path]) -> Result<(), Error> {
         if self.cdi_devices.is_empty() {
             return Ok(());
         }
@@ -93,7 +103,7 @@ impl ContainerEdits {
             let of_kind = specs.iter().enumerate().filter(|(_, spec)| spec.kind == kind);
             let found =
                 of_kind.rev().find_map(|(n, s)| Some((n, s.devices.iter().find(|d| d.name == device)?)));
-            let (spec, device) = found.ok_or_else(|| format!("unresolvable CDI devices {name}"))?;
+            let (spec, device) = found.ok_or_else(|| Error::UnknownDevice(name.clone()))?;
             // Spec-wide edits are applied once.
             if !used.contains(&spec) {
                 used.push(spec);
@@ -104,11 +114,9 @@ impl ContainerEdits {
         Ok(())
     }
 
-    fn edit(&mut self, edits: &Edits, name: &str) -> Result<(), String> {
+    fn edit(&mut self, edits: &Edits, name: &str) -> Result<(), Error> {
         if !edits.hooks.is_empty() {
-            return Err(format!(
-                "the CDI device {name} needs hooks, which this container runtime cannot run: containerd 1.7 or newer can"
-            ));
+            return Err(Error::NeedsHooks(name.to_owned()));
         }
         self.env.extend(edits.env.iter().filter_map(|pair| {
             let (name, value) = pair.split_once('=')?;
@@ -164,8 +172,8 @@ mod tests {
         assert_eq!(found.env, [("ALL".to_owned(), "1".to_owned()), ("C".to_owned(), "c".to_owned())]);
         assert_eq!((found.devices[0].host_path.as_str(), found.mounts[0].readonly), ("/dev/a", true));
         assert!(found.cdi_devices.is_empty());
-        assert_eq!(resolve(&["x"]).unwrap_err(), "unresolvable CDI devices v.com/gpu=x");
-        assert!(resolve(&["b"]).unwrap_err().contains("needs hooks"));
+        assert_eq!(resolve(&["x"]).unwrap_err().to_string(), "unresolvable CDI devices v.com/gpu=x");
+        assert!(resolve(&["b"]).unwrap_err().to_string().contains("needs hooks"));
     }
 
     #[test]

@@ -10,6 +10,32 @@ use crate::config::Config;
 use crate::cri::api::*;
 use crate::cri::{self};
 
+/// Why `runAsNonRoot` refuses a container. `place` names it and its pod.
+#[derive(Debug, thiserror::Error)]
+pub enum NonRootError {
+    #[error("container's runAsUser breaks non-root policy {place}")]
+    RunAsUser { place: String },
+    #[error("container has runAsNonRoot and image will run as root {place}")]
+    RootImage { place: String },
+    #[error(
+        "container has runAsNonRoot and image has an invalid user id ({uid}). (Must be 1-(2147483647)) {place}"
+    )]
+    InvalidUid { uid: i64, place: String },
+    #[error(
+        "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {place}"
+    )]
+    NamedUser { name: String, place: String },
+}
+
+/// Why a container's spec makes no CRI configuration.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error(transparent)]
+    Command(#[from] super::env::Error),
+    #[error(transparent)]
+    Seccomp(#[from] sandbox::SeccompError),
+}
+
 /// The resolved inputs of a container's CRI configuration.
 pub struct Parts<'a> {
     pub pod: &'a Pod,
@@ -37,7 +63,7 @@ pub fn check_non_root(
     pod: &Pod,
     container: &Container,
     image_user: &(Option<i64>, String),
-) -> Result<(), String> {
+) -> Result<(), NonRootError> {
     let own = container.security_context.as_ref();
     let of_pod = spec::spec(pod).security_context.as_ref();
     let non_root = own.and_then(|c| c.run_as_non_root).or(of_pod.and_then(|c| c.run_as_non_root));
@@ -54,22 +80,19 @@ pub fn check_non_root(
         )
     };
     match own.and_then(|c| c.run_as_user).or(of_pod.and_then(|c| c.run_as_user)) {
-        Some(0) => return Err(format!("container's runAsUser breaks non-root policy {}", describe())),
+        Some(0) => return Err(NonRootError::RunAsUser { place: describe() }),
         Some(_) => return Ok(()),
         None => {}
     }
     match image_user {
-        (Some(0), _) => Err(format!("container has runAsNonRoot and image will run as root {}", describe())),
+        (Some(0), _) => Err(NonRootError::RootImage { place: describe() }),
         // A runtime that keeps 32 bits of it could make it 0.
-        (Some(uid), _) if !(1..=i64::from(i32::MAX)).contains(uid) => Err(format!(
-            "container has runAsNonRoot and image has an invalid user id ({uid}). (Must be 1-({})) {}",
-            i32::MAX,
-            describe()
-        )),
-        (None, name) if !name.is_empty() => Err(format!(
-            "container has runAsNonRoot and image has non-numeric user ({name}), cannot verify user is non-root {}",
-            describe()
-        )),
+        (Some(uid), _) if !(1..=i64::from(i32::MAX)).contains(uid) => {
+            Err(NonRootError::InvalidUid { uid: *uid, place: describe() })
+        }
+        (None, name) if !name.is_empty() => {
+            Err(NonRootError::NamedUser { name: name.clone(), place: describe() })
+        }
         _ => Ok(()),
     }
 }
@@ -100,7 +123,7 @@ fn masked_paths() -> Vec<String> {
     PATHS.clone()
 }
 
-fn security(parts: &Parts<'_>, config: &Config) -> Result<LinuxContainerSecurityContext, String> {
+fn security(parts: &Parts<'_>, config: &Config) -> Result<LinuxContainerSecurityContext, Error> {
     let own = parts.container.security_context.as_ref();
     let of_pod = spec::spec(parts.pod).security_context.as_ref();
     let user = own.and_then(|c| c.run_as_user).or(of_pod.and_then(|c| c.run_as_user));
@@ -141,7 +164,7 @@ fn security(parts: &Parts<'_>, config: &Config) -> Result<LinuxContainerSecurity
     })
 }
 
-pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Result<ContainerConfig, String> {
+pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Result<ContainerConfig, Error> {
     let (pod, container) = (parts.pod, parts.container);
     let lookup = |name: &str| parts.env.iter().find(|(n, _)| n == name).map(|(_, v)| v.clone());
     let expand = |list: &Option<Vec<String>>| super::env::expand_all(list.iter().flatten(), lookup);
@@ -248,7 +271,7 @@ mod tests {
         pod: &Pod,
         restarts: u32,
         config: &Config,
-    ) -> Result<LinuxContainerSecurityContext, String> {
+    ) -> Result<LinuxContainerSecurityContext, Error> {
         let parts = Parts {
             pod,
             container: &spec::spec(pod).containers[0],

@@ -10,10 +10,33 @@ use crate::quantity;
 /// More than the kernel passes to a program. References to references would grow without bound.
 const BYTES_MAX: usize = 8 << 20;
 
-fn within_limit(bytes: usize) -> Result<(), String> {
+/// Why a container's environment or command cannot be made.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("the command or environment is larger than {} MiB", BYTES_MAX >> 20)]
+    TooLarge,
+    #[error("unsupported field path {0:?}")]
+    UnsupportedField(String),
+    #[error("unsupported container resource : {0}")]
+    UnsupportedResource(String),
+    #[error("this source of environment variables is not supported")]
+    UnsupportedSource,
+    #[error("couldn't find key {key} in {kind} {namespace}/{name}")]
+    KeyNotInObject { key: String, kind: &'static str, namespace: String, name: String },
+    #[error("cannot find the volume {0:?} referenced by FileKeyRef")]
+    NoVolume(String),
+    #[error("couldn't parse env file: {0}")]
+    UnreadableFile(String),
+    #[error("couldn't parse env file: {path}: {error}")]
+    InvalidFile { path: String, error: env_file::SyntaxError },
+    #[error("environment variable key {key:?} not found in file {path:?}")]
+    KeyNotInFile { key: String, path: String },
+}
+
+fn within_limit(bytes: usize) -> Result<(), Error> {
     match bytes <= BYTES_MAX {
         true => Ok(()),
-        false => Err(format!("the command or environment is larger than {} MiB", BYTES_MAX >> 20)),
+        false => Err(Error::TooLarge),
     }
 }
 
@@ -21,7 +44,7 @@ fn within_limit(bytes: usize) -> Result<(), String> {
 pub fn expand_all<'a>(
     words: impl Iterator<Item = &'a String>,
     lookup: impl Fn(&str) -> Option<String>,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, Error> {
     let mut bytes = 0;
     let expanded = words.map(|word| {
         let word = expand(word, &lookup)?;
@@ -32,7 +55,7 @@ pub fn expand_all<'a>(
 }
 
 /// Replaces `$(NAME)` with its value from `lookup`; `$$` stands for `$`, and unknown names stay as they are.
-pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> Result<String, String> {
+pub fn expand(text: &str, lookup: impl Fn(&str) -> Option<String>) -> Result<String, Error> {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find('$') {
@@ -191,7 +214,7 @@ pub struct Sources {
     pub config_maps: BTreeMap<String, BTreeMap<String, Vec<u8>>>,
     pub secrets: BTreeMap<String, BTreeMap<String, Vec<u8>>>,
     /// Files by volume and path, or why one cannot be read.
-    pub files: BTreeMap<(String, String), Result<String, String>>,
+    pub files: BTreeMap<(String, String), std::io::Result<String>>,
 }
 
 /// The volume and path of each env file that a container reads.
@@ -233,7 +256,7 @@ pub fn variables(
     services: &BTreeMap<String, String>,
     sources: &Sources,
     facts: &Facts<'_>,
-) -> Result<Vec<(String, String)>, String> {
+) -> Result<Vec<(String, String)>, Error> {
     let mut out: Vec<(String, String)> = Vec::new();
     let mut known: BTreeMap<String, String> = BTreeMap::new();
     let (mut places, mut bytes) = (BTreeMap::new(), 0);
@@ -285,9 +308,9 @@ fn from_source(
     from: &EnvVarSource,
     sources: &Sources,
     facts: &Facts<'_>,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, Error> {
     if let Some(r) = &from.field_ref {
-        let unknown = || format!("unsupported field path {:?}", r.field_path);
+        let unknown = || Error::UnsupportedField(r.field_path.clone());
         return field(pod, &r.field_path, facts).map(Some).ok_or_else(unknown);
     }
     if let Some(r) = &from.resource_field_ref {
@@ -296,18 +319,18 @@ fn from_source(
         let divisor = r.divisor.as_ref().map(|d| d.0.as_str());
         return resource(holder, &r.resource, divisor, facts)
             .map(Some)
-            .ok_or_else(|| format!("unsupported container resource : {}", r.resource));
+            .ok_or_else(|| Error::UnsupportedResource(r.resource.clone()));
     }
     if let Some(r) = &from.file_key_ref {
         let file = sources.files.get(&(r.volume_name.clone(), r.path.clone()));
-        let missing = || format!("cannot find the volume {:?} referenced by FileKeyRef", r.volume_name);
+        let missing = || Error::NoVolume(r.volume_name.clone());
         let text =
-            file.ok_or_else(missing)?.as_ref().map_err(|why| format!("couldn't parse env file: {why}"))?;
+            file.ok_or_else(missing)?.as_ref().map_err(|why| Error::UnreadableFile(why.to_string()))?;
         let value = env_file::value(text, &r.key);
-        let value = value.map_err(|why| format!("couldn't parse env file: {}: {why}", r.path))?;
+        let value = value.map_err(|error| Error::InvalidFile { path: r.path.clone(), error })?;
         return match value {
             None if r.optional != Some(true) => {
-                Err(format!("environment variable key {:?} not found in file {:?}", r.key, r.path))
+                Err(Error::KeyNotInFile { key: r.key.clone(), path: r.path.clone() })
             }
             value => Ok(value),
         };
@@ -317,12 +340,17 @@ fn from_source(
     } else if let Some(r) = &from.secret_key_ref {
         ("Secret", sources.secrets.get(&r.name), &r.name, &r.key, r.optional)
     } else {
-        return Err("this source of environment variables is not supported".into());
+        return Err(Error::UnsupportedSource);
     };
     match data.and_then(|d| d.get(key)) {
         Some(value) => Ok(Some(String::from_utf8_lossy(value).into_owned())),
         None if optional == Some(true) => Ok(None),
-        None => Err(format!("couldn't find key {key} in {kind} {}/{name}", spec::namespace(pod))),
+        None => Err(Error::KeyNotInObject {
+            key: key.clone(),
+            kind,
+            namespace: spec::namespace(pod).to_owned(),
+            name: name.clone(),
+        }),
     }
 }
 

@@ -2,6 +2,7 @@
 //! `NAME='value'`, as a shell would read them.
 
 use std::fs::File;
+use std::io;
 use std::io::Read;
 use std::path::Path;
 
@@ -11,27 +12,35 @@ use nix::sys::stat::Mode;
 /// Far larger than any process environment.
 const BYTES_MAX: u64 = 1 << 20;
 
+#[derive(Debug, thiserror::Error)]
+#[error("line {line}: {problem}")]
+pub struct SyntaxError {
+    line: usize,
+    problem: &'static str,
+}
+
 /// Reads `part` of a volume. Containers can write there, so symlinks must not escape it, and only a regular file of
 /// bounded size is accepted.
-pub fn read(volume: &Path, part: &str) -> Result<String, String> {
+pub fn read(volume: &Path, part: &str) -> io::Result<String> {
+    let failed = |why: &dyn std::fmt::Display| io::Error::other(format!("{part}: {why}"));
     let root = nix::fcntl::open(volume, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty());
-    let root = root.map_err(|e| format!("{}: {e}", volume.display()))?;
+    let root = root.map_err(|e| io::Error::other(format!("{}: {e}", volume.display())))?;
     let how = OpenHow::new()
         // A pipe without a writer would keep the caller waiting.
         .flags(OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    let file = File::from(openat2(&root, Path::new(part), how).map_err(|e| format!("{part}: {e}"))?);
-    let metadata = file.metadata().map_err(|e| format!("{part}: {e}"))?;
+    let file = File::from(openat2(&root, Path::new(part), how).map_err(|e| failed(&e))?);
+    let metadata = file.metadata().map_err(|e| failed(&e))?;
     if !metadata.is_file() || metadata.len() > BYTES_MAX {
-        return Err(format!("{part}: not a file of {BYTES_MAX} bytes at most"));
+        return Err(failed(&format!("not a file of {BYTES_MAX} bytes at most")));
     }
     let mut bytes = Vec::new();
-    file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(|e| format!("{part}: {e}"))?;
+    file.take(BYTES_MAX).read_to_end(&mut bytes).map_err(|e| failed(&e))?;
     Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
 }
 
 /// The value of `key`; `None` if it is missing or empty. Later lines are not parsed.
-pub fn value(text: &str, key: &str) -> Result<Option<String>, String> {
+pub fn value(text: &str, key: &str) -> Result<Option<String>, SyntaxError> {
     let blank = [' ', '\t'];
     let mut lines = text.lines().zip(1..);
     while let Some((line, number)) = lines.next() {
@@ -39,7 +48,7 @@ pub fn value(text: &str, key: &str) -> Result<Option<String>, String> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let wrong = |why: &str| Err(format!("line {number}: {why}"));
+        let wrong = |problem| Err(SyntaxError { line: number, problem });
         let Some((name, rest)) = line.split_once('=') else { return wrong("missing '='") };
         if name.is_empty() || name.ends_with(blank) {
             return wrong("expected a name right before '='");
@@ -100,7 +109,7 @@ mod tests {
             ("\nA='x", Err("line 2: the quote is not closed")),
         ] {
             let want = want.map(|value| value.map(str::to_owned)).map_err(str::to_owned);
-            assert_eq!(value(text, "A"), want, "{text:?}");
+            assert_eq!(value(text, "A").map_err(|e| e.to_string()), want, "{text:?}");
         }
     }
 
@@ -114,8 +123,8 @@ mod tests {
         std::os::unix::fs::symlink("../secret", volume.join("out")).unwrap();
         std::os::unix::fs::symlink("/env", volume.join("in")).unwrap();
         nix::unistd::mkfifo(&volume.join("pipe"), Mode::S_IRUSR | Mode::S_IWUSR).unwrap();
-        assert_eq!(read(&volume, "env").as_deref(), Ok("A='x'"));
-        assert_eq!(read(&volume, "in").as_deref(), Ok("A='x'"), "the volume is its root");
+        assert_eq!(read(&volume, "env").unwrap(), "A='x'");
+        assert_eq!(read(&volume, "in").unwrap(), "A='x'", "the volume is its root");
         for wrong in ["out", "pipe", "missing", "../secret", "."] {
             assert!(read(&volume, wrong).is_err(), "{wrong}");
         }

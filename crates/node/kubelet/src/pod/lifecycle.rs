@@ -5,14 +5,35 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::{Container, HTTPGetAction, LifecycleHandler};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::cri::Cri;
+use crate::cri::{Cri, CriError};
 use crate::net;
 
 /// Hooks have no timeout field; a hung one is stopped by its container's grace period or by this limit.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
 
+/// Why a hook failed, or a probe has nothing to connect to.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("invalid port number: {0}")]
+    InvalidPort(i32),
+    #[error("couldn't find port: {port:?} in container {container:?}")]
+    UnknownPort { port: String, container: String },
+    #[error("the pod has no address")]
+    NoAddress,
+    #[error("HTTP lifecycle hook ({path}) failed: {error}")]
+    Http { path: String, error: net::Error },
+    #[error(
+        "Exec lifecycle hook ({command:?}) failed - error: command exited with {code}, message: {output:?}"
+    )]
+    Exec { command: Vec<String>, code: i32, output: String },
+    #[error("invalid lifecycle handler: none of exec, httpGet and sleep is given")]
+    NoHandler,
+    #[error(transparent)]
+    Runtime(#[from] CriError),
+}
+
 /// The number of a port that may be given by its name.
-pub fn port(port: &IntOrString, container: &Container) -> Result<u16, String> {
+pub fn port(port: &IntOrString, container: &Container) -> Result<u16, Error> {
     let number = match port {
         IntOrString::Int(n) => u16::try_from(*n).ok().filter(|n| *n > 0),
         IntOrString::String(name) => match name.parse() {
@@ -26,8 +47,8 @@ pub fn port(port: &IntOrString, container: &Container) -> Result<u16, String> {
         },
     };
     number.ok_or_else(|| match port {
-        IntOrString::Int(n) => format!("invalid port number: {n}"),
-        IntOrString::String(s) => format!("couldn't find port: {s:?} in container {:?}", container.name),
+        IntOrString::Int(n) => Error::InvalidPort(*n),
+        IntOrString::String(s) => Error::UnknownPort { port: s.clone(), container: container.name.clone() },
     })
 }
 
@@ -36,10 +57,10 @@ pub fn http_target(
     container: &Container,
     pod_ip: Option<&str>,
     user_agent: &str,
-) -> Result<net::Target, String> {
+) -> Result<net::Target, Error> {
     let host = match action.host.as_deref().filter(|h| !h.is_empty()) {
         Some(host) => host.to_owned(),
-        None => pod_ip.ok_or("the pod has no address")?.to_owned(),
+        None => pod_ip.ok_or(Error::NoAddress)?.to_owned(),
     };
     Ok(net::Target {
         https: action.scheme.as_deref().is_some_and(|s| s.eq_ignore_ascii_case("https")),
@@ -52,15 +73,15 @@ pub fn http_target(
 }
 
 /// Calls an HTTP hook. Any answer counts as success.
-async fn call(mut target: net::Target) -> Result<(), String> {
+async fn call(mut target: net::Target) -> Result<(), Error> {
     let mut result = net::get(&target, HOOK_TIMEOUT).await;
-    if result.as_ref().is_err_and(|error| error == net::NOT_TLS) {
+    if matches!(result, Err(net::Error::NotTls)) {
         // Hooks from older clusters declare HTTPS but serve HTTP. Credentials are not sent in the clear.
         target.https = false;
         target.headers.retain(|(name, _)| !name.eq_ignore_ascii_case("authorization"));
         result = net::get(&target, HOOK_TIMEOUT).await;
     }
-    result.map(drop).map_err(|error| format!("HTTP lifecycle hook ({}) failed: {error}", target.path))
+    result.map(drop).map_err(|error| Error::Http { path: target.path, error })
 }
 
 pub async fn run(
@@ -69,19 +90,16 @@ pub async fn run(
     container: &Container,
     pod_ip: Option<&str>,
     hook: &LifecycleHandler,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     if let Some(exec) = &hook.exec {
         let command = exec.command.clone().unwrap_or_default();
-        let shown = format!("{command:?}");
-        let answer = cri.exec_sync(id, command, None).await.map_err(|e| e.to_string())?;
+
+        let answer = cri.exec_sync(id, command.clone(), None).await?;
         if answer.exit_code != 0 {
             let mut output = answer.stdout;
             output.extend(answer.stderr);
-            return Err(format!(
-                "Exec lifecycle hook ({shown}) failed - error: command exited with {}, message: {:?}",
-                answer.exit_code,
-                String::from_utf8_lossy(&output)
-            ));
+            let output = String::from_utf8_lossy(&output).into_owned();
+            return Err(Error::Exec { command, code: answer.exit_code, output });
         }
         return Ok(());
     }
@@ -92,7 +110,7 @@ pub async fn run(
         tokio::time::sleep(Duration::from_secs(u64::try_from(sleep.seconds).unwrap_or(0))).await;
         return Ok(());
     }
-    Err("invalid lifecycle handler: none of exec, httpGet and sleep is given".into())
+    Err(Error::NoHandler)
 }
 
 #[cfg(test)]
@@ -121,7 +139,7 @@ mod tests {
                 stream.write_all(b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n").await.unwrap();
                 open.push(stream);
             }
-            Ok::<_, String>(last)
+            Ok::<_, Error>(last)
         };
         let ((), request) = tokio::try_join!(call(target), server).unwrap();
         assert!(request.starts_with("GET /stop") && !request.contains("secret"), "{request}");

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use anyhow::{Context as _, bail};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
 use tokio::time::Instant;
@@ -15,7 +16,8 @@ use super::{
     cdi, container, env, env_file, lifecycle, log_links, network, sandbox, security_context, stopping,
     user_namespace,
 };
-use crate::cri::api::{Device, Mount, MountPropagation, PodSandboxConfig};
+use crate::cri::CriError;
+use crate::cri::api::{ContainerConfig, Device, Image, Mount, MountPropagation, PodSandboxConfig};
 use crate::events::{container_reference, pod_reference};
 use crate::kubelet::Kubelet;
 use crate::pods::PodHandle;
@@ -41,10 +43,19 @@ pub enum SandboxError {
     Other(String),
 }
 
-impl From<String> for SandboxError {
-    fn from(text: String) -> SandboxError {
-        SandboxError::Other(text)
-    }
+/// Why a pod could not be resized, stopped or cleaned up.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("error killing pod: {0}")]
+    Kill(CriError),
+    #[error(transparent)]
+    Runtime(#[from] CriError),
+    #[error(transparent)]
+    Claims(#[from] crate::dra::Error),
+    #[error(transparent)]
+    Volumes(#[from] crate::csi::Error),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
 }
 
 /// The delay before a failed step is retried.
@@ -86,18 +97,15 @@ impl PodContext {
         })
     }
 
-    async fn runtime_handler(&self) -> Result<String, String> {
+    async fn runtime_handler(&self) -> anyhow::Result<String> {
         let Some(class) = spec::spec(&self.pod).runtime_class_name.as_deref().filter(|c| !c.is_empty())
         else {
             return Ok(String::new());
         };
-        let class: k8s_openapi::api::node::v1::RuntimeClass = self
-            .kubelet
-            .client
-            .all()
-            .get(class)
-            .await
-            .map_err(|e| format!("failed to get RuntimeClass: {}", crate::kubelet::api_message(&e)))?;
+        let class: k8s_openapi::api::node::v1::RuntimeClass =
+            self.kubelet.client.all().get(class).await.map_err(|e| {
+                anyhow::anyhow!("failed to get RuntimeClass: {}", crate::api_error::api_message(&e))
+            })?;
         Ok(class.handler)
     }
 
@@ -115,37 +123,40 @@ impl PodContext {
         }
         if let Some(refusal) = super::sysctls::refusal(&self.pod, &self.kubelet.config.allowed_unsafe_sysctls)
         {
-            return Err(refusal.into());
+            return Err(SandboxError::Other(refusal));
         }
         let dir = sandbox::log_dir(&self.kubelet.config, &self.pod);
         let (root, uid) = (self.kubelet.config.root_dir.clone(), self.handle.uid.clone());
         crate::files::blocking(move || {
-            crate::pod_logs::create(&root, &uid, &dir).map_err(|e| format!("{}: {e}", dir.display()))
+            crate::pod_logs::create(&root, &uid, &dir).map_err(crate::files::at(&dir))
         })
-        .await?;
+        .await
+        .map_err(|e| SandboxError::Other(e.to_string()))?;
         self.kubelet.cgroups.make_pod(&self.pod).map_err(|e| {
             let text = format!("unable to ensure pod container exists: {e}");
             self.warn("FailedCreatePodContainer", text.clone());
-            text
+            SandboxError::Other(text)
         })?;
         self.kubelet.dra.prepare(&self.kubelet, &self.pod).await.map_err(|e| {
             let text = format!("Failed to prepare dynamic resources: prepare dynamic resources: {e}");
             self.warn("FailedPrepareDynamicResources", text.clone());
-            text
+            SandboxError::Other(text)
         })?;
         self.sync_volumes(observed).await?;
         let fail = |text: String| {
             let text = format!("Failed to create pod sandbox: {text}");
             self.warn("FailedCreatePodSandBox", text.clone());
-            text
+            SandboxError::Other(text)
         };
-        let handler = self.runtime_handler().await.map_err(fail)?;
+        let handler = self.runtime_handler().await.map_err(|e| fail(e.to_string()))?;
         if spec::spec(&self.pod).host_users == Some(false) {
             let status = self.kubelet.cri.status(false).await.map_err(|e| fail(e.to_string()))?;
-            user_namespace::check(&self.pod, &handler, &status.runtime_handlers).map_err(fail)?;
+            user_namespace::check(&self.pod, &handler, &status.runtime_handlers)
+                .map_err(|e| fail(e.to_string()))?;
         }
         let own = &self.kubelet;
-        let users = user_namespace::allocate(&self.pod, &own.config.root_dir).map_err(fail)?;
+        let users =
+            user_namespace::allocate(&self.pod, &own.config.root_dir).map_err(|e| fail(e.to_string()))?;
         let config = sandbox::config(&self.pod, attempt, users, &own.config, &own.cgroups);
         self.kubelet.cri.run_sandbox(config, handler).await.map_err(|e| fail(e.to_string()))?;
         Ok(())
@@ -169,7 +180,7 @@ impl PodContext {
         &self,
         container: &Container,
         pod_ips: &[String],
-    ) -> Result<Vec<(String, String)>, String> {
+    ) -> anyhow::Result<Vec<(String, String)>> {
         let namespace = spec::namespace(&self.pod);
         let (maps, secrets) = env::needed(container);
         let mut sources = env::Sources::default();
@@ -178,7 +189,7 @@ impl PodContext {
                 let data = match self.kubelet.objects.get(kind, namespace, &name).await? {
                     Some(data) => data,
                     None if optional => continue,
-                    None => return Err(format!("{} \"{name}\" not found", kind.name())),
+                    None => bail!("{} \"{name}\" not found", kind.name()),
                 };
                 match kind {
                     ObjectKind::ConfigMap => sources.config_maps.insert(name, data),
@@ -191,24 +202,24 @@ impl PodContext {
             let Some(root) = mounted.get(volume).map(|mounted| mounted.path.clone()) else { continue };
             let (key, path) = ((volume.to_owned(), path.to_owned()), path.to_owned());
             let read = tokio::task::spawn_blocking(move || env_file::read(&root, &path)).await;
-            sources.files.insert(key, read.map_err(|e| e.to_string())?);
+            sources.files.insert(key, read?);
         }
         let services = self
             .kubelet
             .service_variables(namespace, spec::spec(&self.pod).enable_service_links.unwrap_or(true));
         let allocatable = self.kubelet.allocatable();
         let facts = env::Facts { host_ips: &self.kubelet.host_ips, pod_ips, allocatable: &allocatable };
-        env::variables(&self.pod, container, &services, &sources, &facts)
+        Ok(env::variables(&self.pod, container, &services, &sources, &facts)?)
     }
 
     /// Volumes that a container uses as devices.
-    async fn volume_devices(&self, container: &Container) -> Result<Vec<Device>, String> {
+    async fn volume_devices(&self, container: &Container) -> anyhow::Result<Vec<Device>> {
         let volumes = self.volumes.lock().await.mounted().clone();
         let devices = container.volume_devices.iter().flatten().map(|device| {
             let volume = volumes.get(&device.name).filter(|volume| volume.block);
-            let volume = volume.ok_or_else(|| format!("volume {:?} is no block device", device.name))?;
+            let volume = volume.with_context(|| format!("volume {:?} is no block device", device.name))?;
             let path = std::fs::canonicalize(&volume.path);
-            let path = path.map_err(|e| format!("{}: {e}", volume.path.display()))?;
+            let path = path.map_err(crate::files::at(&volume.path))?;
             Ok(Device {
                 container_path: device.device_path.clone(),
                 host_path: path.to_string_lossy().into_owned(),
@@ -224,7 +235,7 @@ impl PodContext {
         restarts: u32,
         pod_ips: &[String],
         env: &[(String, String)],
-    ) -> Result<Vec<Mount>, String> {
+    ) -> anyhow::Result<Vec<Mount>> {
         let config = &self.kubelet.config;
         let uid = spec::uid(&self.pod);
         let volumes = self.volumes.lock().await.mounted().clone();
@@ -237,7 +248,7 @@ impl PodContext {
             false => false,
         };
         for (n, mount) in container.volume_mounts.iter().flatten().enumerate() {
-            let volume = volumes.get(&mount.name).ok_or_else(|| {
+            let volume = volumes.get(&mount.name).with_context(|| {
                 format!("volume {:?} of container {} is not mounted", mount.name, container.name)
             })?;
             let mut host_path = volume.path.clone();
@@ -254,12 +265,10 @@ impl PodContext {
                         value
                     })?;
                     if missing_in.get() {
-                        return Err(format!("missing value for subPathExpr {text:?}"));
+                        bail!("missing value for subPathExpr {text:?}");
                     }
                     if part.starts_with('/') || part.split('/').any(|p| p == "..") {
-                        return Err(format!(
-                            "subPathExpr {text:?}: {part:?} must be a path inside the volume"
-                        ));
+                        bail!("subPathExpr {text:?}: {part:?} must be a path inside the volume");
                     }
                     part
                 }
@@ -315,12 +324,12 @@ impl PodContext {
                 sandbox::log_dir(config, &self.pod).join(container::log_name(&container.name, restarts));
             let file = message_host_path(&log.to_string_lossy());
             if let Some(parent) = PathBuf::from(&file).parent() {
-                tokio::fs::create_dir_all(parent).await.map_err(|e| e.to_string())?;
+                tokio::fs::create_dir_all(parent).await?;
             }
-            tokio::fs::write(&file, b"").await.map_err(|e| format!("{file}: {e}"))?;
+            tokio::fs::write(&file, b"").await.map_err(crate::files::at(file.as_ref()))?;
             // The file must be writable by any container user.
             let mode = std::os::unix::fs::PermissionsExt::from_mode(0o666);
-            tokio::fs::set_permissions(&file, mode).await.map_err(|e| e.to_string())?;
+            tokio::fs::set_permissions(&file, mode).await?;
             mounts.push(Mount {
                 container_path: path.to_owned(),
                 host_path: file,
@@ -332,23 +341,23 @@ impl PodContext {
     }
 
     /// Whether the pod's runtime supports recursive read-only mounts.
-    async fn recursive_read_only(&self) -> Result<bool, String> {
+    async fn recursive_read_only(&self) -> anyhow::Result<bool> {
         let handler = self.runtime_handler().await?;
-        let status = self.kubelet.cri.status(false).await.map_err(|e| e.to_string())?;
+        let status = self.kubelet.cri.status(false).await?;
         let mut handlers = status.runtime_handlers.iter().filter(|h| h.name == handler);
         Ok(handlers.any(|h| h.features.as_ref().is_some_and(|f| f.recursive_read_only_mounts)))
     }
 
-    async fn hosts_file(&self, pod_ips: &[String]) -> Result<PathBuf, String> {
+    async fn hosts_file(&self, pod_ips: &[String]) -> anyhow::Result<PathBuf> {
         let dir = volumes::pod_dir(&self.kubelet.config.root_dir, spec::uid(&self.pod));
-        tokio::fs::create_dir_all(&dir).await.map_err(|e| e.to_string())?;
+        tokio::fs::create_dir_all(&dir).await?;
         let path = dir.join(network::HOSTS_FILE);
         let (name, domain) = network::hostname(&self.pod, &self.kubelet.config.cluster_domain);
         let host = spec::host_network(&self.pod);
         let of_host = if host { std::fs::read("/etc/hosts").unwrap_or_default() } else { Vec::new() };
         let aliases = spec::spec(&self.pod).host_aliases.as_deref().unwrap_or_default();
         let text = network::hosts_file(host, &of_host, pod_ips, &name, &domain, aliases);
-        tokio::fs::write(&path, text).await.map_err(|e| e.to_string())?;
+        tokio::fs::write(&path, text).await?;
         Ok(path)
     }
 
@@ -371,10 +380,12 @@ impl PodContext {
             return Err(error("CreateContainerConfigError", "the pod has no sandbox".into()));
         };
         let reference = container_reference(&self.pod, kind, name);
-        let users = user_namespace::of(&self.pod, &kubelet.config.root_dir).map_err(|text| {
-            kubelet.events.warning(&reference, "Failed", format!("Error: {text}"));
-            error("CreateContainerConfigError", text)
-        })?;
+        let config_error = |cause: anyhow::Error| {
+            kubelet.events.warning(&reference, "Failed", format!("Error: {cause}"));
+            error("CreateContainerConfigError", cause.to_string())
+        };
+        let users =
+            user_namespace::of(&self.pod, &kubelet.config.root_dir).map_err(|e| config_error(e.into()))?;
         let sandbox_config: PodSandboxConfig =
             sandbox::config(&self.pod, current.attempt, users, &kubelet.config, &kubelet.cgroups);
         let wanted = container.image.as_deref().unwrap_or_default();
@@ -385,31 +396,99 @@ impl PodContext {
             .await
             .map_err(|e| StartError { reason: e.reason, message: e.message, retry_at: e.retry_at })?;
         let pod_ips = self.pod_ips(observed);
-        let config_error = |text: String| {
+
+        let config = self.container_config(kind, container, restarts, &image, users, observed);
+        let config = config.await.map_err(config_error)?;
+        // An instance left by an interrupted start holds the name that the new one needs.
+        for left in
+            observed.instances.iter().filter(|i| i.name == name && i.restarts == restarts && !i.running())
+        {
+            let _ = kubelet.cri.remove_container(&left.id).await;
+        }
+        let id = kubelet.cri.create_container(&current.id, config, sandbox_config).await.map_err(|e| {
+            kubelet.events.warning(&reference, "Failed", format!("Error: {e}"));
+            error("CreateContainerError", e.to_string())
+        })?;
+        kubelet.events.normal(&reference, "Created", "Container created");
+        // The container may be restarting for a resize, and its limits cannot exceed the pod cgroup's. If the pod
+        // shrinks, its cgroup is updated afterwards.
+        let resized = if restarts > 0 { kubelet.cgroups.make_pod(&self.pod) } else { Ok(()) };
+        let (own, started) = (kubelet.clone(), id.clone());
+        let start = async move { own.cri.start_container(&started).await };
+        let started =
+            self.starts.run(start).await.unwrap_or_else(|| Err(CriError::Failed("the call failed".into())));
+        if let Err(text) = started.map_err(|failure| failure.to_string()) {
             kubelet.events.warning(&reference, "Failed", format!("Error: {text}"));
-            error("CreateContainerConfigError", text)
-        };
+            return Err(error("RunContainerError", text));
+        }
+        if resized.is_err()
+            && let Err(error) = kubelet.cgroups.make_pod(&self.pod)
+        {
+            tracing::warn!(pod = self.handle.name, %error, "setting the pod's resources");
+        }
+        kubelet.events.normal(&reference, "Started", "Container started");
+        kubelet.alignment.started();
+        let logs = &kubelet.config.pod_logs_dir;
+        let log = sandbox::log_dir(&kubelet.config, &self.pod).join(container::log_name(name, restarts));
+        if let Err(error) = log_links::add(logs, &self.pod, name, &id, &log) {
+            tracing::warn!(pod = self.handle.name, container = name, %error, "linking a log for collectors");
+        }
+        if let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref()) {
+            self.handle.observe_again();
+            let ip = pod_ips.first().map(String::as_str);
+            if let Err(failure) = lifecycle::run(&kubelet.cri, &id, container, ip, hook).await {
+                let text = failure.to_string();
+                tracing::info!(
+                    pod = self.handle.name,
+                    container = name,
+                    error = text,
+                    "postStart hook failed"
+                );
+                kubelet.events.warning(&reference, "FailedPostStartHook", "PostStartHook failed");
+                let log_path = log.to_string_lossy().into_owned();
+                let instance = Instance { id, name: name.to_owned(), log_path, ..Instance::default() };
+                self.kill(&instance, "FailedPostStartHook", None).await;
+                return Err(error("PostStartHookError", text));
+            }
+        }
+        if container.stdin_once == Some(true) {
+            tokio::time::sleep(BEFORE_ATTACH).await;
+        }
+        Ok(())
+    }
+
+    /// Gathers what a container needs, and prepares its mounts and devices.
+    async fn container_config(
+        &self,
+        kind: Kind,
+        container: &Container,
+        restarts: u32,
+        image: &Image,
+        users: user_namespace::Users,
+        observed: &Observed,
+    ) -> anyhow::Result<ContainerConfig> {
+        let (kubelet, name, pod_ips) = (&self.kubelet, container.name.as_str(), self.pod_ips(observed));
         let image_user = match (&image.uid, image.username.as_str()) {
             (Some(uid), _) => (Some(uid.value), String::new()),
             (None, "") => (Some(0), String::new()),
             (None, name) => (None, name.to_owned()),
         };
-        container::check_non_root(&self.pod, container, &image_user).map_err(config_error)?;
+        container::check_non_root(&self.pod, container, &image_user)?;
         if kind == Kind::Ephemeral && self.handle.volumes().len() < spec::used_volumes(&self.pod).len() {
             // This container may be the first to use a volume. A failure matters only if it needs that volume, which is checked below.
             let _ = Box::pin(self.sync_volumes(observed)).await;
         }
-        let env = self.environment(container, &pod_ips).await.map_err(config_error)?;
-        let mounts = self.mounts(container, restarts, &pod_ips, &env).await.map_err(config_error)?;
-        let devices = kubelet.devices.prepare(spec::uid(&self.pod), container).await.map_err(config_error)?;
+        let env = self.environment(container, &pod_ips).await?;
+        let mounts = self.mounts(container, restarts, &pod_ips, &env).await?;
+        let devices = kubelet.devices.prepare(spec::uid(&self.pod), container).await?;
         let mut edits = ContainerEdits::of(devices, |path| kubelet.csi.host_path(path));
-        edits.devices.extend(self.volume_devices(container).await.map_err(config_error)?);
-        edits.add_cdi(kubelet.dra.devices(&self.pod, container).map_err(config_error)?);
+        edits.devices.extend(self.volume_devices(container).await?);
+        edits.add_cdi(kubelet.dra.devices(&self.pod, container)?);
         if !cdi::is_known_to(&kubelet.runtime_name, &kubelet.runtime_version) {
-            edits.resolve_cdi().map_err(config_error)?;
+            edits.resolve_cdi()?;
         }
         let log = sandbox::log_dir(&kubelet.config, &self.pod).join(name);
-        tokio::fs::create_dir_all(&log).await.map_err(|e| config_error(e.to_string()))?;
+        tokio::fs::create_dir_all(&log).await?;
         let target_id = spec::ephemeral_containers(&self.pod)
             .iter()
             .find(|e| e.name == name)
@@ -431,80 +510,27 @@ impl PodContext {
             },
             &kubelet.config,
             &kubelet.cgroups,
-        )
-        .map_err(config_error)?;
+        )?;
         if let Some(resources) = config.linux.as_mut().and_then(|l| l.resources.as_mut()) {
             kubelet.alignment.confine(spec::uid(&self.pod), name, resources);
         }
         if let Some(security) = config.linux.as_mut().and_then(|l| l.security_context.as_mut()) {
             self.volumes.lock().await.add_groups(&mut security.supplemental_groups);
         }
-        // An instance left by an interrupted start holds the name that the new one needs.
-        for left in
-            observed.instances.iter().filter(|i| i.name == name && i.restarts == restarts && !i.running())
-        {
-            let _ = kubelet.cri.remove_container(&left.id).await;
-        }
-        let id = kubelet.cri.create_container(&current.id, config, sandbox_config).await.map_err(|e| {
-            kubelet.events.warning(&reference, "Failed", format!("Error: {e}"));
-            error("CreateContainerError", e.to_string())
-        })?;
-        kubelet.events.normal(&reference, "Created", "Container created");
-        // The container may be restarting for a resize, and its limits cannot exceed the pod cgroup's. If the pod
-        // shrinks, its cgroup is updated afterwards.
-        let resized = if restarts > 0 { kubelet.cgroups.make_pod(&self.pod) } else { Ok(()) };
-        let (own, started) = (kubelet.clone(), id.clone());
-        let start = async move { own.cri.start_container(&started).await.map_err(|e| e.to_string()) };
-        if let Err(text) = self.starts.run(start).await.unwrap_or_else(|| Err("the call failed".into())) {
-            kubelet.events.warning(&reference, "Failed", format!("Error: {text}"));
-            return Err(error("RunContainerError", text));
-        }
-        if resized.is_err()
-            && let Err(error) = kubelet.cgroups.make_pod(&self.pod)
-        {
-            tracing::warn!(pod = self.handle.name, %error, "setting the pod's resources");
-        }
-        kubelet.events.normal(&reference, "Started", "Container started");
-        kubelet.alignment.started();
-        let logs = &kubelet.config.pod_logs_dir;
-        let log = sandbox::log_dir(&kubelet.config, &self.pod).join(container::log_name(name, restarts));
-        if let Err(error) = log_links::add(logs, &self.pod, name, &id, &log) {
-            tracing::warn!(pod = self.handle.name, container = name, %error, "linking a log for collectors");
-        }
-        if let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref()) {
-            self.handle.observe_again();
-            let ip = pod_ips.first().map(String::as_str);
-            if let Err(text) = lifecycle::run(&kubelet.cri, &id, container, ip, hook).await {
-                tracing::info!(
-                    pod = self.handle.name,
-                    container = name,
-                    error = text,
-                    "postStart hook failed"
-                );
-                kubelet.events.warning(&reference, "FailedPostStartHook", "PostStartHook failed");
-                let log_path = log.to_string_lossy().into_owned();
-                let instance = Instance { id, name: name.to_owned(), log_path, ..Instance::default() };
-                self.kill(&instance, "FailedPostStartHook", None).await;
-                return Err(error("PostStartHookError", text));
-            }
-        }
-        if container.stdin_once == Some(true) {
-            tokio::time::sleep(BEFORE_ATTACH).await;
-        }
-        Ok(())
+        Ok(config)
     }
 
     /// Applies the spec's resources to a running container, and resizes the pod cgroup to match.
-    pub async fn resize(&self, id: &str, container: &Container) -> Result<(), String> {
+    pub async fn resize(&self, id: &str, container: &Container) -> Result<(), Error> {
         self.kubelet.balance_cpu();
         // The pod cgroup must be updated first when growing and last when shrinking; doing both covers either case.
         let grown = self.kubelet.cgroups.make_pod(&self.pod);
         let mut resources = self.kubelet.cgroups.container_resources(&self.pod, container);
         self.kubelet.alignment.lift_quota(spec::uid(&self.pod), &container.name, &mut resources);
-        self.kubelet.cri.update_resources(id, resources).await.map_err(|e| e.to_string())?;
+        self.kubelet.cri.update_resources(id, resources).await?;
         match grown {
             Ok(()) => Ok(()),
-            Err(_) => self.kubelet.cgroups.make_pod(&self.pod).map_err(|e| e.to_string()),
+            Err(_) => Ok(self.kubelet.cgroups.make_pod(&self.pod)?),
         }
     }
 
@@ -536,7 +562,7 @@ impl PodContext {
         let ips = self.pod_ips(&self.handle.observed());
         let ip = ips.first().map(String::as_str);
         if let Err(error) = lifecycle::run(&self.kubelet.cri, &instance.id, &container, ip, hook).await {
-            tracing::info!(pod = self.handle.name, container = instance.name, error, "preStop hook failed");
+            tracing::info!(pod = self.handle.name, container = instance.name, %error, "preStop hook failed");
             self.kubelet.events.warning(&self.reference(instance), "FailedPreStopHook", "PreStopHook failed");
         }
     }
@@ -544,36 +570,35 @@ impl PodContext {
     async fn signal(&self, instance: &Instance, grace: i64) {
         if let Err(error) = self.kubelet.cri.stop_container(&instance.id, grace).await.or_else(ignore_missing)
         {
-            tracing::warn!(pod = self.handle.name, container = instance.id, error, "stopping a container");
+            tracing::warn!(pod = self.handle.name, container = instance.id, %error, "stopping a container");
         }
         self.handle.observe_again();
     }
 
     /// Terminates the pod: its containers, then the sandboxes.
-    pub async fn terminate(&self, observed: &Observed, grace: i64) -> Result<(), String> {
+    pub async fn terminate(&self, observed: &Observed, grace: i64) -> Result<(), Error> {
         let running: Vec<&Instance> =
             observed.instances.iter().filter(|i| !i.exited()).map(|i| &**i).collect();
         self.stop(&running, None, grace).await;
         for sandbox in &observed.sandboxes {
             match self.kubelet.cri.stop_sandbox(&sandbox.id).await {
                 Err(error) if !error.is_not_found() => {
-                    let text = format!("error killing pod: {error}");
-                    self.warn("FailedKillPod", text.clone());
-                    return Err(text);
+                    let error = Error::Kill(error);
+                    self.warn("FailedKillPod", error.to_string());
+                    return Err(error);
                 }
                 _ => {}
             }
         }
         self.kubelet.dra.unprepare(&self.handle.uid).await.map_err(|e| {
-            tracing::warn!(pod = self.handle.name, error = e, "failed to unprepare devices");
-            e
+            tracing::warn!(pod = self.handle.name, error = %e, "failed to unprepare devices");
+            e.into()
         })
     }
 
     /// Removes a pod's remaining runtime objects and files.
-    pub async fn remove(&self) -> Result<(), String> {
-        let observed =
-            Observer::default().observe(&self.kubelet, &self.handle.uid).await.map_err(|e| e.to_string())?;
+    pub async fn remove(&self) -> Result<(), Error> {
+        let observed = Observer::default().observe(&self.kubelet, &self.handle.uid).await?;
         for instance in &observed.instances {
             self.kubelet.cri.remove_container(&instance.id).await.or_else(ignore_missing)?;
         }
@@ -581,11 +606,11 @@ impl PodContext {
             self.kubelet.cri.stop_sandbox(&sandbox.id).await.or_else(ignore_missing)?;
             self.kubelet.cri.remove_sandbox(&sandbox.id).await.or_else(ignore_missing)?;
         }
-        crate::pod_logs::remove_async(&self.kubelet.config, vec![self.handle.uid.clone()]).await
+        Ok(crate::pod_logs::remove_async(&self.kubelet.config, vec![self.handle.uid.clone()]).await?)
     }
 
     /// Unmounts and removes the volumes and the control group.
-    pub async fn clean(&self) -> Result<(), String> {
+    pub async fn clean(&self) -> Result<(), Error> {
         crate::allocation::release(&self.kubelet, &self.handle.uid);
         let _volumes = self.volumes.lock().await;
         let started_at = Instant::now();
@@ -617,6 +642,6 @@ impl PodContext {
     }
 }
 
-fn ignore_missing(error: crate::cri::CriError) -> Result<(), String> {
-    if error.is_not_found() { Ok(()) } else { Err(error.to_string()) }
+fn ignore_missing(error: CriError) -> Result<(), CriError> {
+    if error.is_not_found() { Ok(()) } else { Err(error) }
 }

@@ -40,7 +40,7 @@ impl Request {
         held: &Claims,
         mut others: Vec<(Claims, Option<Request>)>,
         allocatable: &Resources,
-    ) -> Result<(), String> {
+    ) -> Result<(), admission::InsufficientResource> {
         let mut used = pod_rules::Resources::default();
         for claims in others.iter().map(|(claims, _)| claims).chain([held]) {
             used.add(&claims.requests);
@@ -66,7 +66,7 @@ impl Request {
         held: &Claims,
         used: &pod_rules::Resources,
         capacity: &pod_rules::Resources,
-    ) -> Result<(), String> {
+    ) -> Result<(), admission::InsufficientResource> {
         for name in resize::RESIZABLE {
             let (requested, held) = (self.claims.requests.get(name), held.requests.get(name));
             if requested > held {
@@ -137,7 +137,11 @@ impl Resize {
             }
             None => {
                 let request = Request::new(&desired, *deferred_since.get_or_insert_with(Instant::now));
-                kubelet.pods.resize(handle, request, &allocatable).err().map(|message| (DEFERRED, message))
+                kubelet
+                    .pods
+                    .resize(handle, request, &allocatable)
+                    .err()
+                    .map(|error| (DEFERRED, error.to_string()))
             }
         };
         let trigger = handle.take_resize_trigger();
@@ -298,7 +302,12 @@ mod tests {
             [("1", "2", "2", Ok(())), ("1", "3", "2", Err(lacking.to_owned())), ("3", "2", "4", Ok(()))]
         {
             let request = Request::new(&pod(wanted, "1Gi", false), Instant::now());
-            assert_eq!(request.check(&claims(held), vec![(claims(other), None)], &allocatable()), want);
+            assert_eq!(
+                request
+                    .check(&claims(held), vec![(claims(other), None)], &allocatable())
+                    .map_err(|e| e.to_string()),
+                want
+            );
         }
     }
 

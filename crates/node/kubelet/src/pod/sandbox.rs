@@ -35,24 +35,32 @@ pub fn namespaces(pod: &Pod, users: Users) -> NamespaceOption {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum SeccompError {
+    #[error("localhostProfile must be set if seccompProfile type is Localhost.")]
+    NoName,
+    #[error("localhostProfile {0:?} is outside the directory of seccomp profiles")]
+    OutsideDirectory(String),
+    #[error("unknown seccompProfile type {0:?}")]
+    UnknownType(String),
+}
+
 /// A profile that cannot be applied is an error, never "unconfined".
-pub fn seccomp(profile: Option<&SeccompProfile>, root: &Path) -> Result<SecurityProfile, String> {
+pub fn seccomp(profile: Option<&SeccompProfile>, root: &Path) -> Result<SecurityProfile, SeccompError> {
     let (profile_type, localhost_ref) = match profile.map(|p| p.type_.as_str()) {
         None | Some("Unconfined") => (ProfileType::Unconfined.into(), String::new()),
         Some("RuntimeDefault") => (ProfileType::RuntimeDefault.into(), String::new()),
         Some("Localhost") => {
             let name = profile.and_then(|p| p.localhost_profile.as_deref()).unwrap_or_default();
             if name.is_empty() {
-                return Err("localhostProfile must be set if seccompProfile type is Localhost.".into());
+                return Err(SeccompError::NoName);
             }
             if name.starts_with('/') || name.split('/').any(|part| part == "..") {
-                return Err(format!(
-                    "localhostProfile {name:?} is outside the directory of seccomp profiles"
-                ));
+                return Err(SeccompError::OutsideDirectory(name.to_owned()));
             }
             (ProfileType::Localhost.into(), root.join("seccomp").join(name).to_string_lossy().into_owned())
         }
-        Some(other) => return Err(format!("unknown seccompProfile type {other:?}")),
+        Some(other) => return Err(SeccompError::UnknownType(other.to_owned())),
     };
     Ok(SecurityProfile { profile_type, localhost_ref })
 }

@@ -10,6 +10,28 @@ use crate::cri::api::{ProfileType, SeLinuxOption, SecurityProfile};
 const APPARMOR_ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 const UNCONFINED: &str = "Unconfined";
 
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum AppArmorError {
+    #[error("Cannot enforce AppArmor: AppArmor is not enabled on the host")]
+    NotEnabled,
+    #[error("Cannot enforce AppArmor: invalid empty AppArmor profile name")]
+    EmptyName,
+}
+
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum RecursiveReadOnlyError {
+    #[error("volume {0:?} requested recursive read-only mode, but it is not read-only")]
+    Writable(String),
+    #[error(
+        "volume {volume:?} requested recursive read-only mode, but it is not compatible with propagation {propagation:?}"
+    )]
+    Propagates { volume: String, propagation: String },
+    #[error("volume {0:?} requested recursive read-only mode, but it is not supported by the runtime")]
+    Unsupported(String),
+    #[error("unknown recursive read-only mode {0:?}")]
+    UnknownMode(String),
+}
+
 /// The AppArmor profile of a container: its own, that of the old annotation, or the pod's.
 fn apparmor_profile(pod: &Pod, container: &Container) -> Option<AppArmorProfile> {
     let own = container.security_context.as_ref().and_then(|c| c.app_armor_profile.clone());
@@ -43,7 +65,7 @@ pub fn apparmor(pod: &Pod, container: &Container) -> (Option<SecurityProfile>, S
 }
 
 /// Whether the machine can enforce the AppArmor profiles that a pod asks for.
-pub fn check_apparmor(pod: &Pod, enabled: impl Fn() -> bool) -> Result<(), String> {
+pub fn check_apparmor(pod: &Pod, enabled: impl Fn() -> bool) -> Result<(), AppArmorError> {
     let s = spec::spec(pod);
     let mut containers: Vec<Container> = spec::init_containers(pod).to_vec();
     containers.extend(s.containers.iter().cloned());
@@ -52,13 +74,13 @@ pub fn check_apparmor(pod: &Pod, enabled: impl Fn() -> bool) -> Result<(), Strin
         return Ok(());
     }
     if !enabled() {
-        return Err("Cannot enforce AppArmor: AppArmor is not enabled on the host".into());
+        return Err(AppArmorError::NotEnabled);
     }
     let nameless = |p: &&AppArmorProfile| {
         p.type_ == "Localhost" && p.localhost_profile.as_deref().unwrap_or_default().trim().is_empty()
     };
     match profiles.iter().find(nameless) {
-        Some(_) => Err("Cannot enforce AppArmor: invalid empty AppArmor profile name".into()),
+        Some(_) => Err(AppArmorError::EmptyName),
         None => Ok(()),
     }
 }
@@ -82,25 +104,26 @@ pub fn selinux(pod: &Pod, container: Option<&Container>) -> Option<SeLinuxOption
 }
 
 /// Whether a volume's submounts become read-only as well.
-pub fn recursive_read_only(mount: &VolumeMount, supported: impl FnOnce() -> bool) -> Result<bool, String> {
+pub fn recursive_read_only(
+    mount: &VolumeMount,
+    supported: impl FnOnce() -> bool,
+) -> Result<bool, RecursiveReadOnlyError> {
     let mode = mount.recursive_read_only.as_deref().unwrap_or("Disabled");
-    let refuse = |why: &str| {
-        Err(format!("volume {:?} requested recursive read-only mode, but it is {why}", mount.name))
-    };
+    let volume = mount.name.clone();
     if mode == "Disabled" {
         return Ok(false);
     }
     if mount.read_only != Some(true) {
-        return refuse("not read-only");
+        return Err(RecursiveReadOnlyError::Writable(volume));
     }
     if let Some(propagation) = mount.mount_propagation.as_deref().filter(|p| *p != "None") {
-        return refuse(&format!("not compatible with propagation {propagation:?}"));
+        return Err(RecursiveReadOnlyError::Propagates { volume, propagation: propagation.to_owned() });
     }
     match (mode, supported()) {
         ("IfPossible", supported) => Ok(supported),
         ("Enabled", true) => Ok(true),
-        ("Enabled", false) => refuse("not supported by the runtime"),
-        _ => Err(format!("unknown recursive read-only mode {mode:?}")),
+        ("Enabled", false) => Err(RecursiveReadOnlyError::Unsupported(volume)),
+        _ => Err(RecursiveReadOnlyError::UnknownMode(mode.to_owned())),
     }
 }
 
@@ -156,7 +179,7 @@ mod tests {
                 let got = recursive_read_only(&mount(value.clone()), || supported);
                 match expected {
                     Ok(on) => assert_eq!(got, Ok(on), "{value}"),
-                    Err(end) => assert!(got.unwrap_err().ends_with(end), "{value}"),
+                    Err(end) => assert!(got.unwrap_err().to_string().ends_with(end), "{value}"),
                 }
             }
         }

@@ -20,6 +20,30 @@ const RANGES: u32 = u32::MAX / IDS - 1;
 /// Stored next to the pod's volumes in upstream's format, so that either kubelet can read it after an upgrade.
 const FILE: &str = "userns";
 
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{}", unsupported(.0))]
+    Unsupported(String),
+    #[error("{}: the handler {handler:?} is not known", unsupported(handler))]
+    UnknownHandler { handler: String },
+    #[error("the pod's sandbox has no user namespace")]
+    NotAllocated,
+    #[error("could not find an empty slot to allocate a user namespace")]
+    NoRangeLeft,
+    #[error("create user namespace: {0}")]
+    Write(std::io::Error),
+    #[error("user namespace: {}: {why}", path.display())]
+    InvalidRecord { path: std::path::PathBuf, why: String },
+}
+
+fn unsupported(handler: &str) -> String {
+    let what = match handler {
+        "" => "runtime does".to_owned(),
+        name => format!("RuntimeClass handler {name:?} does"),
+    };
+    format!("can't set `spec.hostUsers: false`, {what} not support user namespaces")
+}
+
 /// The user namespace of a pod's processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Users {
@@ -64,33 +88,28 @@ fn wanted(pod: &Pod) -> bool {
 
 /// Whether the runtime supports the user namespace that a pod requests. `handlers` are the features that it reports;
 /// older runtimes report none and lack support.
-pub fn check(pod: &Pod, handler: &str, handlers: &[RuntimeHandler]) -> Result<(), String> {
+pub fn check(pod: &Pod, handler: &str, handlers: &[RuntimeHandler]) -> Result<(), Error> {
     if !wanted(pod) {
         return Ok(());
     }
-    let what = match handler {
-        "" => "runtime does".to_owned(),
-        name => format!("RuntimeClass handler {name:?} does"),
-    };
-    let message = format!("can't set `spec.hostUsers: false`, {what} not support user namespaces");
     match handlers.iter().find(|h| h.name == handler) {
         Some(h) if h.features.as_ref().is_some_and(|f| f.user_namespaces) => Ok(()),
-        None if !handlers.is_empty() => Err(format!("{message}: the handler {handler:?} is not known")),
-        _ => Err(message),
+        None if !handlers.is_empty() => Err(Error::UnknownHandler { handler: handler.to_owned() }),
+        _ => Err(Error::Unsupported(handler.to_owned())),
     }
 }
 
 /// The user namespace of a pod whose sandbox exists.
-pub fn of(pod: &Pod, root: &Path) -> Result<Users, String> {
+pub fn of(pod: &Pod, root: &Path) -> Result<Users, Error> {
     if !wanted(pod) {
         return Ok(Users::Host);
     }
     let first = read(root, spec::uid(pod))?;
-    first.map(|first| Users::Own { first }).ok_or_else(|| "the pod's sandbox has no user namespace".into())
+    first.map(|first| Users::Own { first }).ok_or(Error::NotAllocated)
 }
 
 /// Allocates an ID range for a new sandbox: the pod's previous range, or else an unused one.
-pub fn allocate(pod: &Pod, root: &Path) -> Result<Users, String> {
+pub fn allocate(pod: &Pod, root: &Path) -> Result<Users, Error> {
     static LOCK: Mutex<()> = Mutex::new(());
     if !wanted(pod) {
         return Ok(Users::Host);
@@ -105,19 +124,18 @@ pub fn allocate(pod: &Pod, root: &Path) -> Result<Users, String> {
         taken.extend(read(root, &entry.file_name().to_string_lossy())?);
     }
     let first = (1..=RANGES).map(|n| n * IDS).find(|first| !taken.contains(first));
-    let first = first.ok_or("could not find an empty slot to allocate a user namespace")?;
+    let first = first.ok_or(Error::NoRangeLeft)?;
     let mapping = vec![Mapping { host_id: first, container_id: 0, length: IDS }];
     let record = Record { uid_mappings: mapping.clone(), gid_mappings: mapping };
     // Persist the range before any process can use its IDs.
-    let record = serde_json::to_vec(&record).map_err(|e| e.to_string())?;
-    crate::files::replace(&pod_dir(root, uid).join(FILE), &record)
-        .map_err(|e| format!("create user namespace: {e}"))?;
+    let record = serde_json::to_vec(&record).map_err(|e| Error::Write(e.into()))?;
+    crate::files::replace(&pod_dir(root, uid).join(FILE), &record).map_err(Error::Write)?;
     Ok(Users::Own { first })
 }
 
-fn read(root: &Path, uid: &str) -> Result<Option<u32>, String> {
+fn read(root: &Path, uid: &str) -> Result<Option<u32>, Error> {
     let path = pod_dir(root, uid).join(FILE);
-    let wrong = |e: String| format!("user namespace: {}: {e}", path.display());
+    let wrong = |why| Error::InvalidRecord { path: path.clone(), why };
     let text = match fs::read(&path) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             return Ok(None);
@@ -151,6 +169,8 @@ mod tests {
     fn pods_get_disjoint_id_ranges() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
+        let allocate = |pod: &Pod, root| allocate(pod, root).map_err(|e| e.to_string());
+        let of = |pod: &Pod, root| of(pod, root).map_err(|e| e.to_string());
         assert_eq!(allocate(&pod("a", None), root), Ok(Users::Host));
         assert_eq!(allocate(&pod("a", Some(true)), root), Ok(Users::Host));
         assert!(of(&pod("b", Some(false)), root).is_err(), "a container without its pod's users");
@@ -180,6 +200,8 @@ mod tests {
             features: Some(RuntimeHandlerFeatures { user_namespaces, ..Default::default() }),
         };
         let own = pod("a", Some(false));
+        let check =
+            |pod: &Pod, name: &str, all: &[RuntimeHandler]| check(pod, name, all).map_err(|e| e.to_string());
         assert_eq!(check(&pod("a", None), "", &[]), Ok(()));
         assert_eq!(check(&own, "", &[handler("", true)]), Ok(()));
         let cannot = "can't set `spec.hostUsers: false`, runtime does not support user namespaces";

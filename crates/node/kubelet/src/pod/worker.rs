@@ -17,6 +17,7 @@ use super::starts::Starts;
 use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, View, Volumes, step};
 use super::status::{self, Verdict};
 use super::{admission, plan, sandbox, spec, sysctls};
+use crate::api_error::RequestError;
 use crate::kubelet::Kubelet;
 use crate::pods::{PodHandle, Update};
 use crate::probes::Probes;
@@ -428,6 +429,14 @@ async fn runtime_has_strict_groups(kubelet: &Kubelet) -> bool {
     features.is_some_and(|features| features.supplemental_groups_policy)
 }
 
+fn failed(error: impl std::fmt::Display) -> Failure {
+    Failure::Other(error.to_string())
+}
+
+fn request_failed(error: RequestError) -> Failure {
+    if matches!(error, RequestError::Unreachable) { Failure::Quiet } else { failed(error) }
+}
+
 async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operation) -> Ended {
     let kubelet = &context.kubelet;
     match operation {
@@ -442,6 +451,7 @@ async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operat
                 let outcome = context.resize(&id, &container).await;
                 kubelet.metrics.resizes.applied(outcome.is_ok(), began.elapsed());
                 outcome.map_err(|error| {
+                    let error = error.to_string();
                     let text = resize_admission::summary("error", &context.pod, &error);
                     kubelet.events.warning(&crate::events::pod_reference(&context.pod), "ResizeError", text);
                     Failure::Other(error)
@@ -449,18 +459,16 @@ async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operat
             }
             None => Ok(()),
         },
-        Operation::StopWithin { id, grace } => {
-            kubelet.cri.stop_container(&id, grace).await.map_err(|e| Failure::Other(e.to_string()))
-        }
+        Operation::StopWithin { id, grace } => kubelet.cri.stop_container(&id, grace).await.map_err(failed),
         Operation::Terminate { grace } => {
             // Leftovers of aborted operations belong to the pod too.
             context.starts.ended().await;
             let observed = Observer::default().observe(kubelet, &context.handle.uid).await;
-            let observed = observed.map_err(|e| Failure::Other(e.to_string()))?;
-            context.terminate(&observed, grace).await.map_err(Failure::Other)
+            let observed = observed.map_err(failed)?;
+            context.terminate(&observed, grace).await.map_err(failed)
         }
-        Operation::Clean => context.clean().await.map_err(Failure::Other),
-        Operation::Remove => context.remove().await.map_err(Failure::Other),
+        Operation::Clean => context.clean().await.map_err(failed),
+        Operation::Remove => context.remove().await.map_err(failed),
         Operation::WriteStatus { object, patch } => {
             match kubelet.patch_status(&object.namespace, &object.name, &object.uid, patch).await {
                 Ok(Some(answer)) => {
@@ -468,13 +476,10 @@ async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operat
                     Ok(())
                 }
                 Ok(None) => Err(Failure::NoObject),
-                Err(error) => Err(error.map_or(Failure::Quiet, Failure::Other)),
+                Err(error) => Err(request_failed(error)),
             }
         }
-        Operation::DeleteObject => kubelet
-            .delete_pod(&context.pod)
-            .await
-            .map_err(|error| error.map_or(Failure::Quiet, Failure::Other)),
+        Operation::DeleteObject => kubelet.delete_pod(&context.pod).await.map_err(request_failed),
     }
 }
 

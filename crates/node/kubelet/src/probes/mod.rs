@@ -186,7 +186,7 @@ fn seconds(value: Option<i32>, default: u64) -> Duration {
 }
 
 /// An exec probe's command. Only variables that the spec states are expanded, so no secret reaches an event.
-fn command(exec: &ExecAction, container: &Container) -> Result<Vec<String>, String> {
+fn command(exec: &ExecAction, container: &Container) -> Result<Vec<String>, crate::pod::env::Error> {
     crate::pod::env::expand_all(exec.command.iter().flatten(), |name| {
         let variable = container.env.iter().flatten().rfind(|variable| variable.name == name)?;
         Some(variable.value.clone().unwrap_or_default())
@@ -291,7 +291,7 @@ impl Task {
         if let Some(exec) = &self.probe.exec {
             let command = match command(exec, &self.container) {
                 Ok(command) => command,
-                Err(error) => return Outcome::Unknown(error),
+                Err(error) => return Outcome::Unknown(error.to_string()),
             };
             return match self.kubelet.cri.exec_sync(&self.id, command, Some(timeout)).await {
                 Ok(answer) if answer.exit_code == 0 => Outcome::Success,
@@ -320,7 +320,7 @@ impl Task {
         if let Some(action) = &self.probe.http_get {
             let target = match lifecycle::http_target(action, &self.container, ip, "kube-probe/1.36") {
                 Ok(target) => target,
-                Err(error) => return Outcome::Unknown(error),
+                Err(error) => return Outcome::Unknown(error.to_string()),
             };
             let shown = format!(
                 "{}://{}{}",
@@ -346,7 +346,7 @@ impl Task {
             };
             return match net::connect(&host, port, timeout).await {
                 Ok(()) => Outcome::Success,
-                Err(error) => Outcome::Failure(error),
+                Err(error) => Outcome::Failure(error.to_string()),
             };
         }
         if let Some(action) = &self.probe.grpc {
@@ -356,7 +356,7 @@ impl Task {
             let service = action.service.clone().unwrap_or_default();
             return match grpc::check(host, port, service, timeout).await {
                 Ok(()) => Outcome::Success,
-                Err(error) => Outcome::Failure(error),
+                Err(error) => Outcome::Failure(error.to_string()),
             };
         }
         Outcome::Unknown(format!("missing probe handler for {}", self.container.name))

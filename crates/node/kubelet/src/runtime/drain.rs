@@ -69,8 +69,9 @@ impl Running {
         let pod = self.sandbox.metadata.as_ref().map(|meta| format!("{}/{}", meta.namespace, meta.name));
         let pod = pod.unwrap_or_default();
         let failed = &|why: String| report(Progress::Failed { pod: pod.clone(), why });
-        let hook =
-            |n: usize| async move { self.pre_stop(cri, &self.containers[n]).await.unwrap_or_else(failed) };
+        let hook = |n: usize| async move {
+            self.pre_stop(cri, &self.containers[n]).await.unwrap_or_else(|e| failed(e.to_string()))
+        };
         let signal = |n: usize, left| async move {
             cri.stop_container(&self.containers[n].id, left).await.unwrap_or_else(|e| failed(e.to_string()));
         };
@@ -80,11 +81,11 @@ impl Running {
         report(Progress::Stopped { pod });
     }
 
-    async fn pre_stop(&self, cri: &Cri, container: &api::Container) -> Result<(), String> {
+    async fn pre_stop(&self, cri: &Cri, container: &api::Container) -> Result<(), lifecycle::Error> {
         let Some(hook) = annotation::<LifecycleHandler>(container, cri::PRE_STOP_ANNOTATION) else {
             return Ok(());
         };
-        let status = cri.sandbox_status(&self.sandbox.id).await.map_err(|e| e.to_string())?;
+        let status = cri.sandbox_status(&self.sandbox.id).await?;
         // A pod in the host's network has no address of its own.
         let of_host = || crate::node::machine::default_addresses().first().map(ToString::to_string);
         let ip = status.network.map(|network| network.ip).filter(|ip| !ip.is_empty()).or_else(of_host);

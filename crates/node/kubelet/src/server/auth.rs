@@ -7,8 +7,9 @@ use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessRevie
 
 use super::route::Call;
 use super::{Body, text};
+use crate::api_error::api_message;
 use crate::config::{Authorization, Config};
-use crate::kubelet::{Kubelet, api_message};
+use crate::kubelet::Kubelet;
 
 /// The server's TLS settings.
 pub fn tls(kubelet: &Kubelet) -> tls::Settings {

@@ -258,7 +258,7 @@ async fn mirror(kubelet: &Kubelet, handle: &Arc<PodHandle>, pod: &Pod, pods: &In
     match api.create(&PostParams::default(), &mirror).await {
         Ok(_) => true,
         Err(error) => {
-            let text = crate::kubelet::api_message(&error);
+            let text = crate::api_error::api_message(&error);
             tracing::debug!(pod = handle.name, error = text, "failed to create a mirror pod");
             false
         }

@@ -47,7 +47,7 @@ async fn unprepare_claims(dra: &Dra, selected: impl Fn(&String) -> bool) -> bool
         if selected(&uid)
             && let Err(error) = dra.unprepare(&uid).await
         {
-            tracing::warn!(uid, error, "failed to unprepare an orphaned pod's devices");
+            tracing::warn!(uid, %error, "failed to unprepare an orphaned pod's devices");
             done = false;
         }
     }
@@ -97,7 +97,7 @@ async fn clean_up(kubelet: &Arc<Kubelet>) -> bool {
     let with_logs = pod_logs::known_pods(root).into_iter().chain(with_sandbox.cloned());
     if let Err(error) = pod_logs::remove_async(&kubelet.config, with_logs.filter(is_stopped).collect()).await
     {
-        tracing::warn!(error, "failed to remove the logs of orphaned pods");
+        tracing::warn!(%error, "failed to remove the logs of orphaned pods");
         done = false;
     }
     done &= unprepare_claims(&kubelet.dra, is_stopped).await;
@@ -107,7 +107,7 @@ async fn clean_up(kubelet: &Arc<Kubelet>) -> bool {
         }
         let images = subdirectories(&volumes::pod_dir(root, uid).join("volumes/kubernetes.io~image"));
         if let Err(error) = teardown::pod(kubelet, uid).await {
-            tracing::warn!(uid, error, "failed to unmount an orphaned pod's volumes");
+            tracing::warn!(uid, %error, "failed to unmount an orphaned pod's volumes");
             done = false;
             continue;
         }

@@ -1,5 +1,6 @@
 //! File systems on disks: blank disks are formatted, mounted once on the node, and bind-mounted into pods.
 
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
@@ -11,38 +12,56 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 const EMPTY: i32 = 2;
 const DEFAULT_TYPE: &str = "ext4";
 
+/// Why a program of the host, or a mount, failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{0} did not answer in time")]
+    Timeout(String),
+    #[error("{program} failed with exit code {code}: {output}")]
+    Exited { program: String, code: i32, output: String },
+    #[error("{0:?} is not a type of file system")]
+    InvalidType(String),
+    #[error("resize of format {format} is not supported for device {device}")]
+    CannotGrow { format: String, device: String },
+    #[error("mount {}: {error}", path.display())]
+    Mount { path: std::path::PathBuf, error: nix::Error },
+    #[error("unmount {}: {error}", path.display())]
+    Unmount { path: std::path::PathBuf, error: nix::Error },
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// Standard output and exit code.
-pub async fn run(program: &Path, arguments: &[&str]) -> Result<(i32, String), String> {
-    let name = program.display();
+pub async fn run(program: &Path, arguments: &[&str]) -> Result<(i32, String), Error> {
     let command = tokio::process::Command::new(program).args(arguments).kill_on_drop(true).output();
     let output = tokio::time::timeout(COMMAND_TIMEOUT, command).await;
-    let output = output.map_err(|_| format!("{name} did not answer in time"))?;
-    let output = output.map_err(|error| format!("{name}: {error}"))?;
+    let output = output.map_err(|_| Error::Timeout(program.display().to_string()))?;
+    let output = output.map_err(crate::files::at(program))?;
     let said = [output.stdout, output.stderr].concat();
     Ok((output.status.code().unwrap_or(-1), String::from_utf8_lossy(&said).trim().to_owned()))
 }
 
 /// As [`run`]; any exit code but 0 and those `accepted` is an error.
-pub async fn succeed(program: &Path, arguments: &[&str], accepted: &[i32]) -> Result<String, String> {
+pub async fn succeed(program: &Path, arguments: &[&str], accepted: &[i32]) -> Result<String, Error> {
     let (code, said) = run(program, arguments).await?;
     match code == 0 || accepted.contains(&code) {
         true => Ok(said),
-        false => Err(format!("{} failed with exit code {code}: {said}", program.display())),
+        false => Err(Error::Exited { program: program.display().to_string(), code, output: said }),
     }
 }
 
 /// Whether a disk has neither a file system nor partitions.
-async fn is_empty(device: &str) -> Result<bool, String> {
+async fn is_empty(device: &str) -> Result<bool, Error> {
     let probe = ["-p", "-o", "export", "-s", "TYPE", "-s", "PTTYPE", device];
     match run(Path::new("blkid"), &probe).await? {
         (EMPTY, _) => Ok(true),
         (0, _) => Ok(false),
-        (code, found) => Err(format!("blkid {device} failed with exit code {code}: {found}")),
+        (code, output) => Err(Error::Exited { program: format!("blkid {device}"), code, output }),
     }
 }
 
 /// Makes a file system where there is nothing. A disk that anything is on stays as it is.
-async fn format(device: &Path, fs_type: &str) -> Result<(), String> {
+async fn format(device: &Path, fs_type: &str) -> Result<(), Error> {
     let device = device.display().to_string();
     if !is_empty(&device).await? {
         return Ok(());
@@ -59,11 +78,11 @@ pub async fn mount_at(
     fs_type: Option<&str>,
     options: &[String],
     read_only: bool,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     let fs_type = fs_type.filter(|kind| !kind.is_empty()).unwrap_or(DEFAULT_TYPE);
     // It becomes part of a program's name.
     if !fs_type.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')) {
-        return Err(format!("{fs_type:?} is not a type of file system"));
+        return Err(Error::InvalidType(fs_type.to_owned()));
     }
     if !read_only {
         format(device, fs_type).await?;
@@ -77,35 +96,35 @@ pub async fn mount_at(
 }
 
 /// Lets the file system of a disk that has grown fill it.
-pub async fn grow(device: &Path, place: &Path) -> Result<(), String> {
+pub async fn grow(device: &Path, place: &Path) -> Result<(), Error> {
     let (device, place) = (device.display().to_string(), place.display().to_string());
     let kind = succeed(Path::new("blkid"), &["-p", "-o", "value", "-s", "TYPE", &device], &[]).await?;
     let (program, arguments) = match kind.as_str() {
         "ext2" | "ext3" | "ext4" => ("resize2fs", vec![&*device]),
         "xfs" => ("xfs_growfs", vec!["-d", &*place]),
         "btrfs" => ("btrfs", vec!["filesystem", "resize", "max", &*place]),
-        other => return Err(format!("resize of format {other} is not supported for device {device}")),
+        other => return Err(Error::CannotGrow { format: other.to_owned(), device }),
     };
     succeed(Path::new(program), &arguments, &[]).await.map(drop)
 }
 
 /// Shows a directory at `path` too, without what is mounted below it: unmounting that there would unmount it here.
-pub fn bind(place: &Path, path: &Path) -> Result<(), String> {
-    std::fs::create_dir_all(path).map_err(|e| e.to_string())?;
+pub fn bind(place: &Path, path: &Path) -> Result<(), Error> {
+    std::fs::create_dir_all(path)?;
     bind_existing(place, path)
 }
 
 /// As [`bind`], for a mount point that exists.
-pub fn bind_existing(place: &Path, path: &Path) -> Result<(), String> {
+pub fn bind_existing(place: &Path, path: &Path) -> Result<(), Error> {
     let none: Option<&str> = None;
     mount(Some(place), path, none, MsFlags::MS_BIND, none)
-        .map_err(|e| format!("mount {}: {e}", path.display()))
+        .map_err(|error| Error::Mount { path: path.to_owned(), error })
 }
 
 /// Unmounts a disk, which waits until its dirty pages are written.
-pub async fn unmount(place: &Path) -> Result<(), String> {
+pub async fn unmount(place: &Path) -> Result<(), Error> {
     let place = place.to_owned();
-    crate::files::blocking(move || umount(&place).map_err(|e| format!("unmount {}: {e}", place.display())))
+    crate::files::blocking(move || umount(&place).map_err(|error| Error::Unmount { path: place, error }))
         .await
 }
 
@@ -129,7 +148,7 @@ mod tests {
         {
             let path = directory.path().join(name);
             std::fs::write(&path, content).unwrap();
-            assert_eq!(is_empty(path.to_str().unwrap()).await, Ok(empty), "{name}");
+            assert_eq!(is_empty(path.to_str().unwrap()).await.unwrap(), empty, "{name}");
         }
     }
 
@@ -137,6 +156,6 @@ mod tests {
     async fn a_file_system_type_is_not_a_path_to_a_program() {
         let missing = Path::new("/nonexistent");
         let refusal = mount_at(missing, missing, Some("d/../true"), &[], false).await.unwrap_err();
-        assert!(refusal.contains("not a type of file system"), "{refusal}");
+        assert!(matches!(refusal, Error::InvalidType(_)), "{refusal}");
     }
 }

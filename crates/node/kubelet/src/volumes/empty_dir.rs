@@ -12,6 +12,18 @@ use crate::kubelet::Kubelet;
 use crate::pod::spec;
 use crate::{cgroup, quantity};
 
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("unknown storage medium {0:?}")]
+    UnknownMedium(String),
+    #[error("medium {0}: hugePages storage requested, but there is no resource request for huge pages")]
+    NoHugePages(String),
+    #[error("medium: {0} can't be used if container requests multiple huge page sizes")]
+    SeveralPageSizes(String),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
 /// A file system type and its mount options.
 type FileSystem = (&'static str, String);
 
@@ -21,7 +33,7 @@ pub fn set_up(
     source: &EmptyDirVolumeSource,
     path: &Path,
     group: Option<u32>,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     let on_disk = source.medium.as_deref().is_none_or(str::is_empty);
     let backing = match on_disk {
         true if path.exists() => return Ok(()),
@@ -29,7 +41,7 @@ pub fn set_up(
         false if is_mount_point(path)? => return Ok(()),
         false => Some(file_system(pod, source, quantity::of(Some(&kubelet.allocatable()), "memory"))?),
     };
-    create(path, backing, group).map_err(|e| e.to_string())
+    Ok(create(path, backing, group)?)
 }
 
 fn create(path: &Path, backing: Option<FileSystem>, group: Option<u32>) -> std::io::Result<()> {
@@ -54,7 +66,7 @@ fn file_system(
     pod: &Pod,
     source: &EmptyDirVolumeSource,
     allocatable_memory: Option<i64>,
-) -> Result<FileSystem, String> {
+) -> Result<FileSystem, Error> {
     let medium = source.medium.as_deref().unwrap_or_default();
     if medium == "Memory" {
         let size_limit = source.size_limit.as_ref().and_then(|limit| quantity::value(&limit.0));
@@ -64,7 +76,7 @@ fn file_system(
     }
     let wanted = medium.strip_prefix("HugePages-").and_then(quantity::value);
     if wanted.is_none() && medium != "HugePages" {
-        return Err(format!("unknown storage medium {medium:?}"));
+        return Err(Error::UnknownMedium(medium.into()));
     }
     let containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
     let mut sizes = containers
@@ -74,12 +86,10 @@ fn file_system(
         .filter_map(|(name, _)| quantity::value(name.strip_prefix("hugepages-")?))
         .filter(|size| wanted.is_none_or(|wanted| wanted == *size));
     let Some(size) = sizes.next() else {
-        return Err(format!(
-            "medium {medium}: hugePages storage requested, but there is no resource request for huge pages"
-        ));
+        return Err(Error::NoHugePages(medium.into()));
     };
     if sizes.any(|other| other != size) {
-        return Err(format!("medium: {medium} can't be used if container requests multiple huge page sizes"));
+        return Err(Error::SeveralPageSizes(medium.into()));
     }
     Ok(("hugetlbfs", format!("pagesize={size}")))
 }

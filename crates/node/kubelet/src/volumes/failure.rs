@@ -1,5 +1,9 @@
 //! Volume setup failures and their `FailedMount` events.
 
+use super::{empty_dir, host_path, image, iscsi, local, nfs, objects};
+use crate::csi;
+use crate::pod::env;
+
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Step {
     /// Finding a claim's persistent volume and checking that the pod may use it.
@@ -11,30 +15,75 @@ pub enum Step {
 
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    #[error("the volume is not attached yet")]
-    NotAttached,
-    #[error("{0}")]
-    Other(String),
+    #[error("this kind of {0} is not supported by this kubelet")]
+    UnsupportedType(&'static str),
+    #[error("projected {0} is not supported by this kubelet")]
+    UnsupportedProjection(&'static str),
+    #[error("gitRepo volumes are not supported; clone into an emptyDir from an init container")]
+    GitRepo,
+    #[error("this kind of persistent volume cannot be used as a block device")]
+    NoBlockMode,
+    #[error("volume uses the ReadWriteOncePod access mode and is already in use by another pod")]
+    InUse,
+    #[error("{kind} \"{name}\" not found")]
+    NoObject { kind: &'static str, name: String },
+    #[error("references non-existent {kind} key: {key}")]
+    NoKey { kind: &'static str, key: String },
+    #[error("container {0} not found")]
+    NoContainer(String),
+    #[error("the token request has no token")]
+    NoToken,
+    #[error("unable to create nested volume mountpoints: {0}")]
+    NestedMountPoints(std::io::Error),
+    #[error("failed to link the block device: {0}")]
+    LinkDevice(std::io::Error),
+    #[error(transparent)]
+    DownwardApi(#[from] env::Error),
+    #[error(transparent)]
+    Object(#[from] objects::Error),
+    #[error(transparent)]
+    Token(#[from] csi::tokens::Error),
+    #[error(transparent)]
+    Csi(#[from] csi::Error),
+    #[error(transparent)]
+    EmptyDir(#[from] empty_dir::Error),
+    #[error(transparent)]
+    HostPath(#[from] host_path::Error),
+    #[error(transparent)]
+    Image(#[from] image::Error),
+    #[error(transparent)]
+    Iscsi(#[from] iscsi::Error),
+    #[error(transparent)]
+    Local(#[from] local::Error),
+    #[error(transparent)]
+    Nfs(#[from] nfs::Error),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
+/// Why a pod may not use a claim.
+#[derive(Debug, thiserror::Error)]
+pub enum ClaimError {
+    #[error("error processing PVC {claim}: {error}")]
+    Fetch { claim: String, error: crate::api_error::ApiError },
+    #[error("error processing PVC {0}: PVC is being deleted")]
+    Deleted(String),
+    #[error("PVC {claim} was not created for pod {pod} (pod is not owner)")]
+    NotOwner { claim: String, pod: String },
+    #[error("PVC {0} is not bound")]
+    NotBound(String),
+    #[error("PV {volume} is not bound to PVC {claim}")]
+    BoundElsewhere { volume: String, claim: String },
+    #[error("volume {volume} has volumeMode {mode}, but is specified in {used_as}")]
+    WrongMode { volume: String, mode: &'static str, used_as: &'static str },
 }
 
 impl SetupError {
     pub fn step(&self) -> Step {
         match self {
-            SetupError::NotAttached => Step::Attach,
-            SetupError::Other(_) => Step::SetUp,
+            SetupError::Csi(csi::Error::NotAttached) => Step::Attach,
+            _ => Step::SetUp,
         }
-    }
-}
-
-impl From<String> for SetupError {
-    fn from(message: String) -> SetupError {
-        SetupError::Other(message)
-    }
-}
-
-impl From<&str> for SetupError {
-    fn from(message: &str) -> SetupError {
-        SetupError::Other(message.to_owned())
     }
 }
 
@@ -105,10 +154,10 @@ mod tests {
 
     #[test]
     fn waiting_for_an_attachment_has_no_event() {
-        let failures = [("a", SetupError::NotAttached.step()), ("b", Step::Resolve)]
+        let failures = [("a", SetupError::from(csi::Error::NotAttached).step()), ("b", Step::Resolve)]
             .map(|(name, step)| Failure { volume: name.into(), step, mounted: false, message: "why".into() });
         assert!(event_messages(&failures[..1]).is_empty());
         assert!(event_messages(&failures)[0].contains("unattached volumes=[a]"));
-        assert_eq!(SetupError::from("why").step(), Step::SetUp);
+        assert_eq!(SetupError::NoToken.step(), Step::SetUp);
     }
 }

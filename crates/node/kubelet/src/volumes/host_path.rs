@@ -4,36 +4,38 @@ use std::fs;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, OpenOptionsExt};
 use std::path::Path;
 
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("hostPath type check failed: {} is not a {wanted}", path.display())]
+    WrongType { path: std::path::PathBuf, wanted: &'static str },
+    #[error("{0} is an invalid volume type")]
+    UnknownType(String),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
 /// Checks that `path` has the type `kind`, creating it for the `OrCreate` types.
-pub async fn check(path: &Path, kind: &str) -> Result<(), String> {
+pub async fn check(path: &Path, kind: &str) -> Result<(), Error> {
     let (path, kind) = (path.to_owned(), kind.to_owned());
     crate::files::blocking(move || check_blocking(&path, &kind)).await
 }
 
-fn check_blocking(path: &Path, kind: &str) -> Result<(), String> {
-    let shown = path.display();
-    let wrong = |what: &str| Err(format!("hostPath type check failed: {shown} is not a {what}"));
+fn check_blocking(path: &Path, kind: &str) -> Result<(), Error> {
+    let failed = |error| Error::Io(crate::files::at(path)(error));
+    let wrong = |wanted| Err(Error::WrongType { path: path.to_owned(), wanted });
     let meta = fs::metadata(path);
     match kind {
         "" => {
             // As runtimes do with a missing source of a bind mount.
             if meta.is_err() {
-                fs::DirBuilder::new()
-                    .recursive(true)
-                    .mode(0o755)
-                    .create(path)
-                    .map_err(|e| format!("{shown}: {e}"))?;
+                fs::DirBuilder::new().recursive(true).mode(0o755).create(path).map_err(failed)?;
             }
             Ok(())
         }
         "DirectoryOrCreate" => match meta {
             Ok(m) if m.is_dir() => Ok(()),
             Ok(_) => wrong("directory"),
-            Err(_) => fs::DirBuilder::new()
-                .recursive(true)
-                .mode(0o755)
-                .create(path)
-                .map_err(|e| format!("{shown}: {e}")),
+            Err(_) => fs::DirBuilder::new().recursive(true).mode(0o755).create(path).map_err(failed),
         },
         "FileOrCreate" => match meta {
             Ok(m) if m.is_file() => Ok(()),
@@ -44,7 +46,7 @@ fn check_blocking(path: &Path, kind: &str) -> Result<(), String> {
                 .mode(0o644)
                 .open(path)
                 .map(drop)
-                .map_err(|e| format!("{shown}: {e}")),
+                .map_err(failed),
         },
         _ => {
             let kind_of = meta.ok().map(|m| m.file_type());
@@ -54,7 +56,7 @@ fn check_blocking(path: &Path, kind: &str) -> Result<(), String> {
                 "Socket" => (kind_of.is_some_and(|t| t.is_socket()), "socket file"),
                 "CharDevice" => (kind_of.is_some_and(|t| t.is_char_device()), "character device"),
                 "BlockDevice" => (kind_of.is_some_and(|t| t.is_block_device()), "block device"),
-                other => return Err(format!("{other} is an invalid volume type")),
+                other => return Err(Error::UnknownType(other.to_owned())),
             };
             if fits { Ok(()) } else { wrong(what) }
         }

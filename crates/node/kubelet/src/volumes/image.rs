@@ -10,6 +10,20 @@ use nix::mount::{MsFlags, mount};
 use crate::cri::api;
 use crate::kubelet::Kubelet;
 
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("image volumes need containerd")]
+    NeedsContainerd,
+    #[error("{}: {}", .0.reason, .0.message)]
+    Pull(crate::images::ImageError),
+    #[error("mounting an image: {0}")]
+    Mount(nix::Error),
+    #[error(transparent)]
+    Runtime(#[from] crate::cri::CriError),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
 fn key(uid: &str, volume: &str) -> String {
     format!("isopod-volume-{uid}-{volume}")
 }
@@ -20,12 +34,12 @@ pub async fn set_up(
     volume: &str,
     source: &ImageVolumeSource,
     path: &Path,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     if super::is_mount_point(path)? {
         return Ok(());
     }
     if kubelet.runtime_name != "containerd" {
-        return Err("image volumes need containerd".into());
+        return Err(Error::NeedsContainerd);
     }
     let wanted = Container {
         name: volume.to_owned(),
@@ -40,11 +54,11 @@ pub async fn set_up(
         .images
         .ensure(pod, &wanted, &reference, credentials, api::PodSandboxConfig::default())
         .await
-        .map_err(|e| format!("{}: {}", e.reason, e.message))?;
-    let chain = kubelet.cri.image_chain(&image.id).await.map_err(|e| e.to_string())?;
+        .map_err(Error::Pull)?;
+    let chain = kubelet.cri.image_chain(&image.id).await?;
     let key = key(crate::pod::spec::uid(pod), volume);
-    let mounts = kubelet.cri.view_snapshot(&key, &chain).await.map_err(|e| e.to_string())?;
-    fs::create_dir_all(path).map_err(|e| e.to_string())?;
+    let mounts = kubelet.cri.view_snapshot(&key, &chain).await?;
+    fs::create_dir_all(path)?;
     for m in mounts {
         let bind = m.options.iter().any(|o| o == "bind" || o == "rbind");
         let (kind, flags) = if bind {
@@ -60,12 +74,10 @@ pub async fn set_up(
             .collect();
         let options = options.join(",");
         let data = (!options.is_empty()).then_some(options.as_str());
-        mount(Some(m.source.as_str()), path, kind, flags, data)
-            .map_err(|e| format!("mounting an image: {e}"))?;
+        mount(Some(m.source.as_str()), path, kind, flags, data).map_err(Error::Mount)?;
         if bind {
             let again = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
-            mount(None::<&str>, path, None::<&str>, again, None::<&str>)
-                .map_err(|e| format!("mounting an image: {e}"))?;
+            mount(None::<&str>, path, None::<&str>, again, None::<&str>).map_err(Error::Mount)?;
         }
     }
     Ok(())

@@ -22,7 +22,7 @@ pub fn mount_tmpfs(path: &Path, flags: MsFlags, options: &str) -> nix::Result<()
 ///
 /// An earlier release may have given the directory on the disk to containers. While they run (`is_in_use`), it stays.
 pub fn ensure(path: &Path, is_in_use: bool) -> io::Result<bool> {
-    if is_mount_point(path).map_err(io::Error::other)? {
+    if is_mount_point(path)? {
         return Ok(false);
     }
     if is_in_use && !entries(path)?.is_empty() {
@@ -42,7 +42,7 @@ pub fn remove_from_disk(root: &Path, is_running: impl Fn(&str) -> bool) -> io::R
         let uid = pod.file_name().unwrap_or_default().to_string_lossy();
         for plugin in PLUGINS.iter().filter(|_| !is_running(&uid)) {
             for volume in entries(&pod_dir(root, &uid).join(format!("volumes/kubernetes.io~{plugin}")))? {
-                if !is_mount_point(&volume).map_err(io::Error::other)? {
+                if !is_mount_point(&volume)? {
                     remove_tree(&volume)?;
                 }
             }

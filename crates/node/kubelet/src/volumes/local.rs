@@ -1,6 +1,7 @@
 //! Local persistent volumes: a directory of the node, or a disk of it that gets a file system when a pod first needs it.
 //! A disk is mounted once, below `plugins/kubernetes.io/local-volume`, and from there into each pod that uses it.
 
+use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
@@ -19,12 +20,25 @@ pub const PLUGIN: &str = "local-volume";
 /// One at a time: two pods may use a volume first.
 static LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{}: only directory and block device are supported", .0.display())]
+    UnsupportedFile(PathBuf),
+    #[error(transparent)]
+    Disk(#[from] disk::Error),
+    /// The claim did not get its new size.
+    #[error(transparent)]
+    Claim(#[from] crate::csi::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 fn mounts(root: &Path) -> PathBuf {
     root.join("plugins/kubernetes.io").join(PLUGIN).join("mounts")
 }
 
-async fn metadata(path: &Path) -> Result<std::fs::Metadata, String> {
-    tokio::fs::metadata(path).await.map_err(|e| format!("{}: {e}", path.display()))
+async fn metadata(path: &Path) -> io::Result<std::fs::Metadata> {
+    tokio::fs::metadata(path).await.map_err(crate::files::at(path))
 }
 
 /// Whether the volume is a disk, which can grow.
@@ -33,8 +47,8 @@ pub async fn is_disk(source: &LocalVolumeSource) -> bool {
 }
 
 /// Whether a pod has the volume.
-fn is_used(root: &Path, name: &str) -> Result<bool, String> {
-    let points = mount_points_below(&root.join("pods")).map_err(|e| e.to_string())?;
+fn is_used(root: &Path, name: &str) -> io::Result<bool> {
+    let points = mount_points_below(&root.join("pods"))?;
     let of_volume = Path::new(&format!("kubernetes.io~{PLUGIN}")).join(name);
     Ok(points.iter().any(|point| point.ends_with(&of_volume)))
 }
@@ -51,7 +65,7 @@ pub async fn set_up(
     volume: &PersistentVolume,
     source: &LocalVolumeSource,
     path: &Path,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     if is_mount_point(path)? {
         return Ok(());
     }
@@ -64,18 +78,18 @@ pub async fn set_up(
     if kind.is_block_device() {
         let place = mounts(root).join(name);
         if !is_mount_point(&place)? {
-            std::fs::create_dir_all(&place).map_err(|e| e.to_string())?;
+            std::fs::create_dir_all(&place)?;
             let options = super::mount_options(volume);
             let read_only = is_claimed_read_only(pod, volume);
             disk::mount_at(&from, &place, source.fs_type.as_deref(), &options, read_only).await?;
         }
         from = place;
     } else if !kind.is_dir() {
-        return Err(format!("{}: only directory and block device are supported", from.display()));
+        return Err(Error::UnsupportedFile(from));
     }
     let is_shared = is_used(root, name)?;
     // Not on the thread: after a cancellation, that must not recreate a mount point that teardown has removed.
-    std::fs::create_dir_all(path).map_err(|e| e.to_string())?;
+    std::fs::create_dir_all(path)?;
     let target = path.to_owned();
     blocking(move || disk::bind_existing(&from, &target)).await?;
     let Some(ownership) = ownership(pod, volume) else { return Ok(()) };
@@ -89,7 +103,7 @@ pub async fn set_up(
         }
         return Ok(());
     }
-    ownership.apply_or_unmount(path).await
+    Ok(ownership.apply_or_unmount(path).await?)
 }
 
 /// Lets the file system fill a disk whose volume has grown. Directories have no size of their own.
@@ -99,23 +113,23 @@ pub async fn expand(
     claim: PersistentVolumeClaim,
     volume: &PersistentVolume,
     source: &LocalVolumeSource,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     let Some(size) = expansion::grown(&claim, volume) else { return Ok(()) };
     let place = mounts(&kubelet.config.root_dir).join(volume.metadata.name.as_deref().unwrap_or_default());
     if is_mount_point(&place)? {
         disk::grow(Path::new(&source.path), &place).await?;
     }
-    expansion::report(kubelet, pod, claim, volume, size).await
+    Ok(expansion::report(kubelet, pod, claim, volume, size).await?)
 }
 
 /// Unmounts disks that no pod uses any more.
-pub async fn release(root: &Path) -> Result<(), String> {
+pub async fn release(root: &Path) -> Result<(), Error> {
     let mounts = mounts(root);
     if !mounts.exists() {
         return Ok(());
     }
     let _guard = LOCK.lock().await;
-    for entry in std::fs::read_dir(mounts).map_err(|e| e.to_string())?.flatten() {
+    for entry in std::fs::read_dir(mounts)?.flatten() {
         let place = entry.path();
         if is_used(root, &entry.file_name().to_string_lossy())? {
             continue;

@@ -40,7 +40,7 @@ use crate::mount_table::{is_mount_point, mount_points_below};
 use crate::pod::{env, spec};
 use crate::pods::PodHandle;
 use atomic::{File, Payload};
-use failure::{Failure, SetupError, Step};
+use failure::{ClaimError, Failure, SetupError, Step};
 use objects::{Data, Kind};
 use ownership::Ownership;
 use usage::Measure;
@@ -162,8 +162,8 @@ impl PodVolumes {
             };
             let claim = match setup.resolve_claim(volume).await {
                 Ok(claim) => claim,
-                Err(message) => {
-                    fail(Step::Resolve, message);
+                Err(error) => {
+                    fail(Step::Resolve, error.to_string());
                     continue;
                 }
             };
@@ -306,7 +306,7 @@ impl Setup<'_> {
         if let Some(source) = &volume.iscsi {
             return self.iscsi(name, source, Vec::new()).await;
         }
-        Err("this kind of volume is not supported by this kubelet".into())
+        Err(SetupError::UnsupportedType("volume"))
     }
 
     async fn iscsi(&self, name: &str, source: &impl serde::Serialize, options: Vec<String>) -> Outcome {
@@ -328,22 +328,21 @@ impl Setup<'_> {
         let group = self.fs_group();
         let fresh = if in_memory::PLUGINS.contains(&plugin) {
             let is_in_use = self.handle.observed().running().next().is_some();
-            in_memory::ensure(&path, is_in_use).map_err(|e| e.to_string())?
+            in_memory::ensure(&path, is_in_use)?
         } else {
             let fresh = !path.exists();
-            fs::create_dir_all(&path).map_err(|e| e.to_string())?;
+            fs::create_dir_all(&path)?;
             fresh
         };
         if fresh {
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o777)).map_err(|e| e.to_string())?;
+            fs::set_permissions(&path, fs::Permissions::from_mode(0o777))?;
             if let Some(group) = group {
-                std::os::unix::fs::chown(&path, None, Some(group)).map_err(|e| e.to_string())?;
-                fs::set_permissions(&path, fs::Permissions::from_mode(0o2777)).map_err(|e| e.to_string())?;
+                std::os::unix::fs::chown(&path, None, Some(group))?;
+                fs::set_permissions(&path, fs::Permissions::from_mode(0o2777))?;
             }
         }
-        atomic::write(&path, &payload, group).map_err(|e| e.to_string())?;
-        nested::make_mountpoints(&path, self.pod, name)
-            .map_err(|e| format!("unable to create nested volume mountpoints: {e}"))?;
+        atomic::write(&path, &payload, group)?;
+        nested::make_mountpoints(&path, self.pod, name).map_err(SetupError::NestedMountPoints)?;
         // Read-only, whatever the pod asks for: a container could redirect the next update with links.
         Ok(Mounted::new(path, true))
     }
@@ -356,13 +355,13 @@ impl Setup<'_> {
         mode: i32,
         optional: Option<bool>,
         payload: &mut Payload,
-    ) -> Result<(), String> {
+    ) -> Result<(), SetupError> {
         let namespace = spec::namespace(self.pod);
         let optional = optional.unwrap_or(false);
         let data = match self.kubelet.objects.watch(self.handle, kind, namespace, name).await? {
             Some(data) => data,
             None if optional => Data::new(),
-            None => return Err(format!("{} \"{name}\" not found", kind.name())),
+            None => return Err(SetupError::NoObject { kind: kind.name(), name: name.to_owned() }),
         };
         let Some(items) = items.filter(|i| !i.is_empty()) else {
             for (key, data) in data {
@@ -377,7 +376,7 @@ impl Setup<'_> {
                     payload.insert(item.path.clone(), File { data: data.clone(), mode, owner: None });
                 }
                 None if optional => {}
-                None => return Err(format!("references non-existent {} key: {}", kind.name(), item.key)),
+                None => return Err(SetupError::NoKey { kind: kind.name(), key: item.key.clone() }),
             }
         }
         Ok(())
@@ -388,21 +387,21 @@ impl Setup<'_> {
         items: &[DownwardAPIVolumeFile],
         mode: i32,
         payload: &mut Payload,
-    ) -> Result<(), String> {
+    ) -> Result<(), SetupError> {
         let allocatable = self.kubelet.allocatable();
         let facts =
             env::Facts { host_ips: &self.kubelet.host_ips, pod_ips: self.pod_ips, allocatable: &allocatable };
         for item in items {
             let text = if let Some(field) = &item.field_ref {
                 env::field(self.pod, &field.field_path, &facts)
-                    .ok_or_else(|| format!("unsupported field path {:?}", field.field_path))?
+                    .ok_or_else(|| env::Error::UnsupportedField(field.field_path.clone()))?
             } else if let Some(r) = &item.resource_field_ref {
                 let name = r.container_name.as_deref().unwrap_or_default();
                 let (_, container) =
-                    spec::find(self.pod, name).ok_or_else(|| format!("container {name} not found"))?;
+                    spec::find(self.pod, name).ok_or_else(|| SetupError::NoContainer(name.to_owned()))?;
                 let divisor = r.divisor.as_ref().map(|d| d.0.as_str());
                 env::resource(&container, &r.resource, divisor, &facts)
-                    .ok_or_else(|| format!("unsupported container resource : {}", r.resource))?
+                    .ok_or_else(|| env::Error::UnsupportedResource(r.resource.clone()))?
             } else {
                 continue;
             };
@@ -412,7 +411,11 @@ impl Setup<'_> {
         Ok(())
     }
 
-    async fn projected(&mut self, volume: &str, source: &ProjectedVolumeSource) -> Result<Payload, String> {
+    async fn projected(
+        &mut self,
+        volume: &str,
+        source: &ProjectedVolumeSource,
+    ) -> Result<Payload, SetupError> {
         let mut payload = Payload::new();
         let mode = source.default_mode.unwrap_or(0o644);
         for part in source.sources.iter().flatten() {
@@ -432,9 +435,9 @@ impl Setup<'_> {
                 let mode = if owner.is_some() || self.fs_group().is_some() { 0o600 } else { mode as u32 };
                 payload.insert(s.path.clone(), File { data: text.into_bytes(), mode, owner });
             } else if part.cluster_trust_bundle.is_some() {
-                return Err("projected clusterTrustBundle is not supported by this kubelet".into());
+                return Err(SetupError::UnsupportedProjection("clusterTrustBundle"));
             } else if part.pod_certificate.is_some() {
-                return Err("projected podCertificate is not supported by this kubelet".into());
+                return Err(SetupError::UnsupportedProjection("podCertificate"));
             }
         }
         Ok(payload)
@@ -446,7 +449,7 @@ impl Setup<'_> {
         path: &str,
         audience: &str,
         expiration: Option<i64>,
-    ) -> Result<String, String> {
+    ) -> Result<String, SetupError> {
         let key = (volume.to_owned(), path.to_owned());
         let now = Timestamp::now();
         if let Some(token) = self.tokens.get(&key).filter(|t| t.refresh_at > now) {
@@ -454,7 +457,7 @@ impl Setup<'_> {
         }
         let seconds = expiration.unwrap_or(3600);
         let status = crate::csi::tokens::request(self.kubelet, self.pod, audience, seconds).await?;
-        let text = status["token"].as_str().ok_or("the token request has no token")?.to_owned();
+        let text = status["token"].as_str().ok_or(SetupError::NoToken)?.to_owned();
         let expires: Timestamp = status["expirationTimestamp"]
             .as_str()
             .and_then(|t| t.parse().ok())
@@ -482,21 +485,21 @@ impl Setup<'_> {
         layout: &block::Layout,
         volume: &PersistentVolume,
         device: &Path,
-    ) -> Result<(), String> {
+    ) -> Result<(), SetupError> {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         layout
             .link(&self.kubelet.config.root_dir, spec::uid(self.pod), name, device)
-            .map_err(|e| format!("failed to link the block device: {e}"))
+            .map_err(SetupError::LinkDevice)
     }
 
-    fn report_failed_expansion(&self, volume: &PersistentVolume, error: &str) {
+    fn report_failed_expansion(&self, volume: &PersistentVolume, error: &dyn std::fmt::Display) {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         let text = format!("NodeExpandVolume.NodeExpandVolume failed for volume {name:?} : {error}");
         self.kubelet.events.warning(&pod_reference(self.pod), "VolumeResizeFailed", text);
     }
 
     /// The claim and persistent volume behind `source`, if it refers to a claim.
-    async fn resolve_claim(&self, source: &Volume) -> Result<Option<BoundClaim>, String> {
+    async fn resolve_claim(&self, source: &Volume) -> Result<Option<BoundClaim>, ClaimError> {
         let ephemeral = source.ephemeral.is_some();
         let name = &match &source.persistent_volume_claim {
             Some(claim) => claim.claim_name.clone(),
@@ -504,25 +507,22 @@ impl Setup<'_> {
             None => return Ok(None),
         };
         let namespace = spec::namespace(self.pod);
-        let api_error = |e: kube::Error| {
-            format!("error processing PVC {namespace}/{name}: {}", crate::kubelet::api_message(&e))
-        };
+        let shown = || format!("{namespace}/{name}");
+        let api_error = |e: kube::Error| ClaimError::Fetch { claim: shown(), error: e.into() };
         let claim: PersistentVolumeClaim =
             self.kubelet.client.namespaced(namespace).get(name).await.map_err(api_error)?;
         if ephemeral && !is_controlled_by(&claim, spec::uid(self.pod)) {
-            let pod = spec::name(self.pod);
-            return Err(format!(
-                "PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"
-            ));
+            let pod = format!("{namespace}/{}", spec::name(self.pod));
+            return Err(ClaimError::NotOwner { claim: shown(), pod });
         }
         let bound = claim.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Bound");
         let volume = claim.spec.as_ref().and_then(|s| s.volume_name.clone()).filter(|v| !v.is_empty());
         let Some(volume) = volume.filter(|_| bound) else {
-            return Err(format!("PVC {namespace}/{name} is not bound"));
+            return Err(ClaimError::NotBound(shown()));
         };
         let volume: PersistentVolume = self.kubelet.client.all().get(&volume).await.map_err(api_error)?;
         if is_being_released(&claim) {
-            return Err(format!("error processing PVC {namespace}/{name}: PVC is being deleted"));
+            return Err(ClaimError::Deleted(shown()));
         }
         check_binding(&claim, &volume)?;
         let mode = volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref());
@@ -538,9 +538,7 @@ impl Setup<'_> {
         let spec = spec_as_claimed(self.pod, &volume);
         if spec.access_modes.as_deref() == Some(&["ReadWriteOncePod".to_owned()]) && self.is_in_use(name) {
             // The scheduler sees to this, but not for pods that name their node themselves.
-            return Err(
-                "volume uses the ReadWriteOncePod access mode and is already in use by another pod".into()
-            );
+            return Err(SetupError::InUse);
         }
         let block = spec.volume_mode.as_deref() == Some("Block");
         if let Some(source) = &spec.csi {
@@ -575,7 +573,7 @@ impl Setup<'_> {
             return Ok(Mounted { read_only, ..Mounted::device(path) });
         }
         if block {
-            return Err("this kind of persistent volume cannot be used as a block device".into());
+            return Err(SetupError::NoBlockMode);
         }
         if let Some(source) = &spec.nfs {
             let name = volume.metadata.name.as_deref().unwrap_or_default();
@@ -606,16 +604,14 @@ impl Setup<'_> {
             let relabel = !csi::is_claimed_read_only(self.pod, &volume);
             return Ok(Mounted { relabel, ..Mounted::new(path, false) }.measured(Measure::FileSystem));
         }
-        Err("this kind of persistent volume is not supported by this kubelet".into())
+        Err(SetupError::UnsupportedType("persistent volume"))
     }
 }
 
 /// Cloning would run the repository's hooks as root on the node.
-fn refuse_git_repo(volume: &Volume) -> Result<(), String> {
+fn refuse_git_repo(volume: &Volume) -> Result<(), SetupError> {
     match volume.git_repo {
-        Some(_) => {
-            Err("gitRepo volumes are not supported; clone into an emptyDir from an init container".into())
-        }
+        Some(_) => Err(SetupError::GitRepo),
         None => Ok(()),
     }
 }
@@ -638,17 +634,18 @@ fn is_being_released(claim: &PersistentVolumeClaim) -> bool {
 }
 
 /// Anybody may name a volume in a claim; the volume's own reference says whose it is.
-fn check_binding(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Result<(), String> {
+fn check_binding(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Result<(), ClaimError> {
     let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_ref());
     if owner.is_some() && owner == claim.metadata.uid.as_ref() {
         return Ok(());
     }
-    let name = volume.metadata.name.as_deref().unwrap_or_default();
-    Err(format!("PV {name} is not bound to PVC {}", claim.metadata.name.as_deref().unwrap_or_default()))
+    let [volume, claim] =
+        [&volume.metadata, &claim.metadata].map(|meta| meta.name.clone().unwrap_or_default());
+    Err(ClaimError::BoundElsewhere { volume, claim })
 }
 
 /// Refuses a device that a container wants as a directory, and the other way around.
-fn check_mode(pod: &Pod, volume: &str, block: bool) -> Result<(), String> {
+fn check_mode(pod: &Pod, volume: &str, block: bool) -> Result<(), ClaimError> {
     let containers = || spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
     let (mode, used_as, is_used) = match block {
         true => {
@@ -661,7 +658,7 @@ fn check_mode(pod: &Pod, volume: &str, block: bool) -> Result<(), String> {
         }
     };
     match is_used {
-        true => Err(format!("volume {volume} has volumeMode {mode}, but is specified in {used_as}")),
+        true => Err(ClaimError::WrongMode { volume: volume.to_owned(), mode, used_as }),
         false => Ok(()),
     }
 }

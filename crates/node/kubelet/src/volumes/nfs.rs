@@ -7,6 +7,22 @@ use super::is_mount_point;
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{0:?} is not the name of an NFS server")]
+    InvalidServer(String),
+    #[error("{}", mount_failed(why, arguments))]
+    NoExit { why: String, arguments: Vec<String> },
+    #[error("{}\nOutput: {output}", mount_failed(status, arguments))]
+    Exited { status: std::process::ExitStatus, arguments: Vec<String>, output: String },
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
+fn mount_failed(why: &impl std::fmt::Display, arguments: &[String]) -> String {
+    format!("mount failed: {why}\nMounting command: mount\nMounting arguments: {}", arguments.join(" "))
+}
+
 /// Mounts what a server exports, unless it is mounted.
 pub async fn set_up(
     server: &str,
@@ -14,15 +30,15 @@ pub async fn set_up(
     read_only: bool,
     options: &[String],
     path: &Path,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     if server.starts_with('-') {
         // `mount` would take it for an option.
-        return Err(format!("{server:?} is not the name of an NFS server"));
+        return Err(Error::InvalidServer(server.to_owned()));
     }
     if is_mount_point(path)? {
         return Ok(());
     }
-    std::fs::create_dir_all(path).map_err(|e| e.to_string())?;
+    std::fs::create_dir_all(path)?;
     let mut all = options.to_vec();
     all.extend(read_only.then(|| "ro".to_owned()));
     // An address of version 6 has colons of its own.
@@ -34,9 +50,7 @@ pub async fn set_up(
     }
     arguments.extend([format!("{server}:{export}"), path.display().to_string()]);
     let run = tokio::process::Command::new("mount").args(&arguments).kill_on_drop(true).output();
-    let failed = |why: String| {
-        format!("mount failed: {why}\nMounting command: mount\nMounting arguments: {}", arguments.join(" "))
-    };
+    let failed = |why| Error::NoExit { why, arguments: arguments.clone() };
     let output =
         tokio::time::timeout(MOUNT_TIMEOUT, run).await.map_err(|_| failed("no answer in time".into()))?;
     let output = output.map_err(|e| failed(e.to_string()))?;
@@ -44,7 +58,7 @@ pub async fn set_up(
         true => Ok(()),
         false => {
             let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-            Err(format!("{}\nOutput: {said}", failed(output.status.to_string())))
+            Err(Error::Exited { status: output.status, arguments, output: said })
         }
     }
 }
@@ -57,6 +71,6 @@ mod tests {
     async fn a_server_name_is_not_an_option_of_mount() {
         let directory = tempfile::tempdir().unwrap();
         let refusal = set_up("--version", "/", false, &[], directory.path()).await.unwrap_err();
-        assert!(refusal.contains("not the name of an NFS server"), "{refusal}");
+        assert!(matches!(refusal, Error::InvalidServer(_)), "{refusal}");
     }
 }

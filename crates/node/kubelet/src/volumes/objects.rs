@@ -35,6 +35,20 @@ impl Kind {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("failed to sync {} cache: timed out waiting for {namespace}/{name}", kind.name())]
+    NotSynced { kind: Kind, namespace: String, name: String },
+    #[error(transparent)]
+    Api(Box<kube::Error>),
+    #[error(transparent)]
+    Http(#[from] http::Error),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Base64(#[from] base64::DecodeError),
+}
+
 pub type Data = BTreeMap<String, Vec<u8>>;
 type Key = (Kind, String, String);
 type Users = Arc<Mutex<HashMap<String, Weak<PodHandle>>>>;
@@ -68,7 +82,7 @@ impl Objects {
         kind: Kind,
         namespace: &str,
         name: &str,
-    ) -> Result<Option<Data>, String> {
+    ) -> Result<Option<Data>, Error> {
         let informer = {
             let mut watched = self.watched.lock();
             let key = (kind, namespace.to_owned(), name.to_owned());
@@ -87,10 +101,7 @@ impl Objects {
             entry.informer.clone()
         };
         if tokio::time::timeout(SYNC_TIMEOUT, informer.synced()).await.is_err() {
-            return Err(format!(
-                "failed to sync {} cache: timed out waiting for {namespace}/{name}",
-                kind.name()
-            ));
+            return Err(Error::NotSynced { kind, namespace: namespace.to_owned(), name: name.to_owned() });
         }
         match informer.get(namespace, name) {
             Some(object) => decode(&object.body).map(Some),
@@ -99,7 +110,7 @@ impl Objects {
     }
 
     /// The object's current data, without a watch.
-    pub async fn get(&self, kind: Kind, namespace: &str, name: &str) -> Result<Option<Data>, String> {
+    pub async fn get(&self, kind: Kind, namespace: &str, name: &str) -> Result<Option<Data>, Error> {
         let known = self
             .watched
             .lock()
@@ -111,12 +122,12 @@ impl Objects {
         {
             return decode(&object.body).map(Some);
         }
-        let path = kind.resource().object_path(Some(namespace), name).map_err(|e| e.to_string())?;
-        let request = http::Request::get(path).body(vec![]).map_err(|e| e.to_string())?;
+        let path = kind.resource().object_path(Some(namespace), name).map_err(|e| Error::Api(Box::new(e)))?;
+        let request = http::Request::get(path).body(vec![])?;
         match self.client.kube().request_text(request).await {
             Ok(text) => decode(text.as_bytes()).map(Some),
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(None),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(Error::Api(Box::new(error))),
         }
     }
 
@@ -141,10 +152,10 @@ struct Wire {
     binary_data: Option<BTreeMap<String, String>>,
 }
 
-fn decode(body: &[u8]) -> Result<Data, String> {
-    let wire: Wire = apimachinery::object::read(body).map_err(|e| e.to_string())?;
+fn decode(body: &[u8]) -> Result<Data, Error> {
+    let wire: Wire = apimachinery::object::read(body)?;
     let secret = wire.kind.as_deref() == Some("Secret");
-    let bytes = |text: String| BASE64.decode(text).map_err(|e| e.to_string());
+    let bytes = |text: String| BASE64.decode(text);
     let mut data = Data::new();
     for (key, value) in wire.data.into_iter().flatten() {
         data.insert(key, if secret { bytes(value)? } else { value.into_bytes() });

@@ -35,16 +35,16 @@ impl Ownership {
     }
 
     /// Gives a volume to the group.
-    pub async fn apply(self, root: &Path) -> Result<(), String> {
+    pub async fn apply(self, root: &Path) -> std::io::Result<()> {
         let root = root.to_owned();
-        crate::files::blocking(move || self.apply_blocking(&root).map_err(|e| e.to_string())).await
+        crate::files::blocking(move || self.apply_blocking(&root)).await
     }
 
     /// For volumes that count as set up once they are mounted: after a failure, the next attempt must start over.
-    pub(super) async fn apply_or_unmount(self, mount_point: &Path) -> Result<(), String> {
+    pub(super) async fn apply_or_unmount(self, mount_point: &Path) -> std::io::Result<()> {
         self.apply(mount_point).await.map_err(|error| match super::teardown::detach(mount_point, true) {
             Ok(()) => error,
-            Err(unmount) => format!("{error}; unmounting failed too: {unmount}"),
+            Err(unmount) => std::io::Error::other(format!("{error}; unmounting failed too: {unmount}")),
         })
     }
 
@@ -137,7 +137,7 @@ mod tests {
         let result = Ownership { group: 0, only_if_root_differs: false }.apply_or_unmount(&target).await;
         let mounted = is_mount_point(&target);
         let _ = teardown::detach(&target, false);
-        assert_eq!((result.is_err(), mounted), (true, Ok(false)));
+        assert_eq!((result.is_err(), mounted.unwrap()), (true, false));
     }
 
     #[test]

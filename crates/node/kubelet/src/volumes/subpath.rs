@@ -13,12 +13,22 @@ use nix::sys::stat::{Mode, mkdirat};
 
 use crate::files::{is_listed, path_of};
 
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("subPath {0:?} must be relative and must not contain '..'")]
+    LeavesVolume(String),
+    #[error("failed to prepare subPath {part:?}: {error}")]
+    Prepare { part: String, error: std::io::Error },
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
 /// Bind-mounts `part` of `volume` at `place` and returns that. A missing subpath is created as a directory.
-pub fn bind(volume: &Path, part: &str, place: &Path) -> Result<PathBuf, String> {
+pub fn bind(volume: &Path, part: &str, place: &Path) -> Result<PathBuf, Error> {
     if Path::new(part).components().any(|c| matches!(c, Component::ParentDir | Component::RootDir)) {
-        return Err(format!("subPath {part:?} must be relative and must not contain '..'"));
+        return Err(Error::LeavesVolume(part.to_owned()));
     }
-    let fail = |e: std::io::Error| format!("failed to prepare subPath {part:?}: {e}");
+    let fail = |error| Error::Prepare { part: part.to_owned(), error };
     attach(&open(volume, Path::new(part)).map_err(fail)?, place).map_err(fail)?;
     Ok(place.to_path_buf())
 }
@@ -33,7 +43,7 @@ fn open(volume: &Path, part: &Path) -> std::io::Result<OwnedFd> {
 
 fn attach(opened: &OwnedFd, place: &Path) -> std::io::Result<()> {
     let source = path_of(opened);
-    if super::is_mount_point(place).map_err(std::io::Error::other)? {
+    if super::is_mount_point(place)? {
         let _ = super::teardown::detach(place, true);
     }
     if let Some(parent) = place.parent() {

@@ -12,23 +12,26 @@ use crate::files::{blocking, remove_tree};
 use crate::kubelet::Kubelet;
 
 /// Unpublishes and unmounts a pod's volumes, and removes its directory.
-pub async fn pod(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), String> {
+pub async fn pod(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), crate::csi::Error> {
     let root = kubelet.config.root_dir.clone();
     // These keep a volume's file system busy, so they go before its driver unstages it.
     let subpaths = pod_dir(&root, uid).join("volume-subpaths");
     if subpaths.exists() {
-        blocking(move || unmount_below(&subpaths).map_err(|e| e.to_string())).await?;
+        blocking(move || unmount_below(&subpaths)).await?;
     }
     crate::csi::volumes::tear_down(kubelet, uid).await?;
     let uid = uid.to_owned();
-    blocking(move || remove_pod_dir(&root, &uid).map_err(|e| e.to_string())).await
+    Ok(blocking(move || remove_pod_dir(&root, &uid)).await?)
 }
 
 /// Releases the iSCSI and local disks that no pod uses. Returns whether all were released.
 pub async fn unused_disks(root: &Path) -> bool {
-    let results = [iscsi::release(root).await, local::release(root).await];
+    let results = [
+        iscsi::release(root).await.map_err(|e| e.to_string()),
+        local::release(root).await.map_err(|e| e.to_string()),
+    ];
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
-        tracing::warn!(error, "failed to release an unused disk");
+        tracing::warn!(%error, "failed to release an unused disk");
     }
     results.iter().all(Result::is_ok)
 }
@@ -94,7 +97,10 @@ pub(crate) mod tests {
         let pod = pod_dir(&root, "u");
         let volume = pod.join("volumes/kubernetes.io~csi/pv/mount");
         if let Err(error) = disk::bind(&data, &volume) {
-            assert!(error.contains("EPERM") || error.contains("EACCES"), "{error}");
+            assert!(
+                matches!(error, disk::Error::Mount { error: nix::Error::EPERM | nix::Error::EACCES, .. }),
+                "{error}"
+            );
             return report_skipped();
         }
         let while_mounted = remove_tree(&pod);

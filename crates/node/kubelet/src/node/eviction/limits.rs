@@ -42,8 +42,9 @@ pub async fn enforce(kubelet: &Kubelet) {
             }
         }
         let (root, measured) = (kubelet.config.root_dir.clone(), pod.clone());
-        let volumes =
-            crate::files::blocking(move || Ok(volume_usage(&root, &measured))).await.unwrap_or_default();
+        let volumes = crate::files::blocking(move || std::io::Result::Ok(volume_usage(&root, &measured)))
+            .await
+            .unwrap_or_default();
         if let Some((signal, message)) = over_limits(&pod, &volumes, &containers) {
             kubelet.metrics.evicted(signal);
             evict(kubelet, &handle, message, 1);

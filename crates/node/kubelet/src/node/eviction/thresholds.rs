@@ -7,6 +7,23 @@ use apimachinery::quantity::Quantity;
 
 use super::{Condition, Pressure};
 
+/// Why an eviction setting is invalid.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum Error {
+    #[error("unsupported eviction signal {0}")]
+    UnknownSignal(String),
+    #[error("{signal}: {text:?} is neither a quantity such as 100Mi nor a percentage")]
+    NotAnAmount { signal: String, text: String },
+    #[error("eviction percentage threshold {signal} must be between 0% and 100%: {text}")]
+    PercentOutOfRange { signal: String, text: String },
+    #[error("eviction threshold {signal} must be positive: {text}")]
+    Negative { signal: String, text: String },
+    #[error("invalid eviction grace period specified: {0}, must be a positive value")]
+    InvalidGracePeriod(String),
+    #[error("grace period must be specified for the soft eviction threshold {0}")]
+    NoGracePeriod(String),
+}
+
 /// An eviction signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
@@ -77,18 +94,16 @@ impl Amount {
         }
     }
 
-    pub fn parse(signal: &str, text: &str) -> Result<Amount, String> {
-        let wrong = || format!("{signal}: {text:?} is neither a quantity such as 100Mi nor a percentage");
+    pub fn parse(signal: &str, text: &str) -> Result<Amount, Error> {
+        let wrong = || Error::NotAnAmount { signal: signal.into(), text: text.into() };
         match text.strip_suffix('%') {
             Some(percent) => match percent.trim().parse::<f64>().map_err(|_| wrong())? {
                 percent if (0.0..=100.0).contains(&percent) => Ok(Amount::Percent(percent)),
-                _ => {
-                    Err(format!("eviction percentage threshold {signal} must be between 0% and 100%: {text}"))
-                }
+                _ => Err(Error::PercentOutOfRange { signal: signal.into(), text: text.into() }),
             },
             None => match Quantity::parse(text).map_err(|_| wrong())?.value() {
                 amount if amount >= 0 => Ok(Amount::Exact(amount as u64)),
-                _ => Err(format!("eviction threshold {signal} must be positive: {text}")),
+                _ => Err(Error::Negative { signal: signal.into(), text: text.into() }),
             },
         }
     }
@@ -125,11 +140,11 @@ impl Threshold {
 pub type Texts = BTreeMap<String, String>;
 
 /// Reads the settings of these names; an error names the signal.
-pub fn parse(hard: &Texts, soft: &Texts, grace: &Texts, reclaim: &Texts) -> Result<Vec<Threshold>, String> {
+pub fn parse(hard: &Texts, soft: &Texts, grace: &Texts, reclaim: &Texts) -> Result<Vec<Threshold>, Error> {
     let known = |name: &str| Signal::ALL.into_iter().find(|signal| signal.name() == name);
     for name in [hard, soft, grace, reclaim].into_iter().flat_map(BTreeMap::keys) {
         if known(name).is_none() && !DERIVED.contains(&name.as_str()) {
-            return Err(format!("unsupported eviction signal {name}"));
+            return Err(Error::UnknownSignal(name.clone()));
         }
     }
     let mut out = Vec::new();
@@ -140,14 +155,10 @@ pub fn parse(hard: &Texts, soft: &Texts, grace: &Texts, reclaim: &Texts) -> Resu
                 _ if !is_soft => Duration::ZERO,
                 Some(text) => {
                     let nanos = apimachinery::duration::parse_nanos(text).and_then(|n| u64::try_from(n).ok());
-                    nanos.map(Duration::from_nanos).ok_or_else(|| {
-                        format!("invalid eviction grace period specified: {text}, must be a positive value")
-                    })?
+                    nanos.map(Duration::from_nanos).ok_or_else(|| Error::InvalidGracePeriod(text.clone()))?
                 }
                 None => {
-                    return Err(format!(
-                        "grace period must be specified for the soft eviction threshold {name}"
-                    ));
+                    return Err(Error::NoGracePeriod(name.clone()));
                 }
             };
             let reclaim = reclaim.get(name).map_or(Ok(Amount::Exact(0)), |text| Amount::parse(name, text))?;
@@ -264,7 +275,7 @@ mod tests {
             (&[], &[("pid.available", "5")], &[], "grace period must be specified for the soft eviction"),
             (&[], &[("pid.available", "5")], &[("pid.available", "-1s")], "must be a positive value"),
         ] {
-            let error = parse(&texts(hard), &texts(soft), &texts(grace), &none).unwrap_err();
+            let error = parse(&texts(hard), &texts(soft), &texts(grace), &none).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{Disk, Initiator, Usage, entries};
+use super::{Disk, Error, Initiator, Usage, entries};
 use crate::volumes::disk::{run, succeed};
 
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -51,21 +51,21 @@ fn names(directory: &Path) -> Vec<String> {
 
 impl Host {
     /// Logs in to the disk's portals. Returns its multipath device if there is one, or else its first path.
-    pub async fn attach(&self, disk: &Disk, usage: &Usage) -> Result<PathBuf, String> {
+    pub async fn attach(&self, disk: &Disk, usage: &Usage) -> Result<PathBuf, Error> {
         if let Some(initiator) = &disk.initiator {
             self.create_interface(&disk.interface, initiator).await?;
         }
         let mut pending = disk.addresses();
         let timeout = if pending.len() > 1 { self.multipath_timeout } else { Duration::ZERO };
         let mut paths: Vec<String> = Vec::new();
-        let mut last_error = "the volume names no portal".to_owned();
+        let mut last_error = Error::NoPortal;
         let started = Instant::now();
         for attempt in 1..=MAX_ATTEMPTS {
             for portal in std::mem::take(&mut pending) {
                 match self.attach_path(disk, &portal, usage).await {
                     Ok(device) => paths.push(device),
                     Err(error) => {
-                        last_error = format!("iscsi: failed to attach disk at {portal}: {error}");
+                        last_error = Error::Attach { portal: portal.clone(), error: Box::new(error) };
                         pending.push(portal);
                     }
                 }
@@ -92,9 +92,9 @@ impl Host {
     }
 
     /// Creates a copy of an interface with another initiator name.
-    async fn create_interface(&self, name: &str, initiator: &Initiator) -> Result<(), String> {
+    async fn create_interface(&self, name: &str, initiator: &Initiator) -> Result<(), Error> {
         if name == initiator.template {
-            return Err(format!("iscsi: iscsiInterface must not be {name} if initiatorName is set"));
+            return Err(Error::InterfaceIsTemplate(name.to_owned()));
         }
         let template = self.admin(&["-m", "iface", "-I", &initiator.template], &["-o", "show"], &[]).await?;
         let mut settings: BTreeMap<&str, &str> =
@@ -112,16 +112,16 @@ impl Host {
     }
 
     /// Attaches the disk through one portal, and returns the name of its SCSI device.
-    async fn attach_path(&self, disk: &Disk, portal: &str, usage: &Usage) -> Result<String, String> {
+    async fn attach_path(&self, disk: &Disk, portal: &str, usage: &Usage) -> Result<String, Error> {
         if self.session(disk, portal).is_none() {
             self.log_in(disk, portal, usage).await?;
         }
-        let session = self.session(disk, portal).ok_or("there is no session after the login")?;
-        let adapter = session.parent().and_then(Path::file_name).ok_or("the session has no SCSI host")?;
+        let session = self.session(disk, portal).ok_or(Error::NoSession)?;
+        let adapter = session.parent().and_then(Path::file_name).ok_or(Error::NoScsiHost)?;
         let scan = self.sys.join("class/scsi_host").join(adapter).join("scan");
         // Any channel and target, but only this LUN.
         let scanned = tokio::fs::write(&scan, format!("- - {}", disk.lun)).await;
-        scanned.map_err(|e| format!("{}: {e}", scan.display()))?;
+        scanned.map_err(crate::files::at(&scan))?;
         let deadline = Instant::now() + DEVICE_TIMEOUT;
         while Instant::now() < deadline {
             if let Some(device) = self.device(disk, portal).filter(|name| self.dev.join(name).exists()) {
@@ -129,10 +129,10 @@ impl Host {
             }
             sleep(POLL_INTERVAL).await;
         }
-        Err(format!("LUN {} of {} did not appear", disk.lun, disk.iqn))
+        Err(Error::NoDevice { lun: disk.lun, iqn: disk.iqn.clone() })
     }
 
-    async fn log_in(&self, disk: &Disk, portal: &str, usage: &Usage) -> Result<(), String> {
+    async fn log_in(&self, disk: &Disk, portal: &str, usage: &Usage) -> Result<(), Error> {
         let discovery = ["-m", "discoverydb", "-t", "sendtargets", "-p", portal, "-I", &disk.interface];
         let node = ["-m", "node", "-p", portal, "-T", &disk.iqn, "-I", &disk.interface];
         self.admin(&discovery, &["-o", "new"], &[]).await?;
@@ -152,7 +152,7 @@ impl Host {
         of: &[&str],
         method: &str,
         secret: &BTreeMap<String, String>,
-    ) -> Result<(), String> {
+    ) -> Result<(), Error> {
         if secret.is_empty() {
             return Ok(());
         }
@@ -162,14 +162,14 @@ impl Host {
             let (code, _) = run(&self.iscsiadm, &update).await?;
             // The output is left out of the error: it repeats the secret.
             if code != 0 {
-                return Err(format!("iscsiadm refused {name} with exit code {code}"));
+                return Err(Error::SettingRefused { name: name.clone(), code });
             }
         }
         Ok(())
     }
 
     /// Removes the disk's devices, sessions and interface, except those that the `others` still need.
-    pub async fn detach(&self, disk: &Disk, others: &[Disk]) -> Result<(), String> {
+    pub async fn detach(&self, disk: &Disk, others: &[Disk]) -> Result<(), Error> {
         // One multipath device spans all paths to a LUN, whichever volume attached them.
         let shares_lun = others.iter().any(|other| other.iqn == disk.iqn && other.lun == disk.lun);
         if !shares_lun {
@@ -220,8 +220,8 @@ impl Host {
     }
 
     /// Runs an `iscsiadm` operation on a record.
-    async fn admin(&self, record: &[&str], operation: &[&str], accepted: &[i32]) -> Result<String, String> {
-        succeed(&self.iscsiadm, &[record, operation].concat(), accepted).await
+    async fn admin(&self, record: &[&str], operation: &[&str], accepted: &[i32]) -> Result<String, Error> {
+        Ok(succeed(&self.iscsiadm, &[record, operation].concat(), accepted).await?)
     }
 
     /// Whether `link` resolves to the disk's multipath device or, if it has none, to one of its paths.

@@ -1,6 +1,7 @@
 //! iSCSI volumes. A disk is attached once per node ([`host`]) and gets a global path below `plugins/kubernetes.io/iscsi`.
 //! Pods bind-mount that path or, for raw block volumes, link to it. A JSON record beside it has what detaching needs.
 
+mod error;
 mod host;
 #[cfg(test)]
 mod tests;
@@ -12,6 +13,7 @@ use std::path::{Path, PathBuf};
 use k8s_openapi::api::core::v1::SecretReference;
 use serde::{Deserialize, Serialize};
 
+pub use self::error::Error;
 use self::host::Host;
 use super::{disk, is_mount_point};
 use crate::csi::volumes::secrets;
@@ -123,9 +125,8 @@ pub async fn set_up(
     source: &impl Serialize,
     mode: Mode,
     path: &Path,
-) -> Result<bool, String> {
-    let source = serde_json::to_value(source).and_then(serde_json::from_value);
-    let source: Source = source.map_err(|e: serde_json::Error| e.to_string())?;
+) -> Result<bool, Error> {
+    let source: Source = serde_json::from_value(serde_json::to_value(source)?)?;
     let (block, options) = match mode {
         Mode::Filesystem { mount_options } => (false, mount_options),
         Mode::Block => (true, Vec::new()),
@@ -191,23 +192,21 @@ fn record(place: &Path) -> PathBuf {
 }
 
 /// Whether `path` leads to the disk. A link's existence is not enough: after a reboot its target may be another disk.
-fn is_set_up(host: &Host, disk: &Disk, path: &Path) -> Result<bool, String> {
+fn is_set_up(host: &Host, disk: &Disk, path: &Path) -> io::Result<bool> {
     if disk.block { Ok(host.is_device_of(disk, path)) } else { is_mount_point(path) }
 }
 
-fn replace_link(target: &Path, link: &Path) -> Result<(), String> {
+fn replace_link(target: &Path, link: &Path) -> io::Result<()> {
     let _ = std::fs::remove_file(link);
     let created = link.parent().map_or(Ok(()), std::fs::create_dir_all);
-    created
-        .and_then(|()| std::os::unix::fs::symlink(target, link))
-        .map_err(|e| format!("{}: {e}", link.display()))
+    created.and_then(|()| std::os::unix::fs::symlink(target, link)).map_err(crate::files::at(link))
 }
 
 /// Attaches a disk unless it is attached, and makes it available at `path`.
-async fn publish(host: &Host, root: &Path, wanted: &Disk, usage: &Usage, path: &Path) -> Result<(), String> {
+async fn publish(host: &Host, root: &Path, wanted: &Disk, usage: &Usage, path: &Path) -> Result<(), Error> {
     // Both become parts of file names.
     if let Some(name) = wanted.portals.iter().chain([&wanted.interface]).find(|name| name.contains('/')) {
-        return Err(format!("iscsi: {name:?} is not a valid portal or interface"));
+        return Err(Error::InvalidName(name.clone()));
     }
     let _guard = LOCK.lock().await;
     // Inline volumes of different pods may have the same name, and so the same interface name.
@@ -215,39 +214,36 @@ async fn publish(host: &Host, root: &Path, wanted: &Disk, usage: &Usage, path: &
         .iter()
         .any(|(_, other)| other.interface == wanted.interface && other.initiator != wanted.initiator)
     {
-        return Err(format!(
-            "iscsi: interface {} is in use with another initiator; rename the volume",
-            wanted.interface
-        ));
+        return Err(Error::InterfaceInUse(wanted.interface.clone()));
     }
     let place = global_path(root, wanted);
     if !is_set_up(host, wanted, &place)? {
         // Recorded first, so that a partial attachment is cleaned up too.
-        let content = serde_json::to_vec(wanted).map_err(|e| e.to_string())?;
-        crate::files::replace(&record(&place), &content).map_err(|e| e.to_string())?;
+        let content = serde_json::to_vec(wanted)?;
+        crate::files::replace(&record(&place), &content)?;
         let device = host.attach(wanted, usage).await?;
         if wanted.block {
             replace_link(&device, &place)?;
         } else {
-            std::fs::create_dir_all(&place).map_err(|e| e.to_string())?;
+            std::fs::create_dir_all(&place)?;
             disk::mount_at(&device, &place, Some(&usage.fs_type), &usage.options, usage.read_only).await?;
         }
     }
-    if wanted.block { replace_link(&place, path) } else { disk::bind(&place, path) }
+    if wanted.block { Ok(replace_link(&place, path)?) } else { Ok(disk::bind(&place, path)?) }
 }
 
 /// Detaches the disks that no pod uses any more.
-pub async fn release(root: &Path) -> Result<(), String> {
+pub async fn release(root: &Path) -> Result<(), Error> {
     detach_unused(&Host::default(), root).await
 }
 
-async fn detach_unused(host: &Host, root: &Path) -> Result<(), String> {
+async fn detach_unused(host: &Host, root: &Path) -> Result<(), Error> {
     if !directory(root).exists() {
         return Ok(());
     }
     let _guard = LOCK.lock().await;
-    let mounts = MountTable::read().map_err(|e| e.to_string())?;
-    let linked = linked_by_pods(root).map_err(|e| format!("listing the block devices of pods: {e}"))?;
+    let mounts = MountTable::read()?;
+    let linked = linked_by_pods(root).map_err(Error::Listing)?;
     let mut attached = recorded(root);
     while let Some(index) =
         attached.iter().position(|(place, _)| !linked.contains(place) && !is_shared(&mounts, place))

@@ -84,7 +84,7 @@ async fn attach_logs_in_with_chap_and_detach_logs_out() {
     let single = Disk { portals: vec!["192.0.2.1".into(), "192.0.2.1:3260".into()], ..disk() };
     let secret = BTreeMap::from([("node.session.auth.username".to_owned(), "me".to_owned())]);
     let usage = Usage { session_secret: secret, ..Usage::default() };
-    assert_eq!(host.attach(&single, &usage).await, Ok(host.dev.join("sd1")));
+    assert_eq!(host.attach(&single, &usage).await.unwrap(), host.dev.join("sd1"));
     assert_eq!(std::fs::read_to_string(host.sys.join("class/scsi_host/host1/scan")).unwrap(), "- - 3");
     host.detach(&single, &[]).await.unwrap();
     let node = "-m node -p 192.0.2.1:3260 -T iqn.2026-01.example:disk -I default";
@@ -184,7 +184,7 @@ async fn initiator_name_gets_an_interface_of_its_own() {
         (Disk { interface: "a/b".into(), ..block_disk("") }, "not a valid"),
     ] {
         let error = publish(&host, root, &rejected, &usage, &link).await.unwrap_err();
-        assert!(error.contains(reason), "{error}");
+        assert!(error.to_string().contains(reason), "{error}");
     }
     detach_unused(&host, root).await.unwrap();
     let all = commands(root);
