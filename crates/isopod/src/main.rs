@@ -33,10 +33,12 @@ fn main() -> ExitCode {
     open_files::raise_limit();
     heap::begin_startup();
     supervisor::end_on_thread_panic();
-    let invocation = match cli::parse() {
+    let mut invocation = match cli::parse() {
         Ok(invocation) => invocation,
         Err(error) => return fail(&error),
     };
+    // SAFETY: no other thread runs yet.
+    unsafe { invocation.hide_secrets_from_children() };
     // Callers log their failed requests; the client library would log them again, even while `up` waits for the server.
     let levels = Targets::new()
         .with_default(invocation.cli.log_level)

@@ -31,7 +31,7 @@ pub mod resource;
 pub mod resource_metrics;
 pub mod security;
 pub mod server;
-mod server_certificates;
+pub mod server_certificates;
 mod server_id;
 pub mod tasks;
 pub mod tokens;

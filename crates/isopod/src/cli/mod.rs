@@ -27,7 +27,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::host::output::print_line;
-use crate::settings::{FlagValues, Place, ServerFlags};
+use crate::settings::{FlagValues, Place, ServerFlags, s3_flags};
 
 /// Kubernetes in one small binary.
 ///
@@ -186,6 +186,29 @@ pub struct Invocation {
     pub arguments: Vec<OsString>,
 }
 
+impl Invocation {
+    /// Commands that start a server pass it the keys for S3 in variables, which it does not pass on.
+    ///
+    /// # Safety
+    /// No other thread may run.
+    pub unsafe fn hide_secrets_from_children(&mut self) {
+        match self.cli.command {
+            Command::Up(_) | Command::Server { command: Some(_), .. } => {
+                for (name, value) in s3_flags::take_secrets(&mut self.arguments) {
+                    // SAFETY: by the caller's promise.
+                    unsafe { std::env::set_var(name, value) };
+                }
+            }
+            _ => {
+                for name in s3_flags::secret_variables() {
+                    // SAFETY: as above.
+                    unsafe { std::env::remove_var(name) };
+                }
+            }
+        }
+    }
+}
+
 /// The clap command definition, with its help layout.
 pub fn definition() -> clap::Command {
     let mut definition = Cli::command();
@@ -196,6 +219,7 @@ pub fn definition() -> clap::Command {
     // These commands only select a cluster, so their help hides the server's other flags.
     for name in ["down", "status", "images", "snapshot"] {
         let hidden = |flag: clap::Arg| match flag.get_help_heading() {
+            Some("Snapshots") if name == "snapshot" => flag,
             Some(_) => flag.hide(true),
             None => flag,
         };
@@ -420,6 +444,17 @@ mod tests {
             let values = matches.subcommand().unwrap().1.get_raw(flag).into_iter().flatten();
             assert_eq!(values.collect::<Vec<_>>(), Vec::from_iter(want), "{line}");
         }
+    }
+
+    #[test]
+    fn flag_values_have_no_secret() {
+        let mut definition = definition();
+        let flags =
+            ["token", "etcd-s3-access-key", "etcd-s3-secret-key", "etcd-s3-session-token", "etcd-s3-proxy"];
+        let line =
+            ["isopod", "server"].map(String::from).into_iter().chain(flags.map(|f| format!("--{f}=hidden")));
+        let matches = definition.try_get_matches_from_mut(line).unwrap();
+        assert!(!flag_values(&definition, &matches).values().any(|value| value == "hidden"));
     }
 
     #[test]

@@ -56,6 +56,12 @@ pub struct Marker {
     /// The version of Isopod that last ran the server.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// A random text in the names of this server's snapshots, which tells them from those of others with its name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_id: Option<String>,
+    /// Why the latest snapshot was not saved or uploaded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub snapshot_failure: Option<String>,
 }
 
 /// Where a server is in its life cycle.

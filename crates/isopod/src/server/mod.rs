@@ -109,7 +109,10 @@ async fn join(
         () = &mut stop => return Ok(()),
         joined = servers::join::run(flags) => joined?,
     };
-    let (flags, flag_values) = reparse()?;
+    // The variables that set its secrets are gone by now.
+    let s3 = flags.snapshots.s3.clone();
+    let (mut flags, flag_values) = reparse()?;
+    flags.snapshots.s3 = s3;
     preflight::check(&flags)?;
     data_dir::claim(&flags.data_dir, &flags.fixed()?)?;
     serve(&flags, flag_values, initial, started, stop).await
@@ -136,10 +139,7 @@ async fn serve(
         opened = store::open(flags, &pki, initial) => opened?,
     };
     let (store, member) = (opened.store.clone(), opened.member.clone());
-    let saver = opened.engine.clone().map(|engine| Saver::new(flags, engine)).transpose()?.map(Arc::new);
-    if let Some(saver) = &saver {
-        saver.save_if_upgraded().await?;
-    }
+    let saver = opened.engine.clone().map(|engine| Arc::new(Saver::new(flags, engine)));
 
     let keyring = match flags.may_have_others() {
         false => Keyring::single(&flags.data_dir),
@@ -244,8 +244,7 @@ async fn serve(
     }
 
     if let Some(saver) = saver.filter(|_| !flags.snapshots.etcd_disable_snapshots) {
-        let settings = flags.snapshots.clone();
-        components.keep_running("snapshots", move |shutdown| saver.clone().run(settings.clone(), shutdown));
+        components.keep_running("snapshots", move |shutdown| saver.clone().run(shutdown));
     }
 
     tokio::spawn(heap::release_when_idle(apiserver_shutdown.clone()));

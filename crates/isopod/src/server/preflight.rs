@@ -79,6 +79,7 @@ fn flags_agree(flags: &ServerFlags) -> Result<()> {
     }
     flags.flannel_config()?;
     flags.snapshots.schedule()?;
+    super::snapshots::s3::check(&flags.snapshots.s3)?;
     flags.api_service_ip()?;
     ranges_agree(flags)?;
     if !is_dns_subdomain(&flags.cluster_domain) {

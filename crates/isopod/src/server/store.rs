@@ -61,7 +61,7 @@ pub async fn open(flags: &ServerFlags, pki: &Pki, initial: Vec<(String, String)>
         let following = servers::follow_members(flags.clone(), engine.downgrade(), member.header.member_id);
         let opened = opened(Arc::new(engine.clone()), Some(member.clone()), Some(engine), work, shutdown)?;
         let seated = tokio::select! {
-            seated = servers::take_seat(flags, &member) => seated,
+            seated = servers::take_seat(flags, &member, save_if_upgraded(flags, member.engine.clone())) => seated,
             error = opened.ended() => Err(error),
         };
         drop(member);
@@ -84,10 +84,15 @@ pub async fn open(flags: &ServerFlags, pki: &Pki, initial: Vec<(String, String)>
     let options = Options { sync: flags.durable_writes, cache_bytes: 4 << 20, ..Options::default() };
     let engine = Engine::open(Arc::new(directory), options).context("open the store");
     let engine = engine.map_err(|error| with_remedy(error, &flags.data_dir))?;
+    save_if_upgraded(flags, engine.clone()).await?;
     life::single(&flags.data_dir)?;
     let (leases, ended) = (engine.clone(), shutdown.clone());
     work.spawn(async move { leases.run_leases(ended.cancelled_owned()).await });
     opened(Arc::new(engine.clone()), None, Some(engine), work, shutdown)
+}
+
+async fn save_if_upgraded(flags: &ServerFlags, engine: Engine) -> Result<()> {
+    Arc::new(super::snapshots::Saver::new(flags, engine)).save_if_upgraded().await
 }
 
 /// Adds what to do about damaged files.

@@ -3,6 +3,7 @@
 pub mod addresses;
 pub mod component_flags;
 pub mod configuration;
+pub mod s3_flags;
 mod snapshot_flags;
 
 use std::collections::BTreeMap;

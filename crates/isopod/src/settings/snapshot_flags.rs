@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, anyhow};
 use apimachinery::cron::Schedule;
 
+use super::s3_flags::S3Flags;
+
 const DIRECTORY: &str = "snapshots";
 
 /// Flags about snapshots, with k3s' names.
@@ -19,17 +21,14 @@ pub struct SnapshotFlags {
     /// Directory for snapshots [default: snapshots in the data directory]
     #[arg(long, value_name = "DIR")]
     pub etcd_snapshot_dir: Option<PathBuf>,
-    /// Disable scheduled snapshots
+    /// Disable scheduled snapshots, and those at the first start of a new version
     #[arg(long)]
     pub etcd_disable_snapshots: bool,
+    #[command(flatten)]
+    pub s3: S3Flags,
 }
 
 impl SnapshotFlags {
-    /// How many snapshots of a name are kept.
-    pub fn kept(&self) -> usize {
-        if self.etcd_snapshot_retention == 0 { usize::MAX } else { self.etcd_snapshot_retention }
-    }
-
     pub fn directory(&self, data_dir: &Path) -> PathBuf {
         self.etcd_snapshot_dir.clone().unwrap_or_else(|| data_dir.join(DIRECTORY))
     }

@@ -136,7 +136,12 @@ pub async fn reset(flags: &ServerFlags) -> Result<()> {
 }
 
 /// Waits until this member is a voter of a cluster with a quorum. Fails if it cannot work with the others.
-pub async fn take_seat(flags: &ServerFlags, member: &Member) -> Result<()> {
+/// `first` runs once there is a quorum, before this server writes to the store.
+pub async fn take_seat(
+    flags: &ServerFlags,
+    member: &Member,
+    first: impl Future<Output = Result<()>>,
+) -> Result<()> {
     let (engine, id, url) = (&member.engine, member.header.member_id, peer_url(flags.node_ip()?));
     if engine.was_removed(id) {
         return Err(life::removed(&flags.data_dir));
@@ -151,6 +156,7 @@ pub async fn take_seat(flags: &ServerFlags, member: &Member) -> Result<()> {
         );
     }
     await_quorum(member).await;
+    first.await?;
     if moved_from.is_some() {
         let request = etcd::api::MemberUpdateRequest { id, peer_urls: vec![url] };
         member.member_update(request).await.context("record this server's address")?;

@@ -1,12 +1,15 @@
 //! Snapshots of a running server's store and keys: saved on schedule and on request, listed and restored.
 
 mod archive;
+mod contents;
 pub mod restore;
+pub mod retention;
+pub mod s3;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use apimachinery::status::Status;
 use bytes::Bytes;
 use etcd::Engine;
@@ -19,7 +22,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::host::data_dir::Marker;
 use crate::server::servers::about;
-use crate::settings::{ServerFlags, SnapshotFlags};
+use crate::settings::ServerFlags;
+use retention::Series;
+use s3::Bucket;
 
 /// The API server endpoint at which administrators save snapshots.
 pub const PATH: &str = "/isopod/v1/snapshots";
@@ -29,6 +34,8 @@ pub const SCHEDULED: &str = "scheduled";
 /// The same for those of the first start of a version.
 const UPGRADE: &str = "new-version";
 const UPGRADES_KEPT: usize = 2;
+/// Before the API server's own timeout, after which clients would ask for another snapshot.
+const ANSWERED_WITHIN: std::time::Duration = std::time::Duration::from_secs(55);
 
 /// A snapshot that exists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +43,19 @@ pub struct Snapshot {
     pub path: PathBuf,
     pub bytes: u64,
     pub saved: Timestamp,
+}
+
+/// The answer to a request for a snapshot.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Saved {
+    #[serde(flatten)]
+    pub snapshot: Snapshot,
+    /// [`Bucket::url`] of the server's bucket.
+    pub bucket: Option<String>,
+    /// The copy in that bucket.
+    pub uploaded: Option<PathBuf>,
+    pub upload_failure: Option<String>,
 }
 
 /// Lists the snapshots in a directory, oldest first.
@@ -64,22 +84,19 @@ pub struct Saver {
     engine: Engine,
     flags: ServerFlags,
     directory: PathBuf,
-    node: String,
+    /// Two snapshots of one second have the same file.
+    saving: tokio::sync::Mutex<()>,
 }
 
 impl Saver {
-    pub fn new(flags: &ServerFlags, engine: Engine) -> Result<Saver> {
+    pub fn new(flags: &ServerFlags, engine: Engine) -> Saver {
         let directory = flags.snapshots.directory(&flags.data_dir);
-        Ok(Saver { engine, flags: flags.clone(), directory, node: flags.node_name()? })
+        Saver { engine, flags: flags.clone(), directory, saving: tokio::sync::Mutex::default() }
     }
 
     /// Blocks.
     fn save(&self, name: &str) -> Result<Snapshot> {
-        let usable = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-        ensure!(
-            !name.is_empty() && !name.starts_with('.') && name.len() <= 100 && name.chars().all(usable),
-            "{name:?} is not a valid snapshot name: use up to 100 letters, digits, '-', '_' and '.'"
-        );
+        let path = self.directory.join(Series::of(&self.flags, name)?.next(&self.flags.data_dir)?);
         use std::os::unix::fs::DirBuilderExt;
         let mut builder = std::fs::DirBuilder::new();
         builder
@@ -87,8 +104,6 @@ impl Saver {
             .mode(0o700)
             .create(&self.directory)
             .with_context(|| format!("create {}", self.directory.display()))?;
-        let time = Timestamp::now().strftime("%Y%m%d-%H%M%S");
-        let path = self.directory.join(format!("{name}-{}-{time}{SUFFIX}", self.node));
         let identity = Identity::read(&self.engine).unwrap_or_default();
         let index = self.engine.applied_index();
         let (snapshot, entries) = archive::capture(&self.flags, || self.engine.snapshot())?;
@@ -103,11 +118,40 @@ impl Saver {
             // That is when a snapshot is needed most.
             tracing::warn!(%error, "there is no quorum: the snapshot may lack the latest writes");
         }
-        let this = self.clone();
+        let (this, _one) = (self.clone(), self.saving.lock().await);
         tokio::task::spawn_blocking(move || this.save(&name)).await?
     }
 
-    /// Saves a snapshot if another version of Isopod last ran this server, before this one's API server writes.
+    /// Saves a snapshot, copies it to the bucket if there is one, and records the outcome. Returns that bucket if it has
+    /// the copy.
+    async fn save_and_upload(self: Arc<Self>, name: String) -> Result<(Saved, Option<Bucket>)> {
+        let snapshot = self.save_in_background(name).await;
+        let snapshot = snapshot.inspect_err(|error| self.record(Some(format!("{error:#}"))))?;
+        tracing::info!(path = %snapshot.path.display(), bytes = snapshot.bytes, "saved a snapshot");
+        let mut saved = Saved { snapshot, bucket: None, uploaded: None, upload_failure: None };
+        let upload = async {
+            let Some(bucket) = Bucket::configured(&self.flags).await? else { return Ok(None) };
+            saved.bucket = Some(bucket.url());
+            saved.uploaded = Some(bucket.upload(&saved.snapshot.path).await?);
+            anyhow::Ok(Some(bucket))
+        };
+        let outcome = upload.await;
+        saved.upload_failure = outcome.as_ref().err().map(|error| format!("{error:#}"));
+        self.record(saved.upload_failure.clone());
+        Ok((saved, outcome.ok().flatten()))
+    }
+
+    /// Keeps the latest snapshot's failure for `isopod status` and the metrics, also over a restart.
+    fn record(&self, failure: Option<String>) {
+        if let Some(why) = &failure {
+            tracing::error!("a snapshot has failed: {why}");
+        }
+        if let Err(error) = Marker::update(&self.flags.data_dir, |marker| marker.snapshot_failure = failure) {
+            tracing::warn!("could not record the outcome of a snapshot: {error:#}");
+        }
+    }
+
+    /// Saves a snapshot if another version of Isopod last ran this server, before this one writes to the store.
     pub async fn save_if_upgraded(self: &Arc<Self>) -> Result<()> {
         let (data_dir, version) = (&self.flags.data_dir, Some(about::version()));
         if Marker::read(data_dir)?.is_some_and(|marker| marker.version == version) {
@@ -115,12 +159,11 @@ impl Saver {
         }
         if self.engine.current_revision() > 1 && !self.flags.snapshots.etcd_disable_snapshots {
             let saved = self.save_in_background(UPGRADE.to_owned()).await;
-            match saved.and_then(|saved| prune(&self.directory, UPGRADE, UPGRADES_KEPT).map(|_| saved)) {
+            let prune = || Series::of(&self.flags, UPGRADE)?.prune(&self.directory, UPGRADES_KEPT);
+            match saved.and_then(|saved| prune().map(|_| saved)) {
                 Ok(saved) => crate::host::progress::step(format!("saved {}", saved.path.display())),
                 // A full disk must not keep the cluster down.
-                Err(error) => {
-                    tracing::error!("failed to save a snapshot at this version's first start: {error:#}")
-                }
+                Err(error) => self.record(Some(format!("at this version's first start: {error:#}"))),
             }
         }
         Marker::update(data_dir, |marker| marker.version = version)
@@ -137,46 +180,49 @@ impl Saver {
         }
         let request: Request =
             serde_json::from_slice(&body).map_err(|e| Status::bad_request(e.to_string()))?;
-        let saved = self.save_in_background(request.name).await;
-        let saved = saved.map_err(|error| Status::bad_request(format!("{error:#}")))?;
-        serde_json::to_value(saved).map_err(Status::internal)
+        let refused = |error: anyhow::Error| Status::bad_request(format!("{error:#}"));
+        Series::of(&self.flags, &request.name).map_err(refused)?;
+        // A task of its own, because the upload may outlast the request.
+        let saving = tokio::spawn(self.save_and_upload(request.name));
+        let Ok(saved) = tokio::time::timeout(ANSWERED_WITHIN, saving).await else {
+            return Err(Status::internal(
+                "the snapshot is still being saved or uploaded; isopod status will show if that fails",
+            ));
+        };
+        let saved = saved.map_err(Status::internal)?;
+        serde_json::to_value(saved.map_err(refused)?.0).map_err(Status::internal)
     }
 
     /// Saves snapshots when they are due and deletes old ones, until `shutdown`.
-    pub async fn run(self: Arc<Self>, flags: SnapshotFlags, shutdown: CancellationToken) -> Result<()> {
-        let schedule = flags.schedule()?;
+    pub async fn run(self: Arc<Self>, shutdown: CancellationToken) -> Result<()> {
+        let schedule = self.flags.snapshots.schedule()?;
         while let Some(at) = schedule.next(Timestamp::now(), &TimeZone::system()) {
             let wait = std::time::Duration::try_from(at.duration_since(Timestamp::now())).unwrap_or_default();
-            if shutdown.run_until_cancelled(tokio::time::sleep(wait)).await.is_none() {
-                return Ok(());
-            }
-            match self.save_in_background(SCHEDULED.to_owned()).await {
-                Ok(saved) => {
-                    tracing::info!(path = %saved.path.display(), bytes = saved.bytes, "saved a snapshot")
+            let due = async {
+                tokio::time::sleep(wait).await;
+                if let Ok((_, bucket)) = self.clone().save_and_upload(SCHEDULED.to_owned()).await
+                    && let Err(error) = self.prune_scheduled(bucket).await
+                {
+                    tracing::warn!("failed to delete old snapshots: {error:#}");
                 }
-                Err(error) => tracing::error!("failed to save a snapshot: {error:#}"),
-            }
-            if let Err(error) = prune(&self.directory, SCHEDULED, flags.kept()) {
-                tracing::warn!("failed to delete old snapshots: {error:#}");
+            };
+            if shutdown.run_until_cancelled(due).await.is_none() {
+                return Ok(());
             }
         }
         shutdown.cancelled().await;
         Ok(())
     }
-}
 
-/// Deletes the snapshots whose names begin with `name`, but for the newest `kept`. Returns those deleted.
-pub fn prune(directory: &Path, name: &str, kept: usize) -> Result<Vec<Snapshot>> {
-    let mut old = list(directory)?;
-    old.retain(|snapshot| {
-        snapshot.path.file_name().unwrap_or_default().to_string_lossy().starts_with(&format!("{name}-"))
-    });
-    old.truncate(old.len().saturating_sub(kept));
-    for snapshot in &old {
-        std::fs::remove_file(&snapshot.path)
-            .with_context(|| format!("delete {}", snapshot.path.display()))?;
+    async fn prune_scheduled(&self, bucket: Option<Bucket>) -> Result<()> {
+        let (series, kept) =
+            (Series::of(&self.flags, SCHEDULED)?, self.flags.snapshots.etcd_snapshot_retention);
+        series.prune(&self.directory, kept)?;
+        if let Some(bucket) = bucket {
+            series.prune_bucket(&bucket, kept).await?;
+        }
+        Ok(())
     }
-    Ok(old)
 }
 
 #[cfg(test)]
@@ -190,39 +236,20 @@ mod tests {
         crate::pki::Pki::open(&flags.pki_dir()).unwrap();
         let disk = Arc::new(etcd::Directory::open(&directory.path().join("etcd")).unwrap());
         let engine = Engine::open(disk, etcd::Options::default()).unwrap();
-        let saver = Arc::new(Saver::new(&flags, engine.clone()).unwrap());
+        let saver = Arc::new(Saver::new(&flags, engine.clone()));
         let saved_at_start = async || {
             saver.save_if_upgraded().await.unwrap();
-            prune(&saver.directory, UPGRADE, 0).unwrap().len()
+            let saved = list(&saver.directory).unwrap();
+            saved.iter().for_each(|saved| std::fs::remove_file(&saved.path).unwrap());
+            saved.len()
         };
         assert_eq!(saved_at_start().await, 0, "a new cluster");
         engine.put(etcd::Put::new("a".into(), "1".into())).await.unwrap();
         assert_eq!(saved_at_start().await, 0, "the same version");
-        for earlier in [None, Some("0.0.1".to_owned())] {
+        for earlier in [None, Some("0.1.0".to_owned())] {
             Marker::update(directory.path(), |marker| marker.version = earlier).unwrap();
             assert_eq!((saved_at_start().await, saved_at_start().await), (1, 0));
         }
-    }
-
-    #[test]
-    fn old_scheduled_snapshots_are_deleted() {
-        let directory = tempfile::tempdir().unwrap();
-        for (name, seconds) in
-            [("scheduled-n-1", 1), ("scheduled-n-2", 2), ("scheduled-n-3", 3), ("mine-n-0", 0)]
-        {
-            let path = directory.path().join(format!("{name}{SUFFIX}"));
-            let file = std::fs::File::create(path).unwrap();
-            file.set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_secs(seconds)).unwrap();
-        }
-        let unlimited = crate::settings::flags_of("--etcd-snapshot-retention 0").snapshots.kept();
-        assert!(prune(directory.path(), SCHEDULED, unlimited).unwrap().is_empty());
-        prune(directory.path(), SCHEDULED, 2).unwrap();
-        let left: Vec<String> = list(directory.path())
-            .unwrap()
-            .iter()
-            .map(|s| s.path.file_name().unwrap().to_string_lossy().into())
-            .collect();
-        assert_eq!(left, ["mine-n-0.tar.gz", "scheduled-n-2.tar.gz", "scheduled-n-3.tar.gz"]);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use storage::Revision;
 
 use super::archive::{self, ENCRYPTION, ENCRYPTION_FLAG};
+use super::contents;
 use crate::host::data_dir::{self, Marker, Stage};
 use crate::pki;
 use crate::server::servers::life;
@@ -52,12 +53,32 @@ pub fn restore(path: &Path, flags: &ServerFlags, force: bool) -> Result<Option<P
     life::restore(data_dir, merge(marker, saved, flags, has_encryption)?)
 }
 
-/// Reads a snapshot as a restore would, in the directory for temporary files. Returns its revision.
-pub fn verify(path: &Path) -> Result<Revision> {
-    let staged = std::env::temp_dir().join(format!("isopod-verify-{:016x}", rand::random::<u64>()));
-    let outcome = stage(path, &staged, 0);
-    let _ = std::fs::remove_dir_all(&staged);
-    Ok(outcome?.1)
+/// A private directory among the temporary files, deleted when this is dropped.
+pub struct Scratch(pub PathBuf);
+
+impl Scratch {
+    pub fn create() -> Result<Scratch> {
+        let path = std::env::temp_dir().join(format!("isopod-snapshot-{}", pki::random_text(16)));
+        pki::make_directory(&path)?;
+        Ok(Scratch(path))
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Restores a snapshot among the temporary files, and reads it as a server would. Returns its revision. A restore does
+/// not insist on the keys of every object: the rest of a cluster is better than none.
+pub async fn verify(path: &Path, flags: &ServerFlags) -> Result<Revision> {
+    let scratch = Scratch::create()?;
+    let staged = scratch.0.join("unpacked");
+    let (marker, revision) = stage(path, &staged, 0)?;
+    let checked = contents::check_store(&staged, &marker, flags).await;
+    checked.with_context(|| format!("{} is not complete", path.display()))?;
+    Ok(revision)
 }
 
 /// Makes `staged` a complete state, whose revision is above `seen` too. Returns the snapshot's marker and revision.
@@ -67,9 +88,9 @@ fn stage(path: &Path, staged: &Path, seen: Revision) -> Result<(Marker, Revision
     }
     pki::make_directory(staged)?;
     let file = archive::unpack(path, staged)?;
-    for key in ["pki/ca.crt", "pki/ca.key"] {
-        ensure!(staged.join(key).exists(), "{} lacks {key}", path.display());
-    }
+    let marker = Marker::read(staged)?.unwrap_or_default();
+    contents::check_files(staged, &marker)
+        .with_context(|| format!("{} cannot be restored", path.display()))?;
     let revision = etcd::backup::last_revision(&file)?;
     let options = etcd::backup::RestoreOptions {
         bump_revision: (etcd::leap::revision_after(revision.max(seen)) - revision) as u64,
@@ -83,7 +104,7 @@ fn stage(path: &Path, staged: &Path, seen: Revision) -> Result<(Marker, Revision
     std::fs::remove_file(&file).with_context(|| format!("delete {}", file.display()))?;
     data_dir::sync(&staged.join("pki"))?;
     data_dir::sync(staged)?;
-    Ok((Marker::read(staged)?.unwrap_or_default(), revision))
+    Ok((marker, revision))
 }
 
 /// Snapshots of earlier releases lack the server token. This machine's stays if it is of the same cluster, because the
@@ -189,16 +210,19 @@ mod tests {
         let encryption = directory.path().join("elsewhere.yaml");
         pki::make_directory(&old.join("pki/more")).unwrap();
         pki::Pki::open(&old.join("pki")).unwrap();
-        for name in ["pki/more/key", "server-token", "../elsewhere.yaml"] {
+        for name in ["pki/more/key", "server-token"] {
             std::fs::write(old.join(name), name).unwrap();
         }
+        let config =
+            String::from_utf8(crate::server::secrets_encryption::config(&old).unwrap().text).unwrap();
+        std::fs::write(&encryption, &config).unwrap();
         let more = format!(
             "--server https://192.0.2.1:6443 --disable ingress --cluster-domain example --{ENCRYPTION_FLAG} {}",
             encryption.display()
         );
         let saved = with_store(&old, async |store| {
             store.put(etcd::Put::new("a".into(), "1".into())).await.unwrap();
-            let saver = Saver::new(&machine(&old, &more), store.clone()).unwrap();
+            let saver = Saver::new(&machine(&old, &more), store.clone());
             assert!(saver.save("../x").unwrap_err().to_string().contains("is not a valid snapshot name"));
             let saved = saver.save("mine").unwrap();
             store.put(etcd::Put::new("b".into(), "2".into())).await.unwrap();
@@ -209,13 +233,13 @@ mod tests {
             crate::server::snapshots::list(&old.join("snapshots")).unwrap(),
             std::slice::from_ref(&saved)
         );
-        assert_eq!(verify(&saved.path).unwrap(), 2);
+        assert_eq!(verify(&saved.path, &machine(&new, "")).await.unwrap(), 2);
 
         restore(&saved.path, &machine(&new, ""), false).unwrap();
         for (name, want) in [
             ("pki/more/key", "pki/more/key"),
             ("server-token", "server-token"),
-            (ENCRYPTION, "../elsewhere.yaml"),
+            (ENCRYPTION, config.as_str()),
         ] {
             assert_eq!(std::fs::read_to_string(new.join(name)).unwrap(), want);
         }
@@ -248,7 +272,8 @@ mod tests {
             flipped(end - 6),
         ] {
             std::fs::write(&bad, &content).unwrap();
-            assert!(restore(&bad, &flags, true).is_err() && verify(&bad).is_err(), "{} bytes", content.len());
+            assert!(restore(&bad, &flags, true).is_err(), "{} bytes", content.len());
+            assert!(verify(&bad, &flags).await.is_err(), "{} bytes", content.len());
         }
         assert!(restore(good, &flags, false).unwrap_err().to_string().contains("--force"));
         let running = life::lock_store(&data).unwrap();
@@ -257,10 +282,56 @@ mod tests {
         assert!(files(&data) == before);
     }
 
+    /// The released snapshot with one entry replaced or left out.
+    fn altered(to: &Path, name: &str, content: Option<&str>) {
+        let mut from =
+            tar::Archive::new(flate2::read::GzDecoder::new(std::fs::File::open(RELEASED).unwrap()));
+        let file = std::fs::File::create(to).unwrap();
+        let mut archive = tar::Builder::new(flate2::write::GzEncoder::new(file, flate2::Compression::none()));
+        for entry in from.entries().unwrap().map(Result::unwrap) {
+            let mut header = entry.header().clone();
+            if entry.path().unwrap() != Path::new(name) {
+                archive.append(&header, entry).unwrap();
+            } else if let Some(content) = content {
+                header.set_size(content.len() as u64);
+                archive.append_data(&mut header, name, content.as_bytes()).unwrap();
+            }
+        }
+        archive.into_inner().unwrap().finish().unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_that_no_server_could_use_fails_verification() {
+        let directory = tempfile::tempdir().unwrap();
+        let (data, bad) = (directory.path().join("data"), directory.path().join("bad.tar.gz"));
+        let flags = machine(&data, "");
+        for (name, content, want) in [
+            ("pki/ca.key", Some("damaged"), "is not the key of"),
+            ("pki/sa.key", None, "sa.key is missing"),
+            ("pki/sa.key", Some("-----BEGIN PRIVATE KEY-----\nAAAA"), "sa.key is damaged"),
+            ("pki/front-proxy-ca.crt", None, "front-proxy-ca.crt is missing"),
+            ("pki/etcd-ca.key", None, "etcd-ca.key is missing"),
+            (ENCRYPTION, Some("{}"), "its encryption configuration"),
+            (data_dir::MARKER, Some(r#"{"flags": {"service-cidr": "wide"}}"#), "its flags"),
+        ] {
+            altered(&bad, name, content);
+            let error = format!("{:#}", verify(&bad, &flags).await.unwrap_err());
+            assert!(error.contains(want), "{name}: {error}");
+            assert!(restore(&bad, &flags, false).is_err() && !data.exists(), "{name}");
+        }
+
+        altered(&bad, ENCRYPTION, None);
+        let error = format!("{:#}", verify(&bad, &flags).await.unwrap_err());
+        assert!(error.contains("encrypted objects"), "{error}");
+        restore(Path::new(RELEASED), &flags, false).unwrap();
+        let with_keys = machine(&data, &format!("--{ENCRYPTION_FLAG} {}", data.join(ENCRYPTION).display()));
+        verify(&bad, &with_keys).await.unwrap();
+    }
+
     #[tokio::test]
     async fn the_same_snapshot_restored_again_repeats_no_revision() {
         let directory = tempfile::tempdir().unwrap();
-        let mut seen = verify(Path::new(RELEASED)).unwrap();
+        let mut seen = verify(Path::new(RELEASED), &machine(directory.path(), "")).await.unwrap();
         for is_again in [false, true] {
             let aside = restore(Path::new(RELEASED), &machine(directory.path(), ""), is_again).unwrap();
             assert_eq!(aside.is_some_and(|aside| aside.join("pki/ca.key").exists()), is_again);
