@@ -165,6 +165,11 @@ impl Handle {
         self.server.extensions.write().insert(path, Arc::new(extension));
     }
 
+    /// Adds metrics that are collected at each request for `/metrics`.
+    pub fn add_metrics(&self, source: server::MetricSource) {
+        self.server.metric_sources.write().push(source);
+    }
+
     /// Lets nobody post to a path but the user of one of the server's own tokens, whatever the authorizers allow.
     pub fn reserve(&self, path: &'static str, user: &'static str) {
         self.server.reserved.write().insert(path, user);

@@ -29,6 +29,9 @@ use crate::resource_metrics::ResourceMetrics;
 /// A handler for a non-Kubernetes path: method and body in, JSON out.
 pub type Extension = Box<dyn Fn(Method, Bytes) -> BoxFuture<'static, Result<Value, Status>> + Send + Sync>;
 
+/// A source of further metric families, in Prometheus' text format.
+pub type MetricSource = Box<dyn Fn() -> BoxFuture<'static, String> + Send + Sync>;
+
 pub struct Server {
     pub registry: Arc<Registry>,
     pub metrics: Metrics,
@@ -55,6 +58,8 @@ pub struct Server {
     pub http2_streams_max: u32,
     /// Handlers that the embedding program added, by path.
     pub extensions: RwLock<BTreeMap<&'static str, Arc<Extension>>>,
+    /// What the embedding program adds to `/metrics`.
+    pub metric_sources: RwLock<Vec<MetricSource>>,
     /// Paths to which only the user of a static token may post, and that user.
     pub reserved: RwLock<BTreeMap<&'static str, &'static str>>,
 }
@@ -90,6 +95,7 @@ impl Server {
             goaway_chance: config.goaway_chance,
             http2_streams_max: config.http2_streams_max,
             extensions: RwLock::default(),
+            metric_sources: RwLock::default(),
             reserved: RwLock::default(),
         })
     }

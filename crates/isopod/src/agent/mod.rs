@@ -224,6 +224,7 @@ async fn serve(
             (follower.clone(), data_dir.clone(), first.clone());
         async move { member.follow(&node, &reader, &data_dir, &first, &end, shutdown).await }
     });
+    tokio::spawn(end.clone().run_until_cancelled_owned(warn_of_skew(member.node.kube())));
     let (renewing, token) = (member.clone(), token.cloned());
     components.keep_running("certificates", move |shutdown| {
         let (member, token) = (renewing.clone(), token.clone());
@@ -240,6 +241,15 @@ async fn serve(
     components.stop().await;
     informers.shutdown(Duration::from_secs(5)).await;
     Ok(())
+}
+
+async fn warn_of_skew(client: kube::Client) {
+    let own = concat!("+isopod.", env!("CARGO_PKG_VERSION"));
+    if let Ok(server) = client.apiserver_version().await
+        && let Some(problem) = crate::host::version::skew_of_node(own, &server.git_version)
+    {
+        tracing::warn!("{problem}");
+    }
 }
 
 /// Joins the cluster unless already a member. Retries until success or a permanent failure.

@@ -59,7 +59,7 @@ async fn remove(flags: &ServerFlags, server: &str) -> Result<()> {
     Ok(())
 }
 
-/// Lists the servers of a multi-server cluster; empty for other clusters.
+/// Lists the servers; empty with an external datastore.
 pub async fn list(client: &kube::Client) -> Vec<Server> {
     let request = http::Request::get(PATH).body(Vec::new());
     match request {

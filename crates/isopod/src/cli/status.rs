@@ -50,10 +50,13 @@ pub async fn run(flags: &ServerFlags) -> Result<()> {
     let version = client.apiserver_version().await.context("ask the API server for its version")?;
     print_line!("API server  {} at {}", version.git_version, address(&client, server).await);
     print_line!("readyz      {}", readiness(&client).await?);
-    for server in crate::cli::servers::list(&client).await {
+    let servers = crate::cli::servers::list(&client).await;
+    let has_leader = servers.iter().any(|server| server.leads);
+    for server in servers {
         let state = match (server.answers, server.leads, server.votes) {
             (false, ..) => "does not answer",
             (_, true, _) => "leads the store",
+            _ if !has_leader => "has no leader",
             (_, _, true) => "follows",
             _ => "joins",
         };
@@ -66,6 +69,10 @@ pub async fn run(flags: &ServerFlags) -> Result<()> {
     for node in kube::Api::<Node>::all(client.clone()).list(&Default::default()).await?.items {
         let state = if is_ready(&node) { "Ready" } else { "NotReady" };
         print_line!("node        {} {state}", node.metadata.name.unwrap_or_default());
+        let kubelet = node.status.and_then(|status| status.node_info).unwrap_or_default().kubelet_version;
+        if let Some(problem) = crate::host::version::skew_of_node(&kubelet, &version.git_version) {
+            print_line!("              PROBLEM: {problem}");
+        }
     }
     let pods = kube::Api::<Pod>::all(client);
     let pods = match (pods.list(&ListParams::default()).await, record.as_ref().and_then(|r| r.node.as_ref()))
@@ -127,7 +134,11 @@ fn health(server: &Server) -> Vec<String> {
     });
     let facts = facts
         .or_else(|| server.answers.then(|| "an earlier version, which does not report its health".into()));
-    facts.into_iter().chain(server.problems.iter().map(|problem| format!("PROBLEM: {problem}"))).collect()
+    let snapshot = about.snapshot_failure.as_ref().map(|why| format!("the latest snapshot failed: {why}"));
+    facts
+        .into_iter()
+        .chain(server.problems.iter().chain(&snapshot).map(|problem| format!("PROBLEM: {problem}")))
+        .collect()
 }
 
 /// The API server's external address, if the kubeconfig has only a local one.

@@ -16,3 +16,4 @@ pub mod requirements;
 pub mod run_dir;
 pub mod supervisor;
 pub mod unit;
+pub mod version;

@@ -23,6 +23,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context, Result, bail, ensure};
+use apimachinery::status::Status;
 use apimachinery::user::{SYSTEM_MASTERS, UserInfo};
 use client::{Client, Informers, LeaderElection, LeaderElector};
 use futures::FutureExt as _;
@@ -44,6 +45,7 @@ use crate::{node, settings};
 use local::Local;
 use maintenance::{Loaded, Reloader, Signers, with_signers};
 use secrets_encryption::Secrets;
+use servers::health::{self, Health};
 use snapshots::Saver;
 
 /// Parses the command line again: a join adds the cluster's settings to it.
@@ -171,6 +173,9 @@ async fn serve(
     }
     let (handle, prepared) = kube_apiserver::prepare(config).await?;
     let apiserver_shutdown = CancellationToken::new();
+    if let Some(engine) = opened.engine.clone() {
+        serve_health(&handle, Health { flags: flags.clone(), engine, member: member.clone() });
+    }
     if flags.may_have_others() {
         let servers = Arc::new(servers::members::Servers::new(flags, member, &keyring));
         let answer = move |method, body| {
@@ -281,6 +286,30 @@ async fn serve(
         return Err(error);
     }
     ended.context("the API server crashed")?
+}
+
+/// Adds the servers' health to the metrics. A single server also lists itself, and refuses to be joined.
+fn serve_health(handle: &kube_apiserver::Handle, source: Health) {
+    let source = Arc::new(source);
+    if source.member.is_none() {
+        let source = source.clone();
+        let answer = move |method: http::Method, _: bytes::Bytes| {
+            let source = source.clone();
+            async move {
+                if method != http::Method::GET {
+                    return Err(Status::no_such_method());
+                }
+                serde_json::to_value(source.servers().await).map_err(Status::internal)
+            }
+            .boxed()
+        };
+        handle.extend(servers::members::PATH, Box::new(answer));
+    }
+    let collect = move || {
+        let source = source.clone();
+        async move { health::render(&source.servers().await) }.boxed()
+    };
+    handle.add_metrics(Box::new(collect));
 }
 
 /// Starts what renews and changes this server's keys: its maintenance, other servers' changes, and commands.

@@ -4,6 +4,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::agreement::{self, Settings};
+use crate::host::data_dir::Marker;
 use crate::pki;
 use crate::server::snapshots;
 use crate::settings::ServerFlags;
@@ -15,6 +16,8 @@ pub struct About {
     pub version: Option<String>,
     pub settings: Settings,
     pub last_snapshot: Option<Timestamp>,
+    /// Why its latest snapshot was not saved or uploaded.
+    pub snapshot_failure: Option<String>,
     /// When the API server's certificate expires.
     pub certificate_expires: Option<Timestamp>,
     /// The names and addresses that its flags add to that certificate.
@@ -30,6 +33,10 @@ impl About {
             version: Some(version()),
             settings: agreement::of(flags),
             last_snapshot: snapshots.last().map(|snapshot| snapshot.saved),
+            snapshot_failure: Marker::read(&flags.data_dir)
+                .ok()
+                .flatten()
+                .and_then(|marker| marker.snapshot_failure),
             certificate_expires: pki::expires(&certificate),
             names: flags.tls_san.iter().cloned().chain(addresses).collect(),
         }

@@ -17,9 +17,9 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::about::About;
 use super::agreement::{self, Settings};
-use super::label;
+pub use super::health::Server;
+use super::{health, label};
 use crate::pki;
 use crate::pki::keyring::{self, Keyring};
 use crate::settings::ServerFlags;
@@ -28,28 +28,6 @@ pub const PATH: &str = "/isopod/servers";
 
 const CHANGED_WITHIN: Duration = Duration::from_secs(10);
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(250);
-
-/// An entry in the list of servers.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Server {
-    /// Empty until it has started.
-    pub name: String,
-    pub url: String,
-    pub votes: bool,
-    pub leads: bool,
-    pub answers: bool,
-    /// Entries of the log that it has yet to apply.
-    #[serde(default)]
-    pub lag: Option<u64>,
-    /// The size of its store.
-    #[serde(default)]
-    pub bytes: Option<u64>,
-    /// What is wrong with it, with the remedy.
-    #[serde(default)]
-    pub problems: Vec<String>,
-    #[serde(default)]
-    pub about: About,
-}
 
 /// A join request.
 #[derive(Debug, Serialize, Deserialize)]
@@ -117,35 +95,7 @@ impl Servers {
 
     async fn list(&self) -> Result<Vec<Server>, Status> {
         let Some(member) = &self.member else { return Ok(Vec::new()) };
-        let reports = member.engine.reports().await;
-        let newest = reports.iter().filter_map(|report| report.applied).max().unwrap_or_default();
-        let (alarms, cluster) = (member.engine.alarms(), agreement::stored(member));
-        let leader =
-            if member.engine.is_replicated() { member.engine.lead().leader } else { member.header.member_id };
-        let server = |record: Record| {
-            let report = reports.iter().find(|report| report.member == record.id);
-            let about = report.map(About::of).unwrap_or_default();
-            let mut problems = Vec::from_iter(report.and_then(|report| report.trouble.clone()));
-            if alarms.iter().any(|alarm| alarm.member == record.id && alarm.kind == etcd::AlarmKind::Corrupt)
-            {
-                problems.push("alarm CORRUPT: run isopod server rejoin on this server".into());
-            }
-            problems.extend(
-                agreement::differences(&cluster, &about.settings).map(|flags| format!("{flags}: restart it")),
-            );
-            Server {
-                url: record.peer_urls.first().cloned().unwrap_or_default(),
-                votes: !record.learner,
-                leads: record.id == leader,
-                answers: report.is_some(),
-                lag: report.and_then(|report| report.applied).map(|applied| newest - applied),
-                bytes: report.and_then(|report| report.bytes),
-                name: record.name,
-                problems,
-                about,
-            }
-        };
-        Ok(member.engine.members().into_iter().map(server).collect())
+        Ok(health::of_members(member).await)
     }
 
     fn check_flags(&self, joining: &Joining) -> Result<(), Status> {

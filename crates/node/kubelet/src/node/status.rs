@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::kubelet::Kubelet;
 
-pub const VERSION: &str = "v1.36.2+isopod";
+pub const VERSION: &str = concat!("v1.36.2+isopod.", env!("CARGO_PKG_VERSION"));
 
 /// `status.declaredFeatures`. The control plane consults it before it schedules a pod, admits a resize or proxies a
 /// WebSocket that needs one of these. API validation requires a sorted list without duplicates.
