@@ -1,10 +1,16 @@
 //! The node of a server.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use apimachinery::user::SYSTEM_MASTERS;
-use tokio::sync::watch;
+use client::Client;
+use k8s_openapi::api::core::v1::Node as NodeObject;
+use kube::api::{Patch, PatchParams};
+use serde_json::json;
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
 
 use super::{component, service_account_clients};
 use crate::host::supervisor::Supervisor;
@@ -12,6 +18,8 @@ use crate::node::{Clients, Node, addons, dns_endpoints, kubelet_certificate};
 use crate::pki::Pki;
 use crate::server::local::Local;
 use crate::settings::{Part, ServerFlags};
+
+const ROLE: &str = "node-role.kubernetes.io/control-plane";
 
 /// Starts the node of a server, whose components reach the API within the process. See [`crate::node::start`].
 pub fn start(
@@ -23,6 +31,8 @@ pub fn start(
     node_ips: &[IpAddr],
 ) -> Result<watch::Receiver<bool>> {
     let admin = component(local, "system:isopod", &[SYSTEM_MASTERS], "isopod");
+    let (labeller, name) = (admin.clone(), node_name.to_owned());
+    components.keep_running("node-role", move |shutdown| keep_role(labeller.clone(), name.clone(), shutdown));
     let (dns_ips, serves_dns) = (flags.cluster_dns()?, flags.has(Part::ClusterDns));
     let (own_name, own_addresses) = (node_name.to_owned(), node_ips.to_vec());
     components.keep_running("addons", move |shutdown| {
@@ -57,4 +67,27 @@ pub fn start(
         ingress: Some(service_account_clients(local)("ingress")),
     };
     crate::node::start(components, flags, node, clients)
+}
+
+/// Gives this server's Node the label of its role, which a kubelet may not set, whenever it lacks it.
+async fn keep_role(admin: Client, name: String, shutdown: CancellationToken) -> Result<()> {
+    let (changed, own) = (Arc::new(Notify::new()), name.clone());
+    let lacks_role = move |node: &NodeObject| {
+        let has_role = node.metadata.labels.as_ref().is_some_and(|labels| labels.contains_key(ROLE));
+        // The version, because the label may be removed again before this has seen it.
+        (node.metadata.name.as_ref() == Some(&own) && !has_role)
+            .then(|| node.metadata.resource_version.clone())
+    };
+    let (nodes, notify) = (admin.informer::<NodeObject>(), changed.clone());
+    let unlabelled = nodes.project(lacks_role, move || notify.notify_one());
+    let (api, params) = (admin.all::<NodeObject>(), PatchParams::default());
+    let patch = Patch::Merge(json!({"metadata": {"labels": {ROLE: ""}}}));
+    loop {
+        if !unlabelled.values().is_empty() {
+            api.patch(&name, &params, &patch).await.context("label this server's node")?;
+        }
+        if shutdown.run_until_cancelled(changed.notified()).await.is_none() {
+            return Ok(());
+        }
+    }
 }
