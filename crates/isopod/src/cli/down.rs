@@ -69,6 +69,7 @@ pub async fn run(flags: &ServerFlags, given: &BTreeMap<String, Vec<String>>, opt
     }
     match &record {
         Some(record) => {
+            record.remove_api_vip();
             if let Some(node) = &record.node {
                 end_node(node, &record.data_dir, &flags.run_dir, force).await?;
             }
@@ -103,6 +104,7 @@ fn unrecorded(flags: &ServerFlags) -> Result<Option<Record>> {
         data_dir: flags.data_dir.clone(),
         kubeconfig: flags.write_kubeconfig.clone(),
         unit: None,
+        api_vip: None,
         node: (!flags.disable_agent).then_some(node),
     }))
 }

@@ -29,6 +29,7 @@ pub struct Record {
     pub unit: Option<String>,
     /// None: a control plane without a node.
     pub node: Option<NodeRecord>,
+    pub api_vip: Option<std::net::IpAddr>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -173,7 +174,15 @@ impl Record {
                 .then(|| crate::host::unit::of_process(std::process::id() as i32))
                 .flatten(),
             node: (!flags.disable_agent).then_some(node),
+            api_vip: flags.api_vip(),
         })
+    }
+
+    /// Removes the address that the server may have had when it was killed.
+    pub fn remove_api_vip(&self) {
+        if let Some(Err(error)) = self.api_vip.map(service_lb::Floating::remove) {
+            tracing::warn!(%error, "could not remove the address of --api-vip, which expires by itself");
+        }
     }
 
     /// What the last server with this run directory recorded.

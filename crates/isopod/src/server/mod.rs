@@ -1,5 +1,6 @@
 //! `isopod server`: starts and connects all components in one process.
 
+mod api_vip;
 pub mod apiserver;
 mod approver;
 mod cluster_info;
@@ -59,6 +60,9 @@ pub async fn run(flags: &ServerFlags, flag_values: FlagValues, reparse: Reparse)
     }
     // Must come first: until the lock is held, the directories may belong to another server.
     let _lock = Lock::take(&flags.run_dir)?;
+    if let Ok(Some(earlier)) = Record::read(&flags.run_dir) {
+        earlier.remove_api_vip();
+    }
     servers::life::resume(&flags.data_dir)?;
     preflight::check(flags)?;
     let _node_lock = match flags.disable_agent {
@@ -220,7 +224,7 @@ async fn serve(
     let running = credentials::Running {
         secrets: secrets.clone(),
         node_name: node_name.clone(),
-        url: settings::url(advertised, flags.https_listen_port),
+        url: settings::url(flags.api_vip().unwrap_or(advertised), flags.https_listen_port),
         admin: admin.kube(),
         reloader: reloader.clone(),
     };
@@ -234,6 +238,12 @@ async fn serve(
     let cluster =
         ForCluster { flags: flags.clone(), flag_values, reloader, local: local.clone(), advertised };
     let mut token_written = cluster.start(&mut components)?;
+    if let Some(address) = flags.api_vip() {
+        let (name, node_ips, has_rivals) = (node_name.clone(), node_ips.clone(), flags.may_have_others());
+        let candidate = api_vip::Candidate { address, name, node_ips, admin: admin.clone() };
+        components
+            .keep_running("api-vip", move |shutdown| api_vip::run(candidate.clone(), has_rivals, shutdown));
+    }
     let data_dir = flags.data_dir.clone();
     components
         .keep_running("manifests", move |shutdown| manifests::run(data_dir.clone(), admin.clone(), shutdown));
@@ -373,6 +383,7 @@ impl Certificates {
         let mut addresses = vec![IpAddr::from([127, 0, 0, 1]), flags.api_service_ip()?];
         addresses.extend(node_ips);
         addresses.extend(flags.advertise_address);
+        addresses.extend(flags.api_vip());
         if !flags.bind_address.is_unspecified() {
             addresses.push(flags.bind_address);
         }
@@ -554,7 +565,10 @@ impl ForCluster {
             with_signers(this.reloader.signers(), shutdown, move |signers, stop| {
                 let (client, this) = (client.clone(), this.clone());
                 async move {
-                    let server = settings::url(this.advertised, this.flags.https_listen_port);
+                    let server = settings::url(
+                        this.flags.api_vip().unwrap_or(this.advertised),
+                        this.flags.https_listen_port,
+                    );
                     cluster_info::publish(&client, &this.flags, &this.flag_values, &server, &signers.ca)
                         .await?;
                     stop.cancelled().await;

@@ -61,6 +61,9 @@ pub fn check(flags: &ServerFlags) -> Result<()> {
             ));
         }
     }
+    if flags.api_vip().is_some() && !nix::unistd::geteuid().is_root() {
+        problems.push("--api-vip needs root".into());
+    }
     if !flags.disable_agent {
         node(flags, &mut problems);
         // A cluster that exists cannot change its ranges, and must still start.
@@ -82,6 +85,7 @@ fn flags_agree(flags: &ServerFlags) -> Result<()> {
     super::snapshots::s3::check(&flags.snapshots.s3)?;
     flags.api_service_ip()?;
     ranges_agree(flags)?;
+    super::api_vip::check(flags)?;
     if !is_dns_subdomain(&flags.cluster_domain) {
         bail!("--cluster-domain {:?} is not a domain", flags.cluster_domain);
     }

@@ -8,12 +8,12 @@ use nix::libc;
 
 /// This machine's default address, preferring IPv4.
 pub fn default() -> Result<IpAddr> {
-    default_of(true).or_else(|error| default_of(false).map_err(|_| error))
+    default_of(true, None).or_else(|error| default_of(false, None).map_err(|_| error))
 }
 
 /// The source address of outbound packets in one IP family. Nothing is sent: connecting a datagram socket only performs
-/// a route lookup.
-pub fn default_of(v4: bool) -> Result<IpAddr> {
+/// a route lookup. `floating` is an address that the machine has only at times.
+pub fn default_of(v4: bool, floating: Option<IpAddr>) -> Result<IpAddr> {
     if let Some(address) = by_route(v4) {
         return Ok(address);
     }
@@ -23,7 +23,9 @@ pub fn default_of(v4: bool) -> Result<IpAddr> {
             true => address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip())),
             false => address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())),
         };
-        if let Some(address) = found.filter(is_reachable) {
+        let is_held =
+            interface.flags.contains(nix::net::if_::InterfaceFlags::IFF_LOOPBACK) && found == floating;
+        if let Some(address) = found.filter(|address| is_reachable(address) && !is_held) {
             return Ok(address);
         }
     }

@@ -69,6 +69,15 @@ pub enum Part {
     ClusterDns,
 }
 
+/// An address whose flag can be turned off again although it is remembered.
+#[derive(Clone, Copy, Debug)]
+pub struct AddressOrNone(Option<IpAddr>);
+
+fn address_or_none(text: &str) -> Result<AddressOrNone, std::net::AddrParseError> {
+    let address = (text != "none").then(|| text.parse::<IpAddr>()).transpose()?;
+    Ok(AddressOrNone(address.map(|address| address.to_canonical())))
+}
+
 /// A control plane and, unless disabled, a node.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ServerFlags {
@@ -182,6 +191,9 @@ pub struct ServerFlags {
     /// File containing the join token
     #[arg(long, help_heading = SERVERS)]
     pub token_file: Option<PathBuf>,
+    /// A free address of the servers' network, which one ready server at a time has for the API; or none
+    #[arg(long, value_name = "ADDRESS", value_parser = address_or_none, help_heading = SERVERS)]
+    pub api_vip: Option<AddressOrNone>,
     /// Recover from quorum loss: make this server the only member, keeping its state, and exit
     #[arg(long, help_heading = SERVERS)]
     pub cluster_reset: bool,
@@ -226,6 +238,10 @@ impl ServerFlags {
         Ok(name.to_string_lossy().to_lowercase())
     }
 
+    pub fn api_vip(&self) -> Option<IpAddr> {
+        self.api_vip.and_then(|address| address.0)
+    }
+
     /// The primary node IP.
     pub fn node_ip(&self) -> Result<IpAddr> {
         self.node_ips()?.first().copied().context("this node has no address")
@@ -236,7 +252,10 @@ impl ServerFlags {
         if !self.node_ip.is_empty() {
             return Ok(self.node_ip.clone());
         }
-        let found = self.cluster_cidr.iter().map(|range| addresses::default_of(range.addr().is_ipv4()));
+        let found = self
+            .cluster_cidr
+            .iter()
+            .map(|range| addresses::default_of(range.addr().is_ipv4(), self.api_vip()));
         let (found, failed): (Vec<_>, Vec<_>) = found.partition(Result::is_ok);
         match failed.into_iter().next() {
             Some(error) if found.is_empty() => {

@@ -3,9 +3,11 @@
 //!
 //! [`plan`] and [`pool`] decide (pure), and [`ports`] knows who has which port; [`controller`] watches and writes; on the nodes [`announce`] advertises the
 //! pool addresses, and [`spread`] applies the [`rules`] (pure) that pass their connections to other nodes.
+//! [`Floating`] uses the same announcements for an address that the machine serves itself.
 
 mod announce;
 mod controller;
+mod floating;
 mod neighbours;
 mod plan;
 mod pool;
@@ -15,6 +17,7 @@ mod spread;
 
 pub use announce::{Config as AnnounceConfig, run as announce, run_with as announce_with};
 pub use controller::{release, run, run_with};
+pub use floating::Floating;
 pub use plan::{Config, Mode};
 pub use pool::Pool;
 pub use ports::Protected;

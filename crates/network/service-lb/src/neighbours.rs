@@ -157,7 +157,7 @@ async fn answer(
     let arp = match arp_socket(&interface) {
         Ok(arp) => arp,
         Err(error) => {
-            tracing::error!(interface = name, %error, "cannot announce load balancers here");
+            tracing::error!(interface = name, %error, "cannot announce addresses here");
             return;
         }
     };
@@ -181,7 +181,7 @@ async fn answer(
                     left = REPEATED;
                 }
                 known = now;
-                tracing::info!(interface = name, addresses = ?known, "announcing load balancers");
+                tracing::info!(interface = name, addresses = ?known, "announcing addresses");
             }
             () = tokio::time::sleep(if left == REPEATED { Duration::ZERO } else { PAUSE }), if left > 0 => {
                 left -= 1;

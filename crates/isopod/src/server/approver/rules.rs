@@ -81,6 +81,7 @@ impl Reserved {
                 .into_iter()
                 .flatten()
                 .chain([advertised, flags.bind_address])
+                .chain(flags.api_vip())
                 .collect(),
             networks: [&flags.service_cidr[..], &flags.cluster_cidr].concat(),
             balancers: flags.load_balancer_pool.clone(),

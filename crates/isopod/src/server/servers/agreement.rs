@@ -27,6 +27,7 @@ pub fn of(flags: &ServerFlags) -> Settings {
     let values = [
         ("disable", super::members::disabled(flags).join(",")),
         (INHERITED, flags.flannel_backend.trim_end_matches("-native").to_owned()),
+        ("api-vip", settings::join(flags.api_vip().as_slice())),
         ("load-balancer-pool", settings::join(&flags.load_balancer_pool)),
         ("load-balancer-mode", if is_spread { "spread".into() } else { String::new() }),
     ];
@@ -105,6 +106,12 @@ mod tests {
         for (cluster, server, want) in [
             ("--disable ingress,cluster-dns", "--disable coredns --disable ingress", None),
             ("--flannel-backend wireguard", "--flannel-backend wireguard-native", None),
+            ("", "--api-vip none", None),
+            (
+                "--api-vip 192.0.2.9",
+                "",
+                Some("--api-vip is not set on this server and 192.0.2.9 in the cluster"),
+            ),
             ("", "--load-balancer-mode single --node-name other", None),
             (
                 "",
