@@ -6,6 +6,7 @@ prefix=${1:-/usr/local}
 for need in containerd runc nft; do
   PATH=$PATH:/usr/sbin:/sbin command -v "$need" >/dev/null || echo "missing: $need; install it before isopod up" >&2
 done
+[ ! -d /run/systemd/system ] || ./check-before-restart bin/isopod
 mkdir -p "$prefix/bin" "$prefix/share" /etc/isopod
 install -m 755 bin/isopod "$prefix/bin/isopod"
 cp -R share/. "$prefix/share/"

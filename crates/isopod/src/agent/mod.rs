@@ -109,6 +109,11 @@ impl Cluster {
     }
 }
 
+/// Whether a data directory is that of an agent.
+pub fn has_joined(data_dir: &Path) -> bool {
+    Cluster::file(data_dir).exists() && !data_dir.join("pki/ca.key").exists()
+}
+
 #[derive(clap::Parser)]
 struct ServerLine {
     #[command(flatten)]

@@ -101,7 +101,7 @@ pub enum Command {
         #[command(subcommand)]
         command: snapshot::Command,
     },
-    /// Check a server's configuration
+    /// Check the configuration of a server or an agent
     Config {
         #[command(flatten)]
         flags: Box<ServerFlags>,

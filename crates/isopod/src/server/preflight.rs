@@ -29,7 +29,11 @@ fn mistakes(flags: &ServerFlags) -> Vec<String> {
 
 /// `isopod config check`. It changes nothing, and needs no port, so that it can precede a restart.
 pub fn check_configuration(flags: &ServerFlags) -> Result<()> {
-    let mut problems = mistakes(flags);
+    // An agent takes the cluster's flags from its servers.
+    let mut problems = match crate::agent::has_joined(&flags.data_dir) {
+        true => Vec::from_iter(component_flags::check_node(flags).err().map(|error| format!("{error:#}"))),
+        false => mistakes(flags),
+    };
     if !flags.disable_agent {
         problems.extend(kubelet_settings(flags).err().map(|error| format!("kubelet: {error:#}")));
     }
@@ -218,6 +222,42 @@ mod tests {
         let wrong = flags("--cluster-domain other --authentication-config /nonexistent");
         let error = check_configuration(&wrong).unwrap_err().to_string();
         assert!(error.contains("--cluster-domain is other") && error.contains("/nonexistent"), "{error}");
+    }
+
+    #[test]
+    fn an_agent_is_not_checked_against_a_servers_default_ranges() {
+        let directory = tempfile::tempdir().unwrap();
+        let line = format!("--data-dir {} --node-name n --node-ip 2001:db8::1", directory.path().display());
+        let check = |more: &str| check_configuration(&crate::settings::flags_of(&format!("{line} {more}")));
+        assert!(check("").is_err());
+        std::fs::write(directory.path().join("cluster.json"), "{}").unwrap();
+        check("").unwrap();
+        assert!(check("--kubelet-arg no-such-flag=1").is_err());
+    }
+
+    #[test]
+    fn packages_check_the_configuration_of_a_running_unit_with_its_variables() {
+        use std::os::unix::fs::symlink;
+        let directory = tempfile::tempdir().unwrap();
+        let at = |name: &str| directory.path().join(name);
+        // `sh config check` runs this file.
+        std::fs::write(at("config"), r#"[ "$1 $ISOPOD_A $AWS_B" = 'check a b $(c)' ]"#).unwrap();
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/check-before-restart");
+        for (systemctl, variables, may_restart) in [
+            ("/bin/true", "# comment\nISOPOD_A=\"a b\"\n\nAWS_B=$(c)", true),
+            ("/bin/true", "ISOPOD_A=wrong\n", false),
+            ("/bin/false", "ISOPOD_A=wrong\n", true),
+        ] {
+            let _ = std::fs::remove_file(at("systemctl"));
+            symlink(systemctl, at("systemctl")).unwrap();
+            std::fs::write(at("variables"), variables).unwrap();
+            let mut shell = std::process::Command::new("/bin/sh");
+            shell
+                .args([script, "/bin/sh", "variables"])
+                .current_dir(&directory)
+                .env("PATH", directory.path());
+            assert_eq!(shell.output().unwrap().status.success(), may_restart, "{systemctl} {variables}");
+        }
     }
 
     #[test]
