@@ -5,6 +5,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod addresses;
 mod certificates;
 mod claims;
 mod cluster;
@@ -31,6 +32,7 @@ mod runtimes;
 mod secrets_encryption;
 mod servers;
 mod several;
+mod snapshots;
 mod stopping;
 mod workloads;
 mod writing;
@@ -104,6 +106,10 @@ const SCENARIOS: &[Scenario] = &[
     ("three_servers_outlive_each_of_them", servers::three_servers_outlive_each_of_them),
     ("recovery_runbooks_work_as_printed", recovery::runbooks_work_as_printed),
     ("recovery_joins_resume_and_flags_must_agree", recovery::joins_resume_and_flags_must_agree),
+    ("snapshots_outlive_their_server_in_s3", snapshots::outlive_their_server_in_s3),
+    ("the_api_vip_follows_a_ready_server", addresses::the_api_vip_follows_a_ready_server),
+    ("servers_change_their_addresses", addresses::servers_change_their_addresses),
+    ("a_servers_node_has_its_role_and_version", lifecycle::a_servers_node_has_its_role_and_version),
     (
         "pods_and_services_have_addresses_of_both_families",
         dual_stack::pods_and_services_have_addresses_of_both_families,

@@ -14,13 +14,13 @@ const NAMES: [&str; 4] = ["a", "b", "c", "d"];
 const VOLUME: &str = "data/volumes/pvc-1_default_data/table";
 
 /// The machines of the runbooks, with control planes only.
-struct Machines {
-    directory: PathBuf,
-    machines: Vec<Machine>,
+pub struct Machines {
+    pub directory: PathBuf,
+    pub machines: Vec<Machine>,
 }
 
 impl Machines {
-    fn new(cluster: &Cluster, name: &str) -> Machines {
+    pub fn new(cluster: &Cluster, name: &str) -> Machines {
         let directory = cluster.directory.join(name);
         for name in NAMES {
             std::fs::create_dir_all(directory.join(name)).expect("make its directory");
@@ -28,7 +28,7 @@ impl Machines {
         Machines { directory, machines: (2..6).map(|number| cluster.network.add(number)).collect() }
     }
 
-    fn shell(&self, name: &str, line: &str) -> Command {
+    pub fn shell(&self, name: &str, line: &str) -> Command {
         let machine =
             &self.machines[NAMES.iter().position(|known| *known == name).expect("a machine's name")];
         let home = self.directory.join(name);
@@ -45,11 +45,11 @@ impl Machines {
         shell
     }
 
-    fn run(&self, name: &str, line: &str) -> String {
+    pub fn run(&self, name: &str, line: &str) -> String {
         output(&mut self.shell(name, line))
     }
 
-    fn assert_refused(&self, name: &str, line: &str, reason: &str) {
+    pub fn assert_refused(&self, name: &str, line: &str, reason: &str) {
         let why = try_output(&mut self.shell(name, line)).expect_err(line);
         assert!(why.contains(reason), "{why}");
     }
@@ -65,7 +65,7 @@ impl Machines {
         }
     }
 
-    fn join(&self, name: &str, flags: &str) {
+    pub fn join(&self, name: &str, flags: &str) {
         self.run(
             name,
             &format!(
@@ -74,7 +74,7 @@ impl Machines {
         );
     }
 
-    fn crash(&self, names: &[&str]) {
+    pub fn crash(&self, names: &[&str]) {
         for name in names {
             let pid = std::fs::read_to_string(self.directory.join(name).join("run/isopod.pid"))
                 .expect("a pid file");
@@ -90,7 +90,7 @@ impl Machines {
     }
 
     /// Asserts that exactly these servers are healthy members, and that each has exactly these config maps.
-    fn assert_cluster(&self, names: [&str; 3], config_maps: &str) {
+    pub fn assert_cluster(&self, names: [&str; 3], config_maps: &str) {
         until("three healthy servers", || {
             let status = try_output(&mut self.shell(names[0], "isopod status")).ok()?;
             let works = |line: &&str| line.ends_with(": follows") || line.ends_with(": leads the store");
