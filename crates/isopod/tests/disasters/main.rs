@@ -7,6 +7,7 @@ mod api;
 mod cluster;
 mod machine;
 mod operator;
+mod released;
 mod sandbox;
 mod sequences;
 mod steps;
@@ -21,6 +22,7 @@ use std::process::ExitCode;
 use sandbox::Sandbox;
 
 const SEQUENCES: &str = "random_disasters_lose_nothing";
+const RELEASED: &str = "released_data_directories_and_their_snapshots_open";
 const UPGRADE: &str = "an_upgrade_and_its_rollback_disturb_nothing";
 
 /// The program that a variable names.
@@ -33,7 +35,7 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let filters: Vec<&String> = arguments.iter().filter(|a| !a.starts_with('-')).collect();
     let is_chosen = |name: &&str| filters.is_empty() || filters.iter().any(|f| name.contains(f.as_str()));
-    let chosen: Vec<&str> = [SEQUENCES, UPGRADE].into_iter().filter(is_chosen).collect();
+    let chosen: Vec<&str> = [RELEASED, SEQUENCES, UPGRADE].into_iter().filter(is_chosen).collect();
     if arguments.iter().any(|a| a == "--list") {
         chosen.iter().for_each(|name| println!("{name}: test"));
         return ExitCode::SUCCESS;
@@ -49,6 +51,7 @@ fn main() -> ExitCode {
     let (mut passed, mut failed, mut ignored) = (0, 0, 0);
     for name in chosen {
         let has_passed = match (name, program("ISOPOD_EARLIER_PROGRAM")) {
+            (RELEASED, _) => released::run(&sandbox, &tested),
             (SEQUENCES, _) => sequences::run(&sandbox, &tested),
             (_, Some(earlier)) => upgrade::run(&sandbox, &earlier, &tested),
             (_, None) => {
