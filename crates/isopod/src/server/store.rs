@@ -101,7 +101,9 @@ fn with_remedy(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
         return error;
     }
     let restore = "restore a snapshot (isopod snapshot list, isopod snapshot restore --force FILE)";
-    match servers::is_member(data_dir) {
+    // The store's own mark of a member may be what is damaged.
+    let has_peers = Marker::read(data_dir).ok().flatten().is_some_and(|marker| !marker.peers.is_empty());
+    match has_peers || servers::is_member(data_dir) {
         true => anyhow!("{error:#}. {}. Only if no other server is intact, {restore}", life::REJOIN),
         false => anyhow!("{error:#}. To recover, {restore}"),
     }
@@ -125,5 +127,19 @@ impl Opened {
         if tokio::time::timeout(CLOSED_WITHIN, work.wait()).await.is_err() {
             tracing::debug!("the store is still in use");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_with_peers_is_told_to_rejoin_whatever_is_left_of_its_store() {
+        let directory = tempfile::tempdir().unwrap();
+        let remedy = || with_remedy(storage::Error::Corrupt("x".into()).into(), directory.path()).to_string();
+        assert!(!remedy().contains("rejoin"));
+        Marker::update(directory.path(), |marker| marker.peers.push("https://a:6443".into())).unwrap();
+        assert!(remedy().contains("isopod server rejoin"));
     }
 }

@@ -83,6 +83,19 @@ fn decide(marker: &Marker, store: Option<Store>, has_server_flag: bool) -> Resul
     })
 }
 
+/// Fails if the store has gone back to a time when this server was the only one: it would have a quorum by itself, and
+/// acknowledge writes that the others never get. One peer in the marker may have removed itself a moment ago.
+pub fn check_not_left_alone(marker: &Marker, members: usize) -> Result<()> {
+    if members == 1 && marker.peers.len() > 1 {
+        bail!(
+            "this server's store has lost writes: it does not know the servers {}. {REJOIN}. If they are gone, run isopod \
+             server --cluster-reset",
+            marker.peers.join(", ")
+        );
+    }
+    Ok(())
+}
+
 /// Whether the directory is that of a server of a multi-server cluster.
 pub fn has_had_others(marker: &Marker) -> bool {
     let is_part = matches!(marker.stage, Some(Stage::Member | Stage::Removed | Stage::Rejoining { .. }));
@@ -260,6 +273,16 @@ mod tests {
                 (Err(error), Err(want)) => assert!(error.to_string().contains(want), "{case}: {error}"),
                 (got, _) => panic!("{case}: {got:?}"),
             }
+        }
+    }
+
+    #[test]
+    fn a_store_that_has_forgotten_the_other_servers_does_not_serve() {
+        for (peers, members, serves) in
+            [(0, 1, true), (1, 1, true), (2, 3, true), (2, 2, true), (2, 1, false)]
+        {
+            let marker = Marker { peers: vec!["https://a:6443".into(); peers], ..Marker::default() };
+            assert_eq!(check_not_left_alone(&marker, members).is_ok(), serves, "{peers} {members}");
         }
     }
 

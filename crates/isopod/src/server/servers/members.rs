@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use super::agreement::{self, Settings};
 pub use super::health::Server;
-use super::{health, label};
+use super::{health, label, remember_peers};
 use crate::pki;
 use crate::pki::keyring::{self, Keyring};
 use crate::settings::ServerFlags;
@@ -161,6 +161,10 @@ impl Servers {
         let refused = |why: &str| Status::conflict("servers", "isopod.io", &removal.name, why);
         with_retries(|| member.member_remove(record.id)).await.map_err(|why| refused(why.message()))?;
         tracing::info!(server = record.name, "removed a server from the cluster");
+        // At once, because a server that stops now must not take its being alone for damage.
+        if let Err(error) = remember_peers(&self.flags, &member.engine.members(), member.header.member_id) {
+            tracing::warn!("could not record the other servers: {error:#}");
+        }
         self.list().await
     }
 

@@ -17,13 +17,13 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use etcd::cluster::members::Record;
+use etcd::cluster::members::{Record, is_majority};
 use etcd::cluster::{QuorumAlive, WeakEngine};
 use etcd::rpc::Member;
 use etcd::server::{Config, Peering, Prepared, Tls};
 use tokio_util::sync::CancellationToken;
 
-use crate::host::data_dir::Marker;
+use crate::host::data_dir::{Marker, Stage};
 use crate::host::output::print_line;
 use crate::host::progress;
 use crate::pki::Pki;
@@ -156,7 +156,9 @@ pub async fn take_seat(
             old.join(",")
         );
     }
-    await_quorum(member).await;
+    let marker = Marker::read(&flags.data_dir)?.unwrap_or_default();
+    await_quorum(&marker, member).await?;
+    life::check_not_left_alone(&marker, engine.members().len())?;
     first.await?;
     if moved_from.is_some() {
         let request = etcd::api::MemberUpdateRequest { id, peer_urls: vec![url] };
@@ -182,9 +184,28 @@ pub async fn take_seat(
     life::settled(&flags.data_dir)
 }
 
-async fn await_quorum(member: &Member) {
+/// Fails if waiting cannot help.
+async fn await_quorum(marker: &Marker, member: &Member) -> Result<()> {
     let (engine, mut said) = (&member.engine, String::new());
     while engine.linearize().await.is_err() {
+        let (members, own) = (engine.members(), member.header.member_id);
+        ensure!(
+            marker.stage != Some(Stage::Member) || members.iter().any(|record| record.id == own),
+            "this server is not among the members that its store names: it was removed, or the store is damaged. {}",
+            life::REJOIN
+        );
+        let strangers = match member.replication.get() {
+            Some(replication) => replication.strangers().await,
+            None => Vec::new(),
+        };
+        ensure!(
+            strangers.is_empty()
+                || is_majority(&members, |id| strangers.iter().all(|record| record.id != id)),
+            "another cluster answers in the place of {}: it was restored from a snapshot, or this server's store is \
+             damaged. {}",
+            strangers.iter().map(label).collect::<Vec<_>>().join(", "),
+            life::REJOIN
+        );
         // A member that was removed is told so when it asks.
         let answering = engine.answering().await;
         let is_silent =
@@ -205,6 +226,7 @@ async fn await_quorum(member: &Member) {
         }
         tokio::time::sleep(ASK_AGAIN_AFTER).await;
     }
+    Ok(())
 }
 
 fn remember_peers(flags: &ServerFlags, members: &[Record], own: u64) -> Result<()> {

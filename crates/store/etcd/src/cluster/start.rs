@@ -85,6 +85,9 @@ impl Start {
                 ensure!(!records.is_empty(), "this member never received the cluster's state");
                 check_quorum_is_lost(owner, &records, &security(config)?).await?;
             }
+            if records.is_empty() && config.initial.is_empty() {
+                bail!(Error::Corrupt("the log ends before it names a member".into()));
+            }
             if records.is_empty() {
                 // The join was interrupted before the state arrived, and with it the others' addresses.
                 records = ask_initial(config, &identity.name).await?.1;
@@ -314,6 +317,21 @@ impl Replication {
 
     pub fn strict(&self) -> bool {
         self.config.strict
+    }
+
+    /// The members at whose addresses another cluster answers.
+    pub async fn strangers(&self) -> Vec<Record> {
+        let (Some(owner), Ok(security)) = (self.engine.owner(), security(&self.config)) else {
+            return Vec::new();
+        };
+        let mut strangers = Vec::new();
+        for record in self.engine.members().into_iter().filter(|record| record.id != owner.member) {
+            let Some(url) = record.peer_urls.first() else { continue };
+            if peers::ask_members(url, &security).await.is_ok_and(|(cluster, _)| cluster != owner.cluster) {
+                strangers.push(record);
+            }
+        }
+        strangers
     }
 
     /// The peer listen addresses.

@@ -338,3 +338,27 @@ async fn a_join_that_ended_before_the_state_arrived_is_resumed() {
     second.stop().await;
     first.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_with_a_damaged_cluster_id_takes_the_others_for_strangers() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut members, urls) = three(directory.path()).await;
+    members.pop().unwrap().stop().await;
+    let version = directory.path().join("c/VERSION");
+    let text = std::fs::read_to_string(&version).unwrap();
+    std::fs::write(&version, &text[..text.len() - 3]).unwrap();
+    let mut damaged = None;
+    until("the directory is free", async || {
+        damaged = begin(directory.path(), "c", (&urls[2].0, &urls[2].1), &[]).await.ok();
+        damaged.is_some()
+    })
+    .await;
+    members.extend(damaged);
+    for (member, count) in members.iter().zip([1, 1, 2]) {
+        let replication = member.member().replication.get().unwrap().clone();
+        until("the others answer", async || replication.strangers().await.len() == count).await;
+    }
+    for member in members {
+        member.stop().await;
+    }
+}
