@@ -64,7 +64,9 @@ impl Pki {
         }
         let service_account_key = locked.require(SA_KEY)?;
         ensure!(
-            service_account_key.contains("PRIVATE KEY-----"),
+            certificate::blocks(&service_account_key)
+                .iter()
+                .any(|block| block.ends_with("PRIVATE KEY-----\n")),
             "{} is damaged. Copy it back from another server or from a snapshot",
             locked.path(SA_KEY).display()
         );

@@ -91,6 +91,8 @@ fn an_unreadable_or_missing_authority_is_never_replaced() {
         refused("leads nowhere");
         write_private(&path, "").unwrap();
         refused("is empty");
+        write_private(&path, &whole[&path].as_ref().unwrap()[..100]).unwrap();
+        refused("is cut short");
         write_private(&path, whole[&path].as_ref().unwrap()).unwrap();
     }
     assert!(Pki::open(&directory).is_ok() && contents(&directory) == whole);
