@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 
 use crate::cli;
-use crate::host::data_dir::Marker;
+use crate::host::data_dir::{Marker, Stage};
 use crate::host::output::print_line;
 use crate::host::run_dir::{self, Record};
 use crate::host::{process, unit};
@@ -33,8 +33,14 @@ pub async fn run(
     let arguments = for_up(arguments).context("isopod up does not take these flags")?;
     // After a restore, the servers that this one knows may still be those of the old cluster.
     let known = if given.contains_key("server") { &[][..] } else { &marker.peers };
-    let server = join::find_willing(flags, known).await.context("nothing was changed")?;
-    life::rejoin(&flags.data_dir, server)?;
+    match join::find_willing(flags, known).await {
+        Ok(server) => life::rejoin(&flags.data_dir, server)?,
+        // The quorum may depend on the new store of a rejoin that was interrupted.
+        Err(error) if marker.stage == Some(Stage::Joining) => {
+            print_line!("continuing the join that has begun, because a new one is refused: {error:#}");
+        }
+        Err(error) => return Err(error.context("nothing was changed")),
+    }
     if let Some(pid) = run_dir::server(&flags.run_dir) {
         print_line!("stopping the server (process {pid}); its pods keep running");
         process::end(pid, SERVER_ENDS_WITHIN, || run_dir::server(&flags.run_dir) == Some(pid)).await?;

@@ -62,11 +62,12 @@ impl Operator<'_> {
     /// A command that was killed after it had done its work is refused the second time.
     fn finish_as_told(&self, at: usize, line: &str, why: String) -> Result<String, String> {
         let is = |command: &str, refusal: &str| line.starts_with(command) && why.contains(refusal);
+        let marker = std::fs::read_to_string(self.machine(at).data("isopod.json")).unwrap_or_default();
         if is("server remove", "not found") || is("certificates revoke", "no earlier") {
             Ok(why)
         } else if is("snapshot restore", "restore with --force") {
             self.cluster.finish(self.cluster.start(at, &format!("{line} --force")))
-        } else if is("server rejoin", "no quorum") {
+        } else if is("server rejoin", "no quorum") && marker.contains(r#""stage": "member""#) {
             self.cluster.finish(self.cluster.start(at, "up"))
         } else {
             Err(why)
