@@ -22,7 +22,7 @@ pub const NODE_SIGNER: &str = "kubernetes.io/kube-apiserver-client-kubelet";
 pub const SERVING_SIGNER: &str = "kubernetes.io/kubelet-serving";
 /// On a Node after a rotation of the CA: the [`issuer_id`] of the CA that all of its certificates are from.
 pub const ISSUER_ANNOTATION: &str = "isopod.io/certificate-authority";
-const AUTHORITIES: &str = "ca.crt";
+pub(super) const AUTHORITIES: &str = "ca.crt";
 /// CAs that the cluster has revoked. They are not trusted, but show that a token which pins one is not another cluster's.
 const FORMER_AUTHORITIES: &str = "former-ca.pem";
 const ISSUED_WITHIN: Duration = Duration::from_secs(60);
@@ -97,7 +97,7 @@ impl Certificates {
         self.text(AUTHORITIES) + &self.text(FORMER_AUTHORITIES)
     }
 
-    fn text(&self, name: &str) -> String {
+    pub(super) fn text(&self, name: &str) -> String {
         std::fs::read_to_string(self.directory.join(name)).unwrap_or_default()
     }
 

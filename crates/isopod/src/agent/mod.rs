@@ -10,6 +10,7 @@ pub mod discovery;
 mod failover;
 mod member;
 pub mod published;
+mod rejoin;
 pub mod token;
 
 use std::collections::BTreeMap;
@@ -288,8 +289,20 @@ async fn try_join(
     let choice = Arc::default();
     let node = Connection::open(certificates, Identity::Node, &servers, &choice).await;
     let node = node.map_err(Failure::Unavailable)?;
-    let settings = tokio::time::timeout(SERVER_ANSWERS_WITHIN, settings(&node.kube())).await;
-    let settings = match (settings, known) {
+    let client = node.kube();
+    let mut answer = tokio::time::timeout(SERVER_ANSWERS_WITHIN, settings(&client)).await;
+    if let Some(token) = token {
+        if !matches!(answer, Ok(Ok(_)))
+            && rejoin::if_distrusted(server, token, certificates).await.map_err(Failure::Unavailable)?
+        {
+            node.reload(&servers).await.map_err(Failure::Unavailable)?;
+            answer = tokio::time::timeout(SERVER_ANSWERS_WITHIN, settings(&client)).await;
+        }
+        if matches!(answer, Ok(Ok(_))) {
+            rejoin::remember(token, certificates).map_err(Failure::Unavailable)?;
+        }
+    }
+    let settings = match (answer, known) {
         (Ok(Ok(settings)), _) => settings,
         (outcome, Some(known)) => {
             let why = outcome.map_or_else(
@@ -310,7 +323,6 @@ async fn try_join(
     let certificates = &Certificates { addresses, ..certificates.clone() };
     let cluster = Cluster { servers, settings };
     cluster.save(&flags.data_dir).map_err(Failure::Unavailable)?;
-    let client = node.kube();
     for identity in Identity::ALL {
         if certificates.stored(identity).is_none() {
             certificates.renew(&client, identity).await.map_err(denied)?;

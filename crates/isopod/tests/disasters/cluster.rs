@@ -66,7 +66,7 @@ impl Cluster {
         self.run(0, "up --cluster-init");
         self.members.push(0);
         for at in [1, 2] {
-            self.copy_token("server-token", at);
+            self.copy_token(at);
             self.run(at, &format!("up --server {} --token-file server-token", self.machines[0].url()));
             self.members.push(at);
         }
@@ -77,17 +77,19 @@ impl Cluster {
         }
     }
 
-    /// Copies a token of the first member to the directory in which another machine's commands run.
-    pub fn copy_token(&self, file: &str, to: usize) {
-        let from = self.machines[self.members[0]].data(file);
+    /// Copies the first member's server token to the directory in which another machine's commands run.
+    pub fn copy_token(&self, to: usize) {
+        let from = self.machines[self.members[0]].data("server-token");
         until_true("a token", || from.exists());
-        std::fs::copy(from, self.machines[to].home.join(file)).expect("copy a token");
+        std::fs::copy(from, self.machines[to].home.join("server-token")).expect("copy a token");
     }
 
-    /// Starts the agent anew, with the cluster's present token.
+    /// Starts the agent anew, with a new token.
     pub fn join_worker(&mut self) {
         self.kill_agent();
-        self.copy_token("token", WORKER);
+        let printed = self.run(self.members[0], "token create --kubeconfig kubeconfig");
+        let token = printed.split_whitespace().find(|word| word.starts_with("K10")).expect("a token");
+        std::fs::write(self.machines[WORKER].home.join("token"), token).expect("write the token");
         self.agents_server = self.members[0];
         self.start_agent();
     }

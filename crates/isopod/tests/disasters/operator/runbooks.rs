@@ -102,7 +102,7 @@ impl Operator<'_> {
 
     /// The flag that a server needs if the cluster's token has changed since it last had it.
     fn token_flag(&self, at: usize) -> &'static str {
-        self.cluster.copy_token("server-token", at);
+        self.cluster.copy_token(at);
         let machine = self.machine(at);
         let [own, present] = [machine.data("server-token"), machine.home.join("server-token")];
         if std::fs::read(own).ok() == std::fs::read(present).ok() { "" } else { "--token-file server-token" }
