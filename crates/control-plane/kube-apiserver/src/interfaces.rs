@@ -199,10 +199,26 @@ pub struct Reservation {
 }
 
 /// Read access to the watch caches. Never blocks; `group` is empty for the core group.
+///
+/// `get` and `list` leave out objects that cannot be decrypted or parsed. They are for readers to which a missing object
+/// means a refusal, as a role does. Where it would allow or remove something, use `try_get` and `try_list`.
 pub trait Objects: Send + Sync + 'static {
     fn get(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Arc<Encoded>>;
     /// All objects of a resource, in one namespace or (`None`) everywhere.
     fn list(&self, group: &str, resource: &str, namespace: Option<&str>) -> Vec<Arc<Encoded>>;
+    fn try_get(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Arc<Encoded>>, Status>;
+    fn try_list(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: Option<&str>,
+    ) -> Result<Vec<Arc<Encoded>>, Status>;
     /// False until the caches have first been read from the store.
     fn is_filled(&self) -> bool {
         true

@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod common;
+#[path = "encryption/unreadable.rs"]
+mod unreadable;
 
 use common::{cluster_on, engine};
 use futures::{StreamExt, TryStreamExt};

@@ -52,11 +52,16 @@ pub(super) fn toleration_seconds(
 }
 
 /// The newest of the objects marked as default by one of the annotations; the first by name among equally new ones.
-fn marked_default(context: &Context, group: &str, resource: &str, annotations: &[&str]) -> Option<Value> {
+fn marked_default(
+    context: &Context,
+    group: &str,
+    resource: &str,
+    annotations: &[&str],
+) -> Result<Option<Value>, Status> {
     let decode = |o: &std::sync::Arc<Encoded>| serde_json::from_slice::<Value>(&o.body).ok();
     let mut marked: Vec<Value> = context
         .objects
-        .list(group, resource, None)
+        .try_list(group, resource, None)?
         .iter()
         .filter_map(decode)
         .filter(|o| annotations.iter().any(|a| o["metadata"]["annotations"][*a] == "true"))
@@ -66,7 +71,7 @@ fn marked_default(context: &Context, group: &str, resource: &str, annotations: &
         let newer = text(b, "creationTimestamp").cmp(&text(a, "creationTimestamp"));
         newer.then_with(|| text(a, "name").cmp(&text(b, "name")))
     });
-    marked.into_iter().next()
+    Ok(marked.into_iter().next())
 }
 
 pub(super) fn storage_class(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
@@ -79,7 +84,7 @@ pub(super) fn storage_class(context: &Context, request: &mut AdmissionRequest<'_
     }
     let annotations =
         ["storageclass.kubernetes.io/is-default-class", "storageclass.beta.kubernetes.io/is-default-class"];
-    if let Some(class) = marked_default(context, STORAGE, "storageclasses", &annotations) {
+    if let Some(class) = marked_default(context, STORAGE, "storageclasses", &annotations)? {
         request.object["spec"]["storageClassName"] = class["metadata"]["name"].clone();
     }
     Ok(())
@@ -96,7 +101,7 @@ pub(super) fn ingress_class(context: &Context, request: &mut AdmissionRequest<'_
         return Ok(());
     }
     let annotation = ["ingressclass.kubernetes.io/is-default-class"];
-    if let Some(class) = marked_default(context, GROUP, "ingressclasses", &annotation) {
+    if let Some(class) = marked_default(context, GROUP, "ingressclasses", &annotation)? {
         request.object["spec"]["ingressClassName"] = class["metadata"]["name"].clone();
     }
     Ok(())
@@ -234,7 +239,7 @@ pub(super) fn topology_labels(context: &Context, request: &mut AdmissionRequest<
         return Ok(());
     }
     let node = target["name"].as_str().unwrap_or_default();
-    let Some(node) = context.objects.get("", "nodes", "", node) else { return Ok(()) };
+    let Some(node) = context.objects.try_get("", "nodes", "", node)? else { return Ok(()) };
     for key in ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"] {
         if let Some(value) = node.attributes.label(key) {
             object(request.object, "metadata");

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use apimachinery::status::Status;
 use arc_swap::{ArcSwap, Guard};
 use tokio::sync::watch;
 
@@ -26,8 +27,8 @@ impl<T> Derived<T> {
         objects: &dyn Objects,
         group: &str,
         resources: &[&str],
-        build: &dyn Fn() -> T,
-    ) -> Current<T> {
+        build: &dyn Fn() -> Result<T, Status>,
+    ) -> Result<Current<T>, Status> {
         let cached = self.0.load();
         let unchanged = |(changes, resource): (&watch::Receiver<u64>, &&str)| match changes.has_changed() {
             Ok(changed) => !changed,
@@ -35,12 +36,12 @@ impl<T> Derived<T> {
             Err(_) => *changes.borrow() == 0 && objects.revision(group, resource) == 0,
         };
         if !cached.changes.is_empty() && cached.changes.iter().zip(resources).all(unchanged) {
-            return cached;
+            return Ok(cached);
         }
         // Subscribe first, so that a change during the build is not missed.
         let changes = resources.iter().map(|resource| objects.changes(group, resource)).collect();
-        let fresh = Arc::new(Snapshot { changes, value: build() });
+        let fresh = Arc::new(Snapshot { changes, value: build()? });
         self.0.store(fresh.clone());
-        Guard::from_inner(fresh)
+        Ok(Guard::from_inner(fresh))
     }
 }

@@ -23,18 +23,18 @@ fn concerns(request: &AdmissionRequest<'_>) -> bool {
     known && !deleting
 }
 
-fn limits(context: &Context, namespace: &str) -> Vec<Value> {
-    let ranges = context.objects.list("", "limitranges", Some(namespace));
-    ranges
+fn limits(context: &Context, namespace: &str) -> Result<Vec<Value>, Status> {
+    let ranges = context.objects.try_list("", "limitranges", Some(namespace))?;
+    Ok(ranges
         .iter()
         .filter_map(|r| serde_json::from_slice::<Value>(&r.body).ok())
         .flat_map(|r| items(&r["spec"], "limits").cloned().collect::<Vec<_>>())
-        .collect()
+        .collect())
 }
 
 pub(super) fn admit(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     if concerns(request) && request.resource == "pods" {
-        for limit in limits(context, request.namespace).iter().filter(|l| l["type"] == "Container") {
+        for limit in limits(context, request.namespace)?.iter().filter(|l| l["type"] == "Container") {
             apply_defaults(request.object, limit);
         }
     }
@@ -77,7 +77,7 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
         return Ok(());
     }
     let mut problems: Vec<String> = Vec::new();
-    for limit in limits(context, request.namespace) {
+    for limit in limits(context, request.namespace)? {
         check(request.resource, request.object, &limit, &mut problems);
     }
     refuse_all(request, &problems)

@@ -56,10 +56,12 @@ pub(super) fn job_size(context: &Context, request: &mut AdmissionRequest<'_>) ->
         return Ok(());
     }
     let groups = match old["spec"]["template"]["spec"]["schedulingGroup"]["podGroupName"].as_str() {
-        Some(name) => context.objects.get(GROUP, "podgroups", request.namespace, name).into_iter().collect(),
+        Some(name) => {
+            context.objects.try_get(GROUP, "podgroups", request.namespace, name)?.into_iter().collect()
+        }
         None => {
             let job = old["metadata"]["uid"].as_str();
-            let mut groups = context.objects.list(GROUP, "podgroups", Some(request.namespace));
+            let mut groups = context.objects.try_list(GROUP, "podgroups", Some(request.namespace))?;
             groups.retain(|group| group.attributes.controller().map(|owner| &*owner.uid) == job);
             groups
         }

@@ -47,13 +47,13 @@ impl Source {
         Source { policies, bindings, cached: Derived::default() }
     }
 
-    fn load(&self, context: &Context) -> Current<Vec<Policy>> {
+    fn load(&self, context: &Context) -> Result<Current<Vec<Policy>>, Status> {
         self.cached.get(&*context.objects, GROUP, &[self.policies, self.bindings], &|| self.compile(context))
     }
 
-    fn compile(&self, context: &Context) -> Vec<Policy> {
-        let list = |resource: &str| -> Vec<(String, Value)> {
-            let objects = context.objects.list(GROUP, resource, None);
+    fn compile(&self, context: &Context) -> Result<Vec<Policy>, Status> {
+        let list = |resource: &str| -> Result<Vec<(String, Value)>, Status> {
+            let objects = context.objects.try_list(GROUP, resource, None)?;
             let mut out: Vec<(String, Value)> = objects
                 .iter()
                 .filter_map(|o| {
@@ -62,11 +62,11 @@ impl Source {
                 })
                 .collect();
             out.sort_by(|a, b| a.0.cmp(&b.0));
-            out
+            Ok(out)
         };
-        let bindings = list(self.bindings);
+        let bindings = list(self.bindings)?;
         // Policies without a binding do nothing.
-        let policies = list(self.policies).into_iter().filter_map(|(name, spec)| {
+        let policies = list(self.policies)?.into_iter().filter_map(|(name, spec)| {
             let own = bindings.iter().filter(|(_, b)| b["policyName"] == name.as_str()).cloned();
             let bindings: Vec<(String, Value)> = own.collect();
             if bindings.is_empty() {
@@ -75,7 +75,7 @@ impl Source {
             let expressions = Expressions::new(&spec, &Known::default());
             Some(Policy { name, spec, expressions, bindings })
         });
-        policies.collect()
+        Ok(policies.collect())
     }
 }
 
@@ -269,14 +269,16 @@ impl Default for Policies {
 impl Policies {
     /// Whether there is a policy with a binding.
     pub fn any(&self, context: &Context) -> bool {
-        [&self.validating, &self.mutating].iter().any(|source| !source.load(context).value.is_empty())
+        [&self.validating, &self.mutating]
+            .iter()
+            .any(|source| !source.load(context).is_ok_and(|policies| policies.value.is_empty()))
     }
 
     pub fn validate(&self, context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
         if is_exempt(request) {
             return Ok(());
         }
-        let policies = self.validating.load(context);
+        let policies = self.validating.load(context)?;
         let mut refusal: Option<Status> = None;
         let mut warnings: Vec<String> = Vec::new();
         for policy in &policies.value {
@@ -366,7 +368,7 @@ impl Policies {
         if is_exempt(request) || !request.object.is_object() {
             return Ok(false);
         }
-        let policies = self.mutating.load(context);
+        let policies = self.mutating.load(context)?;
         let mut changed = false;
         let mut failures: Vec<String> = Vec::new();
         for policy in policies.value.iter().filter(|p| !second || p.spec["reinvocationPolicy"] == "IfNeeded")

@@ -14,8 +14,8 @@ const GROUP: &str = "scheduling.k8s.io";
 
 static MARK: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"globalDefault\":true"));
 
-fn default_class(context: &Context) -> Option<Value> {
-    let classes = context.objects.list(GROUP, "priorityclasses", None);
+fn default_class(context: &Context) -> Result<Option<Value>, Status> {
+    let classes = context.objects.try_list(GROUP, "priorityclasses", None)?;
     // Stored JSON is compact, so a byte search skips most classes without decoding them.
     let marked = |body: &[u8]| MARK.find(body).is_some();
     let mut defaults: Vec<Value> = classes
@@ -26,14 +26,14 @@ fn default_class(context: &Context) -> Option<Value> {
         .collect();
     // Two can exist for a moment; the lower one is the safer default.
     defaults.sort_by_key(|c| c["value"].as_i64());
-    defaults.into_iter().next()
+    Ok(defaults.into_iter().next())
 }
 
 /// The class that the object's spec names, or the default one; null where there is none.
 fn class_of(context: &Context, request: &AdmissionRequest<'_>) -> Result<Value, Status> {
     let class_name = request.object.text("spec.priorityClassName");
     if class_name.is_empty() {
-        return Ok(default_class(context).unwrap_or(Value::Null));
+        return Ok(default_class(context)?.unwrap_or(Value::Null));
     }
     let Some(found) = context.objects.get(GROUP, "priorityclasses", "", class_name) else {
         return Err(refuse(request, format!("no PriorityClass with name {class_name} was found")));
@@ -124,7 +124,7 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
     if !writes(request, GROUP, "priorityclasses") || request.object["globalDefault"] != true {
         return Ok(());
     }
-    if let Some(default) = default_class(context) {
+    if let Some(default) = default_class(context)? {
         let other = default["metadata"]["name"].as_str().unwrap_or_default();
         let same = !creates(request, GROUP, "priorityclasses") && other == super::name(request);
         if !same {

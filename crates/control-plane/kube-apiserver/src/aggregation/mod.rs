@@ -128,7 +128,10 @@ impl Aggregator {
         };
         let objects = crate::registry::access::Access(registry.clone());
         let name = format!("{version}.{group}");
-        let service = objects.get(GROUP, "apiservices", "", &name)?;
+        let service = match objects.try_get(GROUP, "apiservices", "", &name) {
+            Ok(service) => service?,
+            Err(status) => return Some(Err(status)),
+        };
         let service: Value = serde_json::from_slice(&service.body).ok()?;
         if !service["spec"]["service"].is_object() {
             let ours = group == resource_metrics::GROUP && version == resource_metrics::VERSION;

@@ -149,13 +149,15 @@ impl ServiceAllocators {
     }
 
     /// Syncs the allocations with the Service changes since the last call, from any API server.
-    fn follow(&self, state: &mut State) {
+    fn follow(&self, state: &mut State) -> Result<(), Status> {
         let revision = self.objects.revision("", "services");
-        if state.revision.replace(revision) == Some(revision) {
-            return;
+        if state.revision == Some(revision) {
+            return Ok(());
         }
+        let services = self.objects.try_list("", "services", None)?;
+        state.revision = Some(revision);
         let mut before = std::mem::take(&mut state.services);
-        for object in self.objects.list("", "services", None) {
+        for object in services {
             let key = object.key();
             let known = before.remove(&key);
             if let Some(known) = known.as_ref().filter(|(revision, _)| *revision == object.resource_version) {
@@ -174,6 +176,7 @@ impl ServiceAllocators {
         for (key, (_, left)) in before {
             state.free_from(&left, &key);
         }
+        Ok(())
     }
 
     /// Frees released values that the stored Services no longer have.
@@ -265,7 +268,7 @@ impl ServiceAllocators {
             *service = requested.clone();
             let mut reservation = {
                 let mut state = self.state.lock();
-                self.follow(&mut state);
+                self.follow(&mut state)?;
                 self.sweep(&mut state);
                 service::reserve(service, old, &ranges, self.ranges.len(), self.ports, &mut state)?
             };
@@ -340,7 +343,8 @@ impl Allocators for ServiceAllocators {
         let values = service::values(service);
         {
             let mut state = self.state.lock();
-            self.follow(&mut state);
+            // If this fails, so does the next reservation.
+            let _ = self.follow(&mut state);
             state.free_from(&values, &key);
             // A stale cached copy of the Service must not allocate its values again.
             if let Some((_, values)) = state.services.get_mut(&key) {

@@ -359,8 +359,8 @@ impl Bootstrap {
     }
 
     async fn aggregate(&self) {
-        let roles: Vec<Value> =
-            self.objects.list(RBAC, "clusterroles", None).iter().filter_map(|r| r.to_value().ok()).collect();
+        let Ok(roles) = self.objects.try_list(RBAC, "clusterroles", None) else { return };
+        let roles: Vec<Value> = roles.iter().filter_map(|r| r.to_value().ok()).collect();
         for role in &roles {
             let Some(rules) = rbac::aggregated_rules(role, &roles) else { continue };
             let current = role["rules"].as_array().cloned().unwrap_or_default();

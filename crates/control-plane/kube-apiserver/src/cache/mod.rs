@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use events::{CachedEvent, EventKind, Frame};
 use resource::Incoming;
-pub use resource::{Next, ResourceCache, ResourceKind, Snapshot, Start, TooOld, Watcher};
+pub use resource::{Next, ResourceCache, ResourceKind, Snapshot, Start, Unreadable, Unwatchable, Watcher};
 
 /// Where upstream keeps everything.
 pub const ROOT: &str = "/registry/";
@@ -34,6 +34,8 @@ pub const ROOT: &str = "/registry/";
 /// Changes of one resource applied at a time, during which its readers wait.
 const TOGETHER_MAX: usize = 64;
 const RELIST_PAUSE: Duration = Duration::from_millis(200);
+/// How often an unreadable object is tried again: its key may be back in the encryption configuration.
+const REREAD_EVERY: Duration = Duration::from_secs(3);
 /// A message that was not used for this long, or up to twice as long, is forgotten. Lists that many clients ask for come close
 /// together, after a restart for instance.
 const MESSAGES_AGE_EVERY: Duration = Duration::from_millis(500);
@@ -186,8 +188,11 @@ impl Cache {
     pub async fn run(self: Arc<Cache>, shutdown: CancellationToken) {
         let work = async {
             loop {
-                if let Err(error) = self.follow().await {
-                    tracing::warn!(%error, "watch cache: relisting");
+                tokio::select! {
+                    ended = self.follow() => if let Err(error) = ended {
+                        tracing::warn!(%error, "watch cache: relisting");
+                    },
+                    () = self.readable_again() => tracing::info!("watch cache: relisting what was unreadable"),
                 }
                 tokio::time::sleep(RELIST_PAUSE).await;
             }
@@ -199,6 +204,24 @@ impl Cache {
         }
         for cache in self.resources.load().values() {
             cache.close();
+        }
+    }
+
+    /// Returns when an unreadable object can be read, though it has not changed.
+    async fn readable_again(&self) {
+        let mut turn = 0;
+        loop {
+            tokio::time::sleep(REREAD_EVERY).await;
+            turn += 1;
+            let resources = self.resources.load_full();
+            for cache in resources.values() {
+                if let Some(Unreadable(key)) = cache.some_unreadable(turn)
+                    && let Ok(found) = self.store.range(RangeRequest::new(KeyRange::key(key))).await
+                    && found.kvs.iter().any(|kv| cache.encoded(kv).is_ok())
+                {
+                    return;
+                }
+            }
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use apimachinery::object::{Attributes, Encoded};
+use apimachinery::status::Status;
 use bytes::Bytes;
 use parking_lot::RwLock;
 use serde_json::Value;
@@ -55,10 +56,25 @@ pub enum Start {
     After(u64),
 }
 
-/// The ring no longer reaches back so far.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TooOld {
-    pub oldest: u64,
+/// The store key of an object that cannot be decrypted or parsed. Reads that would include it fail, because whoever took
+/// it for absent would skip a policy, or delete what depends on it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unreadable(pub String);
+
+impl From<Unreadable> for Status {
+    fn from(Unreadable(key): Unreadable) -> Status {
+        Status::internal(format!("unable to read {key}"))
+    }
+}
+
+/// Why a watch cannot begin.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unwatchable {
+    /// The ring no longer reaches back so far.
+    TooOld {
+        oldest: u64,
+    },
+    Unreadable(Unreadable),
 }
 
 /// The present objects in key order, and the revision they are a state of.
@@ -66,8 +82,6 @@ pub struct TooOld {
 pub struct Snapshot {
     pub items: Vec<Arc<Encoded>>,
     pub revision: u64,
-    /// A key that belongs there and whose value cannot be read.
-    pub unreadable: Option<Box<str>>,
 }
 
 /// A store event to be applied to a cache.
@@ -98,7 +112,7 @@ impl Subscriber {
 #[derive(Default)]
 struct State {
     objects: BTreeMap<Box<str>, Arc<Encoded>>,
-    /// Keys whose stored values cannot be read: a list that would hold them fails, as upstream's does.
+    /// Keys whose stored values are [`Unreadable`].
     unreadable: BTreeSet<Box<str>>,
     /// Keys that were deleted before [`ResourceCache::fill`] came with a listing that may still have them.
     deleted_early: HashSet<Box<str>>,
@@ -134,8 +148,37 @@ impl ResourceCache {
         &self.kind.prefix
     }
 
+    /// `None` does not show that there is no such object; [`ResourceCache::try_get`] does.
     pub fn get(&self, key: &str) -> Option<Arc<Encoded>> {
         self.state.read().objects.get(key).cloned()
+    }
+
+    pub fn try_get(&self, key: &str) -> Result<Option<Arc<Encoded>>, Unreadable> {
+        let state = self.state.read();
+        match state.unreadable.contains(key) {
+            true => Err(self.unreadable(key)),
+            false => Ok(state.objects.get(key).cloned()),
+        }
+    }
+
+    /// The objects under `prefix`, without those that are unreadable.
+    pub fn readable_under(&self, prefix: &str) -> Vec<Arc<Encoded>> {
+        select(&self.state.read().objects, prefix, None)
+    }
+
+    /// One of the unreadable objects, another at each `turn`.
+    pub(super) fn some_unreadable(&self, turn: usize) -> Option<Unreadable> {
+        let state = self.state.read();
+        state.unreadable.iter().nth(turn.checked_rem(state.unreadable.len())?).map(|key| self.unreadable(key))
+    }
+
+    fn unreadable(&self, key: &str) -> Unreadable {
+        Unreadable(format!("{}{}{key}", super::ROOT, self.kind.prefix))
+    }
+
+    fn check_readable(&self, state: &State, prefix: &str) -> Result<(), Unreadable> {
+        let first = state.unreadable.range::<str, _>((Bound::Included(prefix), Bound::Unbounded)).next();
+        first.filter(|key| key.starts_with(prefix)).map_or(Ok(()), |key| Err(self.unreadable(key)))
     }
 
     pub fn len(&self) -> usize {
@@ -162,14 +205,14 @@ impl ResourceCache {
     }
 
     /// The objects whose key begins with `prefix` (empty, or `namespace/`) and that `matches` accepts.
-    pub fn snapshot(&self, prefix: &str, matches: Option<&dyn Fn(&Attributes) -> bool>) -> Snapshot {
+    pub fn snapshot(
+        &self,
+        prefix: &str,
+        matches: Option<&dyn Fn(&Attributes) -> bool>,
+    ) -> Result<Snapshot, Unreadable> {
         let state = self.state.read();
-        let unreadable = state.unreadable.range::<str, _>((Bound::Included(prefix), Bound::Unbounded)).next();
-        Snapshot {
-            revision: self.current(&state),
-            items: select(&state.objects, prefix, matches),
-            unreadable: unreadable.filter(|key| key.starts_with(prefix)).cloned(),
-        }
+        self.check_readable(&state, prefix)?;
+        Ok(Snapshot { revision: self.current(&state), items: select(&state.objects, prefix, matches) })
     }
 
     fn current(&self, state: &State) -> u64 {
@@ -266,14 +309,18 @@ impl ResourceCache {
         let ready: Vec<_> = changes.into_iter().filter_map(|change| self.ready(change)).collect();
         let mut state = self.state.write();
         let mut events = Vec::with_capacity(ready.len());
-        let mut newest = 0;
+        let (mut newest, mut gap) = (0, None);
         for (key, revision, put) in ready {
             if revision <= state.revision
                 && state.objects.get(&key).is_some_and(|o| o.resource_version >= revision)
             {
                 continue;
             }
-            let known = state.unreadable.remove(&key) || state.objects.contains_key(&key);
+            let was_unreadable = state.unreadable.remove(&key);
+            if was_unreadable || matches!(put, Change::Unreadable) {
+                gap = Some(revision);
+            }
+            let known = was_unreadable || state.objects.contains_key(&key);
             if !known && matches!(put, Change::Delete) {
                 state.deleted_early.insert(key.clone());
             }
@@ -307,6 +354,12 @@ impl ResourceCache {
                 }
                 (None, None) => continue,
             });
+        }
+        if let Some(revision) = gap {
+            // No event can tell of such a change, so watchers must list again.
+            state.notify();
+            state.subscribers.clear();
+            state.ring_after = state.ring_after.max(revision);
         }
         let later = state.publish(events);
         drop(state);
@@ -350,8 +403,9 @@ impl ResourceCache {
         prefix: &str,
         matches: Option<Matches>,
         start: Start,
-    ) -> Result<Watcher, TooOld> {
+    ) -> Result<Watcher, Unwatchable> {
         let mut state = self.state.write();
+        self.check_readable(&state, prefix).map_err(Unwatchable::Unreadable)?;
         // The new watcher finds those in the state or in the ring.
         state.notify();
         let current = self.current(&state);
@@ -375,7 +429,7 @@ impl ResourceCache {
             Start::Now => {}
             Start::After(revision) => {
                 if revision < state.ring_after {
-                    return Err(TooOld { oldest: state.ring_after });
+                    return Err(Unwatchable::TooOld { oldest: state.ring_after });
                 }
                 let from = state.ring.partition_point(|e| e.revision <= revision);
                 let frames = state.ring.range(from..).map(|event| Frame::new(event.clone())).collect();
@@ -444,7 +498,7 @@ impl State {
         {
             if let Some(old) = self.ring.pop_front() {
                 self.ring_bytes -= old.object.body.len();
-                self.ring_after = old.revision;
+                self.ring_after = self.ring_after.max(old.revision);
             }
         }
     }
@@ -630,7 +684,7 @@ mod tests {
         // Owed once.
         assert_eq!((cache.apply([put(3)]), cache.apply([put(4)])), (until, None));
         assert!(received(&mut watchers[0]).is_empty());
-        assert_eq!(cache.snapshot("", None).revision, 4);
+        assert_eq!(cache.snapshot("", None).unwrap().revision, 4);
         // A watcher that asks for the current revision gets all events up to it; later ones get nothing twice.
         watchers[0].progress();
         assert_eq!(received(&mut watchers[0]), [3, 4]);
@@ -653,5 +707,28 @@ mod tests {
         cache.apply([Incoming { event, at, prepared: None }]);
         cache.fill(&[kv], 2);
         assert!(cache.is_empty());
+    }
+
+    #[test]
+    fn an_unreadable_object_fails_reads_and_watches_until_it_is_gone() {
+        let cache = cache();
+        cache.apply([put(2)]);
+        let mut watcher = cache.watch("", None, Start::Now).unwrap();
+        let Incoming { event: Event::Put { kv, .. }, at, .. } = put(2) else { unreachable!() };
+        let kv = Arc::new(KeyValue { value: Bytes::new(), mod_revision: 3, ..KeyValue::clone(&kv) });
+        cache.apply([Incoming { event: Event::Put { kv: kv.clone(), previous: None }, at, prepared: None }]);
+        assert_eq!(futures::FutureExt::now_or_never(watcher.next()).map(|next| next.is_none()), Some(true));
+        let unreadable = Unreadable("/registry/configmaps/d/c2".into());
+        assert_eq!(cache.try_get("d/c2").unwrap_err(), unreadable);
+        assert_eq!(cache.snapshot("d/", None).unwrap_err(), unreadable);
+        for start in [Start::State, Start::Now, Start::After(2)] {
+            assert_eq!(cache.watch("", None, start).err(), Some(Unwatchable::Unreadable(unreadable.clone())));
+        }
+        assert!(cache.snapshot("c/", None).is_ok() && cache.watch("e/", None, Start::State).is_ok());
+
+        let event = Event::Delete { key: kv.key.clone(), revision: 4, previous: None };
+        cache.apply([Incoming { event, at, prepared: None }]);
+        assert!(cache.try_get("d/c2").unwrap().is_none());
+        assert_eq!(cache.watch("", None, Start::After(3)).err(), Some(Unwatchable::TooOld { oldest: 4 }));
     }
 }

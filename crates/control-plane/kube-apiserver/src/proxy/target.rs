@@ -202,7 +202,7 @@ pub fn service(registry: &Registry, info: &RequestInfo) -> Result<Target, Status
     let wanted_name = wanted["name"].as_str().unwrap_or_default();
     let slices = table.find("discovery.k8s.io", "v1", "endpointslices").ok_or_else(no_endpoints)?;
     let of_service = |o: &&Arc<Encoded>| o.attributes.label("kubernetes.io/service-name") == Some(name);
-    let all = registry.cache_of(slices)?.snapshot(&format!("{namespace}/"), None).items;
+    let all = registry.cache_of(slices)?.snapshot(&format!("{namespace}/"), None)?.items;
     let mut ready = Vec::new();
     for slice in all.iter().filter(of_service) {
         let slice = slice.to_value().map_err(Status::internal)?;

@@ -51,7 +51,29 @@ impl Objects for Access {
 
     fn list(&self, group: &str, resource: &str, namespace: Option<&str>) -> Vec<Arc<Encoded>> {
         let prefix = namespace.map_or_else(String::new, |n| format!("{n}/"));
-        self.cache(group, resource).map(|c| c.snapshot(&prefix, None).items).unwrap_or_default()
+        self.cache(group, resource).map(|c| c.readable_under(&prefix)).unwrap_or_default()
+    }
+
+    fn try_get(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Arc<Encoded>>, Status> {
+        let Some(cache) = self.cache(group, resource) else { return Ok(None) };
+        Ok(cache.try_get(&apimachinery::object::object_key(namespace, name))?)
+    }
+
+    fn try_list(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: Option<&str>,
+    ) -> Result<Vec<Arc<Encoded>>, Status> {
+        let Some(cache) = self.cache(group, resource) else { return Ok(Vec::new()) };
+        let prefix = namespace.map_or_else(String::new, |n| format!("{n}/"));
+        Ok(cache.snapshot(&prefix, None)?.items)
     }
 
     fn is_filled(&self) -> bool {
@@ -269,7 +291,7 @@ impl Registry {
         (event, Position::Following(watcher, entry))
     }
 
-    /// Waits until the resource is there and its cache filled, then begins a watch with the present state.
+    /// Waits until the resource is there and its cache filled and readable, then begins a watch with the present state.
     async fn begin(&self, wanted: &Wanted) -> (Box<Watcher>, Arc<Entry>) {
         loop {
             self.cache.wait_for(1, Duration::from_secs(3600)).await;

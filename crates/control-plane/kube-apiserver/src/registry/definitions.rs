@@ -17,8 +17,8 @@ use super::write::{Change, Write};
 use crate::interfaces::{Objects, Writer};
 use crate::resource::{Entry, Table, custom, meta};
 
-const GROUP: &str = "apiextensions.k8s.io";
-const RESOURCE: &str = "customresourcedefinitions";
+pub(super) const GROUP: &str = "apiextensions.k8s.io";
+pub(super) const RESOURCE: &str = "customresourcedefinitions";
 const RETRY: Duration = Duration::from_millis(500);
 
 /// The resource table's entries for one CRD.
@@ -81,7 +81,7 @@ impl Controller {
         let gone: Vec<String> = self
             .served
             .keys()
-            .filter(|name| !definitions.iter().any(|d| d.name() == name.as_str()))
+            .filter(|name| matches!(self.access.try_get(GROUP, RESOURCE, "", name), Ok(None)))
             .cloned()
             .collect();
         for name in gone {

@@ -6,13 +6,14 @@ use apimachinery::status::Status;
 use apimachinery::validation::path_segment_name;
 use http::{Method, Response};
 
+use super::access::Access;
 use super::list::{self, ListOptions};
 use super::selection::Selection;
 use super::watching::WatchOptions;
-use super::{Entry, subresource, verbs};
+use super::{Entry, definitions, subresource, verbs};
 use crate::http::call::Call;
 use crate::http::{Body, request_info};
-use crate::interfaces::RequestInfo;
+use crate::interfaces::{Objects, RequestInfo};
 use crate::server::Server;
 
 /// Refuses paths that the resource does not have. They were authorized as something else than the handler would do: a
@@ -50,6 +51,9 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
     }
     let table = registry.table.load_full();
     let Some(entry) = table.find(&info.group, &info.version, &info.resource) else {
+        // If its definition cannot be read, a 404 would tell clients that its objects are gone.
+        let definition = format!("{}.{}", info.resource, info.group);
+        Access(registry.clone()).try_get(definitions::GROUP, definitions::RESOURCE, "", &definition)?;
         if !info.group.is_empty() && !table.groups().any(|(known, _)| known == info.group) {
             return Ok(crate::discovery::no_such_page());
         }

@@ -203,11 +203,8 @@ impl Registry {
         }
         let matcher = selection.matcher();
         let accept = matcher.as_ref().map(|m| |a: &Attributes| m(a));
-        let found =
-            cache.snapshot(&selection.prefix(), accept.as_ref().map(|m| m as &dyn Fn(&Attributes) -> bool));
-        if let Some(key) = found.unreadable {
-            return Err(Status::internal(format!("unable to read {ROOT}{}{key}", cache.prefix())));
-        }
+        let found = cache
+            .snapshot(&selection.prefix(), accept.as_ref().map(|m| m as &dyn Fn(&Attributes) -> bool))?;
         let mut page = Page { items: found.items, revision: found.revision, next: None, remaining: None };
         if let Some(selector) = selection.converted() {
             page.items.retain(|object| entry.strategy.selects_converted(selector, object));

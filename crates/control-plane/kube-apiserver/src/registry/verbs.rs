@@ -161,7 +161,7 @@ pub async fn read_one(
             if !registry.cache.wait_for(version, std::time::Duration::from_secs(3)).await {
                 return Err(Status::too_large(version, registry.cache.revision()));
             }
-            cache.get(&key)
+            cache.try_get(&key)?
         }
     };
     found.ok_or_else(|| Status::not_found(&entry.resource, &entry.group, &info.name))

@@ -20,7 +20,7 @@ use super::output::{IncludeObject, Show};
 use super::selection::Selection;
 use super::{Entry, Registry, encoding};
 use crate::cache::events::write_json_event;
-use crate::cache::{EventKind, Frame, Next, Start, Watcher};
+use crate::cache::{EventKind, Frame, Next, Start, Unwatchable, Watcher};
 use crate::encode;
 use crate::http::Body;
 use crate::http::body::BoxError;
@@ -327,8 +327,9 @@ impl Registry {
                     Some((Ok::<_, BoxError>(bytes), progress))
                 }))
             }
-            Err(too_old) => {
-                let status = Status::too_old(options.resource_version.unwrap_or(0), too_old.oldest);
+            Err(Unwatchable::Unreadable(key)) => return Err(key.into()),
+            Err(Unwatchable::TooOld { oldest }) => {
+                let status = Status::too_old(options.resource_version.unwrap_or(0), oldest);
                 Body::full(
                     encode::encode_event("ERROR", &respond::status_value(&status), accept)
                         .unwrap_or_default(),

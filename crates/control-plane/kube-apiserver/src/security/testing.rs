@@ -75,6 +75,25 @@ impl Objects for FakeObjects {
         all.filter(|o| namespace.is_none_or(|ns| o.namespace() == ns)).cloned().collect()
     }
 
+    fn try_get(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<Arc<Encoded>>, Status> {
+        Ok(self.get(group, resource, namespace, name))
+    }
+
+    fn try_list(
+        &self,
+        group: &str,
+        resource: &str,
+        namespace: Option<&str>,
+    ) -> Result<Vec<Arc<Encoded>>, Status> {
+        Ok(self.list(group, resource, namespace))
+    }
+
     fn custom_kind(&self, group: &str, _: &str, kind: &str) -> Option<(String, bool)> {
         let definitions = self.list("apiextensions.k8s.io", "customresourcedefinitions", None);
         let specs = definitions.iter().filter_map(|d| d.to_value().ok().map(|mut v| v["spec"].take()));

@@ -38,13 +38,13 @@ pub fn find(
     };
     let found: Vec<Value> = match reference["name"].as_str().filter(|n| !n.is_empty()) {
         Some(name) => {
-            let object = context.objects.get(group, &resource, namespace, name);
+            let object = context.objects.try_get(group, &resource, namespace, name).map_err(|e| e.message)?;
             object.and_then(|o| o.to_value().ok()).into_iter().collect()
         }
         None => {
             let selector = LabelSelector::from_value(&reference["selector"]).map_err(|e| e.0)?;
             let scope = namespaced.then_some(namespace);
-            let objects = context.objects.list(group, &resource, scope);
+            let objects = context.objects.try_list(group, &resource, scope).map_err(|e| e.message)?;
             let selected = objects.iter().filter(|o| selector.matches(&o.attributes));
             selected.filter_map(|o| o.to_value().ok()).collect()
         }

@@ -146,10 +146,14 @@ fn charge_with(
 }
 
 /// What a new ResourceClaim counts against quotas on extended resources; nothing for other objects.
-fn extended_usage(context: &Context, request: &AdmissionRequest<'_>, now: Timestamp) -> Amounts {
+fn extended_usage(
+    context: &Context,
+    request: &AdmissionRequest<'_>,
+    now: Timestamp,
+) -> Result<Amounts, Status> {
     let (objects, namespace) = (&context.objects, request.namespace);
     if (request.group, request.resource) != ("resource.k8s.io", "resourceclaims") {
-        return Amounts::new();
+        return Ok(Amounts::new());
     }
     let owned_claims = |uid: &str| {
         let mut claims = objects.list(request.group, request.resource, Some(namespace));
@@ -157,11 +161,11 @@ fn extended_usage(context: &Context, request: &AdmissionRequest<'_>, now: Timest
         claims
     };
     let claims = ClaimContext {
-        names: extended_resource_names(&objects.list(request.group, "deviceclasses", None)),
+        names: extended_resource_names(&objects.try_list(request.group, "deviceclasses", None)?),
         pod: &|name| objects.get("", "pods", namespace, name),
         owned_claims: &owned_claims,
     };
-    claims.extended_usage(request.object, now)
+    Ok(claims.extended_usage(request.object, now))
 }
 
 impl Quotas {
@@ -174,9 +178,9 @@ impl Quotas {
     }
 
     /// A namespace's quotas, including this server's writes that the cache does not show yet.
-    fn current(&self, context: &Context, namespace: &str) -> Vec<Arc<Encoded>> {
+    fn current(&self, context: &Context, namespace: &str) -> Result<Vec<Arc<Encoded>>, Status> {
         let mut written = self.written.lock();
-        let mut quotas = context.objects.list("", "resourcequotas", Some(namespace));
+        let mut quotas = context.objects.try_list("", "resourcequotas", Some(namespace))?;
         for quota in &mut quotas {
             let key = quota.key();
             if let Some(own) = written.get(&key) {
@@ -187,14 +191,14 @@ impl Quotas {
                 }
             }
         }
-        quotas
+        Ok(quotas)
     }
 
     pub async fn validate(&self, context: &Context, request: &AdmissionRequest<'_>) -> Result<(), Status> {
         if !concerns(request) {
             return Ok(());
         }
-        let quotas = context.objects.list("", "resourcequotas", Some(request.namespace));
+        let quotas = context.objects.try_list("", "resourcequotas", Some(request.namespace))?;
         if !context.plugins.quota.is_empty() {
             let quotas: Result<Vec<Value>, _> = quotas.iter().map(|quota| quota.to_value()).collect();
             context.plugins.quota.check(request, &quotas.map_err(Status::internal)?, context.clock.now())?;
@@ -221,9 +225,9 @@ impl Quotas {
         charged: &mut Vec<String>,
     ) -> Result<(), Status> {
         let now = context.clock.now();
-        let extra = extended_usage(context, request, now);
+        let extra = extended_usage(context, request, now)?;
         let mut updates: Vec<(Arc<Encoded>, Value)> = Vec::new();
-        for quota in self.current(context, request.namespace) {
+        for quota in self.current(context, request.namespace)? {
             if charged.contains(&quota.key()) {
                 continue;
             }

@@ -55,14 +55,14 @@ impl Source {
         Source { resource, cached: Derived::default() }
     }
 
-    fn hooks(&self, context: &Context) -> Current<Vec<Hook>> {
+    fn hooks(&self, context: &Context) -> Result<Current<Vec<Hook>>, Status> {
         self.cached.get(&*context.objects, GROUP, &[self.resource], &|| self.read(context))
     }
 
-    fn read(&self, context: &Context) -> Vec<Hook> {
+    fn read(&self, context: &Context) -> Result<Vec<Hook>, Status> {
         let mut configurations: Vec<Value> = context
             .objects
-            .list(GROUP, self.resource, None)
+            .try_list(GROUP, self.resource, None)?
             .iter()
             .filter_map(|c| serde_json::from_slice(&c.body).ok())
             .collect();
@@ -75,7 +75,7 @@ impl Source {
                 spec: spec.clone(),
             })
         });
-        hooks.collect()
+        Ok(hooks.collect())
     }
 }
 
@@ -199,7 +199,9 @@ fn take_notes(hook: &Hook, response: &Value, notes: &mut Notes) {
 impl Webhooks {
     /// Whether any webhook is configured.
     pub fn any(&self, context: &Context) -> bool {
-        [&self.mutating, &self.validating].iter().any(|source| !source.hooks(context).value.is_empty())
+        [&self.mutating, &self.validating]
+            .iter()
+            .any(|source| !source.hooks(context).is_ok_and(|hooks| hooks.value.is_empty()))
     }
 
     /// Whether a webhook matches the request, and in which version.
@@ -321,7 +323,7 @@ impl Webhooks {
         if matching::is_exempt(request) {
             return Ok(());
         }
-        let hooks = self.mutating.hooks(context);
+        let hooks = self.mutating.hooks(context)?;
         for hook in &hooks.value {
             if second && !round.again.contains(&hook.id) {
                 continue;
@@ -364,7 +366,7 @@ impl Webhooks {
         if matching::is_exempt(request) {
             return Ok(());
         }
-        let hooks = self.validating.hooks(context);
+        let hooks = self.validating.hooks(context)?;
         let mut calls = Vec::new();
         for hook in &hooks.value {
             if let Some(presented) = Self::wants(context, hook, request)?
