@@ -219,6 +219,14 @@ pub trait Objects: Send + Sync + 'static {
         resource: &str,
         namespace: Option<&str>,
     ) -> Result<Vec<Arc<Encoded>>, Status>;
+    /// A stored object as a client that asks for this version would get it.
+    fn in_version(
+        &self,
+        group: &str,
+        version: &str,
+        resource: &str,
+        object: &Arc<Encoded>,
+    ) -> Result<Value, Status>;
     /// False until the caches have first been read from the store.
     fn is_filled(&self) -> bool {
         true
@@ -271,6 +279,8 @@ pub trait Writer: Send + Sync + 'static {
         name: &str,
     ) -> Result<Arc<Encoded>, Status>;
     async fn delete(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Result<(), Status>;
+    /// Waits until [`Objects`] shows what any server has stored so far.
+    async fn catch_up(&self) -> Result<(), Status>;
 }
 
 /// An impersonated user.

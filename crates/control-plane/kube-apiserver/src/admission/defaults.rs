@@ -11,6 +11,7 @@ use super::{Context, array, creates, items, object, refuse, writes};
 use crate::interfaces::{AdmissionRequest, Operation};
 
 const STORAGE: &str = "storage.k8s.io";
+const CLASS_ANNOTATION: &str = "volume.beta.kubernetes.io/storage-class";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
@@ -75,10 +76,11 @@ fn marked_default(
 }
 
 pub(super) fn storage_class(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-    const BETA: &str = "volume.beta.kubernetes.io/storage-class";
     let claim = &*request.object;
-    let given =
-        || !claim["spec"]["storageClassName"].is_null() || !claim["metadata"]["annotations"][BETA].is_null();
+    let given = || {
+        !claim["spec"]["storageClassName"].is_null()
+            || !claim["metadata"]["annotations"][CLASS_ANNOTATION].is_null()
+    };
     if !creates(request, "", "persistentvolumeclaims") || given() || !claim["spec"].is_object() {
         return Ok(());
     }
@@ -140,8 +142,13 @@ pub(super) fn claim_resize(context: &Context, request: &mut AdmissionRequest<'_>
     if old["status"]["phase"] != "Bound" {
         return Err(refuse(request, "Only bound persistent volume claims can be expanded"));
     }
-    let annotation = &request.object["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"];
-    let class = annotation.as_str().or_else(|| request.object["spec"]["storageClassName"].as_str());
+    let [class, before] = [&*request.object, old].map(|claim| {
+        claim["metadata"]["annotations"][CLASS_ANNOTATION]
+            .as_str()
+            .or(claim["spec"]["storageClassName"].as_str())
+    });
+    // A class that the same update names did not provision the volume.
+    let class = class.filter(|_| class == before);
     let class = class.and_then(|name| context.objects.get(STORAGE, "storageclasses", "", name));
     let allows = class.and_then(|c| serde_json::from_slice::<Value>(&c.body).ok());
     if allows.is_some_and(|c| c["allowVolumeExpansion"] == true) {
@@ -227,18 +234,20 @@ pub(super) fn runtime_class(context: &Context, request: &mut AdmissionRequest<'_
     Ok(())
 }
 
-/// A binding carries the zone and region of its node to the pod.
+/// A pod gets the zone and region of its node: with its binding or, if it names a node, when it is created.
 pub(super) fn topology_labels(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-    let binding = request.group.is_empty()
-        && (request.resource == "bindings" || request.resource == "pods" && request.subresource == "binding");
-    if !binding || request.operation != Operation::Create {
+    let node = match (request.group, request.resource, request.subresource) {
+        ("", "pods", "") => request.object.text("spec.nodeName"),
+        ("", "bindings", "") | ("", "pods", "binding")
+            if matches!(request.object.text("target.kind"), "" | "Node") =>
+        {
+            request.object.text("target.name")
+        }
+        _ => "",
+    };
+    if node.is_empty() {
         return Ok(());
     }
-    let target = &request.object["target"];
-    if target["kind"].as_str().is_some_and(|k| k != "Node" && !k.is_empty()) {
-        return Ok(());
-    }
-    let node = target["name"].as_str().unwrap_or_default();
     let Some(node) = context.objects.try_get("", "nodes", "", node)? else { return Ok(()) };
     for key in ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"] {
         if let Some(value) = node.attributes.label(key) {
@@ -330,5 +339,38 @@ mod tests {
         let mut request = Request::create("", "nodes", json!({"metadata": {"name": "n"}}));
         request.with(|r| taint_new_nodes(&context, r)).unwrap();
         assert_eq!(request.object["spec"]["taints"][0]["key"], NOT_READY);
+    }
+
+    #[test]
+    fn a_claim_grows_only_by_the_class_that_it_had() {
+        let objects = Arc::new(FakeObjects::default());
+        objects.put(
+            STORAGE,
+            "storageclasses",
+            json!({"metadata": {"name": "grows"}, "allowVolumeExpansion": true}),
+        );
+        let claim = |class: Option<&str>, size: &str| {
+            json!({"metadata": {"name": "c"}, "status": {"phase": "Bound"},
+                "spec": {"storageClassName": class, "resources": {"requests": {"storage": size}}}})
+        };
+        for (before, allowed) in [(Some("grows"), true), (Some("other"), false), (None, false)] {
+            let mut request = Request::create("", "persistentvolumeclaims", claim(Some("grows"), "2Gi"));
+            (request.operation, request.old) = (Operation::Update, Some(claim(before, "1Gi")));
+            assert_eq!(request.with(|r| claim_resize(&context(&objects), r)).is_ok(), allowed, "{before:?}");
+        }
+    }
+
+    #[test]
+    fn a_pod_that_names_its_node_cannot_choose_its_zone() {
+        const ZONE: &str = "topology.kubernetes.io/zone";
+        let objects = Arc::new(FakeObjects::default());
+        objects.put("", "nodes", json!({"metadata": {"name": "n", "labels": {ZONE: "real", "other": "x"}}}));
+        for (node, want) in [("n", "real"), ("unknown", "claimed"), ("", "claimed")] {
+            let pod =
+                json!({"metadata": {"name": "p", "labels": {ZONE: "claimed"}}, "spec": {"nodeName": node}});
+            let mut request = Request::create("", "pods", pod);
+            request.with(|r| topology_labels(&context(&objects), r)).unwrap();
+            assert_eq!(request.object["metadata"]["labels"], json!({ZONE: want}));
+        }
     }
 }

@@ -1,5 +1,7 @@
 //! LimitRanger: default and bounded resources per container, pod and claim of a namespace.
 
+use std::time::Duration;
+
 use apimachinery::quantity::Quantity;
 use apimachinery::status::Status;
 use serde_json::{Value, json};
@@ -7,8 +9,14 @@ use serde_json::{Value, json};
 use super::pod_resources::{Amounts, amounts, of_pod};
 use super::{Context, items, object, refuse_all};
 use crate::interfaces::{AdmissionRequest, Operation};
+use crate::ttl_cache::TtlCache;
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
+const CONFIRMED_FOR: Duration = Duration::from_secs(30);
+pub(super) const CONFIRMED_MAX: usize = 10_000;
+
+/// The namespaces for which the cache was recently confirmed to be up to date.
+pub(super) type Confirmed = TtlCache<String, ()>;
 
 fn concerns(request: &AdmissionRequest<'_>) -> bool {
     let deleting = request.old_object.is_some_and(|o| !o["metadata"]["deletionTimestamp"].is_null());
@@ -32,8 +40,21 @@ fn limits(context: &Context, namespace: &str) -> Result<Vec<Value>, Status> {
         .collect())
 }
 
-pub(super) fn admit(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
-    if concerns(request) && request.resource == "pods" {
+pub(super) async fn admit(
+    context: &Context,
+    confirmed: &Confirmed,
+    request: &mut AdmissionRequest<'_>,
+) -> Result<(), Status> {
+    if !concerns(request) {
+        return Ok(());
+    }
+    // A new namespace's first pod may come right after its range, which another server stored.
+    let namespace = request.namespace.to_owned();
+    if confirmed.get(&namespace).is_none() {
+        context.writer.catch_up().await?;
+        confirmed.keep(namespace, (), CONFIRMED_FOR);
+    }
+    if request.resource == "pods" {
         for limit in limits(context, request.namespace)?.iter().filter(|l| l["type"] == "Container") {
             apply_defaults(request.object, limit);
         }
@@ -240,5 +261,22 @@ mod tests {
             check(kind, &object, &limit, &mut problems);
             assert_eq!(problems, want);
         }
+    }
+
+    #[test]
+    fn a_range_that_the_cache_lacks_applies_to_the_first_pod() {
+        use crate::admission::testing::{Request, context};
+        use futures::FutureExt;
+
+        let objects = std::sync::Arc::new(crate::security::testing::FakeObjects::default());
+        let range = json!({"metadata": {"namespace": "a", "name": "r"},
+            "spec": {"limits": [{"type": "Container", "default": {"cpu": "1"}}]}});
+        objects.lagging.lock().push(("", "limitranges", range));
+        let context = context(&objects);
+        let confirmed = Confirmed::new(CONFIRMED_MAX, context.clock.clone());
+        let pod = json!({"metadata": {"namespace": "a"}, "spec": {"containers": [{"name": "c"}]}});
+        let mut request = Request::create("", "pods", pod);
+        request.with(|r| admit(&context, &confirmed, r).now_or_never()).unwrap().unwrap();
+        assert_eq!(request.object["spec"]["containers"][0]["resources"]["limits"]["cpu"], "1");
     }
 }

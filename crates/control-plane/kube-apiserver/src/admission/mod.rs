@@ -132,7 +132,7 @@ const ALL: &[Operation] = &[Operation::Create, Operation::Update, Operation::Del
 const MUTATING: &[(PluginId, &[Operation], Plugin)] = &[
     (id("NamespaceAutoProvision"), CREATES, Async(|c, r| Box::pin(namespaces::provision(&c.context, r)))),
     (id("NamespaceLifecycle"), CHANGES, Plain(namespaces::lifecycle)),
-    (id("LimitRanger"), WRITES, Plain(limit_ranger::admit)),
+    (id("LimitRanger"), WRITES, Async(|c, r| Box::pin(limit_ranger::admit(&c.context, &c.limit_ranges, r)))),
     (id("ServiceAccount"), WRITES, Async(|c, r| Box::pin(service_account::admit(&c.context, r)))),
     (id("NodeRestriction"), CHANGES, Plain(node_restriction::admit)),
     (id("TaintNodesByCondition"), CREATES, Plain(defaults::taint_new_nodes)),
@@ -189,6 +189,7 @@ pub struct Chain {
     selection: Selection,
     event_limits: event_rate_limit::Limits,
     image_policy: Option<image_policy::Backend>,
+    limit_ranges: limit_ranger::Confirmed,
     quotas: quota::Quotas,
     webhooks: webhooks::Webhooks,
     policies: policies::Policies,
@@ -205,6 +206,7 @@ impl Chain {
         };
         Ok(Chain {
             event_limits: event_rate_limit::Limits::new(&context.plugins.event_rate_limit),
+            limit_ranges: limit_ranger::Confirmed::new(limit_ranger::CONFIRMED_MAX, context.clock.clone()),
             context,
             selection,
             image_policy,

@@ -132,11 +132,13 @@ struct Finding {
     reason: String,
     /// Which of the policy's validations, counted from 0.
     index: usize,
+    /// Denies whatever the binding's `validationActions` are.
+    always_denies: bool,
 }
 
 impl Finding {
     fn error(message: String) -> Finding {
-        Finding { message, reason: String::new(), index: 0 }
+        Finding { message, reason: String::new(), index: 0, always_denies: false }
     }
 }
 
@@ -176,7 +178,7 @@ fn validations<'a>(
                 (message(validation, evaluation, computed), validation.reason.clone())
             }
         };
-        out.push(Finding { message, reason, index });
+        out.push(Finding { message, reason, index, always_denies: false });
     }
     for (key, rule) in &policy.expressions.annotations {
         match evaluation.value(rule) {
@@ -191,7 +193,7 @@ fn validations<'a>(
                 }
             }
             Err(_) if policy.ignores_failures() => {}
-            Err(why) => out.push(Finding::error(why)),
+            Err(why) => out.push(Finding { always_denies: true, ..Finding::error(why) }),
         }
     }
     out
@@ -320,7 +322,13 @@ impl Policies {
                         Err(why) => vec![Finding::error(why)],
                     };
                     for finding in findings {
-                        for action in items(used.spec, "validationActions").filter_map(Value::as_str) {
+                        let actions = match finding.always_denies {
+                            true => vec!["Deny"],
+                            false => {
+                                items(used.spec, "validationActions").filter_map(Value::as_str).collect()
+                            }
+                        };
+                        for action in actions {
                             match action {
                                 "Deny" => {
                                     refusal.get_or_insert_with(|| {

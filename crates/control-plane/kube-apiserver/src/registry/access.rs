@@ -18,6 +18,7 @@ use super::selection::Selection;
 use super::write::{Change, Write};
 use super::{Entry, Registry, encoding, meta, output};
 use crate::cache::{EventKind, Next, ResourceCache, Start, Watcher};
+use crate::http::respond;
 use crate::interfaces::{Objects, Writer};
 
 /// In-process watches send a bookmark at least this often, when there is progress.
@@ -74,6 +75,19 @@ impl Objects for Access {
         let Some(cache) = self.cache(group, resource) else { return Ok(Vec::new()) };
         let prefix = namespace.map_or_else(String::new, |n| format!("{n}/"));
         Ok(cache.snapshot(&prefix, None)?.items)
+    }
+
+    fn in_version(
+        &self,
+        group: &str,
+        version: &str,
+        resource: &str,
+        object: &Arc<Encoded>,
+    ) -> Result<Value, Status> {
+        let entry = self.entry(group, version, resource)?;
+        let mut value = object.to_value().map_err(Status::internal)?;
+        output::from_storage(&entry, &mut value)?;
+        Ok(value)
     }
 
     fn is_filled(&self) -> bool {
@@ -193,6 +207,13 @@ impl Writer for Access {
         let (entry, user) = (self.entry(group, "", resource)?, own_user());
         let mut write = Write::own(&self.0, &entry, &user);
         write.delete(namespace, name, &DeleteOptions::default()).await.map(|_| ())
+    }
+
+    async fn catch_up(&self) -> Result<(), Status> {
+        match self.0.cache.catch_up().await.map_err(|e| respond::store_error(&e))? {
+            true => Ok(()),
+            false => Err(Status::service_unavailable("the cache is behind the store").retry_after(1)),
+        }
     }
 }
 

@@ -163,7 +163,7 @@ pub fn partial(object: &Value, api_version: &str) -> Value {
 }
 
 /// Turns a stored object into the version of `entry`.
-fn from_storage(entry: &Entry, value: &mut Value) -> Result<(), Status> {
+pub(super) fn from_storage(entry: &Entry, value: &mut Value) -> Result<(), Status> {
     entry.strategy.read_stored(value)?;
     entry.strategy.to_request(value);
     Ok(())

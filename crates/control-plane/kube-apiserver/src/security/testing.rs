@@ -18,6 +18,8 @@ type Key = (String, String);
 #[derive(Default)]
 pub struct FakeObjects {
     state: Mutex<State>,
+    /// Group, resource and object of what appears at the next [`Writer::catch_up`].
+    pub lagging: Mutex<Vec<(&'static str, &'static str, Value)>>,
 }
 
 #[derive(Default)]
@@ -94,6 +96,10 @@ impl Objects for FakeObjects {
         Ok(self.list(group, resource, namespace))
     }
 
+    fn in_version(&self, _: &str, _: &str, _: &str, object: &Arc<Encoded>) -> Result<Value, Status> {
+        object.to_value().map_err(Status::internal)
+    }
+
     fn custom_kind(&self, group: &str, _: &str, kind: &str) -> Option<(String, bool)> {
         let definitions = self.list("apiextensions.k8s.io", "customresourcedefinitions", None);
         let specs = definitions.iter().filter_map(|d| d.to_value().ok().map(|mut v| v["spec"].take()));
@@ -110,6 +116,13 @@ impl Objects for FakeObjects {
 
 #[async_trait]
 impl Writer for FakeObjects {
+    async fn catch_up(&self) -> Result<(), Status> {
+        for (group, resource, object) in self.lagging.lock().drain(..) {
+            self.put(group, resource, object);
+        }
+        Ok(())
+    }
+
     async fn create(
         &self,
         group: &str,

@@ -741,3 +741,34 @@ async fn a_resize_neither_lifts_pod_level_limits_nor_hands_out_devices() {
     }
     admin.patch(&path, json!({"spec": {"resources": {"limits": {"cpu": "3"}}}})).await.accepted();
 }
+
+/// Binds a policy on ConfigMaps such as [`checked_map`].
+async fn add_policy(cluster: &Cluster, mut spec: Value, mut binding: Value) {
+    let base = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolic";
+    let rule =
+        json!({"operations": ["*"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]});
+    spec["matchConstraints"] =
+        json!({"resourceRules": [rule], "objectSelector": {"matchLabels": {"checked": ""}}});
+    binding["policyName"] = json!("p");
+    cluster.add(&format!("{base}ies"), json!({"metadata": {"name": "p"}, "spec": spec})).await;
+    cluster.add(&format!("{base}ybindings"), json!({"metadata": {"name": "b"}, "spec": binding})).await;
+}
+
+fn checked_map() -> Value {
+    json!({"metadata": {"name": "m", "labels": {"checked": ""}}})
+}
+
+#[tokio::test]
+async fn a_policy_sees_its_parameter_in_the_version_that_it_names() {
+    let server = Server::start(&[]).await;
+    let spec = json!({"maxReplicas": 3, "targetCPUUtilizationPercentage": 70,
+        "scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"}});
+    let scalers = "/apis/autoscaling/v1/namespaces/default/horizontalpodautoscalers";
+    server.cluster.add(scalers, json!({"metadata": {"name": "h"}, "spec": spec})).await;
+    let policy = json!({"paramKind": {"apiVersion": "autoscaling/v1", "kind": "HorizontalPodAutoscaler"},
+        "validations": [{"expression": "params.spec.targetCPUUtilizationPercentage != 70", "message": "it is 70"}]});
+    let binding =
+        json!({"validationActions": ["Deny"], "paramRef": {"name": "h", "parameterNotFoundAction": "Allow"}});
+    add_policy(&server.cluster, policy, binding).await;
+    server.admin().post(&format!("{NAMESPACE}/configmaps"), checked_map()).await.refused(422, "it is 70");
+}

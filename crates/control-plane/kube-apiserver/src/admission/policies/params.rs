@@ -36,21 +36,24 @@ pub fn find(
         }
         _ => request.namespace,
     };
-    let found: Vec<Value> = match reference["name"].as_str().filter(|n| !n.is_empty()) {
+    let found = match reference["name"].as_str().filter(|n| !n.is_empty()) {
         Some(name) => {
-            let object = context.objects.try_get(group, &resource, namespace, name).map_err(|e| e.message)?;
-            object.and_then(|o| o.to_value().ok()).into_iter().collect()
+            Vec::from_iter(context.objects.try_get(group, &resource, namespace, name).map_err(|e| e.message)?)
         }
         None => {
             let selector = LabelSelector::from_value(&reference["selector"]).map_err(|e| e.0)?;
             let scope = namespaced.then_some(namespace);
-            let objects = context.objects.try_list(group, &resource, scope).map_err(|e| e.message)?;
-            let selected = objects.iter().filter(|o| selector.matches(&o.attributes));
-            selected.filter_map(|o| o.to_value().ok()).collect()
+            let mut objects = context.objects.try_list(group, &resource, scope).map_err(|e| e.message)?;
+            objects.retain(|o| selector.matches(&o.attributes));
+            objects
         }
     };
     if found.is_empty() && reference["parameterNotFoundAction"] != "Allow" {
         return Err("no params found for policy binding with `Deny` parameterNotFoundAction".into());
     }
-    Ok(found)
+    let version = api_version.rsplit('/').next().unwrap_or(api_version);
+    found
+        .iter()
+        .map(|o| context.objects.in_version(group, version, &resource, o).map_err(|e| e.message))
+        .collect()
 }

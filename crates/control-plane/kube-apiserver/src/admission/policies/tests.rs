@@ -170,3 +170,16 @@ fn expressions_see_the_kind_of_a_subresource() {
     let holds = request.with(|r| crate::admission::conditions::all_hold(&context, &conditions, &own(r), r));
     assert_eq!(holds, Ok(true));
 }
+
+#[test]
+fn an_error_in_an_audit_annotation_follows_the_failure_policy() {
+    for (on_failure, allowed) in [("Fail", false), ("Ignore", true)] {
+        let objects = Arc::new(FakeObjects::default());
+        let spec = json!({"failurePolicy": on_failure,
+            "auditAnnotations": [{"key": "k", "valueExpression": "string(object.spec.missing)"}]});
+        put_policy(&objects, "validating", spec, json!({"validationActions": ["Warn"]}));
+        let mut request = deployment(1);
+        assert_eq!(request.with(|r| Policies::default().validate(&context(&objects), r)).is_ok(), allowed);
+        assert!(request.notes.warnings.is_empty());
+    }
+}
