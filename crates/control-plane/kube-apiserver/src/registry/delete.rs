@@ -130,9 +130,8 @@ pub fn plan(entry: &Entry, old: &Value, options: &DeleteOptions, now: Timestamp)
             match present_grace {
                 Some(present) if present > 0 => {
                     // Only a shorter period than the one that runs changes anything.
-                    if options.grace_period_seconds.is_none() || grace >= present {
-                        return Plan::Wait;
-                    }
+                    let asked = options.grace_period_seconds.map(|asked| if asked < 0 { 1 } else { asked });
+                    let Some(grace) = asked.filter(|asked| *asked < present) else { return Plan::Wait };
                     if grace == 0 && wanted.is_empty() {
                         return Plan::Remove;
                     }
@@ -141,7 +140,13 @@ pub fn plan(entry: &Entry, old: &Value, options: &DeleteOptions, now: Timestamp)
                     let end = end.map(Timestamp::as_second).filter(|end| *end < Timestamp::MAX.as_second());
                     let began = end.and_then(|end| Timestamp::from_second(end.saturating_sub(present)).ok());
                     let began = began.unwrap_or(now);
-                    mark(&mut new, began, grace);
+                    if began.as_second().saturating_add(grace) < now.as_second() {
+                        // It is over, but only a period of 0 may remove the object without its kubelet.
+                        mark(&mut new, now, 0);
+                        meta::set(&mut new, "deletionGracePeriodSeconds", grace.min(1));
+                    } else {
+                        mark(&mut new, began, grace);
+                    }
                     return Plan::Mark(new);
                 }
                 _ => {}
@@ -297,5 +302,39 @@ impl Write<'_> {
             }
         }
         Err(Status::conflict(&entry.resource, &entry.group, name, apimachinery::status::MODIFIED))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_second_deletion_shortens_the_period_only_as_it_asks() {
+        let (registry, _data) = crate::registry::testing::lagging_registry();
+        let pods = registry.table.load().find_any("", "pods").unwrap().clone();
+        let at = |second: i64| Timestamp::from_second(second).unwrap();
+        // Deleted at 100 with 60 seconds; it is now 120.
+        for phase in ["Running", "Succeeded"] {
+            let pod = serde_json::json!({"spec": {"nodeName": "n"}, "status": {"phase": phase},
+                "metadata": {"deletionTimestamp": rfc3339_seconds(at(160)), "deletionGracePeriodSeconds": 60}});
+            let marked = |end: i64, period: i64| {
+                let mut pod = pod.clone();
+                meta::set(&mut pod, "deletionTimestamp", rfc3339_seconds(at(end)));
+                meta::set(&mut pod, "deletionGracePeriodSeconds", period);
+                Plan::Mark(pod)
+            };
+            for (asked, want) in [
+                (None, Plan::Wait),
+                (Some(90), Plan::Wait),
+                (Some(30), marked(130, 30)),
+                (Some(10), marked(120, 1)),
+                (Some(-5), marked(120, 1)),
+                (Some(0), Plan::Remove),
+            ] {
+                let options = DeleteOptions { grace_period_seconds: asked, ..DeleteOptions::default() };
+                assert_eq!(plan(&pods, &pod, &options, at(120)), want, "{phase} {asked:?}");
+            }
+        }
     }
 }

@@ -426,13 +426,14 @@ pub async fn delete_collection(
     write.options = value;
     let mut deleted = Vec::with_capacity(page.items.len());
     for object in &page.items {
-        match write.delete(object.namespace(), object.name(), &options).await {
+        let outcome = write.delete(object.namespace(), object.name(), &options).await;
+        call.absorb(&mut write);
+        match outcome {
             Ok(done) => deleted.push(done.object),
             Err(status) if status.code == 404 => {}
             Err(status) => return Err(status),
         }
     }
-    call.absorb(&mut write);
     page.items = deleted;
     list::response(show, page).await
 }

@@ -772,3 +772,16 @@ async fn a_policy_sees_its_parameter_in_the_version_that_it_names() {
     add_policy(&server.cluster, policy, binding).await;
     server.admin().post(&format!("{NAMESPACE}/configmaps"), checked_map()).await.refused(422, "it is 70");
 }
+
+#[tokio::test]
+async fn a_refused_deletion_of_a_collection_keeps_its_warnings() {
+    let Server { cluster, _data } = Server::start(&[]).await;
+    cluster.add(&format!("{NAMESPACE}/configmaps"), checked_map()).await;
+    let policy = json!({"validations": [{"expression": "false", "message": "take care"}],
+        "auditAnnotations": [{"key": "k", "valueExpression": "string(oldObject.missing)"}]});
+    add_policy(&cluster, policy, json!({"validationActions": ["Warn"]})).await;
+    let line = format!("DELETE {NAMESPACE}/configmaps");
+    let reply = cluster.send(crate::common::raw::ADMIN, &line, &[], &Value::Null).await;
+    assert_eq!(reply.code, 422, "{}", reply.text);
+    assert!(reply.headers["warning"].to_str().unwrap().contains("take care"));
+}
