@@ -29,6 +29,8 @@ use transport::Transport;
 pub const GROUP: &str = "apiregistration.k8s.io";
 /// Extension servers are probed at this interval, and whenever the objects that route to them change.
 const SYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval while one is unavailable, since it gets no requests until a probe passes.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const REST: Duration = Duration::from_millis(500);
 const DISCOVERY_BYTES_MAX: usize = 8 << 20;
@@ -141,6 +143,13 @@ impl Aggregator {
                 None
             };
         }
+        let is_available = |c: &Value| c["type"] == "Available" && c["status"] == "True";
+        if !service["status"]["conditions"].as_array().is_some_and(|c| c.iter().any(is_available)) {
+            return Some(Ok(crate::http::respond::text(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "service unavailable\n",
+            )));
+        }
         Some(self.pass(registry, &kubelets.tasks, &objects, &service["spec"], call).await)
     }
 
@@ -198,6 +207,8 @@ impl Aggregator {
             services.mark_unchanged();
             slices.mark_unchanged();
             let remote = self.sync_services(&*objects, &*writer, &clock).await;
+            let interval =
+                if self.known().iter().all(|v| v.available) { SYNC_INTERVAL } else { RETRY_INTERVAL };
             let again = async {
                 if !remote {
                     return services.changed().await.is_ok();
@@ -205,7 +216,7 @@ impl Aggregator {
                 let changed = tokio::select! {
                     r = services.changed() => r.is_ok(),
                     r = slices.changed() => r.is_ok(),
-                    () = tokio::time::sleep(SYNC_INTERVAL) => true,
+                    () = tokio::time::sleep(interval) => true,
                 };
                 tokio::time::sleep(REST).await;
                 changed

@@ -1,6 +1,6 @@
 //! Follows the custom resource definitions: names, conditions, rows of the table, and cleaning up after a deleted one.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use crate::resource::{Entry, Table, custom, meta};
 
 pub(super) const GROUP: &str = "apiextensions.k8s.io";
 pub(super) const RESOURCE: &str = "customresourcedefinitions";
+const AGGREGATION: &str = "apiregistration.k8s.io";
 const RETRY: Duration = Duration::from_millis(500);
 
 /// The resource table's entries for one CRD.
@@ -46,6 +47,8 @@ pub struct Controller {
     access: Access,
     served: HashMap<String, Served>,
     known: HashMap<String, Known>,
+    /// `VERSION.GROUP` of what extension servers serve, which no definition may take over.
+    delegated: BTreeSet<String>,
 }
 
 impl Controller {
@@ -55,27 +58,47 @@ impl Controller {
             registry,
             served: HashMap::new(),
             known: HashMap::new(),
+            delegated: BTreeSet::new(),
         }
     }
 
     /// Runs until `shutdown`; sets everything up again whenever a definition changes.
     pub async fn run(mut self, shutdown: CancellationToken) {
         let mut changes = self.access.changes(GROUP, RESOURCE);
+        let mut services = self.access.changes(AGGREGATION, "apiservices");
         loop {
             changes.mark_unchanged();
+            services.mark_unchanged();
             let settled = tokio::select! {
                 () = shutdown.cancelled() => return,
                 settled = self.reconcile() => settled,
             };
             self.registry.definitions_loaded.send_replace(true);
-            if !next_pass(&mut changes, settled, RETRY, &shutdown).await {
+            let go_on = tokio::select! {
+                go_on = next_pass(&mut changes, settled, RETRY, &shutdown) => go_on,
+                go_on = next_pass(&mut services, true, RETRY, &shutdown) => go_on,
+            };
+            if !go_on {
                 return;
             }
         }
     }
 
+    /// Has all definitions published anew if APIServices have taken or given up a version.
+    fn follow_api_services(&mut self) {
+        let Ok(services) = self.access.try_list(AGGREGATION, "apiservices", None) else { return };
+        let remote = services.iter().filter(|s| s.to_value().is_ok_and(|s| s["spec"]["service"].is_object()));
+        let delegated: BTreeSet<String> = remote.map(|s| s.name().to_owned()).collect();
+        if delegated != self.delegated {
+            self.delegated = delegated;
+            self.known.values_mut().for_each(|known| known.done = None);
+            self.served.values_mut().for_each(|served| served.made_from.clear());
+        }
+    }
+
     /// One pass over all definitions; false when something must be tried again.
     async fn reconcile(&mut self) -> bool {
+        self.follow_api_services();
         let definitions = self.access.list(GROUP, RESOURCE, None);
         let mut settled = true;
         let gone: Vec<String> = self
@@ -216,7 +239,10 @@ impl Controller {
         let kind = custom::cache_kind(value);
         let cache = self.registry.cache.add_live(kind).await.map_err(Status::internal)?;
         let objects: Arc<dyn Objects> = Arc::new(self.access.clone());
-        let entries = custom::entries(definition, value, &cache, &objects);
+        let mut entries = custom::entries(definition, value, &cache, &objects);
+        entries
+            .served
+            .retain(|entry| !self.delegated.contains(&format!("{}.{}", entry.version, entry.group)));
         let served = Served {
             made_from,
             group: value["spec"]["group"].as_str().unwrap_or_default().to_owned(),

@@ -1,6 +1,7 @@
 //! What kubelets and extension servers get of a request, and what the client gets of their answer.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -11,6 +12,7 @@ use crate::common::{Cluster, cluster};
 
 const POD: &str = "/api/v1/namespaces/default/pods/p";
 const THINGS: &str = "/apis/example.com/v1/namespaces/default/things";
+const API_SERVICES: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
 const UPGRADE: &[(&str, &str)] = &[("connection", "Upgrade"), ("upgrade", "websocket")];
 
 /// A cluster whose node `n`, with the pod `p`, and whose group `example.com` are served by one mock.
@@ -19,6 +21,16 @@ struct Backend {
     port: u16,
     received: Arc<Mutex<Vec<Received>>>,
     _https: Https,
+}
+
+/// Waits until the administrator's request gets this code.
+async fn answers(cluster: &Cluster, line: &str, code: u16) {
+    let waiting = async {
+        while cluster.code_of(ADMIN, line).await != code {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), waiting).await.expect(line);
 }
 
 /// The mock answers everything but discovery with `code` and a Location header.
@@ -45,7 +57,8 @@ async fn backend(code: u16) -> Backend {
     let spec = json!({"group": "example.com", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1,
         "insecureSkipTLSVerify": true, "service": {"namespace": "default", "name": "s", "port": port}});
     let api_service = json!({"metadata": {"name": "v1.example.com"}, "spec": spec});
-    cluster.add("/apis/apiregistration.k8s.io/v1/apiservices", api_service).await;
+    cluster.add(API_SERVICES, api_service).await;
+    answers(&cluster, "GET /apis/example.com/v1", 200).await;
     Backend { cluster, port, received, _https: https }
 }
 
@@ -196,4 +209,43 @@ async fn a_node_with_a_loopback_address_is_reached_for_its_volumes_only() {
         assert_eq!(cluster.code_of(ADMIN, &format!("PUT /api/v1/nodes/{path}")).await, want, "{path}");
     }
     assert_eq!(received.lock().len(), 1);
+}
+
+#[tokio::test]
+async fn an_extension_server_that_is_not_available_gets_no_requests() {
+    let Backend { cluster, port, received, _https } = backend(400).await;
+    // The mock fails the discovery of this version.
+    let spec = json!({"group": "example.com", "version": "v2", "groupPriorityMinimum": 1, "versionPriority": 1,
+        "insecureSkipTLSVerify": true, "service": {"namespace": "default", "name": "s", "port": port}});
+    cluster.add(API_SERVICES, json!({"metadata": {"name": "v2.example.com"}, "spec": spec})).await;
+    assert_eq!(cluster.code_of(ADMIN, "GET /apis/example.com/v2/things").await, 503);
+    assert!(received.lock().iter().all(|request| request.path == "/apis/example.com/v2"));
+}
+
+#[tokio::test]
+async fn a_definition_does_not_take_over_the_version_of_an_extension_server() {
+    let Backend { cluster, _https, .. } = backend(418).await;
+    let version = |name: &str| json!({"name": name, "served": true, "storage": name == "v1", "schema": {"openAPIV3Schema": {"type": "object"}}});
+    let spec = json!({"group": "example.com", "scope": "Namespaced", "versions": [version("v1"), version("v2")],
+        "names": {"plural": "things", "kind": "Thing"}});
+    let definition = json!({"metadata": {"name": "things.example.com"}, "spec": spec});
+    cluster.add("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition).await;
+    answers(&cluster, "GET /apis/example.com/v2/things", 200).await;
+    assert_eq!(cluster.code_of(ADMIN, &format!("GET {THINGS}")).await, 418);
+    assert_eq!(cluster.code_of(ADMIN, &format!("DELETE {API_SERVICES}/v1.example.com")).await, 200);
+    answers(&cluster, &format!("GET {THINGS}"), 200).await;
+}
+
+/// CVE-2020-8561
+#[tokio::test]
+async fn the_redirect_of_an_admission_webhook_is_not_followed() {
+    let Backend { cluster, received, _https: https, .. } = backend(307).await;
+    let bundle = base64::Engine::encode(&base64::engine::general_purpose::STANDARD, &https.authority);
+    let configuration = json!({"metadata": {"name": "h"}, "webhooks": [{"name": "h.example.com", "sideEffects": "None",
+        "admissionReviewVersions": ["v1"], "clientConfig": {"url": https.url, "caBundle": bundle},
+        "rules": [{"operations": ["DELETE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}]}]});
+    cluster.add("/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations", configuration).await;
+    assert_eq!(cluster.code_of(ADMIN, &format!("DELETE {POD}")).await, 500);
+    let paths: Vec<String> = received.lock().iter().map(|request| request.path.clone()).collect();
+    assert!(!paths.is_empty() && !paths.iter().any(|path| path.contains("elsewhere")), "{paths:?}");
 }
