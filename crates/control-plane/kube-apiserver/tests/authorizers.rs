@@ -5,6 +5,8 @@
 mod common;
 #[path = "authorizers/forwarding.rs"]
 mod forwarding;
+#[path = "authorizers/logs.rs"]
+mod logs;
 #[path = "authorizers/scope.rs"]
 mod scope;
 

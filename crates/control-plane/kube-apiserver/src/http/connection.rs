@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -25,7 +26,7 @@ use transport::inbound::Inbound;
 use transport::tls;
 
 use super::body::Body;
-use super::filters::{self, Caller};
+use super::filters::{self, Caller, Unauthenticated};
 use super::negotiation::Accept;
 use super::respond;
 use crate::server::Server;
@@ -138,6 +139,25 @@ async fn connection(
     }
 }
 
+/// How an HTTP/2 connection is ended from our side.
+struct Ending {
+    /// Cancelled at shutdown, or earlier to make the client reconnect.
+    leaving: CancellationToken,
+    cut: CancellationToken,
+    unauthenticated: AtomicU32,
+}
+
+impl Ending {
+    /// Streams are too cheap to be left to strangers (CVE-2023-44487): they are asked to leave at their first request, and
+    /// cut off after more than can have been under way.
+    fn after_unauthenticated(&self, streams_max: u32) {
+        self.leaving.cancel();
+        if self.unauthenticated.fetch_add(1, Ordering::Relaxed) > streams_max.saturating_mul(2) {
+            self.cut.cancel();
+        }
+    }
+}
+
 async fn requests(
     stream: TlsStream<TcpStream>,
     certificates: Arc<[Vec<u8>]>,
@@ -146,15 +166,16 @@ async fn requests(
     shutdown: CancellationToken,
 ) {
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-    // Cancelled at shutdown, or earlier to make the client reconnect.
     let leaving = shutdown.child_token();
-    let (goaway, chance) = (leaving.clone(), server.goaway_chance);
-    let streams_max = server.http2_streams_max;
+    let (chance, streams_max) = (server.goaway_chance, server.http2_streams_max);
+    let ending =
+        Arc::new(Ending { leaving, cut: CancellationToken::new(), unauthenticated: AtomicU32::new(0) });
+    let of_requests = ending.clone();
     let service = service_fn(move |request: Request<Incoming>| {
         if is_http2 && chance > 0.0 && rand::random::<f64>() < chance {
-            goaway.cancel();
+            of_requests.leaving.cancel();
         }
-        let (server, certificates) = (server.clone(), certificates.clone());
+        let (server, certificates, ending) = (server.clone(), certificates.clone(), of_requests.clone());
         async move {
             let request = request.map(|body| match is_http2 {
                 true => Body::Inbound(Inbound::new(body)),
@@ -172,6 +193,9 @@ async fn requests(
             } else {
                 filters::handle(&server, request, caller).await
             };
+            if is_http2 && answer.extensions().get::<Unauthenticated>().is_some() {
+                ending.after_unauthenticated(streams_max);
+            }
             Ok::<_, Infallible>(answer)
         }
     });
@@ -183,9 +207,9 @@ async fn requests(
             let mut serving = WithCalls::new(connection, begun);
             tokio::select! {
                 ended = &mut serving => ended,
-                () = leaving.cancelled() => {
+                () = ending.leaving.cancelled() => {
                     serving.connection.as_mut().graceful_shutdown();
-                    serving.await
+                    ending.cut.run_until_cancelled(serving).await.unwrap_or(Ok(()))
                 }
             }
         })

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use apimachinery::status::Status;
-use apimachinery::user::UserInfo;
+use apimachinery::user::{ANONYMOUS, UserInfo};
 use futures::{FutureExt, StreamExt};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use jiff::Timestamp;
@@ -48,6 +48,10 @@ pub enum Caller {
     /// A network client, not yet authenticated.
     Wire { certificates: Arc<[Vec<u8>]>, peer: Option<SocketAddr> },
 }
+
+/// Marks the response to a client that has not proved an identity.
+#[derive(Clone, Copy)]
+pub(super) struct Unauthenticated;
 
 /// Handles a request. Never fails: a panic becomes a 500.
 pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller) -> Response<Body> {
@@ -127,6 +131,9 @@ pub async fn handle(server: &Arc<Server>, request: Request<Body>, caller: Caller
             .unwrap_or_else(|status| respond::status(&status, Accept::default()));
     } else if compress {
         response = compression::compress(response);
+    }
+    if call.user.name.is_empty() || call.user.name == ANONYMOUS {
+        response.extensions_mut().insert(Unauthenticated);
     }
     let headers = response.headers_mut();
     headers.insert(AUDIT_ID.clone(), audit_id);

@@ -7,7 +7,7 @@ use kube::client::ConfigExt as _;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
-use crate::common::{Cluster, cluster, code};
+use crate::common::{Cluster, cluster, cluster_on, code, engine};
 
 const JSON: &str = "application/json";
 const MERGE: &str = "application/merge-patch+json";
@@ -76,17 +76,80 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// Rapid reset is CVE-2023-44487, provoked resets CVE-2019-9514, empty frames CVE-2019-9518, endless headers
-/// CVE-2023-45288.
-#[tokio::test]
-async fn http2_floods_end_their_own_connection() {
-    let cluster = cluster().await;
+/// An HTTP/2 connection on which the client has sent its preface.
+async fn connect(cluster: &Cluster) -> tokio_rustls::client::TlsStream<tokio::net::TcpStream> {
     let mut config = kube::Config::new(format!("https://{}", cluster.handle.address()).parse().unwrap());
     config.accept_invalid_certs = true;
     let mut tls = config.rustls_client_config().unwrap();
     tls.alpn_protocols = vec![b"h2".to_vec()];
     let connector = tokio_rustls::TlsConnector::from(Arc::new(tls));
+    let socket = tokio::net::TcpStream::connect(cluster.handle.address()).await.unwrap();
+    let mut stream = connector.connect("127.0.0.1".try_into().unwrap(), socket).await.unwrap();
+    stream
+        .write_all(&[b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, &[])].concat())
+        .await
+        .unwrap();
+    stream
+}
 
+/// CVE-2023-44487
+#[tokio::test]
+async fn an_http2_connection_without_an_identity_is_closed() {
+    const HEADERS: u8 = 1;
+    const GOAWAY: u8 = 7;
+    const REQUESTS: u32 = 50;
+    let data = tempfile::tempdir().unwrap();
+    let cluster = cluster_on(engine(&data), |config| config.http2_streams_max = 5).await;
+    for (authorization, stays) in [("Bearer t", true), ("Bearer wrong", false), ("", false)] {
+        // GET https://x/, and the header 23 of HPACK's static table.
+        let head = [0x82, 0x87, 0x84, 0x01, 0x01, b'x', 0x0f, 0x08, authorization.len() as u8];
+        let get = [&head[..], authorization.as_bytes()].concat();
+        let (mut stream, mut kinds) = (connect(&cluster).await, Vec::new());
+        // One request after the other, by a client that ignores GOAWAY.
+        let requests = async {
+            for id in (0..REQUESTS).map(|i| 2 * i + 1) {
+                stream.write_all(&frame(HEADERS, 5, id, &get)).await?;
+                stream.flush().await?;
+                loop {
+                    let mut head = [0; 9];
+                    stream.read_exact(&mut head).await?;
+                    let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
+                    stream.read_exact(&mut vec![0; length as usize]).await?;
+                    kinds.push(head[3]);
+                    if head[3] == HEADERS {
+                        break;
+                    }
+                }
+                // The window that response bodies use up.
+                stream.write_all(&frame(8, 0, 0, &(1u32 << 20).to_be_bytes())).await?;
+            }
+            Ok::<_, std::io::Error>(())
+        };
+        let outcome = tokio::time::timeout(Duration::from_secs(60), requests).await.unwrap();
+        assert_eq!((outcome.is_ok(), !kinds.contains(&GOAWAY)), (stays, stays), "{authorization:?}");
+    }
+}
+
+/// CVE-2019-9512
+#[tokio::test]
+async fn answers_to_pings_do_not_pile_up_for_a_client_that_reads_none() {
+    let cluster = cluster().await;
+    let mut stream = connect(&cluster).await;
+    let pings = frame(6, 0, 0, &[0; 8]).repeat(1000);
+    let mut sent = 0;
+    // Ends when the server no longer reads.
+    while let Ok(Ok(())) = tokio::time::timeout(Duration::from_secs(1), stream.write_all(&pings)).await {
+        sent += pings.len();
+        assert!(sent < 64 << 20, "more than the sockets' buffers hold");
+    }
+    cluster.client.apiserver_version().await.unwrap();
+}
+
+/// Rapid reset is CVE-2023-44487, provoked resets CVE-2019-9514, empty frames CVE-2019-9518, endless headers
+/// CVE-2023-45288.
+#[tokio::test]
+async fn http2_floods_end_their_own_connection() {
+    let cluster = cluster().await;
     // GET https://x/, from HPACK's static table.
     let get = [0x82, 0x87, 0x84, 0x01, 0x01, b'x'];
     let streams = || (0..2000).map(|i| 2 * i + 1);
@@ -94,18 +157,15 @@ async fn http2_floods_end_their_own_connection() {
     let provoked = streams().flat_map(|id| frame(1, 5, id, &get[..1]));
     let endless = |payload: &[u8]| [frame(1, 1, 1, &get), frame(9, 0, 1, payload).repeat(2000)].concat();
     for (what, flood) in [
-        ("resets", resets.collect()),
+        ("resets", resets.collect::<Vec<u8>>()),
         ("provoked resets", provoked.collect()),
         ("empty frames", endless(&[])),
         ("headers", endless(&[0, 1, b'a', 1, b'b'].repeat(20))),
     ] {
-        let socket = tokio::net::TcpStream::connect(cluster.handle.address()).await.unwrap();
-        let stream = connector.connect("127.0.0.1".try_into().unwrap(), socket).await.unwrap();
-        let (mut reader, mut writer) = tokio::io::split(stream);
-        let bytes = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(4, 0, 0, &[]), flood].concat();
+        let (mut reader, mut writer) = tokio::io::split(connect(&cluster).await);
         let mut answers = Vec::new();
         // Either may fail, as the server does not read on.
-        let write = async { writer.write_all(&bytes).await.and(writer.flush().await) };
+        let write = async { writer.write_all(&flood).await.and(writer.flush().await) };
         let closed = async { tokio::join!(write, reader.read_to_end(&mut answers)) };
         assert!(tokio::time::timeout(Duration::from_secs(30), closed).await.is_ok(), "{what}");
         cluster.client.apiserver_version().await.unwrap();
@@ -118,7 +178,7 @@ async fn the_limit_of_http2_streams_follows_its_flag() {
     use kube_apiserver::Flags;
 
     let data = tempfile::tempdir().unwrap();
-    let store = std::sync::Arc::new(crate::common::engine(&data));
+    let store = std::sync::Arc::new(engine(&data));
     for (value, want) in [("7", Some(7)), ("0", Some(250)), ("-1", None), ("many", None)] {
         let line = ["kube-apiserver".to_owned(), format!("--http2-max-streams-per-connection={value}")];
         let matches = Flags::augment_args(clap::Command::new("kube-apiserver")).get_matches_from(line);
