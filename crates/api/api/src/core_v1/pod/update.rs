@@ -215,7 +215,7 @@ pub fn status_update(new: &Value, old: &Value) -> Errors {
         );
     }
     errors.immutable(&path.child("qosClass"), new.at("status.qosClass"), old.at("status.qosClass"));
-    resurrection(&mut errors, new, old, &path.child("containerStatuses"));
+    resurrection(&mut errors, new, old, &path);
     claims_given(&mut errors, new, &path);
     for (list, what) in [("podIPs", "status.podIPs"), ("hostIPs", "status.hostIPs")] {
         let ips: Vec<&str> = new.list(what).iter().map(|ip| ip.text("ip")).collect();
@@ -379,15 +379,12 @@ fn health_of_resources(errors: &mut Errors, pod: &Value, path: &Path<'_>) {
 /// A container that terminated permanently cannot leave that state.
 fn resurrection(errors: &mut Errors, new: &Value, old: &Value, path: &Path<'_>) {
     let spec = old.at("spec");
-    let containers = spec.list("initContainers").iter().chain(spec.list("containers"));
-    if containers
+    let containers = || spec.list("initContainers").iter().chain(spec.list("containers"));
+    let all_restart = containers()
         .flat_map(|c| c.list("restartPolicyRules"))
-        .any(|rule| rule.text("action") == "RestartAllContainers")
-    {
-        return;
-    }
+        .any(|rule| rule.text("action") == "RestartAllContainers");
     let restarts = |name: &str, exit_code: i64| {
-        let container = spec.list("containers").iter().find(|c| c.text("name") == name);
+        let container = containers().find(|c| c.text("name") == name);
         let by_rule = container.into_iter().flat_map(|c| c.list("restartPolicyRules")).any(|rule| {
             let listed = rule.list("exitCodes.values").iter().any(|v| v.as_i64() == Some(exit_code));
             listed == (rule.text("exitCodes.operator") == "In")
@@ -396,16 +393,21 @@ fn resurrection(errors: &mut Errors, new: &Value, old: &Value, path: &Path<'_>) 
         let policy = if own.is_empty() { spec.text("restartPolicy") } else { own };
         by_rule || policy == "Always" || (policy == "OnFailure" && exit_code != 0)
     };
-    for (i, before) in old.list("status.containerStatuses").iter().enumerate() {
-        let ended = before.at("state.terminated");
-        let name = before.text("name");
-        if ended.is_null() || restarts(name, ended.int("exitCode")) {
-            continue;
-        }
-        let now = new.list("status.containerStatuses").iter().find(|s| s.text("name") == name);
-        if now.is_some_and(|s| !s.has("state.terminated")) {
-            errors
-                .forbidden(&path.index(i).child("state"), "may not be transitioned to non-terminated state");
+    for (list, can_restart) in
+        [("containerStatuses", true), ("initContainerStatuses", true), ("ephemeralContainerStatuses", false)]
+    {
+        for (i, before) in old.at("status").list(list).iter().enumerate() {
+            let (ended, name) = (before.at("state.terminated"), before.text("name"));
+            if ended.is_null() || can_restart && (all_restart || restarts(name, ended.int("exitCode"))) {
+                continue;
+            }
+            let mut now = new.at("status").list(list).iter().filter(|s| s.text("name") == name);
+            if now.any(|s| !s.has("state.terminated")) {
+                errors.forbidden(
+                    &path.child(list).index(i).child("state"),
+                    "may not be transitioned to non-terminated state",
+                );
+            }
         }
     }
 }
@@ -572,6 +574,30 @@ mod tests {
             let mut errors = Errors::new();
             gated_update(&mut errors, &mut spec(now), &spec(before), &Path::ROOT);
             assert_eq!(errors.is_empty(), accepted, "{before:?} {now:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_container_that_restarts_can_leave_the_terminated_state() {
+        for (list, name, policy, exit_code, accepted) in [
+            ("containerStatuses", "main", "Never", 1, false),
+            ("containerStatuses", "main", "Always", 0, true),
+            ("initContainerStatuses", "init", "Never", 1, false),
+            ("initContainerStatuses", "init", "OnFailure", 0, false),
+            ("initContainerStatuses", "init", "OnFailure", 1, true),
+            ("initContainerStatuses", "init", "Always", 0, true),
+            ("initContainerStatuses", "sidecar", "Never", 0, true),
+            ("ephemeralContainerStatuses", "debug", "Always", 1, false),
+        ] {
+            let spec = json!({"restartPolicy": policy, "containers": [{"name": "main"}],
+                "initContainers": [{"name": "init"}, {"name": "sidecar", "restartPolicy": "Always"}]});
+            let pod =
+                |state: Value| json!({"spec": spec, "status": {list: [{"name": name, "state": state}]}});
+            let (new, old) =
+                (pod(json!({"running": {}})), pod(json!({"terminated": {"exitCode": exit_code}})));
+            let mut errors = Errors::new();
+            resurrection(&mut errors, &new, &old, &Path::ROOT);
+            assert_eq!(errors.is_empty(), accepted, "{name} {policy} {exit_code}");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Validation of pods and pod templates.
 
+use apimachinery::pod_resources::{amounts, of_containers};
 use serde_json::{Value, json};
 
 use super::container::{self, Context};
@@ -405,6 +406,29 @@ fn pod_resources(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
     }
     let claims: Vec<&str> = spec.list("resourceClaims").iter().map(|c| c.text("name")).collect();
     resources::requirements(errors, own, &claims, true, &path);
+    let [requests, limits] = ["requests", "limits"].map(|kind| amounts(own.at(kind)));
+    for (kind, of_pod) in [("requests", &requests), ("limits", &limits)] {
+        for (name, total) in of_containers(spec, kind) {
+            // Containers may share a limit, unless it is of huge pages.
+            let adds_up = kind == "requests" || name.starts_with("hugepages-");
+            if let Some(given) = of_pod.get(&name).filter(|given| adds_up && **given < total) {
+                let why = format!("must be greater than or equal to aggregate container {kind} of {total}");
+                errors.invalid(&path.child(kind).key(&name), given.to_string(), why);
+            }
+        }
+    }
+    for (i, container) in spec.list("containers").iter().enumerate() {
+        for (name, limit) in amounts(container.at("resources.limits")) {
+            if let Some(most) = limits.get(&name).filter(|most| **most < limit) {
+                let why = format!("must be less than or equal to pod limits of {most}");
+                errors.invalid(
+                    &path.child("containers").index(i).key(&name).child("limits"),
+                    limit.to_string(),
+                    why,
+                );
+            }
+        }
+    }
 }
 
 fn security(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
@@ -730,6 +754,45 @@ mod tests {
             let mut new = old.clone();
             new["status"]["containerStatuses"][0]["state"] = json!({"running": {}});
             assert_eq!(super::super::update::status_update(&new, &old).is_empty(), ok, "{policy} {code}");
+        }
+    }
+
+    #[test]
+    fn pod_level_resources_cover_those_of_the_containers() {
+        for (kind, name, of_pod, want) in [
+            ("requests", "cpu", "4", None),
+            (
+                "requests",
+                "cpu",
+                "3",
+                Some(
+                    "spec.resources.requests[cpu]: Invalid value: \"3\": must be greater than or equal to aggregate container requests of 4",
+                ),
+            ),
+            ("limits", "cpu", "2", None),
+            (
+                "limits",
+                "cpu",
+                "1",
+                Some(
+                    "spec.resources.containers[0][cpu].limits: Invalid value: \"2\": must be less than or equal to pod limits of 1",
+                ),
+            ),
+            (
+                "limits",
+                "hugepages-1",
+                "3",
+                Some(
+                    "spec.resources.limits[hugepages-1]: Invalid value: \"3\": must be greater than or equal to aggregate container limits of 4",
+                ),
+            ),
+        ] {
+            let container = json!({"resources": {kind: {name: "2"}}});
+            let spec = json!({"resources": {kind: {name: of_pod}}, "containers": [container, container]});
+            let mut errors = Errors::new();
+            pod_resources(&mut errors, &spec, &Path::ROOT.child("spec"));
+            let found = texts(&errors);
+            assert!(want.map_or(found.is_empty(), |want| found.iter().any(|text| text == want)), "{found:?}");
         }
     }
 }
