@@ -83,6 +83,9 @@ impl Authorities {
         if chain[1..].iter().any(|issuer| !matches!(issuer.name_constraints(), Ok(None))) {
             obeys_constraints(&chain, purpose, now).ok_or(Error::NameConstraint)?;
         }
+        if !has_required_policy(&chain[..chain.len() - 1]) {
+            return Err(Error::Policy);
+        }
         Ok(chain.iter().map(|c| c.validity().not_after.timestamp()).min().unwrap_or(now))
     }
 }
@@ -93,13 +96,16 @@ fn check(certificate: &X509Certificate<'_>, purpose: Purpose, now: i64) -> Resul
     if now < validity.not_before.timestamp() || now > validity.not_after.timestamp() {
         return Err(Error::Expired);
     }
+    if certificate.raw_serial().first().is_none_or(|first| first & 0x80 != 0) {
+        return Err(Error::Malformed("serial number"));
+    }
     let mut seen = HashSet::new();
     for extension in certificate.extensions() {
         if certificate.version() != X509Version::V3 || !seen.insert(extension.oid.as_bytes()) {
             return Err(Error::Malformed("extensions"));
         }
-        // Below 2.5.29: key usage, alternative names, basic and name constraints, revocation lists, policies, purposes.
-        let known = matches!(extension.oid.as_bytes(), [0x55, 29, 15 | 17 | 19 | 30 | 31 | 32 | 37]);
+        // Below 2.5.29: key usage, alternative names, basic, name and policy constraints, revocation lists, policies, purposes.
+        let known = matches!(extension.oid.as_bytes(), [0x55, 29, 15 | 17 | 19 | 30 | 31 | 32 | 36 | 37]);
         match extension.parsed_extension() {
             ParsedExtension::ParseError { .. } if known => return Err(Error::Malformed("extensions")),
             ParsedExtension::ExtendedKeyUsage(usage) => {
@@ -116,6 +122,38 @@ fn check(certificate: &X509Certificate<'_>, purpose: Purpose, now: i64) -> Resul
         }
     }
     Ok(())
+}
+
+/// Whether all certificates below the trusted one, leaf first, share a policy, if one of them requires that. Mappings of
+/// policies and limits on "any policy" are not evaluated, so a chain that has them shares none.
+fn has_required_policy(chain: &[&X509Certificate<'_>]) -> bool {
+    const ANY: &[u8] = &[0x55, 29, 32, 0];
+    let mut required = false;
+    // `None` while all policies are possible.
+    let mut shared: Option<Vec<&[u8]>> = None;
+    for (below, certificate) in chain.iter().enumerate() {
+        let mut own: Vec<&[u8]> = Vec::new();
+        for extension in certificate.extensions() {
+            match extension.parsed_extension() {
+                ParsedExtension::CertificatePolicies(all) => {
+                    own.extend(all.iter().map(|p| p.policy_id.as_bytes()))
+                }
+                ParsedExtension::PolicyConstraints(constraints) => {
+                    required |=
+                        constraints.require_explicit_policy.is_some_and(|after| after as usize <= below);
+                }
+                ParsedExtension::PolicyMappings(_) | ParsedExtension::InhibitAnyPolicy(_) => {
+                    shared = Some(Vec::new())
+                }
+                _ => {}
+            }
+        }
+        if !own.contains(&ANY) {
+            own.retain(|policy| shared.as_ref().is_none_or(|shared| shared.contains(policy)));
+            shared = Some(own);
+        }
+    }
+    !required || shared.is_none_or(|shared| !shared.is_empty())
 }
 
 struct Search<'s, 'a> {
@@ -282,5 +320,37 @@ mod tests {
         let leaf = root.issue("leaf", Key::p256(), &[], 10);
         assert_eq!(verify(&root, &[&leaf]), Ok(NOW + 10));
         assert_eq!(verify(&namesake, &[&leaf]), Err(Error::UnknownAuthority));
+    }
+
+    #[test]
+    fn a_policy_that_an_issuer_requires_must_hold_for_the_whole_chain() {
+        let policy = |id: &[u64]| extension(&[2, 5, 29, 32], false, &sequence(&[&sequence(&[&oid(id)])]));
+        let (a, b, any) = (policy(&[1, 2, 3]), policy(&[1, 2, 4]), policy(&[2, 5, 29, 32, 0]));
+        let root = Holder::root("root", Key::p256(), &[ca(None)], 100);
+        for (after, of_issuer, of_leaf, holds) in [
+            (0, &a, Some(&a), true),
+            (0, &any, Some(&b), true),
+            (0, &a, Some(&b), false),
+            (1, &a, None, false),
+            (2, &a, None, true),
+        ] {
+            for critical in [false, true] {
+                let requires = extension(&[2, 5, 29, 36], critical, &sequence(&[&tlv(0x80, &[after])]));
+                let middle = root.issue("middle", Key::p256(), &[ca(None), requires, of_issuer.clone()], 100);
+                let leaf = middle.issue("leaf", Key::p256(), &Vec::from_iter(of_leaf.cloned()), 10);
+                assert_eq!(verify(&root, &[&leaf, &middle]).err(), (!holds).then_some(Error::Policy));
+            }
+        }
+    }
+
+    #[test]
+    fn a_negative_serial_number_is_refused() {
+        let root = Holder::root("root", Key::p256(), &[ca(None)], 100);
+        let mut leaf = root.issue("leaf", Key::p256(), &[], 10);
+        let mut content = parsed(&leaf.certificate).unwrap().tbs_certificate.as_ref().to_vec();
+        let serial = content.windows(3).position(|bytes| bytes == [2, 1, 1]).unwrap();
+        content[serial + 2] = 0xff;
+        leaf.certificate = root.key.signed(&content);
+        assert_eq!(verify(&root, &[&leaf]), Err(Error::Malformed("serial number")));
     }
 }

@@ -38,6 +38,8 @@ pub enum Error {
     UnknownAuthority,
     #[error("x509: a root or intermediate certificate is not authorized to sign for this name")]
     NameConstraint,
+    #[error("x509: no valid chains built: all candidate chains have invalid policies")]
+    Policy,
     #[error("no certificate")]
     NoCertificate,
 }

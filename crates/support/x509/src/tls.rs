@@ -47,7 +47,7 @@ fn refusal(error: Error) -> rustls::Error {
         Error::Expired => CertificateError::Expired,
         Error::WrongUsage => CertificateError::InvalidPurpose,
         Error::CriticalExtension => CertificateError::UnhandledCriticalExtension,
-        Error::UnknownAuthority | Error::NameConstraint => CertificateError::UnknownIssuer,
+        Error::UnknownAuthority | Error::NameConstraint | Error::Policy => CertificateError::UnknownIssuer,
         Error::UnknownAlgorithm | Error::WrongSignature(_) => CertificateError::BadSignature,
         Error::NoRequest | Error::NoCertificate | Error::Malformed(_) => CertificateError::BadEncoding,
     })
