@@ -132,7 +132,9 @@ impl Delegated {
             outcome => outcome.is_err(),
         };
         let header = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let Some(token) = header.and_then(|value| value.strip_prefix("Bearer ")).map(str::trim) else {
+        let credentials = header.and_then(|value| value.trim().split_once(' '));
+        let bearer = credentials.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+        let Some(token) = bearer.map(|(_, token)| token.trim()) else {
             let (name, group) = ("system:anonymous".to_owned(), "system:unauthenticated".to_owned());
             return match self.settings.anonymous && !is_rejected {
                 true => Ok(User { name, groups: vec![group], ..User::default() }),
@@ -262,9 +264,9 @@ mod tests {
     async fn reviews_name_the_whole_user_and_are_not_shared_between_tokens() {
         let (client, reviews) = api().await;
         let callers = Delegated::new(client, Settings::default(), None);
-        for token in ["wide", "narrow"] {
+        for (scheme, token) in [("Bearer", "wide"), ("bearer", "narrow")] {
             let mut headers = HeaderMap::new();
-            headers.insert(header::AUTHORIZATION, format!("Bearer {token}").parse().unwrap());
+            headers.insert(header::AUTHORIZATION, format!("{scheme} {token}").parse().unwrap());
             let user = callers.user(&headers, &[]).await.ok().unwrap();
             assert!(!callers.allows(&user, "get".into(), SubjectAccessReviewSpec::default()).await.unwrap());
             let asked = reviews.lock().pop().unwrap();
