@@ -31,6 +31,17 @@ pub enum Policy {
     AlwaysVerify,
 }
 
+/// An entry of the allowlist, spelled as the images of Docker Hub that it is compared with.
+fn with_full_hub_name(pattern: String) -> String {
+    match pattern.split_once('/') {
+        Some(("docker.io" | "index.docker.io", rest)) if rest.contains(['/', '*']) => {
+            format!("docker.io/{rest}")
+        }
+        Some(("docker.io" | "index.docker.io", rest)) => format!("docker.io/library/{rest}"),
+        _ => pattern,
+    }
+}
+
 impl Policy {
     /// From a KubeletConfiguration.
     pub fn parse(name: Option<&str>, allowed: Vec<String>) -> Result<Policy> {
@@ -39,9 +50,12 @@ impl Policy {
             Some("NeverVerify") => Policy::NeverVerify,
             Some("AlwaysVerify") => Policy::AlwaysVerify,
             Some("NeverVerifyAllowlistedImages") => {
+                let allowed: Vec<String> = allowed.into_iter().map(with_full_hub_name).collect();
                 for pattern in &allowed {
                     let name = pattern.strip_suffix("/*").unwrap_or(pattern);
-                    let is_repository = crate::images::normalize(name) == Some(format!("{name}:latest"));
+                    let example = if name == pattern { name.to_owned() } else { format!("{name}/a") };
+                    let is_repository =
+                        crate::images::normalize(&example) == Some(format!("{example}:latest"));
                     // A prefix may consist of only a registry.
                     let is_registry =
                         name != pattern && !name.is_empty() && !name.contains(['*', '/', '@', ' ']);
@@ -489,5 +503,20 @@ mod tests {
         let open = || ImageAccess::open(directory.path(), Policy::default()).unwrap();
         fs::write(open().path("pulled", "id"), "{").unwrap();
         assert!(!open().may_use(IMAGE, "id", &[]));
+    }
+
+    #[test]
+    fn the_allowlist_may_spell_docker_hub_in_any_way() {
+        for (pattern, repository) in [
+            ("docker.io/nginx", "docker.io/library/nginx"),
+            ("docker.io/team/*", "docker.io/team/app"),
+            ("index.docker.io/*", "docker.io/team/app"),
+        ] {
+            let policy = Policy::parse(Some("NeverVerifyAllowlistedImages"), vec![pattern.into()]).unwrap();
+            assert!(
+                !policy.verifies(repository, true) && policy.verifies("other.test/app", true),
+                "{pattern}"
+            );
+        }
     }
 }

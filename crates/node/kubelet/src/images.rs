@@ -209,10 +209,12 @@ pub fn normalize(image: &str) -> Option<String> {
         return None;
     }
     let (registry, rest) = match path.split_once('/') {
-        Some((r, rest)) if r.contains(['.', ':']) || r == "localhost" => (r, rest.to_owned()),
-        Some(_) => ("docker.io", path.to_owned()),
-        None => ("docker.io", format!("library/{path}")),
+        Some(("index.docker.io", rest)) => ("docker.io", rest),
+        Some((r, rest)) if r.contains(['.', ':']) || r == "localhost" => (r, rest),
+        _ => ("docker.io", path),
     };
+    let library = if registry == "docker.io" && !rest.contains('/') { "library/" } else { "" };
+    let rest = format!("{library}{rest}");
     let part_ok = |p: &str| {
         !p.is_empty()
             && p.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b"_.-".contains(&b))
@@ -237,6 +239,9 @@ mod tests {
     fn image_names_are_normalized() {
         for (image, want) in [
             ("nginx", Some("docker.io/library/nginx:latest")),
+            ("docker.io/nginx", Some("docker.io/library/nginx:latest")),
+            ("index.docker.io/nginx:1", Some("docker.io/library/nginx:1")),
+            ("index.docker.io/a/b:1", Some("docker.io/a/b:1")),
             ("a/b:1", Some("docker.io/a/b:1")),
             ("localhost:5000/x", Some("localhost:5000/x:latest")),
             ("r.io/x@sha256:ab", Some("r.io/x@sha256:ab")),

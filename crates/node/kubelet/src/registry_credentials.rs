@@ -306,6 +306,7 @@ mod tests {
         let image = |name: &str| normalize(name).unwrap();
         for (server, name, want) in [
             ("https://index.docker.io/v1/", "nginx", true),
+            ("index.docker.io", "index.docker.io/a/b", true),
             ("registry.example.org", "registry.example.org/a/b:1", true),
             ("registry.example.org/a", "registry.example.org/a/b:1", true),
             ("registry.example.org/c", "registry.example.org/a/b:1", false),
@@ -371,5 +372,24 @@ mod tests {
         {
             assert_eq!(fits(pattern.as_bytes(), host.as_bytes()), want);
         }
+    }
+
+    /// CVE-2020-8564
+    #[tokio::test]
+    async fn malformed_credentials_are_not_logged() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = std::sync::Arc::new(std::fs::File::create(dir.path().join("log")).unwrap());
+        let subscriber = tracing_subscriber::fmt().with_writer(log).with_max_level(tracing::Level::DEBUG);
+        let _logging = tracing::subscriber::set_default(subscriber.finish());
+        for text in [r#"{"auths": "hunter2"}"#, r#"{"auths": {"r.io": {"password": "hunter2""#] {
+            let data: Data = [(".dockerconfigjson".to_owned(), text.as_bytes().to_vec())].into();
+            assert!(in_secret(&data, "r.io/a:1").is_empty());
+        }
+        assert!(!std::fs::read_to_string(dir.path().join("log")).unwrap().contains("hunter2"));
+
+        let plugin = json!({"name": "echo", "matchImages": [], "defaultCacheDuration": "0s", "apiVersion": "v1",
+            "args": [r#"{"apiVersion": "v1", "auth": "hunter2"}"#]});
+        let answer = run(Path::new("/bin"), &serde_json::from_value(plugin).unwrap(), "r.io/a:1").await;
+        assert_eq!(format!("{:#}", answer.err().unwrap()), "its answer is not a CredentialProviderResponse");
     }
 }
