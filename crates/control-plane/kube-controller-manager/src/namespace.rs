@@ -467,4 +467,30 @@ mod tests {
         let (left, ()) = tokio::join!(empty_resource(&api.ctx, "n", &found, Timestamp::UNIX_EPOCH), answers);
         assert_eq!(left.objects["things.example.com"], 1);
     }
+
+    /// CVE-2024-7598
+    #[tokio::test]
+    async fn network_policies_stay_until_the_pods_are_gone() {
+        use serde_json::json;
+
+        const PODS: &str = "/api/v1/namespaces/n/pods";
+        let api = crate::support::fake_api::FakeApi::with(Vec::new()).await;
+        let group = |name: &str, resource: &str| {
+            let resource = json!({"resource": resource, "responseKind": {"kind": "K"}, "scope": "Namespaced",
+                "verbs": ["list", "delete", "deletecollection"]});
+            json!({"items": [{"metadata": {"name": name}, "versions": [{"version": "v1", "resources": [resource]}]}]})
+        };
+        let listed = json!({"items": [{"metadata": {"name": "p", "deletionGracePeriodSeconds": 30}}]});
+        let answers = async {
+            api.next("GET /api").await.answer(200, &group("", "pods")).await;
+            api.next("GET /apis").await.answer(200, &group("networking.k8s.io", "networkpolicies")).await;
+            for method in ["GET", "DELETE", "GET"] {
+                api.next(&format!("{method} {PODS}")).await.answer(200, &listed).await;
+            }
+        };
+        let both = async { tokio::join!(empty(&api.ctx, "n", Timestamp::now()), answers).0 };
+        let left =
+            tokio::time::timeout(Duration::from_secs(20), both).await.expect("it went on to the policies");
+        assert_eq!(left.unwrap().objects["pods."], 1);
+    }
 }

@@ -90,3 +90,20 @@ async fn a_pod_that_is_wanted_again_is_not_replaced_while_it_owns_its_claim() {
     release.fail(409, "Conflict").await;
     api.next(&format!("PUT {SET}/status")).await;
 }
+
+/// CVE-2026-2270
+#[test]
+fn a_revision_decides_neither_namespace_nor_name_nor_owner_of_a_pod() {
+    use super::plan::{Revision, plan};
+
+    let mut set = set();
+    set["spec"]["replicas"] = json!(1);
+    let metadata = json!({"namespace": "kube-system", "name": "other", "uid": "other"});
+    let data = json!({"metadata": metadata, "spec": {"template": {"metadata": metadata}}});
+    let forged =
+        serde_json::from_value(json!({"metadata": {"name": "r"}, "revision": 1, "data": data})).unwrap();
+    let forged = Revision { name: "r", template: crate::support::revisions::template(&forged).unwrap() };
+    let set = serde_json::from_value(set).unwrap();
+    let planned = format!("{:?}", plan(&set, &forged, &forged, &[], None, jiff::Timestamp::UNIX_EPOCH).steps);
+    assert!(planned.contains("db-0") && !planned.contains("kube-system") && !planned.contains("\"other\""));
+}
