@@ -121,8 +121,11 @@ pub fn plan(pod: &Pod, observed: &Observed, know: &Knowledge<'_>) -> Plan {
         return plan;
     }
     for e in spec::ephemeral_containers(pod) {
-        // Ephemeral containers run once.
-        if observed.newest(&e.name).is_none() {
+        // Ephemeral containers run once, also if the runtime has forgotten them.
+        let mut reported = pod.status.iter().flat_map(|s| s.ephemeral_container_statuses.iter().flatten());
+        let ended =
+            reported.any(|s| s.name == e.name && s.state.as_ref().is_some_and(|s| s.terminated.is_some()));
+        if !ended && observed.newest(&e.name).is_none() {
             context.start(Kind::Ephemeral, &e.name, 0, &mut plan);
         }
     }

@@ -299,3 +299,12 @@ fn a_finished_container_that_the_runtime_forgot_does_not_run_again() {
         serde_json::from_value(json!({"containerStatuses": [ended("a", 0), ended("b", 1)]})).unwrap();
     assert_eq!(actions(pod, observed(&[])), [start(Kind::Main, "b", 0)]);
 }
+
+#[test]
+fn an_ephemeral_container_that_has_ended_is_not_run_again() {
+    let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"},
+        "spec": {"containers": [{"name": "a"}], "ephemeralContainers": [{"name": "old"}, {"name": "new"}]},
+        "status": {"ephemeralContainerStatuses": [{"name": "old", "state": {"terminated": {"exitCode": 0}}}]}});
+    let planned = actions(serde_json::from_value(pod).unwrap(), observed(&[instance("a", Running, 0)]));
+    assert_eq!(planned, [start(Kind::Ephemeral, "new", 0)]);
+}
