@@ -423,15 +423,10 @@ impl Scheduler {
             if let Some(next) = next {
                 match next {
                     Due::Pod(pod) => self.decide(pod, &mut writes).await,
-                    Due::Group(group, pods) => {
-                        writes.flush();
-                        self.decide_group(&group, pods, &mut writes).await
-                    }
+                    Due::Group(group, pods) => self.decide_group(&group, pods, &mut writes).await,
                 }
-                writes.flush_if_due();
                 continue;
             }
-            writes.flush();
             let timer = async {
                 match deadline {
                     Some(at) => tokio::time::sleep_until(at).await,
@@ -466,9 +461,6 @@ impl Scheduler {
             // Every such pod waits briefly, which is no failure to report. Its next status update requeues it.
             self.shared.state.lock().queue.unschedulable(&pod.uid, [devices::NAME].into(), Instant::now());
             return;
-        }
-        if self.extenders.interested(&pod) {
-            writes.flush();
         }
         let outcome = self.find_node(&pod).await;
         self.carry_out(this, pod, outcome, began, permit, writes);

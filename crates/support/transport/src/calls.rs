@@ -7,15 +7,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use futures::future::BoxFuture;
+use futures::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
-
-use crate::stages::{Request, Requests};
 
 /// The queue of calls that the connection has started.
 #[derive(Clone, Default)]
-pub struct Begun(Arc<Mutex<Vec<Request>>>);
+pub struct CallQueue(Arc<Mutex<Vec<BoxFuture<'static, ()>>>>);
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Begun {
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CallQueue {
     fn execute(&self, call: F) {
         self.0.lock().push(Box::pin(call));
     }
@@ -24,26 +24,31 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Begun {
 /// A connection together with its calls. Ends with the connection, and drops the calls that are then left.
 pub struct WithCalls<C> {
     pub connection: C,
-    begun: Begun,
-    calls: Requests,
+    queue: CallQueue,
+    calls: FuturesUnordered<BoxFuture<'static, ()>>,
 }
 
 impl<C> WithCalls<C> {
-    pub fn new(connection: C, begun: Begun) -> WithCalls<C> {
-        WithCalls { connection, begun, calls: Requests::default() }
+    pub fn new(connection: C, queue: CallQueue) -> WithCalls<C> {
+        WithCalls { connection, queue, calls: FuturesUnordered::new() }
     }
 
-    /// Polls the calls that are ready. Returns whether there were any.
+    /// Polls the calls that are ready. Returns whether any has ended.
     fn poll_calls(&mut self, cx: &mut Context<'_>) -> bool {
-        let begun = std::mem::take(&mut *self.begun.0.lock());
-        self.calls.poll(begun, cx)
+        let new = std::mem::take(&mut *self.queue.0.lock());
+        self.calls.extend(new);
+        let mut ended = false;
+        while let Poll::Ready(Some(())) = self.calls.poll_next_unpin(cx) {
+            ended = true;
+        }
+        ended
     }
 }
 
 impl<C> Drop for WithCalls<C> {
     fn drop(&mut self) {
         // Each call holds a handle to this queue, so calls left in it would form a reference cycle.
-        let left = std::mem::take(&mut *self.begun.0.lock());
+        let left = std::mem::take(&mut *self.queue.0.lock());
         drop(left);
     }
 }
@@ -61,5 +66,28 @@ impl<C: Future + Unpin> Future for WithCalls<C> {
                 return Poll::Pending;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use futures::channel::oneshot;
+    use hyper::rt::Executor;
+
+    use super::*;
+
+    #[test]
+    fn a_call_that_waits_holds_up_no_other_and_is_dropped_with_its_connection() {
+        let (respond, connection) = oneshot::channel();
+        let (waiting, held) = oneshot::channel::<()>();
+        let queue = CallQueue::default();
+        queue.execute(async move {
+            let _held = held;
+            std::future::pending::<()>().await;
+        });
+        queue.execute(async move { respond.send("response").unwrap() });
+        assert_eq!(WithCalls::new(connection, queue).now_or_never(), Some(Ok("response")));
+        assert!(waiting.is_canceled());
     }
 }

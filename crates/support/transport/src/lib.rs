@@ -6,5 +6,4 @@ pub mod gather;
 mod huffman;
 pub mod inbound;
 pub mod socket;
-pub mod stages;
 pub mod tls;

@@ -20,7 +20,7 @@ use tokio::sync::watch;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
-use transport::calls::{Begun, WithCalls};
+use transport::calls::{CallQueue, WithCalls};
 use transport::gather::{Gather, gathered};
 use transport::inbound::Inbound;
 use transport::tls;
@@ -200,11 +200,11 @@ async fn requests(
         }
     });
     let ended = if is_http2 {
-        let begun = Begun::default();
+        let queue = CallQueue::default();
         gathered(Gather::new(stream), |stream| async move {
             let connection =
-                Box::pin(http2(begun.clone(), streams_max).serve_connection(TokioIo::new(stream), service));
-            let mut serving = WithCalls::new(connection, begun);
+                Box::pin(http2(queue.clone(), streams_max).serve_connection(TokioIo::new(stream), service));
+            let mut serving = WithCalls::new(connection, queue);
             tokio::select! {
                 ended = &mut serving => ended,
                 () = ending.leaving.cancelled() => {
@@ -254,8 +254,8 @@ fn takes_long(method: &Method, uri: &Uri) -> bool {
     !matches!((namespaced, parts.count()), (_, 2) | (true, 4))
 }
 
-fn http2(begun: Begun, streams_max: u32) -> http2::Builder<Begun> {
-    let mut builder = http2::Builder::new(begun);
+fn http2(queue: CallQueue, streams_max: u32) -> http2::Builder<CallQueue> {
+    let mut builder = http2::Builder::new(queue);
     builder
         .timer(TokioTimer::new())
         .max_concurrent_streams(streams_max)

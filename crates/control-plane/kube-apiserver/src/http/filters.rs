@@ -13,7 +13,6 @@ use apimachinery::user::{ANONYMOUS, UserInfo};
 use futures::{FutureExt, StreamExt};
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use jiff::Timestamp;
-use transport::stages::next_stage;
 
 use super::body::Body;
 use super::negotiation::{self, Accept};
@@ -328,7 +327,6 @@ async fn answer(
     if long {
         return dispatch(server, call).await;
     }
-    next_stage().await;
     match tokio::time::timeout(limit.saturating_sub(started.elapsed()), dispatch(server, call)).await {
         Ok(result) => result,
         Err(_) => {

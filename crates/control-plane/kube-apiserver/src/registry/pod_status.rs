@@ -14,7 +14,6 @@ use apimachinery::patch::StatusPatch;
 use apimachinery::status::Status;
 use bytes::Bytes;
 use serde_json::{Map, Value, json};
-use transport::stages::next_stage;
 
 use super::ownership::Owner;
 use super::write::{Phase, Write};
@@ -62,7 +61,6 @@ impl Write<'_> {
         patch: &[u8],
         kind: PatchKind,
     ) -> Option<Encoded> {
-        next_stage().await;
         // Any update may have to remove such a pod.
         if stored.attributes.deleting && stored.metadata_field("deletionGracePeriodSeconds") == Some(b"0") {
             return None;
@@ -71,7 +69,6 @@ impl Write<'_> {
         let patch = patching::plain(patch, kind, self.entry.shape())?;
         let patch = patch.into_status(stored.uid(), stored.resource_version)?;
         let mut patched = patch_status(&self.owner(), &parts, patch)?;
-        next_stage().await;
 
         // The built-in plugins leave status updates unchanged.
         let (namespace, name, old) = (stored.namespace(), stored.name(), Some(&patched.old));

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use apimachinery::status::Status;
 use http::{Method, Response, StatusCode};
 use serde_json::{Value, json};
-use transport::stages::next_stage;
 
 use super::output::{Show, partial};
 use super::write::{Change, Write};
@@ -292,7 +291,6 @@ async fn bind(
         // Upstream does not dress these up as an invalid object.
         return Err(Status::unknown(error.to_string()));
     }
-    next_stage().await;
     let uid = meta::text(&binding, "uid").to_owned();
     let version = meta::text(&binding, "resourceVersion").to_owned();
     let now = registry.clock.now_rfc3339();

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use storage::{Expect, LeaseId, Store};
-use transport::stages::next_stage;
 
 use super::list::not_a_number;
 use super::ownership::Owner;
@@ -236,7 +235,6 @@ impl Write<'_> {
             ownership::created(&self.owner(), &mut object);
             None
         });
-        next_stage().await;
         self.finish_create(namespace, object, managed, shown).await
     }
 
@@ -256,7 +254,6 @@ impl Write<'_> {
         let name = meta::text(&object, "name").to_owned();
         let namespace_seen = entry.namespace_of(namespace, &name).to_owned();
         self.admit(Operation::Create, &namespace_seen, &name, &mut object, None, Phase::Mutating).await?;
-        next_stage().await;
         if shown {
             entry.strategy.defaults(&mut object);
         }
@@ -318,7 +315,6 @@ impl Write<'_> {
             return Err(Status::unknown("resourceVersion should not be set on objects to be created"));
         }
         entry.strategy.to_stored(&mut object)?;
-        next_stage().await;
         let reserved = self.reserve(&mut object, None).await?;
         let encoded = encode_with(entry, &mut object, managed);
         if let Err(status) = check_limits(&encoded, None) {

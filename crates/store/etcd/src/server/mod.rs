@@ -32,7 +32,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use transport::authority::AnyAuthority;
-use transport::calls::{Begun, WithCalls};
+use transport::calls::{CallQueue, WithCalls};
 use transport::gather::{Gather, gathered};
 
 pub use crate::cluster::Peering;
@@ -542,8 +542,8 @@ impl Front {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let begun = Begun::default();
-        let mut builder = auto::Builder::new(begun.clone());
+        let queue = CallQueue::default();
+        let mut builder = auto::Builder::new(queue.clone());
         builder.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         builder
             .http2()
@@ -559,7 +559,7 @@ impl Front {
         let service = Service { front: self, caller: Arc::new(caller) };
         let ended = gathered(Gather::new(AnyAuthority::new(stream)), |stream| async move {
             let connection = Box::pin(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
-            let mut serving = WithCalls::new(connection, begun);
+            let mut serving = WithCalls::new(connection, queue);
             tokio::select! {
                 ended = &mut serving => ended,
                 () = shutdown.cancelled() => {
