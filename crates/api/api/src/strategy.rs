@@ -60,9 +60,10 @@ pub struct Rules {
     pub first_status: &'static str,
     /// A status update leaves labels, annotations, finalizers and owners alone too.
     pub status_keeps_metadata: bool,
-    /// Only for pods, whose status patches have a fast path: the most of the spec that it decodes for validation and the built-in
-    /// admission plugins.
-    pub spec_for_status: Option<Mask>,
+    /// The subresources whose updates copy some fields as text, with these fields. Neither the subresource's strategy nor a
+    /// built-in admission plugin nor [`Rules::fields`] may read them. `status` has to list `metadata.managedFields`, and
+    /// the defaults of the status must follow from the status alone.
+    pub partial_updates: &'static [(&'static str, Mask)],
     /// Fields whose change increments the generation; empty if the resource has no generation.
     pub generation: &'static [&'static str],
     /// The path of the pod template, for kinds that have one.
@@ -135,7 +136,7 @@ pub const DEFAULT: Rules = Rules {
     status_on_create: false,
     first_status: "",
     status_keeps_metadata: false,
-    spec_for_status: None,
+    partial_updates: &[],
     generation: &[],
     template: "",
     create_on_update: false,

@@ -72,10 +72,20 @@ impl Borrow<FieldName> for String {
     }
 }
 
+/// How the value of a field begins that [`crate::codec::partial`] did not decode.
+pub(crate) const PLACEHOLDER: &str = "\0undecoded:";
+
+fn assert_decoded(name: &str, value: &Value) {
+    debug_assert!(
+        !value.as_str().is_some_and(|text| text.starts_with(PLACEHOLDER)),
+        "{name} is read in a partial update that declares it unread"
+    );
+}
+
 /// As `Value::get`. One copy of the search stays in the instruction cache; inlined there would be thousands.
 #[inline(never)]
 pub fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
-    object.as_object()?.get(FieldName::new(name))
+    object.as_object()?.get(FieldName::new(name)).inspect(|value| assert_decoded(name, value))
 }
 
 /// As `Map::contains_key`.
@@ -92,7 +102,7 @@ pub fn remove_field(object: &mut Map<String, Value>, name: &str) -> Option<Value
 /// As `Value::get_mut`.
 #[inline(never)]
 pub fn field_mut<'a>(object: &'a mut Value, name: &str) -> Option<&'a mut Value> {
-    object.as_object_mut()?.get_mut(FieldName::new(name))
+    object.as_object_mut()?.get_mut(FieldName::new(name)).inspect(|value| assert_decoded(name, value))
 }
 
 #[cfg(test)]

@@ -104,26 +104,26 @@ mod tests {
     use serde::Deserialize;
 
     #[derive(Debug, Deserialize)]
-    struct Thing {
+    struct Example {
         a: i32,
     }
 
     #[test]
     fn configuration_files_are_decoded_strictly() {
         let read = |text: &str| {
-            decode::<Thing>(text.as_bytes(), "Thing", &["v1", "v1beta1"])
+            decode::<Example>(text.as_bytes(), "Example", &["v1", "v1beta1"])
                 .map(|t| t.a)
                 .map_err(|e| e.to_string())
         };
-        let head = "apiVersion: apiserver.config.k8s.io/v1\nkind: Thing\n";
+        let head = "apiVersion: apiserver.config.k8s.io/v1\nkind: Example\n";
         assert_eq!(read(&format!("{head}a: 1")), Ok(1));
         for (text, why) in [
             ("", "empty config data"),
             ("a: 1", "Object 'Kind' is missing"),
-            ("kind: Thing", "Object 'apiVersion' is missing"),
+            ("kind: Example", "Object 'apiVersion' is missing"),
             (
-                "kind: Thing\napiVersion: apiserver.config.k8s.io/v2",
-                "no kind \"Thing\" is registered for version",
+                "kind: Example\napiVersion: apiserver.config.k8s.io/v2",
+                "no kind \"Example\" is registered for version",
             ),
             ("kind: Other\napiVersion: apiserver.config.k8s.io/v1", "no kind \"Other\" is registered"),
             (&format!("{head}a: 1\nb: 2"), "strict decoding error: unknown field \"b\" (line 4)"),

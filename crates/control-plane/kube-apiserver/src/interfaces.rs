@@ -138,6 +138,17 @@ pub trait Versions: std::fmt::Debug + Send + Sync {
     fn restore(&self, object: &Value, original: &Value) -> Result<Value, Status>;
 }
 
+/// What is known of a write before its object is decoded.
+#[derive(Debug)]
+pub struct AdmissionTarget<'a> {
+    pub versions: &'a dyn Versions,
+    pub operation: Operation,
+    pub group: &'a str,
+    pub version: &'a str,
+    pub resource: &'a str,
+    pub subresource: &'a str,
+}
+
 /// A write under admission. Plugins change `object` in `admit` and only read it in `validate`.
 #[derive(Debug)]
 pub struct AdmissionRequest<'a> {
@@ -169,8 +180,8 @@ pub trait Admission: Send + Sync + 'static {
     async fn admit(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status>;
     /// Validating plugins, policies and webhooks.
     async fn validate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status>;
-    /// Whether a webhook or policy may currently inspect objects, which must then be complete.
-    fn shows_objects(&self) -> bool {
+    /// Whether a webhook or policy may currently inspect the objects of such writes, which must then be complete.
+    fn shows_objects(&self, _target: &AdmissionTarget<'_>) -> bool {
         true
     }
 }

@@ -38,7 +38,7 @@ pub static RULES: &[Rules] = &[
         validate: pod::validation::create,
         validate_update: pod::update::update,
         validate_status_update: pod::update::status_update,
-        spec_for_status: Some(pod::SPEC_FOR_STATUS),
+        partial_updates: pod::PARTIAL_UPDATES,
         validate_subresource: Some(pod::update::subresource),
         warnings: pod::warnings::of_pod,
         generation: &["spec"],

@@ -1,27 +1,20 @@
-//! Partial decoding of stored objects for status updates.
+//! Decodes a stored object without the fields that an update does not read, and encodes it again with them.
 //!
-//! The spec and the record of who owns its fields are most of a pod, and a status update changes neither. They stay text, and
-//! are copied into the new revision.
+//! Each such field stays text and has a placeholder for its value. Debug builds also give a placeholder to the fields that
+//! the object lacks, and panic if one is looked up, so that code which reads an unread field fails its tests.
 
+use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::LazyLock;
 
 use memchr::memmem::Finder;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use super::DecodeError;
 pub use super::compact::{write_fields, write_json, write_name};
 use super::json::Reader;
-use crate::managed_fields::MAX_UPDATE_MANAGERS;
+use crate::field_name::PLACEHOLDER;
 use crate::object::in_order;
-
-/// The fields to decode, of an object or of each item of a list. [`Mask::ALL`] selects everything.
-#[derive(Clone, Copy, Debug)]
-pub struct Mask(pub &'static [(&'static str, Mask)]);
-
-impl Mask {
-    pub const ALL: Mask = Mask(&[]);
-}
 
 /// Where the spec and the status are in a pod's JSON, if these are its last two fields. The caller must decode the status to be sure:
 /// a nested one is followed by more text, and fails to decode. The same holds for the spec.
@@ -36,196 +29,209 @@ pub fn spec_and_status(pod: &[u8]) -> Option<[Range<usize>; 2]> {
     Some([start..end, end + status.needle().len() - 1..pod.len()])
 }
 
-/// Decodes the fields of one value that `mask` selects.
-pub fn decode_masked(json: &str, mask: &Mask) -> Option<Value> {
-    let mut reader = Reader::new(json, false, false);
-    let value = read_masked(&mut reader, mask).ok()?;
-    reader.end().ok().map(|()| value)
+/// The fields that are not decoded, of an object or of each item of a list.
+#[derive(Clone, Copy, Debug)]
+pub struct Mask(pub &'static [(&'static str, Mask)]);
+
+impl Mask {
+    /// The whole field.
+    pub const ALL: Mask = Mask(&[]);
+
+    fn is_all(self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn below(self, name: &str) -> Option<Mask> {
+        self.0.iter().find(|(listed, _)| *listed == name).map(|(_, below)| *below)
+    }
 }
 
-/// Names and JSON of fields, ordered by name.
-pub type Copied<'a> = Vec<(&'a str, &'a str)>;
-
-/// Decodes an object without the fields of these `names`, which it returns as text.
-pub fn decode_except<'a>(json: &'a str, names: &[&'a str]) -> Option<(Value, Copied<'a>)> {
-    let (mut reader, mut copied) = (Reader::new(json, false, false), Vec::new());
-    let decoded = read_fields(&mut reader, &mut |reader, name| {
-        let Some(name) = names.iter().find(|listed| **listed == name) else { return reader.any().map(Some) };
-        copied.push((*name, reader.raw()?));
-        Ok(None)
-    });
-    let decoded = decoded.ok().filter(|decoded| decoded.is_object() && reader.end().is_ok())?;
-    copied.sort_unstable();
-    Some((decoded, copied))
-}
-
-/// The path of each manager's fields of the spec.
-const OWNED_SPEC: &[&str] = &["metadata", "managedFields", "fieldsV1", "f:spec"];
-
-/// The JSON that [`decode_for_status`] did not decode completely.
+/// The JSON of the fields that were not decoded.
 #[derive(Debug)]
-pub struct StoredSpec<'a> {
-    spec: &'a str,
-    /// The values at [`OWNED_SPEC`]. The decoded object has `{"i:INDEX": {}}` for each, which is a valid field set.
-    owned: Vec<&'a str>,
+pub struct Undecoded<'a> {
+    unread: Mask,
+    /// A placeholder ends with the index of its text.
+    texts: Vec<Cow<'a, str>>,
 }
 
-/// Decodes a built-in object with only the fields of its spec that `mask` selects. `None` if it has to be decoded completely.
-/// Kept for compatibility; the API server uses [`spec_and_status`] and [`decode_masked`].
-pub fn decode_for_status<'a>(body: &'a [u8], mask: &Mask) -> Option<(Value, StoredSpec<'a>)> {
-    let mut reader = Reader::new(std::str::from_utf8(body).ok()?, false, false);
-    let (mut spec, mut owned) = (None, Vec::new());
-    let object = read_fields(&mut reader, &mut |reader, name| {
-        if name != "spec" {
-            return read_with_placeholders(reader, name, OWNED_SPEC, &mut owned).map(Some);
-        }
-        let text = reader.rest();
-        let value = read_masked(reader, mask)?;
-        spec = Some(&text[..text.len() - reader.rest().len()]);
-        Ok(Some(value))
-    });
-    let object = object.ok()?;
-    // With one more manager the oldest would be merged, which needs all their fields.
-    let managers = object["metadata"]["managedFields"].as_array().map_or(0, Vec::len);
-    (managers < MAX_UPDATE_MANAGERS).then_some((object, StoredSpec { spec: spec?, owned }))
+/// Decodes an object, with placeholders for its `unread` fields.
+pub fn decode(json: &[u8], unread: Mask) -> Option<(Value, Undecoded<'_>)> {
+    let mut reader = Reader::new(std::str::from_utf8(json).ok()?, false, false);
+    let mut undecoded = Undecoded { unread, texts: Vec::new() };
+    let object = undecoded.read(&mut reader, unread).ok()?;
+    reader.end().ok()?;
+    object.is_object().then_some((object, undecoded))
 }
 
-/// Reads one field's value; `None` leaves the field out.
-type ReadField<'a, 'f> = dyn FnMut(&mut Reader<'a>, &str) -> Result<Option<Value>, DecodeError> + 'f;
+fn index_of(placeholder: &Value) -> Option<usize> {
+    placeholder.as_str()?.strip_prefix(PLACEHOLDER)?.parse().ok()
+}
 
-/// Reads an object, or each object of a list, field by field.
-fn read_fields<'a>(reader: &mut Reader<'a>, read: &mut ReadField<'a, '_>) -> Result<Value, DecodeError> {
-    let (open, close, mut value) = match reader.peek() {
-        Some(b'{') => (b'{', b'}', Value::Object(Map::new())),
-        Some(b'[') => (b'[', b']', Value::Array(Vec::new())),
-        _ => return reader.any(),
-    };
-    reader.deeper()?;
-    if !reader.open(open)? {
-        return Ok(value);
+impl<'a> Undecoded<'a> {
+    /// The JSON that a placeholder stands for; `None` if the object lacks the field.
+    pub fn text_mut(&mut self, placeholder: &Value) -> Option<&mut Cow<'a, str>> {
+        self.texts.get_mut(index_of(placeholder)?)
     }
-    loop {
-        if let Value::Object(fields) = &mut value {
-            let name = reader.key()?;
-            if let Some(field) = read(reader, &name)? {
-                fields.insert(name.into_owned(), field);
+
+    /// Encodes a built-in object, with the texts in place of their placeholders.
+    pub fn encode(&self, object: &Value) -> Vec<u8> {
+        let mut out = Vec::with_capacity(4096);
+        match object.as_object() {
+            Some(fields) => self.write_object(&mut out, in_order(fields), self.unread),
+            None => write_json(&mut out, object),
+        }
+        out
+    }
+
+    fn read(&mut self, reader: &mut Reader<'a>, unread: Mask) -> Result<Value, DecodeError> {
+        match reader.peek() {
+            _ if unread.is_all() => {
+                self.texts.push(reader.raw()?.into());
+                Ok(format!("{PLACEHOLDER}{}", self.texts.len() - 1).into())
             }
-        } else if let Value::Array(items) = &mut value {
-            reader.blanks();
-            items.push(read_fields(reader, read)?);
-        }
-        if reader.after_member(close, "after a value")? {
-            reader.shallower();
-            return Ok(value);
-        }
-    }
-}
-
-fn read_masked(reader: &mut Reader<'_>, mask: &Mask) -> Result<Value, DecodeError> {
-    if mask.0.is_empty() {
-        return reader.any();
-    }
-    read_fields(reader, &mut |reader, name| match mask.0.iter().find(|(selected, _)| *selected == name) {
-        Some((_, mask)) => read_masked(reader, mask).map(Some),
-        None => reader.skip().map(|()| None),
-    })
-}
-
-/// Reads the field `name`, and moves the values at `path` into `texts`.
-fn read_with_placeholders<'a>(
-    reader: &mut Reader<'a>,
-    name: &str,
-    path: &[&str],
-    texts: &mut Vec<&'a str>,
-) -> Result<Value, DecodeError> {
-    match path.strip_prefix(&[name]) {
-        None => reader.any(),
-        Some([]) => {
-            let placeholder = ["i:", itoa::Buffer::new().format(texts.len())].concat();
-            texts.push(reader.raw()?);
-            Ok(json!({placeholder: {}}))
-        }
-        Some(rest) => read_fields(reader, &mut |reader, name| {
-            read_with_placeholders(reader, name, rest, texts).map(Some)
-        }),
-    }
-}
-
-impl StoredSpec<'_> {
-    /// Encodes the updated object with the stored spec and its owners.
-    pub fn write(&self, out: &mut Vec<u8>, object: &Value) {
-        let Some(fields) = object.as_object() else { return write_json(out, object) };
-        write_fields(out, in_order(fields), |out, name, value| match name {
-            "spec" => out.extend_from_slice(self.spec.as_bytes()),
-            _ => self.write_field(out, name, value, OWNED_SPEC),
-        });
-    }
-
-    /// The inverse of [`read_with_placeholders`].
-    fn write_field(&self, out: &mut Vec<u8>, name: &str, value: &Value, path: &[&str]) {
-        match (path.strip_prefix(&[name]), value) {
-            (Some([]), Value::Object(placeholder)) => {
-                let index = placeholder.keys().find_map(|key| key.strip_prefix("i:")?.parse::<usize>().ok());
-                match index.and_then(|index| self.owned.get(index)) {
-                    Some(text) => out.extend_from_slice(text.as_bytes()),
-                    None => write_json(out, value),
+            Some(b'{') => {
+                let mut fields = Map::new();
+                each_member(reader, b"{}", &mut |reader| {
+                    let name = reader.key()?;
+                    let value = match unread.below(&name) {
+                        Some(below) => self.read(reader, below)?,
+                        None => reader.any()?,
+                    };
+                    fields.insert(name.into_owned(), value);
+                    Ok(())
+                })?;
+                if cfg!(debug_assertions) {
+                    for (name, _) in unread.0.iter().filter(|(_, below)| below.is_all()) {
+                        fields.entry(*name).or_insert_with(|| PLACEHOLDER.into());
+                    }
                 }
+                Ok(fields.into())
             }
-            (Some(rest), Value::Object(fields)) => {
-                write_fields(out, fields.iter(), |out, name, value| self.write_field(out, name, value, rest));
+            Some(b'[') => {
+                let mut items = Vec::new();
+                each_member(reader, b"[]", &mut |reader| {
+                    reader.blanks();
+                    items.push(self.read(reader, unread)?);
+                    Ok(())
+                })?;
+                Ok(Value::Array(items))
             }
-            (Some(_), Value::Array(items)) => {
+            _ => reader.any(),
+        }
+    }
+
+    fn write(&self, out: &mut Vec<u8>, value: &Value, unread: Mask) {
+        match value {
+            _ if unread.is_all() => match index_of(value).and_then(|index| self.texts.get(index)) {
+                Some(text) => out.extend_from_slice(text.as_bytes()),
+                None => write_json(out, value),
+            },
+            Value::Object(fields) => self.write_object(out, fields.iter(), unread),
+            Value::Array(items) => {
                 out.push(b'[');
                 for (i, item) in items.iter().enumerate() {
                     if i > 0 {
                         out.push(b',');
                     }
-                    self.write_field(out, name, item, path);
+                    self.write(out, item, unread);
                 }
                 out.push(b']');
             }
             _ => write_json(out, value),
         }
     }
+
+    fn write_object<'v>(
+        &self,
+        out: &mut Vec<u8>,
+        fields: impl Iterator<Item = (&'v String, &'v Value)>,
+        unread: Mask,
+    ) {
+        let present = fields
+            .filter(|(name, value)| value.as_str() != Some(PLACEHOLDER) || unread.below(name).is_none());
+        write_fields(out, present, |out, name, value| match unread.below(name) {
+            Some(below) => self.write(out, value, below),
+            None => write_json(out, value),
+        });
+    }
+}
+
+/// Reads a list or an object, with `read` for each member.
+fn each_member<'a>(
+    reader: &mut Reader<'a>,
+    &[open, close]: &[u8; 2],
+    read: &mut dyn FnMut(&mut Reader<'a>) -> Result<(), DecodeError>,
+) -> Result<(), DecodeError> {
+    reader.deeper()?;
+    if !reader.open(open)? {
+        return Ok(());
+    }
+    loop {
+        read(reader)?;
+        if reader.after_member(close, "after a value")? {
+            reader.shallower();
+            return Ok(());
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
     use crate::object::InOrder;
 
-    const MASK: Mask = Mask(&[("containers", Mask(&[("name", Mask::ALL)])), ("nodeName", Mask::ALL)]);
+    const UNREAD: Mask = Mask(&[
+        ("metadata", Mask(&[("managedFields", Mask::ALL)])),
+        ("spec", Mask(&[("containers", Mask(&[("args", Mask::ALL)])), ("volumes", Mask::ALL)])),
+    ]);
 
-    fn pod(managers: usize) -> Value {
-        let entry =
-            |i| json!({"manager": format!("m{i}"), "fieldsV1": {"f:spec": {format!("i:{}", 9 - i): {}}}});
-        json!({"kind": "Pod", "apiVersion": "v1",
-            "metadata": {"labels": {"f:spec": "\"}"}, "managedFields": (0..managers).map(entry).collect::<Value>()},
-            "spec": {"containers": [{"name": "c", "args": ["]}\\"]}, {}], "nodeName": "n", "volumes": []},
-            "status": {"spec": {"a": 1}}})
+    fn json_of(object: &Value) -> Vec<u8> {
+        serde_json::to_vec(&InOrder(object.as_object().unwrap())).unwrap()
     }
 
     #[test]
-    fn skipped_fields_are_restored_after_managers_were_reordered() {
-        for managers in [0, 1, 9] {
-            let mut whole = pod(managers);
-            let body = whole.to_string();
-            let (mut part, stored) = decode_for_status(body.as_bytes(), &MASK).unwrap();
-            assert_eq!(part["spec"], json!({"containers": [{"name": "c"}, {}], "nodeName": "n"}));
+    fn a_change_of_the_decoded_fields_equals_a_change_of_the_whole_object() {
+        let tricky = r#"}],"spec":{,"volumes":[\ä"#;
+        let managed = json!([{"fieldsV1": {"f:spec": {"k:{\"name\":\"c\"}": {}}}}]);
+        for mut whole in [
+            json!({"metadata": {}}),
+            json!({"metadata": {}, "spec": {"containers": [], "volumes": []}}),
+            json!({"metadata": {"labels": {"managedFields": tricky}}, "spec": {"containers": null}}),
+            json!({"kind": "Pod", "apiVersion": "v1", "metadata": {"managedFields": managed, "name": "p"},
+                "spec": {"containers": [{"args": [tricky], "name": "c"}, {}, {"args": []}], "priority": -1,
+                    "volumes": [{"spec": {"volumes": 1}}]}, "status": {"volumes": 2}}),
+        ] {
+            let stored = json_of(&whole);
+            let (mut part, undecoded) = decode(&stored, UNREAD).unwrap();
+            assert_eq!(undecoded.encode(&part), stored, "{whole}");
             for object in [&mut part, &mut whole] {
-                object["metadata"]["managedFields"].as_array_mut().unwrap().reverse();
-                object["status"]["phase"] = "Running".into();
+                object["spec"]["nodeName"] = "n".into();
+                // Users' text that looks like a placeholder stays as it is.
+                object["metadata"]["generateName"] = PLACEHOLDER.into();
+                object["metadata"]["labels"]["a"] = format!("{PLACEHOLDER}0").into();
             }
-            let mut written = Vec::new();
-            stored.write(&mut written, &part);
-            assert_eq!(written, serde_json::to_vec(&InOrder(whole.as_object().unwrap())).unwrap());
+            assert_eq!(undecoded.encode(&part), json_of(&whole), "{whole}");
         }
     }
 
     #[test]
-    fn unusual_objects_are_not_decoded_partially() {
-        for body in [&pod(MAX_UPDATE_MANAGERS).to_string(), r#"{"metadata":{}}"#, r#"{"spec":{"a":"#, ""] {
-            assert!(decode_for_status(body.as_bytes(), &MASK).is_none(), "{body}");
+    fn what_is_not_one_object_is_not_decoded() {
+        for json in ["", "[]", r#"{"spec":{"volumes":["#, r#"{"spec":{}}{}"#] {
+            assert!(decode(json.as_bytes(), UNREAD).is_none(), "{json}");
+        }
+    }
+
+    #[test]
+    #[cfg(debug_assertions)]
+    fn looking_up_an_unread_field_panics_even_if_the_object_lacks_it() {
+        for json in [r#"{"spec":{"volumes":[]}}"#, r#"{"spec":{}}"#] {
+            let (part, _) = decode(json.as_bytes(), UNREAD).unwrap();
+            let panics = |name: &str| {
+                std::panic::catch_unwind(|| crate::field_name::field(&part["spec"], name).is_some()).is_err()
+            };
+            assert!(panics("volumes") && !panics("nodeName"), "{json}");
         }
     }
 }

@@ -24,16 +24,15 @@ enum Output<'a> {
     Changed(&'a Entry),
 }
 
-/// Appends the updated managed fields to `out`. `stored` begins with the old ones; the text after them is returned. `old` and `new` need
-/// no field but `status`. `None` if [`super::update`] has to do it.
-pub fn update_status<'a>(
-    out: &mut Vec<u8>,
-    stored: &'a str,
+/// The JSON of the managed fields that were `stored`, after an update. `old` and `new` need no field but `status`. `None` if
+/// [`super::update`] has to do it.
+pub fn update_status(
+    stored: &str,
     old: &Value,
     new: &Value,
     schema: &Schema,
     writer: &Writer<'_>,
-) -> Option<&'a str> {
+) -> Option<String> {
     let mut reader = Reader::new(stored, false, false);
     let (mut owners, mut others) = (Vec::new(), Vec::new());
     each_member(&mut reader, b"[]", &mut |reader| {
@@ -52,15 +51,16 @@ pub fn update_status<'a>(
     let copied = others.iter().map(|e| (std::array::from_fn(|i| &*e.strings[i]), Output::Copied(e.json)));
     let mut all: Vec<_> = copied.chain(owners.iter().map(|e| (e.sort_key(), Output::Changed(e)))).collect();
     all.sort_by_key(|(key, _)| *key);
+    let mut out = Vec::with_capacity(stored.len() + 256);
     for (i, (_, entry)) in all.iter().enumerate() {
         out.push(if i == 0 { b'[' } else { b',' });
         match entry {
             Output::Copied(json) => out.extend_from_slice(json.as_bytes()),
-            Output::Changed(entry) => write_entry(out, entry),
+            Output::Changed(entry) => write_entry(&mut out, entry),
         }
     }
     out.push(b']');
-    Some(reader.rest())
+    String::from_utf8(out).ok()
 }
 
 /// Reads a list or an object; `None` if it is empty.

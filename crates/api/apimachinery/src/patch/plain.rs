@@ -82,14 +82,6 @@ impl<'a> PlainPatch<'a> {
 pub struct StatusPatch<'a>(PlainPatch<'a>);
 
 impl StatusPatch<'_> {
-    pub fn fields(&self) -> &Map<String, Value> {
-        &self.0.fields
-    }
-
-    pub fn is_strategic(&self) -> bool {
-        self.0.strategic
-    }
-
     /// The patched and normalized status.
     pub fn apply(self, status: &Value) -> Option<Value> {
         let schema = self.0.schema;

@@ -4,7 +4,7 @@ use apimachinery::selector::LabelSelector;
 use serde_json::Value;
 
 use super::{Context, items};
-use crate::interfaces::{AdmissionRequest, Operation, Presented};
+use crate::interfaces::{AdmissionRequest, AdmissionTarget, Operation, Presented};
 
 pub fn operation_name(operation: Operation) -> &'static str {
     match operation {
@@ -33,6 +33,24 @@ fn lists(rule: &Value, field: &str, item: &str) -> bool {
     items(rule, field).any(|v| v == "*" || v == item)
 }
 
+fn lists_resource(rule: &Value, resource: &str, subresource: &str) -> bool {
+    items(rule, "resources").filter_map(Value::as_str).any(|pattern| {
+        let (main, sub) = pattern.split_once('/').unwrap_or((pattern, ""));
+        (main == "*" || main == resource) && (sub == "*" || sub == subresource)
+    })
+}
+
+/// False only if [`presented`] finds the rule to match no such write, in any version, scope and name.
+pub fn may_match(rule: &Value, target: &AdmissionTarget<'_>) -> bool {
+    let lists_equivalent_group = || {
+        let others = target.versions.others(target.group, target.version, target.resource);
+        others.iter().any(|(group, _)| lists(rule, "apiGroups", group))
+    };
+    lists(rule, "operations", operation_name(target.operation))
+        && lists_resource(rule, target.resource, target.subresource)
+        && (lists(rule, "apiGroups", target.group) || lists_equivalent_group())
+}
+
 /// Whether a rule (a `RuleWithOperations`) matches the request in this version.
 pub fn rule_matches(rule: &Value, request: &AdmissionRequest<'_>, group: &str, version: &str) -> bool {
     let of_namespace = request.group.is_empty() && request.resource == "namespaces";
@@ -43,13 +61,9 @@ pub fn rule_matches(rule: &Value, request: &AdmissionRequest<'_>, group: &str, v
     };
     let names = items(rule, "resourceNames");
     let named = names.len() == 0 || items(rule, "resourceNames").any(|n| n == request.name);
-    let resource = items(rule, "resources").filter_map(Value::as_str).any(|pattern| {
-        let (resource, sub) = pattern.split_once('/').unwrap_or((pattern, ""));
-        (resource == "*" || resource == request.resource) && (sub == "*" || sub == request.subresource)
-    });
     scope
         && named
-        && resource
+        && lists_resource(rule, request.resource, request.subresource)
         && lists(rule, "operations", operation_name(request.operation))
         && lists(rule, "apiGroups", group)
         && lists(rule, "apiVersions", version)
@@ -140,6 +154,33 @@ mod tests {
         ] {
             let mut request = Request::create("", resource, object.clone());
             assert_eq!(request.with(|r| rule_matches(&rule, r, r.group, "v1")), want, "{rule}");
+        }
+    }
+
+    #[test]
+    fn only_another_operation_resource_or_group_rules_out_a_match() {
+        for (operation, group, listed, resource, subresource, want) in [
+            ("UPDATE", "", "pods/status", "pods", "status", true),
+            ("*", "*", "*/*", "pods", "status", true),
+            ("UPDATE", "", "*/status", "pods", "status", true),
+            ("UPDATE", "", "pods/*", "pods", "", true),
+            ("UPDATE", "events.k8s.io", "events", "events", "", true),
+            ("*", "*", "*", "pods", "status", false),
+            ("UPDATE", "", "pods", "pods", "status", false),
+            ("CREATE", "", "pods/status", "pods", "status", false),
+            ("UPDATE", "apps", "*/status", "pods", "status", false),
+        ] {
+            let rule = json!({"operations": [operation], "apiGroups": [group], "apiVersions": ["v9"],
+                "resources": [listed], "resourceNames": ["other"], "scope": "Cluster"});
+            let target = AdmissionTarget {
+                versions: &crate::admission::versions::VersionsOf::default(),
+                operation: Operation::Update,
+                group: "",
+                version: "v1",
+                resource,
+                subresource,
+            };
+            assert_eq!(may_match(&rule, &target), want, "{rule}");
         }
     }
 

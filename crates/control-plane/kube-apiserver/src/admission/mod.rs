@@ -50,11 +50,13 @@ use futures::future::BoxFuture;
 use serde_json::{Map, Value};
 
 use crate::authorization;
-use crate::interfaces::{Admission, AdmissionRequest, Objects, Operation, Writer};
+use crate::interfaces::{Admission, AdmissionRequest, AdmissionTarget, Objects, Operation, Writer};
 use api::value::Read;
 use metrics::Step;
 use plugins::{PluginId, id};
 
+#[cfg(test)]
+pub(crate) use plugins::OPTIONAL_PLUGINS;
 pub(crate) use plugins::Selection;
 pub use plugins::{DEFAULT_PLUGINS, SelectionError};
 
@@ -328,8 +330,8 @@ impl Admission for Chain {
         outcome
     }
 
-    fn shows_objects(&self) -> bool {
-        self.webhooks.any(&self.context) || self.policies.any(&self.context)
+    fn shows_objects(&self, target: &AdmissionTarget<'_>) -> bool {
+        self.webhooks.may_match(&self.context, target) || self.policies.may_match(&self.context, target)
     }
 
     async fn validate(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {

@@ -95,15 +95,18 @@ pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) ->
 /// A pod that repels others from a whole zone can keep them out of the cluster.
 pub(super) fn limit_anti_affinity(_: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
     const HOST: &str = "kubernetes.io/hostname";
+    if !writes(request, "", "pods") {
+        return Ok(());
+    }
     let terms =
         request.object.list("spec.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution");
     match terms.iter().map(|term| term.text("topologyKey")).find(|key| *key != HOST) {
-        Some(key) if writes(request, "", "pods") => Err(refuse(
+        Some(key) => Err(refuse(
             request,
             format!(
                 "affinity.PodAntiAffinity.RequiredDuringScheduling has TopologyKey {key} but only key {HOST} is allowed"
             ),
         )),
-        _ => Ok(()),
+        None => Ok(()),
     }
 }

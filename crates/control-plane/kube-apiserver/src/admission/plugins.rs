@@ -35,7 +35,7 @@ pub const DEFAULT_PLUGINS: &[&str] = &[
 ];
 
 /// Plugins that run only if they are enabled.
-const OPTIONAL_PLUGINS: &[&str] = &[
+pub(crate) const OPTIONAL_PLUGINS: &[&str] = &[
     "AlwaysAdmit",
     "AlwaysDeny",
     "AlwaysPullImages",

@@ -14,7 +14,7 @@ use super::conditions::{RequestVariables, hold};
 use super::derived::{Current, Derived};
 use super::matching;
 use super::{Context, items, refuse};
-use crate::interfaces::{AdmissionRequest, Presented};
+use crate::interfaces::{AdmissionRequest, AdmissionTarget, Presented};
 
 const GROUP: &str = "admissionregistration.k8s.io";
 /// The maximum length of a `messageExpression` result.
@@ -363,6 +363,19 @@ impl Policies {
         }
         request.notes.warnings.extend(warnings);
         refusal.map_or(Ok(()), Err)
+    }
+
+    /// Whether the rules of any policy with a binding may match such a write. Bindings can only narrow them.
+    pub fn may_match(&self, context: &Context, target: &AdmissionTarget<'_>) -> bool {
+        let matches = |policy: &Policy| {
+            let mut rules = items(&policy.spec["matchConstraints"], "resourceRules");
+            rules.len() == 0 || rules.any(|rule| matching::may_match(rule, target))
+        };
+        [&self.validating, &self.mutating].iter().any(|source| {
+            // Brings the cached value up to date.
+            let _ = source.load(context);
+            source.cached.last().value.iter().any(matches)
+        })
     }
 
     /// Applies the mutating policies and returns whether the object changed. On reinvocation only policies that request

@@ -109,8 +109,11 @@ pub(super) fn admit(context: &Context, request: &mut AdmissionRequest<'_>) -> Re
 }
 
 pub(super) fn validate(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+    if !writes(request, "", "pods") {
+        return Ok(());
+    }
     let tolerations = request.object.list("spec.tolerations");
-    if !writes(request, "", "pods") || tolerations.is_empty() {
+    if tolerations.is_empty() {
         return Ok(());
     }
     let of_namespace = of_namespace(context, request, ALLOWED)?;

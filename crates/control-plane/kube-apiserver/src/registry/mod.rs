@@ -13,8 +13,7 @@ pub mod handler;
 pub mod list;
 pub mod output;
 pub mod ownership;
-mod pod_binding;
-mod pod_status;
+mod partial_update;
 pub mod selection;
 pub mod subresource;
 #[cfg(test)]

@@ -295,7 +295,7 @@ async fn bind(
     let version = meta::text(&binding, "resourceVersion").to_owned();
     let now = registry.clock.now_rfc3339();
     write
-        .bind_pod(&namespace, &name, &|pod| {
+        .amend(&namespace, &name, &|pod| {
             let conflict = |why: String| Status::conflict("pods/binding", "", &name, why);
             for (what, wanted) in [("UID", &uid), ("ResourceVersion", &version)] {
                 let field = if what == "UID" { "uid" } else { "resourceVersion" };

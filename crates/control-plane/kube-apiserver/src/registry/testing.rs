@@ -11,10 +11,15 @@ use super::{Registry, Stored, meta, write};
 
 /// A registry whose caches learn of no write.
 pub fn lagging_registry() -> (Arc<Registry>, tempfile::TempDir) {
+    registry_with_clock(Clock::system())
+}
+
+/// As [`lagging_registry`], until its cache is run.
+pub fn registry_with_clock(clock: Clock) -> (Arc<Registry>, tempfile::TempDir) {
     let data = tempfile::tempdir().unwrap();
     let disk = Arc::new(etcd::Directory::open(data.path()).unwrap());
     let store = etcd::Engine::open(disk, etcd::Options { sync: false, ..Default::default() }).unwrap();
-    (Registry::new(Arc::new(store), Clock::system(), &|_| None, Duration::ZERO), data)
+    (Registry::new(Arc::new(store), clock, &|_| None, Duration::ZERO), data)
 }
 
 /// Stores a new object without defaults or validation, and returns it as it would be read.

@@ -38,17 +38,6 @@ impl Call {
         user: &'a UserInfo,
         sub: &'a str,
     ) -> Result<Write<'a>, Status> {
-        Ok(Write { options: self.options(), ..self.write_without_options(registry, entry, user, sub)? })
-    }
-
-    /// For the fast paths: only webhooks and policies read the options.
-    fn write_without_options<'a>(
-        &self,
-        registry: &'a Registry,
-        entry: &'a Entry,
-        user: &'a UserInfo,
-        sub: &'a str,
-    ) -> Result<Write<'a>, Status> {
         Ok(Write {
             registry,
             entry,
@@ -57,7 +46,7 @@ impl Call {
             policy: Some(registry.policy()?),
             dry_run: self.dry_run()?,
             manager: self.manager()?,
-            options: Value::Null,
+            options: self.options(),
             notes: Notes::default(),
         })
     }
@@ -300,14 +289,11 @@ pub async fn patch(
         return Box::pin(finish(registry, entry, call, sub, Change::Apply { config, force }, show)).await;
     }
     let info = &call.info;
-    let mut write = call.write_without_options(registry, entry, &call.user, sub)?;
-    if write.can_patch_pod_status()
-        && let Some(pod) = write.patch_pod_status(&info.namespace, &info.name, &body, kind).await?
-    {
+    let mut write = call.write(registry, entry, &call.user, sub)?;
+    if let Some(object) = write.patch_partially(&info.namespace, &info.name, &body, kind).await? {
         call.notes.append(&mut write.notes);
-        return show.response(StatusCode::OK, &pod);
+        return show.response(StatusCode::OK, &object);
     }
-    write.options = call.options();
     let compute = |old: &Value| {
         let apply = |target: &Value| {
             let patched = patching::apply_patch(target, &body, kind, entry.shape())?;

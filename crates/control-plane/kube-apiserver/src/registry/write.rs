@@ -22,7 +22,9 @@ use super::{Entry, Registry, Stored, meta, output, ownership, unchanged};
 use crate::admission::versions::VersionsOf;
 use crate::cache::ROOT;
 use crate::http::respond;
-use crate::interfaces::{AdmissionRequest, Notes, Operation, Policy, RequestInfo, Reservation};
+use crate::interfaces::{
+    AdmissionRequest, AdmissionTarget, Notes, Operation, Policy, RequestInfo, Reservation,
+};
 use crate::resource::Findings;
 use crate::security::failure;
 
@@ -60,6 +62,9 @@ pub enum Change<'a> {
     Apply { config: Value, force: bool },
 }
 
+/// Changes an object in place, and returns whether it changed anything.
+pub type Amendment<'a> = dyn Fn(&mut Value) -> Result<bool, Status> + Send + Sync + 'a;
+
 /// A phase of admission.
 pub(super) enum Phase {
     Mutating,
@@ -96,9 +101,17 @@ impl Write<'_> {
         Owner { entry: self.entry, subresource: self.subresource, manager: &self.manager, now }
     }
 
-    /// Whether there are webhooks or policies, which may read and change the object.
-    pub(super) fn has_external_admission(&self) -> bool {
-        self.policy.as_ref().is_some_and(|p| p.admission.shows_objects())
+    /// Whether a webhook or policy may match this write, and so read and change the object.
+    pub(super) fn has_external_admission(&self, operation: Operation) -> bool {
+        let target = AdmissionTarget {
+            versions: &VersionsOf::new(self.entry),
+            operation,
+            group: &self.entry.group,
+            version: &self.entry.version,
+            resource: &self.entry.resource,
+            subresource: self.subresource,
+        };
+        self.policy.as_ref().is_some_and(|p| p.admission.shows_objects(&target))
     }
 
     fn invalid(&self, name: &str, errors: Vec<FieldError>) -> Result<(), Status> {
@@ -224,7 +237,7 @@ impl Write<'_> {
             ));
         }
         entry.strategy.defaults(&mut object);
-        let shown = self.has_external_admission();
+        let shown = self.has_external_admission(Operation::Create);
         // Webhooks that convert want whole objects.
         let managed = match shown || entry.strategy.is_unstructured() {
             true => Err(Unusual),
@@ -644,7 +657,7 @@ impl Write<'_> {
         }
         let namespace_seen = entry.namespace_of(namespace, name);
         // The built-in plugins leave status updates unchanged.
-        let may_mutate = self.subresource != "status" || self.has_external_admission();
+        let may_mutate = self.subresource != "status" || self.has_external_admission(Operation::Update);
         self.admit(Operation::Update, namespace_seen, name, &mut new, Some(old), Phase::Mutating).await?;
         if may_mutate {
             entry.strategy.defaults(&mut new);
@@ -679,14 +692,17 @@ impl Write<'_> {
     }
 
     /// Changes the stored object, bypassing admission, ownership and the strategy's preparation: for subresources that
-    /// set one field themselves (binding, eviction, deletion marks). `change` returns whether it changed anything. The
-    /// object comes without its managed fields, which stay as they are.
+    /// set one field themselves (binding, eviction, deletion marks). `change` must not read the managed fields,
+    /// which stay as they are, nor what the subresource declares unread.
     pub async fn amend(
         &self,
         namespace: &str,
         name: &str,
-        change: &(dyn Fn(&mut Value) -> Result<bool, Status> + Send + Sync),
+        change: &Amendment<'_>,
     ) -> Result<Arc<Encoded>, Status> {
+        if let Some(written) = self.amend_partially(namespace, name, change).await? {
+            return Ok(written);
+        }
         let (entry, registry) = (self.entry, self.registry);
         let cache = registry.cache_of(entry)?;
         let key = entry.key(namespace, name);

@@ -16,32 +16,34 @@ use serde_json::{Value, json};
 use crate::equality;
 use crate::value::{Read, Write, quantity};
 
-/// The fields that [`update::status_update`], [`fields`] and the NodeRestriction plugin read.
-pub const SPEC_FOR_STATUS: Mask = Mask(&[
-    ("containers", CONTAINER_FOR_STATUS),
-    ("hostNetwork", Mask::ALL),
-    ("initContainers", CONTAINER_FOR_STATUS),
-    ("nodeName", Mask::ALL),
-    ("resourceClaims", Mask::ALL),
-    ("restartPolicy", Mask::ALL),
-    ("schedulerName", Mask::ALL),
-    ("serviceAccountName", Mask::ALL),
+/// Every pod is bound once and has its status patched several times; neither concerns the bulk of it.
+pub const PARTIAL_UPDATES: &[(&str, Mask)] = &[("binding", UNREAD), ("status", UNREAD)];
+
+const UNREAD: Mask = Mask(&[("metadata", Mask(&[("managedFields", Mask::ALL)])), ("spec", UNREAD_OF_SPEC)]);
+
+const UNREAD_OF_SPEC: Mask = Mask(&[
+    ("affinity", Mask::ALL),
+    ("containers", UNREAD_OF_CONTAINER),
+    ("initContainers", UNREAD_OF_CONTAINER),
+    ("securityContext", Mask::ALL),
+    ("tolerations", Mask::ALL),
+    ("topologySpreadConstraints", Mask::ALL),
+    ("volumes", Mask::ALL),
 ]);
 
-const CONTAINER_FOR_STATUS: Mask = Mask(&[
-    ("name", Mask::ALL),
-    ("resources", Mask::ALL),
-    ("restartPolicy", Mask::ALL),
-    ("restartPolicyRules", Mask::ALL),
+const UNREAD_OF_CONTAINER: Mask = Mask(&[
+    ("args", Mask::ALL),
+    ("command", Mask::ALL),
+    ("env", Mask::ALL),
+    ("envFrom", Mask::ALL),
+    ("lifecycle", Mask::ALL),
+    ("livenessProbe", Mask::ALL),
+    ("ports", Mask::ALL),
+    ("readinessProbe", Mask::ALL),
+    ("securityContext", Mask::ALL),
+    ("startupProbe", Mask::ALL),
+    ("volumeMounts", Mask::ALL),
 ]);
-
-/// Whether checking a status needs more of [`SPEC_FOR_STATUS`] than the node's name. Until a kubelet has written it, it does not.
-pub fn status_refers_to_spec(status: &Value) -> bool {
-    let stands_alone = |name: &String| {
-        matches!(&**name, "conditions" | "nominatedNodeName" | "observedGeneration" | "phase" | "qosClass")
-    };
-    !status.as_object().is_some_and(|fields| fields.keys().all(stands_alone))
-}
 
 pub fn prepare_for_create(pod: &mut Value) {
     let qos = qos_class(pod);

@@ -177,7 +177,7 @@ fn collect(old: &Value, new: &Value, at: String, lines: &mut Vec<String>) {
     }
 }
 
-/// May get no metadata, and of the spec only what [`super::status_refers_to_spec`] and [`super::SPEC_FOR_STATUS`] select.
+/// Must not read what [`super::PARTIAL_UPDATES`] lists.
 pub fn status_update(new: &Value, old: &Value) -> Errors {
     let mut errors = Errors::new();
     annotations::validate_update(&mut errors, new, old);

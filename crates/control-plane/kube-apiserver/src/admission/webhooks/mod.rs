@@ -18,7 +18,7 @@ use super::description::describe;
 use super::matching;
 use super::metrics::{CallOutcome, Step};
 use super::{Context, items};
-use crate::interfaces::{AdmissionRequest, Notes, Operation, Presented};
+use crate::interfaces::{AdmissionRequest, AdmissionTarget, Notes, Operation, Presented};
 use crate::security::failure;
 
 const GROUP: &str = "admissionregistration.k8s.io";
@@ -220,6 +220,16 @@ impl Webhooks {
             (Err(why), _) | (_, Err(why)) => Err(failure::internal(why)),
             (Ok(true), Ok(true)) => Ok(Some(presented)),
         }
+    }
+
+    /// Whether the rules of any webhook may match such a write.
+    pub fn may_match(&self, context: &Context, target: &AdmissionTarget<'_>) -> bool {
+        let matches = |hook: &Hook| items(&hook.spec, "rules").any(|rule| matching::may_match(rule, target));
+        [&self.mutating, &self.validating].iter().any(|source| {
+            // Brings the cached value up to date.
+            let _ = source.hooks(context);
+            source.cached.last().value.iter().any(matches)
+        })
     }
 
     /// Whether all match conditions hold. Errors are subject to the failure policy.
