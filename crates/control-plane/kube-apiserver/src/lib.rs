@@ -4,6 +4,7 @@
 //! `registry` (with `admission` and `allocators` for writes), `resource`, `cache`, and the store beneath.
 
 pub mod admission;
+mod aggregate;
 pub mod aggregation;
 pub mod allocators;
 pub mod audit;

@@ -460,7 +460,7 @@ impl Flags {
             protect_kernel_defaults => protect_kernel_defaults);
         if let Some(version) = &self.tls_min_version {
             config.tls_min_version =
-                version.parse().map_err(|why: String| anyhow!("--tls-min-version: {why}"))?;
+                version.parse::<TlsVersion>().map_err(|why| anyhow!("--tls-min-version: {why}"))?;
         }
         if let Some(limit) = self.pod_max_pids {
             config.pod_pids_limit = Some(limit).filter(|limit| *limit > 0);

@@ -1,7 +1,5 @@
 //! Cipher suites and versions of TLS by the names that Go gives them, which flags and configuration files use.
 
-use std::fmt;
-
 use rustls::SupportedCipherSuite;
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::default_provider;
@@ -27,29 +25,14 @@ const OLD_SUITES: &[&str] = &[
 ];
 
 /// Why a choice of cipher suites cannot be served.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
+    #[error("Cipher suite {0} not supported or doesn't exist")]
     Unknown(String),
     /// No TLS 1.2 suite remains; holds the supported ones.
+    #[error("none of the cipher suites is supported for TLS 1.2; these are: {}", .0.join(", "))]
     NoneLeft(Vec<String>),
 }
-
-impl fmt::Display for Unusable {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Unusable::Unknown(name) => write!(f, "Cipher suite {name} not supported or doesn't exist"),
-            Unusable::NoneLeft(known) => {
-                write!(
-                    f,
-                    "none of the cipher suites is supported for TLS 1.2; these are: {}",
-                    known.join(", ")
-                )
-            }
-        }
-    }
-}
-
-impl std::error::Error for Unusable {}
 
 /// The crypto provider, limited to the named TLS 1.2 suites (all if empty). TLS 1.3 suites are unaffected.
 pub fn provider(names: &[String]) -> Result<CryptoProvider, Unusable> {
@@ -102,15 +85,21 @@ impl Version {
     }
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unknown tls version {name:?}")]
+pub struct UnknownVersion {
+    pub name: String,
+}
+
 impl std::str::FromStr for Version {
-    type Err = String;
+    type Err = UnknownVersion;
 
     /// Versions before 1.2 are not supported.
-    fn from_str(name: &str) -> Result<Version, String> {
+    fn from_str(name: &str) -> Result<Version, UnknownVersion> {
         match name {
             "VersionTLS10" | "VersionTLS11" | "VersionTLS12" => Ok(Version::Tls12),
             "VersionTLS13" => Ok(Version::Tls13),
-            other => Err(format!("unknown tls version {other:?}")),
+            other => Err(UnknownVersion { name: other.to_owned() }),
         }
     }
 }

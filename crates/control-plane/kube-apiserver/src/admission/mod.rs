@@ -49,6 +49,7 @@ use async_trait::async_trait;
 use futures::future::BoxFuture;
 use serde_json::{Map, Value};
 
+use crate::aggregate::aggregate;
 use crate::authorization;
 use crate::interfaces::{Admission, AdmissionRequest, AdmissionTarget, Objects, Operation, Writer};
 use api::value::Read;
@@ -372,14 +373,6 @@ pub(crate) fn refuse(request: &AdmissionRequest<'_>, message: impl std::fmt::Dis
 /// Refuses the request for all of `problems`, if there are any.
 fn refuse_all(request: &AdmissionRequest<'_>, problems: &[String]) -> Result<(), Status> {
     if problems.is_empty() { Ok(()) } else { Err(refuse(request, aggregate(problems))) }
-}
-
-/// Several errors as one message.
-fn aggregate(problems: &[String]) -> String {
-    match problems {
-        [one] => one.clone(),
-        many => format!("[{}]", many.join(", ")),
-    }
 }
 
 /// Whether the request adds ephemeral containers to a pod.

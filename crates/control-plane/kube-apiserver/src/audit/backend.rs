@@ -23,8 +23,8 @@ pub enum Sink {
 impl Sink {
     async fn take(&self, events: &[Event]) -> Result<(), String> {
         match self {
-            Sink::Log(log) => events.iter().try_for_each(|e| log.write(e)),
-            Sink::Webhook(webhook) => webhook.send(events).await,
+            Sink::Log(log) => events.iter().try_for_each(|e| log.write(e)).map_err(|e| e.to_string()),
+            Sink::Webhook(webhook) => webhook.send(events).await.map_err(|e| e.to_string()),
         }
     }
 

@@ -60,11 +60,11 @@ impl Log {
     }
 
     /// Writes an event's line.
-    pub fn write(&self, event: &Event) -> Result<(), String> {
+    pub fn write(&self, event: &Event) -> std::io::Result<()> {
         self.write_line(&event.line(self.config.format))
     }
 
-    fn write_line(&self, line: &[u8]) -> Result<(), String> {
+    fn write_line(&self, line: &[u8]) -> std::io::Result<()> {
         let mut sink = self.sink.lock();
         let most = match self.config.megabytes_max {
             0 => u64::MAX,
@@ -75,14 +75,13 @@ impl Log {
         if full && let Err(error) = self.set_aside(&mut sink) {
             tracing::error!(error = format!("{error:#}"), "could not rotate the audit log");
         }
-        let written = match &mut *sink {
+        match &mut *sink {
             Sink::Stdout => std::io::stdout().lock().write_all(line),
             Sink::File { file, bytes } => {
                 *bytes += line.len() as u64;
                 file.write_all(line)
             }
-        };
-        written.map_err(|e| e.to_string())
+        }
     }
 
     fn set_aside(&self, sink: &mut Sink) -> anyhow::Result<()> {

@@ -13,17 +13,21 @@ pub enum Mode {
     BlockingStrict,
 }
 
-impl std::str::FromStr for Mode {
-    type Err = String;
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{name} is not a valid mode, allowed modes are \"batch,blocking,blocking-strict\"")]
+pub struct UnknownMode {
+    pub name: String,
+}
 
-    fn from_str(text: &str) -> Result<Mode, String> {
+impl std::str::FromStr for Mode {
+    type Err = UnknownMode;
+
+    fn from_str(text: &str) -> Result<Mode, UnknownMode> {
         match text {
             "batch" => Ok(Mode::Batch),
             "blocking" => Ok(Mode::Blocking),
             "blocking-strict" => Ok(Mode::BlockingStrict),
-            other => Err(format!(
-                "{other} is not a valid mode, allowed modes are \"batch,blocking,blocking-strict\""
-            )),
+            other => Err(UnknownMode { name: other.to_owned() }),
         }
     }
 }

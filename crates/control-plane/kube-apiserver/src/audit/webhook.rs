@@ -7,7 +7,7 @@ use anyhow::Context as _;
 
 use super::event::Event;
 use super::options::Options;
-use crate::outbound::{Backoff, Service};
+use crate::outbound::{Backoff, Failure, Service};
 
 /// Where events are sent.
 #[derive(Clone, Debug)]
@@ -31,7 +31,7 @@ impl Webhook {
     }
 
     /// Sends events, with retries. Every error is treated as transient.
-    pub async fn send(&self, events: &[Event]) -> Result<(), String> {
+    pub async fn send(&self, events: &[Event]) -> Result<(), Failure> {
         let mut body =
             br#"{"kind":"EventList","apiVersion":"audit.k8s.io/v1","metadata":{},"items":["#.to_vec();
         for (i, event) in events.iter().enumerate() {
@@ -42,7 +42,6 @@ impl Webhook {
         }
         body.extend_from_slice(b"]}");
         let body = bytes::Bytes::from(body);
-        let sent = self.backoff.retry_if(|| self.service.deliver(body.clone()), |_| true).await;
-        sent.map_err(|e| e.to_string())
+        self.backoff.retry_if(|| self.service.deliver(body.clone()), |_| true).await
     }
 }

@@ -9,6 +9,7 @@ pub mod rejections;
 pub mod request_header;
 pub mod service_account;
 pub mod token_cache;
+pub mod token_error;
 pub mod token_file;
 pub mod trust;
 pub mod webhook;
@@ -28,6 +29,7 @@ use http::header::{AUTHORIZATION, SEC_WEBSOCKET_PROTOCOL};
 use crate::http::{request_info, websocket};
 use crate::interfaces::{Authenticator, Credentials, Notes};
 use token_cache::{Outcome, TokenCache};
+use token_error::{TokenError, Unauthenticated};
 
 const WEBSOCKET_TOKEN_PREFIX: &[u8] = b"base64url.bearer.authorization.k8s.io.";
 
@@ -52,7 +54,7 @@ impl Chain {
         token: &str,
         audiences: &[String],
         notes: &mut Notes,
-    ) -> Result<(UserInfo, Vec<String>), String> {
+    ) -> Result<(UserInfo, Vec<String>), Unauthenticated> {
         // Tokens without audiences are valid only for this server.
         let own: Vec<String> = audiences.iter().filter(|a| self.audiences.contains(a)).cloned().collect();
         let known = self.trust.load().token_user(token);
@@ -61,7 +63,7 @@ impl Chain {
         {
             return Ok((user, own));
         }
-        let mut errors: Vec<String> = Vec::new();
+        let mut errors: Vec<TokenError> = Vec::new();
         let mut take = |outcome: Outcome| match outcome {
             Ok(found) => found,
             Err(why) => {
@@ -103,11 +105,7 @@ impl Chain {
         {
             return Ok(found);
         }
-        Err(match errors.len() {
-            0 => "invalid bearer token".to_owned(),
-            1 => errors.swap_remove(0),
-            _ => format!("[{}]", errors.join(", ")),
-        })
+        Err(if errors.is_empty() { Unauthenticated::Unrecognized } else { Unauthenticated::Failed(errors) })
     }
 }
 
@@ -175,7 +173,7 @@ impl Authenticator for Chain {
                         format!("this certificate of {} is revoked", user.name)
                     }
                     Ok(user) => return Ok(authenticated(user)),
-                    Err(why) => why,
+                    Err(why) => why.to_string(),
                 };
                 self.rejections.log("client certificate", &why);
                 rejected = true;

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use sha2::Digest as _;
 
 use super::token_cache::Outcome;
+use super::token_error::TokenError;
 use crate::interfaces::{Notes, Objects};
 use crate::metrics::Families;
 use crate::tokens::claims::Reference;
@@ -76,13 +77,13 @@ impl ServiceAccounts {
         };
         let matching: Vec<String> = audiences.iter().filter(|a| claims.aud.contains(a)).cloned().collect();
         if matching.is_empty() {
-            return Err(format!(
+            return Err(TokenError::Invalid(format!(
                 "token audiences {} is invalid for the target audiences {}",
                 quoted(&claims.aud),
                 quoted(audiences)
-            ));
+            )));
         }
-        let user = self.check(&claims)?;
+        let user = self.check(&claims).map_err(TokenError::Invalid)?;
         self.note_age(&claims, notes);
         Ok(Some((user, matching)))
     }
@@ -236,7 +237,7 @@ mod tests {
         assert_eq!(user.extra["authentication.kubernetes.io/pod-name"], ["p"]);
         assert_eq!(user.extra["authentication.kubernetes.io/node-uid"], ["uid-n1"]);
         objects.put("", "pods", json!({"metadata": {"namespace": "a", "name": "p", "uid": "another"}}));
-        let gone = accounts.authenticate(&bound, &own, &mut Notes::default()).unwrap_err();
+        let gone = accounts.authenticate(&bound, &own, &mut Notes::default()).unwrap_err().to_string();
         assert_eq!(gone, "service account token has been invalidated", "bound to the pod that is gone");
 
         for (spec, code) in [

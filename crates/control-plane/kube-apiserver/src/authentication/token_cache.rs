@@ -11,12 +11,13 @@ use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use ring::hmac;
 
+use super::token_error::TokenError;
 use crate::metrics::{Families, Family};
 use crate::ttl_cache::TtlCache;
 
 /// The user and the requested audiences that the token is valid for; `None` for an unknown token; or why the check
 /// failed.
-pub type Outcome = Result<Option<(UserInfo, Vec<String>)>, String>;
+pub type Outcome = Result<Option<(UserInfo, Vec<String>)>, TokenError>;
 
 /// The maximum number of cached tokens.
 const CACHE_ENTRIES_MAX: usize = 32_768;
@@ -97,7 +98,11 @@ impl TokenCache {
             let fresh = || {
                 let bounded = tokio::time::timeout(LOOKUP_TIMEOUT, look_up());
                 bounded
-                    .map(|o| o.unwrap_or_else(|_| Err("context deadline exceeded".to_owned())))
+                    .map(|o| {
+                        o.unwrap_or_else(|_| {
+                            Err(TokenError::Unavailable("context deadline exceeded".to_owned()))
+                        })
+                    })
                     .boxed()
                     .shared()
             };
@@ -193,7 +198,7 @@ mod tests {
         // Errors are not cached.
         for _ in 0..2 {
             let before = calls.load(Ordering::SeqCst);
-            assert!(cache.get("e", &x, look_up(Err("no".into()))).await.is_err());
+            assert!(cache.get("e", &x, look_up(Err(TokenError::Invalid("no".into())))).await.is_err());
             assert_eq!(calls.load(Ordering::SeqCst), before + 1);
         }
         assert!(cache.in_flight.lock().is_empty());

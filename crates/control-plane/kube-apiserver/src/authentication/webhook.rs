@@ -11,6 +11,7 @@ use futures::FutureExt;
 use serde_json::{Value, json};
 
 use super::token_cache::{Outcome, TokenCache};
+use super::token_error::TokenError;
 use crate::metrics::Families;
 use crate::outbound::{Backoff, Service, TIMEOUT};
 
@@ -80,7 +81,7 @@ impl Client {
         let answer = self.backoff.retry(|| self.service.post(&review, TIMEOUT)).await;
         let answer = answer.map_err(|failure| {
             tracing::error!(%failure, "Failed to make webhook authenticator request");
-            failure.to_string()
+            TokenError::Unavailable(failure.to_string())
         })?;
         read(&answer, &self.api_version, audiences, &self.implicit)
     }
@@ -90,11 +91,11 @@ impl Client {
 fn read(answer: &Value, api_version: &str, audiences: &[String], implicit: &[String]) -> Outcome {
     if answer["kind"] != "TokenReview" || answer["apiVersion"] != api_version {
         let text_field = |name: &str| answer[name].as_str().unwrap_or_default().to_owned();
-        return Err(format!(
+        return Err(TokenError::Unavailable(format!(
             "the webhook answered with {:?} of {:?}, not with a TokenReview of {api_version:?}",
             text_field("kind"),
             text_field("apiVersion")
-        ));
+        )));
     }
     let texts = |value: &Value| -> Vec<String> {
         value.as_array().into_iter().flatten().filter_map(|v| v.as_str().map(str::to_owned)).collect()
@@ -109,7 +110,7 @@ fn read(answer: &Value, api_version: &str, audiences: &[String], implicit: &[Str
     if status["authenticated"] != true {
         return match status["error"].as_str().unwrap_or_default() {
             "" => Ok(None),
-            error => Err(error.to_owned()),
+            error => Err(TokenError::Invalid(error.to_owned())),
         };
     }
     let (user, text) = (&status["user"], |value: &Value| value.as_str().unwrap_or_default().to_owned());
@@ -155,7 +156,11 @@ mod tests {
                 good(&["api", "other"]),
             ),
             (json!({"authenticated": false}), &["api"], Ok(None)),
-            (json!({"authenticated": false, "error": "expired"}), &["api"], Err("expired".to_owned())),
+            (
+                json!({"authenticated": false, "error": "expired"}),
+                &["api"],
+                Err(TokenError::Invalid("expired".to_owned())),
+            ),
         ] {
             assert_eq!(of(status.clone(), audiences), want, "{status} {audiences:?}");
         }

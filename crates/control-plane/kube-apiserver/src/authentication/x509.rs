@@ -67,8 +67,8 @@ impl ClientCertificates {
         Ok(ClientCertificates { verifier: Verifier::new(ca_pem)?, clock, cache: Mutex::default(), left })
     }
 
-    pub fn user(&self, chain: &[Vec<u8>]) -> Result<UserInfo, String> {
-        let leaf = chain.first().ok_or("no certificate")?;
+    pub fn user(&self, chain: &[Vec<u8>]) -> Result<UserInfo, x509::Error> {
+        let leaf = chain.first().ok_or(x509::Error::NoCertificate)?;
         let now = self.clock.now().as_second();
         if let Some(known) = self.cache.lock().get(leaf)
             && now < known.expires
@@ -76,8 +76,8 @@ impl ClientCertificates {
             self.observe_expiry(known.expires - now);
             return Ok(known.user.clone());
         }
-        let expires = self.verifier.verify(chain, &self.clock).map_err(|e| e.to_string())?;
-        let user = read(leaf, &fingerprint(leaf)).map_err(|e| e.to_string())?;
+        let expires = self.verifier.verify(chain, &self.clock)?;
+        let user = read(leaf, &fingerprint(leaf))?;
         self.observe_expiry(expires - now);
         let mut cache = self.cache.lock();
         if cache.len() >= CACHE_ENTRIES_MAX {

@@ -56,12 +56,18 @@ impl Mode {
     }
 }
 
-impl std::str::FromStr for Mode {
-    type Err = String;
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("authorization-mode {name:?} is not a valid mode")]
+pub struct UnknownMode {
+    pub name: String,
+}
 
-    fn from_str(s: &str) -> Result<Mode, String> {
+impl std::str::FromStr for Mode {
+    type Err = UnknownMode;
+
+    fn from_str(s: &str) -> Result<Mode, UnknownMode> {
         let found = Mode::ALL.into_iter().find(|m| m.name() == s);
-        found.ok_or_else(|| format!("authorization-mode {s:?} is not a valid mode"))
+        found.ok_or_else(|| UnknownMode { name: s.to_owned() })
     }
 }
 
@@ -299,9 +305,9 @@ impl Chain {
             }
             Kind::Abac => Opinion::new(Verdict::NoOpinion, "No policy matched."),
             Kind::Node => match self.node.authorize(user, request) {
-                Some(Ok(())) => Opinion::new(Verdict::Allow, ""),
-                Some(Err(reason)) => Opinion::new(Verdict::NoOpinion, reason),
-                None => Opinion::default(),
+                node::Decision::Allow => Opinion::new(Verdict::Allow, ""),
+                node::Decision::NoOpinion { reason } => Opinion::new(Verdict::NoOpinion, reason),
+                node::Decision::NotANode => Opinion::default(),
             },
             Kind::Rbac => match self.rbac.authorize(user, request) {
                 rbac::Verdict::Allowed(reason) => Opinion::new(Verdict::Allow, reason),
@@ -312,12 +318,8 @@ impl Chain {
     }
 }
 
-fn aggregate(mut errors: Vec<String>) -> Option<String> {
-    match errors.len() {
-        0 => None,
-        1 => Some(errors.swap_remove(0)),
-        _ => Some(format!("[{}]", errors.join(", "))),
-    }
+fn aggregate(errors: Vec<String>) -> Option<String> {
+    (!errors.is_empty()).then(|| crate::aggregate::aggregate(&errors))
 }
 
 fn built_in(mode: Mode) -> Option<Kind> {

@@ -40,18 +40,30 @@ pub struct NodeAuthorizer {
     rules: Vec<PolicyRule>,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Decision {
+    Allow,
+    /// Another authorizer may still allow the request. The reason may be empty.
+    NoOpinion {
+        reason: String,
+    },
+    NotANode,
+}
+
 impl NodeAuthorizer {
     pub fn new(objects: Arc<dyn Objects>, rules: Vec<PolicyRule>) -> NodeAuthorizer {
         NodeAuthorizer { objects, rules }
     }
 
-    /// `None`: not a node. `Some(Err(reason))`: no opinion.
-    pub fn authorize(&self, user: &UserInfo, request: &RequestInfo) -> Option<Result<(), String>> {
-        let node = node_name(user)?;
+    pub fn authorize(&self, user: &UserInfo, request: &RequestInfo) -> Decision {
+        let Some(node) = node_name(user) else { return Decision::NotANode };
         if node.is_empty() {
-            return Some(Err(format!("unknown node for user {:?}", user.name)));
+            return Decision::NoOpinion { reason: format!("unknown node for user {:?}", user.name) };
         }
-        Some(self.decide(node, request))
+        match self.decide(node, request) {
+            Ok(()) => Decision::Allow,
+            Err(reason) => Decision::NoOpinion { reason },
+        }
     }
 
     fn decide(&self, node: &str, request: &RequestInfo) -> Result<(), String> {
@@ -419,8 +431,9 @@ mod tests {
                 name: name.into(),
                 ..RequestInfo::default()
             };
-            let got = authorizer.authorize(&user(node), &request).unwrap();
-            assert_eq!(got.is_ok(), want, "{node} {verb} {resource}/{sub} {ns}/{name}: {got:?}");
+            let got = authorizer.authorize(&user(node), &request);
+            assert_ne!(got, Decision::NotANode);
+            assert_eq!(got == Decision::Allow, want, "{node} {verb} {resource}/{sub} {ns}/{name}: {got:?}");
         }
         let request = RequestInfo {
             verb: "list".into(),
@@ -429,8 +442,8 @@ mod tests {
             field_selector: Some("spec.nodeName=n1".into()),
             ..RequestInfo::default()
         };
-        assert!(authorizer.authorize(&user("n1"), &request).unwrap().is_ok());
-        assert!(authorizer.authorize(&user("n2"), &request).unwrap().is_err());
+        assert_eq!(authorizer.authorize(&user("n1"), &request), Decision::Allow);
+        assert!(matches!(authorizer.authorize(&user("n2"), &request), Decision::NoOpinion { .. }));
         assert!(authorizer.authorize(&UserInfo::new("x", &[]), &request).is_none());
     }
 

@@ -351,7 +351,7 @@ impl Answers {
                     let user = authentication::authenticated(user);
                     json!({"authenticated": true, "user": user_json(&user), "audiences": good_for})
                 }
-                Err(why) => json!({"user": {}, "error": why}),
+                Err(why) => json!({"user": {}, "error": why.to_string()}),
             };
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use http::{HeaderValue, Response, StatusCode, header};
 use metrics::FamilyWriter;
 
+use crate::encryption::UnhealthyPlugins;
 use crate::http::Body;
 use crate::http::request_info::Query;
 use crate::http::respond;
@@ -117,7 +118,7 @@ pub async fn serve(
     query: &Query,
     endpoint: &str,
     rest: &[&str],
-    plugins: Option<Result<(), String>>,
+    plugins: Option<Result<(), UnhealthyPlugins>>,
 ) -> Response<Body> {
     let mut response = run_checks(server, query, endpoint, rest, plugins).await;
     let sniff = HeaderValue::from_static("nosniff");
@@ -130,11 +131,11 @@ async fn run_checks(
     query: &Query,
     endpoint: &str,
     rest: &[&str],
-    plugins: Option<Result<(), String>>,
+    plugins: Option<Result<(), UnhealthyPlugins>>,
 ) -> Response<Body> {
     let excluded: Vec<&str> = query.all("exclude").collect();
     let mut all = checks(server, endpoint);
-    all.extend(plugins.map(|health| ("kms-providers", health)));
+    all.extend(plugins.map(|health| ("kms-providers", health.map_err(|why| why.to_string()))));
     let only = rest.join("/");
     ask_store(
         server,

@@ -211,14 +211,21 @@ const GIT_VERSION: &str = concat!("v1.36.2+isopod.", env!("CARGO_PKG_VERSION"));
 /// An override of the reported version.
 static REPORTED_VERSION: OnceLock<String> = OnceLock::new();
 
+/// Why the reported version cannot be overridden.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum VersionError {
+    #[error("version {0:?} must match major/minor/patch of default version {default:?}", default = GIT_VERSION)]
+    OtherRelease(String),
+    #[error("the version is set already")]
+    AlreadySet,
+}
+
 /// Overrides the reported version string within the same release. Call it before the server starts.
-pub fn report_version(version: &str) -> Result<(), String> {
+pub fn report_version(version: &str) -> Result<(), VersionError> {
     if !is_of_this_release(version) {
-        return Err(format!(
-            "version {version:?} must match major/minor/patch of default version {GIT_VERSION:?}"
-        ));
+        return Err(VersionError::OtherRelease(version.to_owned()));
     }
-    REPORTED_VERSION.set(version.to_owned()).map_err(|_| "the version is set already".to_owned())
+    REPORTED_VERSION.set(version.to_owned()).map_err(|_| VersionError::AlreadySet)
 }
 
 fn is_of_this_release(version: &str) -> bool {

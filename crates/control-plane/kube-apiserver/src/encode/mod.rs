@@ -45,20 +45,27 @@ impl Serialize for Ordered<'_> {
     }
 }
 
-pub fn encode_value(value: &Value, accept: Accept) -> Result<Vec<u8>, String> {
+#[derive(Debug, thiserror::Error)]
+pub enum EncodeError {
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    /// The caller may fall back to JSON.
+    #[error("the kind has no protobuf form")]
+    NoProtobuf,
+}
+
+pub fn encode_value(value: &Value, accept: Accept) -> Result<Vec<u8>, EncodeError> {
     match accept.encoding {
-        Encoding::Json if accept.pretty => {
-            codec::numbers::to_vec_pretty(&Ordered(value)).map_err(|e| e.to_string())
-        }
+        Encoding::Json if accept.pretty => Ok(codec::numbers::to_vec_pretty(&Ordered(value))?),
         Encoding::Json => {
             let mut out = Vec::with_capacity(128);
-            codec::numbers::to_writer(&mut out, &Ordered(value)).map_err(|e| e.to_string())?;
+            codec::numbers::to_writer(&mut out, &Ordered(value))?;
             out.push(b'\n');
             Ok(out)
         }
         Encoding::Yaml => Ok(codec::encode_yaml(value)),
         Encoding::Protobuf => {
-            let schema = schema_of(value).ok_or("the kind has no protobuf form")?;
+            let schema = schema_of(value).ok_or(EncodeError::NoProtobuf)?;
             Ok(protobuf::encode(value, schema))
         }
     }

@@ -20,6 +20,7 @@ use super::Unopened;
 use super::kms_api::{
     DecryptRequest, EncryptRequest, EncryptedObject, Plugin, SourceType, StatusResponse, key_id_problem,
 };
+use crate::aggregate::aggregate;
 use crate::metrics::{Families, Family, hash};
 use crate::tasks::Tasks;
 
@@ -189,9 +190,21 @@ pub struct Kms {
     epoch: Arc<AtomicU64>,
 }
 
+/// Why a plugin failed its health check.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Unhealthy {
+    #[error(
+        "failed to perform status section of the healthz check for KMS Provider {provider}, error: {error}"
+    )]
+    NoStatus { provider: String, error: String },
+    /// Its status reports a fault or is invalid, or its key does not work.
+    #[error("kmsv2 Provider {provider} is not healthy, error: {}", aggregate(.problems))]
+    Faulty { provider: String, problems: Vec<String> },
+}
+
 #[derive(Default)]
 struct HealthCheck {
-    outcome: Option<(Result<(), String>, Instant)>,
+    outcome: Option<(Result<(), Unhealthy>, Instant)>,
     version: Option<String>,
 }
 
@@ -236,13 +249,17 @@ impl Kms {
     async fn probe(&self) -> bool {
         let outcome = self.health().await;
         if let Err(why) = &outcome {
-            tracing::error!(provider = self.name, why, "kms plugin failed health check probe");
+            tracing::error!(
+                provider = self.name,
+                why = why.to_string(),
+                "kms plugin failed health check probe"
+            );
         }
         outcome.is_ok()
     }
 
     /// Whether the plugin is healthy and the seed current.
-    pub async fn health(&self) -> Result<(), String> {
+    pub async fn health(&self) -> Result<(), Unhealthy> {
         let mut health_check = self.health_check.lock().await;
         if let Some((outcome, at)) = &health_check.outcome {
             let kept = if outcome.is_ok() { HEALTHY_TTL } else { UNHEALTHY_TTL };
@@ -251,11 +268,9 @@ impl Kms {
             }
         }
         let outcome = match self.timed("Status", self.plugin.status()).await {
-            Err(status) => Err(format!(
-                "failed to perform status section of the healthz check for KMS Provider {}, error: {}",
-                self.name,
-                rpc_error(&status)
-            )),
+            Err(status) => {
+                Err(Unhealthy::NoStatus { provider: self.name.clone(), error: rpc_error(&status) })
+            }
             Ok(status) => self.take(&status, &mut health_check.version).await,
         };
         health_check.outcome = Some((outcome.clone(), Instant::now()));
@@ -277,7 +292,7 @@ impl Kms {
         answer
     }
 
-    async fn take(&self, status: &StatusResponse, version: &mut Option<String>) -> Result<(), String> {
+    async fn take(&self, status: &StatusResponse, version: &mut Option<String>) -> Result<(), Unhealthy> {
         let mut errors: Vec<String> = Vec::new();
         if status.healthz != "ok" {
             errors.push(format!("got unexpected healthz status: {}", status.healthz));
@@ -304,10 +319,9 @@ impl Kms {
                 errors.extend(self.follow_key(&status.key_id).await.err().map(|e| e.to_string()));
             }
         }
-        match errors.as_slice() {
-            [] => Ok(()),
-            [one] => Err(format!("kmsv2 Provider {} is not healthy, error: {one}", self.name)),
-            many => Err(format!("kmsv2 Provider {} is not healthy, error: [{}]", self.name, many.join(", "))),
+        match errors.is_empty() {
+            true => Ok(()),
+            false => Err(Unhealthy::Faulty { provider: self.name.clone(), problems: errors }),
         }
     }
 

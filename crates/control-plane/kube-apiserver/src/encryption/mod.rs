@@ -115,7 +115,7 @@ impl Encrypted {
     }
 
     /// The health of the KMS plugins; `None` if there are none and automatic reload is off.
-    pub async fn health(&self) -> Option<Result<(), String>> {
+    pub async fn health(&self) -> Option<Result<(), UnhealthyPlugins>> {
         let rules = self.shared.rules.load_full();
         (self.shared.follows || !rules.plugins.is_empty()).then_some(())?;
         Some(health(&rules).await)
@@ -127,16 +127,27 @@ impl Encrypted {
     }
 }
 
-async fn health(rules: &Rules) -> Result<(), String> {
-    let mut errors: Vec<String> = Vec::new();
-    for (i, plugin) in rules.plugins.iter().enumerate() {
-        errors.extend(plugin.health().await.err().map(|why| format!("kms-provider-{i}: {why}")));
+/// A KMS plugin that failed its health check.
+#[derive(Debug, thiserror::Error)]
+#[error("kms-provider-{index}: {why}")]
+pub struct UnhealthyPlugin {
+    /// Its position in the configuration.
+    pub index: usize,
+    pub why: kms::Unhealthy,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{}", crate::aggregate::aggregate(.plugins))]
+pub struct UnhealthyPlugins {
+    pub plugins: Vec<UnhealthyPlugin>,
+}
+
+async fn health(rules: &Rules) -> Result<(), UnhealthyPlugins> {
+    let mut plugins = Vec::new();
+    for (index, plugin) in rules.plugins.iter().enumerate() {
+        plugins.extend(plugin.health().await.err().map(|why| UnhealthyPlugin { index, why }));
     }
-    match errors.len() {
-        0 => Ok(()),
-        1 => Err(errors.swap_remove(0)),
-        _ => Err(format!("[{}]", errors.join(", "))),
-    }
+    if plugins.is_empty() { Ok(()) } else { Err(UnhealthyPlugins { plugins }) }
 }
 
 impl Shared {
@@ -184,7 +195,7 @@ impl Shared {
             }
         };
         if tokio::time::timeout(HEALTH_TIMEOUT, healthy).await.is_err() {
-            let why = health(&rules).await.err().unwrap_or_default();
+            let why = health(&rules).await.err().map(|why| why.to_string()).unwrap_or_default();
             anyhow::bail!(
                 "health check for new transformers failed, polling error timed out waiting for the condition: {why}"
             );

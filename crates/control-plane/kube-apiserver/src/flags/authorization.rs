@@ -41,7 +41,7 @@ impl AuthorizationFlags {
         let mut wrong = Vec::new();
         for mode in modes {
             match mode.parse::<Mode>() {
-                Err(why) => wrong.push(why),
+                Err(why) => wrong.push(why.to_string()),
                 Ok(Mode::Abac) if self.authorization_policy_file.is_none() => {
                     wrong.push("authorization-mode ABAC's authorization policy file not passed".to_owned());
                 }

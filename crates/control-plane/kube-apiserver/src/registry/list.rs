@@ -35,9 +35,16 @@ pub fn not_a_number(function: &str, text: &str, error: &std::num::ParseIntError)
     format!("strconv.{function}: parsing {text:?}: {why}")
 }
 
-/// A resource version, or what is wrong with it.
-pub fn parse_version(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|e| format!("Invalid value: {text:?}: {}", not_a_number("ParseUint", text, &e)))
+/// A resource version that is not a number.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("Invalid value: {text:?}: {}", not_a_number("ParseUint", .text, .error))]
+pub struct InvalidVersion {
+    text: String,
+    error: std::num::ParseIntError,
+}
+
+pub fn parse_version(text: &str) -> Result<u64, InvalidVersion> {
+    text.parse().map_err(|error| InvalidVersion { text: text.to_owned(), error })
 }
 
 /// The list parameters of a request.

@@ -6,6 +6,15 @@ use serde::{Deserialize, Serialize};
 
 use super::KeySet;
 
+/// Why a token that names one of this server's issuers is not genuine.
+#[derive(Debug, thiserror::Error)]
+pub enum VerifyError {
+    #[error("{0}")]
+    Claims(serde_json::Error),
+    #[error("go-jose/go-jose: error in cryptographic primitive")]
+    Signature,
+}
+
 /// An object a token names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -70,7 +79,7 @@ struct Header {
 impl Claims {
     /// The claims of a token that one of `issuers` issued and one of `keys` signed; `None` for tokens of others. Times
     /// and objects are not checked.
-    pub fn verify(token: &str, issuers: &[String], keys: &KeySet) -> Result<Option<Claims>, String> {
+    pub fn verify(token: &str, issuers: &[String], keys: &KeySet) -> Result<Option<Claims>, VerifyError> {
         verified(token, |issuer| issuers.iter().any(|i| i == issuer), keys)
     }
 }
@@ -101,7 +110,7 @@ pub struct LegacyClaims {
 
 impl LegacyClaims {
     /// As [`Claims::verify`]; whether the secret still holds the token is not checked.
-    pub fn verify(token: &str, keys: &KeySet) -> Result<Option<LegacyClaims>, String> {
+    pub fn verify(token: &str, keys: &KeySet) -> Result<Option<LegacyClaims>, VerifyError> {
         verified(token, |issuer| issuer == LEGACY_ISSUER, keys)
     }
 
@@ -127,18 +136,18 @@ fn verified<T: serde::de::DeserializeOwned>(
     token: &str,
     is_issuer: impl Fn(&str) -> bool,
     keys: &KeySet,
-) -> Result<Option<T>, String> {
+) -> Result<Option<T>, VerifyError> {
     let Some(parts) = Parts::of(token) else { return Ok(None) };
     let issuer = serde_json::from_slice::<Issued>(&parts.payload).ok().map(|i| i.iss);
     if !issuer.is_some_and(|i| is_issuer(&i)) {
         return Ok(None);
     }
-    let claims = serde_json::from_slice(&parts.payload).map_err(|e| e.to_string())?;
+    let claims = serde_json::from_slice(&parts.payload).map_err(VerifyError::Claims)?;
     let Header { alg, kid } = parts.header;
     if keys.verifies(&alg, kid.as_deref(), parts.message.as_bytes(), &parts.signature) {
         Ok(Some(claims))
     } else {
-        Err("go-jose/go-jose: error in cryptographic primitive".to_owned())
+        Err(VerifyError::Signature)
     }
 }
 

@@ -68,20 +68,8 @@ fn mask(amounts: &Amounts, keep: impl Fn(&str) -> bool) -> Amounts {
 }
 
 /// A quota's new `status.used` if it admits the object: `Ok(None)` if the quota does not apply, `Err` if it rejects the object.
-/// Kept for compatibility; admission also charges usage that depends on other objects.
-pub fn charge(
-    group: &str,
-    resource: &str,
-    quota: &Value,
-    object: &Value,
-    old: Option<&Value>,
-    now: Timestamp,
-) -> Result<Option<Amounts>, String> {
-    charge_with(group, resource, quota, object, old, now, &Amounts::new())
-}
-
-/// As [`charge`], with `extra` usage that depends on other objects.
-fn charge_with(
+/// `extra` is usage that depends on other objects.
+fn charge(
     group: &str,
     resource: &str,
     quota: &Value,
@@ -232,7 +220,7 @@ impl Quotas {
                 continue;
             }
             let mut value = quota.to_value().map_err(Status::internal)?;
-            let total = charge_with(
+            let total = charge(
                 request.group,
                 request.resource,
                 &value,
@@ -296,7 +284,7 @@ mod tests {
         let pod = |cpu: &str| json!({"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]}});
         let now = Timestamp::UNIX_EPOCH;
         let run = |quota: &Value, object: &Value, old: Option<&Value>| {
-            charge("", "pods", quota, object, old, now).map(|a| a.map(|a| pretty(&a)))
+            charge("", "pods", quota, object, old, now, &Amounts::new()).map(|a| a.map(|a| pretty(&a)))
         };
         let cpu =
             quota(json!({"requests.cpu": "2", "pods": "5"}), json!({"requests.cpu": "1500m", "pods": "1"}));

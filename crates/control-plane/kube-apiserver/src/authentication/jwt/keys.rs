@@ -6,6 +6,8 @@ use jsonwebtoken::{Algorithm, DecodingKey};
 use p521::ecdsa::signature::Verifier as _;
 use serde::Deserialize;
 
+use crate::authentication::token_error::TokenError;
+
 /// The accepted signature algorithms, in the order of the discovery document.
 pub const ALGORITHMS: [&str; 9] =
     ["ES256", "ES384", "ES512", "PS256", "PS384", "PS512", "RS256", "RS384", "RS512"];
@@ -123,10 +125,11 @@ pub struct Token<'a> {
 }
 
 impl<'a> Token<'a> {
-    pub fn parse(token: &'a str) -> Result<Token<'a>, String> {
-        let malformed = |why: &dyn std::fmt::Display| format!("oidc: malformed jwt: {why}");
+    pub fn parse(token: &'a str) -> Result<Token<'a>, TokenError> {
+        let malformed =
+            |why: &dyn std::fmt::Display| TokenError::Invalid(format!("oidc: malformed jwt: {why}"));
         if token.bytes().filter(|b| *b == b'.').count() > 2 {
-            return Err("oidc: malformed jwt".to_owned());
+            return Err(TokenError::Invalid("oidc: malformed jwt".to_owned()));
         }
         let parts: Vec<&str> = token.split('.').collect();
         let [header, payload, signature] = parts.as_slice() else {
@@ -192,7 +195,7 @@ mod tests {
         assert_eq!(parse_set(set.to_string().as_bytes()).unwrap().len(), 0);
         assert!(parse_set(b"{}").is_err());
         for bad in ["", "a", "a.b", "a.b.c", "a.b.c.d", "e30.e30.e30"] {
-            assert!(Token::parse(bad).unwrap_err().starts_with("oidc: malformed jwt"), "{bad}");
+            assert!(Token::parse(bad).unwrap_err().to_string().starts_with("oidc: malformed jwt"), "{bad}");
         }
     }
 

@@ -8,13 +8,22 @@ use expression::{CALL_COST_MAX, Error, List, Program, Value, Variables};
 use serde_json::{Map, Value as Json, json};
 
 use crate::authentication::configuration::{Compiled, JwtAuthenticator};
+use crate::authentication::token_error::TokenError;
 
 pub type Claims = Map<String, Json>;
 
 const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
 
 /// Maps the claims to a user, or returns why that fails.
-pub fn user(config: &JwtAuthenticator, compiled: &Compiled, claims: &Claims) -> Result<UserInfo, String> {
+pub fn user(config: &JwtAuthenticator, compiled: &Compiled, claims: &Claims) -> Result<UserInfo, TokenError> {
+    map_and_check(config, compiled, claims).map_err(TokenError::Invalid)
+}
+
+fn map_and_check(
+    config: &JwtAuthenticator,
+    compiled: &Compiled,
+    claims: &Claims,
+) -> Result<UserInfo, String> {
     let data = Json::Object(claims.clone());
     let activation = Activation { name: "claims", data: &data };
     let user = UserInfo {
@@ -241,7 +250,7 @@ mod tests {
         let mut errors = Vec::new();
         let compiled = compile(&config.jwt[0], &Path::new("jwt"), &[], &mut errors);
         assert!(errors.is_empty(), "{errors:?}");
-        user(&config.jwt[0], &compiled, claims.as_object().unwrap())
+        user(&config.jwt[0], &compiled, claims.as_object().unwrap()).map_err(|error| error.to_string())
     }
 
     #[test]

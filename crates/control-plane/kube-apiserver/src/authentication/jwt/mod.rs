@@ -26,12 +26,13 @@ use serde_json::{Map, Value};
 use tokio::sync::watch;
 
 use super::configuration::{self, AuthenticationConfiguration, Compiled, JwtAuthenticator};
+use super::token_error::TokenError;
 use crate::config_file;
 use crate::tasks::Tasks;
 use keys::Token;
 use mapping::Claims;
 use metrics::Metrics;
-use provider::{Reach, RemoteKeys};
+use provider::{ProviderError, Reach, RemoteKeys};
 
 pub use keys::ALGORITHMS;
 pub use reload::Reloading;
@@ -125,7 +126,7 @@ impl Issuers {
     }
 
     /// Authenticates a token; `None` if it is not from a configured issuer.
-    pub async fn authenticate(&self, token: &str) -> Result<Option<UserInfo>, String> {
+    pub async fn authenticate(&self, token: &str) -> Result<Option<UserInfo>, TokenError> {
         let Some(from) = untrusted_issuer(token) else { return Ok(None) };
         let Some(issuer) = self.issuers.iter().find(|i| i.config.issuer.url == from) else { return Ok(None) };
         let started = Instant::now();
@@ -135,7 +136,7 @@ impl Issuers {
     }
 
     /// Waits until discovery has succeeded for all issuers; the error lists those that failed.
-    async fn ready(&self, ready_timeout: Duration) -> Result<(), String> {
+    async fn ready(&self, ready_timeout: Duration) -> anyhow::Result<()> {
         let all = async {
             for issuer in &self.issuers {
                 // The sender lives in the issuer.
@@ -150,7 +151,7 @@ impl Issuers {
             Some(format!("oidc: authenticator for issuer {:?} is not healthy: {why}", i.config.issuer.url))
         });
         let unwell: Vec<String> = unwell.chain(["context deadline exceeded".to_owned()]).collect();
-        Err(format!("[{}]", unwell.join(", ")))
+        anyhow::bail!("[{}]", unwell.join(", "))
     }
 
     fn urls(&self) -> impl Iterator<Item = &str> {
@@ -177,66 +178,73 @@ impl Issuer {
                 }
                 Err(why) => {
                     tracing::error!(issuer = issuer.url, %why, "a JWT issuer is unreachable");
-                    self.health.send_replace(Some(why));
+                    self.health.send_replace(Some(why.to_string()));
                 }
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    async fn authenticate(&self, token: &str) -> Result<UserInfo, String> {
-        let keys = self.keys.load_full().ok_or("oidc: authenticator not initialized")?;
+    async fn authenticate(&self, token: &str) -> Result<UserInfo, TokenError> {
+        let keys = self
+            .keys
+            .load_full()
+            .ok_or_else(|| TokenError::Unavailable("oidc: authenticator not initialized".to_owned()))?;
         let claims = self.verify(&keys, &self.config.issuer.url, token).await;
-        let mut claims = claims.map_err(|e| format!("oidc: verify token: {e}"))?;
+        let mut claims = claims.map_err(|e| e.during("oidc: verify token"))?;
         let claim = &self.config.claim_mappings.groups.claim;
         if !claim.is_empty() {
             self.expand(claim, &mut claims)
                 .await
-                .map_err(|e| format!("oidc: could not expand distributed claims: {e}"))?;
+                .map_err(|e| e.during("oidc: could not expand distributed claims"))?;
         }
         mapping::user(&self.config, &self.compiled, &claims)
     }
 
     /// Verifies a token's signature, issuer, audience and validity period, and returns its claims.
-    async fn verify(&self, keys: &RemoteKeys, issuer: &str, text: &str) -> Result<Claims, String> {
+    async fn verify(&self, keys: &RemoteKeys, issuer: &str, text: &str) -> Result<Claims, TokenError> {
         let token = Token::parse(text)?;
         if !self.algorithms.contains(&token.algorithm) {
-            return Err(format!(
+            return Err(TokenError::Invalid(format!(
                 "oidc: id token signed with unsupported algorithm, expected {} got {:?}",
                 list(&self.algorithms),
                 token.algorithm
-            ));
+            )));
         }
         keys.check(&token, &self.clock, &self.metrics).await?;
         let claims: Map<String, Value> = serde_json::from_slice(&token.payload)
-            .map_err(|e| format!("oidc: failed to unmarshal claims: {e}"))?;
-        check(&claims, issuer, &self.config.issuer.audiences, self.clock.now())?;
+            .map_err(|e| TokenError::Invalid(format!("oidc: failed to unmarshal claims: {e}")))?;
+        check(&claims, issuer, &self.config.issuer.audiences, self.clock.now())
+            .map_err(TokenError::Invalid)?;
         Ok(claims)
     }
 
     /// Fetches a distributed claim (OpenID Connect Core 1.0, section 5.6.2).
-    async fn expand(&self, claim: &str, claims: &mut Claims) -> Result<(), String> {
-        let Some((url, bearer)) = distributed(claim, claims)? else { return Ok(()) };
-        let failure =
-            |why: &dyn std::fmt::Display| format!("while getting distributed claim {claim:?}: {why}");
-        let token = self.reach.fetch(&url, bearer.as_deref()).await.map_err(|e| failure(&e))?;
+    async fn expand(&self, claim: &str, claims: &mut Claims) -> Result<(), TokenError> {
+        let Some((url, bearer)) = distributed(claim, claims).map_err(TokenError::Invalid)? else {
+            return Ok(());
+        };
+        let token = self.reach.fetch(&url, bearer.as_deref()).await.map_err(TokenError::from);
+        let token = token.map_err(|e| e.during(&format!("while getting distributed claim {claim:?}")))?;
         let from = untrusted_issuer(&token).ok_or_else(|| {
-            format!(
+            TokenError::Invalid(format!(
                 "getting untrusted issuer from endpoint {url} failed for claim {claim:?}: malformed token"
-            )
+            ))
         })?;
-        let keys = self.claim_issuer(&from).await;
-        let keys = keys.map_err(|e| format!("verifying untrusted issuer {from} failed: {e}"))?;
+        let keys = self.claim_issuer(&from).await.map_err(TokenError::from);
+        let keys = keys.map_err(|e| e.during(&format!("verifying untrusted issuer {from} failed")))?;
         let found = self.verify(&keys, &from, &token).await;
-        let mut found = found.map_err(|e| format!("verify distributed claim token: {e}"))?;
+        let mut found = found.map_err(|e| e.during("verify distributed claim token"))?;
         let value = found.remove(claim).ok_or_else(|| {
-            format!("jwt returned by distributed claim endpoint {url:?} did not contain claim: {claim}")
+            TokenError::Invalid(format!(
+                "jwt returned by distributed claim endpoint {url:?} did not contain claim: {claim}"
+            ))
         })?;
         claims.insert(claim.to_owned(), value);
         Ok(())
     }
 
-    async fn claim_issuer(&self, issuer: &str) -> Result<Arc<RemoteKeys>, String> {
+    async fn claim_issuer(&self, issuer: &str) -> Result<Arc<RemoteKeys>, ProviderError> {
         if let Some(known) = self.claim_issuers.lock().get(issuer) {
             return Ok(known.clone());
         }

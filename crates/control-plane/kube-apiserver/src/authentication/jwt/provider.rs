@@ -13,10 +13,40 @@ use serde::Deserialize;
 use super::keys::{self, Key, Token};
 use super::metrics::Metrics;
 use crate::authentication::configuration;
-use crate::outbound::Service;
+use crate::authentication::token_error::TokenError;
+use crate::outbound::{Failure, Service};
 
 /// Keys are refreshed this long before their advertised expiry.
 const RENEW_EARLY: Duration = Duration::from_secs(30);
+
+/// Why an issuer did not provide a document.
+#[derive(Debug, thiserror::Error)]
+pub enum ProviderError {
+    #[error("parse {url:?}: {error}")]
+    Url { url: String, error: http::uri::InvalidUri },
+    #[error("{0:#}")]
+    Client(anyhow::Error),
+    #[error("{0}")]
+    Request(Failure),
+    #[error("could not decode distributed claim response")]
+    MalformedClaim,
+    #[error("oidc: failed to decode provider discovery object: {0}")]
+    MalformedDiscovery(serde_json::Error),
+    #[error("oidc: issuer did not match the issuer returned by provider, expected {expected:?} got {got:?}")]
+    OtherIssuer { expected: String, got: String },
+    #[error("provider did not return JWKS URL")]
+    NoKeysUrl,
+    #[error("oidc: get keys failed {0}")]
+    KeysRequest(Failure),
+    #[error("oidc: failed to decode keys: {error} {body}")]
+    MalformedKeys { error: serde_json::Error, body: String },
+}
+
+impl From<ProviderError> for TokenError {
+    fn from(error: ProviderError) -> TokenError {
+        TokenError::Unavailable(error.to_string())
+    }
+}
 
 #[derive(Deserialize)]
 struct Discovery {
@@ -42,37 +72,37 @@ impl Reach {
         Ok(Reach { authorities })
     }
 
-    fn at(&self, url: &str) -> Result<(Service, String), String> {
-        let uri: Uri = url.parse().map_err(|e| format!("parse {url:?}: {e}"))?;
+    fn at(&self, url: &str) -> Result<(Service, String), ProviderError> {
+        let uri: Uri = url.parse().map_err(|error| ProviderError::Url { url: url.to_owned(), error })?;
         let target = uri.path_and_query().map_or("/", |p| p.as_str()).to_owned();
-        let service = Service::at(&uri, self.authorities.clone()).map_err(|e| format!("{e:#}"))?;
+        let service = Service::at(&uri, self.authorities.clone()).map_err(ProviderError::Client)?;
         Ok((service, target))
     }
 
     /// Fetches a distributed claim.
-    pub async fn fetch(&self, url: &str, bearer: Option<&str>) -> Result<String, String> {
+    pub async fn fetch(&self, url: &str, bearer: Option<&str>) -> Result<String, ProviderError> {
         let (service, target) = self.at(url)?;
-        let answer = service.get(&target, bearer).await.map_err(|e| e.to_string())?;
-        String::from_utf8(answer.body.to_vec())
-            .map_err(|_| "could not decode distributed claim response".to_owned())
+        let answer = service.get(&target, bearer).await.map_err(ProviderError::Request)?;
+        String::from_utf8(answer.body.to_vec()).map_err(|_| ProviderError::MalformedClaim)
     }
 
     /// Discovers an issuer's JWKS URL.
-    pub async fn discover(&self, issuer: &str, discovery_url: Option<&str>) -> Result<RemoteKeys, String> {
+    pub async fn discover(
+        &self,
+        issuer: &str,
+        discovery_url: Option<&str>,
+    ) -> Result<RemoteKeys, ProviderError> {
         let well_known = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));
         let url = discovery_url.filter(|u| !u.is_empty()).unwrap_or(&well_known);
         let (service, target) = self.at(url)?;
-        let answer = service.get(&target, None).await.map_err(|e| e.to_string())?;
-        let discovery: Discovery = serde_json::from_slice(&answer.body)
-            .map_err(|e| format!("oidc: failed to decode provider discovery object: {e}"))?;
+        let answer = service.get(&target, None).await.map_err(ProviderError::Request)?;
+        let discovery: Discovery =
+            serde_json::from_slice(&answer.body).map_err(ProviderError::MalformedDiscovery)?;
         if discovery.issuer != issuer {
-            return Err(format!(
-                "oidc: issuer did not match the issuer returned by provider, expected {issuer:?} got {:?}",
-                discovery.issuer
-            ));
+            return Err(ProviderError::OtherIssuer { expected: issuer.to_owned(), got: discovery.issuer });
         }
         if discovery.jwks_uri.is_empty() {
-            return Err("provider did not return JWKS URL".to_owned());
+            return Err(ProviderError::NoKeysUrl);
         }
         let (service, target) = self.at(&discovery.jwks_uri)?;
         Ok(RemoteKeys { service, target, kept: ArcSwap::default(), fetching: tokio::sync::Mutex::default() })
@@ -97,22 +127,27 @@ pub struct RemoteKeys {
 
 impl RemoteKeys {
     /// Whether one of the issuer's keys signed the token. Unknown keys are fetched.
-    pub async fn check(&self, token: &Token<'_>, clock: &Clock, metrics: &Metrics) -> Result<(), String> {
+    pub async fn check(&self, token: &Token<'_>, clock: &Clock, metrics: &Metrics) -> Result<(), TokenError> {
         let kept = self.kept.load_full();
         if token.is_signed_by(&kept.keys) {
             return Ok(());
         }
-        let failed = || Err("failed to verify signature: failed to verify id token signature".to_owned());
+        let failed = || {
+            Err(TokenError::Invalid(
+                "failed to verify signature: failed to verify id token signature".to_owned(),
+            ))
+        };
         if kept.fresh_until.is_some_and(|until| clock.now() + RENEW_EARLY <= until) {
             return failed();
         }
         let fresh = self.renew(kept.generation, clock, metrics).await;
-        let fresh = fresh.map_err(|e| format!("failed to verify signature: fetching keys {e}"))?;
+        let fresh = fresh
+            .map_err(|e| TokenError::Unavailable(format!("failed to verify signature: fetching keys {e}")))?;
         if token.is_signed_by(&fresh.keys) { Ok(()) } else { failed() }
     }
 
     /// Fetches the keys; concurrent callers share one request.
-    async fn renew(&self, seen: u64, clock: &Clock, metrics: &Metrics) -> Result<Arc<Kept>, String> {
+    async fn renew(&self, seen: u64, clock: &Clock, metrics: &Metrics) -> Result<Arc<Kept>, ProviderError> {
         let _fetching = self.fetching.lock().await;
         let kept = self.kept.load_full();
         if kept.generation != seen {
@@ -133,11 +168,12 @@ impl RemoteKeys {
         }
     }
 
-    async fn fetch(&self, clock: &Clock) -> Result<(Vec<Key>, Option<Timestamp>, String), String> {
+    async fn fetch(&self, clock: &Clock) -> Result<(Vec<Key>, Option<Timestamp>, String), ProviderError> {
         let answer = self.service.get(&self.target, None).await;
-        let answer = answer.map_err(|e| format!("oidc: get keys failed {e}"))?;
-        let keys = keys::parse_set(&answer.body).map_err(|e| {
-            format!("oidc: failed to decode keys: {e} {}", String::from_utf8_lossy(&answer.body))
+        let answer = answer.map_err(ProviderError::KeysRequest)?;
+        let keys = keys::parse_set(&answer.body).map_err(|error| ProviderError::MalformedKeys {
+            error,
+            body: String::from_utf8_lossy(&answer.body).into_owned(),
         })?;
         let digest = crate::metrics::hash(&answer.body);
         Ok((keys, max_age(&answer.headers).map(|age| clock.now() + age), digest))

@@ -12,6 +12,7 @@ use arc_swap::ArcSwap;
 
 use super::{Context, Issuers, Metrics};
 use crate::authentication::configuration::AuthenticationConfiguration;
+use crate::authentication::token_error::TokenError;
 use crate::config_file::{self, Reloads};
 use crate::file_watch::FileWatch;
 
@@ -102,7 +103,7 @@ impl Reloading {
 
     async fn replace(&self, config: &AuthenticationConfiguration) -> anyhow::Result<()> {
         let fresh = Issuers::start(config, &self.context).context("the new issuers")?;
-        fresh.ready(READY_TIMEOUT).await.map_err(anyhow::Error::msg)?;
+        fresh.ready(READY_TIMEOUT).await?;
         let kept: Vec<String> = fresh.urls().map(str::to_owned).collect();
         let old = self.current.swap(Arc::new(fresh));
         for gone in old.urls().filter(|url| !kept.iter().any(|k| k == url)) {
@@ -112,7 +113,7 @@ impl Reloading {
     }
 
     /// Authenticates a token; `None` if it is not from a configured issuer.
-    pub async fn authenticate(&self, token: &str) -> Result<Option<UserInfo>, String> {
+    pub async fn authenticate(&self, token: &str) -> Result<Option<UserInfo>, TokenError> {
         let issuers = self.current.load_full();
         issuers.authenticate(token).await
     }
