@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
+use backoff::{Backoff, Delays};
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{AsyncBufReadExt, FutureExt, StreamExt};
@@ -18,9 +19,8 @@ use crate::{Resource, Selection, SourceEvent, WatchSource};
 
 /// Objects per page of a list.
 const PAGE: u32 = 500;
-const BACKOFF_MIN: Duration = Duration::from_millis(800);
 /// Short, so that a node is up to date within seconds of the API server's return.
-const BACKOFF_MAX: Duration = Duration::from_secs(4);
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(800), Duration::from_secs(6)).with_jitter(0.5);
 /// How long the server may take to answer a page of a list, or to begin a watch.
 const ANSWER_WITHIN: Duration = Duration::from_secs(60);
 /// How long to wait beyond a watch's requested timeout, since a hung server never closes the watch.
@@ -47,7 +47,7 @@ impl WatchSource for RemoteSource {
             pods: resource.group.is_empty() && resource.plural == "pods",
             api_version: resource.api_version(),
             selection: selection.clone(),
-            backoff: BACKOFF_MIN,
+            retry: BACKOFF.delays(),
         };
         let (sender, receiver) = mpsc::channel(AHEAD);
         // The stream owns the work: dropping it drops the future with it.
@@ -69,7 +69,7 @@ struct Reflector {
     pods: bool,
     api_version: String,
     selection: Selection,
-    backoff: Duration,
+    retry: Delays,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -127,7 +127,7 @@ impl Reflector {
                 Some(_) => self.watch(&mut at, &events).await,
             };
             match result {
-                Ok(()) => self.backoff = BACKOFF_MIN,
+                Ok(()) => self.retry.reset(),
                 Err(Failure::Stopped) => return,
                 Err(Failure::Expired) => {
                     at = None;
@@ -145,9 +145,7 @@ impl Reflector {
     }
 
     async fn pause(&mut self) {
-        let jitter = 1.0 + rand::random::<f64>() / 2.0;
-        tokio::time::sleep(self.backoff.mul_f64(jitter)).await;
-        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
+        tokio::time::sleep(self.retry.next_delay()).await;
     }
 
     fn url(&self, parameters: &[(&str, &str)]) -> String {

@@ -8,6 +8,7 @@ use std::hash::Hash;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -35,7 +36,7 @@ impl<K> Clone for WorkQueue<K> {
 struct Inner<K> {
     state: Mutex<State<K>>,
     wake: Notify,
-    backoff: (Duration, Duration),
+    backoff: Backoff,
     instruments: OnceLock<Instruments>,
 }
 
@@ -82,7 +83,7 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
                     closed: false,
                 }),
                 wake: Notify::new(),
-                backoff: (base, max),
+                backoff: Backoff::exact(base, max),
                 instruments: OnceLock::new(),
             }),
         }
@@ -152,10 +153,8 @@ impl<K: Clone + Eq + Hash> WorkQueue<K> {
         let delay = {
             let mut state = self.inner.state.lock();
             let failures = state.failures.entry(key.clone()).or_default();
-            let exponent = *failures;
             *failures = failures.saturating_add(1);
-            let (base, max) = self.inner.backoff;
-            let own = base.saturating_mul(1u32.checked_shl(exponent).unwrap_or(u32::MAX)).min(max);
+            let own = self.inner.backoff.after(*failures);
             own.max(state.take_retry(Instant::now()))
         };
         self.add_after(key, delay);

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use backoff::Backoff;
 use client::{Delta, EventRecorder, Informer, WorkQueue, reference, run_workers};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -26,8 +27,8 @@ use crate::support::status::update_status_with_retry;
 use plan::{Observed, Plan};
 
 const GENERATION: &str = "pod-template-generation";
-/// The initial and maximum backoff for replacing failed pods on a node; it doubles each time.
-const FAILED_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(900));
+/// For replacing failed pods on a node.
+const FAILED_BACKOFF: Backoff = Backoff::exact(Duration::from_secs(1), Duration::from_secs(900));
 
 struct Controller {
     ctx: Context,
@@ -236,14 +237,14 @@ impl Controller {
             let now = Instant::now();
             let recent = failed
                 .get(&(key.to_owned(), node.clone()))
-                .filter(|(at, _)| at.elapsed() < 2 * FAILED_BACKOFF.1);
+                .filter(|(at, _)| at.elapsed() < 2 * FAILED_BACKOFF.max);
             let (at, wait) = recent.copied().unwrap_or((now, Duration::ZERO));
             let left = wait.saturating_sub(at.elapsed());
             if !left.is_zero() {
                 again = Some(again.map_or(left, |a| a.min(left)));
                 continue;
             }
-            let next = (wait * 2).clamp(FAILED_BACKOFF.0, FAILED_BACKOFF.1);
+            let next = FAILED_BACKOFF.following(wait);
             failed.insert((key.to_owned(), node.clone()), (now, next));
             let (ns, name) = (pod.metadata.namespace.as_deref().unwrap_or_default(), pods::name(&pod));
             let text = format!("Found failed daemon pod {ns}/{name} on node {node}, will try to kill it");

@@ -13,8 +13,7 @@ use crate::support::pods;
 
 pub(super) const INDEX_FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 const INDEX_IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
-const BACKOFF_BASE: Duration = Duration::from_secs(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(600);
+const DELAYS: backoff::Backoff = backoff::Backoff::exact(Duration::from_secs(10), Duration::from_secs(600));
 
 /// Failures since the last success, which determine the backoff for new pods.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -26,8 +25,7 @@ pub(super) struct Backoff {
 impl Backoff {
     pub(super) fn left(&self, now: Timestamp) -> Duration {
         let Some(last) = self.last.filter(|_| self.failures > 0) else { return Duration::ZERO };
-        let wait = BACKOFF_BASE.saturating_mul(1u32.checked_shl(self.failures - 1).unwrap_or(u32::MAX));
-        let at = last + wait.min(BACKOFF_MAX);
+        let at = last + DELAYS.after(self.failures);
         Duration::try_from(at.duration_since(now)).unwrap_or_default()
     }
 }
