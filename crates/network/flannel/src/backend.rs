@@ -620,7 +620,8 @@ mod tests {
         a.start(Backend::default(), Family::V6);
         a.namespace.run(|| {
             for (family, cluster) in [(Family::V4, "10.244.0.0/16"), (Family::V6, "fd00:1::/56")] {
-                crate::masquerade::apply(cluster.parse().unwrap(), TestNode::lease(1, family)).unwrap();
+                let rules = crate::masquerade::script(cluster.parse().unwrap(), TestNode::lease(1, family));
+                crate::nft::apply(&rules).unwrap();
             }
             let dir = tempfile::tempdir().unwrap();
             let config = Config {

@@ -2,8 +2,6 @@
 
 use ipnet::IpNet;
 
-use crate::nft;
-
 pub const TABLE: &str = "isopod-flannel";
 
 /// The mark of packets kube-proxy takes care of itself.
@@ -14,7 +12,8 @@ pub fn family(network: &IpNet) -> &'static str {
     if network.addr().is_ipv4() { "ip" } else { "ip6" }
 }
 
-fn script(cluster: IpNet, lease: IpNet) -> String {
+/// The rules for a node's `lease` of the pod network `cluster`, both of one family.
+pub fn script(cluster: IpNet, lease: IpNet) -> String {
     let ip = family(&cluster);
     let multicast = if ip == "ip" { "224.0.0.0/4" } else { "ff00::/8" };
     format!(
@@ -34,9 +33,4 @@ fn script(cluster: IpNet, lease: IpNet) -> String {
         }}
         "
     )
-}
-
-/// Applies the rules for a node's `lease` of the pod network `cluster`, both of one family.
-pub fn apply(cluster: IpNet, lease: IpNet) -> std::io::Result<()> {
-    nft::apply(&script(cluster, lease))
 }

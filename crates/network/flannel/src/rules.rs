@@ -2,10 +2,11 @@
 //! programs' chains.
 
 use std::io;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ipnet::IpNet;
-use netwatch::{Changes, Firewall, Pace};
+use netwatch::Changes;
+use nftables::{Driver, Watch};
 
 use crate::cni::{HOSTPORT_TABLE, MASQUERADE_TABLE};
 use crate::{host_firewall, masquerade, nft};
@@ -25,16 +26,17 @@ pub struct Rules {
     masquerade: bool,
     leases: Vec<IpNet>,
     published: Vec<Published>,
-    firewall: Option<Firewall>,
+    /// Of the masquerading rules.
+    driver: Driver,
+    is_due: bool,
+    /// For the tables that the plugins and other programs write.
+    watch: Watch,
     changes: Vec<Changes>,
-    pace: Pace,
 }
 
 impl Rules {
     pub fn new(cluster: Vec<IpNet>, masquerade: bool) -> Rules {
-        let firewall = Firewall::open().inspect_err(
-            |error| tracing::warn!(%error, "rules that another program removes will not be restored"),
-        );
+        let watch = Watch::open();
         let tables = [HOSTPORT_TABLE, MASQUERADE_TABLE].into_iter();
         let published = tables.flat_map(|table| {
             ["ip", "ip6"].map(|family| Published {
@@ -48,15 +50,19 @@ impl Rules {
             masquerade,
             leases: vec![],
             published: published.collect(),
-            firewall: firewall.ok(),
+            driver: Driver::new(masquerade::TABLE, "of the pod network"),
+            is_due: false,
+            watch,
             changes: vec![],
-            pace: Pace::default(),
         }
     }
 
     /// Applies everything for a node with these leases.
     pub async fn apply(&mut self, leases: &[IpNet]) -> io::Result<()> {
         self.leases = leases.to_vec();
+        for lease in leases.iter().filter(|_| self.masquerade) {
+            self.driver.invalidate(masquerade::family(lease));
+        }
         self.masquerade().await?;
         self.accept().await;
         Ok(())
@@ -66,20 +72,11 @@ impl Rules {
         if !self.masquerade {
             return Ok(());
         }
-        let (cluster, leases) = (self.cluster.clone(), self.leases.clone());
-        blocking(move || {
-            for lease in leases {
-                if let Some(cluster) = cluster.iter().find(|c| c.addr().is_ipv4() == lease.addr().is_ipv4()) {
-                    masquerade::apply(*cluster, lease)?;
-                }
+        for lease in &self.leases {
+            let family = masquerade::family(lease);
+            if let Some(cluster) = self.cluster.iter().find(|cluster| masquerade::family(cluster) == family) {
+                self.driver.sync(family, "", || vec![masquerade::script(*cluster, *lease)]).await?;
             }
-            Ok(())
-        })
-        .await?;
-        // Concurrent changes by other programs must still be handled.
-        if let Some(firewall) = &mut self.firewall {
-            let others = firewall.pending().without(masquerade::TABLE);
-            self.record_changes(others);
         }
         Ok(())
     }
@@ -94,7 +91,7 @@ impl Rules {
 
     /// Remembers changes that matter here; kube-proxy's tables change with every service.
     fn record_changes(&mut self, changes: Changes) {
-        let tables = [masquerade::TABLE, HOSTPORT_TABLE, MASQUERADE_TABLE];
+        let tables = [HOSTPORT_TABLE, MASQUERADE_TABLE];
         if changes.touch_others(host_firewall::is_ours) || tables.iter().any(|t| changes.touch(t)) {
             self.changes.push(changes);
         }
@@ -102,22 +99,26 @@ impl Rules {
 
     /// Waits until [`Rules::restore`] may have something to do. Safe to cancel.
     pub async fn changed(&mut self) {
-        while self.changes.is_empty() {
-            let Some(firewall) = &mut self.firewall else { return std::future::pending().await };
-            match firewall.changed().await {
-                Ok(changes) => self.record_changes(changes),
-                Err(error) => {
-                    tracing::warn!(%error, "rules that another program removes will no longer be restored");
-                    self.firewall = None;
-                }
+        while self.changes.is_empty() && !self.is_due {
+            tokio::select! {
+                changes = self.watch.changed() => self.record_changes(changes),
+                () = self.driver.due() => self.is_due = true,
             }
         }
     }
 
     pub async fn restore(&mut self) {
+        if std::mem::take(&mut self.is_due)
+            && let Err(error) = self.masquerade().await
+        {
+            tracing::error!(%error, "could not restore the rules of the pod network; will be retried");
+        }
+        if self.changes.is_empty() {
+            return;
+        }
         tokio::time::sleep(DEBOUNCE).await;
         let mut changes = std::mem::take(&mut self.changes);
-        changes.extend(self.firewall.as_mut().map(Firewall::pending));
+        changes.push(self.watch.pending());
         for Published { family, table, content } in &mut self.published {
             if !changes.iter().any(|c| c.damaged(family, table)) {
                 continue;
@@ -137,18 +138,9 @@ impl Rules {
             .inspect_err(|error| tracing::warn!(table = *table, %error, "could not restore rules of pods"))
             .unwrap_or_default();
         }
-        if self.leases.is_empty() {
-            return;
+        if !self.leases.is_empty() {
+            self.accept().await;
         }
-        let damaged = |family| changes.iter().any(|c| c.damaged(family, masquerade::TABLE));
-        if self.masquerade && self.leases.iter().any(|lease| damaged(masquerade::family(lease))) {
-            tracing::warn!("another program removed or changed the rules of the pod network; restoring them");
-            tokio::time::sleep(self.pace.pause(Instant::now())).await;
-            if let Err(error) = self.masquerade().await {
-                tracing::error!(%error, "could not restore the rules of the pod network");
-            }
-        }
-        self.accept().await;
     }
 }
 

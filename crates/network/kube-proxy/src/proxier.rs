@@ -11,7 +11,7 @@ use client::{Client, Informer, SERVICE_INDEX, Selection};
 use component::plain;
 use k8s_openapi::api::core::v1::{Node, Service as ApiService};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
-use netwatch::{Firewall, Pace};
+use nftables::{Applied, Driver};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -29,8 +29,6 @@ use crate::table::{Base, NodePortAddresses, TABLE, Table};
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 /// How many services are decoded at a time.
 const DECODE_BATCH: usize = 250;
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(30);
 const DELETION_TAINT: &str = "ToBeDeletedByClusterAutoscaler";
 
 /// Services whose rules may have changed. Bounded by the number of services.
@@ -120,10 +118,7 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
             local_traffic: config.local_traffic.clone(),
         },
         tables: vec![],
-        nft: nftables::Nft::default(),
-        full: HashSet::new(),
-        firewall: follow_firewall(),
-        restore: Pace::default(),
+        driver: Driver::new(TABLE, "for services"),
         config,
         services,
         slices,
@@ -183,12 +178,7 @@ struct Proxier {
     dirty: Arc<Dirty>,
     context: Context,
     tables: Vec<(Family, Table)>,
-    nft: nftables::Nft,
-    /// Tables to be replaced as a whole: at first, and after a failure.
-    full: HashSet<Family>,
-    /// Watches for external changes: a firewall reload deletes the tables.
-    firewall: Option<Firewall>,
-    restore: Pace,
+    driver: Driver,
     health: Arc<Health>,
     metrics: Arc<Metrics>,
     service_health: ServiceHealth,
@@ -196,7 +186,6 @@ struct Proxier {
 
 impl Proxier {
     async fn run(&mut self, shutdown: CancellationToken) {
-        let mut retry = RETRY_MIN;
         let mut tracking_configured = false;
         loop {
             let begin = Instant::now();
@@ -212,21 +201,17 @@ impl Proxier {
                 }
                 tracking_configured = true;
             }
-            let pause = if fine {
-                retry = RETRY_MIN;
-                // After a slow transaction, pause equally long to leave CPU for other work.
-                begin.elapsed().min(Duration::from_secs(1)).max(self.config.min_sync_period)
-            } else {
-                let pause = retry;
-                retry = (retry * 2).min(RETRY_MAX);
-                pause
-            };
+            if !fine {
+                tokio::select! {
+                    () = shutdown.cancelled() => return,
+                    () = self.driver.due() => continue,
+                }
+            }
+            // After a slow transaction, pause equally long to leave CPU for other work.
+            let pause = begin.elapsed().min(Duration::from_secs(1)).max(self.config.min_sync_period);
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = tokio::time::sleep(pause) => {}
-            }
-            if !fine {
-                continue;
             }
             while self.dirty.is_empty() {
                 let due = self.tables.iter().filter_map(|(_, t)| t.next_sweep()).min();
@@ -234,15 +219,7 @@ impl Proxier {
                     () = shutdown.cancelled() => return,
                     () = self.dirty.wake.notified() => {}
                     () = sleep_until(due) => self.sweep().await,
-                    () = damaged(&mut self.firewall, &self.tables, &mut self.full) => {
-                        let pause = self.restore.pause(Instant::now());
-                        tracing::warn!("another program removed or changed the rules for services; restoring them");
-                        self.dirty.node();
-                        tokio::select! {
-                            () = shutdown.cancelled() => return,
-                            () = tokio::time::sleep(pause) => {}
-                        }
-                    }
+                    () = self.driver.due() => break,
                 }
             }
         }
@@ -312,13 +289,12 @@ impl Proxier {
                     return;
                 }
                 self.tables.push((family, Table::new(base.clone())));
-                self.full.insert(family);
                 self.tables.len() - 1
             }
         };
         let table = &mut self.tables[at].1;
         if table.set_base(base.clone()) {
-            self.full.insert(family);
+            self.driver.invalidate(family.name());
         }
         let mut updates = Vec::with_capacity(changes.len());
         for (key, state) in changes {
@@ -339,60 +315,30 @@ impl Proxier {
             updates.push((key.clone(), rules));
         }
         let script = table.update(updates, begin);
-        if !self.full.contains(&family) {
+        if self.driver.is_in_sync(family.name()) {
             pending.script.push_str(&script);
         }
     }
 
     /// Syncs a family's rules in the kernel with its desired table.
     async fn apply(&mut self, family: Family, pending: Pending, begin: Instant) -> bool {
-        let Some(at) = self.tables.iter().position(|(f, _)| *f == family) else { return true };
-        if let Some(firewall) = &mut self.firewall
-            && firewall.pending().touch(TABLE)
-        {
-            self.full.insert(family);
-        }
-        let mut full = self.full.contains(&family);
-        if !full && pending.script.is_empty() {
-            return true;
-        }
-        let mut outcome = if full { self.replace(at).await } else { self.nft.apply(&pending.script).await };
-        if !full && let Err(error) = &outcome {
-            // Another program changed our table. Replace it.
-            self.metrics.sync_failures.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(family = family.label(), %error, "a transaction failed; replacing the whole table");
-            full = true;
-            outcome = self.replace(at).await;
-        }
-        self.skip_own_events();
+        let Some((_, table)) = self.tables.iter_mut().find(|(f, _)| *f == family) else { return true };
+        let outcome = self.driver.sync(family.name(), &pending.script, || table.full()).await;
+        self.metrics.sync_failures.store(self.driver.failures(), Ordering::Relaxed);
         match outcome {
-            Ok(()) => {
-                self.full.remove(&family);
+            Ok(Applied::Nothing) => true,
+            Ok(applied) => {
+                let full = applied == Applied::Whole;
                 self.metrics.synced(begin.elapsed(), full);
                 tracing::debug!(family = family.label(), full, took = ?begin.elapsed(), "rules applied");
                 self.forget_stale(family, pending.udp).await;
                 true
             }
             Err(error) => {
-                self.full.insert(family);
-                self.metrics.sync_failures.fetch_add(1, Ordering::Relaxed);
                 tracing::error!(family = family.label(), %error, "the rules could not be applied; will be retried");
                 false
             }
         }
-    }
-
-    /// Applies the whole table. A table that is in use is replaced in a single transaction.
-    async fn replace(&mut self, at: usize) -> std::io::Result<()> {
-        let (family, table) = &mut self.tables[at];
-        let steps = table.full();
-        if nftables::exists(family.name(), TABLE).await {
-            return nftables::apply(&steps.concat()).await;
-        }
-        for step in steps {
-            nftables::apply(&step).await?;
-        }
-        Ok(())
     }
 
     async fn forget_stale(&self, family: Family, udp: BTreeSet<UdpService>) {
@@ -412,21 +358,9 @@ impl Proxier {
 
     async fn sweep(&mut self) {
         for (_, table) in &mut self.tables {
-            let script = table.sweep(Instant::now());
-            if !script.is_empty()
-                && let Err(error) = nftables::apply(&script).await
-            {
-                // The chains are empty and unreferenced; the next full sync removes them.
+            if !self.driver.sweep(&table.sweep(Instant::now())).await {
                 self.metrics.cleanup_failures.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(%error, "could not delete stale chains");
             }
-        }
-        self.skip_own_events();
-    }
-
-    fn skip_own_events(&mut self) {
-        if let Some(firewall) = &mut self.firewall {
-            firewall.pending();
         }
     }
 
@@ -490,36 +424,6 @@ impl Proxier {
         self.metrics.set_without_local_endpoints(internal, external);
         let checks = checks.into_iter().map(|((port, key), local)| (port, key, local)).collect();
         self.service_health.set(checks).await;
-    }
-}
-
-fn follow_firewall() -> Option<Firewall> {
-    Firewall::open()
-        .inspect_err(
-            |error| tracing::warn!(%error, "rules that another program removes will not be restored"),
-        )
-        .ok()
-}
-
-/// Waits until another program changes a table, and marks its family for a full sync.
-async fn damaged(firewall: &mut Option<Firewall>, tables: &[(Family, Table)], full: &mut HashSet<Family>) {
-    let Some(open) = firewall else { return std::future::pending().await };
-    loop {
-        match open.changed().await {
-            Ok(changes) => {
-                let damaged = tables.iter().map(|(family, _)| *family);
-                let damaged: Vec<Family> = damaged.filter(|f| changes.damaged(f.name(), TABLE)).collect();
-                if !damaged.is_empty() {
-                    full.extend(damaged);
-                    return;
-                }
-            }
-            Err(error) => {
-                tracing::warn!(%error, "rules that another program removes will no longer be restored");
-                *firewall = None;
-                return std::future::pending().await;
-            }
-        }
     }
 }
 

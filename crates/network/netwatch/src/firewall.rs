@@ -27,12 +27,6 @@ impl Changes {
         self.tables.contains(table)
     }
 
-    /// Excludes a table that the caller has just changed itself.
-    pub fn without(mut self, table: &str) -> Changes {
-        self.tables.remove(table);
-        self
-    }
-
     /// Whether any table was changed that `ours` does not claim.
     pub fn touch_others(&self, ours: impl Fn(&str) -> bool) -> bool {
         self.incomplete || self.tables.iter().any(|t| !ours(t))
@@ -41,7 +35,7 @@ impl Changes {
     /// Whether a table has to be restored: it was changed, or is missing after more events than could be read.
     /// `family` as nft names it.
     pub fn damaged(&self, family: &str, table: &str) -> bool {
-        self.touch(table) || self.incomplete && !exists(family, table)
+        self.touch(table) || self.incomplete && !table_exists(family, table)
     }
 }
 
@@ -91,7 +85,7 @@ fn table_name(body: &[u8]) -> Option<&str> {
 }
 
 /// Whether a table exists in the kernel. Returns `true` if the lookup fails.
-fn exists(family: &str, table: &str) -> bool {
+pub fn table_exists(family: &str, table: &str) -> bool {
     let family = match family {
         "ip" => libc::NFPROTO_IPV4,
         "ip6" => libc::NFPROTO_IPV6,

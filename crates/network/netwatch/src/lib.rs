@@ -2,13 +2,11 @@
 //! state promptly. The kernel sends these events; nothing polls. [`netlink`] has the sockets and message framing
 //! that the network components share.
 
-mod backoff;
 pub mod conntrack;
 mod events;
 mod firewall;
 pub mod netlink;
 
-pub use backoff::Pace;
 pub use events::Events;
-pub use firewall::{Changes, Firewall};
+pub use firewall::{Changes, Firewall, table_exists};
 pub use netlink::{Message, Protocol};

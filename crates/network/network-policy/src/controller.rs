@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 use client::{Client, Informer, Projection};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod as ApiPod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
-use netwatch::{Firewall, Pace};
-use nftables::Table;
+use nftables::{Applied, Driver, Table};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -22,8 +21,6 @@ use crate::watch::ClusterPolicies;
 
 /// The minimum interval between transactions. The first change after an idle period is never delayed.
 const SYNC_PERIOD_MIN: Duration = Duration::from_millis(50);
-const RETRY_MIN: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -112,13 +109,7 @@ pub async fn run_with(
         cluster: Cluster::new(config.node_name, bridge),
         tunnels,
         table: Table::new(TABLE, base(&config.cluster_dns)),
-        full: true,
-        firewall: Firewall::open()
-            .inspect_err(
-                |error| tracing::warn!(%error, "rules that another program removes will not be restored"),
-            )
-            .ok(),
-        restore: Pace::default(),
+        driver: Driver::new(TABLE_NAME, "for network policies"),
         dirty,
         pods,
         namespaces,
@@ -138,11 +129,7 @@ pub async fn cleanup() -> anyhow::Result<()> {
 struct Controller {
     cluster: Cluster,
     table: Table,
-    /// The table is to be replaced as a whole: at first, and after a failure.
-    full: bool,
-    /// Watches for external changes: a firewall reload deletes the table.
-    firewall: Option<Firewall>,
-    restore: Pace,
+    driver: Driver,
     dirty: Arc<Dirty>,
     pods: Informer<ApiPod>,
     namespaces: Informer<Namespace>,
@@ -153,33 +140,30 @@ struct Controller {
 
 impl Controller {
     async fn run(&mut self, shutdown: CancellationToken) {
-        let mut retry = RETRY_MIN;
         loop {
             let fine = tokio::select! {
                 () = shutdown.cancelled() => return,
                 fine = self.sync() => fine,
             };
-            let pause = if fine { SYNC_PERIOD_MIN } else { retry };
-            retry = if fine { RETRY_MIN } else { (retry * 2).min(RETRY_MAX) };
+            if !fine {
+                tokio::select! {
+                    () = shutdown.cancelled() => return,
+                    () = self.driver.due() => continue,
+                }
+            }
             tokio::select! {
                 () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(SYNC_PERIOD_MIN) => {}
             }
-            while fine && !self.full && self.dirty.is_empty() {
+            while self.dirty.is_empty() {
                 let due = self.table.next_sweep();
                 tokio::select! {
                     () = shutdown.cancelled() => return,
                     () = self.dirty.wake.notified() => {}
-                    () = sleep_until(due) => self.sweep().await,
-                    () = damaged(&mut self.firewall) => {
-                        self.full = true;
-                        let pause = self.restore.pause(Instant::now());
-                        tracing::warn!("another program removed or changed the rules for network policies; restoring them");
-                        tokio::select! {
-                            () = shutdown.cancelled() => return,
-                            () = tokio::time::sleep(pause) => {}
-                        }
+                    () = sleep_until(due) => {
+                        self.driver.sweep(&self.table.sweep(Instant::now())).await;
                     }
+                    () = self.driver.due() => break,
                 }
             }
         }
@@ -221,62 +205,16 @@ impl Controller {
                 Kind::Node => self.cluster.set_pod(&format!("/{key}"), self.cluster_policies.node(&key)),
             }
         }
-        let mut script = self.table.update(self.cluster.take_changes(), begin);
-        self.full |= self.firewall.as_mut().is_some_and(|f| f.pending().touch(TABLE_NAME));
-        if self.full {
-            script = self.table.full().concat();
-        }
-        if script.is_empty() {
-            return true;
-        }
-        let mut outcome = nftables::apply(&script).await;
-        if !self.full
-            && let Err(error) = &outcome
-        {
-            // Another program changed our table. Replace it.
-            tracing::warn!(%error, "a transaction failed; replacing the whole table");
-            self.full = true;
-            script = self.table.full().concat();
-            outcome = nftables::apply(&script).await;
-        }
-        self.skip_own_events();
-        self.full = outcome.is_err();
-        match outcome {
-            Ok(()) => tracing::debug!(bytes = script.len(), took = ?begin.elapsed(), "rules applied"),
+        let difference = self.table.update(self.cluster.take_changes(), begin);
+        // In one transaction: a table without its elements would deny what is allowed.
+        let outcome = self.driver.sync("inet", &difference, || vec![self.table.full().concat()]).await;
+        match &outcome {
+            Ok(Applied::Nothing) => {}
+            Ok(applied) => tracing::debug!(?applied, took = ?begin.elapsed(), "rules applied"),
             Err(error) => tracing::error!(%error, "the rules could not be applied; will be retried"),
         }
-        !self.full
+        outcome.is_ok()
     }
-
-    async fn sweep(&mut self) {
-        let script = self.table.sweep(Instant::now());
-        if let Err(error) = nftables::apply(&script).await {
-            // The chains are empty and unreferenced; the next full sync removes them.
-            tracing::warn!(%error, "could not delete stale chains");
-        }
-        self.skip_own_events();
-    }
-
-    fn skip_own_events(&mut self) {
-        if let Some(firewall) = &mut self.firewall {
-            firewall.pending();
-        }
-    }
-}
-
-/// Waits until another program changes the table.
-async fn damaged(firewall: &mut Option<Firewall>) {
-    while let Some(open) = firewall {
-        match open.changed().await {
-            Ok(changes) if changes.damaged("inet", TABLE_NAME) => return,
-            Ok(_) => {}
-            Err(error) => {
-                tracing::warn!(%error, "rules that another program removes will no longer be restored");
-                *firewall = None;
-            }
-        }
-    }
-    std::future::pending().await
 }
 
 async fn sleep_until(due: Option<Instant>) {

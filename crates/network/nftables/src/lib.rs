@@ -1,8 +1,12 @@
 //! nftables for components that derive rules from objects: each object's desired rules are data, and only
-//! differences are sent to the kernel.
+//! differences are sent to the kernel. A [`Driver`] sends them, and restores a table that another program changes.
 
 mod command;
+mod driver;
 mod table;
+mod watch;
 
-pub use command::{Nft, apply, exists, list};
+pub use command::{apply, exists, list};
+pub use driver::{Applied, Driver};
 pub use table::{ElementKey, Name, Part, Rules, Table};
+pub use watch::Watch;

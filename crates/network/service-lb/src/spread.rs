@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Instant;
 
-use netwatch::{Firewall, Pace};
-use nftables::{Part, Table};
+use nftables::{Driver, Part, Table};
 
 use crate::rules::{Balancer, Family, base};
 
@@ -29,10 +28,7 @@ pub struct Spreader {
     tables: Vec<(Family, Table)>,
     /// The addresses that have parts in the tables.
     owners: Vec<String>,
-    /// The tables have to be replaced, which forgets their flows: at first, and after a failure.
-    full: bool,
-    firewall: Option<Firewall>,
-    restore: Pace,
+    driver: Driver,
 }
 
 impl Spreader {
@@ -42,50 +38,29 @@ impl Spreader {
         Spreader {
             tables: FAMILIES.into_iter().filter(in_use).map(table).collect(),
             owners: vec![],
-            full: true,
-            firewall: Firewall::open().inspect_err(warn_unwatched).ok(),
-            restore: Pace::default(),
+            driver: Driver::new(TABLE, "for load balancers"),
         }
     }
 
     pub async fn sync(&mut self, balancers: &[Balancer]) -> io::Result<()> {
         let now = Instant::now();
-        self.full |= self.firewall.as_mut().is_some_and(|firewall| firewall.pending().touch(TABLE));
-        let mut script = String::new();
+        let mut outcome = Ok(());
         for (family, table) in &mut self.tables {
             let mut parts: BTreeMap<String, Option<Part>> = BTreeMap::new();
             parts.extend(self.owners.iter().map(|owner| (owner.clone(), None)));
             let of_family = balancers.iter().filter(|balancer| Family::of(balancer.address) == *family);
             parts.extend(of_family.map(|balancer| (balancer.address.to_string(), Some(balancer.part()))));
             let difference = table.update(parts.into_iter().collect(), now) + &table.sweep(now);
-            script += &if self.full { table.full().concat() } else { difference };
+            // Replacing a table forgets its flows.
+            let synced = self.driver.sync(family.ip, &difference, || vec![table.full().concat()]).await;
+            outcome = outcome.and(synced.map(drop));
         }
         self.owners = balancers.iter().map(|balancer| balancer.address.to_string()).collect();
-        if script.is_empty() {
-            return Ok(());
-        }
-        let outcome = nftables::apply(&script).await;
-        if let Some(firewall) = &mut self.firewall {
-            // Discards the events of this transaction.
-            firewall.pending();
-        }
-        self.full = outcome.is_err();
         outcome
     }
 
     /// Waits until the tables are due to be restored, after a failed sync or a change by another program.
     pub async fn damaged(&mut self) {
-        while !self.full {
-            let Some(firewall) = &mut self.firewall else { return std::future::pending().await };
-            match firewall.changed().await.inspect_err(warn_unwatched) {
-                Ok(changes) => self.full = self.tables.iter().any(|(f, _)| changes.damaged(f.ip, TABLE)),
-                Err(_) => self.firewall = None,
-            }
-        }
-        tokio::time::sleep(self.restore.pause(Instant::now())).await;
+        self.driver.due().await;
     }
-}
-
-fn warn_unwatched(error: &io::Error) {
-    tracing::warn!(%error, "rules that another program removes will not be restored");
 }
