@@ -5,14 +5,13 @@ mod attachdetach;
 mod bootstrap_tokens;
 mod certificates;
 mod clusterroleaggregation;
-mod concurrency;
 mod config;
+mod context;
 mod cronjob;
 mod daemonset;
 mod deployment;
 mod devicetainteviction;
 mod disruption;
-mod endpoint_settings;
 mod endpoints;
 mod endpointslice;
 mod endpointslicemirroring;
@@ -41,16 +40,12 @@ mod tainteviction;
 mod ttl;
 mod ttlafterfinished;
 mod volume_metrics;
-mod volume_settings;
 mod volumebinder;
 mod volumeprotection;
 
-pub use certificates::signers::SignerFiles;
-pub use concurrency::Concurrency;
-pub use config::{Config, Credentials, Flags};
-pub use endpoint_settings::EndpointSettings;
-pub(crate) use manager::Context;
+pub use config::{
+    AutoscalingSettings, Concurrency, Config, Credentials, EndpointSettings, Flags, SignerFiles,
+    UnhealthyZones, VolumeSettings,
+};
+pub(crate) use context::Context;
 pub use manager::run;
-pub use nodelifecycle::UnhealthyZones;
-pub use podautoscaler::Settings as AutoscalingSettings;
-pub use volume_settings::VolumeSettings;

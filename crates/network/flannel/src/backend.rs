@@ -7,7 +7,8 @@ use anyhow::Context;
 use ipnet::IpNet;
 
 use crate::config::{Backend, Config, Tuning, iface_address};
-use crate::lease::{End, Family, Node, Peer};
+use crate::family::Family;
+use crate::lease::{End, Node, Peer};
 use crate::links::Event;
 use crate::netlink::{Entries, Link, Mac, Neighbour, Netlink, Route, Vxlan};
 use crate::wireguard;

@@ -1,4 +1,4 @@
-//! The daemon's configuration, and cleanup of everything that it and the plugins created.
+//! The daemon's configuration.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
@@ -8,9 +8,8 @@ use apimachinery::config_file;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde_json::{Map, Value};
 
-use crate::lease::Family;
-use crate::netlink::{Key, Netlink};
-use crate::{backend, files, host_firewall, masquerade, nft, wireguard};
+use crate::family::Family;
+use crate::netlink::Key;
 
 /// How pods of different nodes reach each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +19,33 @@ pub enum Backend {
     /// Plain routes: all nodes in one layer-2 network.
     HostGw,
     /// An encrypted tunnel, where the kernel has WireGuard.
-    Wireguard(wireguard::Settings),
+    Wireguard(WireguardSettings),
+}
+
+/// The WireGuard fields of net-conf.json.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WireguardSettings {
+    pub port: u16,
+    pub port_v6: u16,
+    /// A pre-shared key for all nodes, in addition to their own keys.
+    pub shared_key: Option<Key>,
+    /// The persistent keepalive interval, which keeps state alive in gateways between idle nodes; 0 disables it.
+    pub keepalive_seconds: u16,
+}
+
+impl Default for WireguardSettings {
+    fn default() -> WireguardSettings {
+        WireguardSettings { port: 51820, port_v6: 51821, shared_key: None, keepalive_seconds: 0 }
+    }
+}
+
+impl WireguardSettings {
+    pub fn port(&self, family: Family) -> u16 {
+        match family {
+            Family::V4 => self.port,
+            Family::V6 => self.port_v6,
+        }
+    }
 }
 
 impl Default for Backend {
@@ -243,8 +268,8 @@ fn parse_net_conf(text: &[u8]) -> anyhow::Result<(Vec<IpNet>, Backend, Tuning)> 
                         .context("Backend.PSK is not a valid key: generate one with wg genpsk")
                 }),
             };
-            let defaults = wireguard::Settings::default();
-            Backend::Wireguard(wireguard::Settings {
+            let defaults = WireguardSettings::default();
+            Backend::Wireguard(WireguardSettings {
                 port: number("ListenPort", defaults.port.into())?.try_into().context("ListenPort")?,
                 port_v6: number("ListenPortV6", defaults.port_v6.into())?
                     .try_into()
@@ -285,70 +310,6 @@ fn parse_net_conf(text: &[u8]) -> anyhow::Result<(Vec<IpNet>, Backend, Tuning)> 
     Ok((networks, backend, tuning))
 }
 
-/// Whether the daemon has set up a pod network on this node that [`cleanup`] has not removed.
-pub fn is_set_up(config: &Config) -> bool {
-    files::conflist_path(config).exists()
-}
-
-/// Removes the bridge with its pods' links, the tunnel, all rules and all state. Safe to repeat; continues after a
-/// failure and reports the first.
-pub fn cleanup(config: &Config) -> anyhow::Result<()> {
-    let mut first = Ok(());
-    let mut keep = |outcome: anyhow::Result<()>| {
-        if let Err(e) = outcome {
-            tracing::warn!(error = format!("{e:#}"), "cleaning up the pod network");
-            if first.is_ok() {
-                first = Err(e);
-            }
-        }
-    };
-    keep(remove_links());
-    keep(
-        host_firewall::remove(&config.cluster_cidrs)
-            .context("removing accept rules from the host's firewall"),
-    );
-    for (family, table) in [
-        ("ip", masquerade::TABLE),
-        ("ip6", masquerade::TABLE),
-        ("ip", crate::cni::HOSTPORT_TABLE),
-        ("ip6", crate::cni::HOSTPORT_TABLE),
-        ("ip", crate::cni::MASQUERADE_TABLE),
-        ("ip6", crate::cni::MASQUERADE_TABLE),
-    ] {
-        keep(nft::delete_table(family, table).with_context(|| format!("removing table {family} {table}")));
-    }
-    keep(files::remove_all(config));
-    first
-}
-
-fn remove_links() -> anyhow::Result<()> {
-    let mut netlink = Netlink::open().context("opening netlink")?;
-    let links = netlink.links().context("listing links")?;
-    let bridge = links.iter().find(|l| l.name == backend::BRIDGE && l.kind == "bridge");
-    for link in &links {
-        let port = link.kind == "veth" && bridge.is_some_and(|b| link.master == Some(b.index));
-        // An orphaned veth of ours whose bridge was already deleted.
-        let leftover = link.kind == "veth"
-            && link.master.is_none()
-            && link.name.len() == 12
-            && link.name.starts_with("veth")
-            && link.name[4..].bytes().all(|b| b.is_ascii_hexdigit());
-        if port
-            || (leftover && bridge.is_some())
-            || backend::is_tunnel(link)
-            || bridge.is_some_and(|b| b.index == link.index)
-        {
-            match netlink.delete_link(link.index) {
-                Err(e) if e.raw_os_error() != Some(libc::ENODEV) => {
-                    return Err(e).with_context(|| format!("deleting link {}", link.name));
-                }
-                _ => {}
-            }
-        }
-    }
-    Ok(())
-}
-
 /// The address of an interface option, when it is one.
 pub fn iface_address(iface: &str) -> Option<IpAddr> {
     iface.parse().ok()
@@ -381,12 +342,12 @@ mod tests {
             (r#"{"Network":"10.0.0.0/8","EnableIPv4":true}"#, Backend::default()),
             (
                 r#"{"Network":"10.0.0.0/8","Backend":{"Type":"wireguard"}}"#,
-                Backend::Wireguard(wireguard::Settings::default()),
+                Backend::Wireguard(WireguardSettings::default()),
             ),
             (
                 r#"{"Network":"10.0.0.0/8","Backend":{"Type":"WireGuard","listenport":4000,"PSK":"AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=",
                     "PersistentKeepaliveInterval":25,"Mode":"separate"}}"#,
-                Backend::Wireguard(wireguard::Settings {
+                Backend::Wireguard(WireguardSettings {
                     port: 4000,
                     port_v6: 51821,
                     shared_key: Some(Key(std::array::from_fn(|i| i as u8))),

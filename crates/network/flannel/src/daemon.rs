@@ -11,8 +11,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::backend::{self, Network};
 use crate::config::Config;
+use crate::family::Family;
 use crate::files;
-use crate::lease::{Family, Node, Peer};
+use crate::lease::{Node, Peer};
 use crate::links::{Event, Links};
 use crate::netlink::Netlink;
 use crate::rules::Rules;

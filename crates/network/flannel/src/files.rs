@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::cni::{PLUGINS, first_address};
 use crate::config::Config;
-use crate::lease::Family;
+use crate::family::Family;
 
 const CONFLIST: &str = "10-flannel.conflist";
 const NETWORK: &str = "cbr0";

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::config::Backend;
+use crate::family::Family;
 use crate::netlink::{Key, Mac};
 
 const PREFIX: &str = "flannel.alpha.coreos.com";
@@ -77,19 +78,7 @@ struct WireguardData {
     port: u16,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Family {
-    V4,
-    V6,
-}
-
 impl Family {
-    pub const ALL: [Family; 2] = [Family::V4, Family::V6];
-
-    pub fn of(ip: IpAddr) -> Family {
-        if ip.is_ipv4() { Family::V4 } else { Family::V6 }
-    }
-
     fn backend_data(self) -> &'static str {
         match self {
             Family::V4 => "backend-data",
@@ -102,12 +91,6 @@ impl Family {
             Family::V4 => "public-ip",
             Family::V6 => "public-ipv6",
         }
-    }
-}
-
-impl std::fmt::Display for Family {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(if *self == Family::V4 { "IPv4" } else { "IPv6" })
     }
 }
 

@@ -2,9 +2,11 @@
 //! plugins that connect pods, in the same binary under other names.
 
 mod backend;
+mod cleanup;
 pub mod cni;
 mod config;
 mod daemon;
+mod family;
 mod files;
 mod host_firewall;
 mod lease;
@@ -19,6 +21,6 @@ mod testing;
 mod wireguard;
 
 pub use backend::BRIDGE;
-pub use config::{Backend, Config, Flags, Tuning, cleanup, is_set_up};
+pub use cleanup::{cleanup, is_set_up};
+pub use config::{Backend, Config, Flags, Tuning, WireguardSettings};
 pub use daemon::run;
-pub use wireguard::Settings as WireguardSettings;

@@ -6,37 +6,13 @@ use std::net::SocketAddr;
 
 use anyhow::Context;
 
-use crate::lease::{End, Family, Peer};
+use crate::config::WireguardSettings;
+use crate::family::Family;
+use crate::lease::{End, Peer};
 use crate::netlink::{Key, Netlink, Wireguard, WireguardPeer};
 
 /// WireGuard's worst-case overhead per packet: headers of IPv6 and UDP, its own, and the authentication tag.
 const OVERHEAD: u32 = 80;
-
-/// The WireGuard fields of net-conf.json.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Settings {
-    pub port: u16,
-    pub port_v6: u16,
-    /// A pre-shared key for all nodes, in addition to their own keys.
-    pub shared_key: Option<Key>,
-    /// The persistent keepalive interval, which keeps state alive in gateways between idle nodes; 0 disables it.
-    pub keepalive_seconds: u16,
-}
-
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings { port: 51820, port_v6: 51821, shared_key: None, keepalive_seconds: 0 }
-    }
-}
-
-impl Settings {
-    pub fn port(&self, family: Family) -> u16 {
-        match family {
-            Family::V4 => self.port,
-            Family::V6 => self.port_v6,
-        }
-    }
-}
 
 pub fn device_name(family: Family) -> &'static str {
     match family {
@@ -51,7 +27,7 @@ pub fn mtu(outer: u32, least: u32) -> u32 {
 
 pub struct Device {
     wireguard: Wireguard,
-    settings: Settings,
+    settings: WireguardSettings,
     pub index: u32,
     pub end: End,
 }
@@ -62,7 +38,7 @@ impl Device {
         netlink: &mut Netlink,
         family: Family,
         mtu: u32,
-        settings: Settings,
+        settings: WireguardSettings,
     ) -> anyhow::Result<Device> {
         let name = device_name(family);
         let looking = || format!("looking up {name}");

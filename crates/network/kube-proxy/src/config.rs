@@ -1,4 +1,4 @@
-//! The proxy's configuration, and cleanup of its rules.
+//! The proxy's configuration.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use anyhow::Context;
 use ipnet::IpNet;
 
 use crate::ruleset::LocalTraffic;
-use crate::table::{NodePortAddresses, TABLE};
+use crate::table::NodePortAddresses;
 
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -233,20 +233,6 @@ fn interface(name: Option<String>, flag: &str) -> anyhow::Result<String> {
     let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.' | '@'));
     anyhow::ensure!(plain && !name.is_empty() && name.len() < 16, "--{flag} {name:?} is no interface name");
     Ok(name)
-}
-
-/// Removes the proxy's tables. Safe to repeat.
-pub async fn cleanup() -> anyhow::Result<()> {
-    // Without the table's guard, the setting would open the loopback addresses to the neighbours.
-    if nftables::exists("ip", TABLE).await {
-        crate::proxier::set_parameter(crate::proxier::ROUTE_LOCALNET, "0");
-    }
-    for family in ["ip", "ip6"] {
-        nftables::apply(&format!("add table {family} {TABLE}\ndelete table {family} {TABLE}\n"))
-            .await
-            .with_context(|| format!("removing table {family} {TABLE}"))?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

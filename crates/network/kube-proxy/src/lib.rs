@@ -7,6 +7,7 @@ mod config;
 mod config_file;
 mod conntrack;
 mod health;
+mod host;
 mod metrics;
 mod model;
 mod proxier;
@@ -15,7 +16,8 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use config::{Config, Flags, cleanup};
+pub use config::{Config, Flags};
+pub use host::cleanup;
 pub use proxier::run;
 pub use ruleset::LocalTraffic;
 pub use table::NodePortAddresses;

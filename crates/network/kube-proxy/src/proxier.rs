@@ -21,6 +21,7 @@ use crate::categorize::Place;
 use crate::config::Config;
 use crate::conntrack;
 use crate::health::{Health, ServiceHealth};
+use crate::host::{ROUTE_LOCALNET, set_parameter};
 use crate::metrics::Metrics;
 use crate::model::{Family, HEADLESS_LABEL, SERVICE_NAME_LABEL, Service, Slice};
 use crate::ruleset::{Context, UdpService, service_rules};
@@ -132,16 +133,6 @@ pub async fn run(config: Config, client: Client, shutdown: CancellationToken) ->
     proxier.run(shutdown).await;
     while servers.join_next().await.is_some() {}
     Ok(())
-}
-
-/// Lets packets with loopback addresses be routed, as node ports on 127.0.0.1 need.
-pub const ROUTE_LOCALNET: &str = "net/ipv4/conf/all/route_localnet";
-
-/// Sets a sysctl. A failure is only logged, because few clusters depend on most of them.
-pub fn set_parameter(key: &str, value: &str) {
-    if let Err(error) = std::fs::write(format!("/proc/sys/{key}"), value) {
-        tracing::warn!(key, value, %error, "could not set a kernel parameter");
-    }
 }
 
 /// Applies the configured conntrack table size and timeouts. The sysctls exist only after rules have loaded the

@@ -1,6 +1,5 @@
 //! The sync loop: turns object changes into nftables transactions.
 
-use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,11 +8,9 @@ use client::{Client, Informer, Projection};
 use k8s_openapi::api::core::v1::{Namespace, Node, Pod as ApiPod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use nftables::{Applied, Driver, Table};
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster_policy::ClusterKind;
+use crate::dirty::{Dirty, Kind};
 use crate::model::{Labels, Pod, Policy};
 use crate::ruleset::{Cluster, TABLE, TABLE_NAME, base, guard};
 use crate::tunnels::{self, Tunnel};
@@ -28,41 +25,6 @@ pub struct Config {
     pub node_name: String,
     /// Service addresses of the cluster's DNS, which every pod may reach.
     pub cluster_dns: Vec<IpAddr>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Kind {
-    Pod,
-    Namespace,
-    Policy,
-    /// The CRD of a cluster-wide policy kind was added or removed.
-    Definition(ClusterKind),
-    ClusterPolicy(ClusterKind),
-    Node,
-    /// A node's addresses or pod ranges changed.
-    Tunnels,
-}
-
-/// Objects that changed. Bounded by the number of objects.
-#[derive(Default)]
-pub struct Dirty {
-    keys: Mutex<HashSet<(Kind, String)>>,
-    wake: Notify,
-}
-
-impl Dirty {
-    pub fn add(&self, kind: Kind, key: String) {
-        self.keys.lock().insert((kind, key));
-        self.wake.notify_one();
-    }
-
-    fn take(&self) -> HashSet<(Kind, String)> {
-        std::mem::take(&mut *self.keys.lock())
-    }
-
-    fn is_empty(&self) -> bool {
-        self.keys.lock().is_empty()
-    }
 }
 
 /// Runs until `shutdown`. The rules stay, so that what was denied stays denied; see [`cleanup`].
@@ -159,7 +121,7 @@ impl Controller {
                 let due = self.table.next_sweep();
                 tokio::select! {
                     () = shutdown.cancelled() => return,
-                    () = self.dirty.wake.notified() => {}
+                    () = self.dirty.added() => {}
                     () = sleep_until(due) => {
                         self.driver.sweep(&self.table.sweep(Instant::now())).await;
                     }

@@ -6,7 +6,9 @@
 
 mod blocks;
 mod cluster_policy;
+mod conditions;
 mod controller;
+mod dirty;
 mod explain;
 mod model;
 mod ruleset;

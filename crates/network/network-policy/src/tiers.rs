@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use nftables::Part;
 
 use crate::cluster_policy::{Action, ClusterPolicy, Tier};
+use crate::conditions::{conditions, declare_sets};
 use crate::model::{Direction, Labels, Pod};
-use crate::ruleset::{conditions, declare_sets};
 
 struct Entry {
     policy: ClusterPolicy,

@@ -8,7 +8,7 @@ use client::{Client, RawInformer, Resource, Selection};
 use serde::Deserialize;
 
 use crate::cluster_policy::{ClusterKind, ClusterPolicy, GROUP};
-use crate::controller::{Dirty, Kind};
+use crate::dirty::{Dirty, Kind};
 use crate::model::Pod;
 
 pub struct ClusterPolicies {

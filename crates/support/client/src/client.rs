@@ -11,24 +11,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cert_reload::{self, ReloadingConnection};
 use crate::{
-    Api, EventRecorder, Informer, Informers, RawInformer, RemoteSource, Resource, Selection, WatchSource,
+    Api, ClientError, EventRecorder, Informer, Informers, RawInformer, RemoteSource, Resource, Selection,
+    WatchSource, WriteSink,
 };
 
 /// The retry interval for discovering whether a kind is served.
 const SERVES_RETRY: Duration = Duration::from_secs(1);
 /// After this many attempts, Forbidden is treated as final.
 const FORBIDDEN_MAX: u32 = 10;
-
-/// An error creating a client.
-#[derive(Debug, thiserror::Error)]
-pub enum ClientError {
-    #[error("kubeconfig {path}: {source}")]
-    Kubeconfig { path: String, source: kube::config::KubeconfigError },
-    #[error(transparent)]
-    ReadKubeconfig(#[from] crate::kubeconfig::KubeconfigError),
-    #[error("client for {url}: {source}")]
-    Connect { url: String, source: kube::Error },
-}
 
 /// A connection over HTTPS that names the component as its user agent.
 fn open(mut config: kube::Config, component: &str) -> Result<kube::Client, ClientError> {
@@ -48,17 +38,6 @@ pub struct Client {
     informers: Informers,
     user_agent: Arc<str>,
     writes: Arc<dyn WriteSink>,
-}
-
-/// Sends requests whose response matters only if it is an error.
-pub trait WriteSink: Send + Sync {
-    fn write(&self, request: http::Request<Vec<u8>>) -> BoxFuture<'_, kube::Result<()>>;
-}
-
-impl WriteSink for kube::Client {
-    fn write(&self, request: http::Request<Vec<u8>>) -> BoxFuture<'_, kube::Result<()>> {
-        Box::pin(async { self.request_text(request).await.map(drop) })
-    }
 }
 
 impl Client {

@@ -22,7 +22,6 @@ use crate::Context;
 use crate::support::errors::{ApiError, IgnoreNotFound};
 use crate::support::nodes::patch_node;
 use crate::support::pods;
-pub use zones::UnhealthyZones;
 use zones::{Change, Standing, Turn, Zones, zone_of};
 
 /// Enough to keep up when many nodes register at once. Evictions have their own rate limit.

@@ -20,7 +20,8 @@ use tokio::time::Instant;
 
 use super::monitor::{Monitor, action};
 use super::replicas::{self, PodState, Proposal, Samples, Starting, Target, Tolerance};
-use super::{Settings, metrics, signed, target};
+use super::{metrics, signed, target};
+use crate::AutoscalingSettings;
 
 /// The reason for a failure caused by the autoscaler's spec.
 const INVALID_TYPE: &str = "InvalidMetricSourceType";
@@ -46,7 +47,7 @@ pub struct Failure {
 
 pub struct Evaluator<'a> {
     pub kube: kube::Client,
-    pub settings: &'a Settings,
+    pub settings: &'a AutoscalingSettings,
     pub autoscaler: &'a HorizontalPodAutoscaler,
     pub namespace: &'a str,
     pub selector: &'a str,

@@ -40,28 +40,6 @@ const UPDATE_TRIES: usize = 5;
 /// The requeue delay when the CPU sample's window was too short; by then it is long enough.
 const SHORT_WINDOW_RETRY: Duration = Duration::from_secs(11);
 
-/// How autoscaling behaves; upstream's flags `--horizontal-pod-autoscaler-…`.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    pub sync_period: Duration,
-    pub downscale_stabilization: Duration,
-    pub tolerance: f64,
-    pub cpu_initialization_period: Duration,
-    pub initial_readiness_delay: Duration,
-}
-
-impl Default for Settings {
-    fn default() -> Settings {
-        Settings {
-            sync_period: Duration::from_secs(15),
-            downscale_stabilization: Duration::from_secs(300),
-            tolerance: 0.1,
-            cpu_initialization_period: Duration::from_secs(300),
-            initial_readiness_delay: Duration::from_secs(30),
-        }
-    }
-}
-
 fn signed(duration: Duration) -> SignedDuration {
     SignedDuration::try_from(duration).unwrap_or(SignedDuration::MAX)
 }

@@ -1,16 +1,28 @@
 //! The controller manager's configuration.
 
+mod autoscaling;
+mod concurrency;
+mod endpoints;
+mod signers;
+mod volumes;
+mod zones;
+
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use client::LeaderElection;
 use component::accepted::{AcceptedByAll, FeatureGates};
-use component::flags::{ElectionFlags, Serving, ServingFlags};
+use component::flags::{ElectionFlags, Serving, ServingFlags, duration};
 use component::{accepted_flags, ignored_flags};
 use ipnet::IpNet;
 
-use crate::{Concurrency, EndpointSettings, SignerFiles, UnhealthyZones, VolumeSettings};
+pub use autoscaling::AutoscalingSettings;
+pub use concurrency::Concurrency;
+pub use endpoints::EndpointSettings;
+pub use signers::SignerFiles;
+pub use volumes::VolumeSettings;
+pub use zones::UnhealthyZones;
 
 /// Upstream's port for health and metrics.
 const PORT: u16 = 10257;
@@ -69,7 +81,7 @@ pub struct Config {
     pub without_effect: Vec<&'static str>,
     /// How long an auto-generated legacy token may remain unused.
     pub legacy_token_clean_up_period: Duration,
-    pub autoscaling: crate::AutoscalingSettings,
+    pub autoscaling: AutoscalingSettings,
     pub feature_gates: FeatureGates,
     /// This process's identity in leader election.
     pub identity: String,
@@ -118,7 +130,7 @@ impl Default for Config {
             serving: None,
             without_effect: Vec::new(),
             legacy_token_clean_up_period: Duration::from_secs(365 * 24 * 3600),
-            autoscaling: crate::AutoscalingSettings::default(),
+            autoscaling: AutoscalingSettings::default(),
             feature_gates: FeatureGates::default(),
             identity: format!("{}_{}", hostname(), apimachinery::names::uid()),
             credentials: None,
@@ -299,10 +311,6 @@ pub struct Flags {
     pub horizontal_pod_autoscaler_initial_readiness_delay: Duration,
 }
 
-pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    apimachinery::duration::parse(text).ok_or_else(|| format!("{text:?} is not a duration such as 40s"))
-}
-
 fn clean_up_period(text: &str) -> Result<Duration, String> {
     duration(text)
         .and_then(|d| if d.is_zero() { Err(format!("invalid CleanUpPeriod: {text}")) } else { Ok(d) })
@@ -338,7 +346,7 @@ impl From<Flags> for Config {
             volumes: f.volumes,
             signer_files: f.signer_files,
             legacy_token_clean_up_period: f.legacy_service_account_token_clean_up_period,
-            autoscaling: crate::AutoscalingSettings {
+            autoscaling: AutoscalingSettings {
                 sync_period: f.horizontal_pod_autoscaler_sync_period,
                 downscale_stabilization: f.horizontal_pod_autoscaler_downscale_stabilization,
                 tolerance: f.horizontal_pod_autoscaler_tolerance,

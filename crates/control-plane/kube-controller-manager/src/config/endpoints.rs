@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use clap::value_parser;
-
-use crate::config::duration;
+use component::flags::duration;
 
 #[derive(Clone, Debug, PartialEq, clap::Args)]
 pub struct EndpointSettings {

@@ -1,0 +1,71 @@
+//! Removes everything that the daemon and the plugins created.
+
+use anyhow::Context;
+
+use crate::config::Config;
+use crate::netlink::Netlink;
+use crate::{backend, files, host_firewall, masquerade, nft};
+
+/// Whether the daemon has set up a pod network on this node that [`cleanup`] has not removed.
+pub fn is_set_up(config: &Config) -> bool {
+    files::conflist_path(config).exists()
+}
+
+/// Removes the bridge with its pods' links, the tunnel, all rules and all state. Safe to repeat; continues after a
+/// failure and reports the first.
+pub fn cleanup(config: &Config) -> anyhow::Result<()> {
+    let mut first = Ok(());
+    let mut keep = |outcome: anyhow::Result<()>| {
+        if let Err(e) = outcome {
+            tracing::warn!(error = format!("{e:#}"), "cleaning up the pod network");
+            if first.is_ok() {
+                first = Err(e);
+            }
+        }
+    };
+    keep(remove_links());
+    keep(
+        host_firewall::remove(&config.cluster_cidrs)
+            .context("removing accept rules from the host's firewall"),
+    );
+    for (family, table) in [
+        ("ip", masquerade::TABLE),
+        ("ip6", masquerade::TABLE),
+        ("ip", crate::cni::HOSTPORT_TABLE),
+        ("ip6", crate::cni::HOSTPORT_TABLE),
+        ("ip", crate::cni::MASQUERADE_TABLE),
+        ("ip6", crate::cni::MASQUERADE_TABLE),
+    ] {
+        keep(nft::delete_table(family, table).with_context(|| format!("removing table {family} {table}")));
+    }
+    keep(files::remove_all(config));
+    first
+}
+
+fn remove_links() -> anyhow::Result<()> {
+    let mut netlink = Netlink::open().context("opening netlink")?;
+    let links = netlink.links().context("listing links")?;
+    let bridge = links.iter().find(|l| l.name == backend::BRIDGE && l.kind == "bridge");
+    for link in &links {
+        let port = link.kind == "veth" && bridge.is_some_and(|b| link.master == Some(b.index));
+        // An orphaned veth of ours whose bridge was already deleted.
+        let leftover = link.kind == "veth"
+            && link.master.is_none()
+            && link.name.len() == 12
+            && link.name.starts_with("veth")
+            && link.name[4..].bytes().all(|b| b.is_ascii_hexdigit());
+        if port
+            || (leftover && bridge.is_some())
+            || backend::is_tunnel(link)
+            || bridge.is_some_and(|b| b.index == link.index)
+        {
+            match netlink.delete_link(link.index) {
+                Err(e) if e.raw_os_error() != Some(libc::ENODEV) => {
+                    return Err(e).with_context(|| format!("deleting link {}", link.name));
+                }
+                _ => {}
+            }
+        }
+    }
+    Ok(())
+}
