@@ -449,11 +449,11 @@ mod tests {
 
     #[tokio::test]
     async fn objects_are_deleted_one_by_one_if_deleting_their_collection_is_refused() {
-        const PATH: &str = "/apis/example.com/v1/namespaces/n/things";
+        const PATH: &str = "/apis/example.com/v1/namespaces/n/widgets";
         let api = crate::support::fake_api::FakeApi::with(Vec::new()).await;
         let found = Discovered {
-            resource: Resource::new("example.com", "v1", "things"),
-            kind: "Thing".into(),
+            resource: Resource::new("example.com", "v1", "widgets"),
+            kind: "Widget".into(),
             namespaced: true,
             verbs: vec!["deletecollection".into()],
         };
@@ -465,7 +465,7 @@ mod tests {
             api.next(&format!("GET {PATH}")).await.answer(200, &listed).await;
         };
         let (left, ()) = tokio::join!(empty_resource(&api.ctx, "n", &found, Timestamp::UNIX_EPOCH), answers);
-        assert_eq!(left.objects["things.example.com"], 1);
+        assert_eq!(left.objects["widgets.example.com"], 1);
     }
 
     /// CVE-2024-7598

@@ -7,34 +7,38 @@ use std::process::{Command, Stdio};
 /// service whose backend is on its own node.
 const BRIDGE_FILTER: (&str, &str) = ("br_netfilter", "/proc/sys/net/bridge/bridge-nf-call-iptables");
 
-/// Loads `br_netfilter` if it is missing. The error describes the consequence and the remedy.
-pub fn load_bridge_filter() -> Result<(), String> {
+/// A module that could not be loaded, with what `modprobe` said. The message has the consequence and the remedy.
+#[derive(Debug, thiserror::Error)]
+pub enum Missing {
+    #[error(
+        "the kernel module br_netfilter is missing: pods cannot reach services whose backend runs on the same node. \
+         Load it (modprobe br_netfilter): {0}"
+    )]
+    BridgeFilter(String),
+    #[error("the kernel module overlay is missing, which containers need. Load it (modprobe overlay): {0}")]
+    Overlay(String),
+    #[error("this kernel has no WireGuard (module wireguard): {0}")]
+    Wireguard(String),
+}
+
+/// Loads `br_netfilter` if it is missing.
+pub fn load_bridge_filter() -> Result<(), Missing> {
     let (module, sign) = BRIDGE_FILTER;
-    load(module, || Path::new(sign).exists()).map_err(|error| {
-        format!(
-            "the kernel module {module} is missing: pods cannot reach services whose backend runs on the same node. \
-             Load it (modprobe {module}): {error}"
-        )
-    })
+    load(module, || Path::new(sign).exists()).map_err(Missing::BridgeFilter)
 }
 
 /// Loads `overlay`, which the runtime needs for the file systems of containers.
-pub fn load_overlay() -> Result<(), String> {
+pub fn load_overlay() -> Result<(), Missing> {
     let known = || {
         let all = std::fs::read_to_string("/proc/filesystems").unwrap_or_default();
         all.lines().any(|line| line.split_whitespace().last() == Some("overlay"))
     };
-    load("overlay", known).map_err(|error| {
-        format!(
-            "the kernel module overlay is missing, which containers need. Load it (modprobe overlay): {error}"
-        )
-    })
+    load("overlay", known).map_err(Missing::Overlay)
 }
 
 /// Loads `wireguard`, for traffic between nodes that is encrypted.
-pub fn load_wireguard() -> Result<(), String> {
-    load("wireguard", || Path::new("/sys/module/wireguard").exists())
-        .map_err(|error| format!("this kernel has no WireGuard (module wireguard): {error}"))
+pub fn load_wireguard() -> Result<(), Missing> {
+    load("wireguard", || Path::new("/sys/module/wireguard").exists()).map_err(Missing::Wireguard)
 }
 
 fn load(module: &str, present: impl Fn() -> bool) -> Result<(), String> {

@@ -117,18 +117,25 @@ impl std::fmt::Debug for Mac {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("address {address}: invalid MAC address")]
+pub struct InvalidMac {
+    address: String,
+}
+
 impl std::str::FromStr for Mac {
-    type Err = String;
-    fn from_str(s: &str) -> Result<Mac, String> {
+    type Err = InvalidMac;
+    fn from_str(s: &str) -> Result<Mac, InvalidMac> {
+        let invalid = || InvalidMac { address: s.to_owned() };
         let mut out = [0; 6];
         let mut parts = s.split([':', '-']);
         for byte in &mut out {
-            let part = parts.next().ok_or_else(|| format!("address {s}: invalid MAC address"))?;
-            *byte = u8::from_str_radix(part, 16).map_err(|_| format!("address {s}: invalid MAC address"))?;
+            let part = parts.next().ok_or_else(invalid)?;
+            *byte = u8::from_str_radix(part, 16).map_err(|_| invalid())?;
         }
         match parts.next() {
             None => Ok(Mac(out)),
-            Some(_) => Err(format!("address {s}: invalid MAC address")),
+            Some(_) => Err(invalid()),
         }
     }
 }

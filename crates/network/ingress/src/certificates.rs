@@ -22,29 +22,49 @@ pub struct Certificate {
     names: Vec<String>,
 }
 
+/// Why a Secret gives no certificate.
+#[derive(Debug, thiserror::Error)]
+pub enum CertificateError {
+    #[error("it does not exist, or is not of type kubernetes.io/tls")]
+    NoSecret,
+    #[error("no {0}")]
+    NoEntry(&'static str),
+    #[error("{0}: {1}")]
+    Pem(&'static str, rustls_pki_types::pem::Error),
+    #[error("tls.crt has no certificate")]
+    EmptyChain,
+    #[error("tls.crt: {0}")]
+    Malformed(x509_parser::nom::Err<x509_parser::error::X509Error>),
+    #[error("tls.key: {0}")]
+    UnsupportedKey(rustls::Error),
+    #[error("tls.key is not the key of tls.crt")]
+    WrongKey,
+}
+
 impl Certificate {
-    pub fn of_secret(secret: &Secret) -> Result<Certificate, String> {
+    pub fn of_secret(secret: &Secret) -> Result<Certificate, CertificateError> {
         let data = secret.data.as_ref();
-        let read =
-            |name: &str| data.and_then(|d| d.get(name)).map(|b| b.0.as_slice()).ok_or(format!("no {name}"));
+        let read = |name: &'static str| {
+            data.and_then(|d| d.get(name)).map(|b| b.0.as_slice()).ok_or(CertificateError::NoEntry(name))
+        };
         Certificate::of_pem(read("tls.crt")?, read("tls.key")?)
     }
 
-    pub fn of_pem(certificate: &[u8], key: &[u8]) -> Result<Certificate, String> {
+    pub fn of_pem(certificate: &[u8], key: &[u8]) -> Result<Certificate, CertificateError> {
         let chain: Result<Vec<CertificateDer<'static>>, _> =
             CertificateDer::pem_slice_iter(certificate).collect();
-        let chain = chain.map_err(|e| format!("tls.crt: {e}"))?;
-        let Some(first) = chain.first() else { return Err("tls.crt has no certificate".into()) };
+        let chain = chain.map_err(|e| CertificateError::Pem("tls.crt", e))?;
+        let Some(first) = chain.first() else { return Err(CertificateError::EmptyChain) };
         // The parser of rustls knows only certificates of version 3.
-        let (_, parsed) = X509Certificate::from_der(first).map_err(|e| format!("tls.crt: {e}"))?;
+        let (_, parsed) = X509Certificate::from_der(first).map_err(CertificateError::Malformed)?;
         let (names, public) = (names(&parsed), parsed.public_key());
-        let key = PrivateKeyDer::from_pem_slice(key).map_err(|e| format!("tls.key: {e}"))?;
+        let key = PrivateKeyDer::from_pem_slice(key).map_err(|e| CertificateError::Pem("tls.key", e))?;
         let key: Arc<dyn SigningKey> = match P521Key::of(&key, &public.subject_public_key.data) {
             Some(key) => Arc::new(key),
-            None => ring::sign::any_supported_type(&key).map_err(|e| format!("tls.key: {e}"))?,
+            None => ring::sign::any_supported_type(&key).map_err(CertificateError::UnsupportedKey)?,
         };
         if key.public_key().is_some_and(|own| own.as_ref() != public.raw) {
-            return Err("tls.key is not the key of tls.crt".into());
+            return Err(CertificateError::WrongKey);
         }
         Ok(Certificate { key: Arc::new(CertifiedKey::new(chain, key)), names })
     }

@@ -10,7 +10,7 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressBackend, IngressClass, In
 
 use crate::access::{Access, Login, Sources};
 use crate::annotations::{self, Annotations};
-use crate::certificates::{Certificate, Certificates};
+use crate::certificates::{Certificate, CertificateError, Certificates};
 use crate::claims::Claims;
 use crate::passwords::Users;
 use crate::routes::{Backend, Path, Routes, Rule};
@@ -106,7 +106,7 @@ struct Maker<'a, O> {
     table: Table,
     backends: HashMap<String, Option<Arc<Backend>>>,
     /// Secrets that were read already.
-    certificates: HashMap<String, Result<Certificate, String>>,
+    certificates: HashMap<String, Result<Certificate, CertificateError>>,
     /// The default backends of Ingresses that name hosts.
     defaults: Vec<Rule>,
 }
@@ -275,7 +275,7 @@ impl<O: Objects> Maker<'_, O> {
             let name = format!("{namespace}/{secret}");
             let read =
                 self.certificates.entry(name.clone()).or_insert_with(|| match self.objects.secret(&name) {
-                    None => Err("it does not exist, or is not of type kubernetes.io/tls".to_owned()),
+                    None => Err(CertificateError::NoSecret),
                     Some(secret) => Certificate::of_secret(&secret),
                 });
             match read {

@@ -19,6 +19,6 @@ pub use announce::{Config as AnnounceConfig, run as announce, run_with as announ
 pub use controller::{release, run, run_with};
 pub use floating::Floating;
 pub use plan::{Config, Mode};
-pub use pool::Pool;
+pub use pool::{InvalidPool, Pool};
 pub use ports::Protected;
 pub use spread::cleanup;

@@ -168,7 +168,7 @@ pub fn plan(
             let wants = spec.load_balancer_ip.as_deref().and_then(|ip| ip.parse().ok());
             let chosen =
                 choose(&config.pools, &families, &addresses_now(service), wants, &mut addresses_taken);
-            out.insert(key, chosen.map_or_else(Outcome::Refused, Outcome::Addresses));
+            out.insert(key, chosen.map_or_else(|why| Outcome::Refused(why.to_string()), Outcome::Addresses));
             continue;
         }
         let (ports, held, own) = (ports::wanted(service), ports::held(service), format!("service {key}"));

@@ -13,23 +13,46 @@ pub struct Pool {
     last: IpAddr,
 }
 
-impl FromStr for Pool {
-    type Err = String;
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidPool {
+    #[error("{0} is no address")]
+    Address(String),
+    #[error("{0} is no network, and no range such as a-b")]
+    Form(String),
+    #[error("{0} has no addresses")]
+    Empty(String),
+}
 
-    fn from_str(text: &str) -> Result<Pool, String> {
+/// Why a service gets no address.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoAddress {
+    #[error("the address {0} is in none of the pools")]
+    Outside(IpAddr),
+    #[error("the address {0} belongs to another service")]
+    Taken(IpAddr),
+    #[error("all addresses of the pools are taken")]
+    Exhausted,
+    #[error("the pools have no addresses of the service's IP families")]
+    OtherFamily,
+}
+
+impl FromStr for Pool {
+    type Err = InvalidPool;
+
+    fn from_str(text: &str) -> Result<Pool, InvalidPool> {
         let pool = match text.split_once('-') {
             Some((first, last)) => {
-                let address = |text: &str| text.trim().parse().map_err(|_| format!("{text} is no address"));
+                let address =
+                    |text: &str| text.trim().parse().map_err(|_| InvalidPool::Address(text.to_owned()));
                 Pool { first: address(first)?, last: address(last)? }
             }
             None => {
-                let net: IpNet =
-                    text.parse().map_err(|_| format!("{text} is no network, and no range such as a-b"))?;
+                let net: IpNet = text.parse().map_err(|_| InvalidPool::Form(text.to_owned()))?;
                 Pool { first: net.network(), last: net.broadcast() }
             }
         };
         if pool.first.is_ipv4() != pool.last.is_ipv4() || pool.first > pool.last {
-            return Err(format!("{text} has no addresses"));
+            return Err(InvalidPool::Empty(text.to_owned()));
         }
         Ok(pool)
     }
@@ -68,21 +91,21 @@ impl Pool {
 }
 
 /// Picks an address from `pools` for each of `families` (`true` is IPv4) that the pools cover: the current one, the
-/// requested one, or the lowest free one. The error gives the reason if there is none.
+/// requested one, or the lowest free one.
 pub fn choose(
     pools: &[Pool],
     families: &[bool],
     has: &[IpAddr],
     wants: Option<IpAddr>,
     taken: &mut BTreeSet<IpAddr>,
-) -> Result<Vec<IpAddr>, String> {
+) -> Result<Vec<IpAddr>, NoAddress> {
     let in_pools = |address: &IpAddr| pools.iter().any(|pool| pool.contains(*address));
     if let Some(wanted) = wants {
         if !in_pools(&wanted) {
-            return Err(format!("the address {wanted} is in none of the pools"));
+            return Err(NoAddress::Outside(wanted));
         }
         if taken.contains(&wanted) {
-            return Err(format!("the address {wanted} belongs to another service"));
+            return Err(NoAddress::Taken(wanted));
         }
     }
     let mut out = vec![];
@@ -95,11 +118,11 @@ pub fn choose(
             |address: &IpAddr| address.is_ipv4() == *v4 && in_pools(address) && !taken.contains(address);
         let kept = wants.filter(fits).or_else(|| has.iter().copied().find(fits));
         let found = kept.or_else(|| of_family.find_map(|pool| pool.free(taken)));
-        let Some(address) = found else { return Err("all addresses of the pools are taken".into()) };
+        let Some(address) = found else { return Err(NoAddress::Exhausted) };
         out.push(address);
     }
     if out.is_empty() {
-        return Err("the pools have no addresses of the service's IP families".into());
+        return Err(NoAddress::OtherFamily);
     }
     taken.extend(&out);
     Ok(out)
@@ -131,7 +154,11 @@ mod tests {
         ] {
             let mut taken = ips(taken).into_iter().collect();
             let got = choose(&pools, families, &ips(has), ips(wants).first().copied(), &mut taken);
-            assert_eq!(got, want.map(ips).map_err(str::to_owned), "{families:?} {has} {wants}");
+            assert_eq!(
+                got.map_err(|e| e.to_string()),
+                want.map(ips).map_err(str::to_owned),
+                "{families:?} {has} {wants}"
+            );
         }
     }
 

@@ -342,7 +342,11 @@ mod tests {
             (super::super::LEGACY, "x", "y", name(), &server, ""),
         ] {
             let got = fits(&request(common_name, &[organization], names), signer, &usages(list)).unwrap();
-            assert_eq!(got.err().unwrap_or_default(), want, "{signer} {common_name} {organization}");
+            assert_eq!(
+                got.err().map(|e| e.to_string()).unwrap_or_default(),
+                want,
+                "{signer} {common_name} {organization}"
+            );
         }
         assert!(fits(&request("x", &["y"], vec![]), "example.com/other", &[]).is_none());
     }

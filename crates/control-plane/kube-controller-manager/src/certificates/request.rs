@@ -4,8 +4,29 @@ use x509::Request;
 
 use super::{CLIENT, CLIENT_KUBELET, KUBELET_SERVING, LEGACY};
 
+/// Why a signer refuses a request.
+#[derive(Debug, thiserror::Error)]
+pub enum Unfit {
+    #[error("subject organization is not system:nodes")]
+    Organization,
+    #[error("subject common name does not begin with system:node:")]
+    CommonName,
+    #[error("DNS or IP subjectAltName is required")]
+    NoNames,
+    #[error("{0} subjectAltNames are not allowed")]
+    ForbiddenNames(&'static str),
+    #[error("usages did not match [{}]", .0.join(" "))]
+    Usages([&'static str; 3]),
+    #[error("invalid usage for client certificate: {0}")]
+    ClientUsage(String),
+    #[error("missing required usage for client certificate: client auth")]
+    NoClientAuth,
+    #[error(transparent)]
+    Signature(x509::Error),
+}
+
 /// Validates the request and usages for a signer; `None` for unknown signers.
-pub fn fits(request: &Request, signer: &str, usages: &[String]) -> Option<Result<(), String>> {
+pub fn fits(request: &Request, signer: &str, usages: &[String]) -> Option<Result<(), Unfit>> {
     let fits = match signer {
         KUBELET_SERVING => kubelet_serving(request, usages),
         CLIENT_KUBELET => kubelet_client(request, usages),
@@ -13,28 +34,28 @@ pub fn fits(request: &Request, signer: &str, usages: &[String]) -> Option<Result
         LEGACY => Ok(()),
         _ => return None,
     };
-    Some(fits.and_then(|()| request.check_signature().map_err(|why| why.to_string())))
+    Some(fits.and_then(|()| request.check_signature().map_err(Unfit::Signature)))
 }
 
-fn of_node(request: &Request) -> Result<(), String> {
+fn of_node(request: &Request) -> Result<(), Unfit> {
     if !request.subject.organizations().eq(["system:nodes"]) {
-        return Err("subject organization is not system:nodes".into());
+        return Err(Unfit::Organization);
     }
     Ok(())
 }
 
-fn named_as_node(request: &Request) -> Result<(), String> {
+fn named_as_node(request: &Request) -> Result<(), Unfit> {
     if !request.subject.common_name().starts_with("system:node:") {
-        return Err("subject common name does not begin with system:node:".into());
+        return Err(Unfit::CommonName);
     }
     Ok(())
 }
 
-fn kubelet_serving(request: &Request, usages: &[String]) -> Result<(), String> {
+fn kubelet_serving(request: &Request, usages: &[String]) -> Result<(), Unfit> {
     let names = &request.names;
     of_node(request)?;
     if names.dns.is_empty() && names.addresses.is_empty() {
-        return Err("DNS or IP subjectAltName is required".into());
+        return Err(Unfit::NoNames);
     }
     none(names.emails.len(), "Email")?;
     none(names.uris.len(), "URI")?;
@@ -42,7 +63,7 @@ fn kubelet_serving(request: &Request, usages: &[String]) -> Result<(), String> {
     named_as_node(request)
 }
 
-fn kubelet_client(request: &Request, usages: &[String]) -> Result<(), String> {
+fn kubelet_client(request: &Request, usages: &[String]) -> Result<(), Unfit> {
     let names = &request.names;
     of_node(request)?;
     none(names.dns.len(), "DNS")?;
@@ -53,12 +74,12 @@ fn kubelet_client(request: &Request, usages: &[String]) -> Result<(), String> {
     exactly(usages, "client auth")
 }
 
-fn none(count: usize, what: &str) -> Result<(), String> {
-    if count > 0 { Err(format!("{what} subjectAltNames are not allowed")) } else { Ok(()) }
+fn none(count: usize, kind: &'static str) -> Result<(), Unfit> {
+    if count > 0 { Err(Unfit::ForbiddenNames(kind)) } else { Ok(()) }
 }
 
 /// Key encipherment is for RSA keys only, so it may be missing.
-fn exactly(usages: &[String], auth: &str) -> Result<(), String> {
+fn exactly(usages: &[String], auth: &'static str) -> Result<(), Unfit> {
     let has = |usage: &str| usages.iter().any(|u| u == usage);
     let known = ["digital signature", "key encipherment", auth];
     if has("digital signature") && has(auth) && usages.iter().all(|u| known.contains(&u.as_str())) {
@@ -66,18 +87,18 @@ fn exactly(usages: &[String], auth: &str) -> Result<(), String> {
     }
     let mut known = known;
     known.sort_unstable();
-    Err(format!("usages did not match [{}]", known.join(" ")))
+    Err(Unfit::Usages(known))
 }
 
-fn client_usages(usages: &[String]) -> Result<(), String> {
+fn client_usages(usages: &[String]) -> Result<(), Unfit> {
     let other = usages
         .iter()
         .find(|u| !matches!(u.as_str(), "digital signature" | "key encipherment" | "client auth"));
     if let Some(other) = other {
-        return Err(format!("invalid usage for client certificate: {other}"));
+        return Err(Unfit::ClientUsage(other.clone()));
     }
     if !usages.iter().any(|u| u == "client auth") {
-        return Err("missing required usage for client certificate: client auth".into());
+        return Err(Unfit::NoClientAuth);
     }
     Ok(())
 }

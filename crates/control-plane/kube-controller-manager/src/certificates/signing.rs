@@ -64,7 +64,7 @@ async fn sign(
                 type_: "Failed".into(),
                 status: "True".into(),
                 reason: Some("SignerValidationFailure".into()),
-                message: Some(why),
+                message: Some(why.to_string()),
                 last_update_time: Some(Time(now)),
                 last_transition_time: None,
             });

@@ -33,7 +33,15 @@ pub struct Evaluation {
     pub metric: String,
     pub statuses: Vec<MetricStatus>,
     /// The failure of an unavailable metric; the other metrics do not propose scaling down.
-    pub incomplete: Option<String>,
+    pub incomplete: Option<InvalidMetrics>,
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("invalid metrics ({invalid} invalid out of {all}), first error is: {first}")]
+pub struct InvalidMetrics {
+    invalid: usize,
+    all: usize,
+    first: String,
 }
 
 /// A metric that could not be fetched.
@@ -64,7 +72,7 @@ type Found = (i32, String, MetricStatus);
 
 impl Evaluator<'_> {
     /// The highest proposal of all metrics. If a metric is unavailable, the others may scale up but not down.
-    pub async fn all(&self) -> (Result<Evaluation, (String, Vec<MetricStatus>)>, Vec<Failure>) {
+    pub async fn all(&self) -> (Result<Evaluation, (InvalidMetrics, Vec<MetricStatus>)>, Vec<Failure>) {
         let specs = self.autoscaler.spec.metrics.as_deref().unwrap_or_default();
         let (mut best, mut statuses, mut failures) = ((0, String::new()), Vec::new(), Vec::new());
         let current = self.scale.spec.as_ref().and_then(|s| s.replicas).unwrap_or(0);
@@ -90,9 +98,10 @@ impl Evaluator<'_> {
                 }
             }
         }
-        let incomplete = failures.first().map(|first: &Failure| {
-            let (invalid, all) = (failures.len(), specs.len());
-            format!("invalid metrics ({invalid} invalid out of {all}), first error is: {}", first.whole)
+        let incomplete = failures.first().map(|first: &Failure| InvalidMetrics {
+            invalid: failures.len(),
+            all: specs.len(),
+            first: first.whole.clone(),
         });
         let outcome = match incomplete {
             Some(error) if failures.len() >= specs.len() || best.0 < current => Err((error, statuses)),
@@ -148,7 +157,7 @@ impl Evaluator<'_> {
             let (name, object) = (&source.metric.name, &source.described_object);
             let usage = async {
                 let selector = metrics::text(source.metric.selector.as_ref());
-                let resource = target::resource(&self.kube, object).await?;
+                let resource = target::resource(&self.kube, object).await.map_err(|e| e.to_string())?;
                 let resource = resource.to_string();
                 metrics::object(&self.kube, self.namespace, &resource, &object.name, name, &selector)
                     .await
@@ -265,6 +274,7 @@ impl Evaluator<'_> {
         let current = self.scale.spec.as_ref().and_then(|s| s.replicas).unwrap_or(0);
         let starting = Some(starting).filter(|_| resource == "cpu");
         replicas::per_pod(&pods, pod_samples, &target, current, self.tolerance(), starting, self.now)
+            .map_err(|e| e.to_string())
     }
 
     /// Evaluates a workload-wide metric against a Value or AverageValue target.
@@ -277,12 +287,11 @@ impl Evaluator<'_> {
     ) -> Result<(i32, MetricValueStatus), String> {
         let value = |milli: i64| Some(quantity(milli, Format::DecimalSi));
         if let Some(target) = wanted.value.as_ref().filter(|_| by_value) {
-            let ready = || match self.pods.len() {
-                0 => Err("no pods returned by selector while calculating replica count".to_owned()),
-                _ => Ok(self.pods.iter().map(state).filter(is_ready).count()),
-            };
+            let ready =
+                || (!self.pods.is_empty()).then(|| self.pods.iter().map(state).filter(is_ready).count());
             let current = self.scale.spec.as_ref().and_then(|s| s.replicas).unwrap_or(0);
-            let replicas = replicas::for_total(usage, milli(target), current, ready, self.tolerance())?;
+            let replicas = replicas::for_total(usage, milli(target), current, ready, self.tolerance())
+                .map_err(|e| e.to_string())?;
             return Ok((replicas, MetricValueStatus { value: value(usage), ..Default::default() }));
         }
         if let Some(target) = wanted.average_value.as_ref().filter(|_| !by_value) {
@@ -332,7 +341,11 @@ fn is_ready(pod: &PodState) -> bool {
 }
 
 /// The request of each pod (or of one of its containers), in milli-units.
-fn requests(pods: &[Pod], name: &str, container: Option<&str>) -> Result<BTreeMap<String, i64>, String> {
+fn requests(
+    pods: &[Pod],
+    name: &str,
+    container: Option<&str>,
+) -> Result<BTreeMap<String, i64>, replicas::Error> {
     pods.iter()
         .map(|pod| {
             let own = pod.metadata.name.clone().unwrap_or_default();
@@ -342,13 +355,13 @@ fn requests(pods: &[Pod], name: &str, container: Option<&str>) -> Result<BTreeMa
         .collect()
 }
 
-fn request(pod: &Pod, own: &str, name: &str, container: Option<&str>) -> Result<i64, String> {
+fn request(pod: &Pod, own: &str, name: &str, container: Option<&str>) -> Result<i64, replicas::Error> {
     let Some(spec) = &pod.spec else { return Ok(0) };
     let whole = spec.resources.as_ref().and_then(|r| r.requests.as_ref());
     if container.is_none() && whole.is_some_and(|w| w.keys().any(|name| of_pods(name))) {
         let amount = Asks::requests(pod).total().get(name);
         return match amount {
-            0 => Err(format!("missing pod-level request for {name} in Pod {own}")),
+            0 => Err(replicas::Error::NoPodRequest { resource: name.into(), pod: own.into() }),
             amount if name == "cpu" => Ok(amount),
             amount => Ok(amount.saturating_mul(1000)),
         };
@@ -357,15 +370,16 @@ fn request(pod: &Pod, own: &str, name: &str, container: Option<&str>) -> Result<
     let mut wanted =
         spec.containers.iter().chain(sidecars).filter(|c| container.is_none_or(|n| n == c.name)).peekable();
     if let (Some(container), None) = (container, wanted.peek()) {
-        return Err(format!("container {container} not found in Pod {own}"));
+        return Err(replicas::Error::NoContainer { container: container.into(), pod: own.into() });
     }
     wanted
         .map(|c| {
             let requests = c.resources.as_ref().and_then(|r| r.requests.as_ref());
-            requests
-                .and_then(|r| r.get(name))
-                .map(milli)
-                .ok_or_else(|| format!("missing request for {name} in container {} of Pod {own}", c.name))
+            requests.and_then(|r| r.get(name)).map(milli).ok_or_else(|| replicas::Error::NoRequest {
+                resource: name.into(),
+                container: c.name.clone(),
+                pod: own.into(),
+            })
         })
         .sum()
 }
@@ -414,7 +428,10 @@ mod tests {
             (&whole, "cpu", None, Ok(3000)),
             (&whole, "memory", None, Ok(1_024_000)),
         ] {
-            assert_eq!(request(pod, "p", name, container), want.map_err(str::to_owned));
+            assert_eq!(
+                request(pod, "p", name, container).map_err(|e| e.to_string()),
+                want.map_err(str::to_owned)
+            );
         }
     }
 

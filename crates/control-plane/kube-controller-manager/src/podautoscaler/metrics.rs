@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use apimachinery::quantity::Quantity;
+use client::path::segment;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde::de::{DeserializeOwned, Error as _};
@@ -16,6 +17,27 @@ use crate::support::errors::message;
 const SHORTEST_WINDOW: SignedDuration = SignedDuration::from_secs(10);
 /// The default window of a custom metric.
 const WINDOW_SECONDS: i64 = 60;
+
+/// `api` is `resource`, `custom` or `external`.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("unable to fetch metrics from {api} metrics API: {cause}")]
+    Fetch { api: &'static str, cause: FetchError },
+    #[error("no metrics returned from {api} metrics API")]
+    Empty { api: &'static str },
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    #[error("{}", message(.0))]
+    Api(#[from] kube::Error),
+    #[error(transparent)]
+    Request(#[from] http::Error),
+    #[error("no custom metrics API ({}) registered", CUSTOM)]
+    NoCustomApi,
+    #[error("the custom metrics API server returned {0} results when we asked for exactly one")]
+    NotOne(usize),
+}
 
 #[derive(Deserialize)]
 struct List<T> {
@@ -81,18 +103,14 @@ async fn get<T: DeserializeOwned>(
     kube: &kube::Client,
     path: &str,
     query: &[(&str, &str)],
-) -> Result<T, String> {
+) -> Result<T, FetchError> {
     let mut uri = path.to_owned();
     for (i, (key, value)) in query.iter().filter(|(_, value)| !value.is_empty()).enumerate() {
         uri += if i == 0 { "?" } else { "&" };
         uri += &format!("{key}={}", client::path::query_value(value));
     }
-    let request = http::Request::get(uri).body(Vec::new()).map_err(|e| e.to_string())?;
-    kube.request(request).await.map_err(|e| message(&e))
-}
-
-fn segment(name: &str) -> Result<String, String> {
-    client::path::segment(name).map_err(|e| message(&e))
+    let request = http::Request::get(uri).body(Vec::new())?;
+    Ok(kube.request(request).await?)
 }
 
 /// The use of a resource by each pod, or by one container of each.
@@ -102,13 +120,13 @@ pub async fn resource(
     selector: &str,
     name: &str,
     container: Option<&str>,
-) -> Result<Samples, String> {
+) -> Result<Samples, Error> {
     let path = format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods");
     let list: List<PodMetrics> = get(kube, &path, &[("labelSelector", selector)])
         .await
-        .map_err(|e| format!("unable to fetch metrics from resource metrics API: {e}"))?;
+        .map_err(|cause| Error::Fetch { api: "resource", cause })?;
     if list.items.is_empty() {
-        return Err("no metrics returned from resource metrics API".into());
+        return Err(Error::Empty { api: "resource" });
     }
     Ok(list.items.iter().filter_map(|pod| sample(pod, name, container)).collect())
 }
@@ -144,10 +162,9 @@ struct GroupVersion {
     version: String,
 }
 
-async fn custom_root(kube: &kube::Client) -> Result<String, String> {
-    let group: Group = get(kube, &format!("/apis/{CUSTOM}"), &[])
-        .await
-        .map_err(|_| format!("no custom metrics API ({CUSTOM}) registered"))?;
+async fn custom_root(kube: &kube::Client) -> Result<String, FetchError> {
+    let group: Group =
+        get(kube, &format!("/apis/{CUSTOM}"), &[]).await.map_err(|_| FetchError::NoCustomApi)?;
     let newest = group.versions.iter().map(|v| v.version.as_str()).find(|v| *v == "v1beta2");
     Ok(format!("/apis/{CUSTOM}/{}", newest.unwrap_or("v1beta1")))
 }
@@ -159,15 +176,15 @@ pub async fn pods(
     selector: &str,
     metric: &str,
     metric_selector: &str,
-) -> Result<Samples, String> {
-    let list: Result<List<MetricValue>, String> = async {
+) -> Result<Samples, Error> {
+    let list: Result<List<MetricValue>, FetchError> = async {
         let path = format!("{}/namespaces/{namespace}/pods/*/{}", custom_root(kube).await?, segment(metric)?);
         get(kube, &path, &[("labelSelector", selector), ("metricLabelSelector", metric_selector)]).await
     }
     .await;
-    let list = list.map_err(|e| format!("unable to fetch metrics from custom metrics API: {e}"))?;
+    let list = list.map_err(|cause| Error::Fetch { api: "custom", cause })?;
     if list.items.is_empty() {
-        return Err("no metrics returned from custom metrics API".into());
+        return Err(Error::Empty { api: "custom" });
     }
     let sample = |m: &MetricValue| {
         let window = SignedDuration::from_secs(m.window_seconds.unwrap_or(WINDOW_SECONDS));
@@ -185,8 +202,8 @@ pub async fn object(
     name: &str,
     metric: &str,
     metric_selector: &str,
-) -> Result<i64, String> {
-    let found: Result<List<MetricValue>, String> = async {
+) -> Result<i64, Error> {
+    let found: Result<List<MetricValue>, FetchError> = async {
         let root = custom_root(kube).await?;
         let metric = segment(metric)?;
         // Metrics of a namespace itself have a different path from those of objects in it.
@@ -197,13 +214,10 @@ pub async fn object(
         get(kube, &path, &[("metricLabelSelector", metric_selector)]).await
     }
     .await;
-    let found = found.map_err(|e| format!("unable to fetch metrics from custom metrics API: {e}"))?;
+    let found = found.map_err(|cause| Error::Fetch { api: "custom", cause })?;
     match found.items.as_slice() {
         [one] => Ok(milli(&one.value)),
-        many => Err(format!(
-            "unable to fetch metrics from custom metrics API: the custom metrics API server returned {} results when we asked for exactly one",
-            many.len()
-        )),
+        many => Err(Error::Fetch { api: "custom", cause: FetchError::NotOne(many.len()) }),
     }
 }
 
@@ -213,13 +227,14 @@ pub async fn external(
     namespace: &str,
     metric: &str,
     selector: &str,
-) -> Result<i64, String> {
-    let path = format!("/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{}", segment(metric)?);
+) -> Result<i64, Error> {
+    let metric = segment(metric).map_err(|e| Error::Fetch { api: "external", cause: e.into() })?;
+    let path = format!("/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{metric}");
     let list: List<ExternalValue> = get(kube, &path, &[("labelSelector", selector)])
         .await
-        .map_err(|e| format!("unable to fetch metrics from external metrics API: {e}"))?;
+        .map_err(|cause| Error::Fetch { api: "external", cause })?;
     if list.items.is_empty() {
-        return Err("no metrics returned from external metrics API".into());
+        return Err(Error::Empty { api: "external" });
     }
     Ok(list.items.iter().fold(0, |sum: i64, item| sum.saturating_add(milli(&item.value))))
 }

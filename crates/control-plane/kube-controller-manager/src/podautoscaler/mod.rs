@@ -239,11 +239,11 @@ impl Controller {
         let (target, scale) = match Target::find(&kube, namespace, &spec.scale_target_ref).await {
             Ok(found) => found,
             Err(error) => {
-                self.recorder.warning(&regarding, "FailedGetScale", error.clone());
+                self.recorder.warning(&regarding, "FailedGetScale", error.to_string());
                 let text =
                     format!("the HPA controller was unable to get the target's current scale: {error}");
                 report.condition(ABLE, false, "FailedGetScale", &text);
-                return Err(error);
+                return Err(error.to_string());
             }
         };
         let text = "the HPA controller was able to get the target's current scale";
@@ -334,7 +334,7 @@ impl Controller {
         report.sizes(current, desired, metrics);
         let name = autoscaler.metadata.name.as_deref().unwrap_or_default();
         self.monitor.wants(namespace, name, desired);
-        incomplete.map_or(Ok(SyncOutcome::Done), Err)
+        incomplete.map_or(Ok(SyncOutcome::Done), |invalid| Err(invalid.to_string()))
     }
 
     /// The metrics' proposal, or `None` while waiting for a longer window. An error carries the metrics that were
@@ -395,7 +395,7 @@ impl Controller {
                     let text = format!("the HPA was unable to compute the replica count: {}", first.error);
                     report.condition(ACTIVE, false, first.reason, &text);
                 }
-                Err((error, Some(statuses)))
+                Err((error.to_string(), Some(statuses)))
             }
         }
     }

@@ -46,13 +46,32 @@ pub struct Starting {
     pub readiness_delay: SignedDuration,
 }
 
+/// Why a metric proposes no replica count.
+#[derive(Clone, Debug, PartialEq, thiserror::Error)]
+pub enum Error {
+    #[error("no pods returned by selector while calculating replica count")]
+    NoPods,
+    #[error("unable to calculate ready pods: {}", Error::NoPods)]
+    ReadyUnknown,
+    #[error("did not receive metrics for targeted pods (pods might be unready)")]
+    NoSamples,
+    #[error("no metrics returned matched known pods")]
+    NoKnownPods,
+    #[error("missing pod-level request for {resource} in Pod {pod}")]
+    NoPodRequest { resource: String, pod: String },
+    #[error("container {container} not found in Pod {pod}")]
+    NoContainer { container: String, pod: String },
+    #[error("missing request for {resource} in container {container} of Pod {pod}")]
+    NoRequest { resource: String, container: String, pod: String },
+}
+
 /// The target usage per pod.
 pub enum Target {
     Average(i64),
     /// A percentage of requests, with each pod's request or the error from computing it.
     Utilization {
         percent: i32,
-        requests: Result<BTreeMap<String, i64>, String>,
+        requests: Result<BTreeMap<String, i64>, Error>,
     },
 }
 
@@ -107,7 +126,7 @@ fn is_starting(pod: &PodState, sample: &Sample, starting: Starting, now: Timesta
 }
 
 /// Returns the ratio of usage to target, the average usage per pod, and the utilization in percent.
-fn measure(samples: &Samples, target: &Target) -> Result<(f64, i64, Option<i32>), String> {
+fn measure(samples: &Samples, target: &Target) -> Result<(f64, i64, Option<i32>), Error> {
     match target {
         Target::Average(target) => {
             let sum: i64 = samples.values().map(|s| s.value).sum();
@@ -124,7 +143,7 @@ fn measure(samples: &Samples, target: &Target) -> Result<(f64, i64, Option<i32>)
                 pods += 1;
             }
             if requested == 0 {
-                return Err("no metrics returned matched known pods".into());
+                return Err(Error::NoKnownPods);
             }
             let current = (i128::from(used) * 100 / i128::from(requested)) as i32;
             Ok((f64::from(current) / f64::from(*percent), used / pods, Some(current)))
@@ -141,14 +160,14 @@ pub fn per_pod(
     tolerance: Tolerance,
     starting: Option<Starting>,
     now: Timestamp,
-) -> Result<Proposal, String> {
+) -> Result<Proposal, Error> {
     if pods.is_empty() {
-        return Err("no pods returned by selector while calculating replica count".into());
+        return Err(Error::NoPods);
     }
     let groups = group(pods, &samples, starting, now);
     samples.retain(|pod, _| !groups.ignored.contains(pod) && !groups.unready.contains(pod));
     if samples.is_empty() {
-        return Err("did not receive metrics for targeted pods (pods might be unready)".into());
+        return Err(Error::NoSamples);
     }
     let (ratio, average, utilization) = measure(&samples, target)?;
     let proposal = |replicas: i32| Ok(Proposal { replicas, average, utilization });
@@ -187,14 +206,14 @@ pub fn per_pod(
     proposal(if backwards { current } else { wanted })
 }
 
-/// Replicas for a Value target; `ready` counts the ready pods.
+/// Replicas for a Value target; `ready` counts the ready pods, if there are any pods.
 pub fn for_total(
     usage: i64,
     target: i64,
     current: i32,
-    ready: impl FnOnce() -> Result<usize, String>,
+    ready: impl FnOnce() -> Option<usize>,
     tolerance: Tolerance,
-) -> Result<i32, String> {
+) -> Result<i32, Error> {
     let ratio = usage as f64 / target as f64;
     if current == 0 {
         return Ok(ceil(ratio));
@@ -202,7 +221,7 @@ pub fn for_total(
     if tolerance.covers(ratio) {
         return Ok(current);
     }
-    let ready = ready().map_err(|why| format!("unable to calculate ready pods: {why}"))?;
+    let ready = ready().ok_or(Error::ReadyUnknown)?;
     Ok(ceil(ratio * ready as f64))
 }
 
@@ -247,7 +266,7 @@ mod tests {
     }
 
     /// Pods as a word of states, their use of CPU (-1: unknown) and requests of 1000 each.
-    fn run(states: &str, used: &[i64], target: Target, current: i32) -> Result<Proposal, String> {
+    fn run(states: &str, used: &[i64], target: Target, current: i32) -> Result<Proposal, Error> {
         let pods: Vec<PodState> = states.chars().enumerate().map(|(i, s)| pod(format!("p{i}"), s)).collect();
         let sample = |value| Sample { value, at: now(), window: SignedDuration::from_secs(30) };
         let known = used.iter().enumerate().filter(|(_, v)| **v >= 0);
@@ -292,7 +311,8 @@ mod tests {
 
     #[test]
     fn unusable_inputs_are_reported_as_errors() {
-        let requests = Target::Utilization { percent: 1, requests: Err("missing request".into()) };
+        let missing = Error::NoContainer { container: "c".into(), pod: "p".into() };
+        let requests = Target::Utilization { percent: 1, requests: Err(missing) };
         for (states, used, target, want) in [
             ("", &[][..], percent(1), "no pods returned by selector while calculating replica count"),
             (
@@ -301,9 +321,9 @@ mod tests {
                 percent(1),
                 "did not receive metrics for targeted pods (pods might be unready)",
             ),
-            ("r", &[1], requests, "missing request"),
+            ("r", &[1], requests, "container c not found in Pod p"),
         ] {
-            assert_eq!(run(states, used, target, 1), Err(want.into()));
+            assert_eq!(run(states, used, target, 1).unwrap_err().to_string(), want);
         }
     }
 
@@ -316,14 +336,14 @@ mod tests {
             (30_000, 10_000, 0, 0, 3),
         ] {
             assert_eq!(
-                for_total(usage, target, current, || Ok(ready), TOLERANCE),
+                for_total(usage, target, current, || Some(ready), TOLERANCE),
                 Ok(want),
                 "{usage} {current}"
             );
         }
-        assert_eq!(for_total(1, 1, 3, || Err("x".into()), TOLERANCE), Ok(3));
+        assert_eq!(for_total(1, 1, 3, || None, TOLERANCE), Ok(3));
         assert_eq!(for_shares(40_000, 10_000, 3, TOLERANCE), (4, 13_334));
         assert_eq!(for_shares(31_000, 10_000, 3, TOLERANCE), (3, 10_334));
-        assert_eq!(for_total(i64::MAX, 1, 3, || Ok(3), TOLERANCE), Ok(i32::MAX));
+        assert_eq!(for_total(i64::MAX, 1, 3, || Some(3), TOLERANCE), Ok(i32::MAX));
     }
 }

@@ -19,25 +19,37 @@ const KNOWN: [(&str, &str, &str, &str); 8] = [
     ("networking.k8s.io", "Ingress", "v1", "ingresses"),
 ];
 
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("unexpected GroupVersion string: {0}")]
+    GroupVersion(String),
+    #[error(transparent)]
+    Discovery(anyhow::Error),
+    #[error("no matches for kind {kind:?} in group {group:?}")]
+    UnknownKind { kind: String, group: String },
+    #[error("{}", message(.0))]
+    Api(#[from] kube::Error),
+}
+
 /// The resource of a kind in the group's preferred version, regardless of the version in the reference.
 pub async fn resource(
     kube: &kube::Client,
     reference: &CrossVersionObjectReference,
-) -> Result<client::Resource, String> {
+) -> Result<client::Resource, Error> {
     let version = reference.api_version.as_deref().unwrap_or_default();
     let group = version.split_once('/').map_or("", |(group, _)| group);
     if version.matches('/').count() > 1 {
-        return Err(format!("unexpected GroupVersion string: {version}"));
+        return Err(Error::GroupVersion(version.to_owned()));
     }
     let known = KNOWN.iter().find(|(g, kind, ..)| *g == group && *kind == reference.kind);
     if let Some((group, _, version, plural)) = known {
         return Ok(client::Resource::new(*group, *version, *plural));
     }
-    let all = discovery::discover(kube).await.map_err(|e| e.to_string())?;
+    let all = discovery::discover(kube).await.map_err(Error::Discovery)?;
     let found = all.resources.into_iter().find(|r| r.resource.group == group && r.kind == reference.kind);
     found
         .map(|r| r.resource)
-        .ok_or_else(|| format!("no matches for kind {:?} in group {group:?}", reference.kind))
+        .ok_or_else(|| Error::UnknownKind { kind: reference.kind.clone(), group: group.to_owned() })
 }
 
 pub struct Target {
@@ -50,11 +62,11 @@ impl Target {
         kube: &kube::Client,
         namespace: &str,
         reference: &CrossVersionObjectReference,
-    ) -> Result<(Target, Scale), String> {
+    ) -> Result<(Target, Scale), Error> {
         let resource = resource(kube, reference).await?;
-        let path = resource.object_path(Some(namespace), &reference.name).map_err(|e| message(&e))?;
+        let path = resource.object_path(Some(namespace), &reference.name)?;
         let target = Target { path: path + "/scale" };
-        let scale = target.get(kube).await.map_err(|e| message(&e))?;
+        let scale = target.get(kube).await?;
         Ok((target, scale))
     }
 

@@ -9,7 +9,7 @@ use kube::api::{DeleteParams, PostParams, Preconditions};
 use super::Controller;
 use super::fields::*;
 use super::plan::{self, VolumeAction};
-use super::recycler_pod::has_succeeded;
+use super::recycler_pod::{RecyclerError, has_succeeded};
 use crate::support::errors::{self, ApiError};
 use crate::support::pods;
 
@@ -78,7 +78,7 @@ impl Controller {
         name: &str,
         uid: &str,
         volume: &mut PersistentVolume,
-    ) -> Option<Result<(), String>> {
+    ) -> Option<Result<(), RecyclerError>> {
         let volumes = self.ctx.client.all::<PersistentVolume>();
         self.recorder.normal(&reference(&*volume), "RecyclerPod", format!("Recycler pod: created {name}"));
         loop {

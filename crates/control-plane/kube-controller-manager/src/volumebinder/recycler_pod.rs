@@ -78,15 +78,23 @@ impl Templates {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum RecyclerError {
+    #[error("recycler pod was deleted")]
+    Deleted,
+    /// With the message of the pod's status.
+    #[error("{}", .0.as_deref().unwrap_or("pod failed, pod.Status.Message unknown"))]
+    Failed(Option<String>),
+}
+
 /// Whether the recycler pod with this UID has succeeded, or why it failed. `pod` is the one that now has its name.
-pub(super) fn has_succeeded(pod: Option<&Pod>, uid: &str) -> Result<bool, String> {
+pub(super) fn has_succeeded(pod: Option<&Pod>, uid: &str) -> Result<bool, RecyclerError> {
     // A pod that is terminated early may exit with 0.
-    let pod = pod
-        .filter(|pod| pods::uid(pod) == uid && !pods::is_deleting(pod))
-        .ok_or("recycler pod was deleted")?;
+    let pod =
+        pod.filter(|pod| pods::uid(pod) == uid && !pods::is_deleting(pod)).ok_or(RecyclerError::Deleted)?;
     let message = pod.status.as_ref().and_then(|status| status.message.as_deref());
     match pods::phase(pod) {
-        "Failed" => Err(message.unwrap_or("pod failed, pod.Status.Message unknown").to_owned()),
+        "Failed" => Err(RecyclerError::Failed(message.map(str::to_owned))),
         phase => Ok(phase == "Succeeded"),
     }
 }

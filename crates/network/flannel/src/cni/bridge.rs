@@ -56,7 +56,7 @@ fn read(request: &Request) -> Result<Conf, Error> {
         isolated: request.flag("portIsolation"),
         disable_interface: request.flag("disableContainerInterface"),
         mtu: request.config["mtu"].as_u64().unwrap_or(0) as u32,
-        mac: mac.map(|m| m.parse().map_err(Error::config)).transpose()?,
+        mac: mac.map(|m| m.parse::<Mac>().map_err(|e| Error::config(e.to_string()))).transpose()?,
     };
     if conf.hairpin && conf.promiscuous {
         return Err(Error::config("cannot set hairpin mode and promiscuous mode at the same time."));

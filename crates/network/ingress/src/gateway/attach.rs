@@ -523,7 +523,7 @@ impl<O: Objects> Made<'_, O> {
             {
                 Ok(read) => read,
                 Err(what) => {
-                    unsupported.get_or_insert(what);
+                    unsupported.get_or_insert_with(|| what.to_string());
                     (Action::default(), vec![])
                 }
             };
@@ -546,7 +546,7 @@ impl<O: Objects> Made<'_, O> {
                         });
                     }
                     Err(what) => {
-                        unsupported.get_or_insert(what);
+                        unsupported.get_or_insert_with(|| what.to_string());
                     }
                 }
             }

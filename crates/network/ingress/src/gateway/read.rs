@@ -17,24 +17,47 @@ const BACKOFF: Duration = Duration::from_millis(25);
 /// The browsers' default.
 const CORS_MAX_AGE: u32 = 5;
 
-pub fn conditions(one: &api::Match) -> Result<Conditions, String> {
+/// Why a rule cannot be served.
+#[derive(Debug, thiserror::Error)]
+pub enum Unsupported {
+    #[error("paths are not matched by {0}")]
+    PathMatch(String),
+    #[error("{0} is matched by its exact value only")]
+    ValueMatch(String),
+    #[error(transparent)]
+    Method(#[from] http::method::InvalidMethod),
+    #[error("{0} is no duration")]
+    Duration(String),
+    #[error(transparent)]
+    Status(#[from] http::status::InvalidStatusCode),
+    #[error("the filter {0} is not supported")]
+    Filter(String),
+    #[error("{0} is no name of a header")]
+    HeaderName(String),
+    #[error("{0} cannot be changed")]
+    FramingHeader(HeaderName),
+    #[error("the value of {0} is invalid")]
+    HeaderValue(String),
+}
+
+pub fn conditions(one: &api::Match) -> Result<Conditions, Unsupported> {
     let path = one.path.clone().unwrap_or_default();
     let value = path.value.as_deref().unwrap_or("/");
     let path = match path.kind.as_deref().unwrap_or("PathPrefix") {
         "PathPrefix" => Path::prefix(value),
         "Exact" => Path::exact(value),
         METHOD => Path::Last(value.to_owned()),
-        other => return Err(format!("paths are not matched by {other}")),
+        other => return Err(Unsupported::PathMatch(other.to_owned())),
     };
     let values = |all: &[api::ValueMatch]| match all
         .iter()
         .find(|v| v.kind.as_deref().unwrap_or("Exact") != "Exact")
     {
-        Some(other) => Err(format!("{} is matched by its exact value only", other.name)),
+        Some(other) => Err(Unsupported::ValueMatch(other.name.clone())),
         None => Ok(all.iter().map(|v| (v.name.clone(), v.value.clone())).collect::<Vec<_>>()),
     };
-    let header = |(name, value): (String, String)| Ok::<_, String>((header_name(&name)?, value));
-    let method = one.method.as_deref().map(str::parse::<Method>).transpose().map_err(|e| e.to_string())?;
+    let header = |(name, value): (String, String)| Ok::<_, Unsupported>((header_name(&name)?, value));
+    let method = one.method.as_deref().map(str::parse::<Method>).transpose()?;
     Ok(Conditions {
         path,
         method,
@@ -44,12 +67,12 @@ pub fn conditions(one: &api::Match) -> Result<Conditions, String> {
 }
 
 /// A rule's action, without its backends and mirrors.
-pub fn action(rule: &RouteRule) -> Result<Action, String> {
+pub fn action(rule: &RouteRule) -> Result<Action, Unsupported> {
     let time = |text: &Option<String>| match text {
         None => Ok(None),
-        Some(text) => duration(text).map(Some).ok_or_else(|| format!("{text} is no duration")),
+        Some(text) => duration(text).map(Some).ok_or_else(|| Unsupported::Duration(text.clone())),
     };
-    let limit = |text| Ok::<_, String>(time(text)?.filter(|limit| !limit.is_zero()));
+    let limit = |text| Ok::<_, Unsupported>(time(text)?.filter(|limit| !limit.is_zero()));
     let retry = match &rule.retry {
         None => None,
         Some(retry) => Some(Retry {
@@ -68,7 +91,7 @@ pub fn action(rule: &RouteRule) -> Result<Action, String> {
 }
 
 /// Converts all filters except mirrors, which need backends.
-pub fn filters(all: &[api::Filter]) -> Result<Filters, String> {
+pub fn filters(all: &[api::Filter]) -> Result<Filters, Unsupported> {
     let mut filters = Filters::default();
     for filter in all {
         match filter.kind.as_str() {
@@ -81,8 +104,7 @@ pub fn filters(all: &[api::Filter]) -> Result<Filters, String> {
                     host: redirect.hostname.clone(),
                     port: redirect.port,
                     path: new_path(redirect.path.as_ref()),
-                    status: StatusCode::from_u16(redirect.status_code.unwrap_or(302))
-                        .map_err(|e| e.to_string())?,
+                    status: StatusCode::from_u16(redirect.status_code.unwrap_or(302))?,
                 });
             }
             "URLRewrite" => {
@@ -101,7 +123,7 @@ pub fn filters(all: &[api::Filter]) -> Result<Filters, String> {
                 });
             }
             "RequestMirror" => {}
-            other => return Err(format!("the filter {other} is not supported")),
+            other => return Err(Unsupported::Filter(other.to_owned())),
         }
     }
     Ok(filters)
@@ -115,22 +137,19 @@ pub fn share(mirror: &RequestMirror) -> (u64, u64) {
     }
 }
 
-fn header_name(name: &str) -> Result<HeaderName, String> {
-    name.parse().map_err(|_| format!("{name} is no name of a header"))
+fn header_name(name: &str) -> Result<HeaderName, Unsupported> {
+    name.parse().map_err(|_| Unsupported::HeaderName(name.to_owned()))
 }
 
-fn header_changes(changes: &api::HeaderChanges) -> Result<HeaderChanges, String> {
+fn header_changes(changes: &api::HeaderChanges) -> Result<HeaderChanges, Unsupported> {
     // With a wrong length, the rest of a message would be read as the next one.
     let name = |name: &String| match header_name(name)? {
-        name if name == CONTENT_LENGTH || name == TRANSFER_ENCODING => {
-            Err(format!("{name} cannot be changed"))
-        }
+        name if name == CONTENT_LENGTH || name == TRANSFER_ENCODING => Err(Unsupported::FramingHeader(name)),
         name => Ok(name),
     };
     let pair = |h: &api::Header| {
-        let value =
-            HeaderValue::try_from(&h.value).map_err(|_| format!("the value of {} is invalid", h.name))?;
-        Ok::<_, String>((name(&h.name)?, value))
+        let value = HeaderValue::try_from(&h.value).map_err(|_| Unsupported::HeaderValue(h.name.clone()))?;
+        Ok::<_, Unsupported>((name(&h.name)?, value))
     };
     Ok(HeaderChanges {
         set: changes.set.iter().map(pair).collect::<Result<_, _>>()?,
