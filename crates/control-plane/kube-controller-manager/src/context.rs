@@ -22,22 +22,18 @@ pub(crate) struct Context {
     pub(crate) subscribers: Arc<Subscribers>,
 }
 
-/// Owns the subscribers of the controllers. Informers outlive a lost lease, and must neither call nor keep the
-/// controllers that ran under it.
+/// Owns the subscribers of one run of a controller. Informers outlive it, and must neither call nor keep it then.
 #[derive(Default)]
 pub(crate) struct Subscribers(Mutex<Vec<Arc<dyn Fn(&Delta) + Send + Sync>>>);
 
-/// Subscribers hold their context, so they never end by themselves.
-pub(crate) struct Unsubscribe(pub(crate) Arc<Subscribers>);
-
-impl Drop for Unsubscribe {
-    fn drop(&mut self) {
-        self.0.0.lock().clear();
+impl Subscribers {
+    pub(crate) fn clear(&self) {
+        self.0.lock().clear();
     }
 }
 
 impl Context {
-    /// As [`RawInformer::subscribe`], until the controllers stop.
+    /// As [`RawInformer::subscribe`], until the controller stops.
     pub(crate) fn subscribe(&self, informer: &RawInformer, f: impl Fn(&Delta) + Send + Sync + 'static) {
         let subscriber: Arc<dyn Fn(&Delta) + Send + Sync> = Arc::new(f);
         let weak = Arc::downgrade(&subscriber);

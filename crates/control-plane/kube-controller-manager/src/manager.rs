@@ -6,15 +6,14 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use apimachinery::clock::Clock;
 use client::{Client, LeaderElection, LeaderElector};
-use component::Diagnostics;
+use component::{Diagnostics, Supervisor};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde_json::json;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::Config;
-use crate::context::{Context, Metrics, Unsubscribe};
+use crate::context::{Context, Metrics};
 
 const NAME: &str = "kube-controller-manager";
 
@@ -121,7 +120,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     let reviewer = client.clone();
     let work = async {
         if !leader_elect {
-            run_all(ctx).await;
+            run_all(ctx, CONTROLLERS).await;
             return Ok(());
         }
         let election = LeaderElection { identity, ..election };
@@ -129,7 +128,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
         metrics.leads.set(&[NAME], 0.0);
         let lead = |leading| {
             metrics.leads.set(&[NAME], 1.0);
-            run_all(Context { shutdown: leading, ..ctx })
+            run_all(Context { shutdown: leading, ..ctx }, CONTROLLERS)
         };
         let lost = LeaderElector::new(&client, election).run(shutdown.clone(), lead).await;
         anyhow::ensure!(!lost, "lost the lease {lease}");
@@ -171,40 +170,92 @@ fn service_account(controller: &'static str) -> &'static str {
     }
 }
 
-async fn run_all(ctx: Context) {
-    let _unsubscribe = Unsubscribe(ctx.subscribers.clone());
-    let mut running = JoinSet::new();
-    for (name, start) in CONTROLLERS {
-        if !ctx.config.enables(name, !ON_REQUEST.contains(name)) {
+/// Runs the enabled controllers until the context's shutdown, and restarts those that fail.
+async fn run_all(ctx: Context, controllers: &'static [(&'static str, Start)]) {
+    let mut supervisor = Supervisor::within(&ctx.shutdown);
+    for &(name, start) in controllers {
+        if !ctx.config.enables(name, !ON_REQUEST.contains(&name)) {
             continue;
         }
         let ctx = match &ctx.config.credentials {
             // It issues service account tokens and has no service account itself.
-            Some(_) if *name == "serviceaccount-token-controller" => ctx.clone(),
+            Some(_) if name == "serviceaccount-token-controller" => ctx.clone(),
             Some(credentials) => Context { client: (credentials.0)(service_account(name)), ..ctx.clone() },
             None => ctx.clone(),
         };
-        let (metrics, shutdown, controller) = (ctx.metrics.clone(), ctx.shutdown.clone(), start(ctx));
-        running.spawn(async move {
-            metrics.running.set(&[NAME, name], 1.0);
-            // One that still waits for its informers would not notice the shutdown.
-            if let Some(Err(error)) = shutdown.run_until_cancelled(controller).await {
-                tracing::error!(controller = name, error = format!("{error:#}"), "controller failed");
-            }
-            metrics.running.set(&[NAME, name], 0.0);
+        supervisor.restart_on_failure(name, move |shutdown| {
+            run_one(name, start, Context { shutdown, subscribers: Arc::default(), ..ctx.clone() })
         });
     }
-    while let Some(ended) = running.join_next().await {
-        if let Err(error) = ended {
-            tracing::error!(%error, "a controller crashed");
-        }
+    ctx.shutdown.cancelled().await;
+    supervisor.stop().await;
+}
+
+async fn run_one(name: &'static str, start: Start, ctx: Context) -> anyhow::Result<()> {
+    let running = Running::new(name, ctx.clone());
+    // One that still waits for its informers would not notice the shutdown.
+    running.ctx.shutdown.run_until_cancelled(start(ctx)).await.unwrap_or(Ok(()))
+}
+
+/// One run of a controller. However it ends, its subscribers end with it; they hold their context, so they never do by
+/// themselves.
+struct Running {
+    name: &'static str,
+    ctx: Context,
+}
+
+impl Running {
+    fn new(name: &'static str, ctx: Context) -> Running {
+        ctx.metrics.running.set(&[NAME, name], 1.0);
+        Running { name, ctx }
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.ctx.subscribers.clear();
+        self.ctx.metrics.running.set(&[NAME, self.name], 0.0);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Weak;
+
+    use k8s_openapi::api::core::v1::Node;
+    use parking_lot::Mutex;
+    use tokio::sync::Notify;
+
     use super::*;
     use crate::support::fake_api::FakeApi;
+
+    #[tokio::test]
+    async fn a_controller_that_fails_or_panics_is_restarted_without_its_subscribers() {
+        /// Every run's subscriber holds a copy of the context, as those of real controllers do.
+        static RUNS: Mutex<Vec<Weak<Context>>> = Mutex::new(Vec::new());
+        static RECOVERED: Notify = Notify::const_new();
+
+        async fn flaky(ctx: Context) -> anyhow::Result<()> {
+            let held = Arc::new(ctx.clone());
+            RUNS.lock().push(Arc::downgrade(&held));
+            ctx.subscribe(&ctx.client.informer::<Node>(), move |_| held.shutdown.cancel());
+            let run = RUNS.lock().len();
+            anyhow::ensure!(run > 1, "an error");
+            assert!(run > 2, "a panic");
+            RECOVERED.notify_one();
+            std::future::pending().await
+        }
+
+        const FLAKY: &[(&str, Start)] = controllers! { "flaky" => flaky };
+        let (api, leading) = (FakeApi::with(vec![]).await, CancellationToken::new());
+        let running = tokio::spawn(run_all(Context { shutdown: leading.clone(), ..api.ctx.clone() }, FLAKY));
+        tokio::time::timeout(std::time::Duration::from_secs(60), RECOVERED.notified()).await.unwrap();
+        let subscribed = || RUNS.lock().iter().map(Weak::strong_count).collect::<Vec<_>>();
+        assert_eq!(subscribed(), [0, 0, 1]);
+        leading.cancel();
+        running.await.unwrap();
+        assert_eq!(subscribed(), [0, 0, 0]);
+    }
 
     #[tokio::test]
     async fn informers_keep_no_controller_that_has_stopped() {
@@ -214,11 +265,10 @@ mod tests {
             ..Config::default()
         });
         let leading = CancellationToken::new();
-        let running = tokio::spawn(run_all(Context {
-            config: config.clone(),
-            shutdown: leading.clone(),
-            ..api.ctx.clone()
-        }));
+        let running = tokio::spawn(run_all(
+            Context { config: config.clone(), shutdown: leading.clone(), ..api.ctx.clone() },
+            CONTROLLERS,
+        ));
         assert!(api.event().await.starts_with("Normal RegisteredNode"));
         leading.cancel();
         running.await.unwrap();

@@ -1,5 +1,5 @@
 //! Code shared by control plane and node components: TLS with certificate reloading, delegated authentication and
-//! authorization, health and metrics endpoints, their flags, and file watching.
+//! authorization, health and metrics endpoints, their flags, file watching, and the supervisor.
 
 pub mod accepted;
 pub mod delegated;
@@ -8,8 +8,10 @@ pub mod flags;
 pub mod inotify;
 pub mod plain;
 pub mod server;
+mod supervisor;
 pub mod tls;
 
 pub use delegated::{Delegated, User};
 pub use flags::ServingFlags;
 pub use server::{Diagnostics, Page, serve, serve_beside};
+pub use supervisor::Supervisor;
