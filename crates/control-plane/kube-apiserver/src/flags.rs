@@ -14,7 +14,8 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use clap::ArgAction;
-use component::accepted::{AcceptedByAll, FeatureGates, unset};
+use component::accepted::{AcceptedByAll, unset};
+use component::feature_gates::FeatureGates;
 use component::{accepted_flags, ignored_flags};
 use ipnet::IpNet;
 use transport::tls;

@@ -231,6 +231,10 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
         Some(encrypted) => encrypted.clone(),
         None => config.store.clone(),
     };
+    config
+        .security
+        .feature_gates
+        .activate(component::feature_gates::Component::ApiServer, &metrics.families)?;
     let group_features = config.security.group_features;
     let (clock, event_ttl) = (config.clock.clone(), config.event_ttl);
     let registry = Registry::with_group_features(store, clock, &enabled, group_features, event_ttl);

@@ -92,6 +92,8 @@ pub struct Config {
     pub group_features: Features,
     /// Whether allocations and device statuses of ResourceClaims need permissions of their own.
     pub granular_claim_status: bool,
+    /// The gates that the two fields above were set from, for the log and the metric.
+    pub feature_gates: component::feature_gates::FeatureGates,
     pub service_cidrs: Vec<IpNet>,
     pub node_ports: RangeInclusive<u16>,
     /// The node port of the service `kubernetes`; 0 for none.
@@ -132,6 +134,7 @@ impl Default for Config {
             plugins: PluginSettings::default(),
             group_features: Features::default(),
             granular_claim_status: true,
+            feature_gates: Default::default(),
             service_cidrs: vec![IpNet::from(ipnet::Ipv4Net::new_assert([10, 96, 0, 0].into(), 12))],
             node_ports: 30000..=32767,
             kubernetes_service_node_port: 0,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::Context as _;
 use apimachinery::clock::Clock;
 use client::{Client, LeaderElection, LeaderElector};
+use component::feature_gates::Component;
 use component::{Diagnostics, Supervisor};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -97,6 +98,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     let (leader_elect, identity) = (config.leader_elect, config.identity.clone());
     let election = config.election.clone();
     let (serving, metrics) = (config.serving.clone(), Arc::new(Metrics::default()));
+    config.feature_gates.activate(Component::ControllerManager, &metrics.families)?;
     let diagnostics = Diagnostics {
         families: metrics.families.clone(),
         refresh: {

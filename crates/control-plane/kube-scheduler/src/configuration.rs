@@ -38,6 +38,7 @@ pub struct Configuration {
     pub kubeconfig: Option<PathBuf>,
     /// The KubeSchedulerConfiguration that this was read from, with its defaults.
     pub file: Value,
+    pub feature_gates: component::feature_gates::FeatureGates,
 }
 
 impl Default for Configuration {
@@ -51,6 +52,7 @@ impl Default for Configuration {
             unschedulable_max: UNSCHEDULABLE_MAX,
             kubeconfig: None,
             file: empty_file(),
+            feature_gates: Default::default(),
         }
     }
 }

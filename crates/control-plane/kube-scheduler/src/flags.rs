@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use clap::parser::ValueSource;
 use component::accepted::AcceptedByAll;
 use component::accepted_flags;
+use component::feature_gates::FeatureGates;
 use component::flags::{ElectionFlags, ServingFlags, duration};
 use serde_json::{Map, Value};
 
@@ -60,6 +61,8 @@ pub struct Flags {
     #[command(flatten)]
     pub accepted_by_all: AcceptedByAll,
     #[command(flatten)]
+    pub feature_gates: FeatureGates,
+    #[command(flatten)]
     pub accepted: Accepted,
     #[command(flatten)]
     pub without_effect: WithoutEffect,
@@ -82,6 +85,7 @@ impl Flags {
         };
         Ok(Configuration {
             serving: self.serving.serving(PORT),
+            feature_gates: self.feature_gates.clone(),
             unschedulable_max: self.pod_max_in_unschedulable_pods_duration,
             ..configuration
         })

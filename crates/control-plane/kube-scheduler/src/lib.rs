@@ -66,6 +66,9 @@ pub async fn run_configured(
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
     let metrics = Arc::new(metrics::Metrics::default());
+    configuration
+        .feature_gates
+        .activate(component::feature_gates::Component::Scheduler, &metrics.families)?;
     let (serving, election) = (configuration.serving.take(), configuration.leader_election.take());
     let diagnostics = Diagnostics {
         families: metrics.families.clone(),

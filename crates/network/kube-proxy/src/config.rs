@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
+use component::feature_gates::{Component, FeatureGates};
 use ipnet::IpNet;
 
 use crate::ruleset::LocalTraffic;
@@ -31,6 +32,7 @@ pub struct Config {
     pub conntrack_min: u32,
     pub conntrack_max_per_core: u32,
     pub conntrack: Conntrack,
+    pub feature_gates: FeatureGates,
 }
 
 /// How long the kernel keeps flows; zero leaves its own setting.
@@ -95,6 +97,7 @@ impl Config {
             conntrack_min: 131_072,
             conntrack_max_per_core: 32_768,
             conntrack: Conntrack::default(),
+            feature_gates: FeatureGates::default(),
         }
     }
 }
@@ -167,6 +170,9 @@ pub struct Flags {
     /// Do not mark TCP packets outside the window as invalid.
     #[arg(long)]
     pub conntrack_tcp_be_liberal: bool,
+    /// Features to turn on or off, as comma-separated NAME=true|false.
+    #[arg(long, value_name = "GATES")]
+    pub feature_gates: Vec<String>,
     /// Remove everything the proxy made, and exit.
     #[arg(long)]
     pub cleanup: bool,
@@ -203,7 +209,10 @@ impl Flags {
                 text => text.parse().map(Some).with_context(|| format!("--{flag} {text:?}")),
             }
         };
+        let feature_gates = FeatureGates(self.feature_gates);
+        feature_gates.check(Component::Proxy)?;
         Ok(Config {
+            feature_gates,
             local_traffic,
             masquerade_all: self.masquerade_all,
             min_sync_period: self.iptables_min_sync_period,

@@ -1,11 +1,13 @@
 //! `--config`: a KubeProxyConfiguration, whose settings override the flags.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use apimachinery::config_file::{self, Problem};
+use component::feature_gates::FeatureGates;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -25,7 +27,6 @@ const WITHOUT_EFFECT: &[&str] = &[
     "clientConnection.qps",
     "configSyncPeriod",
     "enableProfiling",
-    "featureGates",
     "iptables.masqueradeBit",
     "iptables.syncPeriod",
     "ipvs",
@@ -57,6 +58,7 @@ struct Settings {
     cluster_cidr: String,
     node_port_addresses: Vec<String>,
     conntrack: Conntrack,
+    feature_gates: Option<BTreeMap<String, bool>>,
 }
 
 #[derive(Default, Deserialize)]
@@ -189,6 +191,8 @@ impl Settings {
         let duration = |value: Option<GoDuration>| value.map(|value| value.0);
         set(&mut flags.iptables_min_sync_period, duration(rules.min_sync_period).filter(|d| !d.is_zero()));
 
+        flags.feature_gates.extend(FeatureGates::of_field(&self.feature_gates.unwrap_or_default()).0);
+
         let conntrack = self.conntrack;
         set(&mut flags.conntrack_max_per_core, conntrack.max_per_core);
         set(&mut flags.conntrack_min, conntrack.min);
@@ -245,6 +249,8 @@ mod tests {
             ),
             ("", "metricsBindAddress: 0.0.0.0", "--metrics-bind-address=0.0.0.0:10249"),
             ("", "healthzBindAddress: '[::1]:80'", "--healthz-bind-address=[::1]:80"),
+            ("", "featureGates: {WatchList: false}", "--feature-gates=WatchList=false"),
+            ("", "featureGates: null", ""),
             ("", "mode: ipvs", "--proxy-mode=ipvs"),
             ("", "nodePortAddresses: [primary]", "--nodeport-addresses=primary"),
             ("", "iptables: {localhostNodePorts: false}", "--iptables-localhost-nodeports=false"),

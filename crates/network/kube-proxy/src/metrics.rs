@@ -12,7 +12,7 @@ const BOUNDS: &[f64] = &[
 ];
 
 pub struct Metrics {
-    families: Families,
+    pub families: Families,
     sync: Arc<Timer>,
     full_sync: Arc<Timer>,
     partial_sync: Arc<Timer>,

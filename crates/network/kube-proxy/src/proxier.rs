@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use apimachinery::object::Encoded;
 use client::{Client, Informer, SERVICE_INDEX, Selection};
+use component::feature_gates::Component;
 use component::plain;
 use k8s_openapi::api::core::v1::{Node, Service as ApiService};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
@@ -68,6 +69,7 @@ fn service_of_slice(slice: &Encoded) -> Option<String> {
 /// Runs until `shutdown`. The rules stay, so that traffic goes on; see [`crate::cleanup`].
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> anyhow::Result<()> {
     let (health, metrics) = (Arc::new(Health::default()), Arc::new(Metrics::default()));
+    config.feature_gates.activate(Component::Proxy, &metrics.families)?;
     let mut servers = JoinSet::new();
     for (address, handler) in
         [(config.healthz_bind_address, health.handler()), (config.metrics_bind_address, metrics.handler())]

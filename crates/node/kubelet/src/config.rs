@@ -3,6 +3,7 @@
 mod alignment;
 mod drop_in;
 pub mod eviction;
+mod feature_gates;
 mod file;
 pub mod file_flags;
 
@@ -141,7 +142,9 @@ pub struct Config {
     /// Whether pods together can use no more memory than is allocatable.
     pub enforce_pods_allocatable: bool,
     pub swap_behavior: crate::swap::Behavior,
-    /// The maximum CrashLoopBackOff delay.
+    pub feature_gates: component::feature_gates::FeatureGates,
+    /// The first and the longest CrashLoopBackOff delay.
+    pub crash_loop_first: SignedDuration,
     pub crash_loop_max: SignedDuration,
     pub on_runtime_ready: Option<RuntimeReady>,
     /// Whether the node was Ready in the last status that this process reported.
@@ -247,6 +250,8 @@ impl Config {
             cpu_cfs_quota: true,
             enforce_pods_allocatable: true,
             swap_behavior: Default::default(),
+            feature_gates: Default::default(),
+            crash_loop_first: crate::pod::plan::CRASH_LOOP_FIRST,
             crash_loop_max: crate::pod::plan::CRASH_LOOP_MAX,
             on_runtime_ready: None,
             ready: tokio::sync::watch::Sender::new(false),

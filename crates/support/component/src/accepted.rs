@@ -1,6 +1,7 @@
 //! Upstream flags that are accepted without effect, so that existing manifests and scripts keep working.
 
-use crate::feature_gates;
+use crate::boolean;
+pub use crate::feature_gates::FeatureGates;
 
 /// Why the value of a flag stops the start: it asks for protection that Isopod does not give, and ignoring it would be unsafe.
 #[derive(Debug, PartialEq, Eq)]
@@ -14,18 +15,9 @@ impl std::fmt::Display for Unsupported {
 
 impl std::error::Error for Unsupported {}
 
-/// Reads a boolean as Go does. A flag without a value is true.
-pub(crate) fn boolean(text: &str) -> Option<bool> {
-    match text {
-        "" | "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
-        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
-        _ => None,
-    }
-}
-
 /// For a switch that Isopod has in one position only.
 pub fn only<const VALUE: bool>(text: &str) -> Result<(), Unsupported> {
-    if boolean(text) == Some(VALUE) {
+    if boolean::parse(text) == Some(VALUE) {
         Ok(())
     } else {
         Err(Unsupported(format!("a value other than {VALUE}")))
@@ -125,42 +117,7 @@ accepted_flags! {
     "log-flush-frequency", "log-text-info-buffer-size", "log-text-split-stream", "logging-format", "min-compatibility-version",
     "permit-address-sharing", "permit-port-sharing", "profiling", "show-hidden-metrics-for-version", "v", "vmodule",
     "disable-http2-serving" => only::<false>,
-    "feature-gates" => feature_gates::check,
     "tls-curve-preferences" => unset,
-}
-
-/// The value of `--feature-gates`, for components that have gated features. [`AcceptedByAll`] declares the flag.
-#[derive(Clone, Debug, Default)]
-pub struct FeatureGates(pub Vec<String>);
-
-impl FeatureGates {
-    /// Whether a feature that is off by default was switched on.
-    pub fn is_on(&self, name: &str) -> bool {
-        let mut given = self.0.iter().flat_map(|list| feature_gates::parse(list));
-        given.rfind(|(gate, _)| *gate == name).is_some_and(|(_, value)| value == Some(true))
-    }
-}
-
-impl clap::FromArgMatches for FeatureGates {
-    fn from_arg_matches(matches: &clap::ArgMatches) -> Result<Self, clap::Error> {
-        let given = matches.try_get_many::<String>("feature-gates").ok().flatten();
-        Ok(FeatureGates(given.into_iter().flatten().cloned().collect()))
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &clap::ArgMatches) -> Result<(), clap::Error> {
-        *self = Self::from_arg_matches(matches)?;
-        Ok(())
-    }
-}
-
-impl clap::Args for FeatureGates {
-    fn augment_args(command: clap::Command) -> clap::Command {
-        command
-    }
-
-    fn augment_args_for_update(command: clap::Command) -> clap::Command {
-        command
-    }
 }
 
 #[cfg(test)]
@@ -173,23 +130,6 @@ mod tests {
     struct Flags {
         #[command(flatten)]
         _accepted: AcceptedByAll,
-        #[command(flatten)]
-        gates: FeatureGates,
-    }
-
-    #[test]
-    fn the_last_value_of_a_feature_gate_wins() {
-        for (flags, on) in [
-            (&[][..], false),
-            (&["--feature-gates=A=true"], true),
-            (&["--feature-gates=B=true,A=true"], true),
-            (&["--feature-gates", "A=true", "--feature-gates=A=false"], false),
-            (&["--feature-gates=AB=true"], false),
-            (&["--feature-gates"], false),
-        ] {
-            let flags = Flags::parse_from(std::iter::once(&"program").chain(flags));
-            assert_eq!(flags.gates.is_on("A"), on, "{:?}", flags.gates);
-        }
     }
 
     #[test]
@@ -199,13 +139,6 @@ mod tests {
             ("--disable-http2-serving=false", None),
             ("--disable-http2-serving", Some("--disable-http2-serving")),
             ("--tls-curve-preferences=23", Some("--tls-curve-preferences")),
-            ("--feature-gates=RotateKubeletServerCertificate=true,Other=false,", None),
-            (
-                "--feature-gates=A=true,AllowServiceExternalIPs=false",
-                Some("AllowServiceExternalIPs=false is not"),
-            ),
-            ("--feature-gates=kube:PodCertificateRequest=True", Some("PodCertificateRequest=true is not")),
-            ("--feature-gates=A=yes", Some("A without true or false")),
         ] {
             let error = Flags::try_parse_from(["program", flag]).err().map(|error| error.to_string());
             assert_eq!(error.is_some(), refused.is_some(), "{flag}: {error:?}");

@@ -1,9 +1,10 @@
 //! Code shared by control plane and node components: TLS with certificate reloading, delegated authentication and
-//! authorization, health and metrics endpoints, their flags, file watching, and the supervisor.
+//! authorization, health and metrics endpoints, their flags, feature gates, file watching, and the supervisor.
 
 pub mod accepted;
+mod boolean;
 pub mod delegated;
-mod feature_gates;
+pub mod feature_gates;
 pub mod flags;
 pub mod inotify;
 pub mod plain;

@@ -7,6 +7,7 @@ use api::features::Features;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches as _};
 use component::accepted::AcceptedByAll;
+use component::feature_gates::FeatureGates;
 
 use super::{
     Accepted, AdmissionFlags, AuditFlags, AuthenticationFlags, AuthorizationFlags, EncryptionFlags, Flags,
@@ -107,6 +108,7 @@ fn applies_with_others(field: &str) -> bool {
         || belongs::<AdmissionFlags>(field)
         || belongs::<Accepted>(field)
         || belongs::<AcceptedByAll>(field)
+        || belongs::<FeatureGates>(field)
         || belongs::<WithoutEffect>(field)
         || belongs::<EncryptionFlags>(field)
         || belongs::<AuditFlags>(field)
@@ -165,11 +167,9 @@ impl Flags {
 
     fn apply_feature_gates(&self, security: &mut Security) {
         security.group_features = Features::from_gates(|name| self.feature_gates.is_on(name));
-        // On by default; the last value wins.
-        const GRANULAR: &str = "DRAResourceClaimGranularStatusAuthorization";
-        let mut gates = self.feature_gates.clone();
-        gates.0.insert(0, format!("{GRANULAR}=true"));
-        security.granular_claim_status = gates.is_on(GRANULAR);
+        security.granular_claim_status =
+            self.feature_gates.is_on("DRAResourceClaimGranularStatusAuthorization");
+        security.feature_gates = self.feature_gates.clone();
     }
 
     /// Fails for flags that [`Flags::apply_given`] would refuse whatever the configuration is.

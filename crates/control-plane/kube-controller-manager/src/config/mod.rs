@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::LeaderElection;
-use component::accepted::{AcceptedByAll, FeatureGates};
+use component::accepted::AcceptedByAll;
+use component::feature_gates::FeatureGates;
 use component::flags::{ElectionFlags, Serving, ServingFlags, duration};
 use component::{accepted_flags, ignored_flags};
 use ipnet::IpNet;

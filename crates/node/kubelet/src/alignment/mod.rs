@@ -61,6 +61,8 @@ pub struct Settings {
     pub topology_options: TopologyOptions,
     /// Whether the topology manager scope is `pod`.
     pub whole_pods: bool,
+    /// Whether a container with exclusive CPUs keeps its CFS quota.
+    pub quota_with_exclusive_cpus: bool,
 }
 
 pub struct Alignment {
@@ -293,7 +295,10 @@ impl Alignment {
 
     /// Lifts the CFS quota of a container with exclusive CPUs: its cpuset limits it, and a quota would only add stalls.
     pub(crate) fn lift_quota(&self, uid: &str, container: &str, resources: &mut LinuxContainerResources) {
-        if resources.cpu_quota > 0 && !self.cpus_of(uid, container).is_empty() {
+        if resources.cpu_quota > 0
+            && !self.settings.quota_with_exclusive_cpus
+            && !self.cpus_of(uid, container).is_empty()
+        {
             resources.cpu_quota = -1;
         }
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use apimachinery::config_file::{self, Problem};
+use component::feature_gates::FeatureGates;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Taint;
 use serde::{Deserialize, Deserializer};
@@ -276,9 +277,6 @@ const UNSUPPORTED: &[(&str, Kind, &str)] = &[
 const PROTECTIVE: [&str; 5] =
     ["authentication", "authorization", "imageServiceEndpoint", "tlsCurvePreferences", "userNamespaces"];
 
-/// Features that are always on and let pods do more, so that turning them off must not seem to work.
-const PERMISSIVE_FEATURES: [&str; 4] = ["EnvFiles", "ImageVolume", "ProcMountType", "UserNamespacesSupport"];
-
 /// Drops empty strings, which mean the default. Only `resolvConf` may be empty on purpose.
 fn drop_empty(value: &mut Value) {
     if let Some(members) = value.as_object_mut() {
@@ -368,18 +366,10 @@ pub(super) fn apply(bytes: &[u8], flags: &Map<String, Value>, config: &mut Confi
         }
         warnings.push(problem);
     }
-    for (gate, on) in &decoded.value.feature_gates {
-        let field = format!("featureGates.{gate}");
-        ensure!(
-            *on || !PERMISSIVE_FEATURES.contains(&gate.as_str()),
-            "{field}: this kubelet cannot turn it off"
-        );
-        if !*on || gate != "RotateKubeletServerCertificate" {
-            let message = "this setting has no effect: this kubelet's features are fixed".to_owned();
-            warnings.push(Problem { field, message, ..Problem::default() });
-        }
-    }
-    apply_to(decoded.value, config).map(|()| warnings)
+    let gates = FeatureGates::of_field(&decoded.value.feature_gates);
+    apply_to(decoded.value, config)?;
+    warnings.extend(super::feature_gates::apply(gates, &file.value, config)?);
+    Ok(warnings)
 }
 
 fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {

@@ -39,7 +39,8 @@ pub struct Knowledge<'a> {
     /// The earliest retry time after a failure, by container name; the empty name is the sandbox.
     pub not_before: &'a HashMap<String, Timestamp>,
     pub crash_loops: &'a HashMap<String, Backoff>,
-    /// The maximum CrashLoopBackOff delay.
+    /// The first and the longest CrashLoopBackOff delay.
+    pub crash_loop_first: SignedDuration,
     pub crash_loop_max: SignedDuration,
     /// Containers that have started up: no startup probe, or one that succeeded. By container id.
     pub started: &'a dyn Fn(&Container, &Instance) -> bool,
@@ -263,7 +264,7 @@ impl Context<'_> {
             if known.is_none_or(|b| b.at != ended) {
                 let delay = match known {
                     Some(b) if !expired(b, ended) => b.delay * 2,
-                    _ => CRASH_LOOP_FIRST,
+                    _ => self.know.crash_loop_first,
                 };
                 let delay = delay.min(self.know.crash_loop_max);
                 plan.crash_loops.push((name.clone(), Backoff { delay, at: ended }));

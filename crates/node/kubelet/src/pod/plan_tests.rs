@@ -58,6 +58,7 @@ fn run(case: &Case) -> Plan {
             sandbox_busy: false,
             not_before: &HashMap::new(),
             crash_loops: &case.crash_loops,
+            crash_loop_first: CRASH_LOOP_FIRST,
             crash_loop_max: CRASH_LOOP_MAX,
             started: &|_, _| true,
             unhealthy: &case.unhealthy,

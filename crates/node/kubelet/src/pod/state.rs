@@ -239,7 +239,8 @@ pub struct State {
     not_before: HashMap<String, Timestamp>,
     sandbox_failures: u32,
     crash_loops: HashMap<String, Backoff>,
-    /// The maximum CrashLoopBackOff delay.
+    /// The first and the longest CrashLoopBackOff delay.
+    pub crash_loop_first: SignedDuration,
     pub crash_loop_max: SignedDuration,
     generation: Option<i64>,
     /// When to retry a failed pod-level operation.
@@ -298,6 +299,7 @@ impl State {
             not_before: HashMap::new(),
             sandbox_failures: 0,
             crash_loops: HashMap::new(),
+            crash_loop_first: plan::CRASH_LOOP_FIRST,
             crash_loop_max: plan::CRASH_LOOP_MAX,
             generation: None,
             retry_at: None,
@@ -432,6 +434,7 @@ impl State {
                 sandbox_busy: !self.is_free(&Target::Sandbox),
                 not_before: &self.not_before,
                 crash_loops: &self.crash_loops,
+                crash_loop_first: self.crash_loop_first,
                 crash_loop_max: self.crash_loop_max,
                 started: &|container, instance| {
                     !busy.contains(&container.name) && (view.started)(container, instance)

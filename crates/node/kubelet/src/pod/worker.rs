@@ -243,6 +243,7 @@ impl Worker {
         let pod = Arc::new(resize_admission::as_reported(pod));
         self.context.pod = pod.clone();
         let mut state = State::new(old, observed);
+        state.crash_loop_first = self.context.kubelet.config.crash_loop_first;
         state.crash_loop_max = self.context.kubelet.config.crash_loop_max;
         if state.stage == Stage::Running && update.verdict.is_none() {
             state.verdict = self.admit(&pod, old, observed).await;

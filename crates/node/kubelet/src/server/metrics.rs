@@ -63,6 +63,7 @@ pub async fn own(kubelet: &Kubelet) -> String {
     claims(kubelet, &mut samples).await;
     let mut out = String::with_capacity(16 << 10);
     samples.render(&mut out);
+    kubelet.config.feature_gates.publish(&kubelet.metrics.families);
     kubelet.metrics.families.render(&mut out);
     Process::default().render(&mut out);
     out
