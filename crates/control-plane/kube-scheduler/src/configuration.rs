@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow, bail, ensure};
+use backoff::Backoff;
 use client::LeaderElection;
 use component::flags::Serving;
 use k8s_openapi::api::core::v1::NodeAffinity;
@@ -17,7 +18,7 @@ use serde_json::{Value, json};
 use crate::extender::ExtenderConfig;
 use crate::pod::RawSpread;
 use crate::profile::{DOMAIN_SCORES, Plugin, PluginSet, Profile, SpreadDefaults, Strategy, Weights};
-use crate::queue::{Backoff, UNSCHEDULABLE_MAX};
+use crate::queue::{BACKOFF, UNSCHEDULABLE_MAX};
 
 const VERSION: &str = "kubescheduler.config.k8s.io/v1";
 const KIND: &str = "KubeSchedulerConfiguration";
@@ -46,7 +47,7 @@ impl Default for Configuration {
         Configuration {
             profiles: vec![Profile::default()],
             extenders: Vec::new(),
-            backoff: Backoff::default(),
+            backoff: BACKOFF,
             leader_election: None,
             serving: None,
             unschedulable_max: UNSCHEDULABLE_MAX,
@@ -240,7 +241,7 @@ impl Configuration {
         let configuration = Configuration {
             profiles,
             extenders: file.extenders,
-            backoff: Backoff { first: seconds(first), max: seconds(max) },
+            backoff: Backoff::exact(seconds(first), seconds(max)),
             leader_election: election.build(identity)?,
             kubeconfig: kubeconfig.filter(|path| !path.is_empty()).map(PathBuf::from),
             ..Configuration::default()

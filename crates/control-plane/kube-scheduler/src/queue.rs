@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use backoff::Backoff;
 use hashbrown::{HashMap, HashSet};
 use tokio::time::Instant;
 
 use crate::pod::Pod;
 
-const BACKOFF_FIRST: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// How long a pod waits from one try to the next, unless configured.
+pub const BACKOFF: Backoff = Backoff::exact(Duration::from_secs(1), Duration::from_secs(10));
 /// Even if no event suggests it, an unschedulable pod is tried again after this long.
 pub(crate) const UNSCHEDULABLE_MAX: Duration = Duration::from_secs(300);
 /// Plugins that keep pods from being tried at all. What happens in the cluster does not change that.
@@ -109,19 +110,6 @@ struct Entry {
     flushed: bool,
 }
 
-/// How long a pod waits from one try to the next.
-#[derive(Clone, Copy, Debug)]
-pub struct Backoff {
-    pub first: Duration,
-    pub max: Duration,
-}
-
-impl Default for Backoff {
-    fn default() -> Backoff {
-        Backoff { first: BACKOFF_FIRST, max: BACKOFF_MAX }
-    }
-}
-
 /// Numbers of pods.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Waiting {
@@ -140,7 +128,8 @@ pub struct Queue {
     waiting: HashMap<&'static str, HashSet<String>>,
     in_flight: HashSet<String>,
     arrivals: u64,
-    backoff: Backoff,
+    /// [`BACKOFF`] if unset.
+    backoff: Option<Backoff>,
     /// [`UNSCHEDULABLE_MAX`] if unset.
     unschedulable_max: Option<Duration>,
     /// How many pods came to a queue, by its name and why.
@@ -149,7 +138,7 @@ pub struct Queue {
 
 impl Queue {
     pub fn new(backoff: Backoff) -> Queue {
-        Queue { backoff, ..Queue::default() }
+        Queue { backoff: Some(backoff), ..Queue::default() }
     }
 
     pub(crate) fn retrying_after(self, unschedulable_max: Duration) -> Queue {
@@ -356,7 +345,7 @@ impl Queue {
             if GATES.iter().any(|gate| entry.refused_by.contains(gate)) { "gated" } else { "unschedulable" };
         // Not before its backoff is over, or a short limit would retry it in a busy loop.
         let wait = self.unschedulable_max.unwrap_or(UNSCHEDULABLE_MAX);
-        let at = now + wait.max(self.backoff.after(entry.attempts));
+        let at = now + wait.max(self.backoff.unwrap_or(BACKOFF).after(entry.attempts));
         entry.place = Place::Unschedulable(at);
         for plugin in names(&entry.refused_by) {
             self.waiting.entry(plugin).or_default().insert(uid.to_owned());
@@ -385,7 +374,7 @@ impl Queue {
     fn back_off_after(&mut self, uid: &str, now: Instant, why: &'static str) {
         self.leave(uid);
         let Some(entry) = self.entries.get_mut(uid) else { return };
-        let at = entry.tried.unwrap_or(now) + self.backoff.after(entry.attempts);
+        let at = entry.tried.unwrap_or(now) + self.backoff.unwrap_or(BACKOFF).after(entry.attempts);
         entry.place = Place::Backoff(at);
         self.timers.insert((at, uid.to_owned()));
         self.came("backoff", why);
@@ -424,12 +413,6 @@ impl Queue {
 fn names(refused_by: &BTreeSet<&'static str>) -> impl Iterator<Item = &'static str> {
     let none = refused_by.is_empty().then_some("");
     refused_by.iter().copied().chain(none)
-}
-
-impl Backoff {
-    fn after(self, attempts: u32) -> Duration {
-        self.first.saturating_mul(1 << attempts.saturating_sub(1).min(20)).min(self.max)
-    }
 }
 
 #[cfg(test)]
@@ -483,7 +466,7 @@ mod tests {
         for (plugins, event, wakes) in cases {
             let (mut queue, now) = waiting(plugins);
             queue.cluster_changed(*event, now);
-            let soon = queue.deadline().is_some_and(|at| at <= now + BACKOFF_MAX);
+            let soon = queue.deadline().is_some_and(|at| at <= now + BACKOFF.max);
             assert_eq!(soon, *wakes, "{plugins:?} {event:?}");
         }
     }
@@ -492,7 +475,7 @@ mod tests {
     fn pods_that_come_to_a_queue_are_counted_by_the_event() {
         let (mut queue, now) = waiting(&["NodeAffinity"]);
         queue.cluster_changed(Event::Node, now);
-        assert!(queue.pop(now + BACKOFF_MAX).is_some());
+        assert!(queue.pop(now + BACKOFF.max).is_some());
         let incoming: Vec<_> = queue.incoming().iter().map(|((queue, why), n)| (*queue, *why, *n)).collect();
         assert_eq!(
             incoming,
@@ -523,6 +506,6 @@ mod tests {
         assert!(queue.pop(now).is_some());
         queue.cluster_changed(Event::Freed, now);
         queue.unschedulable("a", ["NodeResourcesFit"].into(), now);
-        assert!(queue.deadline().is_some_and(|at| at <= now + BACKOFF_MAX));
+        assert!(queue.deadline().is_some_and(|at| at <= now + BACKOFF.max));
     }
 }

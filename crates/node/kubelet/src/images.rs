@@ -1,8 +1,9 @@
 //! Ensures that images are present, pulling them with a per-image back-off.
 
 use std::collections::HashMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use backoff::Backoff;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
 use parking_lot::Mutex;
@@ -12,8 +13,7 @@ use crate::cri::api::{AuthConfig, Image, PodSandboxConfig};
 use crate::events::go_duration;
 use crate::image_access::{Credential, ImageAccess, Pull};
 
-const BACKOFF_FIRST: SignedDuration = SignedDuration::from_secs(10);
-const BACKOFF_MAX: SignedDuration = SignedDuration::from_mins(5);
+const BACKOFF: Backoff = Backoff::exact(Duration::from_secs(10), Duration::from_secs(300));
 
 /// Why there is no image, as a container's waiting reason.
 #[derive(Clone, Debug, PartialEq)]
@@ -24,7 +24,7 @@ pub struct ImageError {
 }
 
 struct Failed {
-    delay: SignedDuration,
+    delay: Duration,
     until: Timestamp,
     message: String,
 }
@@ -68,7 +68,7 @@ impl Images {
                 "Failed to apply default image tag \"{wanted}\": couldn't parse image name \"{wanted}\": invalid reference format"
             );
             self.events.warning(reference, "InspectFailed", message.clone());
-            return Err(error("InvalidImageName", message, now + BACKOFF_FIRST));
+            return Err(error("InvalidImageName", message, now + BACKOFF.first));
         };
         let policy = container
             .image_pull_policy
@@ -79,7 +79,7 @@ impl Images {
             Err(e) => {
                 let message = format!("Failed to inspect image \"{name}\": {e}");
                 self.events.warning(reference, "InspectFailed", message.clone());
-                return Err(error("ImageInspectError", message, now + BACKOFF_FIRST));
+                return Err(error("ImageInspectError", message, now + BACKOFF.first));
             }
         };
         if policy != "Always" {
@@ -96,7 +96,7 @@ impl Images {
                 let message =
                     format!("Container image \"{wanted}\" is not present with pull policy of Never");
                 self.events.warning(reference, "ErrImageNeverPull", message.clone());
-                return Err(error("ErrImageNeverPull", message, now + BACKOFF_FIRST));
+                return Err(error("ErrImageNeverPull", message, now + BACKOFF.first));
             }
         }
         let key = format!("{}/{name}", crate::pod::spec::uid(pod));
@@ -156,7 +156,7 @@ impl Images {
                 );
                 self.events.warning(reference, "Failed", "Error: ErrImagePull");
                 let mut failed = self.failed.lock();
-                let delay = failed.get(&key).map_or(BACKOFF_FIRST, |f| (f.delay * 2).min(BACKOFF_MAX));
+                let delay = BACKOFF.following(failed.get(&key).map_or(Duration::ZERO, |f| f.delay));
                 failed.insert(
                     key,
                     Failed { delay, until: now + delay, message: format!("ErrImagePull: {full}") },

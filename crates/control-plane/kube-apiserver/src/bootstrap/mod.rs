@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use apimachinery::clock::Clock;
 use apimachinery::status::Status;
+use backoff::Backoff;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
@@ -241,13 +242,14 @@ impl Bootstrap {
 
     /// Creates or reconciles one object, trying again a few times.
     async fn ensure(&self, item: Item) {
-        for attempt in 0..ATTEMPTS_MAX {
+        let mut delays = Backoff::new(Duration::from_millis(50), Duration::from_millis(3200)).delays();
+        for _ in 0..ATTEMPTS_MAX {
             match self.try_ensure(&item).await {
                 Ok(()) => return,
                 Err(error) => {
                     let name = item.object["metadata"]["name"].as_str().unwrap_or_default();
                     tracing::warn!(resource = item.resource, name, %error, "failed to write a default object");
-                    tokio::time::sleep(Duration::from_millis(50 << attempt.min(6))).await;
+                    tokio::time::sleep(delays.next_delay()).await;
                 }
             }
         }

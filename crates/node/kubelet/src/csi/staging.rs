@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use backoff::Backoff;
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
@@ -19,8 +20,7 @@ use crate::grpc::RpcError;
 use crate::kubelet::Kubelet;
 use crate::mount_table::is_mount_point;
 
-const RETRY_FIRST: Duration = Duration::from_millis(500);
-const RETRY_MAX: Duration = Duration::from_secs(122);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(122));
 const STAGED: &str = "plugins/kubernetes.io/csi";
 
 /// In-memory state of staged volumes, by staging directory.
@@ -152,7 +152,7 @@ pub fn release(kubelet: &Arc<Kubelet>, volume: Volume) {
     let attempt = kubelet.csi.staging.begin_attempt(&directory);
     let (tasks, kubelet) = (kubelet.tasks.clone(), kubelet.clone());
     tasks.spawn(async move {
-        let mut pause = RETRY_FIRST;
+        let mut delays = RETRY.delays();
         while let Err(error) = unstage(&kubelet, &volume, &directory, attempt).await {
             tracing::warn!(
                 driver = volume.driver,
@@ -160,10 +160,9 @@ pub fn release(kubelet: &Arc<Kubelet>, volume: Volume) {
                 %error,
                 "a volume was not unstaged"
             );
-            if kubelet.shutdown.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
+            if kubelet.shutdown.run_until_cancelled(tokio::time::sleep(delays.next_delay())).await.is_none() {
                 return;
             }
-            pause = (pause * 2).min(RETRY_MAX);
         }
     });
 }

@@ -9,6 +9,7 @@ mod status;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backoff::Backoff;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::api::core::v1::{Node, NodeStatus, ObjectReference};
@@ -247,7 +248,8 @@ async fn keep_lease(kubelet: Arc<Kubelet>) {
             _ = kubelet.shutdown.cancelled() => return,
             _ = timer.tick() => {}
         }
-        for attempt in 0..5u32 {
+        let mut delays = Backoff::new(Duration::from_millis(200), Duration::from_secs(7)).delays();
+        for _ in 0..5 {
             match renew(&kubelet, &leases, &name, held.take()).await {
                 Ok(lease) => {
                     held = Some(lease);
@@ -255,7 +257,7 @@ async fn keep_lease(kubelet: Arc<Kubelet>) {
                 }
                 Err(error) => {
                     tracing::debug!(?error, "renewing the node's lease");
-                    if !kubelet.pause(Duration::from_millis(200 << attempt)).await {
+                    if !kubelet.pause(delays.next_delay()).await {
                         return;
                     }
                 }

@@ -262,11 +262,11 @@ impl Context<'_> {
                 }
             }
             if known.is_none_or(|b| b.at != ended) {
-                let delay = match known {
-                    Some(b) if !expired(b, ended) => b.delay * 2,
-                    _ => self.know.crash_loop_first,
-                };
-                let delay = delay.min(self.know.crash_loop_max);
+                let (first, max) = (self.know.crash_loop_first, self.know.crash_loop_max);
+                let previous = known.filter(|b| !expired(b, ended)).map(|b| b.delay.unsigned_abs());
+                let delays = backoff::Backoff::exact(first.unsigned_abs(), max.unsigned_abs());
+                let delay =
+                    SignedDuration::try_from(delays.following(previous.unwrap_or_default())).unwrap_or(max);
                 plan.crash_loops.push((name.clone(), Backoff { delay, at: ended }));
             }
         }

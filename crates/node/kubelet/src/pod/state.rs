@@ -621,10 +621,10 @@ impl State {
                 // Volume failures are often transient: an object was just created, or a permission just granted.
                 let late =
                     matches!(failure, Failure::Sandbox(SandboxError::Volumes(_) | SandboxError::NotAttached));
-                let first = if late { 50i64 } else { 500 };
-                let delay = (first << self.sandbox_failures.min(10)).min(30_000);
+                let first = std::time::Duration::from_millis(if late { 50 } else { 500 });
+                let delays = backoff::Backoff::exact(first, std::time::Duration::from_secs(30));
                 self.sandbox_failures += 1;
-                self.not_before.insert(String::new(), now + SignedDuration::from_millis(delay));
+                self.not_before.insert(String::new(), now + delays.after(self.sandbox_failures));
             }
             (Operation::Planned(plan::Action::Start { name, .. }), result) => {
                 actions.push(Action::Observe);

@@ -7,6 +7,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use backoff::Backoff;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -147,7 +148,7 @@ impl Containerd {
 
     async fn wait_for_answer(&self, limit: Duration) -> bool {
         let deadline = tokio::time::Instant::now() + limit;
-        let mut pause = Duration::from_millis(5);
+        let mut delays = Backoff::new(Duration::from_millis(5), Duration::from_millis(100)).delays();
         while tokio::time::Instant::now() < deadline {
             if answers(&self.endpoint()).await {
                 return true;
@@ -155,8 +156,7 @@ impl Containerd {
             if self.running_pid().is_none() {
                 return false;
             }
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_millis(100));
+            tokio::time::sleep(delays.next_delay()).await;
         }
         false
     }

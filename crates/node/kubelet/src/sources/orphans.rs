@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use backoff::Backoff;
 use k8s_openapi::api::core::v1::Pod;
 use tokio_util::sync::CancellationToken;
 
@@ -15,8 +16,7 @@ use crate::volumes::{self, teardown};
 
 /// Time to take up the listed pods, which would otherwise be taken for orphans.
 const START_DELAY: Duration = Duration::from_secs(5);
-const RETRY_FIRST: Duration = Duration::from_millis(500);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(60));
 const GRACE_SECONDS: i64 = 2;
 
 pub async fn run(kubelet: Arc<Kubelet>, pods: client::Informer<Pod>, statics_read: CancellationToken) {
@@ -33,10 +33,9 @@ pub async fn run(kubelet: Arc<Kubelet>, pods: client::Informer<Pod>, statics_rea
 }
 
 async fn retry<F: Future<Output = bool>>(mut attempt: impl FnMut() -> F) {
-    let mut pause = RETRY_FIRST;
+    let mut delays = RETRY.delays();
     while !attempt().await {
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RETRY_MAX);
+        tokio::time::sleep(delays.next_delay()).await;
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use backoff::Backoff;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -39,8 +40,7 @@ const LINE_MAX: u64 = 1 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection whose writes stall for this long is closed, so that a healed network is used at once.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
-const RETRY_MIN: Duration = Duration::from_millis(50);
-const RETRY_MAX: Duration = Duration::from_millis(500);
+const RETRY: Backoff = Backoff::exact(Duration::from_millis(50), Duration::from_millis(500));
 /// How often a removal that the majority contradicts is checked again.
 const JUDGE_AGAIN: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(7);
@@ -242,7 +242,7 @@ impl Peers {
                     Ok((stream, _)) => stream,
                     Err(error) => {
                         tracing::warn!(%error, "failed to accept a peer connection");
-                        tokio::time::sleep(RETRY_MIN).await;
+                        tokio::time::sleep(RETRY.first).await;
                         continue;
                     }
                 },
@@ -397,7 +397,7 @@ impl Peers {
 
     /// Sends messages to one peer for as long as it is a member.
     async fn link(self: Arc<Peers>, member: u64, mut letters: mpsc::Receiver<Letter>) {
-        let (mut pause, mut reached) = (RETRY_MIN, true);
+        let (mut delays, mut reached) = (RETRY.delays(), true);
         loop {
             let connected = tokio::select! {
                 () = self.shutdown.cancelled() => return,
@@ -406,7 +406,8 @@ impl Peers {
             match connected {
                 Ok((stream, sums)) => {
                     tracing::info!(member = format!("{member:x}"), "connected to a member");
-                    (pause, reached) = (RETRY_MIN, true);
+                    delays.reset();
+                    reached = true;
                     if !self.carry(stream, sums, &mut letters).await {
                         return;
                     }
@@ -427,9 +428,8 @@ impl Peers {
             drop(engine);
             tokio::select! {
                 () = self.shutdown.cancelled() => return,
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(delays.next_delay()) => {}
             }
-            pause = (pause * 2).min(RETRY_MAX);
             // Drop the queued messages, which are stale by now.
             while letters.try_recv().is_ok() {}
         }

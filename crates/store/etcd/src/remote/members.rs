@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use backoff::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -17,8 +18,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 /// The initial and maximum reconnect delay.
-const RETRY_FIRST: Duration = Duration::from_millis(100);
-const RETRY_MAX: Duration = Duration::from_secs(2);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
 /// A call's side effect, which determines when it may be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,7 +109,7 @@ impl Connected {
 
 /// Keeps a connection to a member.
 async fn keep(member: Arc<Member>, endpoint: Endpoint, made: Arc<watch::Sender<usize>>) {
-    let mut pause = RETRY_FIRST;
+    let mut delays = RETRY.delays();
     let mut is_missed = false;
     loop {
         match endpoint.connect().await {
@@ -117,7 +117,8 @@ async fn keep(member: Arc<Member>, endpoint: Endpoint, made: Arc<watch::Sender<u
                 if is_missed {
                     tracing::info!(endpoint = member.address, "etcd is reachable again");
                 }
-                (pause, is_missed) = (RETRY_FIRST, false);
+                delays.reset();
+                is_missed = false;
                 let number = *made.borrow() + 1;
                 *member.channel.lock() = Some((number, channel));
                 made.send_modify(|count| *count += 1);
@@ -129,8 +130,7 @@ async fn keep(member: Arc<Member>, endpoint: Endpoint, made: Arc<watch::Sender<u
                     tracing::warn!(endpoint = member.address, why, "etcd is unreachable");
                 }
                 is_missed = true;
-                tokio::time::sleep(pause).await;
-                pause = (pause * 2).min(RETRY_MAX);
+                tokio::time::sleep(delays.next_delay()).await;
             }
         }
     }
