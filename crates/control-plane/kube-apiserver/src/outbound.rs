@@ -250,16 +250,13 @@ impl Backoff {
         mut call: impl FnMut() -> F,
         again: impl Fn(&Failure) -> bool,
     ) -> Result<T, Failure> {
-        const FACTOR: f64 = 1.5;
-        const JITTER: f64 = 0.2;
-        let mut pause = self.initial;
+        let mut delays = backoff::Backoff::new(self.initial, Duration::MAX).with_factor(1.5).delays();
         for _ in 1..self.steps {
             match call().await {
                 Err(failure) if again(&failure) => {}
                 done => return done,
             }
-            tokio::time::sleep(pause.mul_f64(1.0 + JITTER * rand::random::<f64>())).await;
-            pause = pause.mul_f64(FACTOR);
+            tokio::time::sleep(delays.next_delay()).await;
         }
         call().await
     }

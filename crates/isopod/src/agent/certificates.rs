@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use backoff::Backoff;
 use client::Api;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
@@ -227,7 +228,7 @@ pub async fn request_certificate(
     let mut current = requests.create(&PostParams::default(), &csr).await?;
     let name = current.metadata.name.clone().unwrap_or_default();
     let deadline = Instant::now() + within;
-    let mut pause = Duration::from_millis(20);
+    let mut delays = Backoff::new(Duration::from_millis(20), Duration::from_secs(1)).delays();
     loop {
         let status = current.status.unwrap_or_default();
         if let Some(certificate) = status.certificate.filter(|c| !c.0.is_empty()) {
@@ -246,8 +247,7 @@ pub async fn request_certificate(
                 within.as_secs()
             );
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(Duration::from_secs(1));
+        tokio::time::sleep(delays.next_delay()).await;
         current = requests.get(&name).await?;
     }
 }

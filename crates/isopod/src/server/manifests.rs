@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use backoff::Backoff;
 use client::{Api, Client};
 use kube::api::{DeleteParams, DynamicObject, Patch, PatchParams, Preconditions, PropagationPolicy};
 use kube::core::GroupVersionKind;
@@ -30,8 +31,7 @@ const HOLD_DATA: [&str; 6] = [
 ];
 /// The record of applied objects, stored outside the manifests directory.
 const RECORD: &str = "applied.json";
-const RETRY_FIRST: Duration = Duration::from_secs(1);
-const RETRY_MAX: Duration = Duration::from_secs(60);
+const RETRY: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 /// Debounce delay: editors save in several steps, and files arrive in batches.
 const SETTLE: Duration = Duration::from_millis(500);
 
@@ -101,7 +101,7 @@ pub async fn run(data_dir: PathBuf, admin: Client, shutdown: CancellationToken) 
         kubelet::files::make_private(&directory)
             .with_context(|| format!("create {}", directory.display()))?;
     }
-    let mut retry = RETRY_FIRST;
+    let mut delays = RETRY.delays();
     while !shutdown.is_cancelled() {
         let watcher = watch(&directory)?;
         let complete = match read(&directory) {
@@ -111,7 +111,7 @@ pub async fn run(data_dir: PathBuf, admin: Client, shutdown: CancellationToken) 
                 true
             }
         };
-        let pause = (!complete).then_some(retry);
+        let pause = (!complete).then(|| delays.next_delay());
         let again = async move {
             match pause {
                 Some(pause) => tokio::time::sleep(pause).await,
@@ -120,9 +120,9 @@ pub async fn run(data_dir: PathBuf, admin: Client, shutdown: CancellationToken) 
         };
         tokio::select! {
             () = shutdown.cancelled() => {}
-            () = again => retry = (retry * 2).min(RETRY_MAX),
+            () = again => {}
             () = watcher.changed() => {
-                retry = RETRY_FIRST;
+                delays.reset();
                 tokio::time::sleep(SETTLE).await;
             }
         }
