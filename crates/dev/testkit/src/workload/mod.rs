@@ -26,6 +26,7 @@ const IN_FLIGHT: usize = 8;
 const PHASE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 #[derive(Debug, clap::Args)]
+#[group(skip)]
 pub struct Flags {
     #[command(flatten)]
     target: TargetFlags,
