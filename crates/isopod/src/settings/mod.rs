@@ -22,6 +22,8 @@ const SERVERS: &str = "High availability";
 pub const DATA_DIR: &str = "/var/lib/isopod";
 pub const RUN_DIR: &str = "/run/isopod";
 pub const KUBECONFIG: &str = "/etc/isopod/kubeconfig.yaml";
+/// The flag that the marker gets from the cluster that a server joins or restores.
+pub const ENCRYPTION_FLAG: &str = "encryption-provider-config";
 /// The store's peer port.
 pub const PEER_PORT: u16 = 2380;
 

@@ -18,8 +18,10 @@ use crate::host::data_dir::{self, Marker, Stage};
 use crate::host::progress;
 use crate::pki;
 use crate::server::secrets_encryption;
-use crate::settings::ServerFlags;
+use crate::settings::{ENCRYPTION_FLAG, ServerFlags};
 
+/// The cluster's encryption configuration among the keys.
+const ENCRYPTION: &str = "encryption.yaml";
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// Longer than a server takes to answer a join, so that one that has fallen silent holds up no other for good.
@@ -196,26 +198,34 @@ fn keep(flags: &ServerFlags, server: &str, token: &ServerToken, joined: &Joined)
     data_dir::claim(&flags.data_dir, &settings)?;
     settings.extend(backend);
     settings.insert(life::JOINED.into(), server.to_owned());
-    let path = directory.join("encryption.yaml");
+    let path = directory.join(ENCRYPTION);
     let has_own_file = flags.encryption.encryption_provider_config.as_ref().is_some_and(|own| *own != path);
     let encryption = joined.encryption.as_ref().filter(|_| !has_own_file);
+    let mut incoming = joined.files.clone();
+    incoming.extend(encryption.map(|text| (ENCRYPTION.to_owned(), text.clone())));
+    let aside = data_dir::unused_name(&flags.data_dir, data_dir::BEFORE_REJOIN);
+    // Before the store moves, so that no interruption parts it from the keys of its secrets.
+    copy_keys(&flags.data_dir, &aside, &incoming)?;
     if let Some(encryption) = encryption {
-        // The marker names no file that is missing. An old one is replaced once it has been copied.
+        // The marker names no file that is missing. An old one is replaced once its store has moved.
         if !path.exists() {
             pki::make_directory(&directory)?;
             pki::write_private(&path, encryption)?;
         }
-        settings.insert("encryption-provider-config".into(), path.to_string_lossy().into_owned());
+        settings.insert(ENCRYPTION_FLAG.into(), path.to_string_lossy().into_owned());
     }
     let own = peer_url(flags.node_ip()?);
     let others =
         joined.initial.iter().filter(|(_, url)| *url != own).filter_map(|(_, url)| api_url(flags, url));
-    let aside = life::admitted(&flags.data_dir, |marker| {
+    life::admitted(&flags.data_dir, aside, |marker| {
+        if joined.encryption.is_none() && joined.files.contains_key(secrets_encryption::FILE) {
+            // The cluster has changed to a managed key, or gone back to one.
+            marker.flags.remove(ENCRYPTION_FLAG);
+        }
         marker.flags.extend(settings);
         marker.peers = others.collect();
         marker.version = Some(super::about::version());
     })?;
-    copy_keys(&directory, &aside, &joined.files)?;
     if let Some(encryption) = encryption {
         pki::write_private(&path, encryption)?;
     }
@@ -224,50 +234,83 @@ fn keep(flags: &ServerFlags, server: &str, token: &ServerToken, joined: &Joined)
     if joined.initial.is_empty() { life::settled(&flags.data_dir) } else { Ok(()) }
 }
 
-/// Copies the keys to `aside` if the old store is there, whose secrets they decrypt, or if the CA or the key of the
-/// secrets is about to change: an interrupted join may have moved the store aside without them.
-fn copy_keys(directory: &Path, aside: &Path, new: &BTreeMap<String, String>) -> Result<()> {
-    let is_needed = |name: &str| {
-        let own = std::fs::read_to_string(directory.join(name));
-        own.is_ok_and(|own| new.get(name) != Some(&own) || aside.exists())
+/// Copies the keys to the entry `aside` if there is an old store, whose secrets they decrypt, or if one that cannot be
+/// made again is about to change.
+fn copy_keys(data_dir: &Path, aside: &str, incoming: &BTreeMap<String, String>) -> Result<()> {
+    let directory = data_dir.join("pki");
+    let changes = |name: &str| {
+        std::fs::read(directory.join(name))
+            .is_ok_and(|own| incoming.get(name).is_none_or(|new| new.as_bytes() != own))
     };
-    if !is_needed("ca.crt") && !is_needed(secrets_encryption::FILE) {
+    let is_needed = life::has_store(data_dir)
+        || ["ca.key", secrets_encryption::FILE].into_iter().any(changes)
+        || (incoming.contains_key(ENCRYPTION) && changes(ENCRYPTION));
+    if !is_needed || !directory.is_dir() {
         return Ok(());
     }
-    let aside = aside.join("pki");
-    pki::make_directory(&aside)?;
-    for file in std::fs::read_dir(directory)?.flatten().filter(|entry| entry.path().is_file()) {
-        std::fs::copy(file.path(), aside.join(file.file_name()))
+    let kept = data_dir.join(aside).join("pki");
+    pki::make_directory(&kept)?;
+    for file in std::fs::read_dir(&directory)?.flatten().filter(|entry| entry.path().is_file()) {
+        let copy = kept.join(file.file_name());
+        std::fs::copy(file.path(), &copy)
             .with_context(|| format!("keep a copy of {}", file.path().display()))?;
+        data_dir::sync(&copy)?;
     }
-    Ok(())
+    data_dir::sync(&kept)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::agent::token::pinned_credential;
+
+    /// Keeps what a cluster with this server's CA and that encryption configuration answers.
+    fn join(data: &Path, encryption: &str) -> Result<()> {
+        let flags = crate::settings::flags_of(&format!("--data-dir {} --node-ip 192.0.2.2", data.display()));
+        let files = pki::shared(&flags.pki_dir())?;
+        let token = ServerToken::parse(&pinned_credential(&files["ca.crt"], "server:password"))?;
+        let initial = vec![("b".to_owned(), "https://192.0.2.2:2380".to_owned())];
+        let joined =
+            Joined { files, settings: BTreeMap::new(), encryption: Some(encryption.into()), initial };
+        keep(&flags, "https://192.0.2.1:6443", &token, &joined)
+    }
+
+    /// The encryption configurations that were set aside, and whether a store is beside each.
+    fn set_aside(data: &Path) -> Vec<(String, bool)> {
+        let entries = std::fs::read_dir(data).unwrap().map(|entry| entry.unwrap().path());
+        let read = |entry: &Path| std::fs::read_to_string(entry.join("pki").join(ENCRYPTION)).ok();
+        entries.filter_map(|entry| Some((read(&entry)?, entry.join("etcd/log").exists()))).collect()
+    }
 
     #[test]
-    fn a_store_that_is_moved_aside_keeps_its_keys() {
-        for (has_store, new_ca, new_key, copied) in [
-            (true, "same", "same", true),
-            (false, "other", "same", true),
-            (false, "same", "other", true),
-            (false, "same", "same", false),
-        ] {
-            let data_dir = tempfile::tempdir().unwrap();
-            let [directory, aside] = ["pki", "aside"].map(|name| data_dir.path().join(name));
-            pki::make_directory(&directory).unwrap();
-            for name in ["ca.crt", "secrets-encryption.json"] {
-                std::fs::write(directory.join(name), "same").unwrap();
-            }
+    fn a_join_loses_no_encryption_configuration() {
+        for (has_store, incoming, is_kept) in
+            [(true, "old", true), (true, "new", true), (false, "new", true), (false, "old", false)]
+        {
+            let directory = tempfile::tempdir().unwrap();
+            let data = directory.path();
+            join(data, "old").unwrap();
             if has_store {
-                pki::make_directory(&aside.join(life::STORE)).unwrap();
+                std::fs::create_dir(data.join(life::STORE)).unwrap();
+                std::fs::write(data.join("etcd/log"), "secrets").unwrap();
             }
-            let new = [("ca.crt", new_ca), ("secrets-encryption.json", new_key)];
-            let new = BTreeMap::from(new.map(|(name, text)| (name.to_owned(), text.to_owned())));
-            copy_keys(&directory, &aside, &new).unwrap();
-            assert_eq!(aside.join("pki/secrets-encryption.json").exists(), copied, "{has_store} {new:?}");
+            join(data, incoming).unwrap();
+            assert_eq!(set_aside(data), Vec::from_iter(is_kept.then(|| ("old".to_owned(), has_store))));
+            assert_eq!(std::fs::read_to_string(data.join("pki").join(ENCRYPTION)).unwrap(), incoming);
         }
+    }
+
+    #[test]
+    fn a_rejoin_that_is_interrupted_while_the_store_moves_leaves_it_with_its_keys() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        join(data, "old").unwrap();
+        let held = life::lock_store(data).unwrap();
+        std::fs::write(data.join("etcd/log"), "secrets").unwrap();
+        join(data, "new").unwrap_err();
+        drop(held);
+        life::resume(data).unwrap();
+        join(data, "new").unwrap();
+        assert!(set_aside(data).contains(&("old".to_owned(), true)), "{:?}", set_aside(data));
     }
 }

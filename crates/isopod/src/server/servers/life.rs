@@ -115,20 +115,22 @@ pub fn lock_store(data_dir: &Path) -> Result<etcd::Directory> {
     etcd::Directory::open(&data_dir.join(STORE)).context("the server must be stopped")
 }
 
-/// A cluster has admitted this server; `change` records what it was told. An old store is moved aside, into
-/// the directory that is returned.
-pub fn admitted(data_dir: &Path, change: impl FnOnce(&mut Marker)) -> Result<PathBuf> {
-    let has_store = std::fs::read_dir(data_dir.join(STORE)).is_ok_and(|mut entries| entries.next().is_some());
-    let aside = data_dir::unused_name(data_dir, data_dir::BEFORE_REJOIN);
-    let kept = data_dir.join(&aside);
-    let stage =
-        if has_store { Stage::Replacing { aside, restore: false, cleared: false } } else { Stage::Joining };
+/// A cluster has admitted this server; `change` records what it was told. An old store is moved to the entry `aside`.
+pub fn admitted(data_dir: &Path, aside: String, change: impl FnOnce(&mut Marker)) -> Result<()> {
+    let stage = if has_store(data_dir) {
+        Stage::Replacing { aside, restore: false, cleared: false }
+    } else {
+        Stage::Joining
+    };
     Marker::update(data_dir, |marker| {
         change(marker);
         marker.stage = Some(stage);
     })?;
-    resume(data_dir)?;
-    Ok(kept)
+    resume(data_dir)
+}
+
+pub fn has_store(data_dir: &Path) -> bool {
+    std::fs::read_dir(data_dir.join(STORE)).is_ok_and(|mut entries| entries.next().is_some())
 }
 
 /// This server takes full part in a cluster that may have other servers.
@@ -341,7 +343,7 @@ mod tests {
         removed(&data);
         settled(&data).unwrap();
         assert!(matches!(stage(&data), Some(Stage::Rejoining { .. })) && disk.join("log").exists());
-        admitted(&data, |_| {}).unwrap();
+        admitted(&data, "before-rejoin-1".into(), |_| {}).unwrap();
         assert_eq!(stage(&data), Some(Stage::Joining));
         assert!(data.join(STORE).is_symlink() && !disk.join("log").exists());
         let entries = std::fs::read_dir(&data).unwrap().map(|entry| entry.unwrap().path());

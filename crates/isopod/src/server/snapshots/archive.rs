@@ -18,7 +18,7 @@ use crate::host::data_dir::{self, Marker};
 use crate::pki::files::Locked;
 use crate::pki::generation::Generation;
 use crate::server::servers::{agreement, life};
-use crate::settings::ServerFlags;
+use crate::settings::{ENCRYPTION_FLAG, ServerFlags};
 
 /// The store in the archive.
 const STORE: &str = "etcd.db";
@@ -28,7 +28,6 @@ const KEPT: &[&str] = &["pki", data_dir::MARKER];
 const TOKEN: (&str, &str) = ("pki/saved-server-token", "server-token");
 /// The encryption configuration, wherever the server read it from.
 pub const ENCRYPTION: &str = "pki/encryption.yaml";
-pub const ENCRYPTION_FLAG: &str = "encryption-provider-config";
 
 fn header(size: u64) -> Header {
     let mut header = Header::new_gnu();

@@ -11,13 +11,14 @@ use rustls::pki_types::PrivateKeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::Value;
 
-use super::archive::{ENCRYPTION, ENCRYPTION_FLAG};
+use super::archive::ENCRYPTION;
 use crate::host::data_dir::Marker;
 use crate::pki::files::Locked;
 use crate::pki::generation::Generation;
 use crate::pki::{Pki, SA_KEY};
 use crate::server::secrets_encryption;
 use crate::server::servers::{life, token};
+use crate::settings::ENCRYPTION_FLAG;
 use crate::settings::ServerFlags;
 
 /// Reads the keys, the encryption configuration and the flags as a start does.

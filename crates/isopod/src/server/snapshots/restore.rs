@@ -6,14 +6,14 @@ use std::sync::Arc;
 use anyhow::{Context, Result, ensure};
 use storage::Revision;
 
-use super::archive::{self, ENCRYPTION, ENCRYPTION_FLAG};
+use super::archive::{self, ENCRYPTION};
 use super::contents;
 use crate::host::data_dir::{self, Marker, Stage};
 use crate::pki;
 use crate::server::servers::life;
 use crate::server::servers::token::{self, ServerToken};
 use crate::server::servers::{about, agreement};
-use crate::settings::ServerFlags;
+use crate::settings::{ENCRYPTION_FLAG, ServerFlags};
 
 /// Restores a snapshot into a data directory without state. With `force`, existing state is moved aside, into the
 /// directory that is returned.
