@@ -10,6 +10,7 @@ use clap::builder::{BoolishValueParser, PathBufValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
 use crate::host::data_dir::Marker;
+use crate::settings::ENCRYPTION_FLAG;
 use crate::settings::configuration::{self, Setting};
 
 /// Commands that select a cluster with the same flags, and therefore share the configuration.
@@ -102,6 +103,7 @@ pub fn complete(definition: &Command, arguments: Vec<OsString>) -> Result<Vec<Os
             eprintln!("isopod: {}: unknown flag {}, skipping it", setting.file.display(), setting.flag);
         }
     }
+    let written = arguments.len();
     let mut arguments = insert(definition, command, arguments, at, &settings);
     if let Some(name) = value(definition, &arguments, "name") {
         let setting = |flag: &str, value: String| Setting {
@@ -128,6 +130,17 @@ pub fn complete(definition: &Command, arguments: Vec<OsString>) -> Result<Vec<Os
         && let Some(data_dir) = value(definition, &arguments, "data_dir")
         && let Ok(Some(marker)) = Marker::read(Path::new(&data_dir))
     {
+        // The secrets of a cluster that was joined or restored can be read only with its configuration.
+        if let Some(file) = marker.flags.get(ENCRYPTION_FLAG) {
+            let mut inserted = at + 1..at + 1 + arguments.len() - written;
+            let asks = |word: &OsString| word.to_string_lossy().starts_with("--secrets-encryption=");
+            if let Some(place) = inserted.find(|place| asks(&arguments[*place])) {
+                arguments.remove(place);
+                eprintln!(
+                    "isopod: the setting secrets-encryption is not used: this cluster's secrets are encrypted as {file} says"
+                );
+            }
+        }
         let fixed = marker.flags.into_iter().map(|(flag, value)| Setting {
             flag,
             values: vec![value],
@@ -392,5 +405,21 @@ mod tests {
         }
         let later = complete_line(&std::fs::read_to_string(file).unwrap(), &line[..3]).unwrap();
         assert_eq!(later[2..], ["--token-file=/new", "--data-dir=/nonexistent"]);
+    }
+
+    #[test]
+    fn a_clusters_encryption_configuration_replaces_a_saved_secrets_encryption() {
+        let directory = tempfile::tempdir().unwrap();
+        let saved = [("secrets-encryption".to_owned(), vec!["true".to_owned()])].into();
+        crate::host::unit::keep_flags(&directory.path().join("up.yaml"), &saved).unwrap();
+        let data_dir = format!("--data-dir={}", directory.path().display());
+        let added = |config: &str| complete_line(config, &["isopod", "up", &data_dir]).unwrap().remove(2);
+        assert_eq!(added(""), "--secrets-encryption=true");
+        crate::host::data_dir::claim(directory.path(), &[(ENCRYPTION_FLAG.into(), "/e".into())].into())
+            .unwrap();
+        for config in ["", "secrets-encryption: true"] {
+            let line = complete_line(config, &["isopod", "up", &data_dir]).unwrap();
+            assert_eq!(line[2..], ["--encryption-provider-config=/e", &data_dir]);
+        }
     }
 }

@@ -84,6 +84,15 @@ fn flags_agree(flags: &ServerFlags) -> Result<()> {
     if !is_dns_subdomain(&name) {
         bail!("--node-name {name:?}: expected lower case letters, digits, '-' and '.', such as worker-1");
     }
+    if let Some(file) =
+        flags.encryption.encryption_provider_config.as_ref().filter(|_| flags.secrets_encryption)
+    {
+        bail!(
+            "--secrets-encryption cannot be used with --encryption-provider-config, which is {}. Drop one of them, also from \
+             the flags that isopod up has saved (up.yaml)",
+            file.display()
+        );
+    }
     flags.flannel_config()?;
     flags.snapshots.schedule()?;
     super::snapshots::s3::check(&flags.snapshots.s3)?;
@@ -282,6 +291,7 @@ mod tests {
             ("--cluster-domain .", "--cluster-domain"),
             ("--audit-policy-file /nonexistent --audit-log-path -", "/nonexistent"),
             ("--encryption-provider-config /nonexistent", "/nonexistent"),
+            ("--secrets-encryption --encryption-provider-config /e", "config, which is /e"),
             ("--authentication-config /nonexistent", "/nonexistent"),
             ("--datastore-endpoint http://127.0.0.1:1 --datastore-cafile /nonexistent", "/nonexistent"),
             ("--write-kubeconfig /proc/self/status", "overwrite"),

@@ -209,7 +209,7 @@ pub struct ServerFlags {
     #[command(flatten, next_help_heading = "Components")]
     pub control_plane: ControlPlaneFlags,
     /// Encrypt secrets in the store with a key that Isopod manages; it stays on without the flag
-    #[arg(long, conflicts_with = "encryption_provider_config", help_heading = "Encryption")]
+    #[arg(long, help_heading = "Encryption")]
     pub secrets_encryption: bool,
     #[command(flatten, next_help_heading = "Encryption")]
     pub encryption: kube_apiserver::EncryptionFlags,

@@ -27,6 +27,7 @@ const ERASED: &str = "secrets-erased";
 const SECRETS: &str = "/registry/secrets/";
 /// How long `--secrets-encryption` waits for servers that are starting, this one included.
 const STARTED_WITHIN: Duration = Duration::from_secs(20);
+const TRY_AGAIN_AFTER: Duration = Duration::from_millis(200);
 const OWN_CONFIGURATION: &str =
     "secrets are encrypted as --encryption-provider-config says, whose keys Isopod does not manage";
 
@@ -131,11 +132,11 @@ impl Secrets {
         let began = Instant::now();
         while !self.is_managed || read_keys(&self.data_dir)?.active().is_none() {
             let Err(error) = self.rotate(keyring).await else { break };
-            let may_pass =
-                matches!(error.downcast_ref(), Some(keyring::Error::Stopped(_) | keyring::Error::Overtaken));
-            if !may_pass || began.elapsed() > STARTED_WITHIN {
+            if !may_pass(&error) || began.elapsed() > STARTED_WITHIN {
                 return Err(error).context("--secrets-encryption");
             }
+            tracing::warn!("cannot encrypt secrets yet: {error:#}");
+            tokio::time::sleep(TRY_AGAIN_AFTER).await;
         }
         Ok(())
     }
@@ -196,6 +197,15 @@ impl Secrets {
     }
 }
 
+/// Whether servers that are starting beside this one explain the error.
+fn may_pass(error: &anyhow::Error) -> bool {
+    use keyring::Error::{Overtaken, Stopped, Stranger};
+    matches!(
+        error.downcast_ref::<keyring::Error>(),
+        Some(Stopped(_) | Stranger(_) | Overtaken | keyring::Error::Store(_))
+    )
+}
+
 async fn step(change: &mut Change<'_>, edit: impl FnOnce(&mut Keys) -> Result<()>) -> Result<()> {
     let mut keys = Keys::parse(change.read(FILE)?.as_deref())?;
     edit(&mut keys)?;
@@ -211,4 +221,23 @@ fn all_readable(census: Census) -> Result<Census> {
         );
     }
     Ok(census)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_waits_for_servers_that_are_starting_too() {
+        for (error, waits) in [
+            (keyring::Error::Stopped("b".into()), true),
+            (keyring::Error::Stranger("b".into()), true),
+            (keyring::Error::Overtaken, true),
+            (storage::Error::Unavailable("no leader".into()).into(), true),
+            (keyring::Error::LeftOut, false),
+        ] {
+            let error = anyhow::Error::new(error);
+            assert_eq!(may_pass(&error), waits, "{error}");
+        }
+    }
 }
