@@ -52,15 +52,18 @@ pub async fn run(
         eprintln!("isopod: warning: {warning}");
     }
     if unit::serves(flags).await {
-        let pid = unit::start(given).await?;
+        let trial = unit::Trial::begin(Path::new(unit::FLAGS), given)?;
+        let pid = unit::start().await?;
         print_line!("starting isopod ({}, process {pid}, log: isopod logs)", unit::SERVER);
-        if let Err(error) = follow(flags, pid, Log::Journal).await {
-            if !process::alive(pid) {
-                // Otherwise systemd would keep restarting it.
-                unit::stop(&flags.run_dir, None).await?;
-            }
-            return Err(error);
+        let outcome = follow(flags, pid, Log::Journal).await;
+        if has_started(flags, pid) {
+            trial.confirm();
+            remember(flags, BTreeMap::new())?;
+        } else if !process::alive(pid) {
+            // Otherwise systemd would keep restarting it.
+            unit::stop(&flags.run_dir, None).await?;
         }
+        outcome?;
         report_address(flags);
         return Ok(());
     }
@@ -85,16 +88,24 @@ pub async fn run(
     print_line!("starting isopod (process {}, log {})", child.id(), log_path.display());
     let outcome = follow(flags, child.id() as i32, Log::File(log_begins)).await;
     // Flags that a server did not start with must not spoil the next attempt.
-    let has_refused = Progress::read(&flags.run_dir).is_some_and(|progress| progress.refusal.is_some());
-    if process::alive(child.id() as i32) && !has_refused {
-        let mut kept = lasting(given);
-        // Volumes and pods are bound to the name, so it outlasts a change of the host's.
-        kept.insert("node-name".into(), vec![flags.node_name()?]);
-        unit::keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &kept)?;
+    if has_started(flags, child.id() as i32) {
+        remember(flags, lasting(given))?;
     }
     outcome?;
     report_address(flags);
     Ok(())
+}
+
+/// Whether the server runs and has not refused its flags.
+fn has_started(flags: &ServerFlags, pid: i32) -> bool {
+    process::alive(pid) && Progress::read(&flags.run_dir).is_none_or(|progress| progress.refusal.is_none())
+}
+
+/// Saves flags in the data directory, with the node's name: volumes and pods are bound to that, so it outlasts a change
+/// of the host's.
+fn remember(flags: &ServerFlags, mut kept: BTreeMap<String, Vec<String>>) -> Result<()> {
+    kept.insert("node-name".into(), vec![flags.node_name()?]);
+    unit::keep_flags(&flags.data_dir.join(data_dir::UP_FLAGS), &kept)
 }
 
 /// The flags that later starts get too: not those that find the data directory, act once, or are secrets.

@@ -14,7 +14,7 @@ use crate::settings::{DATA_DIR, RUN_DIR, ServerFlags};
 pub const SERVER: &str = "isopod.service";
 const AGENT: &str = "isopod-agent.service";
 /// Stores the flags passed to `isopod up` for later starts of the unit.
-const FLAGS: &str = "/etc/isopod/config.yaml.d/up.yaml";
+pub const FLAGS: &str = "/etc/isopod/config.yaml.d/up.yaml";
 
 /// The service that a process belongs to, by its control group.
 pub fn of_process(pid: i32) -> Option<String> {
@@ -70,9 +70,8 @@ fn program(command: &str) -> Option<PathBuf> {
     Some(command.split_once("path=")?.1.split(" ;").next()?.into())
 }
 
-/// Enables and starts the unit, persisting the user's flags `given`. Returns the server's PID.
-pub async fn start(given: &BTreeMap<String, Vec<String>>) -> Result<i32> {
-    keep_flags(Path::new(FLAGS), given)?;
+/// Enables and starts the unit. Returns the server's PID.
+pub async fn start() -> Result<i32> {
     systemctl(&["daemon-reload"]).await?;
     systemctl(&["enable", "--quiet", SERVER]).await?;
     systemctl(&["start", "--no-block", SERVER]).await?;
@@ -88,6 +87,42 @@ pub async fn start(given: &BTreeMap<String, Vec<String>>) -> Result<i32> {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     bail!("systemd failed to start {SERVER}; see systemctl status {SERVER}")
+}
+
+/// Flags that a file holds so that the unit can start with them. They are taken out again unless they are confirmed:
+/// those that a server refused must not spoil the next attempt.
+pub struct Trial {
+    file: PathBuf,
+    earlier: Option<String>,
+    is_settled: bool,
+}
+
+impl Trial {
+    pub fn begin(file: &Path, given: &BTreeMap<String, Vec<String>>) -> Result<Trial> {
+        let earlier = crate::pki::files::read(file)?;
+        keep_flags(file, given)?;
+        Ok(Trial { file: file.to_owned(), earlier, is_settled: given.is_empty() })
+    }
+
+    pub fn confirm(mut self) {
+        self.is_settled = true;
+    }
+}
+
+impl Drop for Trial {
+    fn drop(&mut self) {
+        if self.is_settled {
+            return;
+        }
+        let restored = match &self.earlier {
+            Some(text) => crate::pki::write_private(&self.file, text),
+            None => std::fs::remove_file(&self.file).map_err(Into::into),
+        };
+        match restored {
+            Ok(()) => print_line!("took the flags out of {} again", self.file.display()),
+            Err(error) => eprintln!("isopod: {} still has the new flags: {error:#}", self.file.display()),
+        }
+    }
 }
 
 /// Adds flags to those that a file holds.
@@ -196,5 +231,21 @@ mod tests {
         let settings = crate::settings::configuration::read(&file, true).unwrap();
         let kept: BTreeMap<_, _> = settings.into_iter().map(|s| (s.flag, s.values)).collect();
         assert_eq!(kept, flags(&[("node-name", "b"), ("write-kubeconfig-mode", "0644")]));
+    }
+
+    #[test]
+    fn flags_that_no_server_started_with_are_taken_out_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("up.yaml");
+        let begin =
+            |flag: &str| Trial::begin(&file, &[(flag.to_owned(), vec!["a".to_owned()])].into()).unwrap();
+        let text = || std::fs::read_to_string(&file).unwrap();
+        drop(begin("disable"));
+        assert!(!file.exists());
+        begin("node-name").confirm();
+        let (accepted, refused) = (text(), begin("disable"));
+        assert!(accepted.contains("node-name") && text().contains("disable"));
+        drop(refused);
+        assert_eq!(text(), accepted);
     }
 }
