@@ -32,6 +32,7 @@ const ENTRIES: &[&str] = &[
     "isopod.log",
     "applied.json",
     "token",
+    "node-token",
     "server-token",
     crate::pki::keyring::DIRECTORY,
     "volumes",
@@ -235,10 +236,11 @@ pub fn runtime_state(data_dir: &Path) -> Option<PathBuf> {
 /// Deletes Isopod's entries, then the directory if it is empty. Returns the foreign entries.
 pub fn delete(data_dir: &Path) -> Result<Vec<PathBuf>> {
     check_own(data_dir)?;
+    let has_users_token = !crate::pki::node_token_file(data_dir).ends_with("token");
     let own = |name: &str| {
         let set_aside =
             |entry: &&str| name.strip_prefix(*entry).is_some_and(|rest| rest.starts_with(['.', '-']));
-        ENTRIES.contains(&name) || SET_ASIDE.iter().any(set_aside)
+        (ENTRIES.contains(&name) || SET_ASIDE.iter().any(set_aside)) && !(has_users_token && name == "token")
     };
     delete_entries(data_dir, own)
 }
@@ -347,6 +349,8 @@ mod tests {
                 "before-restore-1/pki/ca.key",
                 "before-rejoin-1/etcd/log",
                 "thesis.txt",
+                "token",
+                "node-token",
                 "isopod.logic",
                 "manifests/web.yaml",
             ],
@@ -354,7 +358,7 @@ mod tests {
         std::fs::create_dir(data.join("images")).unwrap();
         let mut left = delete(&data).unwrap();
         left.sort();
-        assert_eq!(left, ["isopod.logic", "manifests", "thesis.txt"].map(|name| data.join(name)));
+        assert_eq!(left, ["isopod.logic", "manifests", "thesis.txt", "token"].map(|name| data.join(name)));
         assert!(!data.join("etcd").exists() && !data.join("images").exists());
         assert!(data.join("manifests/web.yaml").exists());
     }

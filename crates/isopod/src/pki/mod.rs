@@ -206,12 +206,22 @@ impl Pki {
 fn is_new(directory: &Path) -> Result<bool> {
     let traces =
         ["apiserver.key", "admin.key", "etcd-peer.key", generation::FILE].map(|name| directory.join(name));
-    for trace in traces.into_iter().chain([directory.with_file_name("token")]) {
+    for trace in traces.into_iter().chain([node_token_file(directory.parent().unwrap_or(directory))]) {
         if files::read(&trace)?.is_some() {
             return Ok(false);
         }
     }
     Ok(true)
+}
+
+/// Where a server keeps its token for nodes: `token`, unless the user has put a file of that name there.
+pub fn node_token_file(data_dir: &Path) -> PathBuf {
+    let (usual, other) = (data_dir.join("token"), data_dir.join("node-token"));
+    let is_own = |text: &str| {
+        text.is_empty() || (text.starts_with("K10") && text.contains("::") && !text.contains("::server:"))
+    };
+    let is_taken = std::fs::read(&usual).is_ok_and(|bytes| !is_own(String::from_utf8_lossy(&bytes).trim()));
+    if is_taken || other.exists() { other } else { usual }
 }
 
 fn had_store_ca(directory: &Locked) -> Result<bool> {

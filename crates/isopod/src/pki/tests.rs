@@ -101,7 +101,7 @@ fn an_unreadable_or_missing_authority_is_never_replaced() {
 #[test]
 fn a_lost_key_directory_does_not_start_a_new_cluster() {
     let (data_dir, directory) = directory();
-    std::fs::write(data_dir.path().join("token"), "K10").unwrap();
+    std::fs::write(data_dir.path().join("token"), "K10hash::abcdef.0123456789abcdef").unwrap();
     assert!(Pki::open(&directory).is_err());
     assert!(contents(&directory).is_empty());
 }

@@ -73,7 +73,7 @@ pub fn field(secret: &Secret, name: &str) -> String {
 
 /// The file with this server's own token.
 pub fn file(data_dir: &Path) -> PathBuf {
-    data_dir.join("token")
+    pki::node_token_file(data_dir)
 }
 
 /// Maintains the server's own non-expiring token and its file. A token deleted from the cluster counts as revoked and
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_node_token_is_not_the_one_that_vouches_for_a_chosen_token() {
+    async fn the_node_token_is_neither_a_chosen_token_nor_written_over_the_users_file() {
         use http_body_util::BodyExt as _;
         let (sender, created) = std::sync::mpsc::channel::<Secret>();
         let answer = move |request: http::Request<kube::client::Body>| {
@@ -145,11 +145,20 @@ mod tests {
             }
         };
         let client = kube::Client::new(tower::service_fn(answer), "default");
-        let data_dir = tempfile::tempdir().unwrap();
-        keep_own(&client, data_dir.path(), "ca", Some("chosen-in-advance")).await.unwrap();
-        let secrets: Vec<String> = created.try_iter().map(|secret| field(&secret, "token-secret")).collect();
-        let written = std::fs::read_to_string(file(data_dir.path())).unwrap();
-        assert_eq!(secrets[0], derived("chosen-in-advance").1);
-        assert!(!written.contains(&secrets[0]) && written.contains(&secrets[1]));
+        for is_taken in [false, true] {
+            let directory = tempfile::tempdir().unwrap();
+            let (data_dir, usual) = (directory.path(), directory.path().join("token"));
+            if is_taken {
+                std::fs::write(&usual, "chosen-in-advance").unwrap();
+            }
+            pki::Pki::open(&data_dir.join("pki")).unwrap();
+            keep_own(&client, data_dir, "ca", Some("chosen-in-advance")).await.unwrap();
+            let secrets: Vec<String> =
+                created.try_iter().map(|secret| field(&secret, "token-secret")).collect();
+            let written = std::fs::read_to_string(file(data_dir)).unwrap();
+            assert_eq!(secrets[0], derived("chosen-in-advance").1);
+            assert!(!written.contains(&secrets[0]) && written.contains(&secrets[1]));
+            assert_eq!(std::fs::read_to_string(usual).unwrap() == "chosen-in-advance", is_taken);
+        }
     }
 }
