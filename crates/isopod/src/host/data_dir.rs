@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// Marks a data directory, and stores the flags that are immutable after the first start and the server's stage.
 pub const MARKER: &str = "isopod.json";
+const MARKER_LOCK: &str = "marker.lock";
 /// Where a snapshot is unpacked and verified before it replaces anything.
 pub const RESTORING: &str = "restoring";
 /// The name prefixes of directories that hold replaced state.
@@ -37,6 +39,7 @@ const ENTRIES: &[&str] = &[
     crate::pki::keyring::DIRECTORY,
     "volumes",
     "cluster.json",
+    MARKER_LOCK,
     MARKER,
 ];
 /// Entries that get a number or date suffix when they are rotated or backed up.
@@ -112,7 +115,9 @@ impl Marker {
 
     /// Changes the marker, or creates it. A server and a command may do so at the same time.
     pub fn update(data_dir: &Path, change: impl FnOnce(&mut Marker)) -> Result<()> {
-        let lock = File::open(data_dir).and_then(|directory| directory.lock().map(|()| directory));
+        // Not the directory itself, which every user could lock.
+        let lock = File::options().append(true).create(true).mode(0o600).open(data_dir.join(MARKER_LOCK));
+        let lock = lock.and_then(|file| file.lock().map(|()| file));
         let _lock = lock.with_context(|| format!("lock {}", data_dir.display()))?;
         let stored = Marker::read(data_dir)?;
         let mut marker = stored.clone().unwrap_or_default();
@@ -410,5 +415,15 @@ mod tests {
             assert!(error.contains(word), "{error}");
         }
         assert_eq!(Marker::read(directory.path()).unwrap().unwrap().flags["service-cidr"], "10.96.0.0/16");
+    }
+
+    #[test]
+    fn a_lock_on_the_directory_does_not_hold_up_a_start() {
+        let directory = tempfile::tempdir().unwrap();
+        let (held, path) = (File::open(directory.path()).unwrap(), directory.path().to_owned());
+        held.lock().unwrap();
+        let (done, claimed) = std::sync::mpsc::channel();
+        std::thread::spawn(move || done.send(claim(&path, &BTreeMap::new())));
+        claimed.recv_timeout(std::time::Duration::from_secs(60)).unwrap().unwrap();
     }
 }

@@ -4,7 +4,7 @@
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
@@ -78,8 +78,10 @@ impl Lock {
             .write(true)
             .create(true)
             .truncate(false)
-            .mode(0o644)
+            .mode(0o600)
             .open(&path)
+            // Whoever can read the file can lock it, and so keep every server from starting.
+            .and_then(|file| file.set_permissions(std::fs::Permissions::from_mode(0o600)).map(|()| file))
             .with_context(|| format!("open {}", path.display()))?;
         let mut lock = whole_file(libc::F_WRLCK);
         // SAFETY: the descriptor is open and the structure outlives the call.
@@ -107,11 +109,27 @@ fn whole_file(kind: i32) -> libc::flock {
 
 /// The process that holds the directory's lock.
 fn holder(run_dir: &Path) -> Option<i32> {
-    let file = File::open(run_dir.join(LOCK)).ok()?;
+    let path = run_dir.join(LOCK);
+    let Ok(file) = File::open(&path) else {
+        // Other users cannot open the file, but may read the kernel's list.
+        let inode = path.metadata().ok()?.ino();
+        let pid = std::fs::read_to_string(run_dir.join(PID)).ok()?.trim().parse().ok()?;
+        return is_listed(&std::fs::read_to_string("/proc/locks").ok()?, pid, inode).then_some(pid);
+    };
     let mut lock = whole_file(libc::F_RDLCK);
     // SAFETY: the descriptor is open and the structure outlives the call.
     let answered = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_GETLK, &mut lock) } == 0;
     (answered && lock.l_type != libc::F_UNLCK as libc::c_short && lock.l_pid > 0).then_some(lock.l_pid)
+}
+
+/// Whether a list of proc_locks(5) has a write lock of this process on this inode.
+fn is_listed(locks: &str, pid: i32, inode: u64) -> bool {
+    locks.lines().any(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, "POSIX", _, "WRITE", holder, file, ..] => {
+            holder == pid.to_string() && file.ends_with(&format!(":{inode}"))
+        }
+        _ => false,
+    })
 }
 
 /// The Isopod server that runs with this run directory. Never to be called in a server.
@@ -280,6 +298,21 @@ mod tests {
             let is =
                 is_server_of(Path::new("/run/isopod"), Path::new(exe), &words(command), &words(environment));
             assert_eq!(is, want, "{command} {environment}");
+        }
+    }
+
+    #[test]
+    fn other_users_cannot_take_the_lock_and_still_see_who_holds_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(LOCK);
+        std::fs::write(&path, "").unwrap();
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
+        let _lock = Lock::take(directory.path()).unwrap();
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
+        let locks =
+            "1: POSIX  ADVISORY  WRITE 7 fe:00:112 0 EOF\n2: POSIX  ADVISORY  READ 8 fe:00:112 0 EOF\n";
+        for (pid, inode, holds) in [(7, 112, true), (7, 12, false), (8, 112, false)] {
+            assert_eq!(is_listed(locks, pid, inode), holds, "{pid} {inode}");
         }
     }
 }
