@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::builder::{BoolishValueParser, PathBufValueParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
@@ -157,7 +157,9 @@ fn remembered(data_dir: &Path, has_config: bool) -> Result<[Vec<Setting>; 2]> {
     let saved = match configuration::read(&file, false) {
         // Only root may read them, and other users cannot start the cluster.
         Err(error) if is_denied(&error) || !data_dir.is_dir() => Vec::new(),
-        saved => saved?,
+        saved => {
+            saved.context("the flags that isopod up has saved are damaged; correct or delete the file")?
+        }
     };
     let (config, flags): (Vec<_>, Vec<_>) = saved.into_iter().partition(|setting| setting.flag == "config");
     let configured = match config.first().and_then(|setting| setting.values.first()).filter(|_| !has_config) {

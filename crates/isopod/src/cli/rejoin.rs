@@ -23,8 +23,10 @@ pub async fn run(
     given: &BTreeMap<String, Vec<String>>,
     arguments: &[OsString],
 ) -> Result<()> {
-    life::resume(&flags.data_dir)?;
-    let marker = Marker::read(&flags.data_dir)?.unwrap_or_default();
+    if Marker::read(&flags.data_dir).is_ok() {
+        life::resume(&flags.data_dir)?;
+    }
+    let marker = life::marker_to_rejoin(&flags.data_dir)?;
     ensure!(
         life::has_had_others(&marker) || !flags.datastore_endpoint.is_empty(),
         "{} does not belong to a multi-server cluster. A new server joins with isopod up --server",

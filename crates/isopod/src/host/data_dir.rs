@@ -90,13 +90,22 @@ pub enum Stage {
     Restored,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{} is damaged ({why}). On one of several servers, run isopod server rejoin --server URL. Otherwise delete the file, and \
+     start with the flags of the first start",
+    .path.display()
+)]
+pub struct DamagedMarker {
+    path: PathBuf,
+    why: serde_json::Error,
+}
+
 impl Marker {
     pub fn read(data_dir: &Path) -> Result<Option<Marker>> {
         let path = data_dir.join(MARKER);
         match std::fs::read(&path) {
-            Ok(text) => {
-                serde_json::from_slice(&text).map(Some).with_context(|| format!("read {}", path.display()))
-            }
+            Ok(text) => Ok(Some(serde_json::from_slice(&text).map_err(|why| DamagedMarker { path, why })?)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
         }

@@ -177,7 +177,7 @@ async fn request<T: DeserializeOwned>(
 /// beside it may have missed the replacement of all of them.
 fn check_same_cluster(flags: &ServerFlags, authorities: &str) -> Result<()> {
     const END: &str = "-----END CERTIFICATE-----";
-    if Marker::read(&flags.data_dir)?.is_some_and(|marker| life::has_had_others(&marker)) {
+    if life::has_had_others(&life::marker_to_rejoin(&flags.data_dir)?) {
         return Ok(());
     }
     let own = std::fs::read_to_string(flags.pki_dir().join("ca.crt")).unwrap_or_default();

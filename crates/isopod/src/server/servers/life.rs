@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result, bail};
 
-use crate::host::data_dir::{self, Marker, Stage};
+use crate::host::data_dir::{self, DamagedMarker, Marker, Stage};
 use crate::settings::ServerFlags;
 
 /// The store's entry in the data directory.
@@ -102,6 +102,16 @@ pub fn has_had_others(marker: &Marker) -> bool {
     is_part || [REPLICATED, JOINED].iter().any(|flag| marker.flags.contains_key(*flag))
 }
 
+/// The marker for a rejoin, which also repairs that of a member if it is damaged.
+pub fn marker_to_rejoin(data_dir: &Path) -> Result<Marker> {
+    match Marker::read(data_dir) {
+        Err(error) if error.is::<DamagedMarker>() && super::is_member(data_dir) => {
+            Ok(Marker { stage: Some(Stage::Member), ..Marker::default() })
+        }
+        read => Ok(read?.unwrap_or_default()),
+    }
+}
+
 fn removal() -> anyhow::Error {
     anyhow::anyhow!("this server was removed from its cluster. {REJOIN}")
 }
@@ -161,6 +171,9 @@ pub fn removed(data_dir: &Path) -> anyhow::Error {
 }
 
 pub fn rejoin(data_dir: &Path, server: String) -> Result<()> {
+    if Marker::read(data_dir).is_err() {
+        marker_to_rejoin(data_dir)?.write(data_dir)?;
+    }
     Marker::update(data_dir, |marker| marker.stage = Some(Stage::Rejoining { server }))
 }
 
@@ -352,5 +365,17 @@ mod tests {
         for name in ["pki/ca.key", "server-token", "volumes/table"] {
             assert_eq!(read(data.join(name)).as_deref(), Some("kept"));
         }
+    }
+
+    #[test]
+    fn a_damaged_marker_names_the_rejoin_that_repairs_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        write(data, &[data_dir::MARKER], "{");
+        assert!(resume(data).unwrap_err().to_string().contains("isopod server rejoin"));
+        assert!(rejoin(data, "https://a:6443".into()).is_err(), "a single server has nobody to ask");
+        write(data, &["etcd/VERSION"], "3 1 2");
+        rejoin(data, "https://a:6443".into()).unwrap();
+        assert!(matches!(stage(data), Some(Stage::Rejoining { .. })));
     }
 }
