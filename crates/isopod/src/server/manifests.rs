@@ -1,5 +1,5 @@
 //! Applies the files in `<data-dir>/manifests` at startup and on change, and prunes objects removed from them
-//! unless that would destroy data.
+//! unless that would destroy data or another server still has them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -16,6 +16,8 @@ use nix::sys::inotify::AddWatchFlags;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
+
+use super::servers::claims::{Claims, Subject};
 
 const MANAGER: &str = "isopod-manifests";
 /// On an object, `"true"` lets pruning delete it and `"false"` forbids that.
@@ -66,16 +68,22 @@ impl Applied {
         Ok(applied)
     }
 
-    /// Whether both are the same object, regardless of API version and file.
-    fn is(&self, other: &Applied) -> bool {
-        let group = |version: &str| version.rsplit_once('/').map_or("", |(group, _)| group).to_owned();
+    /// The same for the same object, regardless of API version and file.
+    fn identity(&self) -> (&str, &str, &str, &str) {
+        let group = self.api_version.rsplit_once('/').map_or("", |(group, _)| group);
         // A namespace that is left out is the default one.
-        let namespace =
-            |applied: &Applied| Some(applied.namespace.clone()).filter(|n| !n.is_empty() && n != "default");
-        self.kind == other.kind
-            && self.name == other.name
-            && namespace(self) == namespace(other)
-            && group(&self.api_version) == group(&other.api_version)
+        let namespace = if self.namespace == "default" { "" } else { &self.namespace };
+        (&self.name, namespace, &self.kind, group)
+    }
+
+    fn is(&self, other: &Applied) -> bool {
+        self.identity() == other.identity()
+    }
+
+    /// How other servers recognize it: by its UID, too, because they may write it in another way.
+    fn claims(&self) -> impl Iterator<Item = String> {
+        let (name, namespace, kind, group) = self.identity();
+        std::iter::once(format!("{group}/{kind}/{namespace}/{name}")).chain(self.uid.clone())
     }
 }
 
@@ -92,7 +100,12 @@ struct Wanted {
 }
 
 /// Syncs the cluster with the files until `shutdown`.
-pub async fn run(data_dir: PathBuf, admin: Client, shutdown: CancellationToken) -> Result<()> {
+pub async fn run(
+    data_dir: PathBuf,
+    admin: Client,
+    claims: Claims,
+    shutdown: CancellationToken,
+) -> Result<()> {
     let directory = data_dir.join("manifests");
     let record = data_dir.join(RECORD);
     // A directory that disappeared may mean a missing disk, so do not prune everything.
@@ -105,10 +118,10 @@ pub async fn run(data_dir: PathBuf, admin: Client, shutdown: CancellationToken) 
     while !shutdown.is_cancelled() {
         let watcher = watch(&directory)?;
         let complete = match read(&directory) {
-            Ok(wanted) => apply_all(&admin, &directory, &record, wanted).await?,
+            Ok(wanted) => apply_all(&admin, &claims, &directory, &record, wanted).await?,
             Err(error) => {
                 tracing::warn!("{error:#}; the objects of its manifests are left unchanged");
-                true
+                claim(&claims, &read_record(&record)?, &[]).await
             }
         };
         let pause = (!complete).then(|| delays.next_delay());
@@ -240,11 +253,38 @@ fn stale(recorded: &[Applied], wanted: &Wanted) -> Vec<Applied> {
     recorded.iter().filter(|old| !is_held(old)).cloned().collect()
 }
 
+/// Tells the other servers which of the `recorded` objects this one still has. Returns false if that failed.
+async fn claim(claims: &Claims, recorded: &[Applied], stale: &[Applied]) -> bool {
+    let held: BTreeSet<String> =
+        recorded.iter().filter(|object| !stale.contains(object)).flat_map(Applied::claims).collect();
+    let outcome = claims.set(Subject::Objects, &held).await;
+    outcome.inspect_err(|error| tracing::warn!(%error, "cannot record this server's manifests yet")).is_ok()
+}
+
+/// Another server whose manifests have the object.
+async fn other_holder(claims: &Claims, object: &Applied) -> Result<Option<String>> {
+    for (server, claimed) in claims.of_others(Subject::Objects).await? {
+        let claimed = claimed.with_context(|| {
+            format!("server {server} may have it: it is starting, or runs an earlier release")
+        })?;
+        if object.claims().any(|claim| claimed.contains(&claim)) {
+            return Ok(Some(server));
+        }
+    }
+    Ok(None)
+}
+
 /// Returns false if something failed and should be retried.
-async fn apply_all(admin: &Client, directory: &Path, record: &Path, wanted: Wanted) -> Result<bool> {
+async fn apply_all(
+    admin: &Client,
+    claims: &Claims,
+    directory: &Path,
+    record: &Path,
+    wanted: Wanted,
+) -> Result<bool> {
     let recorded = read_record(record)?;
     if recorded.is_empty() && wanted.objects.is_empty() {
-        return Ok(true);
+        return Ok(claim(claims, &[], &[]).await);
     }
     let mut now: Vec<Applied> = recorded.clone();
     now.extend(
@@ -257,7 +297,7 @@ async fn apply_all(admin: &Client, directory: &Path, record: &Path, wanted: Want
     );
     // Record objects before creating them, so that none is ever untracked.
     write_record(record, &now)?;
-    let mut complete = true;
+    let mut complete = claim(claims, &now, &[]).await;
     let mut kinds = HashMap::new();
     for (object, value) in &wanted.objects {
         match apply(admin, &mut kinds, object, value).await {
@@ -277,10 +317,15 @@ async fn apply_all(admin: &Client, directory: &Path, record: &Path, wanted: Want
         Ok(latest) if complete => stale(&stale(&now, &wanted), &latest),
         _ => Vec::new(),
     };
+    // Before looking at the others: of servers that drop an object at the same time, the last then sees no claim.
+    if !claim(claims, &now, &stale).await {
+        write_record(record, &now)?;
+        return Ok(false);
+    }
     for object in stale {
         // One object can be written in two ways, as with a namespace that its kind ignores.
         let is_wanted = now.iter().any(|other| other.uid == object.uid && !other.is(&object));
-        let pruned = if is_wanted { Ok(()) } else { prune(admin, &mut kinds, &object).await };
+        let pruned = if is_wanted { Ok(()) } else { prune(admin, claims, &mut kinds, &object).await };
         match pruned {
             Ok(()) => now.retain(|entry| !entry.is(&object)),
             Err(error) => {
@@ -338,7 +383,7 @@ fn may_prune(kind: &str, annotation: Option<&str>) -> bool {
     annotation.map_or(!HOLD_DATA.contains(&kind), |value| value == "true")
 }
 
-async fn prune(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<()> {
+async fn prune(admin: &Client, claims: &Claims, kinds: &mut Kinds, object: &Applied) -> Result<()> {
     // Never applied, so an object of that name is not ours.
     let Some(uid) = &object.uid else { return Ok(()) };
     let api = match api(admin, kinds, object).await {
@@ -357,6 +402,13 @@ async fn prune(admin: &Client, kinds: &mut Kinds, object: &Applied) -> Result<()
         tracing::warn!(
             namespace,
             "kept {kind} {name}, which is no longer in {file}; delete it with kubectl if it should go"
+        );
+        return Ok(());
+    }
+    if let Some(server) = other_holder(claims, object).await? {
+        tracing::info!(
+            namespace,
+            "kept {kind} {name}, which is no longer in {file}: server {server} has it, too"
         );
         return Ok(());
     }
@@ -466,5 +518,26 @@ mod tests {
             assert!(!may_prune(kind, None) && may_prune(kind, Some("true")), "{kind}");
         }
         assert!(may_prune("ConfigMap", None) && !may_prune("ConfigMap", Some("false")));
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn an_object_is_pruned_only_when_no_server_has_it() {
+        let servers = crate::server::testing::TwoServers::start().await;
+        // Gives a server's file this content. Returns whether that was carried out, and whether the object exists.
+        let sync = async |server: usize, text: &str| {
+            let [directory, record] = ["manifests", RECORD].map(|name| servers.data_dir(server).join(name));
+            std::fs::create_dir_all(&directory).unwrap();
+            std::fs::write(directory.join("a.yaml"), text).unwrap();
+            let (admin, claims) = (&servers.admin, &servers.claims[server]);
+            let complete = apply_all(admin, claims, &directory, &record, read(&directory).unwrap()).await;
+            let maps = admin.namespaced::<k8s_openapi::api::core::v1::ConfigMap>("default");
+            (complete.unwrap(), maps.get_opt("a").await.unwrap().is_some())
+        };
+        let (with, without) = ("apiVersion: v1\nkind: ConfigMap\nmetadata: {name: a}\n", "# gone\n");
+        assert_eq!(sync(0, with).await, (true, true));
+        assert_eq!(sync(0, without).await, (false, true), "the other has not said what it has");
+        assert_eq!(sync(1, with).await, (true, true));
+        assert_eq!(sync(0, without).await, (true, true));
+        assert_eq!(sync(1, without).await, (true, false));
     }
 }

@@ -16,6 +16,8 @@ pub mod secrets_encryption;
 pub mod servers;
 pub mod snapshots;
 mod store;
+#[cfg(test)]
+mod testing;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -46,6 +48,7 @@ use crate::{node, settings};
 use local::Local;
 use maintenance::{Loaded, Reloader, Signers, with_signers};
 use secrets_encryption::Secrets;
+use servers::claims::{self, Claims};
 use servers::health::{self, Health};
 use snapshots::Saver;
 
@@ -235,8 +238,29 @@ async fn serve(
     }
     drop(secrets);
     start_control_plane(&mut components, flags, &pki, reloader.signers(), &local)?;
-    let cluster =
-        ForCluster { flags: flags.clone(), flag_values, reloader, local: local.clone(), advertised };
+    let claims = Claims {
+        name: node_name.clone(),
+        store: opened.store.clone(),
+        member: opened.member.clone(),
+        keyring: keyring.clone(),
+    };
+    let claiming = (claims.clone(), approver::server_names(flags, advertised));
+    components.keep_running("server-names", move |shutdown| {
+        let (claims, names) = claiming.clone();
+        async move {
+            shutdown.run_until_cancelled(claims.set(claims::Subject::Names, &names)).await.transpose()?;
+            shutdown.cancelled().await;
+            Ok(())
+        }
+    });
+    let cluster = ForCluster {
+        claims: claims.clone(),
+        flags: flags.clone(),
+        flag_values,
+        reloader,
+        local: local.clone(),
+        advertised,
+    };
     let mut token_written = cluster.start(&mut components)?;
     if let Some(address) = flags.api_vip() {
         let (name, node_ips, has_rivals) = (node_name.clone(), node_ips.clone(), flags.may_have_others());
@@ -245,8 +269,9 @@ async fn serve(
             .keep_running("api-vip", move |shutdown| api_vip::run(candidate.clone(), has_rivals, shutdown));
     }
     let data_dir = flags.data_dir.clone();
-    components
-        .keep_running("manifests", move |shutdown| manifests::run(data_dir.clone(), admin.clone(), shutdown));
+    components.keep_running("manifests", move |shutdown| {
+        manifests::run(data_dir.clone(), admin.clone(), claims.clone(), shutdown)
+    });
     if flags.disable_agent {
         tokio::spawn(async move {
             if token_written.wait_for(|written| *written).await.is_ok() {
@@ -502,6 +527,7 @@ pub fn service_account_clients(local: &Local) -> impl Fn(&str) -> Client + Send 
 /// Cluster-wide tasks that run on one server at a time, other than controllers and scheduler.
 #[derive(Clone)]
 struct ForCluster {
+    claims: Claims,
     flags: ServerFlags,
     flag_values: FlagValues,
     reloader: Arc<Reloader>,
@@ -576,9 +602,9 @@ impl ForCluster {
                 }
             })
         });
-        let reserved = approver::Reserved::new(&self.flags, self.advertised);
+        let (reserved, claims) = (approver::Reserved::new(&self.flags, self.advertised), self.claims.clone());
         components.keep_running("node-approver", move |shutdown| {
-            approver::run(admin.clone(), reserved.clone(), shutdown)
+            approver::run(admin.clone(), reserved.clone(), claims.clone(), shutdown)
         });
     }
 }

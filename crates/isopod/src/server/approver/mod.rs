@@ -18,15 +18,21 @@ use kube::api::PostParams;
 use tokio_util::sync::CancellationToken;
 use x509::Request;
 
+use crate::server::servers::claims::{Claims, Subject};
 use crate::server::servers::members;
-pub use rules::Reserved;
 use rules::{Decision, Wanted};
+pub use rules::{Reserved, server_names};
 
 /// How often a request that waits for its node or for an administrator is looked at again.
 const WAIT: Duration = Duration::from_secs(5);
 
 /// Runs until `shutdown`.
-pub async fn run(client: Client, reserved: Reserved, shutdown: CancellationToken) -> Result<()> {
+pub async fn run(
+    client: Client,
+    reserved: Reserved,
+    claims: Claims,
+    shutdown: CancellationToken,
+) -> Result<()> {
     let queue = WorkQueue::<String>::new();
     let requests = client.informer::<CertificateSigningRequest>();
     let q = queue.clone();
@@ -41,9 +47,10 @@ pub async fn run(client: Client, reserved: Reserved, shutdown: CancellationToken
     client.informer::<EndpointSlice>().synced().await;
     run_workers(queue, 1, shutdown, move |key| {
         let (csr, client, reserved) = (requests.get_key_typed(&key), client.clone(), reserved.clone());
+        let claims = claims.clone();
         async move {
             let Some(csr) = csr else { return Ok(None) };
-            let decision = decide(&client, &csr, reserved).await?;
+            let decision = decide(&client, &csr, reserved, &claims).await?;
             if let Decision::Wait(why) = &decision {
                 tracing::debug!(csr = key, "not approved automatically: {why}");
                 return Ok(Some(WAIT));
@@ -93,6 +100,7 @@ async fn decide(
     client: &Client,
     csr: &CertificateSigningRequest,
     mut reserved: Reserved,
+    claims: &Claims,
 ) -> kube::Result<Decision> {
     let conditions = csr.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default();
     let (true, Ok(request)) = (conditions.is_empty(), Request::parse(&csr.spec.request.0)) else {
@@ -108,7 +116,7 @@ async fn decide(
     if let Some(why) = reserved.unfit_for_node(name) {
         return Ok(Decision::Deny(why));
     }
-    add_servers(client, &mut reserved).await?;
+    add_servers(client, claims, &mut reserved).await?;
     // Not from the cache, in which a node that has just joined may be missing.
     let node = client.all::<Node>().get_opt(name).await?;
     if matches!(wanted, Wanted::Join(_)) {
@@ -134,8 +142,11 @@ async fn decide(
     Ok(rules::serves(name, &request.names, node.as_ref(), owner, &reserved))
 }
 
-/// Adds the other servers: those that serve now, and the store's members, which may be down or have no node.
-async fn add_servers(client: &Client, reserved: &mut Reserved) -> kube::Result<()> {
+/// Adds the other servers: what they have claimed and, for those that have not, the endpoints and the store's members.
+async fn add_servers(client: &Client, claims: &Claims, reserved: &mut Reserved) -> kube::Result<()> {
+    let claimed =
+        claims.of_others(Subject::Names).await.map_err(|error| kube::Error::Service(error.into()))?;
+    claimed.values().flatten().flatten().chain(claimed.keys()).for_each(|name| reserved.add_server(name));
     let slice = client.informer::<EndpointSlice>().get_typed("default", "kubernetes");
     let endpoints = slice.and_then(|slice| slice.endpoints).unwrap_or_default();
     endpoints
@@ -201,5 +212,22 @@ mod tests {
             let decision = rules::serves(name, &names, None, |_| None, &reserved);
             assert_eq!(matches!(decision, Decision::Deny(_)), is_denied, "{name} {address}");
         }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_names_of_a_stopped_server_are_reserved_until_it_is_removed() {
+        let servers = crate::server::testing::TwoServers::start().await;
+        let [a, b] = &servers.claims;
+        let flags = crate::settings::flags_of("--node-name b --node-ip 192.0.2.2 --tls-san api.example.com");
+        b.set(Subject::Names, &server_names(&flags, [192, 0, 2, 2].into())).await.unwrap();
+        let is_denied = async || {
+            let (mut reserved, mut names) = (Reserved::default(), x509::AlternativeNames::default());
+            add_servers(&servers.admin, a, &mut reserved).await.unwrap();
+            names.dns.push("api.example.com".into());
+            matches!(rules::serves("api.example.com", &names, None, |_| None, &reserved), Decision::Deny(_))
+        };
+        assert!(is_denied().await);
+        a.keyring.leave_out("b").await.unwrap();
+        assert!(!is_denied().await);
     }
 }

@@ -3,6 +3,7 @@
 //! One CA signs for the API servers and for the kubelets, so a serving certificate lets its holder pose as whatever it
 //! names. A node writes its own Node object; what that lists is therefore necessary, but proves nothing.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use apimachinery::validation::is_dns1123_subdomain;
@@ -72,22 +73,26 @@ pub struct Reserved {
     cluster_domain: String,
 }
 
+/// The names and addresses by which clients know this server.
+pub fn server_names(flags: &ServerFlags, advertised: IpAddr) -> BTreeSet<String> {
+    let addresses =
+        flags.node_ips().into_iter().flatten().chain([advertised, flags.bind_address]).chain(flags.api_vip());
+    addresses
+        .map(|address| address.to_string())
+        .chain(flags.node_name())
+        .chain(flags.tls_san.clone())
+        .collect()
+}
+
 impl Reserved {
     pub fn new(flags: &ServerFlags, advertised: IpAddr) -> Reserved {
         let mut reserved = Reserved {
-            server_names: flags.node_name().into_iter().collect(),
-            server_addresses: flags
-                .node_ips()
-                .into_iter()
-                .flatten()
-                .chain([advertised, flags.bind_address])
-                .chain(flags.api_vip())
-                .collect(),
             networks: [&flags.service_cidr[..], &flags.cluster_cidr].concat(),
             balancers: flags.load_balancer_pool.clone(),
             cluster_domain: flags.cluster_domain.clone(),
+            ..Reserved::default()
         };
-        flags.tls_san.iter().for_each(|name| reserved.add_server(name));
+        server_names(flags, advertised).iter().for_each(|name| reserved.add_server(name));
         reserved
     }
 

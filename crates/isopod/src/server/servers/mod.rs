@@ -6,6 +6,7 @@
 
 pub mod about;
 pub mod agreement;
+pub mod claims;
 pub mod health;
 pub mod join;
 pub mod life;
