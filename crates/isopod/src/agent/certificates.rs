@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use backoff::Backoff;
 use client::Api;
+use jiff::Timestamp;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::certificates::v1::{CertificateSigningRequest, CertificateSigningRequestSpec};
 use k8s_openapi::api::core::v1::Node;
@@ -14,7 +15,7 @@ use kube::api::{ObjectMeta, Patch, PatchParams, PostParams};
 use tokio::time::Instant;
 
 use super::published;
-use crate::pki::certificate::{blocks, is_signed_by, public_key};
+use crate::pki::certificate::{blocks, is_plausible, is_signed_by, public_key, validity};
 use crate::pki::files::{self, Locked};
 use crate::pki::{self, Pair, Subject};
 
@@ -137,14 +138,31 @@ impl Certificates {
         }
     }
 
-    /// Renews the certificates that are due. Returns those renewed and the delay until the next check.
-    pub async fn renew_due(&self, client: &kube::Client) -> (Vec<Identity>, Duration) {
+    /// The certificates that were issued while the servers' clocks were ahead, and are not valid yet. The server's clock
+    /// has to agree, because this machine's may be the wrong one.
+    pub async fn premature(&self, client: &kube::Client) -> Vec<Identity> {
+        let begin = |identity| Some(validity(&self.stored(identity)?.certificate)?.0);
+        let after = |now: Timestamp| -> Vec<Identity> {
+            Identity::ALL.into_iter().filter(|identity| begin(*identity).is_some_and(|at| at > now)).collect()
+        };
+        if after(Timestamp::now()).is_empty() {
+            return Vec::new();
+        }
+        server_time(client).await.filter(|time| is_plausible(*time)).map(after).unwrap_or_default()
+    }
+
+    /// Renews the certificates that are due or `premature`. Returns those renewed and the delay until the next check.
+    pub async fn renew_due(
+        &self,
+        client: &kube::Client,
+        premature: &[Identity],
+    ) -> (Vec<Identity>, Duration) {
         let (mut renewed, mut next) = (Vec::new(), CHECK_INTERVAL);
         let bundle = self.text(AUTHORITIES);
         for identity in Identity::ALL {
             let stored = self.stored(identity).filter(|pair| !is_from_earlier_ca(&pair.certificate, &bundle));
             let left = stored.and_then(|p| pki::renew_in(&p.certificate)).unwrap_or_default();
-            if !left.is_zero() {
+            if !left.is_zero() && !premature.contains(&identity) {
                 next = next.min(left);
                 continue;
             }
@@ -194,6 +212,14 @@ impl Certificates {
         }
         pki::make_directory(&self.directory)
     }
+}
+
+/// The time of the server, which also dates an answer that refuses the client.
+async fn server_time(client: &kube::Client) -> Option<Timestamp> {
+    let request = http::Request::get("/version").body(kube::client::Body::empty()).ok()?;
+    let response = tokio::time::timeout(RETRY_AFTER, client.send(request)).await.ok()?.ok()?;
+    let date = response.headers().get(http::header::DATE)?.to_str().ok()?;
+    Some(jiff::fmt::rfc2822::parse(date).ok()?.timestamp())
 }
 
 /// Identifies the CA that signs, the first of a bundle.
@@ -306,5 +332,32 @@ mod tests {
         assert_eq!(certificates.text(AUTHORITIES), new);
         certificates.prepare(false).unwrap();
         assert!(!token.is_for(&certificates.authorities()));
+    }
+
+    #[tokio::test]
+    async fn a_certificate_from_the_future_is_replaced_if_the_server_agrees() {
+        let directory = tempfile::tempdir().unwrap();
+        let certificates =
+            Certificates { directory: directory.path().into(), node: "n".into(), addresses: Vec::new() };
+        let (key, mut params) = (rcgen::KeyPair::generate().unwrap(), rcgen::CertificateParams::default());
+        params.distinguished_name.push(rcgen::DnType::CommonName, "system:node:n");
+        params.not_before = rcgen::date_time_ymd(2200, 1, 1);
+        for (ending, text) in [("crt", params.self_signed(&key).unwrap().pem()), ("key", key.serialize_pem())]
+        {
+            std::fs::write(certificates.path(Identity::Node, ending), text).unwrap();
+        }
+        for (date, is_premature) in [
+            ("Fri, 01 Jan 2027 00:00:00 GMT", true),
+            ("Thu, 02 Jan 2200 00:00:00 GMT", false),
+            ("Thu, 01 Jan 1970 00:01:00 GMT", false),
+        ] {
+            let refuse = move |_: http::Request<kube::client::Body>| {
+                let response = http::Response::builder().status(401).header(http::header::DATE, date);
+                std::future::ready(response.body(kube::client::Body::empty()))
+            };
+            let found =
+                certificates.premature(&kube::Client::new(tower::service_fn(refuse), "default")).await;
+            assert_eq!(found, Vec::from_iter(is_premature.then_some(Identity::Node)), "{date}");
+        }
     }
 }

@@ -16,7 +16,7 @@ use super::connection::Connection;
 use super::failover::Choice;
 use super::published::{AUTHORITIES_ANNOTATION, SETTINGS};
 use super::token::Token;
-use super::{Cluster, discovery, identify, parse_settings};
+use super::{Cluster, bootstrap, discovery, parse_settings};
 use crate::node::Clients;
 
 /// How many servers are remembered after they have left; more than a cluster has.
@@ -131,13 +131,15 @@ impl Member {
     pub async fn keep_certificates(&self, token: Option<&Token>, shutdown: CancellationToken) -> Result<()> {
         let client = self.node.kube();
         loop {
-            let (renewed, next) = self.certificates.renew_due(&client).await;
-            for identity in renewed {
-                self.reload(identity).await;
+            let premature = self.certificates.premature(&client).await;
+            let (renewed, next) = self.certificates.renew_due(&client, &premature).await;
+            for identity in &renewed {
+                self.reload(*identity).await;
             }
-            if self.certificates.stored(Identity::Node).is_none() {
+            let is_refused = premature.contains(&Identity::Node) && !renewed.contains(&Identity::Node);
+            if is_refused || self.certificates.stored(Identity::Node).is_none() {
                 let servers = self.cluster.lock().servers.clone();
-                if let Err(error) = identify(&servers, token, &self.certificates).await {
+                if let Err(error) = bootstrap(&servers, token, &self.certificates).await {
                     bail!("the node has no valid certificate: {error}");
                 }
                 self.reload(Identity::Node).await;

@@ -25,6 +25,7 @@ use clap::Parser as _;
 use client::Informers;
 use connection::Connection;
 use discovery::Failure;
+use failover::Choice;
 use k8s_openapi::api::core::v1::ConfigMap;
 use member::Member;
 use serde::{Deserialize, Serialize};
@@ -261,9 +262,11 @@ async fn warn_of_skew(client: kube::Client) {
 /// Joins the cluster unless already a member. Retries until success or a permanent failure.
 async fn join(flags: &AgentFlags, token: Option<&Token>, certificates: &Certificates) -> Result<Arc<Member>> {
     let server = server_url(&flags.server)?;
+    // Kept between attempts, so that the next goes to a server that is ready.
+    let choice = Arc::default();
     let mut pause = RETRY_FIRST;
     loop {
-        let failure = match try_join(flags, &server, token, certificates).await {
+        let failure = match try_join(flags, &server, token, certificates, &choice).await {
             Ok(member) => return Ok(Arc::new(member)),
             Err(Failure::Refused(why)) => bail!("{why}"),
             Err(Failure::Unavailable(error)) => error,
@@ -279,15 +282,17 @@ async fn try_join(
     server: &str,
     token: Option<&Token>,
     certificates: &Certificates,
+    choice: &Arc<Choice>,
 ) -> Result<Member, Failure> {
     // Discard the state of the cluster that this machine leaves.
     let moves = token.is_some_and(|token| !token.is_for(&certificates.authorities()));
     let known = Cluster::load(&flags.data_dir).filter(|_| !moves);
     let mut servers = vec![server.to_owned()];
     servers.extend(known.iter().flat_map(|k| k.servers.iter().filter(|s| *s != server).cloned()));
-    identify(&servers, token, certificates).await?;
-    let choice = Arc::default();
-    let node = Connection::open(certificates, Identity::Node, &servers, &choice).await;
+    if moves || certificates.stored(Identity::Node).is_none() {
+        bootstrap(&servers, token, certificates).await?;
+    }
+    let node = Connection::open(certificates, Identity::Node, &servers, choice).await;
     let node = node.map_err(Failure::Unavailable)?;
     let client = node.kube();
     let mut answer = tokio::time::timeout(SERVER_ANSWERS_WITHIN, settings(&client)).await;
@@ -328,19 +333,18 @@ async fn try_join(
             certificates.renew(&client, identity).await.map_err(denied)?;
         }
     }
-    Member::open(certificates, cluster, &choice).await.map_err(Failure::Unavailable)
+    Member::open(certificates, cluster, choice).await.map_err(Failure::Unavailable)
 }
 
-/// Ensures that the node has a valid client certificate, bootstrapping with the token if necessary, at the first
-/// of `servers` that is available.
-async fn identify(
+/// Obtains the node's client certificate with the token, at the first of `servers` that is available.
+async fn bootstrap(
     servers: &[String],
     token: Option<&Token>,
     certificates: &Certificates,
 ) -> Result<(), Failure> {
     let mut outcome = Err(Failure::Refused("no server is known".into()));
     for server in servers {
-        outcome = identify_at(server, token, certificates).await;
+        outcome = bootstrap_at(server, token, certificates).await;
         if !matches!(outcome, Err(Failure::Unavailable(_))) {
             break;
         }
@@ -348,21 +352,19 @@ async fn identify(
     outcome
 }
 
-async fn identify_at(
+async fn bootstrap_at(
     server: &str,
     token: Option<&Token>,
     certificates: &Certificates,
 ) -> Result<(), Failure> {
     // A token for another cluster moves this machine out of its current one.
     let same_cluster = token.is_none_or(|token| token.is_for(&certificates.authorities()));
-    if same_cluster && certificates.stored(Identity::Node).is_some() {
-        return Ok(());
-    }
     let Some(token) = token else {
         return Err(Failure::Refused(format!(
             "node {} has no valid certificate and no token to get one with. Create a token on a server (isopod token create) \
-             and pass it with --token",
-            certificates.node
+             and pass it with --token, unless this machine's clock is wrong: it shows {:.0}",
+            certificates.node,
+            jiff::Timestamp::now()
         )));
     };
     let authorities = discovery::authorities(server, token).await?;

@@ -56,6 +56,11 @@ pub(super) fn now() -> OffsetDateTime {
     now
 }
 
+/// Whether a clock that shows this time may be right.
+pub fn is_plausible(time: jiff::Timestamp) -> bool {
+    time.as_second() >= EARLIEST.whole_seconds()
+}
+
 /// The end of a lifetime that begins now, or at the earliest time that it can be.
 pub(super) fn in_days(days: i64) -> OffsetDateTime {
     now().max(OffsetDateTime::UNIX_EPOCH + EARLIEST) + Duration::days(days)

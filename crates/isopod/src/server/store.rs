@@ -19,6 +19,7 @@ use crate::settings::ServerFlags;
 
 /// The timeout for closing the store.
 const CLOSED_WITHIN: Duration = Duration::from_secs(2);
+const RENEW_EVERY: Duration = Duration::from_secs(5);
 
 pub struct Opened {
     pub store: Arc<dyn Store>,
@@ -63,6 +64,7 @@ pub async fn open(flags: &ServerFlags, pki: &Pki, initial: Vec<(String, String)>
         let seated = tokio::select! {
             seated = servers::take_seat(flags, &member, save_if_upgraded(flags, member.engine.clone())) => seated,
             error = opened.ended() => Err(error),
+            error = renew_peer_certificate(flags) => Err(error),
         };
         drop(member);
         if let Err(error) = seated {
@@ -93,6 +95,21 @@ pub async fn open(flags: &ServerFlags, pki: &Pki, initial: Vec<(String, String)>
 
 async fn save_if_upgraded(flags: &ServerFlags, engine: Engine) -> Result<()> {
     Arc::new(super::snapshots::Saver::new(flags, engine)).save_if_upgraded().await
+}
+
+/// Stands in for the server's maintenance, which needs a quorum: the others refuse a certificate that was issued before
+/// the clock was set.
+async fn renew_peer_certificate(flags: &ServerFlags) -> anyhow::Error {
+    let renewing = async {
+        let (name, address) = (flags.node_name()?, flags.node_ip()?);
+        loop {
+            tokio::time::sleep(RENEW_EVERY).await;
+            Pki::open(&flags.pki_dir())?.store_peer(&name, address)?;
+        }
+    };
+    let outcome: Result<std::convert::Infallible> = renewing.await;
+    let Err(error) = outcome;
+    error
 }
 
 /// Adds what to do about damaged files.

@@ -216,8 +216,8 @@ async fn await_quorum(marker: &Marker, member: &Member) -> Result<()> {
             format!("the other servers do not reach this one: open port {PEER_PORT}/tcp between all servers")
         } else {
             format!(
-                "waiting for a quorum: no answer from {} on port {PEER_PORT}. If the cluster was restored, run isopod server \
-                 rejoin; if those servers are lost for good, isopod server --cluster-reset",
+                "waiting for a quorum: no answer from {} on port {PEER_PORT}. If a clock is wrong, set it; if the cluster was \
+                 restored, run isopod server rejoin; if those servers are lost for good, isopod server --cluster-reset",
                 silent.join(", ")
             )
         };
