@@ -1,13 +1,13 @@
 //! Chooses the server that all of an agent's connections use.
 //!
-//! Nothing polls. A request that fails or stays unanswered makes the agent ask its server whether it is ready; if not, the
-//! agent moves to one that is. That ends its watches too, which a server without a quorum would leave silent.
+//! A request that fails or stays unanswered, or the first after a while, makes the agent ask its server whether it is ready;
+//! if not, the agent moves to one that is. That ends its watches too, which a server without a quorum would leave silent.
 
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -21,6 +21,8 @@ use tokio_util::sync::CancellationToken;
 const PATIENCE: Duration = Duration::from_secs(4);
 /// The least time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a server whose answers succeed counts as ready; less than a node may be silent.
+const TRUSTED_FOR: Duration = Duration::from_secs(20);
 
 /// A client for each server, by URL, in order of preference. Never empty.
 pub type Clients = Vec<(String, kube::Client)>;
@@ -30,6 +32,7 @@ pub struct Choice {
     /// The URL of the server in use, empty for the first, and what ends the requests to it.
     current: Mutex<(String, CancellationToken)>,
     checking: Arc<tokio::sync::Mutex<()>>,
+    checked: Mutex<Option<Instant>>,
 }
 
 impl Choice {
@@ -39,11 +42,16 @@ impl Choice {
         (clients.iter().position(|(other, _)| other == url).unwrap_or(0), left.clone())
     }
 
+    fn is_due(&self) -> bool {
+        self.checked.lock().get_or_insert_with(Instant::now).elapsed() > TRUSTED_FOR
+    }
+
     /// Checks the server in the background, unless that is under way.
     fn doubt(self: &Arc<Choice>, clients: &Clients) {
         let Some(checking) = self.checking.clone().try_lock_owned().ok().filter(|_| clients.len() > 1) else {
             return;
         };
+        *self.checked.lock() = Some(Instant::now());
         let (choice, clients) = (self.clone(), clients.clone());
         tokio::spawn(async move {
             let _checking = checking;
@@ -70,13 +78,17 @@ impl Choice {
     }
 }
 
+/// A server with a wrong clock or old keys refuses certificates that the others accept.
+fn works(status: http::StatusCode) -> bool {
+    !status.is_server_error() && status != http::StatusCode::UNAUTHORIZED
+}
+
 async fn is_ready(client: kube::Client) -> bool {
     // Servers of earlier releases call themselves ready without a quorum, so an object that all may read is read too.
     for path in ["/readyz", "/api/v1/namespaces/kube-public/configmaps/cluster-info"] {
         let Ok(request) = http::Request::get(path).body(Body::empty()) else { return false };
         let answer = tokio::time::timeout(PATIENCE, client.send(request)).await;
-        // A server that refuses the question is working; an expired certificate is not its fault.
-        if !answer.is_ok_and(|answer| answer.is_ok_and(|response| !response.status().is_server_error())) {
+        if !answer.is_ok_and(|answer| answer.is_ok_and(|response| works(response.status()))) {
             return false;
         }
     }
@@ -112,7 +124,7 @@ impl tower_service::Service<http::Request<Body>> for Service {
                 outcome = clients[position].1.send(request) => outcome,
                 () = give_up => return Err(kube::Error::Service("the agent has moved to another server".into())),
             };
-            if !outcome.as_ref().is_ok_and(|response| !response.status().is_server_error()) {
+            if choice.is_due() || !outcome.as_ref().is_ok_and(|response| works(response.status())) {
                 choice.doubt(&clients);
             }
             let until_left = |body| StreamBody::new(BodyStream::new(body).take_until(left.cancelled_owned()));
@@ -156,5 +168,26 @@ mod tests {
         assert!(client.request_text(get("/")).await.is_err());
         tokio::time::timeout(Duration::from_secs(60), watch.into_body().collect()).await.unwrap().unwrap();
         assert_eq!(client.request_text(get("/")).await.unwrap(), "ready");
+    }
+
+    #[tokio::test]
+    async fn an_agent_leaves_a_server_that_serves_but_is_not_ready_or_refuses_it() {
+        for (readyz, others, since_check) in [(500, 200, 2 * TRUSTED_FOR), (401, 401, Duration::ZERO)] {
+            let answer = move |request: http::Request<Body>| {
+                let status: u16 = if request.uri() == "/readyz" { readyz } else { others };
+                std::future::ready(http::Response::builder().status(status).body(Body::empty()))
+            };
+            let first = ("first".to_owned(), kube::Client::new(tower::service_fn(answer), "default"));
+            let clients = vec![first, server("ready", Arc::new(AtomicU16::new(200)))];
+            let choice = Arc::new(Choice::default());
+            *choice.checked.lock() = Instant::now().checked_sub(since_check);
+            let left = choice.position(&clients).1;
+            let service = Service { choice, clients: Arc::new(RwLock::new(Arc::new(clients))) };
+            let client = kube::Client::new(service, "default");
+            let get = || client.request_text(http::Request::get("/").body(Vec::new()).unwrap());
+            let _ = get().await;
+            tokio::time::timeout(Duration::from_secs(60), left.cancelled()).await.unwrap();
+            assert_eq!(get().await.unwrap(), "ready");
+        }
     }
 }
