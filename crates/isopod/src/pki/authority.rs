@@ -23,6 +23,8 @@ pub(super) const SHORTCUTS: &str = "ca-shortcuts.crt";
 pub(super) const PREVIOUS_KEYS: &str = "ca-previous.key";
 /// rustls follows chains of at most six intermediate certificates.
 const LINKS_FOLLOWED: usize = 6;
+/// How many predecessors vouch for a CA. Each adds two certificates to a server's chain, of which rustls reads 64 KB.
+const VOUCHERS_MAX: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Authority {
@@ -141,7 +143,9 @@ fn vouch(directory: &Locked, old: &Pair, next: &Pair) -> Result<Changes> {
     let mut links = blocks(&directory.read(VOUCHED)?.unwrap_or_default());
     links.retain(|link| trusted.iter().any(|ca| is_signed_by(link, ca)));
     links.insert(0, cross_sign(next, old)?);
+    links.truncate(VOUCHERS_MAX);
     let keys = blocks(&old.key).concat() + &directory.read(PREVIOUS_KEYS)?.unwrap_or_default();
+    let keys = blocks(&keys).into_iter().take(VOUCHERS_MAX).collect::<String>();
     let mut shortcuts = String::new();
     for key in blocks(&keys).into_iter().skip(LINKS_FOLLOWED) {
         let mut pairs = trusted.iter().map(|ca| Pair { certificate: ca.clone(), key: key.clone() });

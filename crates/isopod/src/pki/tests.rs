@@ -140,6 +140,24 @@ fn every_earlier_ca_verifies_the_server_after_any_number_of_rotations() {
 }
 
 #[test]
+fn a_servers_chain_fits_a_handshake_however_many_cas_are_trusted() {
+    let (_data_dir, directory) = directory();
+    let own = bundle(&directory);
+    let earlier: Vec<Pair> = (0..100).map(|_| Authority::Cluster.successor().unwrap()).collect();
+    let bundle = own.clone() + &earlier.iter().map(|ca| ca.certificate.as_str()).collect::<String>();
+    let keys: String = earlier.iter().map(|ca| ca.key.as_str()).collect();
+    let state = [("ca.crt", bundle), (authority::PREVIOUS_KEYS, keys), (authority::VOUCHED, own.repeat(100))];
+    let locked = Locked::open(&directory).unwrap();
+    locked.commit(&state.map(|(name, text)| (name.to_owned(), Some(text))).into()).unwrap();
+    let next = Authority::Cluster.successor().unwrap();
+    locked.commit(&Authority::Cluster.promote(&locked, &next).unwrap()).unwrap();
+    drop(locked);
+    let chain = serving(&directory);
+    assert!(chain.certificate.len() < 64_000, "{} bytes", chain.certificate.len());
+    assert!(verifies(&own, &chain));
+}
+
+#[test]
 fn a_first_start_with_a_wrong_clock_heals() {
     let in_1970 = time::OffsetDateTime::UNIX_EPOCH - certificate::now() + Duration::minutes(1);
     for skew in [in_1970, Duration::hours(2), Duration::days(20_000)] {
