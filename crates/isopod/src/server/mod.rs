@@ -210,6 +210,10 @@ async fn serve(
             return Ok(());
         }
         error = opened.ended() => return Err(error),
+        ended = &mut apiserver => {
+            ended.context("the API server crashed")??;
+            bail!("the API server ended before it was ready");
+        }
         () = handle.ready() => {}
     }
     tracing::info!(address = %handle.address(), ms = started.elapsed().as_millis() as u64, "API server is ready");

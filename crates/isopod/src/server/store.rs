@@ -89,7 +89,11 @@ pub async fn open(flags: &ServerFlags, pki: &Pki, initial: Vec<(String, String)>
     save_if_upgraded(flags, engine.clone()).await?;
     life::single(&flags.data_dir)?;
     let (leases, ended) = (engine.clone(), shutdown.clone());
-    work.spawn(async move { leases.run_leases(ended.cancelled_owned()).await });
+    work.spawn(async move {
+        // Also after a panic, which would otherwise leave a server whose leases never expire.
+        let _ended = ended.clone().drop_guard();
+        leases.run_leases(ended.cancelled_owned()).await
+    });
     opened(Arc::new(engine.clone()), None, Some(engine), work, shutdown)
 }
 
@@ -131,6 +135,7 @@ impl Opened {
     pub async fn ended(&self) -> anyhow::Error {
         let Some(engine) = &self.engine else { return std::future::pending().await };
         tokio::select! {
+            () = self.shutdown.cancelled() => anyhow!("the store's leases are no longer served"),
             () = engine.left() => life::removed(&self.data_dir),
             error = engine.failure() => with_remedy(anyhow!(error).context("the store has stopped"), &self.data_dir),
         }
