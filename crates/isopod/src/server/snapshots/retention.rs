@@ -14,6 +14,8 @@ use crate::settings::ServerFlags;
 
 const TIME: &str = "%Y%m%d-%H%M%S";
 const ID_LENGTH: usize = 8;
+/// How far the clock of a file server or a bucket may be ahead.
+const CLOCKS_DIFFER: std::time::Duration = std::time::Duration::from_secs(15 * 60);
 
 /// The snapshots that this server saves under one name: `NAME-NODE-TIME-ID.tar.gz`.
 pub struct Series {
@@ -56,7 +58,9 @@ impl Series {
 
     /// Of snapshots listed oldest first, those of this series before the newest `kept`. 0 keeps all.
     fn surplus(&self, mut all: Vec<Snapshot>, kept: usize, is_local: bool) -> Vec<Snapshot> {
-        all.retain(|snapshot| kept > 0 && self.has(snapshot, is_local));
+        // After a wrong clock, snapshots from the future would push out each new one as soon as it is saved.
+        let latest = Timestamp::now() + CLOCKS_DIFFER;
+        all.retain(|snapshot| kept > 0 && snapshot.saved <= latest && self.has(snapshot, is_local));
         all.truncate(all.len().saturating_sub(kept));
         all
     }
@@ -106,5 +110,16 @@ mod tests {
         for (kept, is_local, want) in [(1, true, 5..7), (2, true, 5..6), (1, false, 6..7), (0, true, 0..0)] {
             assert_eq!(series.surplus(all.to_vec(), kept, is_local), all[want], "{kept} {is_local}");
         }
+    }
+
+    #[test]
+    fn snapshots_from_the_future_push_out_no_others() {
+        let series = Series { prefix: "scheduled-n-".into(), id: None };
+        let all = [Timestamp::UNIX_EPOCH, Timestamp::now(), Timestamp::MAX].map(|saved| Snapshot {
+            path: format!("scheduled-n-20260101-000000{SUFFIX}").into(),
+            bytes: 0,
+            saved,
+        });
+        assert_eq!(series.surplus(all.to_vec(), 1, true), all[..1]);
     }
 }
