@@ -47,7 +47,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "statefulsets",
         template: "spec.template",
-        warnings: crate::advice::of_stateful_set,
+        warnings: crate::warnings::of_stateful_set,
         first_status: r#"{"replicas":0,"availableReplicas":0}"#,
         defaults: stateful_set_defaults,
         name: crate::meta::label_name,

@@ -18,7 +18,7 @@ pub static RULES: &[Rules] = &[
         resource: "jobs",
         revalidates: true,
         template: "spec.template",
-        warnings: crate::advice::of_job,
+        warnings: crate::warnings::of_job,
         first_status: r#"{}"#,
         defaults: job_defaults,
         validate: validation::job,
@@ -39,7 +39,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "cronjobs",
         template: "spec.jobTemplate.spec.template",
-        warnings: crate::advice::of_cron_job,
+        warnings: crate::warnings::of_cron_job,
         first_status: r#"{}"#,
         defaults: cron_job_defaults,
         validate: validation::cron_job,

@@ -12,7 +12,8 @@ pub use apimachinery::validation::{
 use serde_json::Value;
 
 use crate::path::Path;
-use crate::strategy::Errors;
+
+pub type Errors = Vec<FieldError>;
 
 /// Adds findings to a list of errors.
 pub trait Report {

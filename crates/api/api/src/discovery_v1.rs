@@ -15,7 +15,7 @@ pub static RULES: &[Rules] = &[Rules {
     group: GROUP,
     resource: "endpointslices",
     revalidates: true,
-    warnings: crate::advice::of_endpoint_slice,
+    warnings: crate::warnings::of_endpoint_slice,
     validate,
     validate_update,
     prepare_for_create: |slice| {

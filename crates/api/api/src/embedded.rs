@@ -3,10 +3,9 @@
 use apimachinery::schema::Schema;
 use serde_json::Value;
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::meta;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::Read;
 
 /// Validates the resources embedded in a value, including the value itself if its schema marks it as embedded.

@@ -1,6 +1,9 @@
 //! All built-in resources.
 
-use crate::strategy::Rules;
+use std::collections::HashMap;
+use std::sync::OnceLock;
+
+use crate::strategy::{DEFAULT, Rules};
 
 pub static ALL: &[&[Rules]] = &[
     crate::admissionregistration_v1::RULES,
@@ -25,3 +28,12 @@ pub static ALL: &[&[Rules]] = &[
     crate::scheduling_v1alpha2::RULES,
     crate::storage_v1::RULES,
 ];
+
+/// The strategy of a built-in resource, or the generic strategy for any other. `group` is empty for the core group.
+pub fn strategy(group: &str, resource: &str) -> &'static Rules {
+    static BY_NAME: OnceLock<HashMap<(&'static str, &'static str), &'static Rules>> = OnceLock::new();
+    static ANY: Rules = DEFAULT;
+    let by_name = BY_NAME
+        .get_or_init(|| ALL.iter().flat_map(|g| g.iter()).map(|r| ((r.group, r.resource), r)).collect());
+    by_name.get(&(group, resource)).copied().unwrap_or(&ANY)
+}

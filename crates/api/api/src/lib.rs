@@ -3,7 +3,6 @@
 //! I/O or reads a clock.
 
 pub mod admissionregistration_v1;
-pub mod advice;
 pub mod apiextensions_v1;
 pub mod apiregistration_v1;
 pub mod apps_v1;
@@ -14,6 +13,7 @@ pub mod check;
 pub mod convert;
 pub mod coordination_v1;
 pub mod core_v1;
+mod disabled_fields;
 pub mod discovery_v1;
 pub mod embedded;
 pub mod equality;
@@ -36,8 +36,9 @@ pub mod storage_v1;
 pub mod strategy;
 pub mod table;
 pub mod value;
+pub mod warnings;
 
+pub use groups::strategy;
 /// The former name of what [`strategy()`] returns, kept for compatibility.
 #[doc(hidden)]
 pub use strategy::Rules as Strategy;
-pub use strategy::strategy;

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::equality;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::Read;
 
 const ANNOTATIONS_MAX_BYTES: usize = 256 * 1024;

@@ -16,7 +16,7 @@ pub static RULES: &[Rules] = &[Rules {
     group: GROUP,
     resource: "runtimeclasses",
     revalidates: true,
-    warnings: crate::advice::of_runtime_class,
+    warnings: crate::warnings::of_runtime_class,
     validate,
     validate_update,
     namespaced: false,

@@ -66,7 +66,7 @@ pub static RULES: &[Rules] = &[
     },
     Rules {
         resource: "resourceslices",
-        warnings: crate::advice::of_resource_slice,
+        warnings: crate::warnings::of_resource_slice,
         defaults: |slice| slice.put_default("spec.pool.generation", 0),
         prepare_for_create: prepare_slice,
         prepare_for_update: |new, old| {

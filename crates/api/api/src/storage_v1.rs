@@ -19,7 +19,7 @@ pub static RULES: &[Rules] = &[
         group: GROUP,
         resource: "storageclasses",
         revalidates: true,
-        warnings: crate::advice::of_storage_class,
+        warnings: crate::warnings::of_storage_class,
         validate: validate_class,
         validate_update: validate_class_update,
         defaults: class_defaults,
@@ -29,7 +29,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         group: GROUP,
         resource: "csidrivers",
-        warnings: crate::advice::of_driver,
+        warnings: crate::warnings::of_driver,
         // The feature is off by default.
         prepare_for_create: |driver| drop(driver.remove("spec.preventPodSchedulingIfMissing")),
         prepare_for_update: |new, old| {
@@ -62,7 +62,7 @@ pub static RULES: &[Rules] = &[
         group: GROUP,
         resource: "csistoragecapacities",
         revalidates: true,
-        warnings: crate::advice::of_storage_capacity,
+        warnings: crate::warnings::of_storage_capacity,
         validate: validate_capacity,
         validate_update: validate_capacity_update,
         unconditional_update: false,

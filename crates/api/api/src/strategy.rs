@@ -2,20 +2,16 @@
 //! defaults.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
-use std::sync::OnceLock;
 
 use apimachinery::codec::partial::Mask;
-use apimachinery::status::FieldError;
 use apimachinery::user::UserInfo;
 use serde_json::Value;
 
+pub use crate::check::Errors;
 use crate::equality;
 use crate::features::Features;
 use crate::scale::Scale;
 use crate::value::{Read, Write};
-
-pub type Errors = Vec<FieldError>;
 
 /// The default propagation policy of a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -223,7 +219,7 @@ impl Rules {
         if !self.template.is_empty()
             && let Some(spec) = object.find_mut(self.template).and_then(|template| template.find_mut("spec"))
         {
-            crate::core_v1::pod::drop_disabled(spec);
+            crate::disabled_fields::drop_disabled(spec);
         }
     }
 
@@ -456,21 +452,12 @@ impl Rules {
     }
 }
 
-/// The strategy of a built-in resource, or the generic strategy for any other. `group` is empty for the core group.
-pub fn strategy(group: &str, resource: &str) -> &'static Rules {
-    static BY_NAME: OnceLock<HashMap<(&'static str, &'static str), &'static Rules>> = OnceLock::new();
-    static ANY: Rules = DEFAULT;
-    let by_name = BY_NAME.get_or_init(|| {
-        crate::groups::ALL.iter().flat_map(|g| g.iter()).map(|r| ((r.group, r.resource), r)).collect()
-    });
-    by_name.get(&(group, resource)).copied().unwrap_or(&ANY)
-}
-
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::groups::strategy;
 
     #[test]
     fn splits_status_from_the_rest() {

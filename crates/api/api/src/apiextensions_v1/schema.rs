@@ -7,9 +7,8 @@ use apimachinery::structural::Validator;
 use expression::rules::Rules;
 use serde_json::{Value, json};
 
-use crate::check::Report;
+use crate::check::{Errors, Report};
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::Read;
 
 /// The maximum nesting depth that is validated.

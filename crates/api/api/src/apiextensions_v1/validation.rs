@@ -4,9 +4,8 @@ use serde_json::Value;
 
 use super::schema;
 use crate::admissionregistration_v1::client_config;
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::Read;
 
 const SPEC: Path<'static> = Path::new("spec");
@@ -504,7 +503,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::strategy::strategy;
+    use crate::groups::strategy;
 
     fn made(change: impl FnOnce(&mut Value)) -> Value {
         let mut crd = json!({"metadata": {"name": "foos.example.com"}, "spec": {"group": "example.com", "scope": "Namespaced",

@@ -2,12 +2,11 @@
 
 use serde_json::Value;
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::core_v1::{persistent_volume, pod};
 use crate::equality;
 use crate::meta;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write};
 
 const SPEC: Path<'static> = Path::new("spec");
@@ -441,7 +440,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::strategy::strategy;
+    use crate::groups::strategy;
 
     fn texts(errors: &Errors) -> Vec<String> {
         errors.iter().map(ToString::to_string).collect()

@@ -3,10 +3,9 @@
 use serde_json::Value;
 
 use super::validation::indexes;
-use crate::check::Report;
+use crate::check::{Errors, Report};
 use crate::equality;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::Read;
 
 const STATUS: Path<'static> = Path::new("status");

@@ -2,12 +2,11 @@
 
 use serde_json::Value;
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::core_v1::pod;
 use crate::equality;
 use crate::meta;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write};
 
 const SPEC: Path<'static> = Path::new("spec");
@@ -613,7 +612,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::strategy::strategy;
+    use crate::groups::strategy;
 
     fn texts(errors: &Errors) -> Vec<String> {
         errors.iter().map(ToString::to_string).collect()

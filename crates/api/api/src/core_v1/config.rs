@@ -4,10 +4,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::core_v1::resources;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write, quantity};
 
 /// Defaults the type and merges `stringData` into `data`.

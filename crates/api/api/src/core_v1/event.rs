@@ -2,9 +2,8 @@
 
 use serde_json::Value;
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write};
 
 /// Field labels in the core group.

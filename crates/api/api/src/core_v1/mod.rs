@@ -2,13 +2,13 @@
 
 use serde_json::Value;
 
-use crate::advice;
 use crate::meta;
 use crate::scale;
 use crate::strategy::{
     DEFAULT, FieldLabels, GarbageCollection, Rules, SPEC, STATUS, WITH_STATUS, label_not_supported,
 };
 use crate::value::{Read, Write};
+use crate::warnings;
 
 pub mod config;
 pub mod event;
@@ -101,7 +101,7 @@ pub static RULES: &[Rules] = &[
     },
     Rules {
         resource: "services",
-        warnings: advice::of_service,
+        warnings: warnings::of_service,
         defaults: service::defaults,
         validate: service::validate,
         validate_update: service::validate_update,
@@ -130,7 +130,7 @@ pub static RULES: &[Rules] = &[
         resource: "endpoints",
         deprecated: "v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice",
         revalidates: true,
-        warnings: advice::of_endpoints,
+        warnings: warnings::of_endpoints,
         create_on_update: true,
         defaults: service::endpoints_defaults,
         validate: service::validate_endpoints,
@@ -140,7 +140,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "nodes",
         revalidates: true,
-        warnings: advice::of_node,
+        warnings: warnings::of_node,
         defaults: node::defaults,
         validate: node::validate,
         validate_update: node::validate_update,
@@ -203,7 +203,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "secrets",
         revalidates: true,
-        warnings: advice::of_secret,
+        warnings: warnings::of_secret,
         defaults: config::secret_defaults,
         validate: config::validate_secret,
         validate_update: config::validate_secret_update,
@@ -224,7 +224,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "serviceaccounts",
         revalidates: true,
-        warnings: advice::of_service_account,
+        warnings: warnings::of_service_account,
         prepare_for_create: config::bare_references,
         prepare_for_update: |new, _| config::bare_references(new),
         ..DEFAULT
@@ -241,7 +241,7 @@ pub static RULES: &[Rules] = &[
     },
     Rules {
         resource: "resourcequotas",
-        warnings: advice::of_quota,
+        warnings: warnings::of_quota,
         first_status: r#"{}"#,
         validate: config::validate_quota,
         validate_update: config::validate_quota_update,
@@ -251,7 +251,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "persistentvolumes",
         revalidates: true,
-        warnings: advice::of_volume,
+        warnings: warnings::of_volume,
         defaults: persistent_volume::defaults,
         stamp: Some(persistent_volume::stamp_phase),
         validate: persistent_volume::validate_volume,
@@ -263,7 +263,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "persistentvolumeclaims",
         revalidates: true,
-        warnings: advice::of_claim,
+        warnings: warnings::of_claim,
         defaults: persistent_volume::claim_defaults,
         validate: persistent_volume::validate_claim,
         validate_update: persistent_volume::validate_claim_update,

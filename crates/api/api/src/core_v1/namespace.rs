@@ -2,9 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write};
 
 const FINALIZER: &str = "kubernetes";

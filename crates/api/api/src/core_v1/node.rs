@@ -2,11 +2,10 @@
 
 use serde_json::Value;
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::core_v1::pod::{container, scheduling};
 use crate::core_v1::resources;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write};
 
 /// Dynamic kubelet configuration was removed; its fields are dropped unless already in use.

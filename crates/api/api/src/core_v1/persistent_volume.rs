@@ -2,13 +2,12 @@
 
 use serde_json::Value;
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::core_v1::pod::{scheduling, volume};
 use crate::core_v1::resources;
 use crate::equality;
 use crate::meta;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write, quantity};
 
 /// Silently drops values of `dataSource` that it never supported.

@@ -2,10 +2,9 @@
 
 use serde_json::Value;
 
-use crate::check::Report;
+use crate::check::{Errors, Report};
 use crate::core_v1::pod;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write};
 
 /// The selector and the labels are those of the template, where none are given.

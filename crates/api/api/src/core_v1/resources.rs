@@ -3,9 +3,8 @@
 use apimachinery::quantity::Quantity;
 use serde_json::Value;
 
-use crate::check::{self, NOT_NEGATIVE, Report};
+use crate::check::{self, Errors, NOT_NEGATIVE, Report};
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, quantity};
 
 const CONTAINER: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];

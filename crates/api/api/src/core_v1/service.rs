@@ -2,12 +2,11 @@
 
 use serde_json::{Value, json};
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::core_v1::pod::container;
 use crate::equality;
 use crate::meta;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write};
 
 pub fn defaults(service: &mut Value) {

@@ -3,11 +3,10 @@
 use apimachinery::validation::{parse_cidr, parse_ip};
 use serde_json::Value;
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::core_v1::pod::container;
 use crate::meta;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::Read;
 
 const SPEC: Path<'static> = Path::new("spec");

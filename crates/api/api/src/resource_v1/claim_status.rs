@@ -3,11 +3,10 @@
 use serde_json::Value;
 
 use super::{NOT_A_REQUEST, conditions_to_bind, driver, opaque, pool_name};
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::core_v1::pod::scheduling;
 use crate::meta;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write};
 
 const RESERVED_MAX: usize = 256;

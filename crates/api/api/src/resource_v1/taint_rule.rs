@@ -3,9 +3,8 @@
 use serde_json::Value;
 
 use super::{SPEC, driver, pool_name, taint};
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write};
 use crate::{equality, meta};
 

@@ -152,7 +152,7 @@ impl Resource for BuiltIn {
 
     fn warnings(&self, subresource: &str, object: &Value, old: Option<&Value>) -> Vec<String> {
         match subresource {
-            "status" => api::advice::of_status(object),
+            "status" => api::warnings::of_status(object),
             _ => self.rules.warnings(object, old),
         }
     }

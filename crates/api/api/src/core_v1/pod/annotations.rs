@@ -3,9 +3,8 @@
 use serde_json::{Value, json};
 
 use super::{container, scheduling, volume};
-use crate::check::Report;
+use crate::check::{Errors, Report};
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write};
 
 pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";

@@ -4,10 +4,9 @@ use apimachinery::validation::user_or_group_id;
 use serde_json::Value;
 
 use super::volume;
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::core_v1::resources;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::Read;
 
 /// What containers are checked against.

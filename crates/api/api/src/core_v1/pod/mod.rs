@@ -13,6 +13,7 @@ use apimachinery::codec::partial::Mask;
 use apimachinery::quantity::Quantity;
 use serde_json::{Value, json};
 
+pub use crate::disabled_fields::drop_disabled;
 use crate::equality;
 use crate::value::{Read, Write, quantity};
 
@@ -61,25 +62,6 @@ pub fn prepare_for_create(pod: &mut Value) {
     }
     resolve_label_keys(pod);
     annotations::copy_app_armor_to_fields(pod);
-}
-
-/// Drops the fields of features that are disabled by default.
-pub fn drop_disabled(spec: &mut Value) {
-    for volume in spec.list_mut("volumes") {
-        for source in volume.list_mut("projected.sources") {
-            source.remove("clusterTrustBundle");
-            source.remove("podCertificate");
-        }
-    }
-    for list in ["containers", "initContainers", "ephemeralContainers"] {
-        for container in spec.list_mut(list) {
-            if container.remove("lifecycle.stopSignal").is_some()
-                && container.at("lifecycle").as_object().is_some_and(|l| l.is_empty())
-            {
-                container.remove("lifecycle");
-            }
-        }
-    }
 }
 
 /// Writes the values that `matchLabelKeys` and `mismatchLabelKeys` stand for into the selectors beside them.

@@ -2,11 +2,10 @@
 
 use serde_json::Value;
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::equality;
 use crate::meta;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::Read;
 
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";

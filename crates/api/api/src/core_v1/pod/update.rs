@@ -5,10 +5,9 @@ use serde_json::Value;
 use super::annotations::{self, MIRROR};
 use super::scheduling;
 use super::validation::{MAX_DEADLINE, metadata_and_spec};
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::equality;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, Write, same_quantity};
 
 const UPDATABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";

@@ -5,11 +5,10 @@ use serde_json::{Value, json};
 
 use super::container::{self, Context};
 use super::{annotations, scheduling, volume};
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::core_v1::resources;
 use crate::meta;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::Read;
 
 pub(super) const MAX_DEADLINE: i64 = i32::MAX as i64;

@@ -2,11 +2,10 @@
 
 use serde_json::Value;
 
-use crate::check::{self, Report};
+use crate::check::{self, Errors, Report};
 use crate::core_v1::persistent_volume;
 use crate::meta;
 use crate::path::Path;
-use crate::strategy::Errors;
 use crate::value::{Read, quantity};
 
 const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
