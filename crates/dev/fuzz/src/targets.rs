@@ -559,7 +559,7 @@ fn apply(bytes: &[u8]) -> Outcome {
 
 fn applied(bytes: &[u8], schema: &'static Schema) -> Result<Value, codec::DecodeError> {
     let read = codec::read_applied(bytes, Strictness::Warn)?;
-    codec::type_applied(&read.value, schema)
+    managed_fields::type_applied(&read.value, schema)
 }
 
 fn fields(bytes: &[u8]) -> Outcome {

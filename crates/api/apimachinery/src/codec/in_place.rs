@@ -107,7 +107,7 @@ mod tests {
                 if normalize(&mut value, schema).is_some() {
                     handled += 1;
                     let decoded = crate::codec::normalize(&document, schema, Strictness::Warn);
-                    assert_eq!(decoded, Ok(Decoded { value, complaints: vec![] }), "{document}");
+                    assert_eq!(decoded, Ok(Decoded { value, strict_errors: vec![] }), "{document}");
                     assert_eq!(crate::patch::unrestorable(&document, schema), None, "{document}");
                 }
             }

@@ -16,7 +16,7 @@ const MAX_WARNINGS: usize = 100;
 
 type Result<T> = std::result::Result<T, DecodeError>;
 
-pub(super) fn decode(bytes: &[u8], schema: &Schema, warn: bool, canonical: bool) -> Result<Decoded> {
+pub(crate) fn decode(bytes: &[u8], schema: &Schema, warn: bool, canonical: bool) -> Result<Decoded> {
     let text = text_of(bytes)?;
     let mut reader = Reader::new(&text, warn, canonical);
     reader.path.reserve(12);
@@ -35,14 +35,14 @@ pub(super) fn decode(bytes: &[u8], schema: &Schema, warn: bool, canonical: bool)
         }
     };
     reader.end()?;
-    let (mut value, mut complaints) = (value, reader.complaints);
+    let (mut value, mut strict_errors) = (value, reader.strict_errors);
     if schema.is_custom() {
         if canonical {
             prune::nulls(&mut value, schema);
         }
-        complaints.sort_by(|a, b| rank(a).cmp(&rank(b)));
+        strict_errors.sort_by(|a, b| rank(a).cmp(&rank(b)));
     }
-    Ok(Decoded { value, complaints })
+    Ok(Decoded { value, strict_errors })
 }
 
 /// The order of warnings for custom resources: duplicate fields in input order, unknown metadata fields, then other
@@ -143,7 +143,7 @@ pub(crate) struct Reader<'a> {
     custom: bool,
     warn: bool,
     canonical: bool,
-    complaints: Vec<String>,
+    strict_errors: Vec<String>,
 }
 
 impl<'a> Reader<'a> {
@@ -159,7 +159,7 @@ impl<'a> Reader<'a> {
             custom: false,
             warn,
             canonical,
-            complaints: vec![],
+            strict_errors: vec![],
         }
     }
 
@@ -884,7 +884,7 @@ impl<'a> Reader<'a> {
 
     #[cold]
     fn warn(&mut self, what: &str, last: Cow<'_, str>) {
-        if !self.warn || self.complaints.len() >= MAX_WARNINGS {
+        if !self.warn || self.strict_errors.len() >= MAX_WARNINGS {
             return;
         }
         let mut path = String::new();
@@ -904,8 +904,8 @@ impl<'a> Reader<'a> {
         }
         path.push_str(&last);
         let warning = format!("{what} {}", crate::status::quote(&path));
-        if !self.complaints.contains(&warning) {
-            self.complaints.push(warning);
+        if !self.strict_errors.contains(&warning) {
+            self.strict_errors.push(warning);
         }
     }
 }

@@ -81,7 +81,7 @@ impl Strictness {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decoded {
     pub value: Value,
-    pub complaints: Vec<String>,
+    pub strict_errors: Vec<String>,
 }
 
 /// A fatal decoding error.
@@ -106,6 +106,11 @@ enum ErrorClass {
 impl DecodeError {
     pub fn new(message: impl Into<String>) -> DecodeError {
         DecodeError { message: message.into(), class: ErrorClass::InvalidObject }
+    }
+
+    /// An error that clients get as a server error, with the message unchanged.
+    pub(crate) fn unknown(message: String) -> DecodeError {
+        DecodeError { message, class: ErrorClass::Unknown }
     }
 
     /// The 400 that upstream returns for a body that is not a valid `kind` of `version`.
@@ -133,7 +138,7 @@ pub fn decode(
     let decoded = match media_type {
         MediaType::Json => json::decode(bytes, schema, strictness != Strictness::Ignore, true)?,
         MediaType::Yaml => {
-            let (json, mut complaints) = yaml::to_json(bytes)?;
+            let (json, mut strict_errors) = yaml::to_json(bytes)?;
             let mut decoded = json::decode(&json, schema, strictness != Strictness::Ignore, true)?;
             if strictness == Strictness::Warn {
                 // One warning per line.
@@ -141,11 +146,11 @@ pub fn decode(
                     let c = c.strip_prefix("yaml: unmarshal errors:\n  ").unwrap_or(c);
                     c.split("\n  ").map(str::to_owned).collect()
                 };
-                complaints = complaints.iter().flat_map(lines).collect();
+                strict_errors = strict_errors.iter().flat_map(lines).collect();
             }
             if strictness != Strictness::Ignore {
-                complaints.append(&mut decoded.complaints);
-                decoded.complaints = complaints;
+                strict_errors.append(&mut decoded.strict_errors);
+                decoded.strict_errors = strict_errors;
             }
             decoded
         }
@@ -155,11 +160,11 @@ pub fn decode(
             if Extent::of(&value).depth > DEPTH_MAX {
                 return Err(DecodeError::new("exceeded max depth"));
             }
-            Decoded { value, complaints: vec![] }
+            Decoded { value, strict_errors: vec![] }
         }
     };
-    if strictness == Strictness::Strict && !decoded.complaints.is_empty() {
-        return Err(DecodeError::new(format!("strict decoding error: {}", decoded.complaints.join(", "))));
+    if strictness == Strictness::Strict && !decoded.strict_errors.is_empty() {
+        return Err(DecodeError::new(format!("strict decoding error: {}", decoded.strict_errors.join(", "))));
     }
     Ok(decoded)
 }
@@ -167,50 +172,29 @@ pub fn decode(
 /// Reads an apply configuration of any kind, with warnings about dropped fields.
 pub fn read_applied(bytes: &[u8], strictness: Strictness) -> Result<Decoded, DecodeError> {
     let refused = |why: String| DecodeError { message: why, class: ErrorClass::BadRequest };
-    let (json, mut complaints) =
+    let (json, mut strict_errors) =
         yaml::to_json(bytes).map_err(|e| refused(format!("error decoding YAML: {e}")))?;
-    if strictness == Strictness::Strict && !complaints.is_empty() {
-        let why =
-            format!("error strict decoding YAML: error converting YAML to JSON: {}", complaints.join(", "));
+    if strictness == Strictness::Strict && !strict_errors.is_empty() {
+        let why = format!(
+            "error strict decoding YAML: error converting YAML to JSON: {}",
+            strict_errors.join(", ")
+        );
         return Err(refused(why));
     }
     if strictness == Strictness::Ignore {
-        complaints.clear();
+        strict_errors.clear();
     }
     let decoding = |why: String| {
         refused(format!("error decoding YAML: error unmarshaling JSON: while decoding JSON: {why}"))
     };
     match json::decode_any(&json).map_err(|e| decoding(e.message))? {
-        value @ Value::Object(_) => Ok(Decoded { value, complaints }),
-        Value::Null => Ok(Decoded { value: Value::Object(Default::default()), complaints }),
+        value @ Value::Object(_) => Ok(Decoded { value, strict_errors }),
+        Value::Null => Ok(Decoded { value: Value::Object(Default::default()), strict_errors }),
         other => Err(decoding(format!(
             "json: cannot unmarshal {} into Go value of type map[string]interface {{}}",
             json::kind_of(&other)
         ))),
     }
-}
-
-/// Type-checks an apply configuration. Values stay as written and zero values are neither dropped nor added, because
-/// field presence matters. Unknown fields are errors, since no manager could own them.
-pub fn type_applied(config: &Value, schema: &Schema) -> Result<Value, DecodeError> {
-    crate::managed_fields::typed::check(config, schema).map_err(|why| DecodeError {
-        message: format!("failed to create typed patch object ({}): {why}", described(config)),
-        class: ErrorClass::Unknown,
-    })?;
-    Ok(json::decode(&encode_json(config), schema, false, false)?.value)
-}
-
-/// `namespace/name; group/version, Kind=kind`, as upstream names an object in errors of applying.
-fn described(object: &Value) -> String {
-    let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
-    let version = text("/apiVersion");
-    let slash = if version.contains('/') { "" } else { "/" };
-    format!(
-        "{}/{}; {slash}{version}, Kind={}",
-        text("/metadata/namespace"),
-        text("/metadata/name"),
-        text("/kind")
-    )
 }
 
 /// Normalizes a value built by a patch or webhook into the form that [`decode`] returns.
@@ -288,6 +272,7 @@ pub fn encode_yaml(value: &Value) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::managed_fields::type_applied;
     use crate::schema;
     use serde_json::json;
 
@@ -308,7 +293,7 @@ mod tests {
             "volumes":[{"name":"\u00e9\n\ud83d\ude00","emptyDir":{}}]}}"#,
         )
         .unwrap();
-        assert_eq!(decoded.complaints, Vec::<String>::new());
+        assert_eq!(decoded.strict_errors, Vec::<String>::new());
         assert_eq!(
             decoded.value,
             json!({"kind":"Pod","apiVersion":"v1","metadata":{"name":"x"},
@@ -329,7 +314,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!(
-            decoded.complaints,
+            decoded.strict_errors,
             [
                 r#"unknown field "foo""#,
                 r#"duplicate field "metadata.labels.a""#,
@@ -452,7 +437,7 @@ mod tests {
         let text = br#"{"apiVersion":"a/v1","kind":"A","metadata":{"name":"x"},"spec":{"size":"big","on":false,"z":1}}"#;
         let decoded = decode(text, MediaType::Json, &schema, Strictness::Warn).unwrap();
         assert_eq!(decoded.value["spec"], json!({"size": "big", "on": false}));
-        assert_eq!(decoded.complaints, [r#"unknown field "spec.z""#]);
+        assert_eq!(decoded.strict_errors, [r#"unknown field "spec.z""#]);
         assert_eq!(type_meta(text, MediaType::Json).unwrap(), ("a/v1".into(), "A".into()));
     }
 
@@ -463,7 +448,7 @@ mod tests {
             "n": {"type": "number"}, "s": {"type": "string"}, "none": {"type": "object"},
             "free": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}}}}),
         );
-        for (spec, want, complaints) in [
+        for (spec, want, strict_errors) in [
             (r#"{"n":3.0}"#, json!({"n": 3}), &[][..]),
             (r#"{"n":9223372036854775808}"#, json!({"n": 9_223_372_036_854_775_808.0}), &[]),
             (r#"{"s":null,"free":{"a":null}}"#, json!({"free": {"a": null}}), &[]),
@@ -494,8 +479,8 @@ mod tests {
                 format!(r#"{{"apiVersion":"a/v1","kind":"A","metadata":{{"name":"x"}},"spec":{spec}}}"#);
             let decoded = decode(text.as_bytes(), MediaType::Json, &schema, Strictness::Warn).unwrap();
             assert_eq!(
-                (&decoded.value["spec"], &decoded.complaints[..]),
-                (&want, &complaints.iter().map(|c| (*c).to_owned()).collect::<Vec<_>>()[..]),
+                (&decoded.value["spec"], &decoded.strict_errors[..]),
+                (&want, &strict_errors.iter().map(|c| (*c).to_owned()).collect::<Vec<_>>()[..]),
                 "{spec}"
             );
         }
@@ -504,7 +489,7 @@ mod tests {
         let wide = crate::schema::Schema::custom(&json!({"type": "object", "properties": many}));
         let text = br#"{"f11":"a","f11":"b","f99":"a","f99":"b"}"#;
         let decoded = decode(text, MediaType::Json, &wide, Strictness::Warn).unwrap();
-        assert_eq!(decoded.complaints, [r#"duplicate field "f11""#, r#"duplicate field "f99""#]);
+        assert_eq!(decoded.strict_errors, [r#"duplicate field "f11""#, r#"duplicate field "f99""#]);
         let text = br#"{"metadata":{"labels":{"a":"1"},"labels":{"b":"2"}},"spec":{"n":1},"spec":{"s":"a"}}"#;
         let decoded = decode(text, MediaType::Json, &schema, Strictness::Warn).unwrap();
         assert_eq!(decoded.value, json!({"metadata": {"labels": {"b": "2"}}, "spec": {"s": "a"}}));

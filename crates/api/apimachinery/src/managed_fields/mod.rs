@@ -13,6 +13,7 @@ mod tests;
 pub mod typed;
 mod walk;
 
+pub use typed::type_applied;
 pub use walk::merge;
 
 use serde_json::{Map, Value, json};
@@ -389,7 +390,7 @@ fn cap(managers: &mut Vec<Entry>) {
     });
 }
 
-/// Server-side apply: merges `config` (decoded with [`crate::codec::type_applied`]) into `live` (`None` creates).
+/// Server-side apply: merges `config` (decoded with [`type_applied`]) into `live` (`None` creates).
 /// Returns the new object with its managed fields; equal to `live` if nothing changes.
 pub fn apply(
     live: Option<&Value>,

@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::codec::{Strictness, normalize, read_applied, type_applied};
+use crate::codec::{Strictness, normalize, read_applied};
 
 fn deployment() -> &'static Schema {
     schema::for_kind("apps", "v1", "Deployment").unwrap()

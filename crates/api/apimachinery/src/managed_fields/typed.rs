@@ -6,8 +6,31 @@ use serde_json::Value;
 
 use super::set;
 use super::walk::{Shape, elements, shape};
+use crate::codec::{DecodeError, encode_json, json};
 use crate::go;
 use crate::schema::{Kind, ListType, Schema};
+
+/// Type-checks an apply configuration. Values stay as written and zero values are neither dropped nor added, because
+/// field presence matters. Unknown fields are errors, since no manager could own them.
+pub fn type_applied(config: &Value, schema: &Schema) -> Result<Value, DecodeError> {
+    check(config, schema).map_err(|why| {
+        DecodeError::unknown(format!("failed to create typed patch object ({}): {why}", described(config)))
+    })?;
+    Ok(json::decode(&encode_json(config), schema, false, false)?.value)
+}
+
+/// `namespace/name; group/version, Kind=kind`, as upstream names an object in errors of applying.
+fn described(object: &Value) -> String {
+    let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+    let version = text("/apiVersion");
+    let slash = if version.contains('/') { "" } else { "/" };
+    format!(
+        "{}/{}; {slash}{version}, Kind={}",
+        text("/metadata/namespace"),
+        text("/metadata/name"),
+        text("/kind")
+    )
+}
 
 /// Returns the type errors of `config`, if any.
 pub fn check(config: &Value, schema: &Schema) -> Result<(), String> {

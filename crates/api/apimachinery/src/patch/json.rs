@@ -12,7 +12,7 @@ use crate::limits::{BYTES_MAX, Exceeded, Extent};
 /// The total size of the values that one patch may move to deeper places, each of which has to be measured.
 const SUNK_BYTES_MAX: usize = 4 * BYTES_MAX;
 /// The most warnings about a patch's fields.
-const COMPLAINTS_MAX: usize = 100;
+const STRICT_ERRORS_MAX: usize = 100;
 
 /// Why a patch was not applied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -315,7 +315,7 @@ fn unescaped(segment: &str) -> String {
 }
 
 /// Field validation warnings for a well-formed patch: unknown and duplicate fields in its operations.
-pub fn complaints(bytes: &[u8]) -> Vec<String> {
+pub fn strict_errors(bytes: &[u8]) -> Vec<String> {
     serde_json::from_slice::<Vec<Members>>(bytes)
         .unwrap_or_default()
         .iter()
@@ -330,7 +330,7 @@ pub fn complaints(bytes: &[u8]) -> Vec<String> {
                 Some(format!("json patch {what} field \"[{i}].{name}\""))
             })
         })
-        .take(COMPLAINTS_MAX)
+        .take(STRICT_ERRORS_MAX)
         .collect()
 }
 
@@ -498,7 +498,7 @@ mod tests {
             "json: cannot unmarshal number into Go struct field jsonPatchOp.op of type string"
         );
         assert_eq!(
-            complaints(br#"[{"op":"add","path":"/a","value":1,"value":2,"extra":3},null]"#),
+            strict_errors(br#"[{"op":"add","path":"/a","value":1,"value":2,"extra":3},null]"#),
             ["json patch duplicate field \"[0].value\"", "json patch unknown field \"[0].extra\""]
         );
     }
@@ -535,6 +535,6 @@ mod tests {
             );
         }
         let repeated = format!("[{{{}\"op\":1}}]", "\"op\":1,".repeat(1000));
-        assert_eq!(complaints(repeated.as_bytes()).len(), COMPLAINTS_MAX);
+        assert_eq!(strict_errors(repeated.as_bytes()).len(), STRICT_ERRORS_MAX);
     }
 }

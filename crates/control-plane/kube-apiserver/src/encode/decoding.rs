@@ -202,7 +202,7 @@ pub fn decode(
                     ),
                 }
             })?;
-            (decoded.value, decoded.complaints)
+            (decoded.value, decoded.strict_errors)
         }
         None => (codec::decode_any(body, media).map_err(refused)?, Vec::new()),
     };
@@ -219,7 +219,7 @@ pub fn decode(
 /// Reads an applied configuration, which gets no defaults.
 pub fn decode_apply(body: &[u8], strictness: Strictness, shape: Shape<'_>) -> Result<Read, Status> {
     let refused = |e: codec::DecodeError| e.to_status(shape.kind, shape.version);
-    let codec::Decoded { value, complaints } = codec::read_applied(body, strictness).map_err(refused)?;
+    let codec::Decoded { value, strict_errors } = codec::read_applied(body, strictness).map_err(refused)?;
     let text_field = |name: &str| value[name].as_str().unwrap_or_default();
     let (version, kind) = (text_field("apiVersion"), text_field("kind"));
     if version != api_version(shape.group, shape.version) || kind != shape.kind {
@@ -227,8 +227,10 @@ pub fn decode_apply(body: &[u8], strictness: Strictness, shape: Shape<'_>) -> Re
         return Err(Status::bad_request(format!("invalid object type: {slash}{version}, Kind={kind}")));
     }
     match shape.schema {
-        Some(schema) => Ok((codec::type_applied(&value, schema).map_err(refused)?, complaints)),
-        None => Ok((value, complaints)),
+        Some(schema) => {
+            Ok((apimachinery::managed_fields::type_applied(&value, schema).map_err(refused)?, strict_errors))
+        }
+        None => Ok((value, strict_errors)),
     }
 }
 

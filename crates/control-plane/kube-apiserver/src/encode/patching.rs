@@ -127,15 +127,15 @@ pub fn recheck(
     let mut doubled = match kind {
         PatchKind::Merge if strictness != Strictness::Ignore => {
             codec::decode(patch, MediaType::Json, schema, Strictness::Warn)
-                .map(|d| d.complaints.into_iter().filter(|c| c.starts_with("duplicate")).collect())
+                .map(|d| d.strict_errors.into_iter().filter(|c| c.starts_with("duplicate")).collect())
                 .unwrap_or_default()
         }
-        PatchKind::Json if strictness != Strictness::Ignore => patch::json::complaints(patch),
+        PatchKind::Json if strictness != Strictness::Ignore => patch::json::strict_errors(patch),
         _ => Vec::new(),
     };
     let lenient = if strictness == Strictness::Strict { Strictness::Warn } else { strictness };
     let mut decoded = codec::normalize(&value, schema, lenient).map_err(|e| invalid_patch(&e.message))?;
-    doubled.append(&mut decoded.complaints);
+    doubled.append(&mut decoded.strict_errors);
     if strictness == Strictness::Strict && !doubled.is_empty() {
         return Err(invalid_patch(&format!("strict decoding error: {}", doubled.join(", "))));
     }

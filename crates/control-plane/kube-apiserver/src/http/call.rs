@@ -174,9 +174,9 @@ impl Call {
     pub async fn decode(&mut self, shape: Shape<'_>) -> Result<Value, Status> {
         let (encoding, strictness) = (self.encoding_of_body()?, self.strictness()?);
         let body = self.take_body().await?;
-        let (value, complaints) = decoding::decode(&body, encoding, strictness, shape)?;
+        let (value, strict_errors) = decoding::decode(&body, encoding, strictness, shape)?;
         self.audit_object(&value);
-        self.complain(strictness, complaints)?;
+        self.report_strict_errors(strictness, strict_errors)?;
         Ok(value)
     }
 
@@ -187,8 +187,12 @@ impl Call {
         }
     }
 
-    pub fn complain(&mut self, strictness: Strictness, complaints: Vec<String>) -> Result<(), Status> {
-        self.notes.warnings.extend(warnings_or_error(strictness, complaints)?);
+    pub fn report_strict_errors(
+        &mut self,
+        strictness: Strictness,
+        strict_errors: Vec<String>,
+    ) -> Result<(), Status> {
+        self.notes.warnings.extend(warnings_or_error(strictness, strict_errors)?);
         Ok(())
     }
 
@@ -209,12 +213,12 @@ impl Call {
 /// What unknown and duplicate fields in a request's body lead to.
 pub(crate) fn warnings_or_error(
     strictness: Strictness,
-    complaints: Vec<String>,
+    strict_errors: Vec<String>,
 ) -> Result<Vec<String>, Status> {
     match strictness {
-        Strictness::Warn => Ok(complaints),
-        Strictness::Strict if !complaints.is_empty() => {
-            Err(Status::bad_request(format!("strict decoding error: {}", complaints.join(", "))))
+        Strictness::Warn => Ok(strict_errors),
+        Strictness::Strict if !strict_errors.is_empty() => {
+            Err(Status::bad_request(format!("strict decoding error: {}", strict_errors.join(", "))))
         }
         Strictness::Strict | Strictness::Ignore => Ok(Vec::new()),
     }

@@ -187,8 +187,8 @@ async fn scale(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Resu
         let body = call.take_body().await?;
         if kind == PatchKind::Apply {
             let force = call.query.flag("force");
-            let (applied, complaints) = decoding::decode_apply(&body, call.strictness()?, kind_of_scale)?;
-            call.complain(call.strictness()?, complaints)?;
+            let (applied, strict_errors) = decoding::decode_apply(&body, call.strictness()?, kind_of_scale)?;
+            call.report_strict_errors(call.strictness()?, strict_errors)?;
             verbs::check_namespace(&call.info, &applied)?;
             if !meta::text(&applied, "name").is_empty() {
                 verbs::check_name(&call.info, &applied)?;

@@ -279,9 +279,9 @@ pub async fn patch(
     let force = call.query.flag("force");
     call.check_patch_options(kind)?;
     if kind == PatchKind::Apply {
-        let (mut config, complaints) = decoding::decode_apply(&body, strictness, entry.shape())?;
+        let (mut config, strict_errors) = decoding::decode_apply(&body, strictness, entry.shape())?;
         call.audit_object(&config);
-        call.complain(strictness, complaints)?;
+        call.report_strict_errors(strictness, strict_errors)?;
         if meta::text(&config, "name").is_empty() {
             meta::set(&mut config, "name", call.info.name.as_str());
         }
@@ -300,7 +300,7 @@ pub async fn patch(
             check_name(info, &patched)?;
             patching::recheck(patched, &body, kind, strictness, entry.shape())
         };
-        let (mut new, complaints) =
+        let (mut new, strict_errors) =
             if entry.strategy.is_unstructured() || !entry.strategy.works_in_request_version() {
                 let mut shown = old.clone();
                 entry.strategy.to_request(&mut shown);
@@ -314,7 +314,7 @@ pub async fn patch(
                 apply(old)?
             };
         check_identity(entry, info, &mut new)?;
-        let warnings = if strictness == Strictness::Warn { complaints } else { Vec::new() };
+        let warnings = if strictness == Strictness::Warn { strict_errors } else { Vec::new() };
         entry.strategy.read_request(&mut new);
         Ok((new, warnings))
     };

@@ -82,7 +82,7 @@ fn pod(
         let mistyped = file.and_then(|file| file.mistyped(schema));
         mistyped.map_or_else(|| error.message.clone(), |problem| problem.to_string())
     })?;
-    warnings.extend(decoded.complaints);
+    warnings.extend(decoded.strict_errors);
     let mut object = decoded.value;
     let typed = |value: &Value| typed::<Pod>(value).map_err(|e| e.to_string());
     // The identity is derived from the manifest before defaulting.

@@ -64,9 +64,9 @@ mod tests {
         for case in cases() {
             let read = to_json(case.yaml.as_bytes());
             let fits = match (&read, &case.json, &case.error) {
-                (Ok((json, complaints)), Some(wanted), _) => {
+                (Ok((json, strict_errors)), Some(wanted), _) => {
                     let value = |text: &[u8]| serde_json::from_slice::<Value>(text).ok();
-                    value(json) == value(wanted.as_bytes()) && complaints.first() == case.strict.as_ref()
+                    value(json) == value(wanted.as_bytes()) && strict_errors.first() == case.strict.as_ref()
                 }
                 (Err(error), None, Some(wanted)) => {
                     error.message.strip_prefix("error converting YAML to JSON: ") == Some(wanted)
@@ -74,7 +74,7 @@ mod tests {
                 _ => false,
             };
             if !fits {
-                let got = read.map(|(json, complaints)| (String::from_utf8(json).unwrap(), complaints));
+                let got = read.map(|(json, strict_errors)| (String::from_utf8(json).unwrap(), strict_errors));
                 wrong.push(format!(
                     "{:?}\n  got {got:?}\n  not {:?} {:?} {:?}",
                     case.yaml, case.json, case.strict, case.error
