@@ -5,8 +5,8 @@ use std::sync::{Arc, LazyLock};
 
 use apimachinery::quantity::Quantity;
 
-use crate::library::Semver;
 use crate::types::{Decl, DeclKind, Object, ObjectField, Type};
+use crate::value::Semver;
 use crate::value::{Map, Value};
 use crate::{Environment, Program, Variables};
 

@@ -12,7 +12,6 @@ pub mod devices;
 mod eval;
 mod lexer;
 mod library;
-mod macros;
 mod parser;
 pub mod rules;
 pub mod schema;

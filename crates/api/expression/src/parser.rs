@@ -1,7 +1,8 @@
 //! Tokens to syntax trees.
 
+mod macros;
+
 use crate::lexer::{Spanned, Token, tokens};
-use crate::macros;
 use crate::syntax::{Entry, Expr, Field, Kind, Literal, Offset, Problem, render};
 use crate::types::RESERVED;
 

@@ -1,15 +1,19 @@
 //! Runtime values. JSON data is accessed in place, never copied as a whole.
 
+pub mod semver;
+pub mod time;
+
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use apimachinery::quantity::Quantity;
+use apimachinery::url::Url;
 use jiff::Timestamp;
 use serde_json::{Map as JsonMap, Number, Value as Json};
 
-use crate::library::{Semver, Url};
+pub use self::semver::Semver;
 use crate::types::{Decl, DeclKind, ListType, Type, escape};
 
 /// An evaluation error.
@@ -161,7 +165,7 @@ impl<'a> Value<'a> {
                 use base64::Engine;
                 Json::String(base64::engine::general_purpose::STANDARD.encode(b))
             }
-            Value::Duration(nanos) => Json::String(crate::library::duration_text(*nanos)),
+            Value::Duration(nanos) => Json::String(time::duration_text(*nanos)),
             Value::Timestamp(t) => Json::String(t.to_string()),
             Value::List(List::Json(items, _)) => Json::Array(items.to_vec()),
             Value::List(list) => Json::Array(list.iter().map(|v| v.to_json()).collect::<Result<_, _>>()?),
@@ -356,8 +360,8 @@ fn text<'a>(s: &'a str, decl: Option<&Decl>) -> Value<'a> {
             use base64::Engine;
             base64::engine::general_purpose::STANDARD.decode(s).ok().map(|b| Value::Bytes(b.into()))
         }
-        Some(DeclKind::Duration) => crate::library::parse_duration(s).ok().map(Value::Duration),
-        Some(DeclKind::Timestamp) => crate::library::parse_date_or_time(s).map(Value::Timestamp),
+        Some(DeclKind::Duration) => apimachinery::duration::parse_nanos(s).map(Value::Duration),
+        Some(DeclKind::Timestamp) => time::parse_date_or_time(s).map(Value::Timestamp),
         _ => None,
     };
     parsed.unwrap_or(Value::String(Text::Borrowed(s)))

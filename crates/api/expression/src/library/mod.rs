@@ -12,9 +12,7 @@ use std::borrow::Cow;
 
 use regex::Regex;
 
-pub use apimachinery::url::Url;
-pub use semver::Semver;
-pub use time::{duration_text, parse_date_or_time, parse_duration, parse_timestamp};
+pub use time::{parse_duration, parse_timestamp};
 
 use crate::value::{Error, List, Map, Text, Value, fail, no_overload};
 

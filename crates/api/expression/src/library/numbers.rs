@@ -4,7 +4,8 @@ use std::cmp::Ordering;
 
 use apimachinery::quantity::{Format, Quantity};
 
-use super::time::{duration_text, parse_duration, parse_timestamp};
+use super::time::{parse_duration, parse_timestamp};
+use crate::value::time::duration_text;
 use crate::value::{Error, Value, fail, no_overload};
 
 pub fn order<'a>(op: &str, a: &Value<'a>, b: &Value<'a>) -> Result<Value<'a>, Error> {

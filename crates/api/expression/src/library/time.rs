@@ -1,12 +1,10 @@
 //! Durations and times.
 
 use jiff::Timestamp;
-use jiff::civil::Date;
 use jiff::tz::{Offset, TimeZone};
 
+use crate::value::time::SECOND;
 use crate::value::{Error, Value, fail};
-
-const SECOND: i64 = 1_000_000_000;
 
 /// A duration as Go spells it, in nanoseconds.
 pub fn parse_duration(text: &str) -> Result<i64, Error> {
@@ -14,17 +12,6 @@ pub fn parse_duration(text: &str) -> Result<i64, Error> {
         Some(nanos) => Ok(nanos),
         None => fail(format!("time: invalid duration {}", apimachinery::status::quote(text))),
     }
-}
-
-/// A duration as CEL spells it: seconds with a fraction.
-pub fn duration_text(nanos: i64) -> String {
-    let (whole, part) = (nanos / SECOND, (nanos % SECOND).unsigned_abs());
-    if part == 0 {
-        return format!("{whole}s");
-    }
-    let sign = if nanos < 0 && whole == 0 { "-" } else { "" };
-    let fraction = format!("{part:09}");
-    format!("{sign}{whole}.{}s", fraction.trim_end_matches('0'))
 }
 
 /// RFC 3339.
@@ -43,15 +30,6 @@ pub fn parse_timestamp(text: &str) -> Result<Timestamp, Error> {
             ))
         }
     }
-}
-
-/// What the formats `date` and `date-time` allow.
-pub fn parse_date_or_time(text: &str) -> Option<Timestamp> {
-    if let Ok(t) = text.parse::<Timestamp>() {
-        return Some(t);
-    }
-    let date: Date = text.parse().ok()?;
-    date.to_zoned(TimeZone::UTC).ok().map(|z| z.timestamp())
 }
 
 pub fn call<'a>(function: &str, args: &[Value<'a>]) -> Option<Result<Value<'a>, Error>> {

@@ -1,6 +1,6 @@
 //! Macros: calls that are rewritten into loops and tests when they are parsed.
 
-use crate::parser::Parser;
+use super::Parser;
 use crate::syntax::{ACCUMULATOR, Comprehension, Expr, Kind, Literal, Offset};
 
 type MaybeExpr = Option<Expr>;
