@@ -1,8 +1,6 @@
 //! The pod fields that the scheduler needs: a projection decoded straight from its bytes, a fraction of the typed
 //! object's size.
 
-mod reuse;
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -13,7 +11,6 @@ use pod_rules::{Ask, Asks};
 pub use pod_rules::{HostPort, Resources};
 use serde::Deserialize;
 
-pub(crate) use self::reuse::{ConditionUpdate, StatusCache};
 use crate::affinity::PodTerms;
 use crate::devices::extended::{ContainerAsks, is_extended};
 use crate::features::Features;
@@ -510,7 +507,7 @@ impl RawSpread {
     }
 }
 
-#[derive(Clone, Default, Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct RawStatus {
     phase: String,
@@ -524,16 +521,7 @@ struct RawStatus {
     resource_claim_statuses: Vec<PodResourceClaimStatus>,
 }
 
-impl RawStatus {
-    /// Whether it may change the pod's effective requests.
-    fn has_resources(&self) -> bool {
-        self.resources.is_some()
-            || !self.container_statuses.is_empty()
-            || !self.init_container_statuses.is_empty()
-    }
-}
-
-#[derive(Clone, Default, Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 struct RawContainerStatus {
     name: String,
@@ -541,7 +529,7 @@ struct RawContainerStatus {
     allocated_resources: BTreeMap<String, String>,
 }
 
-#[derive(Clone, Default, Deserialize)]
+#[derive(Default, Deserialize)]
 #[serde(default)]
 struct RawCondition {
     #[serde(rename = "type")]

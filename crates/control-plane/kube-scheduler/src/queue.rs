@@ -158,11 +158,6 @@ impl Queue {
         self.entries.get(uid).map(|entry| &entry.pod)
     }
 
-    /// For changes that do not affect scheduling.
-    pub(crate) fn get_mut(&mut self, uid: &str) -> Option<&mut Arc<Pod>> {
-        self.entries.get_mut(uid).map(|entry| &mut entry.pod)
-    }
-
     /// A pod that wants a node, new or changed. A change of an unschedulable pod makes it worth another try.
     pub fn put(&mut self, pod: Arc<Pod>, retry: bool) {
         let uid = pod.uid.clone();

@@ -135,11 +135,6 @@ impl State {
         self.queue.contains(uid)
     }
 
-    /// A pod that is being bound, as it is counted on its node.
-    pub(crate) fn assumed_pod(&self, uid: &str) -> Option<Arc<Pod>> {
-        self.assumed.get(uid).and_then(|_| self.snapshot.placed(uid)).cloned()
-    }
-
     /// The binding failed: the pod is where it was before, unless it is gone.
     fn not_bound(&mut self, uid: &str, gone: bool) {
         self.assumed.remove(uid);

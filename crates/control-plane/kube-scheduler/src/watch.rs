@@ -7,13 +7,12 @@ use apimachinery::selector::LabelSelector;
 use client::{Client, Delta, RawInformer, Resource, Selection};
 use k8s_openapi::api::resource::v1beta2::DeviceTaintRule;
 use k8s_openapi::api::scheduling::v1alpha2::PodGroup;
-use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::groups::Groups;
-use crate::pod::{ConditionUpdate, Pod, StatusCache};
+use crate::pod::Pod;
 use crate::preemption::Budget;
 use crate::queue::Event;
 use crate::scheduler::{Shared, State};
@@ -216,15 +215,11 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
     }
     let pods = informer(("", "pods"));
     let shared = shared.clone();
-    let (template, statuses) = (Template::default(), Mutex::default());
     pods.subscribe(move |delta| {
         match delta {
             Delta::Deleted(object) => shared.state.lock().pod_gone(object.uid()),
-            Delta::Updated { old, new } if update_conditions(&shared, old, new, &mut statuses.lock()) => {
-                return;
-            }
             // Decoding takes longer than everything else, and others wait for the lock.
-            _ => match decode_pod(&shared, &template, delta) {
+            _ => match Pod::decode(delta.object()).map(|pod| Arc::new(pod.trimmed())) {
                 Ok(pod) => shared.state.lock().pod_changed(pod),
                 Err(error) => {
                     let pod = delta.key();
@@ -236,34 +231,6 @@ pub(crate) async fn start(client: &Client, shared: &Arc<Shared>) {
         shared.wake.notify_one();
     });
     pods.synced().await;
-}
-
-/// The last new pod that had to be decoded completely. Its replicas often follow.
-type Template = Mutex<Option<(Arc<Encoded>, Arc<Pod>)>>;
-
-fn decode_pod(shared: &Shared, template: &Template, delta: &Delta) -> Result<Arc<Pod>, serde_json::Error> {
-    let decode = || Ok(Arc::new(Pod::decode(delta.object())?.trimmed()));
-    let new = delta.object();
-    if let Some(old) = delta.old() {
-        let assumed = shared.state.lock().assumed_pod(new.uid());
-        return assumed
-            .and_then(|pod| pod.decode_bound(old, new))
-            .map_or_else(decode, |pod| Ok(Arc::new(pod)));
-    }
-    let mut template = template.lock();
-    match template.as_ref().and_then(|(other, pod)| pod.decode_replica(other, new)) {
-        Some(replica) => Ok(Arc::new(replica)),
-        None => decode().inspect(|pod| *template = Some((new.clone(), pod.clone()))),
-    }
-}
-
-/// Updates a pending pod in place; false if more than its conditions changed.
-fn update_conditions(shared: &Shared, old: &Encoded, new: &Encoded, cache: &mut StatusCache) -> bool {
-    let pending = shared.state.lock().is_waiting(new.uid());
-    let Some(update) = pending.then(|| ConditionUpdate::between(old, new, cache)).flatten() else {
-        return false;
-    };
-    shared.state.lock().queue.get_mut(new.uid()).is_some_and(|pod| update.apply(pod))
 }
 
 async fn follow_groups(client: &Client, shared: &Arc<Shared>) {
