@@ -12,9 +12,9 @@ use kube::config::{AuthInfo, Cluster, Kubeconfig, NamedAuthInfo, NamedCluster, N
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use crate::plugins::Rejection;
 use crate::pod::Pod;
 use crate::preemption::{Candidate, importance};
-use crate::schedule::Rejection;
 
 /// The name under which extenders reject nodes.
 const PLUGIN: &str = "Extender";
@@ -68,7 +68,7 @@ pub struct Extender {
 }
 
 /// The extenders' filter results and scores for the feasible nodes.
-pub struct Judged {
+pub struct Filtered {
     pub scores: Vec<(String, i64)>,
     pub refused: Vec<(String, Rejection)>,
 }
@@ -96,30 +96,30 @@ impl Extenders {
     }
 
     /// Filters the nodes through each extender in turn, then collects scores from all of them.
-    pub async fn judge(
+    pub async fn filter_and_score(
         &self,
         pod: &Pod,
         object: Option<&Encoded>,
         nodes: Vec<(String, i64)>,
         informer: &RawInformer,
-    ) -> Result<Judged, String> {
-        let mut judged = Judged { scores: nodes, refused: Vec::new() };
+    ) -> Result<Filtered, String> {
+        let mut filtered = Filtered { scores: nodes, refused: Vec::new() };
         let object = object.and_then(|o| o.to_value().ok()).ok_or("the pod is gone")?;
         let interested = || self.0.iter().filter(|e| e.interested(pod));
         for extender in interested().filter(|e| !e.config.filter_verb.is_empty()) {
-            if judged.scores.is_empty() {
+            if filtered.scores.is_empty() {
                 break;
             }
-            let outcome = extender.filter(&object, &mut judged, informer).await;
+            let outcome = extender.filter(&object, &mut filtered, informer).await;
             extender.forgive(outcome)?;
         }
         for extender in interested().filter(|e| !e.config.prioritize_verb.is_empty()) {
-            if judged.scores.len() < 2 {
+            if filtered.scores.len() < 2 {
                 break;
             }
-            match extender.prioritize(&object, &judged.scores, informer).await {
+            match extender.prioritize(&object, &filtered.scores, informer).await {
                 Ok(scores) => {
-                    for (name, total) in &mut judged.scores {
+                    for (name, total) in &mut filtered.scores {
                         *total += scores.get(name).copied().unwrap_or(0) * extender.config.weight * SCALE;
                     }
                 }
@@ -131,7 +131,7 @@ impl Extenders {
                 ),
             }
         }
-        Ok(judged)
+        Ok(filtered)
     }
 }
 
@@ -144,7 +144,7 @@ impl Extenders {
     }
 
     /// Filters a pod's preemption candidates through each extender in turn.
-    pub async fn judge_victims(
+    pub async fn process_preemption(
         &self,
         pod: &Pod,
         object: Option<&Encoded>,
@@ -305,8 +305,13 @@ impl Extender {
         json!({"Pod": pod, "Nodes": {"metadata": {}, "items": items}, "NodeNames": null})
     }
 
-    async fn filter(&self, pod: &Value, judged: &mut Judged, informer: &RawInformer) -> Result<(), String> {
-        let arguments = self.arguments(pod, &judged.scores, informer);
+    async fn filter(
+        &self,
+        pod: &Value,
+        filtered: &mut Filtered,
+        informer: &RawInformer,
+    ) -> Result<(), String> {
+        let arguments = self.arguments(pod, &filtered.scores, informer);
         let answer = self.ask(&self.config.filter_verb, &arguments).await;
         let answer = lowered(answer.map_err(|e| e.to_string())?);
         if let Some(error) = answer.get("error").and_then(Value::as_str).filter(|e| !e.is_empty()) {
@@ -319,7 +324,7 @@ impl Extender {
             Some(names) => names.iter().filter_map(Value::as_str).collect(),
             None => nodes.into_iter().flatten().filter_map(|n| n["metadata"]["name"].as_str()).collect(),
         };
-        for (name, _) in judged.scores.extract_if(.., |(name, _)| !passed.contains(name.as_str())) {
+        for (name, _) in filtered.scores.extract_if(.., |(name, _)| !passed.contains(name.as_str())) {
             let listed = |member: &str, resolvable| {
                 let why = answer.get(member)?.get(&name)?.as_str().unwrap_or_default();
                 Some(Rejection::new(PLUGIN, why.to_owned(), resolvable))
@@ -328,7 +333,7 @@ impl Extender {
                 listed("failedandunresolvablenodes", false).or_else(|| listed("failednodes", true));
             // Even without a reason the queue must know of the extender, to retry the pod on any event.
             let unexplained = || Rejection { reasons: Vec::new(), ..Rejection::new(PLUGIN, "", false) };
-            judged.refused.push((name, rejection.unwrap_or_else(unexplained)));
+            filtered.refused.push((name, rejection.unwrap_or_else(unexplained)));
         }
         Ok(())
     }

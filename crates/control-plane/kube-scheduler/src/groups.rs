@@ -1,7 +1,7 @@
 //! Pod groups: tracks their members, and derives a group's outcome from the results of its pods.
 //! Pure.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use apimachinery::object::{Encoded, object_key};
@@ -9,7 +9,7 @@ use k8s_openapi::api::scheduling::v1alpha2::PodGroupResourceClaim;
 use pod_rules::claims::{self, ClaimOf};
 use serde::Deserialize;
 
-use crate::pod::Pod;
+use crate::pod::{Membership, Pod};
 
 /// The PodGroup condition that reports whether its pods are scheduled.
 pub const SCHEDULED: &str = "PodGroupScheduled";
@@ -36,20 +36,6 @@ pub struct Spec {
     pub evicted_together: bool,
     /// ResourceClaims that its pods share.
     pub claims: Vec<PodGroupResourceClaim>,
-}
-
-/// The group state that affects the scheduling of one member.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Membership {
-    pub uid: String,
-    /// Names of the pod's claims that are reserved for the group.
-    pub shared_claims: BTreeSet<String>,
-    /// Whether other pods of the group have nodes.
-    pub has_nodes: bool,
-    /// The label, and its value, of all nodes that the group may use.
-    pub domain: Option<(String, String)>,
-    /// Why this pod does not preempt by itself.
-    pub spares_others: Option<&'static str>,
 }
 
 impl Spec {
@@ -96,7 +82,7 @@ pub enum Verdict {
 
 impl Policy {
     /// `placed` is the number of the group's pods that already have a node.
-    pub fn judge(self, placed: usize, found: &[Found]) -> Verdict {
+    pub fn filter_and_score(self, placed: usize, found: &[Found]) -> Verdict {
         let more = found.iter().filter(|found| **found != Found::Nothing).count();
         let least = match self {
             Policy::Basic => 0,
@@ -381,7 +367,7 @@ mod tests {
             (Policy::Basic, 0, &[Node, NodeOfOthers], AwaitEvictions),
             (Policy::Basic, 0, &[Nothing, Nothing], TooFew),
         ] {
-            assert_eq!(policy.judge(placed, found), want, "{policy:?} {placed} {found:?}");
+            assert_eq!(policy.filter_and_score(placed, found), want, "{policy:?} {placed} {found:?}");
         }
     }
 

@@ -3,39 +3,31 @@
 //! [`schedule::schedule`] selects a node, and [`preemption::preempt`] selects victims if no node is feasible; both are
 //! pure. [`queue`] orders the pending pods; [`scheduler`] does the I/O.
 
-pub mod affinity;
+pub mod cache;
 pub mod configuration;
-mod device_binding;
-pub mod devices;
 pub mod extender;
-pub mod features;
 mod flags;
 pub mod groups;
 mod metrics;
-pub mod node;
+pub mod plugins;
 pub mod pod;
 mod pod_resources;
 pub mod preemption;
 pub mod profile;
 pub mod queue;
-mod ranking;
-pub mod relations;
-pub mod rows;
 pub mod schedule;
 mod scheduler;
-pub mod snapshot;
-pub mod storage;
-mod volume_binding;
-pub mod volumes;
-mod watch;
 
 use std::sync::Arc;
 
+pub use cache::{node, snapshot, storage};
 use client::{Client, LeaderElector};
 use component::{Diagnostics, Page};
 pub use configuration::Configuration;
 pub use flags::{Accepted, ElectionOverrides, Flags, WithoutEffect};
 use k8s_openapi::api::core::v1::Pod;
+pub use plugins::{devices, relations, rows, volumes};
+pub use pod::{affinity, features};
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 

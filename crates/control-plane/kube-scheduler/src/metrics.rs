@@ -1,15 +1,14 @@
 //! The scheduler's metrics, under upstream's names.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ::metrics::{Families, Family, Timer};
 use parking_lot::Mutex;
 
 use crate::queue::Waiting;
-use crate::scheduler::Shared;
 
 const BOUNDS: &[f64] = &[
     0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096, 8.192, 16.384,
@@ -49,8 +48,19 @@ pub(crate) struct Metrics {
     claims_created: Arc<Family>,
     awaited_devices: Arc<Family>,
     device_waits: Arc<Family>,
-    /// The running scheduler, if this process is the leader.
-    shared: Mutex<Weak<Shared>>,
+    /// Reads the running scheduler, if this process is the leader.
+    gauges: Mutex<Box<dyn Fn() -> Option<Gauges> + Send>>,
+}
+
+/// The sizes of the scheduler's queues and cache.
+pub(crate) struct Gauges {
+    pub waiting: Waiting,
+    /// Pods added so far, by queue and event.
+    pub incoming: BTreeMap<(&'static str, &'static str), u64>,
+    pub nodes: usize,
+    pub pods: usize,
+    /// Pods that are being bound.
+    pub assumed: usize,
 }
 
 /// How an attempt to schedule a pod ended.
@@ -224,7 +234,7 @@ impl Default for Metrics {
                 DEVICE_BOUNDS,
             ),
             families: f,
-            shared: Mutex::default(),
+            gauges: Mutex::new(Box::new(|| None)),
         }
     }
 }
@@ -234,8 +244,8 @@ impl Metrics {
         self.leads.set(&[lease], f64::from(u8::from(leads)));
     }
 
-    pub fn follow(&self, shared: &Arc<Shared>) {
-        *self.shared.lock() = Arc::downgrade(shared);
+    pub fn follow(&self, gauges: impl Fn() -> Option<Gauges> + Send + 'static) {
+        *self.gauges.lock() = Box::new(gauges);
     }
 
     pub fn decided(&self, took: Duration) {
@@ -288,12 +298,8 @@ impl Metrics {
 
     /// Updates the gauges that are computed at scrape time.
     pub fn refresh(&self) {
-        let Some(shared) = self.shared.lock().upgrade() else { return };
-        let state = shared.state.lock();
-        let Waiting { queues, refused } = state.queue.waiting();
-        let (nodes, pods, assumed) = state.sizes();
-        let incoming = state.queue.incoming().clone();
-        drop(state);
+        let Some(gauges) = (*self.gauges.lock())() else { return };
+        let Gauges { waiting: Waiting { queues, refused }, incoming, nodes, pods, assumed } = gauges;
         for ((queue, event), count) in incoming {
             self.incoming.set(&[queue, event], count as f64);
         }

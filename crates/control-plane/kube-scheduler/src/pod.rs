@@ -1,20 +1,22 @@
 //! The pod fields that the scheduler needs: a projection decoded straight from its bytes, a fraction of the typed
 //! object's size.
 
-use std::collections::BTreeMap;
+pub mod affinity;
+pub mod features;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use apimachinery::object::Encoded;
+use apimachinery::pod_resources::CLASS_RESOURCE_PREFIX;
 use apimachinery::selector::LabelSelector;
 use k8s_openapi::api::core::v1::{Affinity, PodResourceClaim, PodResourceClaimStatus, Toleration};
 use pod_rules::{Ask, Asks};
 pub use pod_rules::{HostPort, Resources};
 use serde::Deserialize;
 
-use crate::affinity::PodTerms;
-use crate::devices::extended::{ContainerAsks, is_extended};
-use crate::features::Features;
-use crate::groups::Membership;
+use self::affinity::PodTerms;
+use self::features::Features;
 
 /// A claim among a pod's volumes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,6 +64,35 @@ pub struct SpreadConstraint {
     pub min_domains: i64,
     pub honor_affinity: bool,
     pub honor_taints: bool,
+}
+
+/// A container's extended resource requests.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ContainerAsks {
+    pub name: String,
+    /// An init container that exits before the others start.
+    pub short_lived: bool,
+    /// By resource: its index among all the container's requests, and the quantity.
+    pub asks: BTreeMap<String, (usize, i64)>,
+}
+
+/// Whether nodes or device classes may offer a resource of this name.
+pub fn is_extended(name: &str) -> bool {
+    name.contains('/') && !name.contains("kubernetes.io/") || name.starts_with(CLASS_RESOURCE_PREFIX)
+}
+
+/// The group state that affects the scheduling of one member.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Membership {
+    pub uid: String,
+    /// Names of the pod's claims that are reserved for the group.
+    pub shared_claims: BTreeSet<String>,
+    /// Whether other pods of the group have nodes.
+    pub has_nodes: bool,
+    /// The label, and its value, of all nodes that the group may use.
+    pub domain: Option<(String, String)>,
+    /// Why this pod does not preempt by itself.
+    pub spares_others: Option<&'static str>,
 }
 
 /// One pod as the scheduler keeps it.

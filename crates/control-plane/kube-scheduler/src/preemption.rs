@@ -7,11 +7,11 @@ use apimachinery::object::Encoded;
 use apimachinery::selector::LabelSelector;
 use serde::Deserialize;
 
-use crate::node::Node;
+use crate::cache::node::Node;
+use crate::cache::snapshot::Snapshot;
 use crate::pod::Pod;
 use crate::profile::Profile;
 use crate::schedule::{Context, Memory, Rejection, Unschedulable, fits};
-use crate::snapshot::Snapshot;
 
 const NO_HELP: &str = "Preemption is not helpful for scheduling";
 

@@ -1,39 +1,23 @@
 //! One scheduling attempt: selects a pod's node, or explains why it is unschedulable. Pure, except for caches that
 //! speed up the next pod of the same shape.
 //!
-//! Designed for 5,000 nodes: per-node results ([`rows`](crate::rows)) and inter-pod constraints
-//! ([`relations`](crate::relations)) are computed once per pod shape, and updated for the few nodes that changed since.
+//! Designed for 5,000 nodes: per-node results ([`rows`](crate::plugins::rows)) and inter-pod constraints
+//! ([`relations`](crate::plugins::relations)) are computed once per pod shape, and updated for the few nodes that changed since.
 //! An attempt then scans a flat array of about 32 bytes per node.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use crate::devices::{self, PodDevices};
-use crate::node::Node;
+use crate::cache::node::Node;
+use crate::cache::snapshot::Snapshot;
+pub use crate::plugins::Rejection;
+use crate::plugins::devices::{self, PodDevices};
+use crate::plugins::relations::{Limits, Relations, RelationsCache};
+use crate::plugins::rows::{self, Row, Rows, RowsCache};
+use crate::plugins::volumes::{self, PodVolumes};
 use crate::pod::Pod;
 use crate::profile::{Plugin, Profile};
-use crate::relations::{Limits, Relations, RelationsCache};
-use crate::rows::{self, Row, Rows, RowsCache};
-use crate::snapshot::Snapshot;
-use crate::volumes::{self, PodVolumes};
-
-/// Why a node is not feasible.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rejection {
-    pub plugin: &'static str,
-    pub reasons: Vec<Cow<'static, str>>,
-    /// Whether evicting pods could change it.
-    pub resolvable: bool,
-    /// An error that aborts the attempt, even if other nodes are feasible.
-    pub aborts: bool,
-}
-
-impl Rejection {
-    pub fn new(plugin: &'static str, reason: impl Into<Cow<'static, str>>, resolvable: bool) -> Rejection {
-        Rejection { plugin, reasons: vec![reason.into()], resolvable, aborts: false }
-    }
-}
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Decision {

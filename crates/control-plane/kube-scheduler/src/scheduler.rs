@@ -1,9 +1,12 @@
 //! The shell around the decision: informers feed snapshot and queue, bindings go out, outcomes are reported.
 
+mod device_binding;
 mod group_attempt;
 mod group_preemption;
 mod group_topology;
 mod status_patch;
+mod volume_binding;
+mod watch;
 mod writes;
 
 use std::sync::Arc;
@@ -25,11 +28,13 @@ use tokio_util::sync::CancellationToken;
 use self::group_attempt::Due;
 use self::status_patch::NotScheduled;
 use self::writes::Writes;
+use crate::cache::snapshot::Snapshot;
 use crate::configuration::Configuration;
-use crate::devices::{self, Allocations};
-use crate::extender::{Extender, Extenders, Judged};
+use crate::extender::{Extender, Extenders, Filtered};
 use crate::groups::{self, Groups};
-use crate::metrics::{Ended, ExtensionPoint, Metrics};
+use crate::metrics::{Ended, ExtensionPoint, Gauges, Metrics};
+use crate::plugins::devices::{self, Allocations};
+use crate::plugins::volumes::{self, Bindings};
 use crate::pod::Pod;
 use crate::preemption::{Budget, Candidate, Preemption, best, candidates};
 use crate::profile::Profile;
@@ -37,10 +42,6 @@ use crate::queue::{Event, Queue};
 use crate::schedule::{
     Decision, Feasible, Memory, Rejection, Unschedulable, choose, decide, feasible, reject_early,
 };
-use crate::snapshot::Snapshot;
-use crate::volumes::{self, Bindings};
-use crate::watch;
-use crate::{device_binding, volume_binding};
 
 /// Events that wait to be written. Pods are decided faster than that, and each pod of a burst should get its event.
 const EVENTS_MAX: usize = 10_000;
@@ -124,10 +125,10 @@ impl State {
         }
     }
 
-    /// How many nodes, pods on them and pods that are being bound are known.
-    pub(crate) fn sizes(&self) -> (usize, usize, usize) {
+    fn gauges(&self) -> Gauges {
         let (nodes, pods) = self.snapshot.sizes();
-        (nodes, pods, self.assumed.len())
+        let (waiting, incoming) = (self.queue.waiting(), self.queue.incoming().clone());
+        Gauges { waiting, incoming, nodes, pods, assumed: self.assumed.len() }
     }
 
     /// Whether a pod still looks for a node or is being bound to one.
@@ -234,7 +235,7 @@ impl State {
     }
 
     /// What follows from the extenders' scores and refusals; they are `consulted` on victims too.
-    fn judged(&mut self, pod: &Arc<Pod>, found: Feasible, judged: Judged, consulted: bool) -> Outcome {
+    fn select(&mut self, pod: &Arc<Pod>, found: Feasible, filtered: Filtered, consulted: bool) -> Outcome {
         let Some(profile) = self.profiles.get(&pod.scheduler_name).map(|j| j.profile.clone()) else {
             return Outcome::Nothing;
         };
@@ -243,13 +244,13 @@ impl State {
         }
         let known = |name: &str| self.snapshot.node(name).filter(|n| n.known).map(|n| n.slot);
         let scores: Vec<(usize, i64)> =
-            judged.scores.iter().filter_map(|(name, score)| Some((known(name)?, *score))).collect();
+            filtered.scores.iter().filter_map(|(name, score)| Some((known(name)?, *score))).collect();
         if let Some(slot) = choose(&scores, rand::random()) {
             let node = self.snapshot.nodes[slot].name.clone();
             return self.assume(&profile, pod, node);
         }
         let mut why = found.refused;
-        let refused = judged.refused.into_iter();
+        let refused = filtered.refused.into_iter();
         why.rejections.extend(refused.filter_map(|(name, why)| Some((known(&name)?, Arc::new(why)))));
         self.refused(&profile, pod, why, consulted)
     }
@@ -379,7 +380,12 @@ pub async fn run(
 ) -> Result<()> {
     let mut recorders = HashMap::new();
     let shared = Arc::new(Shared::default());
-    metrics.follow(&shared);
+    let running = Arc::downgrade(&shared);
+    metrics.follow(move || {
+        let shared = running.upgrade()?;
+        let gauges = shared.state.lock().gauges();
+        Some(gauges)
+    });
     {
         let mut state = shared.state.lock();
         state.queue = Queue::new(configuration.backoff).retrying_after(configuration.unschedulable_max);
@@ -671,8 +677,8 @@ impl Scheduler {
         };
         let object = self.client.informer::<ApiPod>().get(&pod.namespace, &pod.name);
         let nodes = self.client.informer::<k8s_openapi::api::core::v1::Node>();
-        let judged = self.extenders.judge(pod, object.as_deref(), names, nodes.raw()).await?;
-        let outcome = self.shared.state.lock().judged(pod, found, judged, self.extenders.preempt(pod));
+        let filtered = self.extenders.filter_and_score(pod, object.as_deref(), names, nodes.raw()).await?;
+        let outcome = self.shared.state.lock().select(pod, found, filtered, self.extenders.preempt(pod));
         self.consult(pod, object.as_deref(), outcome).await
     }
 
@@ -685,7 +691,7 @@ impl Scheduler {
     ) -> Result<Outcome, String> {
         let Outcome::Consult { why, candidates } = outcome else { return Ok(outcome) };
         let pods = self.client.informer::<ApiPod>();
-        let left = self.extenders.judge_victims(pod, object, candidates, pods.raw()).await?;
+        let left = self.extenders.process_preemption(pod, object, candidates, pods.raw()).await?;
         let mut state = self.shared.state.lock();
         Ok(match best(left) {
             Some(candidate) => state.evict(pod, why, candidate),

@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 use super::writes::Writes;
 use super::{Outcome, Scheduler, State};
-use crate::devices::{self, Allocations};
-use crate::groups::{self, Condition, Found, Membership, Policy, SCHEDULED, Spec, Verdict};
+use crate::groups::{self, Condition, Found, Policy, SCHEDULED, Spec, Verdict};
 use crate::metrics::GroupEnded;
-use crate::pod::Pod;
-use crate::volumes::Bindings;
+use crate::plugins::devices::{self, Allocations};
+use crate::plugins::volumes::Bindings;
+use crate::pod::{Membership, Pod};
 
 pub(super) const UNSCHEDULABLE: &str = "pod group is unschedulable";
 const TOO_FEW: &str = "pod group is unschedulable, waiting for minCount pods from a gang to be scheduled";
@@ -152,7 +152,7 @@ impl State {
         let now = found.iter().filter(|found| **found == Found::Node).count();
         let enforced = decided.iter().any(|(pod, _)| self.profile_says(pod, |profile| profile.gangs));
         let policy = groups.policy(key).filter(|_| enforced).unwrap_or(Policy::Basic);
-        policy.judge(groups.placed(key) + assumed.saturating_sub(now), &found)
+        policy.filter_and_score(groups.placed(key) + assumed.saturating_sub(now), &found)
     }
 
     /// Applies the group's verdict to each pod's outcome.

@@ -8,11 +8,11 @@ use tokio::time::Instant;
 
 use super::group_attempt::{Attempt, UNSCHEDULABLE};
 use super::{Outcome, Scheduler, State};
+use crate::cache::snapshot::Snapshot;
 use crate::groups::Verdict;
 use crate::pod::Pod;
 use crate::profile::{Plugin, Profile};
 use crate::schedule::{Context, fits};
-use crate::snapshot::Snapshot;
 
 const MAX: i64 = 100;
 

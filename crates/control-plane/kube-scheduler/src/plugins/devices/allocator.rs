@@ -12,8 +12,8 @@ use pod_rules::claims::tolerates;
 use pod_rules::placement::NodeView;
 
 use super::capacity;
-use super::inventory::{Amounts, Class, Inventory};
 use super::pools::{Candidate, Pools, consumption};
+use crate::cache::inventory::{Amounts, Class, Inventory};
 
 /// The maximum number of devices per claim.
 const RESULTS_MAX: usize = 32;

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Taint;
 use pod_rules::placement::NodeView;
 use serde::Deserialize;
 
-use crate::features::Features;
+use crate::pod::features::Features;
 use crate::pod::{HostPort, Pod, Resources, normalized_image};
 
 /// One node with the pods assigned to it, those assumed there included.

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use apimachinery::object::{Encoded, object_key};
+use apimachinery::pod_resources::{
+    CLASS_RESOURCE_PREFIX as CLASS_PREFIX, EXTENDED_CLAIM_ANNOTATION as ANNOTATION,
+};
 use apimachinery::quantity::Quantity;
 use expression::devices::Selector;
 use k8s_openapi::api::resource::v1::{
@@ -12,8 +15,6 @@ use k8s_openapi::api::resource::v1::{
 use k8s_openapi::api::resource::v1beta2::DeviceTaintRule;
 use parking_lot::Mutex;
 use pod_rules::device_taints;
-
-use super::extended::{ANNOTATION, CLASS_PREFIX};
 
 /// The size of the compiled selector cache; more are not expected to be in use at once.
 const SELECTORS_MAX: usize = 1024;

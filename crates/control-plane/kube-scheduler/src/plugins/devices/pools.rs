@@ -9,7 +9,7 @@ use k8s_openapi::api::resource::v1::{Device, ResourceSlice};
 use pod_rules::placement::{NodeView, term_matches};
 
 use super::capacity::parse;
-use super::inventory::{DeviceId, Inventory, PoolId};
+use crate::cache::inventory::{DeviceId, Inventory, PoolId};
 
 /// A device that may be chosen.
 #[derive(Debug)]

@@ -1,10 +1,9 @@
 //! DynamicResources: selects nodes on which a pod's ResourceClaims are, or can be, allocated. Pure; the results are
-//! written by [`device_binding`](crate::device_binding).
+//! written by `scheduler::device_binding`.
 
 pub mod allocator;
 mod capacity;
 pub mod extended;
-pub mod inventory;
 mod pools;
 mod result;
 
@@ -16,13 +15,14 @@ use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 use pod_rules::claims::{self, ClaimOf};
 use pod_rules::placement::{NodeView, term_matches};
 
+pub use crate::cache::inventory;
+use crate::cache::inventory::Inventory;
+use crate::cache::node::Node;
 use crate::groups;
-use crate::node::Node;
+use crate::plugins::Rejection;
 use crate::pod::Pod;
 use crate::profile::{Plugin, Profile};
-use crate::schedule::Rejection;
 use extended::Extended;
-use inventory::Inventory;
 
 pub(crate) const NAME: &str = "DynamicResources";
 /// The maximum number of subrequests; also the score of the first one.

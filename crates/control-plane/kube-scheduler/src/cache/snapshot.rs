@@ -8,11 +8,11 @@ use apimachinery::object::Encoded;
 use apimachinery::selector::LabelSelector;
 use parking_lot::Mutex;
 
-use crate::affinity::NamespaceLabels;
-use crate::devices::inventory::Inventory;
-use crate::node::Node;
+use crate::cache::inventory::Inventory;
+use crate::cache::node::Node;
+use crate::cache::storage::Storage;
 use crate::pod::Pod;
-use crate::storage::Storage;
+use crate::pod::affinity::NamespaceLabels;
 
 /// Bounds of the change log's length; a cache that is further behind is rebuilt.
 const CHANGES_MIN: usize = 1024;

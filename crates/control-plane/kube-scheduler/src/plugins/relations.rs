@@ -5,12 +5,12 @@ use std::sync::{Arc, LazyLock};
 
 use pod_rules::placement;
 
-use crate::affinity::{PodTerm, PodTerms};
-use crate::node::Node;
+use crate::cache::node::Node;
+use crate::cache::snapshot::{Change, Domains, NOWHERE, Snapshot};
+use crate::plugins::Rejection;
+use crate::pod::affinity::{PodTerm, PodTerms};
 use crate::pod::{Pod, SpreadConstraint};
 use crate::profile::{Plugin, Profile, SpreadDefaults};
-use crate::schedule::Rejection;
-use crate::snapshot::{Change, Domains, NOWHERE, Snapshot};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const ZONE: &str = "topology.kubernetes.io/zone";

@@ -9,10 +9,10 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
 
+use super::Shared;
+use crate::cache::storage::{BY_CONTROLLER, Claim, SELECTED_NODE, Storage};
+use crate::plugins::volumes::Bindings;
 use crate::pod::Pod;
-use crate::scheduler::Shared;
-use crate::storage::{BY_CONTROLLER, Claim, SELECTED_NODE, Storage};
-use crate::volumes::Bindings;
 
 /// Claims of one decision, as they were written.
 struct Written {

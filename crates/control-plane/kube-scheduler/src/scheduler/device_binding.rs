@@ -13,11 +13,11 @@ use pod_rules::claims;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::devices::extended::ANNOTATION;
-use crate::devices::{Allocations, Readiness, readiness};
+use super::Shared;
 use crate::metrics::Metrics;
+use crate::plugins::devices::extended::ANNOTATION;
+use crate::plugins::devices::{Allocations, Readiness, readiness};
 use crate::pod::Pod;
-use crate::scheduler::Shared;
 
 const CONFLICTS_MAX: u32 = 5;
 

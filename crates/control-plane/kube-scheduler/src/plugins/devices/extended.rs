@@ -10,28 +10,13 @@ use k8s_openapi::api::resource::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
-use super::inventory::Inventory;
-use crate::node::Node;
-use crate::pod::Pod;
+use crate::cache::inventory::Inventory;
+use crate::cache::node::Node;
+use crate::pod::{ContainerAsks, Pod};
 
 pub use apimachinery::pod_resources::{
     CLASS_RESOURCE_PREFIX as CLASS_PREFIX, EXTENDED_CLAIM_ANNOTATION as ANNOTATION,
 };
-
-/// A container's extended resource requests.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ContainerAsks {
-    pub name: String,
-    /// An init container that exits before the others start.
-    pub short_lived: bool,
-    /// By resource: its index among all the container's requests, and the quantity.
-    pub asks: BTreeMap<String, (usize, i64)>,
-}
-
-/// Whether nodes or device classes may offer a resource of this name.
-pub fn is_extended(name: &str) -> bool {
-    name.contains('/') && !name.contains("kubernetes.io/") || name.starts_with(CLASS_PREFIX)
-}
 
 /// The pod, with the device classes that currently provide its extended resources.
 pub fn with_classes(pod: Arc<Pod>, inventory: &Inventory) -> Arc<Pod> {
@@ -170,6 +155,7 @@ fn requests_for(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::pod::is_extended;
 
     /// Containers as `name:count`; a leading `-` marks a non-sidecar init container.
     fn requests(containers: &str) -> (String, String) {

@@ -11,11 +11,11 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::Instant;
 
+use super::{Shared, State};
 use crate::groups::Groups;
 use crate::pod::Pod;
 use crate::preemption::Budget;
 use crate::queue::Event;
-use crate::scheduler::{Shared, State};
 
 /// Takes a change in and says what it may mean for pods that wait.
 type Apply = fn(&mut State, &Delta) -> Result<Option<Event>, serde_json::Error>;

@@ -6,7 +6,7 @@ use apimachinery::quantity::{Format, Quantity};
 use k8s_openapi::api::resource::v1::{CapacityRequestPolicy, DeviceCapacity};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
-use super::inventory::Amounts;
+use crate::cache::inventory::Amounts;
 
 pub fn parse(text: &Text) -> Quantity {
     Quantity::parse(&text.0).unwrap_or_default()

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::TopologySelectorTerm;
 use pod_rules::placement;
 
-use crate::node::Node;
+use crate::cache::node::Node;
+use crate::cache::snapshot::Snapshot;
+use crate::cache::storage::{Capacity, Claim, Storage, Volume};
+use crate::plugins::Rejection;
 use crate::pod::{Disk, Pod};
 use crate::profile::{Plugin, Profile};
-use crate::schedule::Rejection;
-use crate::snapshot::Snapshot;
-use crate::storage::{Capacity, Claim, Storage, Volume};
 
 const BINDING: &str = "VolumeBinding";
 const RESTRICTIONS: &str = "VolumeRestrictions";

@@ -6,7 +6,7 @@ use apimachinery::selector::LabelSelector;
 use k8s_openapi::api::core::v1::{Affinity, PodAffinityTerm, WeightedPodAffinityTerm};
 use serde_json::Value;
 
-use crate::pod::Pod;
+use super::Pod;
 
 /// Labels of namespaces, by name.
 pub type NamespaceLabels = BTreeMap<String, BTreeMap<String, String>>;

@@ -7,13 +7,12 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1::Taint;
 use pod_rules::placement;
 
-use crate::devices::extended::is_extended;
-use crate::node::Node;
-use crate::pod::{Pod, Resources};
+use crate::cache::node::Node;
+use crate::cache::snapshot::Snapshot;
+use crate::plugins::Rejection;
+use crate::plugins::ranking::Ranking;
+use crate::pod::{Pod, Resources, is_extended};
 use crate::profile::{Plugin, Profile, Strategy, Weights};
-use crate::ranking::Ranking;
-use crate::schedule::Rejection;
-use crate::snapshot::Snapshot;
 
 const MAX: i64 = 100;
 

@@ -1,0 +1,6 @@
+//! What the scheduler knows of the cluster, including what it has decided and the API does not show yet.
+
+pub mod inventory;
+pub mod node;
+pub mod snapshot;
+pub mod storage;
