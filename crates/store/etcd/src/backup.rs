@@ -16,10 +16,10 @@ use storage::{KeyValue, Revision};
 
 use crate::api::{self, AlarmType};
 use crate::bolt;
-use crate::cluster::members::Record;
-use crate::rpc::CLUSTER_VERSION;
-use crate::rpc::cluster::Identity;
+use crate::cluster::identity::Identity;
+use crate::members::Record;
 use crate::snapshot::{key_value_message, revision_key};
+use crate::version::CLUSTER_VERSION;
 use crate::{Alarm, AlarmKind, Header, Snapshot, Version};
 
 /// Buckets that hold the meta bucket's records, by the part of their key before the slash.

@@ -12,11 +12,10 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use storage::{Error, Revision};
 
-use crate::cleaner::SYNC_BYTES;
 use crate::command::{
     put_alarm, put_bytes, put_i64, put_varint, take_alarm, take_bytes, take_i64, take_u8, take_varint,
 };
-use crate::disk::{AppendFile, Disk, ReadFile};
+use crate::disk::{AppendFile, Disk, ReadFile, SYNC_BYTES};
 use crate::files::FileName;
 use crate::frame::{self, Frames};
 use crate::record::{Key, Record, RecordRef};

@@ -8,23 +8,20 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use bytes::Bytes;
 use storage::{Error, Expect};
 
-use crate::cluster::codec::Commands;
 use crate::command::{ChangeTo, Command, Writer};
-use crate::disk::{AppendFile, Disk};
-use crate::engine::Shared;
+use crate::disk::{AppendFile, Disk, SYNC_BYTES};
 use crate::files::FileName;
 use crate::frame::{self, Frames};
+use crate::raft_log::codec::Commands;
 use crate::record::RecordRef;
 use crate::request::{Place, Value};
+use crate::shared::Shared;
 
 /// Puts looked up, and records moved, under one hold of the lock.
 const CHUNK: usize = 256;
 
 /// One frame of a data file holds about this much.
 const FRAME_BYTES: usize = 256 << 10;
-
-/// The bytes written between syncs, so that a log sync never waits behind a large one.
-pub(crate) const SYNC_BYTES: u64 = 2 << 20;
 
 /// Files that were written, and their lengths. The victims hold no live values any more.
 #[derive(Debug, Default)]

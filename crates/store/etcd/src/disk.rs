@@ -9,6 +9,9 @@ use std::sync::Arc;
 
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+/// The bytes written between syncs, so that a log sync never waits behind a large one.
+pub(crate) const SYNC_BYTES: u64 = 2 << 20;
+
 /// A directory of append-only files.
 pub trait Disk: Send + Sync + 'static {
     /// Names of all files.

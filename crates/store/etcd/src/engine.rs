@@ -20,81 +20,21 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::cluster::{Leadership, Network};
 use crate::command::Command;
 use crate::disk::Disk;
 use crate::durations::Durations;
 use crate::files::{Files, without_value};
 use crate::leases::{Timers, seconds};
 use crate::log::{self, Message, Proposal};
+pub use crate::options::Options;
 use crate::record::RecordRef;
-use crate::recovery::{self, Owner};
+use crate::recovery;
+use crate::replica::Network;
 use crate::request::{Alarm, AlarmKind, DeleteRange, Op, Put, Query, Txn, TxnOutcome};
+use crate::shared::{Counts, Leadership, Shared};
+pub use crate::snapshot::HashKv;
 use crate::snapshot::Snapshot;
-use crate::state::{Applied, EventsMax, Found, Happened, Scan, State, is_one_key};
-
-/// The engine's options; the defaults suit a cluster's API server.
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// Whether writes are synced to disk. If not, a machine crash (but not a process crash) loses the newest writes.
-    pub sync: bool,
-    /// Commands waiting for the log thread.
-    pub queue_max: usize,
-    /// Commands in one frame.
-    pub batch_commands_max: usize,
-    /// Bytes in one frame, beyond the first command.
-    pub batch_bytes_max: usize,
-    /// The maximum frame size, which only an oversized single request can exceed. At most
-    /// [`PAYLOAD_MAX`](crate::frame::PAYLOAD_MAX), past which a frame is treated as corrupt.
-    pub frame_bytes_max: usize,
-    /// A new file begins past this length.
-    pub segment_bytes: u64,
-    /// The log growth that triggers a checkpoint; four times this if the last one was recent, and never less than that
-    /// one's size.
-    pub checkpoint_bytes: u64,
-    /// The size of the cache of recently written or read key-values.
-    pub cache_bytes: usize,
-    /// Events kept for watchers before the engine compacts by itself; 0 leaves compaction to the caller.
-    pub history_events_max: usize,
-    /// Events in one batch of a watch.
-    pub watch_batch_events: usize,
-    /// Bytes of keys and values in one batch of a watch.
-    pub watch_batch_bytes: usize,
-    /// Bytes in use past which puts are refused and the alarm is raised; 0 is no limit.
-    pub quota_bytes: u64,
-    /// The member ID under which this engine raises alarms.
-    pub member_id: u64,
-    /// The minimum lease TTL; shorter requests are raised to it.
-    pub lease_ttl_seconds_min: i64,
-    /// How long a linearizable read waits for the leader.
-    pub read_timeout: Duration,
-    /// Run as tasks of the current runtime instead of threads. With one thread and a paused clock, execution is then
-    /// deterministic.
-    pub tasks: bool,
-}
-
-impl Default for Options {
-    fn default() -> Options {
-        Options {
-            sync: true,
-            queue_max: 8192,
-            batch_commands_max: 4096,
-            batch_bytes_max: 8 << 20,
-            frame_bytes_max: 64 << 20,
-            segment_bytes: 64 << 20,
-            checkpoint_bytes: 16 << 20,
-            cache_bytes: 8 << 20,
-            history_events_max: 100_000,
-            watch_batch_events: 1024,
-            watch_batch_bytes: 8 << 20,
-            quota_bytes: 0,
-            member_id: 0,
-            lease_ttl_seconds_min: 1,
-            read_timeout: Duration::from_secs(7),
-            tasks: false,
-        }
-    }
-}
+use crate::state::{Applied, EventsMax, Found, Happened, Scan, is_one_key};
 
 /// The longest lease, as in etcd.
 pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
@@ -128,105 +68,7 @@ pub struct LeaseStatus {
     pub keys: Vec<Bytes>,
 }
 
-/// The result of [`Engine::hash_kv`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HashKv {
-    pub hash: u32,
-    /// The revision hashed up to.
-    pub revision: Revision,
-    pub compacted: Revision,
-}
-
-/// State shared by the log thread and the engine's handles.
-pub(crate) struct Shared {
-    pub state: RwLock<State>,
-    pub files: Files,
-    pub disk: Arc<dyn Disk>,
-    /// The newest applied revision; watchers sleep on it.
-    pub applied: watch::Receiver<Revision>,
-    /// The revision up to which compacted versions have been dropped.
-    pub swept: watch::Receiver<Revision>,
-    /// Set once: the fatal error that stopped all writes.
-    pub failed: Mutex<Option<Error>>,
-    /// Cancelled once `failed` is set.
-    pub has_failed: CancellationToken,
-    pub timers: Mutex<Timers>,
-    pub timers_changed: tokio::sync::Notify,
-    /// Write-locked while remaining lease TTLs are checkpointed; read-locked while a renewal clears a checkpoint.
-    pub notes: tokio::sync::RwLock<()>,
-    pub index: AtomicU64,
-    pub disk_bytes: AtomicU64,
-    pub bytes_in_use: AtomicU64,
-    pub no_space: AtomicBool,
-    /// The latencies of syncing and applying batches.
-    pub syncs: Durations,
-    pub commits: Durations,
-    pub counts: Counts,
-    pub options: Options,
-    /// The version of the meta keys.
-    pub meta_version: AtomicU64,
-    /// The number of the next file.
-    pub next_file: Arc<AtomicU32>,
-    /// Set while the CORRUPT alarm is raised.
-    pub corrupt: AtomicBool,
-    /// The directory's member and cluster IDs when it was opened.
-    pub owner: Option<Owner>,
-    /// The member ID under which this engine raises alarms.
-    pub member: AtomicU64,
-    /// Set once this is a member of a cluster.
-    pub replicated: AtomicBool,
-    pub network: RwLock<Option<Arc<dyn Network>>>,
-    pub leadership: watch::Sender<Leadership>,
-    /// The handler for peer requests that the store does not handle.
-    pub answers: OnceLock<Answers>,
-    /// What the embedding program adds to this member's reports.
-    pub about: OnceLock<Box<dyn Fn() -> serde_json::Value + Send + Sync>>,
-    /// Set when the cluster has removed this member.
-    pub removed: watch::Sender<bool>,
-}
-
-pub(crate) type Answers = Box<dyn Fn(&serde_json::Value) -> Option<serde_json::Value> + Send + Sync>;
-
-/// Counters for metrics, since the start.
-#[derive(Default)]
-pub(crate) struct Counts {
-    /// Bytes appended to the log.
-    pub appended: AtomicU64,
-    /// Commands that could not be logged.
-    pub refused: AtomicU64,
-    /// Batches that took longer than [`SLOW`] to apply.
-    pub slow: AtomicU64,
-    /// Expired leases.
-    pub expired: AtomicU64,
-}
-
-/// etcd's threshold for slow applies.
-pub(crate) const SLOW: Duration = Duration::from_millis(100);
-
 impl Shared {
-    /// Stops all writes for good. The first error is the one that is kept.
-    pub fn fail(&self, error: Error) {
-        tracing::error!(%error, "the store cannot continue");
-        self.failed.lock().get_or_insert(error);
-        self.has_failed.cancel();
-    }
-
-    /// Records the panic of a thread or task that the store cannot do without.
-    pub fn crashed(&self, panic: &(dyn std::any::Any + Send)) {
-        let why =
-            panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-        self.fail(Error::Unavailable(format!("it has crashed: {}", why.unwrap_or("no reason given"))));
-    }
-
-    /// Copies the state fields that are read without the lock.
-    pub fn note(&self, state: &State) {
-        self.bytes_in_use.store(state.bytes_in_use(), Ordering::Relaxed);
-        self.meta_version.store(state.meta_version(), Ordering::Release);
-        let raised = |kind| state.alarms().iter().any(|alarm| alarm.kind == kind);
-        self.no_space.store(raised(AlarmKind::NoSpace), Ordering::Relaxed);
-        self.corrupt.store(raised(AlarmKind::Corrupt), Ordering::Relaxed);
-    }
-
     /// Runs a read of `bytes` of values, on a blocking thread if it is large.
     async fn fetch<T: Send + 'static>(
         self: &Arc<Shared>,
@@ -264,6 +106,8 @@ impl Shared {
 pub struct Engine {
     pub(crate) shared: Arc<Shared>,
     pub(crate) messages: mpsc::Sender<Message>,
+    /// Set once this is a member of a cluster.
+    pub(crate) network: Arc<RwLock<Option<Arc<dyn Network>>>>,
 }
 
 impl Engine {
@@ -289,7 +133,6 @@ impl Engine {
             owner: recovered.owner,
             member: options.member_id.into(),
             replicated: AtomicBool::new(false),
-            network: RwLock::new(None),
             leadership: watch::channel(Leadership::default()).0,
             answers: OnceLock::new(),
             about: OnceLock::new(),
@@ -313,7 +156,7 @@ impl Engine {
             options,
         });
         log::start(shared.clone(), recovered, applied_sender, swept_sender, receiver, messages.downgrade())?;
-        Ok(Engine { shared, messages })
+        Ok(Engine { shared, messages, network: Arc::default() })
     }
 
     pub(crate) fn stopped(&self) -> Error {

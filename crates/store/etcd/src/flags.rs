@@ -1,5 +1,6 @@
 //! The command line of `isopod etcd`, with etcd's names; each flag can also be given as `ETCD_NAME` in the environment.
 
+mod config;
 mod discovery;
 mod file;
 mod peers;
@@ -12,6 +13,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::ArgAction;
 
+pub use crate::go_duration::{InvalidDuration, duration};
+pub use crate::server::Retention;
 pub use peers::PeerFlags;
 pub use security::Security;
 
@@ -168,14 +171,6 @@ pub struct Accepted {
     pub initial_corrupt_check: Option<bool>,
 }
 
-/// The history retention of auto-compaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Retention {
-    Everything,
-    Time(Duration),
-    Revisions(i64),
-}
-
 impl Flags {
     /// The effective flags, after reading the configuration file, if any, and DNS discovery.
     pub fn settled(&self) -> anyhow::Result<Flags> {
@@ -213,7 +208,7 @@ impl Flags {
         }
         let period = match text.parse::<u32>() {
             Ok(hours) => HOUR * hours,
-            Err(_) => duration(text).map_err(anyhow::Error::msg).with_context(wrong)?,
+            Err(_) => duration(text).with_context(wrong)?,
         };
         Ok(if period.is_zero() { Retention::Everything } else { Retention::Time(period) })
     }
@@ -238,36 +233,6 @@ impl Flags {
             (false, false) => Ok((self.listen_client_urls.clone(), self.advertise_client_urls.clone())),
         }
     }
-}
-
-/// A duration as Go writes it: `1h30m`, `1.5s`, `300ms`.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is not a duration such as 1h30m, 10s or 300ms");
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    let mut rest = text;
-    let mut total = Duration::ZERO;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(wrong)?;
-        let (number, after) = rest.split_at(digits);
-        let letters = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
-        let (unit, after) = after.split_at(letters);
-        let unit_seconds = match unit {
-            "h" => 3600.0,
-            "m" => 60.0,
-            "s" => 1.0,
-            "ms" => 1e-3,
-            "us" | "µs" => 1e-6,
-            "ns" => 1e-9,
-            _ => return Err(wrong()),
-        };
-        let seconds = number.parse::<f64>().map_err(|_| wrong())? * unit_seconds;
-        total =
-            Duration::try_from_secs_f64(seconds).ok().and_then(|d| total.checked_add(d)).ok_or_else(wrong)?;
-        rest = after;
-    }
-    if text.is_empty() { Err(wrong()) } else { Ok(total) }
 }
 
 #[cfg(test)]

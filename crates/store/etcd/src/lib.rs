@@ -28,6 +28,7 @@
 //! `<file>` is a running number that is never used again; all numbers are hexadecimal. Frames carry checksums, and so
 //! does every value, which is checked when it is read from disk.
 
+mod access;
 pub mod api;
 pub mod auth;
 pub mod backup;
@@ -40,23 +41,33 @@ pub mod disk;
 pub(crate) mod disk_health;
 pub mod durations;
 pub mod engine;
+pub mod failure;
 pub(crate) mod files;
 pub(crate) mod first_start;
 pub mod flags;
 pub mod frame;
+mod go_duration;
 pub mod leap;
 pub(crate) mod leases;
+mod listener;
 pub(crate) mod log;
+pub mod members;
+mod options;
+pub mod raft_log;
 pub mod record;
 pub(crate) mod recovery;
 pub mod remote;
+mod replica;
 pub mod request;
 pub mod rpc;
 pub mod server;
+mod shared;
 pub mod snapshot;
 pub mod state;
+mod tls;
 pub mod tools;
 pub(crate) mod trust;
+mod version;
 
 pub use disk::Directory;
 pub use engine::{Engine, HashKv, LeaseGrant, LeaseStatus, Options, Size};

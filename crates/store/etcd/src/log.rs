@@ -10,6 +10,7 @@
 //! values is removed once a checkpoint that reflects this is durable. So disk is bounded by about twice what is in use
 //! and a few files, and most values are written only once.
 
+mod entries;
 mod replicated;
 #[cfg(test)]
 mod tests;
@@ -27,14 +28,14 @@ use tokio::time::Instant;
 
 use crate::checkpoint::{self, Position};
 use crate::cleaner::{self, Cleaned};
-use crate::cluster::Begin;
-use crate::cluster::entries::Kept;
 use crate::command::{Command, Writer};
 use crate::disk::AppendFile;
-use crate::engine::{SLOW, Shared};
 use crate::files::FileName;
 use crate::frame;
+use crate::raft_log::Kept;
 use crate::recovery::{Owner, Recovered};
+use crate::replica::Begin;
+use crate::shared::{SLOW, Shared};
 use crate::state::{Applied, State};
 
 use replicated::Replica;
@@ -70,7 +71,7 @@ pub(crate) enum Message {
     /// This and the following variants are only for cluster members. A heartbeat interval has passed.
     Tick,
     /// Raft messages from other members.
-    Letters(Vec<raft::eraftpb::Message>),
+    Raft(Vec<raft::eraftpb::Message>),
     /// Answered when everything is applied that was committed when this was sent.
     Read(oneshot::Sender<Result<(), Error>>),
     Reconfigure(Reconfigure),
@@ -339,7 +340,7 @@ impl Log {
             Message::Replicate(begin, reply) => drop(reply.send(self.replicate(*begin))),
             Message::Read(reply) => drop(reply.send(Ok(()))),
             Message::Tick
-            | Message::Letters(_)
+            | Message::Raft(_)
             | Message::Reconfigure(_)
             | Message::Transfer(_)
             | Message::Unreachable(_)

@@ -8,14 +8,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use crate::checkpoint::{self, Position};
-use crate::cluster::codec::{self, EntryContent, Item, Items, Logged};
-use crate::cluster::entries::{Kept, Placed};
-use crate::cluster::members::{self, Record};
 use crate::command::{Command, Reader};
 use crate::disk::Disk;
 use crate::files::{FileName, Files};
 use crate::first_start;
 use crate::frame::{Frames, Tail};
+use crate::members::{self, Record};
+use crate::raft_log::codec::{self, EntryContent, Item, Items, Logged};
+use crate::raft_log::{Kept, Placed};
 use crate::state::State;
 
 const VERSION_FILE: &str = "VERSION";
@@ -352,8 +352,8 @@ mod tests {
     use raft::eraftpb::{Entry, HardState};
 
     use super::*;
-    use crate::cluster::codec::REPLICATED;
     use crate::disk::Directory;
+    use crate::raft_log::codec::REPLICATED;
 
     /// A frame with one entry that writes `key`.
     fn frame(hard: Option<HardState>, term: u64, key: &'static str) -> Vec<u8> {

@@ -1,19 +1,22 @@
 //! The whole state at one revision, for backups and hashes: read incrementally in the order of revisions while writes
 //! continue, and written back into an empty directory.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
+use bytes::Bytes;
 use storage::{Error, KeyValue, Revision};
 
 use crate::checkpoint::{self, Position};
-use crate::cluster::transfer::Writing;
+use crate::cleaner::DataWriter;
 use crate::command::put_varint;
 use crate::disk::Disk;
-use crate::engine::{HashKv, Shared};
-use crate::files::without_value;
-use crate::record::{Key, RecordRef};
+use crate::files::{FileName, without_value};
+use crate::record::{Key, Record, RecordRef};
 use crate::recovery;
+use crate::request::{Place, Value};
+use crate::shared::Shared;
 use crate::state::Header;
 
 const CHUNK_KEYS: usize = 2048;
@@ -26,6 +29,15 @@ pub struct Version {
     /// Position among the changes of its revision.
     pub sub: u32,
     pub kv: Arc<KeyValue>,
+}
+
+/// The result of [`Engine::hash_kv`](crate::Engine::hash_kv).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HashKv {
+    pub hash: u32,
+    /// The revision hashed up to.
+    pub revision: Revision,
+    pub compacted: Revision,
 }
 
 /// A point-in-time view of the state.
@@ -164,6 +176,50 @@ pub fn key_value_message(out: &mut Vec<u8>, kv: &KeyValue) {
     if kv.lease != 0 {
         out.push(6 << 3);
         put_varint(out, kv.lease as u64);
+    }
+}
+
+/// Writes incoming versions to data files and records their locations.
+pub(crate) struct Writing<'a> {
+    data: DataWriter<'a>,
+    keys: HashMap<Bytes, Key>,
+    records: Vec<RecordRef>,
+}
+
+impl<'a> Writing<'a> {
+    pub fn new(disk: &'a dyn Disk, next_file: &'a AtomicU32) -> Writing<'a> {
+        Writing {
+            data: DataWriter::new(disk, next_file, 64 << 20),
+            keys: HashMap::new(),
+            records: Vec::new(),
+        }
+    }
+
+    pub fn add(&mut self, Version { sub, kv }: Version) -> std::io::Result<()> {
+        let key = self.keys.entry(kv.key.clone()).or_insert_with(|| Key::from(&kv.key[..])).clone();
+        if kv.version == 0 {
+            self.records.push(RecordRef::new(Record::tombstone(key, kv.mod_revision, sub)));
+            return Ok(());
+        }
+        let value = Value::from(kv.value.clone());
+        let (len, crc) = (value.len, value.crc);
+        let place = if len == 0 { Place::default() } else { self.data.add(kv.key.clone(), value)? };
+        let revisions = (kv.create_revision, kv.mod_revision, sub);
+        self.records.push(RecordRef::new(Record::put(
+            key,
+            revisions,
+            kv.version,
+            kv.lease,
+            (len, crc, place),
+        )));
+        Ok(())
+    }
+
+    /// Makes the values durable; the records by key, versions of one key oldest first, and the files.
+    pub fn finish(mut self) -> std::io::Result<(Vec<RecordRef>, Vec<(FileName, u64)>)> {
+        self.data.finish()?;
+        self.records.sort_unstable_by(|a, b| a.key.cmp(&b.key).then(a.position().cmp(&b.position())));
+        Ok((self.records, std::mem::take(&mut self.data.created)))
     }
 }
 

@@ -15,9 +15,9 @@ use tonic::transport::Channel;
 use tonic_prost::ProstCodec;
 
 use crate::cluster::Owner;
-use crate::cluster::members::Record;
+use crate::cluster::identity::{Identity, cluster_id};
 use crate::cluster::start::initial_records;
-use crate::rpc::cluster::{Identity, cluster_id};
+use crate::members::Record;
 use crate::{Directory, api, backup, remote};
 
 #[derive(Clone, Debug, Subcommand)]

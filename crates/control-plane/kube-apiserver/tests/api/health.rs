@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd::cluster::members::Record;
-use etcd::cluster::{Begin, Letter, Network, Owner};
+use etcd::cluster::{Begin, Network, Owner, RaftMessage};
 use etcd::{Alarm, AlarmKind, Snapshot};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -40,9 +40,9 @@ async fn a_full_store_is_alive_but_not_ready() {
 struct Nobody;
 
 impl Network for Nobody {
-    fn send(&self, _: Vec<Letter>) {}
+    fn send(&self, _: Vec<RaftMessage>) {}
 
-    fn send_snapshot(&self, _: Letter, _: Snapshot) {}
+    fn send_snapshot(&self, _: RaftMessage, _: Snapshot) {}
 
     fn call(&self, _: u64, _: Value) -> BoxFuture<'_, Result<Value, storage::Error>> {
         std::future::pending().boxed()

@@ -20,7 +20,7 @@ use tonic::Status;
 
 use crate::Engine;
 use crate::api::{self, Permission, PermissionType, Role, User, UserAddOptions};
-use crate::rpc::failure::{self, Failure};
+use crate::failure::{self, Failure};
 use permission::{Access, Permissions};
 use token::{Holder, Tokens};
 

@@ -168,7 +168,7 @@ impl Jwt {
         };
         let ttl = match options.get("ttl") {
             Some(text) => {
-                crate::flags::duration(text).map_err(|e| anyhow::anyhow!("--auth-token: ttl: {e}"))?
+                crate::go_duration::duration(text).map_err(|e| anyhow::anyhow!("--auth-token: ttl: {e}"))?
             }
             None => JWT_TTL,
         };

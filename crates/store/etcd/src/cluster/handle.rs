@@ -4,16 +4,18 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::RwLock;
 use raft::eraftpb::ConfChangeType;
 use serde_json::{Value, json};
 use storage::{Error, LeaseId};
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::members::{self, Changes, Record};
-use super::{Begin, Leadership, Letter, Network, Owner, Role, transfer};
+use super::{Begin, Leadership, Network, Owner, RaftMessage, Role, transfer};
 use crate::command::Command;
-use crate::engine::{Engine, LeaseStatus, Shared};
+use crate::engine::{Engine, LeaseStatus};
 use crate::log::{self, Message, Reconfigure};
+use crate::members::{self, Changes, Record};
+use crate::shared::Shared;
 use crate::state::Applied;
 
 /// A handle that does not keep the engine open.
@@ -21,11 +23,16 @@ use crate::state::Applied;
 pub struct WeakEngine {
     shared: Weak<Shared>,
     messages: mpsc::WeakSender<Message>,
+    network: Weak<RwLock<Option<Arc<dyn Network>>>>,
 }
 
 impl WeakEngine {
     pub fn upgrade(&self) -> Option<Engine> {
-        Some(Engine { shared: self.shared.upgrade()?, messages: self.messages.upgrade()? })
+        Some(Engine {
+            shared: self.shared.upgrade()?,
+            messages: self.messages.upgrade()?,
+            network: self.network.upgrade()?,
+        })
     }
 }
 
@@ -44,12 +51,16 @@ const NO_LEADER: &str = "no leader";
 
 impl Engine {
     pub fn downgrade(&self) -> WeakEngine {
-        WeakEngine { shared: Arc::downgrade(&self.shared), messages: self.messages.downgrade() }
+        WeakEngine {
+            shared: Arc::downgrade(&self.shared),
+            messages: self.messages.downgrade(),
+            network: Arc::downgrade(&self.network),
+        }
     }
 
     /// Starts replication: for a previously standalone member, a restarting member, or a new one.
     pub async fn replicate(&self, begin: Begin) -> Result<(), Error> {
-        *self.shared.network.write() = Some(begin.network.clone());
+        *self.network.write() = Some(begin.network.clone());
         self.shared.member.store(begin.owner.member, Ordering::Relaxed);
         let (reply, answer) = oneshot::channel();
         self.send(Message::Replicate(Box::new(begin), reply)).await?;
@@ -75,8 +86,8 @@ impl Engine {
     }
 
     /// Delivers Raft messages from other members.
-    pub async fn letters(&self, letters: Vec<Letter>) -> Result<(), Error> {
-        self.send(Message::Letters(letters)).await
+    pub async fn step(&self, messages: Vec<RaftMessage>) -> Result<(), Error> {
+        self.send(Message::Raft(messages)).await
     }
 
     pub async fn unreachable(&self, member: u64) {
@@ -90,14 +101,14 @@ impl Engine {
     /// Receives a snapshot from the leader: its Raft message, and the frames of [`Sending`](super::transfer::Sending).
     pub async fn take_state(
         &self,
-        letter: Letter,
+        message: RaftMessage,
         frames: impl FnMut() -> Option<Vec<u8>> + Send + 'static,
     ) -> Result<(), Error> {
         let shared = self.shared.clone();
         let received = if self.shared.options.tasks {
-            transfer::receive(&shared, letter, frames)?
+            transfer::receive(&shared, message, frames)?
         } else {
-            tokio::task::spawn_blocking(move || transfer::receive(&shared, letter, frames))
+            tokio::task::spawn_blocking(move || transfer::receive(&shared, message, frames))
                 .await
                 .map_err(|e| Error::Unavailable(format!("receive the leader's snapshot: {e}")))??
         };
@@ -132,7 +143,7 @@ impl Engine {
     }
 
     fn network(&self) -> Result<Arc<dyn Network>, Error> {
-        self.shared.network.read().clone().ok_or_else(|| Error::Unavailable(NO_LEADER.into()))
+        self.network.read().clone().ok_or_else(|| Error::Unavailable(NO_LEADER.into()))
     }
 
     /// Sends a request to all other members; those that do not respond are omitted.

@@ -8,7 +8,7 @@
 //!
 //! **One log.** Raft's log is the engine's log: an entry is written once, in a frame with all that arrived with it,
 //! with one sync, and its value stays in the entry. A frame of a replicated log is marked by its first byte and holds
-//! terms and hard states beside the commands ([`codec`]). Memory holds the locations of recent entries ([`entries`]);
+//! terms and hard states beside the commands ([`codec`]). Memory holds the locations of recent entries (`raft_log`);
 //! slow members are served from the files.
 //!
 //! **A single member** runs no Raft: its log format and write cost are those of the unreplicated store. The moment a
@@ -54,80 +54,18 @@
 //! ```
 
 pub mod check;
-pub mod codec;
-pub mod entries;
 mod handle;
-pub mod members;
+pub mod identity;
 pub mod peers;
 mod report;
 pub mod start;
 pub mod transfer;
 
-use std::sync::Arc;
-use std::time::Duration;
-
-use futures::future::BoxFuture;
-use serde_json::Value;
-use storage::Error;
-
+pub use crate::members;
+pub use crate::raft_log::codec;
 pub use crate::recovery::Owner;
-use crate::snapshot::Snapshot;
+pub use crate::replica::{Begin, Network, RaftMessage};
+pub use crate::shared::{Leadership, Role};
 pub use handle::{Change, WeakEngine};
 pub use report::Report;
 pub use start::{Peering, QuorumAlive, Replication};
-
-/// The leader's error for promoting a learner that has not caught up.
-pub(crate) const NOT_IN_SYNC: &str = "can only promote a learner member which is in sync with leader";
-
-/// A Raft message.
-pub type Letter = raft::eraftpb::Message;
-
-/// The transport between members.
-pub trait Network: Send + Sync + 'static {
-    /// Sends without blocking. Undeliverable messages are dropped, which Raft tolerates.
-    fn send(&self, letters: Vec<Letter>);
-
-    /// Streams a snapshot, and reports the result with [`Engine::snapshot_sent`](crate::Engine::snapshot_sent).
-    fn send_snapshot(&self, letter: Letter, snapshot: Snapshot);
-
-    /// Sends a request that the other member handles in [`Engine::answer`](crate::Engine::answer).
-    fn call(&self, member: u64, request: Value) -> BoxFuture<'_, Result<Value, Error>>;
-
-    /// The records of members have changed.
-    fn members_changed(&self) {}
-}
-
-/// The parameters for starting an engine as a cluster member.
-pub struct Begin {
-    pub owner: Owner,
-    pub network: Arc<dyn Network>,
-    /// The heartbeat interval: the time between calls of [`Engine::tick`](crate::Engine::tick).
-    pub tick: Duration,
-    /// The election timeout in ticks, randomized up to twice this value.
-    pub election_ticks: usize,
-    /// The seed for election timeouts and proposal IDs. It must differ on every start.
-    pub seed: u64,
-    /// Make this the only member, with all entries of its log, at a revision that was never used.
-    pub force_new: bool,
-    /// Allow membership changes only while enough members respond.
-    pub strict: bool,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Role {
-    Leader,
-    #[default]
-    Follower,
-    Learner,
-}
-
-/// This member's view of the leadership.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Leadership {
-    pub term: u64,
-    /// 0 when no leader is known.
-    pub leader: u64,
-    pub role: Role,
-    /// The last entry of this member's log.
-    pub last: u64,
-}

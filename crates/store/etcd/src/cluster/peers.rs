@@ -23,14 +23,14 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::members::{self, Record};
 use super::transfer::Sending;
-use super::{Letter, Network, Owner, WeakEngine, codec};
+use super::{Network, Owner, RaftMessage, WeakEngine, codec};
 use crate::Engine;
+use crate::members::{self, Record};
 use crate::snapshot::Snapshot;
 
 /// The capacity of a peer's send queue; further messages are dropped.
-const LETTERS_MAX: usize = 4096;
+const MESSAGES_MAX: usize = 4096;
 /// The batch size of one write.
 const WRITE_BYTES: usize = 256 << 10;
 /// The maximum message size.
@@ -67,7 +67,7 @@ pub struct Peers {
     security: Security,
     /// Peer URLs to use until the member records are available.
     known: Mutex<HashMap<u64, Vec<String>>>,
-    links: Mutex<HashMap<u64, mpsc::Sender<Letter>>>,
+    links: Mutex<HashMap<u64, mpsc::Sender<RaftMessage>>>,
     idle: Mutex<HashMap<u64, Vec<Connection>>>,
     /// Notified when a member answers that this one was removed.
     refused: tokio::sync::Notify,
@@ -300,21 +300,23 @@ impl Peers {
         let sums = hello["sums"].as_bool().unwrap_or_default();
         write_line(&mut stream, &json!({ "sums": sums })).await?;
         match wanted.as_str() {
+            // Raft messages. Members of earlier releases know them by this name.
             "letters" => {
                 while let Some(mut bytes) = read_frame(&mut stream).await? {
                     if sums && !strip_sum(&mut bytes) {
                         tracing::warn!(member = format!("{from:x}"), "messages were damaged in transit");
                         break;
                     }
-                    let (mut bytes, mut letters) = (Bytes::from(bytes), Vec::new());
+                    let (mut bytes, mut messages) = (Bytes::from(bytes), Vec::new());
                     while !bytes.is_empty() {
-                        let letter = codec::take_message(&mut bytes);
-                        letters.push(letter.ok_or_else(|| anyhow::anyhow!("a message is malformed"))?);
+                        let message = codec::take_message(&mut bytes);
+                        messages.push(message.ok_or_else(|| anyhow::anyhow!("a message is malformed"))?);
                     }
-                    let campaigns = |letter: &Letter| letter.get_msg_type() == MessageType::MsgRequestPreVote;
+                    let campaigns =
+                        |message: &RaftMessage| message.get_msg_type() == MessageType::MsgRequestPreVote;
                     // A member that missed its removal campaigns, and is told when it connects again.
-                    anyhow::ensure!(!(letters.iter().any(campaigns) && open()?.was_removed(from)), REMOVED);
-                    open()?.letters(letters).await?;
+                    anyhow::ensure!(!(messages.iter().any(campaigns) && open()?.was_removed(from)), REMOVED);
+                    open()?.step(messages).await?;
                 }
             }
             "calls" => {
@@ -337,12 +339,12 @@ impl Peers {
     async fn take_state(&self, engine: &WeakEngine, stream: &mut Connection) -> anyhow::Result<()> {
         let cut = || anyhow::anyhow!("the snapshot is truncated");
         let first = read_frame(stream).await?.ok_or_else(cut)?;
-        let letter = codec::take_message(&mut Bytes::from(first)).ok_or_else(cut)?;
-        tracing::info!(from = format!("{:x}", letter.from), "receiving the leader's snapshot");
+        let message = codec::take_message(&mut Bytes::from(first)).ok_or_else(cut)?;
+        tracing::info!(from = format!("{:x}", message.from), "receiving the leader's snapshot");
         let (frames, mut arriving) = mpsc::channel::<Vec<u8>>(4);
         let engine = engine.upgrade().ok_or_else(cut)?;
         let written =
-            tokio::spawn(async move { engine.take_state(letter, move || arriving.blocking_recv()).await });
+            tokio::spawn(async move { engine.take_state(message, move || arriving.blocking_recv()).await });
         while let Some(bytes) = read_frame(stream).await? {
             if bytes.is_empty() || frames.send(bytes).await.is_err() {
                 break;
@@ -396,7 +398,7 @@ impl Peers {
     }
 
     /// Sends messages to one peer for as long as it is a member.
-    async fn link(self: Arc<Peers>, member: u64, mut letters: mpsc::Receiver<Letter>) {
+    async fn link(self: Arc<Peers>, member: u64, mut messages: mpsc::Receiver<RaftMessage>) {
         let (mut delays, mut reached) = (RETRY.delays(), true);
         loop {
             let connected = tokio::select! {
@@ -408,7 +410,7 @@ impl Peers {
                     tracing::info!(member = format!("{member:x}"), "connected to a member");
                     delays.reset();
                     reached = true;
-                    if !self.carry(stream, sums, &mut letters).await {
+                    if !self.carry(stream, sums, &mut messages).await {
                         return;
                     }
                 }
@@ -431,27 +433,32 @@ impl Peers {
                 () = tokio::time::sleep(delays.next_delay()) => {}
             }
             // Drop the queued messages, which are stale by now.
-            while letters.try_recv().is_ok() {}
+            while messages.try_recv().is_ok() {}
         }
     }
 
     /// Writes messages until the connection breaks; false when there will be no more.
-    async fn carry(&self, mut stream: Connection, sums: bool, letters: &mut mpsc::Receiver<Letter>) -> bool {
+    async fn carry(
+        &self,
+        mut stream: Connection,
+        sums: bool,
+        messages: &mut mpsc::Receiver<RaftMessage>,
+    ) -> bool {
         let mut buffer = Vec::new();
         loop {
-            let letter = tokio::select! {
+            let message = tokio::select! {
                 () = self.shutdown.cancelled() => return false,
                 // The peer never sends on this connection, so a completed read means that it closed.
                 _ = stream.read_u8() => return true,
-                letter = letters.recv() => letter,
+                message = messages.recv() => message,
             };
-            let Some(letter) = letter else { return false };
+            let Some(message) = message else { return false };
             buffer.clear();
-            codec::put_message(&mut buffer, &letter);
+            codec::put_message(&mut buffer, &message);
             while buffer.len() < WRITE_BYTES
-                && let Ok(letter) = letters.try_recv()
+                && let Ok(message) = messages.try_recv()
             {
-                codec::put_message(&mut buffer, &letter);
+                codec::put_message(&mut buffer, &message);
             }
             if sums {
                 append_sum(&mut buffer);
@@ -466,10 +473,10 @@ impl Peers {
         }
     }
 
-    async fn send_state(&self, letter: &Letter, snapshot: Snapshot) -> anyhow::Result<()> {
-        let (mut stream, _) = self.reach(letter.to, "state").await?;
+    async fn send_state(&self, message: &RaftMessage, snapshot: Snapshot) -> anyhow::Result<()> {
+        let (mut stream, _) = self.reach(message.to, "state").await?;
         let mut bytes = Vec::new();
-        codec::put_message(&mut bytes, letter);
+        codec::put_message(&mut bytes, message);
         write_frame(&mut stream, &bytes).await?;
         let (sender, mut frames) = mpsc::channel(2);
         let reading = tokio::task::spawn_blocking(move || {
@@ -525,33 +532,33 @@ impl Peers {
 pub const REMOVED: &str = "the member has been permanently removed from the cluster";
 
 impl Network for Peers {
-    fn send(&self, letters: Vec<Letter>) {
+    fn send(&self, messages: Vec<RaftMessage>) {
         let mut links = self.links.lock();
-        for letter in letters {
-            let to = letter.to;
+        for message in messages {
+            let to = message.to;
             let link = links.entry(to).or_insert_with(|| {
-                let (sender, receiver) = mpsc::channel(LETTERS_MAX);
+                let (sender, receiver) = mpsc::channel(MESSAGES_MAX);
                 if let Some(peers) = self.me.upgrade().filter(|_| !self.shutdown.is_cancelled()) {
                     self.tasks.spawn_on(peers.link(to, receiver), &self.runtime);
                 }
                 sender
             });
-            let _ = link.try_send(letter);
+            let _ = link.try_send(message);
         }
     }
 
-    fn send_snapshot(&self, letter: Letter, snapshot: Snapshot) {
+    fn send_snapshot(&self, message: RaftMessage, snapshot: Snapshot) {
         let Some(peers) = self.me.upgrade() else { return };
         let sending = async move {
-            let member = format!("{:x}", letter.to);
+            let member = format!("{:x}", message.to);
             tracing::info!(
                 member,
-                index = letter.get_snapshot().get_metadata().index,
+                index = message.get_snapshot().get_metadata().index,
                 "sending a snapshot to a member"
             );
             let sent = tokio::select! {
                 () = peers.shutdown.cancelled() => return,
-                sent = peers.send_state(&letter, snapshot) => sent,
+                sent = peers.send_state(&message, snapshot) => sent,
             };
             match &sent {
                 Ok(()) => tracing::info!(member, "snapshot transfer completed"),
@@ -560,7 +567,7 @@ impl Network for Peers {
                 }
             }
             if let Some(engine) = peers.engine() {
-                engine.snapshot_sent(letter.to, sent.is_ok()).await;
+                engine.snapshot_sent(message.to, sent.is_ok()).await;
             }
         };
         self.tasks.spawn_on(sending, &self.runtime);

@@ -10,12 +10,13 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::members::{self, Record};
 use super::peers::{self, Peers, Security};
 use super::{Begin, Owner};
 use crate::Engine;
-use crate::rpc::cluster::{Identity, cluster_id};
-use crate::server::{Access, Tls};
+use crate::access::Access;
+use crate::cluster::identity::{Identity, cluster_id};
+use crate::members::{self, Record};
+use crate::tls::Tls;
 
 /// A member's peer connection settings, inbound and outbound.
 #[derive(Clone, Debug)]
@@ -244,7 +245,7 @@ fn security(config: &Peering) -> Result<Security> {
         tls.client_ca.is_some() || config.any_certificate,
         "--peer-cert-file needs --peer-trusted-ca-file: other members' certificates could not be checked"
     );
-    let (server, client) = crate::server::peer_tls(tls, config.any_certificate)?;
+    let (server, client) = crate::tls::peer_configs(tls, config.any_certificate)?;
     Ok(Security { server: Some(Arc::new(server).into()), client: Some(Arc::new(client).into()) })
 }
 
@@ -299,7 +300,7 @@ impl Replication {
                 "{url} needs --peer-cert-file and --peer-key-file"
             );
             let listener =
-                crate::server::listen(authority).await.with_context(|| format!("listen on {url}"))?;
+                crate::listener::listen(authority).await.with_context(|| format!("listen on {url}"))?;
             listeners.push((listener, encrypted));
         }
         *self.addresses.lock() = listeners.iter().filter_map(|(l, _)| l.local_addr().ok()).collect();

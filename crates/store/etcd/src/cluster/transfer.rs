@@ -2,23 +2,17 @@
 //! mark, each in a [`frame`](crate::frame) with its checksum. Read while writes continue, and written beside the
 //! receiver's state.
 
-use std::collections::HashMap;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 
-use bytes::Bytes;
 use storage::{Error, KeyValue};
 
-use super::Letter;
+use super::RaftMessage;
 use crate::checkpoint::{self, Mark, Position};
-use crate::cleaner::DataWriter;
 use crate::command::{put_bytes, put_i64, take_bytes, take_i64};
-use crate::disk::Disk;
-use crate::engine::Shared;
 use crate::frame;
 use crate::log::Received;
-use crate::record::{Key, Record, RecordRef};
-use crate::request::{Place, Value};
-use crate::snapshot::{Snapshot, Version};
+use crate::shared::Shared;
+use crate::snapshot::{Snapshot, Version, Writing};
 use crate::state::{Header, State};
 
 /// Keys and values in one frame.
@@ -83,54 +77,10 @@ fn take_version(input: &mut &[u8]) -> Option<Version> {
     Some(Version { sub, kv: KeyValue { key, value, create_revision, mod_revision, version, lease }.into() })
 }
 
-/// Writes incoming versions to data files and records their locations.
-pub struct Writing<'a> {
-    data: DataWriter<'a>,
-    keys: HashMap<Bytes, Key>,
-    records: Vec<RecordRef>,
-}
-
-impl<'a> Writing<'a> {
-    pub fn new(disk: &'a dyn Disk, next_file: &'a AtomicU32) -> Writing<'a> {
-        Writing {
-            data: DataWriter::new(disk, next_file, 64 << 20),
-            keys: HashMap::new(),
-            records: Vec::new(),
-        }
-    }
-
-    pub fn add(&mut self, Version { sub, kv }: Version) -> std::io::Result<()> {
-        let key = self.keys.entry(kv.key.clone()).or_insert_with(|| Key::from(&kv.key[..])).clone();
-        if kv.version == 0 {
-            self.records.push(RecordRef::new(Record::tombstone(key, kv.mod_revision, sub)));
-            return Ok(());
-        }
-        let value = Value::from(kv.value.clone());
-        let (len, crc) = (value.len, value.crc);
-        let place = if len == 0 { Place::default() } else { self.data.add(kv.key.clone(), value)? };
-        let revisions = (kv.create_revision, kv.mod_revision, sub);
-        self.records.push(RecordRef::new(Record::put(
-            key,
-            revisions,
-            kv.version,
-            kv.lease,
-            (len, crc, place),
-        )));
-        Ok(())
-    }
-
-    /// Makes the values durable; the records by key, versions of one key oldest first, and the files.
-    pub fn finish(mut self) -> std::io::Result<(Vec<RecordRef>, Vec<(crate::files::FileName, u64)>)> {
-        self.data.finish()?;
-        self.records.sort_unstable_by(|a, b| a.key.cmp(&b.key).then(a.position().cmp(&b.position())));
-        Ok((self.records, std::mem::take(&mut self.data.created)))
-    }
-}
-
 /// Writes the snapshot from `frames` alongside the current state. Blocks.
 pub(crate) fn receive(
     shared: &Shared,
-    letter: Letter,
+    message: RaftMessage,
     mut frames: impl FnMut() -> Option<Vec<u8>>,
 ) -> Result<Received, Error> {
     let cut = || Error::Unavailable("the snapshot is truncated".into());
@@ -163,8 +113,8 @@ pub(crate) fn receive(
     for (name, _) in &files {
         shared.files.open(*name).map_err(failed)?;
     }
-    let metadata = letter.get_snapshot().get_metadata();
-    let mark = Some(Mark { term: metadata.term, newest_term: letter.term, vote: 0 });
+    let metadata = message.get_snapshot().get_metadata();
+    let mark = Some(Mark { term: metadata.term, newest_term: message.term, vote: 0 });
     let revision = header.revision;
     let position = Position { index: metadata.index, revision, file: 0, offset: 0, mark };
     let mut checkpoint = checkpoint::Writer::begin(&*shared.disk, position, &header).map_err(failed)?;
@@ -174,5 +124,5 @@ pub(crate) fn receive(
     checkpoint.sync().map_err(failed)?;
     shared.disk_bytes.fetch_add(files.iter().map(|(_, len)| len).sum(), Ordering::Relaxed);
     let state = State::restored(header, records);
-    Ok(Received { letter, state, checkpoint, revision, files })
+    Ok(Received { message, state, checkpoint, revision, files })
 }

@@ -8,7 +8,7 @@ use clap::ArgAction;
 
 use super::Flags;
 use crate::cluster::Peering;
-use crate::server::Tls;
+use crate::tls::Tls;
 
 /// The default of `--listen-peer-urls`: a member without peers does not listen there.
 pub const USUAL_URL: &str = "http://localhost:2380";
@@ -114,7 +114,7 @@ impl Flags {
             }),
             (None, None) if flags.peer_auto_tls => {
                 let urls = &self.listen_peer_urls;
-                let (certificate, key) = crate::server::self_signed(&self.data_dir(), "peer", urls)?;
+                let (certificate, key) = crate::tls::self_signed(&self.data_dir(), "peer", urls)?;
                 Some(Tls { certificate, key, ..Tls::default() })
             }
             // Peer TLS is not required while the member has no peers.

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::{Result, bail};
 
-use crate::server::Access;
+use crate::access::Access;
 
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct Security {

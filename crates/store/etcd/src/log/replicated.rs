@@ -12,25 +12,26 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft::eraftpb::{ConfChange, ConfChangeType, Entry, HardState, Message as Letter, MessageType};
+use raft::eraftpb::{ConfChange, ConfChangeType, Entry, HardState, MessageType};
 use raft::{RawNode, Ready, SnapshotStatus, StateRole};
 use storage::Error;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use self::election::{Election, draw};
+use super::entries::Entries;
 use super::{Failure, Log, Message, Proposal, answer};
 use crate::checkpoint::{self, Mark, Position};
-use crate::cluster::codec::{self, EntryContent, REPLICATED};
-use crate::cluster::entries::{Entries, Kept, Placed};
-use crate::cluster::members;
-use crate::cluster::{Begin, Leadership, NOT_IN_SYNC, Network, Role};
 use crate::command::Command;
-use crate::engine::Shared;
 use crate::files::FileName;
 use crate::frame;
 use crate::leases::seconds;
+use crate::members;
+use crate::raft_log::codec::{self, EntryContent, REPLICATED};
+use crate::raft_log::{Kept, Placed};
 use crate::recovery;
+use crate::replica::{Begin, NOT_IN_SYNC, Network, RaftMessage};
+use crate::shared::{Leadership, Role, Shared};
 use crate::snapshot::Snapshot;
 use crate::state::{Applied, State};
 
@@ -80,7 +81,7 @@ pub(crate) struct Reconfigure {
 
 /// A snapshot from the leader, ready to replace the current state.
 pub(crate) struct Received {
-    pub letter: Letter,
+    pub message: RaftMessage,
     pub state: State,
     pub checkpoint: checkpoint::Writer,
     pub revision: i64,
@@ -196,10 +197,10 @@ impl Replica {
 
     /// A heartbeat commits only what this member has acknowledged. If its log is shorter, the log was rolled back or
     /// its end is damaged, and the member may have forgotten its votes too.
-    fn has_lost_entries(&self, letter: &Letter) -> Option<Error> {
+    fn has_lost_entries(&self, message: &RaftMessage) -> Option<Error> {
         let raft = &self.node.raft;
-        let (last, commit) = (raft.raft_log.last_index(), letter.commit);
-        (letter.get_msg_type() == MessageType::MsgHeartbeat && letter.term >= raft.term && commit > last).then(|| {
+        let (last, commit) = (raft.raft_log.last_index(), message.commit);
+        (message.get_msg_type() == MessageType::MsgHeartbeat && message.term >= raft.term && commit > last).then(|| {
             Error::Corrupt(format!(
                 "the log ends at entry {last}, but this member had acknowledged entry {commit}: its disk was rolled back or \
                  has lost writes"
@@ -240,10 +241,10 @@ impl Replica {
         if entries.is_empty() {
             return;
         }
-        let mut letter = Letter { from: self.node.raft.id, ..Letter::default() };
-        letter.set_msg_type(MessageType::MsgPropose);
-        letter.set_entries(entries.into());
-        if self.node.raft.step(letter).is_err() {
+        let mut message = RaftMessage { from: self.node.raft.id, ..RaftMessage::default() };
+        message.set_msg_type(MessageType::MsgPropose);
+        message.set_entries(entries.into());
+        if self.node.raft.step(message).is_err() {
             // Leadership is being transferred, or there is no leader.
             self.held.extend(given.into_iter().map(|(_, proposal)| (proposal, until)));
             return;
@@ -443,23 +444,20 @@ impl Log {
                     batch.push(proposal);
                 }
                 // Raft must not be stepped while a `Ready` is still pending.
-                Message::Letters(_)
-                | Message::Transfer(_)
-                | Message::Unreachable(_)
-                | Message::Received(_)
+                Message::Raft(_) | Message::Transfer(_) | Message::Unreachable(_) | Message::Received(_)
                     if blocked => {}
                 Message::Reconfigure(change) if blocked => {
                     let _ = change.reply.send(Applied::Refused(self.disk_failure()));
                 }
-                Message::Letters(letters) => {
-                    for letter in letters {
-                        if let Some(error) = replica.has_lost_entries(&letter) {
+                Message::Raft(messages) => {
+                    for message in messages {
+                        if let Some(error) = replica.has_lost_entries(&message) {
                             self.shared.fail(error);
                             return false;
                         }
-                        bytes += letter.entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
-                        replica.last_contact.insert(letter.from, replica.ticks);
-                        replica.election.step(&mut replica.node, letter);
+                        bytes += message.entries.iter().map(|e| e.data.len() as u64).sum::<u64>();
+                        replica.last_contact.insert(message.from, replica.ticks);
+                        replica.election.step(&mut replica.node, message);
                     }
                 }
                 Message::Tick => {
@@ -473,9 +471,9 @@ impl Log {
                 // Only one snapshot at a time.
                 Message::Received(received) if replica.received.is_some() => self.discard(*received),
                 Message::Received(received) => {
-                    let letter = received.letter.clone();
+                    let message = received.message.clone();
                     replica.received = Some(received);
-                    let _ = replica.node.step(letter);
+                    let _ = replica.node.step(message);
                     if replica.node.snap().is_none() {
                         // The member has caught up without the snapshot.
                         replica.received.take().into_iter().for_each(|received| self.discard(*received));
@@ -728,23 +726,23 @@ impl Log {
         Ok(())
     }
 
-    fn send(&mut self, replica: &mut Replica, letters: Vec<Letter>) {
-        if letters.is_empty() {
+    fn send(&mut self, replica: &mut Replica, messages: Vec<RaftMessage>) {
+        if messages.is_empty() {
             return;
         }
-        let mut plain = Vec::with_capacity(letters.len());
-        for mut letter in letters {
-            if letter.get_msg_type() != MessageType::MsgSnapshot {
-                plain.push(letter);
+        let mut plain = Vec::with_capacity(messages.len());
+        for mut message in messages {
+            if message.get_msg_type() != MessageType::MsgSnapshot {
+                plain.push(message);
                 continue;
             }
             // Send the current state, which may be newer than the snapshot that Raft requested.
             let store = replica.node.store();
-            let metadata = letter.mut_snapshot().mut_metadata();
+            let metadata = message.mut_snapshot().mut_metadata();
             metadata.index = self.index;
             metadata.term = store.kept.term(self.index).unwrap_or(metadata.term);
             metadata.set_conf_state(store.members.clone());
-            replica.network.send_snapshot(letter, Snapshot::new(self.shared.clone()));
+            replica.network.send_snapshot(message, Snapshot::new(self.shared.clone()));
         }
         replica.network.send(plain);
     }

@@ -8,7 +8,6 @@ pub mod auth;
 pub mod cluster;
 pub mod convert;
 pub mod election;
-pub mod failure;
 pub mod feed;
 pub mod grpc;
 pub mod kv;
@@ -34,13 +33,10 @@ use tonic::Status;
 use crate::Engine;
 use crate::auth::{Auth, Identity};
 use crate::cluster::{Replication, Role};
+pub use crate::failure;
+pub use crate::version::{CLUSTER_VERSION, VERSION};
 use feed::Feed;
 use wire::Header;
-
-/// The etcd version whose API is implemented.
-pub const VERSION: &str = "3.6.14";
-/// The reported cluster version.
-pub const CLUSTER_VERSION: &str = "3.6.0";
 
 /// The limits of a member.
 #[derive(Clone, Debug)]

@@ -1,28 +1,13 @@
 //! Access control for plain HTTP: CORS and the host allowlist.
 
-use std::path::PathBuf;
-
 use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, HOST, ORIGIN,
 };
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri};
 
 use super::http::text;
+use crate::access::Access;
 use crate::rpc::grpc::Body;
-
-/// Connection and request restrictions other than certificate verification.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Access {
-    /// The revocation list for client certificates.
-    pub revoked: Option<PathBuf>,
-    /// TLS 1.2 cipher suites; empty means all.
-    pub cipher_suites: Vec<String>,
-    /// The minimum and maximum TLS version, by etcd's names; empty means unbounded.
-    pub versions: (String, String),
-    /// Allowed CORS origins, and allowed host names for requests without TLS; empty or `*` allows any.
-    pub origins: Vec<String>,
-    pub hosts: Vec<String>,
-}
 
 fn allows(list: &[String], one: &str) -> bool {
     list.is_empty() || list.iter().any(|allowed| allowed.is_empty() || allowed == "*" || allowed == one)

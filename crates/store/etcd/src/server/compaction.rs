@@ -7,7 +7,14 @@ use storage::Revision;
 use tokio::time::Instant;
 
 use crate::Engine;
-use crate::flags::Retention;
+
+/// The history retention of auto-compaction.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    Everything,
+    Time(Duration),
+    Revisions(i64),
+}
 
 const HOUR: Duration = Duration::from_secs(3600);
 /// How often revisions are counted.

@@ -1,27 +1,23 @@
 //! `isopod etcd`: a member as a process of its own.
 
 mod access;
-mod clients;
 mod compaction;
 mod gateway;
 mod http;
-mod peer_trust;
 mod rejection_log;
-mod tls;
 mod websocket;
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::os::unix::fs::DirBuilderExt;
 use std::panic::AssertUnwindSafe;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ::http::header::CONTENT_TYPE;
 use ::http::{Method, Request, Response, StatusCode};
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use hyper::body::Incoming;
@@ -35,20 +31,22 @@ use transport::authority::AnyAuthority;
 use transport::calls::{CallQueue, WithCalls};
 use transport::gather::{Gather, gathered};
 
+pub use crate::access::Access;
 pub use crate::cluster::Peering;
-pub use access::Access;
+pub use crate::tls::Tls;
+pub use compaction::Retention;
 
 use crate::auth::Auth;
 use crate::auth::token::Tokens;
 use crate::cluster::Replication;
+use crate::cluster::identity::Identity;
 use crate::cluster::start::Start;
-use crate::flags::{Flags, Retention};
-use crate::rpc::cluster::Identity;
+use crate::listener::listen;
 use crate::rpc::grpc::Body;
 use crate::rpc::{Limits, Member};
+use crate::tls;
 use crate::{Alarm, AlarmKind, Directory, Engine, Options};
 use rejection_log::RejectionLog;
-pub use tls::Tls;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -59,8 +57,6 @@ const H2_SEND_BUFFER: usize = 1 << 20;
 /// The limit on streams reset before they are accepted. A client may cancel all its requests at once; beyond this the
 /// connection is closed.
 const H2_GIVEN_UP_MAX: usize = 1 << 16;
-/// The default of `--grpc-keepalive-interval`: too long to be worth the cost of HTTP/2's own pings.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 /// The idle time before TCP keepalive probes start, as in etcd.
 const QUIET: Duration = Duration::from_secs(30);
 /// How long calls in flight may take to finish on shutdown.
@@ -116,101 +112,6 @@ impl Config {
             keepalive_timeout: Duration::from_secs(20),
         }
     }
-}
-
-impl Flags {
-    /// The configuration merged from flags, environment and configuration file.
-    pub fn config(&self) -> Result<Config> {
-        let flags = self.settled()?;
-        ensure!(
-            flags.security.access() == crate::flags::Security::usual(),
-            "the configuration has access restrictions: start the member with what Flags::member returns"
-        );
-        flags.settled_config()
-    }
-
-    /// [`Flags::config`], and how the member reaches others.
-    pub fn member(&self) -> Result<(Config, Peering)> {
-        let flags = self.settled()?;
-        Ok((flags.settled_config()?, flags.peering()?))
-    }
-
-    fn settled_config(&self) -> Result<Config> {
-        self.check_cluster()?;
-        self.security.check_gates()?;
-        let (listen_client_urls, advertise_client_urls) = self.client_urls()?;
-        let data_dir = self.data_dir();
-        let security = &self.security;
-        let tls = match (&self.cert_file, &self.key_file) {
-            (Some(certificate), Some(key)) => Some((certificate.clone(), key.clone())),
-            (None, None) if self.auto_tls => Some(self_signed(&data_dir, "client", &listen_client_urls)?),
-            (None, None) => None,
-            _ => bail!("--cert-file and --key-file must be set together"),
-        };
-        let tls = tls.map(|(certificate, key)| Tls {
-            certificate,
-            key,
-            client_ca: self.trusted_ca_file.clone().filter(|_| !self.auto_tls || self.cert_file.is_some()),
-        });
-        ensure!(
-            security.client_crl_file.is_none() || tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()),
-            "--client-crl-file applies to client certificates, and needs --cert-file, --key-file and --trusted-ca-file"
-        );
-        ensure!(
-            !self.client_cert_auth || tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()),
-            "--client-cert-auth needs --cert-file, --key-file and --trusted-ca-file"
-        );
-        let limits = Limits {
-            request_bytes_max: self.max_request_bytes,
-            txn_ops_max: self.max_txn_ops,
-            quota_bytes: self.quota_bytes(),
-            progress_interval: self.watch_progress_notify_interval.max(Duration::from_millis(100)),
-            certificate_users: self.client_cert_auth,
-        };
-        Ok(Config {
-            name: self.name.clone(),
-            data_dir,
-            sync: !self.unsafe_no_fsync,
-            token: self.initial_cluster_token.clone(),
-            peer_urls: self.initial_advertise_peer_urls.clone(),
-            advertise_client_urls,
-            listen_client_urls,
-            listen_metrics_urls: self.listen_metrics_urls.clone(),
-            tls,
-            gateway: self.enable_grpc_gateway,
-            auth_token: self.auth_token.clone(),
-            auth_token_ttl: Duration::from_secs(self.auth_token_ttl),
-            bcrypt_cost: self.bcrypt_cost,
-            limits,
-            retention: self.retention()?,
-            streams_max: self.max_concurrent_streams,
-            keepalive_interval: Some(self.grpc_keepalive_interval)
-                .filter(|&after| after < KEEPALIVE_INTERVAL),
-            keepalive_timeout: self.grpc_keepalive_timeout,
-        })
-    }
-}
-
-/// The certificate in the data directory, generated if missing.
-pub(crate) fn self_signed(data_dir: &Path, whose: &str, urls: &[String]) -> Result<(PathBuf, PathBuf)> {
-    let directory = data_dir.join("fixtures").join(whose);
-    let (certificate, key) = (directory.join("cert.pem"), directory.join("key.pem"));
-    if !certificate.exists() || !key.exists() {
-        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
-        let mut names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
-        names.extend(urls.iter().filter_map(|url| host_of(url)));
-        let pair = rcgen::generate_simple_self_signed(names)?;
-        std::fs::write(&key, pair.signing_key.serialize_pem())?;
-        std::fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
-        std::fs::write(&certificate, pair.cert.pem())?;
-    }
-    Ok((certificate, key))
-}
-
-fn host_of(url: &str) -> Option<String> {
-    let (_, rest) = url.split_once("://")?;
-    let host = rest.rsplit_once(':').map_or(rest, |(host, _)| host);
-    Some(host.trim_matches(['[', ']']).to_owned())
 }
 
 /// A member that listens but does not serve yet.
@@ -301,17 +202,6 @@ pub async fn prepare_member(config: Config, peering: Peering) -> Result<Prepared
     );
     let _ = member.replication.set(replication.clone());
     Ok(Prepared { member, config, access: Arc::new(access), listeners, replication, released })
-}
-
-pub(crate) async fn listen(authority: &str) -> Result<TcpListener> {
-    let authority = authority.trim_end_matches('/');
-    let addresses: Vec<SocketAddr> = tokio::net::lookup_host(authority).await?.collect();
-    let address = *addresses.iter().find(|a| a.is_ipv4()).or(addresses.first()).context("no such host")?;
-    let socket =
-        if address.is_ipv4() { tokio::net::TcpSocket::new_v4()? } else { tokio::net::TcpSocket::new_v6()? };
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    Ok(socket.listen(4096)?)
 }
 
 impl Prepared {
@@ -454,14 +344,6 @@ pub async fn run_member(config: Config, peering: Peering, shutdown: Cancellation
 /// Whether a member failed to start or has stopped because its files are damaged.
 pub fn is_damage(error: &anyhow::Error) -> bool {
     error.chain().any(|cause| matches!(cause.downcast_ref(), Some(storage::Error::Corrupt(_))))
-}
-
-/// The TLS configurations of inbound and outbound peer connections.
-pub(crate) fn peer_tls(tls: &Tls, any: bool) -> Result<(rustls::ServerConfig, rustls::ClientConfig)> {
-    Ok((
-        tls::peer_config(tls)?,
-        tls::client_config(&tls.certificate, &tls.key, tls.client_ca.as_deref().filter(|_| !any))?,
-    ))
 }
 
 async fn accept(

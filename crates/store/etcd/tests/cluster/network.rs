@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use etcd::cluster::members::Record;
 use etcd::cluster::transfer::Sending;
-use etcd::cluster::{Begin, Letter, Network, Owner, WeakEngine};
+use etcd::cluster::{Begin, Network, Owner, RaftMessage, WeakEngine};
 use etcd::{Engine, Options, Snapshot};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -59,27 +59,27 @@ impl Hub {
 }
 
 impl Network for Port {
-    fn send(&self, letters: Vec<Letter>) {
-        let mut sorted: HashMap<u64, Vec<Letter>> = HashMap::new();
-        for letter in letters {
-            sorted.entry(letter.to).or_default().push(letter);
+    fn send(&self, messages: Vec<RaftMessage>) {
+        let mut sorted: HashMap<u64, Vec<RaftMessage>> = HashMap::new();
+        for message in messages {
+            sorted.entry(message.to).or_default().push(message);
         }
-        for (to, letters) in sorted {
+        for (to, messages) in sorted {
             if let Some(engine) = self.hub.reach(self.from, to) {
                 // Their order may change on the way, as that of messages on several connections.
-                self.runtime.spawn(async move { engine.letters(letters).await });
+                self.runtime.spawn(async move { engine.step(messages).await });
             }
         }
     }
 
-    fn send_snapshot(&self, letter: Letter, snapshot: Snapshot) {
+    fn send_snapshot(&self, message: RaftMessage, snapshot: Snapshot) {
         let (hub, from) = (self.hub.clone(), self.from);
         self.runtime.spawn(async move {
-            let to = letter.to;
+            let to = message.to;
             let arrived = match hub.reach(from, to) {
                 Some(engine) => {
                     let mut frames = Sending::new(snapshot);
-                    engine.take_state(letter, move || frames.next()?.ok()).await.is_ok()
+                    engine.take_state(message, move || frames.next()?.ok()).await.is_ok()
                 }
                 None => false,
             };

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use etcd::cluster::transfer::Sending;
-use etcd::cluster::{Letter, Network, WeakEngine};
+use etcd::cluster::{Network, RaftMessage, WeakEngine};
 use etcd::{Engine, Snapshot};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -168,28 +168,28 @@ impl Port {
 }
 
 impl Network for Port {
-    fn send(&self, letters: Vec<Letter>) {
+    fn send(&self, messages: Vec<RaftMessage>) {
         if !self.is_alive() {
             return;
         }
-        for letter in letters {
+        for message in messages {
             let (wires, from) = (self.wires.clone(), self.from);
             tokio::spawn(async move {
-                if let Some(engine) = wires.travel(from, letter.to).await {
-                    let _ = engine.letters(vec![letter]).await;
+                if let Some(engine) = wires.travel(from, message.to).await {
+                    let _ = engine.step(vec![message]).await;
                 }
             });
         }
     }
 
-    fn send_snapshot(&self, letter: Letter, snapshot: Snapshot) {
+    fn send_snapshot(&self, message: RaftMessage, snapshot: Snapshot) {
         let (wires, from, alive) = (self.wires.clone(), self.from, self.alive.clone());
         tokio::spawn(async move {
-            let to = letter.to;
+            let to = message.to;
             let arrived = match wires.travel(from, to).await {
                 Some(engine) if alive.load(Ordering::Relaxed) => {
                     let mut frames = Sending::new(snapshot);
-                    engine.take_state(letter, move || frames.next()?.ok()).await.is_ok()
+                    engine.take_state(message, move || frames.next()?.ok()).await.is_ok()
                 }
                 _ => false,
             };

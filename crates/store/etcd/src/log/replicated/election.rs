@@ -14,7 +14,7 @@ use std::cmp::Reverse;
 use raft::eraftpb::{Message, MessageType};
 use raft::{RawNode, StateRole};
 
-use crate::cluster::entries::Entries;
+use crate::log::entries::Entries;
 
 /// How long a candidate with rivals waits for one of them to win. The first tick may come at once.
 const SPLIT_VOTE_TICKS: u64 = 2;

@@ -5,10 +5,10 @@ use storage::Error;
 
 use super::Log;
 use crate::checkpoint::{self, Mark, Position};
-use crate::cluster::codec::{self, EntryContent};
-use crate::cluster::entries::Kept;
-use crate::cluster::members::{self, Record};
 use crate::command::Command;
+use crate::members::{self, Record};
+use crate::raft_log::Kept;
+use crate::raft_log::codec::{self, EntryContent};
 
 impl Log {
     /// Makes this the cluster's only member. Nothing changes on disk until one checkpoint holds the result.

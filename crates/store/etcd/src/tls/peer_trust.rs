@@ -12,8 +12,8 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
+use super::authorities;
 use super::clients::Clients;
-use super::tls::authorities;
 
 #[derive(Debug)]
 pub struct PeerTrust {

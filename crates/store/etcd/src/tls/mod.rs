@@ -1,5 +1,9 @@
 //! Serving certificates that may change on disk, and clients' certificates.
 
+mod clients;
+mod peer_trust;
+
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -17,9 +21,9 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use transport::tls::Unusable;
 
-use super::access::Access;
-use super::clients::Clients;
-use super::peer_trust::PeerTrust;
+use self::clients::Clients;
+use self::peer_trust::PeerTrust;
+use crate::access::Access;
 
 /// Where the certificates are.
 #[derive(Clone, Debug, Default)]
@@ -78,7 +82,7 @@ fn provider(names: &[String]) -> Result<CryptoProvider> {
     })
 }
 
-pub(super) fn authorities(path: &Path) -> Result<RootCertStore> {
+fn authorities(path: &Path) -> Result<RootCertStore> {
     let mut roots = RootCertStore::empty();
     let certificates =
         CertificateDer::pem_file_iter(path).with_context(|| format!("read {}", path.display()))?;
@@ -242,6 +246,36 @@ impl Reloaded {
         }
         held.pair.clone()
     }
+}
+
+/// The certificate in the data directory, generated if missing.
+pub(crate) fn self_signed(data_dir: &Path, whose: &str, urls: &[String]) -> Result<(PathBuf, PathBuf)> {
+    let directory = data_dir.join("fixtures").join(whose);
+    let (certificate, key) = (directory.join("cert.pem"), directory.join("key.pem"));
+    if !certificate.exists() || !key.exists() {
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+        let mut names = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
+        names.extend(urls.iter().filter_map(|url| host_of(url)));
+        let pair = rcgen::generate_simple_self_signed(names)?;
+        std::fs::write(&key, pair.signing_key.serialize_pem())?;
+        std::fs::set_permissions(&key, std::os::unix::fs::PermissionsExt::from_mode(0o600))?;
+        std::fs::write(&certificate, pair.cert.pem())?;
+    }
+    Ok((certificate, key))
+}
+
+fn host_of(url: &str) -> Option<String> {
+    let (_, rest) = url.split_once("://")?;
+    let host = rest.rsplit_once(':').map_or(rest, |(host, _)| host);
+    Some(host.trim_matches(['[', ']']).to_owned())
+}
+
+/// The TLS configurations of inbound and outbound peer connections.
+pub(crate) fn peer_configs(tls: &Tls, any: bool) -> Result<(rustls::ServerConfig, rustls::ClientConfig)> {
+    Ok((
+        peer_config(tls)?,
+        client_config(&tls.certificate, &tls.key, tls.client_ca.as_deref().filter(|_| !any))?,
+    ))
 }
 
 #[cfg(test)]
