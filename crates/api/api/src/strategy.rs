@@ -31,6 +31,15 @@ pub struct FieldLabels {
     pub error: fn(group_version: &str, label: &str) -> String,
 }
 
+/// A field label that a resource cannot be selected by.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct UnsupportedLabel {
+    pub label: String,
+    /// Upstream's wording differs by resource.
+    message: String,
+}
+
 fn unknown_field_selector(_: &str, label: &str) -> String {
     format!("{label:?} is not a known field selector: only \"metadata.name\", \"metadata.namespace\"")
 }
@@ -400,7 +409,7 @@ impl Rules {
 
     /// Converts a selector's field label to its stored name, or fails if it is unsupported. `group_version` is that of
     /// the request.
-    pub fn field_label(&self, group_version: &str, label: &str) -> Result<&'static str, String> {
+    pub fn field_label(&self, group_version: &str, label: &str) -> Result<&'static str, UnsupportedLabel> {
         if label == "metadata.name" {
             return Ok("metadata.name");
         }
@@ -409,7 +418,10 @@ impl Rules {
             .iter()
             .find(|(external, _)| *external == label)
             .map(|(_, stored)| *stored)
-            .ok_or_else(|| (self.field_labels.error)(group_version, label))
+            .ok_or_else(|| UnsupportedLabel {
+                label: label.to_owned(),
+                message: (self.field_labels.error)(group_version, label),
+            })
     }
 
     /// Whether an update of an object that does not exist creates it.
@@ -505,7 +517,7 @@ mod tests {
                 ),
             ),
         ] {
-            let got = strategy(group, resource).field_label(version, label);
+            let got = strategy(group, resource).field_label(version, label).map_err(|e| e.to_string());
             assert_eq!(got.as_deref().map_err(String::as_str), want.as_deref().map_err(|e: &&str| *e));
         }
     }

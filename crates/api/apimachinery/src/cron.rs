@@ -26,22 +26,37 @@ pub enum Schedule {
     Every(Duration),
 }
 
+/// Why a text is no schedule.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ScheduleError {
+    #[error("expected exactly 5 fields, found {found}: {schedule:?}")]
+    FieldCount { found: usize, schedule: String },
+    #[error("{0:?} has no period")]
+    NoPeriod(String),
+    #[error("step of {0:?} is not a positive number")]
+    Step(String),
+    #[error("{0:?} is not a number")]
+    NotANumber(String),
+    #[error("{part:?} is not within {low}-{high}")]
+    OutOfRange { part: String, low: u32, high: u32 },
+}
+
 /// Bits of one field, and whether it is a star.
-fn field(text: &str, low: u32, high: u32, names: &[&str]) -> Result<(u64, bool), String> {
+fn field(text: &str, low: u32, high: u32, names: &[&str]) -> Result<(u64, bool), ScheduleError> {
     let (mut bits, mut star) = (0u64, false);
     for part in text.split(',') {
         let (range, step) = match part.split_once('/') {
             Some((range, step)) => {
                 let step = step.parse::<u32>().ok().filter(|s| *s > 0);
-                (range, step.ok_or(format!("step of {part:?} is not a positive number"))?)
+                (range, step.ok_or_else(|| ScheduleError::Step(part.into()))?)
             }
             None => (part, 1),
         };
-        let number = |t: &str| -> Result<u32, String> {
+        let number = |t: &str| -> Result<u32, ScheduleError> {
             let named = names.iter().position(|n| t.eq_ignore_ascii_case(n));
             match named {
                 Some(at) => Ok(at as u32 + low),
-                None => t.parse().map_err(|_| format!("{t:?} is not a number")),
+                None => t.parse().map_err(|_| ScheduleError::NotANumber(t.into())),
             }
         };
         let (first, last) = match range {
@@ -56,7 +71,7 @@ fn field(text: &str, low: u32, high: u32, names: &[&str]) -> Result<(u64, bool),
             },
         };
         if first < low || last > high || first > last {
-            return Err(format!("{part:?} is not within {low}-{high}"));
+            return Err(ScheduleError::OutOfRange { part: part.into(), low, high });
         }
         (first..=last).step_by(step as usize).for_each(|n| bits |= 1 << n);
     }
@@ -64,7 +79,7 @@ fn field(text: &str, low: u32, high: u32, names: &[&str]) -> Result<(u64, bool),
 }
 
 impl Schedule {
-    pub fn parse(text: &str) -> Result<Schedule, String> {
+    pub fn parse(text: &str) -> Result<Schedule, ScheduleError> {
         let text = match text.trim() {
             "@yearly" | "@annually" => "0 0 1 1 *",
             "@monthly" => "0 0 1 * *",
@@ -75,11 +90,11 @@ impl Schedule {
         };
         if let Some(period) = text.strip_prefix("@every ") {
             let period = crate::duration::parse(period).filter(|p| p.as_secs() > 0);
-            return period.map(Schedule::Every).ok_or(format!("{text:?} has no period"));
+            return period.map(Schedule::Every).ok_or_else(|| ScheduleError::NoPeriod(text.into()));
         }
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [minutes, hours, days, months, weekdays] = fields[..] else {
-            return Err(format!("expected exactly 5 fields, found {}: {text:?}", fields.len()));
+            return Err(ScheduleError::FieldCount { found: fields.len(), schedule: text.into() });
         };
         let (days, any_day) = field(days, 1, 31, &[])?;
         // Sunday is 0 and 7.

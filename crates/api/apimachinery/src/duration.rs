@@ -2,6 +2,19 @@
 
 use std::time::Duration;
 
+use crate::status::quote;
+
+/// Why a text is no duration, in Go's words.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DurationError {
+    #[error("time: invalid duration {}", quote(.0))]
+    Invalid(String),
+    #[error("time: missing unit in duration {}", quote(.0))]
+    MissingUnit(String),
+    #[error("time: unknown unit {} in duration {}", quote(.unit), quote(.text))]
+    UnknownUnit { unit: String, text: String },
+}
+
 /// Parses Go's notation; negative durations are refused. `None` if it is invalid.
 pub fn parse(text: &str) -> Option<Duration> {
     parse_nanos(text).and_then(|n| u64::try_from(n).ok()).map(Duration::from_nanos)
@@ -13,9 +26,8 @@ pub fn parse_nanos(text: &str) -> Option<i64> {
 }
 
 /// As [`parse_nanos`], with Go's error message.
-pub fn read(text: &str) -> Result<i64, String> {
-    let quoted = || crate::status::quote(text);
-    let invalid = || format!("time: invalid duration {}", quoted());
+pub fn read(text: &str) -> Result<i64, DurationError> {
+    let invalid = || DurationError::Invalid(text.into());
     let (negative, mut rest) = match text.as_bytes().first().ok_or_else(invalid)? {
         b'-' => (true, &text[1..]),
         b'+' => (false, &text[1..]),
@@ -46,11 +58,8 @@ pub fn read(text: &str) -> Result<i64, String> {
             "s" => 1_000_000_000,
             "m" => 60_000_000_000,
             "h" => 3_600_000_000_000,
-            "" => return Err(format!("time: missing unit in duration {}", quoted())),
-            other => {
-                let other = crate::status::quote(other);
-                return Err(format!("time: unknown unit {other} in duration {}", quoted()));
-            }
+            "" => return Err(DurationError::MissingUnit(text.into())),
+            other => return Err(DurationError::UnknownUnit { unit: other.into(), text: text.into() }),
         };
         rest = &after[unit_end..];
         if !whole.is_empty() {
@@ -167,7 +176,7 @@ mod tests {
             ("1d", "unknown unit \"d\" in duration \"1d\""),
             ("9999999h", "invalid duration \"9999999h\""),
         ] {
-            assert_eq!(read(bad), Err(format!("time: {message}")));
+            assert_eq!(read(bad).unwrap_err().to_string(), format!("time: {message}"));
         }
     }
 

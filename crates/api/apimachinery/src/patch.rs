@@ -30,7 +30,7 @@ fn unprocessable() -> Status {
 /// RFC 6902: a list of operations.
 pub fn json_patch(target: &Value, patch: &[u8]) -> Result<Value, Status> {
     let refused = |why: String| Status::bad_request(format!("error decoding patch: {why}"));
-    let patch = JsonPatch::decode(patch).map_err(refused)?;
+    let patch = JsonPatch::decode(patch).map_err(|why| refused(why.to_string()))?;
     if let Some(why) = patch.mistyped() {
         return Err(refused(why));
     }

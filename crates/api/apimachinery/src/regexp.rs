@@ -10,18 +10,55 @@ const POSIX_CLASSES: [&str; 14] = [
     "upper", "word", "xdigit",
 ];
 
-/// Compiles a pattern. The error is Go's: `` missing closing ]: `[a` ``.
-pub fn compile(pattern: &str) -> Result<Regex, String> {
-    Regex::new(&translate(pattern)?).map_err(|_| error("expression too large", pattern))
+/// Why a pattern is invalid, in Go's words: `` missing closing ]: `[a` ``.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{kind}: `{text}`")]
+pub struct Error {
+    pub kind: ErrorKind,
+    /// The offending part of the pattern.
+    pub text: String,
+}
+
+/// What is wrong with a pattern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ErrorKind {
+    #[error("expression too large")]
+    TooLarge,
+    #[error("missing closing )")]
+    MissingParen,
+    #[error("unexpected )")]
+    UnexpectedParen,
+    #[error("missing closing ]")]
+    MissingBracket,
+    #[error("invalid repeat count")]
+    RepeatCount,
+    #[error("invalid nested repetition operator")]
+    NestedRepeat,
+    #[error("missing argument to repetition operator")]
+    MissingRepeatArgument,
+    #[error("invalid named capture")]
+    NamedCapture,
+    #[error("invalid or unsupported Perl syntax")]
+    PerlSyntax,
+    #[error("invalid escape sequence")]
+    Escape,
+    #[error("invalid character class range")]
+    ClassRange,
+    #[error("trailing backslash at end of expression")]
+    TrailingBackslash,
+}
+
+pub fn compile(pattern: &str) -> Result<Regex, Error> {
+    Regex::new(&translate(pattern)?).map_err(|_| error(ErrorKind::TooLarge, pattern))
 }
 
 /// Validates a pattern, with Go's error messages.
-pub fn check(pattern: &str) -> Result<(), String> {
+pub fn check(pattern: &str) -> Result<(), Error> {
     translate(pattern).map(|_| ())
 }
 
-fn error(what: &str, text: &str) -> String {
-    format!("{what}: `{text}`")
+fn error(kind: ErrorKind, text: &str) -> Error {
+    Error { kind, text: text.to_owned() }
 }
 
 /// The part of `text` before its end `rest`.
@@ -30,7 +67,7 @@ fn before<'a>(text: &'a str, rest: &str) -> &'a str {
 }
 
 /// The pattern in the syntax of the crate `regex`.
-fn translate(pattern: &str) -> Result<String, String> {
+fn translate(pattern: &str) -> Result<String, Error> {
     let mut reader = Reader {
         pattern,
         rest: pattern,
@@ -44,7 +81,7 @@ fn translate(pattern: &str) -> Result<String, String> {
         let repeated = reader.next(c)?;
         reader.repeated = repeated;
     }
-    if reader.groups.is_empty() { Ok(reader.out) } else { Err(error("missing closing )", pattern)) }
+    if reader.groups.is_empty() { Ok(reader.out) } else { Err(error(ErrorKind::MissingParen, pattern)) }
 }
 
 struct Reader<'a> {
@@ -63,7 +100,7 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     /// Reads what begins with `c`. Returns the text from there where that is a repetition.
-    fn next(&mut self, c: char) -> Result<Option<&'a str>, String> {
+    fn next(&mut self, c: char) -> Result<Option<&'a str>, Error> {
         let start = self.rest;
         match c {
             '(' if start.starts_with("(?") => self.flags()?,
@@ -72,7 +109,8 @@ impl<'a> Reader<'a> {
                 self.rest = &start[1..];
             }
             ')' => {
-                let outer = self.groups.pop().ok_or_else(|| error("unexpected )", self.pattern))?;
+                let outer =
+                    self.groups.pop().ok_or_else(|| error(ErrorKind::UnexpectedParen, self.pattern))?;
                 let inner = std::mem::replace(&mut self.most, outer);
                 self.element(")", inner);
                 self.rest = &start[1..];
@@ -96,7 +134,7 @@ impl<'a> Reader<'a> {
                     let valid =
                         least <= REPEATS_MAX && most.is_none_or(|m| (least..=REPEATS_MAX).contains(&m));
                     if !valid {
-                        return Err(error("invalid repeat count", before(start, rest)));
+                        return Err(error(ErrorKind::RepeatCount, before(start, rest)));
                     }
                     self.repeat(Some(most.unwrap_or(least)), start, rest)?;
                     return Ok(Some(start));
@@ -132,16 +170,16 @@ impl<'a> Reader<'a> {
     }
 
     /// `times` is the number in braces.
-    fn repeat(&mut self, times: Option<u32>, start: &'a str, rest: &'a str) -> Result<(), String> {
+    fn repeat(&mut self, times: Option<u32>, start: &'a str, rest: &'a str) -> Result<(), Error> {
         let rest = rest.strip_prefix('?').unwrap_or(rest);
         if let Some(last) = self.repeated {
-            return Err(error("invalid nested repetition operator", before(last, rest)));
+            return Err(error(ErrorKind::NestedRepeat, before(last, rest)));
         }
         let text = before(start, rest);
-        let within = self.element.ok_or_else(|| error("missing argument to repetition operator", text))?;
+        let within = self.element.ok_or_else(|| error(ErrorKind::MissingRepeatArgument, text))?;
         let repeats = within.saturating_mul(times.unwrap_or(1).max(1));
         if repeats > REPEATS_MAX {
-            return Err(error("invalid repeat count", text));
+            return Err(error(ErrorKind::RepeatCount, text));
         }
         self.element(text, repeats);
         self.rest = rest;
@@ -149,15 +187,15 @@ impl<'a> Reader<'a> {
     }
 
     /// `(?i)`, `(?i:`, `(?P<name>`.
-    fn flags(&mut self) -> Result<(), String> {
+    fn flags(&mut self) -> Result<(), Error> {
         let start = self.rest;
         let name = start.strip_prefix("(?P<").or_else(|| start.strip_prefix("(?<"));
         if let Some(name) = name {
             let Some((name, rest)) = name.split_once('>') else {
-                return Err(error("invalid named capture", start));
+                return Err(error(ErrorKind::NamedCapture, start));
             };
             if name.is_empty() || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') {
-                return Err(error("invalid named capture", before(start, rest)));
+                return Err(error(ErrorKind::NamedCapture, before(start, rest)));
             }
             // Captures are never used.
             self.open("(");
@@ -189,14 +227,14 @@ impl<'a> Reader<'a> {
                     return Ok(());
                 }
                 _ => {
-                    return Err(error("invalid or unsupported Perl syntax", before(start, chars.as_str())));
+                    return Err(error(ErrorKind::PerlSyntax, before(start, chars.as_str())));
                 }
             }
         }
     }
 
     /// An escape outside classes.
-    fn escape(&mut self) -> Result<(), String> {
+    fn escape(&mut self) -> Result<(), Error> {
         let start = self.rest;
         let known = match start.as_bytes().get(1) {
             Some(b'A') => Some("\\A"),
@@ -204,7 +242,7 @@ impl<'a> Reader<'a> {
             // Words are of ASCII letters.
             Some(b'b') => Some("(?-u:\\b)"),
             Some(b'B') => Some("(?-u:\\B)"),
-            Some(b'C') => return Err(error("invalid escape sequence", &start[..2])),
+            Some(b'C') => return Err(error(ErrorKind::Escape, &start[..2])),
             Some(b'Q') => {
                 let (literal, rest) = start[2..].split_once("\\E").unwrap_or((&start[2..], ""));
                 literal.chars().for_each(|c| self.literal(c));
@@ -228,7 +266,7 @@ impl<'a> Reader<'a> {
     }
 
     /// `[…]`
-    fn class(&mut self) -> Result<(), String> {
+    fn class(&mut self) -> Result<(), Error> {
         let start = self.rest;
         let mut rest = &start[1..];
         let mut class = "[".to_owned();
@@ -244,7 +282,7 @@ impl<'a> Reader<'a> {
             {
                 let (name, after) = rest.split_at(end + 4);
                 if !POSIX_CLASSES.contains(&name[2..end + 2].trim_start_matches('^')) {
-                    return Err(error("invalid character class range", name));
+                    return Err(error(ErrorKind::ClassRange, name));
                 }
                 class.push_str(name);
                 rest = after;
@@ -264,7 +302,7 @@ impl<'a> Reader<'a> {
             {
                 let (high, after) = class_char(after, start)?;
                 if high < low {
-                    return Err(error("invalid character class range", before(range, after)));
+                    return Err(error(ErrorKind::ClassRange, before(range, after)));
                 }
                 class.push('-');
                 push_class_char(&mut class, high);
@@ -289,16 +327,16 @@ fn push_class_char(class: &mut String, c: char) {
     }
 }
 
-fn class_char<'a>(text: &'a str, class: &str) -> Result<(char, &'a str), String> {
+fn class_char<'a>(text: &'a str, class: &str) -> Result<(char, &'a str), Error> {
     match text.chars().next() {
-        None => Err(error("missing closing ]", class)),
+        None => Err(error(ErrorKind::MissingBracket, class)),
         Some('\\') => escaped(text),
         Some(c) => Ok((c, &text[c.len_utf8()..])),
     }
 }
 
 /// Translates a leading `\d`, `\pL` or `\p{Greek}` into its equivalent inside brackets.
-fn named_class(text: &str) -> Result<Option<(String, &str)>, String> {
+fn named_class(text: &str) -> Result<Option<(String, &str)>, Error> {
     let of_perl = match text.get(..2) {
         Some("\\d") => "0-9",
         Some("\\D") => "[^0-9]",
@@ -309,7 +347,7 @@ fn named_class(text: &str) -> Result<Option<(String, &str)>, String> {
         Some("\\p" | "\\P") => {
             let name = &text[2..];
             let length = match name.chars().next() {
-                Some('{') => name.find('}').ok_or_else(|| error("invalid character class range", text))? + 1,
+                Some('{') => name.find('}').ok_or_else(|| error(ErrorKind::ClassRange, text))? + 1,
                 first => first.map_or(0, char::len_utf8),
             };
             let (name, rest) = name.split_at(length);
@@ -321,7 +359,7 @@ fn named_class(text: &str) -> Result<Option<(String, &str)>, String> {
             let class = if negated == text.starts_with("\\P") { "\\p" } else { "\\P" };
             let class = format!("{class}{{{bare}}}");
             if bare.contains(['=', ':', '!']) || Regex::new(&class).is_err() {
-                return Err(error("invalid character class range", before(text, rest)));
+                return Err(error(ErrorKind::ClassRange, before(text, rest)));
             }
             return Ok(Some((class, rest)));
         }
@@ -331,10 +369,10 @@ fn named_class(text: &str) -> Result<Option<(String, &str)>, String> {
 }
 
 /// The character that an escape at the start of a text stands for.
-fn escaped(text: &str) -> Result<(char, &str), String> {
+fn escaped(text: &str) -> Result<(char, &str), Error> {
     let mut chars = text[1..].chars();
     let Some(first) = chars.next() else {
-        return Err(error("trailing backslash at end of expression", ""));
+        return Err(error(ErrorKind::TrailingBackslash, ""));
     };
     let rest = chars.as_str();
     let octal = |text: &str| text.bytes().take(2).take_while(|b| (b'0'..=b'7').contains(b)).count();
@@ -364,14 +402,14 @@ fn escaped(text: &str) -> Result<(char, &str), String> {
                     None => 2,
                 };
                 let end = rest.chars().take(length).map(char::len_utf8).sum::<usize>();
-                return Err(error("invalid escape sequence", &text[..2 + end]));
+                return Err(error(ErrorKind::Escape, &text[..2 + end]));
             };
             Some((value, after))
         }
         c if c.is_ascii() && !c.is_ascii_alphanumeric() => Some((c, rest)),
         _ => None,
     };
-    found.ok_or_else(|| error("invalid escape sequence", before(text, rest)))
+    found.ok_or_else(|| error(ErrorKind::Escape, before(text, rest)))
 }
 
 /// Parses a leading `{2}`, `{2,}` or `{2,5}` into minimum, maximum and remaining text. Other braces are literals.
@@ -451,7 +489,7 @@ mod tests {
             ("[[:foo:]]", "invalid character class range: `[:foo:]`"),
             (r"\p{Foo}", r"invalid character class range: `\p{Foo}`"),
         ] {
-            assert_eq!(check(pattern).unwrap_err(), want, "{pattern}");
+            assert_eq!(check(pattern).unwrap_err().to_string(), want, "{pattern}");
         }
     }
 }

@@ -11,14 +11,43 @@ pub struct Url {
     pub raw_query: String,
 }
 
+/// Why a text is no URL, in Go's words.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("parse {}: {kind}", quote(.text))]
+pub struct UrlError {
+    pub text: String,
+    pub kind: UrlErrorKind,
+}
+
+/// What is wrong with a URL.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UrlErrorKind {
+    #[error("empty url")]
+    Empty,
+    #[error("net/url: invalid control character in URL")]
+    ControlCharacter,
+    #[error("missing protocol scheme")]
+    NoScheme,
+    #[error("invalid URI for request")]
+    Relative,
+    #[error("missing ']' in host")]
+    UnclosedBracket,
+    #[error("invalid character in host name")]
+    HostCharacter,
+    #[error("invalid port {} after host", quote(.0))]
+    Port(String),
+    #[error("invalid URL escape {}", quote(.0))]
+    Escape(String),
+}
+
 impl Url {
-    pub fn parse(text: &str) -> Result<Url, String> {
-        let bad = |why: &str| Err(format!("parse {}: {why}", quote(text)));
+    pub fn parse(text: &str) -> Result<Url, UrlError> {
+        let bad = |kind| Err(UrlError { text: text.to_owned(), kind });
         if text.is_empty() {
-            return bad("empty url");
+            return bad(UrlErrorKind::Empty);
         }
         if text.chars().any(|c| (c as u32) < 0x20 || c as u32 == 0x7f) {
-            return bad("net/url: invalid control character in URL");
+            return bad(UrlErrorKind::ControlCharacter);
         }
         let (mut scheme, mut rest) = (String::new(), text);
         if let Some((before, after)) = text.split_once(':')
@@ -28,13 +57,13 @@ impl Url {
             scheme = before.to_ascii_lowercase();
             rest = after;
         } else if text.starts_with(':') {
-            return bad("missing protocol scheme");
+            return bad(UrlErrorKind::NoScheme);
         }
         // A request URI has no fragment.
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         if !rest.starts_with('/') && text != "*" {
             if scheme.is_empty() {
-                return bad("invalid URI for request");
+                return bad(UrlErrorKind::Relative);
             }
             // An opaque part, such as that of `mailto:x`, is neither host nor path.
             let (host, path) = Default::default();
@@ -50,21 +79,21 @@ impl Url {
             let authority = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
             let port = match authority.rsplit_once(']') {
                 Some((_, after)) => after.strip_prefix(':').or((!after.is_empty()).then_some("x")),
-                None if authority.starts_with('[') => return bad("missing ']' in host"),
+                None if authority.starts_with('[') => return bad(UrlErrorKind::UnclosedBracket),
                 None => authority.rsplit_once(':').map(|(_, port)| port),
             };
             if let Some(port) = port
                 && !port.bytes().all(|b| b.is_ascii_digit())
             {
-                return bad(&format!("invalid port {} after host", quote(&format!(":{port}"))));
+                return bad(UrlErrorKind::Port(format!(":{port}")));
             }
             if authority.contains([' ', '<', '>', '"', '\\', '^', '`', '{', '|', '}']) {
-                return bad("invalid character in host name");
+                return bad(UrlErrorKind::HostCharacter);
             }
             host = authority.to_owned();
         }
         if let Some(escape) = bad_escape(path) {
-            return bad(&format!("invalid URL escape {}", quote(&escape)));
+            return bad(UrlErrorKind::Escape(escape));
         }
         Ok(Url { text: text.to_owned(), scheme, host, path: escaped_path(path), raw_query: query.to_owned() })
     }

@@ -52,18 +52,36 @@ static ENVIRONMENT: LazyLock<Environment> = LazyLock::new(|| {
     Environment::default().bindings().variable(VARIABLE, Type::Object(Arc::new(device)))
 });
 
+/// Why an expression is no selector, in upstream's words.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidSelector {
+    #[error("compilation failed: {0}")]
+    Compile(#[from] crate::CompileError),
+    #[error("must evaluate to bool or the unknown type, not {found}")]
+    NotBool { found: String },
+}
+
+/// Why a selector has no answer for a device, in upstream's words.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MatchError {
+    #[error("attribute {attribute}: parse semantic version: {source}")]
+    Version { attribute: String, source: crate::SemverError },
+    #[error(transparent)]
+    Evaluation(#[from] crate::Error),
+    #[error("CEL result of type {found} could not be converted to bool")]
+    NotBool { found: String },
+}
+
 impl Selector {
-    /// Error messages match upstream's.
-    pub fn compile(source: &str) -> Result<Selector, String> {
-        let program =
-            Program::compile(source, &ENVIRONMENT).map_err(|e| format!("compilation failed: {e}"))?;
+    pub fn compile(source: &str) -> Result<Selector, InvalidSelector> {
+        let program = Program::compile(source, &ENVIRONMENT)?;
         match program.output() {
             Type::Bool | Type::Dyn => Ok(Selector(program)),
-            other => Err(format!("must evaluate to bool or the unknown type, not {other}")),
+            other => Err(InvalidSelector::NotBool { found: other.to_string() }),
         }
     }
 
-    pub fn matches(&self, device: &Device<'_>) -> Result<bool, String> {
+    pub fn matches(&self, device: &Device<'_>) -> Result<bool, MatchError> {
         let mut attributes = Vec::with_capacity(device.attributes.len());
         for (name, attribute) in &device.attributes {
             let value = match attribute {
@@ -72,8 +90,8 @@ impl Selector {
                 Attribute::Text(text) => Value::from(*text),
                 Attribute::Version(text) => {
                     let version = Semver::parse(text);
-                    let version =
-                        version.map_err(|e| format!("attribute {name}: parse semantic version: {e}"))?;
+                    let version = version
+                        .map_err(|source| MatchError::Version { attribute: name.to_string(), source })?;
                     Value::Semver(Arc::new(version))
                 }
             };
@@ -88,9 +106,9 @@ impl Selector {
         ]);
         let mut variables = Variables::default();
         variables.set(VARIABLE, device);
-        match self.0.evaluate(&variables, COST_MAX).value.map_err(|e| e.to_string())? {
+        match self.0.evaluate(&variables, COST_MAX).value? {
             Value::Bool(answer) => Ok(answer),
-            other => Err(format!("CEL result of type {} could not be converted to bool", other.ty())),
+            other => Err(MatchError::NotBool { found: other.ty().to_string() }),
         }
     }
 }
@@ -139,9 +157,16 @@ mod tests {
             ("device.attributes['nobody.com'].model == 'x'", Err("no such key: model")),
             ("device.driver", Err("must evaluate to bool or the unknown type, not string")),
         ] {
-            let seen = Selector::compile(source).and_then(|s| s.matches(&device));
+            let seen = Selector::compile(source)
+                .map_err(|e| e.to_string())
+                .and_then(|s| s.matches(&device).map_err(|e| e.to_string()));
             assert_eq!(seen.as_ref().map(|b| *b).map_err(String::as_str), want, "{source}");
         }
-        assert!(Selector::compile("device.nothing == 1").unwrap_err().starts_with("compilation failed: "));
+        assert!(
+            Selector::compile("device.nothing == 1")
+                .unwrap_err()
+                .to_string()
+                .starts_with("compilation failed: ")
+        );
     }
 }

@@ -24,7 +24,9 @@ use std::sync::Arc;
 pub use cost::Range as Cost;
 pub use declarations::{AUTHORIZER, DECISION, GROUP_CHECK, PATH_CHECK, RESOURCE_CHECK};
 pub use eval::{Lazy, Variables};
+pub use syntax::CompileError;
 pub use types::{Decl, DeclKind, ListType, Object, ObjectField, Type, escape, is_identifier, unescape};
+pub use value::semver::SemverError;
 pub use value::{Error, List, Map, Opaque, Text, Value, fail};
 
 /// The most one evaluation may cost (upstream's PerCallLimit).
@@ -77,10 +79,10 @@ pub struct Evaluated<'a> {
 
 impl Program {
     /// Parses and type-checks an expression. Errors are formatted like cel-go's, with source positions.
-    pub fn compile(source: &str, environment: &Environment) -> Result<Program, String> {
+    pub fn compile(source: &str, environment: &Environment) -> Result<Program, CompileError> {
         let parser::Parsed { mut root, ids } = parser::parse(source, environment.bindings)?;
         let checked = checker::check(&mut root, ids, &environment.variables, environment.open_messages);
-        let facts = checked.map_err(|problems| syntax::render(source, problems))?;
+        let facts = checked.map_err(|problems| CompileError::Type(syntax::render(source, problems)))?;
         Ok(Program { root, facts })
     }
 

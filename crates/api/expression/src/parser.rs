@@ -3,7 +3,7 @@
 mod macros;
 
 use crate::lexer::{Spanned, Token, tokens};
-use crate::syntax::{Entry, Expr, Field, Kind, Literal, Offset, Problem, render};
+use crate::syntax::{CompileError, Entry, Expr, Field, Kind, Literal, Offset, Problem, render};
 use crate::types::RESERVED;
 
 /// Longer sources are refused.
@@ -38,13 +38,13 @@ pub struct Parsed {
     pub ids: usize,
 }
 
-/// Parses an expression and expands its macros, including `cel.bind` if `bindings` is set. Errors are human-readable.
-pub fn parse(source: &str, bindings: bool) -> Result<Parsed, String> {
+/// Parses an expression and expands its macros, including `cel.bind` if `bindings` is set.
+pub fn parse(source: &str, bindings: bool) -> Result<Parsed, CompileError> {
     let length = source.chars().count();
     if length > SOURCE_CHARS_MAX {
         let message =
             format!("expression code point size exceeds limit: size: {length}, limit {SOURCE_CHARS_MAX}");
-        return Err(render(source, vec![Problem { at: None, message }]));
+        return Err(CompileError::Syntax(render(source, vec![Problem { at: None, message }])));
     }
     let mut problems = Vec::new();
     let tokens = tokens(source, &mut problems);
@@ -52,7 +52,7 @@ pub fn parse(source: &str, bindings: bool) -> Result<Parsed, String> {
     let root = parser.whole();
     match root {
         Some(root) if parser.problems.is_empty() => Ok(Parsed { root, ids: parser.ids }),
-        _ => Err(render(source, parser.problems)),
+        _ => Err(CompileError::Syntax(render(source, parser.problems))),
     }
 }
 
@@ -494,7 +494,7 @@ mod tests {
             ),
             ("has(x)", "ERROR: <input>:1:5: invalid argument to has() macro\n | has(x)\n | ....^"),
         ] {
-            assert_eq!(parse(source, false).unwrap_err(), want, "{source}");
+            assert_eq!(parse(source, false).unwrap_err().to_string(), want, "{source}");
         }
     }
 

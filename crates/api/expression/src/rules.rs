@@ -12,7 +12,7 @@ use apimachinery::status::{FieldError, FieldErrorKind};
 use serde_json::Value as Json;
 
 pub use check::{check, check_texts};
-pub use field_path::resolve as resolve_field_path;
+pub use field_path::{FieldPathError, resolve as resolve_field_path};
 
 use crate::schema::{declare, embedded};
 use crate::types::Decl;

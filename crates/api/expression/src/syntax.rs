@@ -122,6 +122,17 @@ impl Problem {
     }
 }
 
+/// Why a source is no program. The text is cel-go's: each problem with its line and a mark under the place.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CompileError {
+    /// It cannot be parsed, or is too long or too deep.
+    #[error("{0}")]
+    Syntax(String),
+    /// It names something undeclared, or its types do not fit.
+    #[error("{0}")]
+    Type(String),
+}
+
 const PROBLEMS_SHOWN_MAX: usize = 100;
 const SNIPPET_MAX: usize = 16384;
 

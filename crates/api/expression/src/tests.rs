@@ -9,7 +9,7 @@ fn environment() -> Environment {
 fn run(source: &str) -> Result<Json, String> {
     let object = json!({"metadata": {"name": "x", "labels": {"a": "b"}, "gone": null},
         "spec": {"replicas": 3, "ratio": 0.5, "list": ["a", "b"], "big": 18446744073709551615u64}});
-    let program = Program::compile(source, &environment())?;
+    let program = Program::compile(source, &environment()).map_err(|e| e.to_string())?;
     let mut variables = Variables::default();
     variables.set("object", Value::from_json(&object, None));
     variables.set("x", Value::Int(5));
@@ -208,7 +208,7 @@ fn checks_types() {
             "1:6: found no matching overload for '_?_:_' applied to '(bool, int, string)'\n | true ? 1 : 'a'\n | .....^",
         ),
     ] {
-        let got = Program::compile(source, &environment()).unwrap_err();
+        let got = Program::compile(source, &environment()).unwrap_err().to_string();
         assert_eq!(got, format!("ERROR: <input>:{want}"), "{source}");
     }
     for (source, want) in [

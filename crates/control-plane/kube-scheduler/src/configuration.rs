@@ -576,12 +576,12 @@ fn configure(config: PluginConfig, profile: &mut Profile) -> Result<()> {
                 seconds >= 0,
                 "bindTimeoutSeconds: Invalid value: {seconds}: invalid BindTimeoutSeconds, should not be a negative value"
             );
-            profile.volume_patience = Duration::from_secs(seconds.unsigned_abs());
+            profile.volume_binding_timeout = Duration::from_secs(seconds.unsigned_abs());
         }
         "DynamicResources" => {
             if let Some(text) = &args.binding_timeout {
                 let wait_limit = apimachinery::duration::parse(text).filter(|t| t.as_secs() >= 1);
-                profile.device_patience = wait_limit.ok_or_else(|| {
+                profile.device_binding_timeout = wait_limit.ok_or_else(|| {
                     anyhow!("bindingTimeout: Invalid value: {text:?}: must be at least 1 second")
                 })?;
             }

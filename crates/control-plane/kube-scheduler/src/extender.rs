@@ -67,6 +67,24 @@ pub struct Extender {
     timeout: Duration,
 }
 
+/// Why extenders gave no usable answer.
+#[derive(Debug, thiserror::Error)]
+pub enum ExtenderError {
+    #[error("the pod is gone")]
+    PodGone,
+    #[error(transparent)]
+    Request(#[from] kube::Error),
+    /// The extender answered with this error.
+    #[error("{0}")]
+    Reported(String),
+    #[error("the response is not a list of scores")]
+    NotScores,
+    #[error("node {0:?} is not a candidate")]
+    NotACandidate(String),
+    #[error("expected at least one victim pod on node {0:?}")]
+    NoVictims(String),
+}
+
 /// The extenders' filter results and scores for the feasible nodes.
 pub struct Filtered {
     pub scores: Vec<(String, i64)>,
@@ -102,9 +120,9 @@ impl Extenders {
         object: Option<&Encoded>,
         nodes: Vec<(String, i64)>,
         informer: &RawInformer,
-    ) -> Result<Filtered, String> {
+    ) -> Result<Filtered, ExtenderError> {
         let mut filtered = Filtered { scores: nodes, refused: Vec::new() };
-        let object = object.and_then(|o| o.to_value().ok()).ok_or("the pod is gone")?;
+        let object = object.and_then(|o| o.to_value().ok()).ok_or(ExtenderError::PodGone)?;
         let interested = || self.0.iter().filter(|e| e.interested(pod));
         for extender in interested().filter(|e| !e.config.filter_verb.is_empty()) {
             if filtered.scores.is_empty() {
@@ -126,7 +144,7 @@ impl Extenders {
                 // The plugins' scores are good enough.
                 Err(error) => tracing::warn!(
                     extender = extender.config.url_prefix,
-                    error,
+                    %error,
                     "extender failed to score nodes"
                 ),
             }
@@ -150,8 +168,8 @@ impl Extenders {
         object: Option<&Encoded>,
         candidates: Vec<Candidate>,
         pods: &RawInformer,
-    ) -> Result<Vec<Candidate>, String> {
-        let object = object.and_then(|o| o.to_value().ok()).ok_or("the pod is gone")?;
+    ) -> Result<Vec<Candidate>, ExtenderError> {
+        let object = object.and_then(|o| o.to_value().ok()).ok_or(ExtenderError::PodGone)?;
         let mut all: Victims = candidates.into_iter().map(|c| (c.node.clone(), c)).collect();
         let requested = self.0.iter().filter(|e| !e.config.preempt_verb.is_empty() && e.interested(pod));
         for extender in requested {
@@ -173,11 +191,11 @@ fn chosen(
     all: &Victims,
     ignorable: bool,
     find: &dyn Fn(&str) -> Option<Pod>,
-) -> Result<Victims, String> {
+) -> Result<Victims, ExtenderError> {
     let nodes = lowered(answer).remove("nodenametometavictims").unwrap_or_default();
     let mut out = Victims::new();
     for (node, victims) in nodes.as_object().into_iter().flatten() {
-        let candidate = all.get(node).ok_or_else(|| format!("node {node:?} is not a candidate"))?;
+        let candidate = all.get(node).ok_or_else(|| ExtenderError::NotACandidate(node.clone()))?;
         let victims = lowered(victims.clone());
         let mut uids: BTreeSet<&str> = victims
             .get("pods")
@@ -195,7 +213,7 @@ fn chosen(
             if ignorable {
                 continue;
             }
-            return Err(format!("expected at least one victim pod on node {node:?}"));
+            return Err(ExtenderError::NoVictims(node.clone()));
         }
         let violations = victims.get("numpdbviolations").and_then(Value::as_u64);
         left.violations = violations.map_or(left.violations, |n| n as usize);
@@ -270,10 +288,10 @@ impl Extender {
         managed.is_empty() || managed.iter().any(|r| pod.requests.get(&r.name) > 0)
     }
 
-    fn forgive(&self, outcome: Result<(), String>) -> Result<(), String> {
+    fn forgive(&self, outcome: Result<(), ExtenderError>) -> Result<(), ExtenderError> {
         match outcome {
             Err(error) if self.config.ignorable => {
-                tracing::warn!(extender = self.config.url_prefix, error, "skipped");
+                tracing::warn!(extender = self.config.url_prefix, %error, "skipped");
                 Ok(())
             }
             other => other,
@@ -310,12 +328,12 @@ impl Extender {
         pod: &Value,
         filtered: &mut Filtered,
         informer: &RawInformer,
-    ) -> Result<(), String> {
+    ) -> Result<(), ExtenderError> {
         let arguments = self.arguments(pod, &filtered.scores, informer);
         let answer = self.ask(&self.config.filter_verb, &arguments).await;
-        let answer = lowered(answer.map_err(|e| e.to_string())?);
+        let answer = lowered(answer?);
         if let Some(error) = answer.get("error").and_then(Value::as_str).filter(|e| !e.is_empty()) {
-            return Err(error.to_owned());
+            return Err(ExtenderError::Reported(error.to_owned()));
         }
         let names = answer.get("nodenames").and_then(Value::as_array);
         let nodes = answer.get("nodes").and_then(|nodes| nodes["items"].as_array());
@@ -339,7 +357,12 @@ impl Extender {
     }
 
     /// The extender responds with the UIDs of pods from the request.
-    async fn victims(&self, pod: &Value, all: &Victims, pods: &RawInformer) -> Result<Victims, String> {
+    async fn victims(
+        &self,
+        pod: &Value,
+        all: &Victims,
+        pods: &RawInformer,
+    ) -> Result<Victims, ExtenderError> {
         let known = |victim: &Pod| pods.get(&victim.namespace, &victim.name)?.to_value().ok();
         let named = |whole: bool| -> Map<String, Value> {
             let one = |(node, candidate): (&String, &Candidate)| {
@@ -356,7 +379,7 @@ impl Extender {
             true => json!({"Pod": pod, "NodeNameToVictims": null, "NodeNameToMetaVictims": named(false)}),
             false => json!({"Pod": pod, "NodeNameToVictims": named(true), "NodeNameToMetaVictims": null}),
         };
-        let answer = self.ask(&self.config.preempt_verb, &arguments).await.map_err(|e| e.to_string())?;
+        let answer = self.ask(&self.config.preempt_verb, &arguments).await?;
         let by_uid = LazyCell::new(|| -> HashMap<String, _> {
             pods.list(None).into_iter().map(|pod| (pod.uid().to_owned(), pod)).collect()
         });
@@ -368,10 +391,10 @@ impl Extender {
         pod: &Value,
         nodes: &[(String, i64)],
         informer: &RawInformer,
-    ) -> Result<BTreeMap<String, i64>, String> {
+    ) -> Result<BTreeMap<String, i64>, ExtenderError> {
         let arguments = self.arguments(pod, nodes, informer);
-        let answer = self.ask(&self.config.prioritize_verb, &arguments).await.map_err(|e| e.to_string())?;
-        let Value::Array(scores) = answer else { return Err("the response is not a list of scores".into()) };
+        let answer = self.ask(&self.config.prioritize_verb, &arguments).await?;
+        let Value::Array(scores) = answer else { return Err(ExtenderError::NotScores) };
         let score = |score: Value| {
             let score = lowered(score);
             Some((score.get("host")?.as_str()?.to_owned(), score.get("score")?.as_i64()?))

@@ -153,9 +153,9 @@ pub struct Profile {
     pub candidates_percent: usize,
     pub candidates_least: usize,
     /// The timeout for volume binding, after which the pod is rescheduled.
-    pub volume_patience: Duration,
+    pub volume_binding_timeout: Duration,
     /// The timeout for device binding.
-    pub device_patience: Duration,
+    pub device_binding_timeout: Duration,
 }
 
 impl Default for Profile {
@@ -183,8 +183,8 @@ impl Default for Profile {
             spread_defaults: SpreadDefaults::System,
             candidates_percent: 10,
             candidates_least: 100,
-            volume_patience: Duration::from_secs(600),
-            device_patience: Duration::from_secs(600),
+            volume_binding_timeout: Duration::from_secs(600),
+            device_binding_timeout: Duration::from_secs(600),
         }
     }
 }

@@ -30,7 +30,7 @@ use self::status_patch::NotScheduled;
 use self::writes::Writes;
 use crate::cache::snapshot::Snapshot;
 use crate::configuration::Configuration;
-use crate::extender::{Extender, Extenders, Filtered};
+use crate::extender::{Extender, ExtenderError, Extenders, Filtered};
 use crate::groups::{self, Groups};
 use crate::metrics::{Ended, ExtensionPoint, Gauges, Metrics};
 use crate::plugins::devices::{self, Allocations};
@@ -477,9 +477,9 @@ impl Scheduler {
                     false => return Outcome::Nothing,
                 }
             }
-            true => self.decide_with_extenders(pod).await.unwrap_or_else(|message| {
+            true => self.decide_with_extenders(pod).await.unwrap_or_else(|error| {
                 self.shared.state.lock().queue.back_off(&pod.uid, Instant::now());
-                Outcome::Failed(message)
+                Outcome::Failed(error.to_string())
             }),
         };
         let took = began.elapsed();
@@ -563,16 +563,16 @@ impl Scheduler {
                             &pod,
                             &node,
                             &volumes,
-                            this.profile.volume_patience,
+                            this.profile.volume_binding_timeout,
                         );
                         let bound = Box::pin(bound).await;
                         let gone = shared.state.lock().volumes_done(&pod.uid, &volumes, bound.is_ok());
-                        if let Err(message) = bound {
+                        if let Err(error) = bound {
                             point(ExtensionPoint::PreBind, false, since);
                             shared.wake.notify_one();
                             ended(Ended::Error);
                             if !gone {
-                                this.failed(&pod, "SchedulerError", &message, None).await;
+                                this.failed(&pod, "SchedulerError", &error.to_string(), None).await;
                             }
                             shared.state.lock().devices_done(&pod.uid, &devices, true);
                             return;
@@ -581,7 +581,7 @@ impl Scheduler {
                     if !devices.is_empty() {
                         permit = None;
                         let regarding = reference(&pod);
-                        let wait_limit = this.profile.device_patience;
+                        let wait_limit = this.profile.device_binding_timeout;
                         let recorder = (&this.recorder, &regarding);
                         let bound = device_binding::bind(
                             &this.client,
@@ -596,12 +596,12 @@ impl Scheduler {
                         let bound = Box::pin(bound).await;
                         let gone = shared.state.lock().devices_done(&pod.uid, &devices, bound.is_ok());
                         shared.wake.notify_one();
-                        if let Err(message) = bound {
+                        if let Err(error) = bound {
                             point(ExtensionPoint::PreBind, false, since);
                             ended(Ended::Error);
                             Box::pin(device_binding::release(&this.client, &shared, &pod, &devices)).await;
                             if !gone {
-                                this.failed(&pod, "SchedulerError", &message, None).await;
+                                this.failed(&pod, "SchedulerError", &error.to_string(), None).await;
                             }
                             return;
                         }
@@ -664,7 +664,7 @@ impl Scheduler {
     }
 
     /// As [`State::decide`], with what extenders have to say.
-    async fn decide_with_extenders(&self, pod: &Arc<Pod>) -> Result<Outcome, String> {
+    async fn decide_with_extenders(&self, pod: &Arc<Pod>) -> Result<Outcome, ExtenderError> {
         let (found, names) = {
             let mut state = self.shared.state.lock();
             if !state.queue.contains(&pod.uid) {
@@ -688,7 +688,7 @@ impl Scheduler {
         pod: &Arc<Pod>,
         object: Option<&apimachinery::object::Encoded>,
         outcome: Outcome,
-    ) -> Result<Outcome, String> {
+    ) -> Result<Outcome, ExtenderError> {
         let Outcome::Consult { why, candidates } = outcome else { return Ok(outcome) };
         let pods = self.client.informer::<ApiPod>();
         let left = self.extenders.process_preemption(pod, object, candidates, pods.raw()).await?;

@@ -647,7 +647,7 @@ fn cel(bytes: &[u8]) -> Outcome {
     let program = match Program::compile(&text, &environment) {
         Ok(program) => program,
         // The caret's line repeats the source.
-        Err(why) => return Ok(why.lines().next().unwrap_or_default().to_owned()),
+        Err(why) => return Ok(why.to_string().lines().next().unwrap_or_default().to_owned()),
     };
     let estimate = program.estimate(Some(&decl));
     if estimate.min > estimate.max {

@@ -74,7 +74,7 @@ impl Conntrack {
 
 /// A length of time in Go's notation, such as `1h0m0s`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    apimachinery::duration::read(text)?;
+    apimachinery::duration::read(text).map_err(|why| why.to_string())?;
     apimachinery::duration::parse(text).ok_or_else(|| "expected a length of time that is not negative".into())
 }
 

@@ -352,28 +352,38 @@ fn success_policy(errors: &mut Errors, spec: &Value, path: &Path<'_>) {
     }
 }
 
+/// Why a text is no list of indexes.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum IndexError {
+    #[error("cannot convert string to integer for index: {0:?}")]
+    NotANumber(String),
+    #[error("too large index: {0:?}")]
+    TooLarge(String),
+    #[error("non-increasing order, previous: {previous}, current: {current}")]
+    Order { previous: i64, current: i64 },
+}
+
 /// How many indexes a text such as `1,3-5,7` names, in order and below `completions`.
-pub fn indexes(text: &str, completions: i64) -> Result<i64, String> {
+pub fn indexes(text: &str, completions: i64) -> Result<i64, IndexError> {
     if text.is_empty() {
         return Ok(0);
     }
     let (mut total, mut last) = (0, None);
     for part in text.split(',') {
         let (low, high) = part.split_once('-').unwrap_or((part, part));
-        let number = |text: &str| -> Result<i64, String> {
-            let n =
-                text.parse().map_err(|_| format!("cannot convert string to integer for index: {text:?}"))?;
+        let number = |text: &str| -> Result<i64, IndexError> {
+            let n = text.parse().map_err(|_| IndexError::NotANumber(text.into()))?;
             if n >= completions {
-                return Err(format!("too large index: {text:?}"));
+                return Err(IndexError::TooLarge(text.into()));
             }
             Ok(n)
         };
         let (low, high) = (number(low)?, number(high)?);
         if last.is_some_and(|l| low <= l) {
-            return Err(format!("non-increasing order, previous: {}, current: {low}", last.unwrap_or(0)));
+            return Err(IndexError::Order { previous: last.unwrap_or(0), current: low });
         }
         if part.contains('-') && high <= low {
-            return Err(format!("non-increasing order, previous: {low}, current: {high}"));
+            return Err(IndexError::Order { previous: low, current: high });
         }
         total += high - low + 1;
         last = Some(high);

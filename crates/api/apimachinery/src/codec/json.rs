@@ -373,11 +373,11 @@ impl<'a> Reader<'a> {
                 } else {
                     normalize_micro_time(&text)
                 };
-                Value::String(normal.map_err(DecodeError::new)?)
+                Value::String(normal.map_err(|why| DecodeError::new(why.to_string()))?)
             }
             Kind::Duration => {
                 let text = self.string()?;
-                let nanos = crate::duration::read(&text).map_err(DecodeError::new)?;
+                let nanos = crate::duration::read(&text).map_err(|why| DecodeError::new(why.to_string()))?;
                 Value::String(crate::duration::format_nanos(nanos))
             }
         };

@@ -21,7 +21,7 @@ use crate::limits::{DEPTH_MAX, Extent};
 use crate::schema::Schema;
 use crate::status::{Status, quote};
 
-pub use time::{normalize_micro_time, normalize_time};
+pub use time::{TimeError, normalize_micro_time, normalize_time};
 
 /// The type of CRD schemas, which is recursive and needs special handling.
 const JSON_SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";

@@ -5,8 +5,20 @@ use jiff::Timestamp;
 use crate::clock::rfc3339_seconds;
 use crate::status::quote;
 
-/// Whole seconds in UTC. `Err` is Go's error message.
-pub fn normalize_time(text: &str) -> Result<String, String> {
+/// Why a text is no time, in Go's words.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("parsing time {} as {}: cannot parse {} as {}", quote(.text), quote(.layout), quote(.found), quote(.expected))]
+pub struct TimeError {
+    pub text: String,
+    pub layout: &'static str,
+    /// The rest of the text, from where it departs from the layout.
+    pub found: String,
+    /// The element of the layout that belongs there.
+    pub expected: &'static str,
+}
+
+/// Whole seconds in UTC.
+pub fn normalize_time(text: &str) -> Result<String, TimeError> {
     if is_canonical(text.as_bytes()) {
         return Ok(text.to_owned());
     }
@@ -14,7 +26,7 @@ pub fn normalize_time(text: &str) -> Result<String, String> {
 }
 
 /// Microseconds in UTC.
-pub fn normalize_micro_time(text: &str) -> Result<String, String> {
+pub fn normalize_micro_time(text: &str) -> Result<String, TimeError> {
     let b = text.as_bytes();
     if b.len() == 27 && b[19] == b'.' && b[26] == b'Z' && b[20..26].iter().all(u8::is_ascii_digit) {
         let mut seconds = [b'Z'; 20];
@@ -26,10 +38,8 @@ pub fn normalize_micro_time(text: &str) -> Result<String, String> {
     const LAYOUT: &str = "2006-01-02T15:04:05.000000Z07:00";
     let at = parse(text).map(micro_time).ok_or_else(|| parse_error(text, LAYOUT))?;
     // Six digits, no more and no less.
-    let cannot = |rest: &str, part: &str| {
-        let (text, layout) = (quote(text), quote(LAYOUT));
-        format!("parsing time {text} as {layout}: cannot parse {} as {}", quote(rest), quote(part))
-    };
+    let cannot =
+        |rest: &str, expected| TimeError { text: text.into(), layout: LAYOUT, found: rest.into(), expected };
     let fraction = text.get(19..).unwrap_or_default();
     match fraction.as_bytes() {
         [b'.', digits @ ..] if digits.len() >= 6 && digits[..6].iter().all(u8::is_ascii_digit) => {
@@ -59,14 +69,8 @@ pub(crate) fn parse(text: &str) -> Option<Timestamp> {
     text.parse().ok()
 }
 
-fn parse_error(text: &str, layout: &str) -> String {
-    format!(
-        "parsing time {} as {}: cannot parse {} as {}",
-        quote(text),
-        quote(layout),
-        quote(text),
-        quote("2006")
-    )
+fn parse_error(text: &str, layout: &'static str) -> TimeError {
+    TimeError { text: text.into(), layout, found: text.into(), expected: "2006" }
 }
 
 /// `2024-01-31T23:59:59Z`, with every part in its range.
@@ -128,7 +132,7 @@ mod tests {
             ("2024-01-01T00:00:00.5Z", "\".5Z\" as \".000000\""),
             ("2024-01-01T00:00:00.1234567Z", "\"7Z\" as \"Z07:00\""),
         ] {
-            let why = normalize_micro_time(text).unwrap_err();
+            let why = normalize_micro_time(text).unwrap_err().to_string();
             assert!(why.ends_with(&format!(": cannot parse {rest}")), "{why}");
         }
     }

@@ -1,6 +1,7 @@
 //! Type-checks an apply configuration, with structured-merge-diff's errors.
 
 use std::collections::HashSet;
+use std::fmt;
 
 use serde_json::Value;
 
@@ -9,6 +10,38 @@ use super::walk::{Shape, elements, shape};
 use crate::codec::{DecodeError, encode_json, json};
 use crate::go;
 use crate::schema::{Kind, ListType, Schema};
+
+/// The places where a value departs from its schema; at least one.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub struct TypeErrors(pub Vec<TypeError>);
+
+impl fmt::Display for TypeErrors {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let [only] = &self.0[..] {
+            return write!(f, "{only}");
+        }
+        f.write_str("errors:")?;
+        self.0.iter().try_for_each(|error| write!(f, "\n  {error}"))
+    }
+}
+
+/// One place where a value departs from its schema.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TypeError {
+    #[error("{path}: expected {wanted}, got {got}")]
+    Mistyped { path: String, wanted: &'static str, got: String },
+    #[error("{path}: field not declared in schema")]
+    Undeclared { path: String },
+    #[error(
+        "{path}: element {index}: associative list with keys has an element that omits key field {key:?} (and \
+         doesn't have default value)"
+    )]
+    MissingKey { path: String, index: usize, key: String },
+    #[error("{path}: element {index}: associative list with keys may not have non-map elements")]
+    NotAMap { path: String, index: usize },
+    #[error("{path}: duplicate entries for key {key}")]
+    DuplicateKey { path: String, key: String },
+}
 
 /// Type-checks an apply configuration. Values stay as written and zero values are neither dropped nor added, because
 /// field presence matters. Unknown fields are errors, since no manager could own them.
@@ -33,22 +66,19 @@ fn described(object: &Value) -> String {
 }
 
 /// Returns the type errors of `config`, if any.
-pub fn check(config: &Value, schema: &Schema) -> Result<(), String> {
+pub fn check(config: &Value, schema: &Schema) -> Result<(), TypeErrors> {
     let mut errors = vec![];
     walk(config, schema, "", &mut errors);
-    match errors.len() {
-        0 => Ok(()),
-        1 => Err(errors.remove(0)),
-        _ => Err(format!("errors:\n  {}", errors.join("\n  "))),
-    }
+    if errors.is_empty() { Ok(()) } else { Err(TypeErrors(errors)) }
 }
 
-fn walk(value: &Value, schema: &Schema, path: &str, errors: &mut Vec<String>) {
+fn walk(value: &Value, schema: &Schema, path: &str, errors: &mut Vec<TypeError>) {
     if value.is_null() {
         return;
     }
-    let mut unexpected =
-        |wanted: &str, got: String| errors.push(format!("{path}: expected {wanted}, got {got}"));
+    let mut unexpected = |wanted: &'static str, got: String| {
+        errors.push(TypeError::Mistyped { path: path.into(), wanted, got })
+    };
     match (&schema.kind, value) {
         (Kind::Object(_), Value::Object(members)) => {
             for (name, value) in members {
@@ -58,7 +88,7 @@ fn walk(value: &Value, schema: &Schema, path: &str, errors: &mut Vec<String>) {
                     // An object without declared fields accepts any; they are pruned later.
                     None if schema.preserves_unknown()
                         || schema.is_custom() && schema.fields().is_empty() => {}
-                    None => errors.push(format!("{path}: field not declared in schema")),
+                    None => errors.push(TypeError::Undeclared { path }),
                 }
             }
         }
@@ -99,7 +129,7 @@ fn walk_list(
     kind: &ListType,
     schema: &Schema,
     path: &str,
-    errors: &mut Vec<String>,
+    errors: &mut Vec<TypeError>,
 ) {
     let shape = shape(Some(schema), value);
     let named = match shape {
@@ -114,15 +144,10 @@ fn walk_list(
     if let ListType::Map(keys) = kind {
         for (i, item) in list.iter().enumerate() {
             if item.is_object() && elements(shape, std::slice::from_ref(item)).is_empty() {
-                errors.push(format!(
-                    "{path}: element {i}: associative list with keys has an element that omits key field {:?} (and \
-                     doesn't have default value)",
-                    keys.first().map_or("", |k| k)
-                ));
+                let key = keys.first().map_or("", |k| k).to_owned();
+                errors.push(TypeError::MissingKey { path: path.into(), index: i, key });
             } else if !item.is_object() {
-                errors.push(format!(
-                    "{path}: element {i}: associative list with keys may not have non-map elements"
-                ));
+                errors.push(TypeError::NotAMap { path: path.into(), index: i });
             }
         }
     }
@@ -131,7 +156,7 @@ fn walk_list(
         let shown = set::paths(&[(element.clone(), Value::Object(Default::default()))].into_iter().collect());
         let shown = shown.concat();
         if !seen.insert(element) {
-            errors.push(format!("{path}: duplicate entries for key {shown}"));
+            errors.push(TypeError::DuplicateKey { path: path.into(), key: shown });
             continue;
         }
         walk(item, items, &format!("{path}{shown}"), errors);

@@ -29,6 +29,17 @@ impl From<String> for PatchError {
     }
 }
 
+/// Why a text is no patch.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidPatch {
+    #[error(transparent)]
+    Json(#[from] codec::DecodeError),
+    #[error("json: cannot unmarshal {found} into Go value of type []handlers.jsonPatchOp")]
+    NotAList { found: &'static str },
+    #[error("json: cannot unmarshal {found} into Go value of type handlers.jsonPatchOp")]
+    NotAnOperation { found: &'static str },
+}
+
 /// Bytes of JSON that the operations so far have copied, and moved to deeper places.
 #[derive(Default)]
 struct Spent {
@@ -41,19 +52,16 @@ pub struct JsonPatch(Vec<Map<String, Value>>);
 
 impl JsonPatch {
     /// Parses a patch. Its operations are validated when they are applied.
-    pub fn decode(bytes: &[u8]) -> Result<JsonPatch, String> {
-        let unlike = |value: &Value, what: &str| {
-            format!("json: cannot unmarshal {} into Go value of type {what}", codec::json::kind_of(value))
-        };
-        let operations = match codec::decode_any(bytes, MediaType::Json).map_err(|e| e.message)? {
+    pub fn decode(bytes: &[u8]) -> Result<JsonPatch, InvalidPatch> {
+        let operations = match codec::decode_any(bytes, MediaType::Json)? {
             Value::Array(operations) => operations,
             Value::Null => Vec::new(),
-            other => return Err(unlike(&other, "[]handlers.jsonPatchOp")),
+            other => return Err(InvalidPatch::NotAList { found: codec::json::kind_of(&other) }),
         };
         let members = |operation| match operation {
             Value::Object(members) => Ok(members),
             Value::Null => Ok(Map::new()),
-            other => Err(unlike(&other, "handlers.jsonPatchOp")),
+            other => Err(InvalidPatch::NotAnOperation { found: codec::json::kind_of(&other) }),
         };
         Ok(JsonPatch(operations.into_iter().map(members).collect::<Result<_, _>>()?))
     }
@@ -375,7 +383,11 @@ mod tests {
 
     fn applied(target: &Value, patch: &str) -> Result<Value, String> {
         let mut target = target.clone();
-        JsonPatch::decode(patch.as_bytes())?.apply(&mut target).map(|()| target).map_err(|e| e.to_string())
+        JsonPatch::decode(patch.as_bytes())
+            .map_err(|e| e.to_string())?
+            .apply(&mut target)
+            .map(|()| target)
+            .map_err(|e| e.to_string())
     }
 
     #[test]

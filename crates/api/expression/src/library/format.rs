@@ -35,7 +35,7 @@ fn check(format: &str, text: &str) -> Vec<String> {
         "dns1123SubdomainPrefix" => validation::dns1123_subdomain(&prefix()),
         "dns1035LabelPrefix" => validation::dns1035_label(&prefix()),
         "labelValue" => validation::label_value(text),
-        "uri" => apimachinery::url::Url::parse(text).err().into_iter().collect(),
+        "uri" => apimachinery::url::Url::parse(text).err().iter().map(ToString::to_string).collect(),
         "uuid" => one(
             uuid::Uuid::parse_str(text).is_ok() && !text.starts_with(['{', 'u']),
             "does not match the UUID format",

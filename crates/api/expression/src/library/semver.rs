@@ -10,7 +10,7 @@ pub fn call<'a>(function: &str, args: &[Value<'a>]) -> Option<Result<Value<'a>, 
     Some(Ok(match (function, args) {
         ("semver", [Value::String(s), rest @ ..]) => match parsed(s, rest.first()) {
             Ok(version) => Value::Semver(version.into()),
-            Err(why) => return Some(fail(why)),
+            Err(why) => return Some(fail(why.to_string())),
         },
         ("isSemver", [Value::String(s), rest @ ..]) => Value::Bool(parsed(s, rest.first()).is_ok()),
         ("major", [Value::Semver(v)]) => Value::Int(v.major as i64),

@@ -3,6 +3,27 @@
 use apimachinery::field_path::Path;
 use serde_json::Value as Json;
 
+/// Why a path leads to no field, in upstream's words.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum FieldPathError {
+    #[error("does not refer to a valid field")]
+    UnknownField,
+    #[error("unexpected end of JSON path")]
+    UnexpectedEnd,
+    #[error("array notation is not allowed")]
+    Brackets,
+    #[error("expected [ or . but got: {0}")]
+    ExpectedStep(String),
+    #[error("expected single quoted string but got {0}")]
+    ExpectedString(String),
+    #[error("expected ] but got {0}")]
+    ExpectedBracket(String),
+    #[error("invalid string literal: invalid escape char \\{0}")]
+    Escape(char),
+    #[error("invalid string literal: unexpected end")]
+    UnfinishedEscape,
+}
+
 fn tokens(path: &str) -> Vec<&str> {
     let mut out = Vec::new();
     let bytes = path.as_bytes();
@@ -27,7 +48,7 @@ fn tokens(path: &str) -> Vec<&str> {
     out
 }
 
-fn unquoted(text: &str) -> Result<String, String> {
+fn unquoted(text: &str) -> Result<String, FieldPathError> {
     let mut out = String::new();
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
@@ -44,41 +65,39 @@ fn unquoted(text: &str) -> Result<String, String> {
             Some('t') => '\t',
             Some('v') => '\u{b}',
             Some(c @ ('\'' | '\\')) => c,
-            Some(c) => return Err(format!("invalid string literal: invalid escape char \\{c}")),
-            None => return Err("invalid string literal: unexpected end".into()),
+            Some(c) => return Err(FieldPathError::Escape(c)),
+            None => return Err(FieldPathError::UnfinishedEscape),
         });
     }
     Ok(out)
 }
 
 /// The path in the form of messages and the schema it leads to. `arrays` allows keys in brackets.
-pub fn resolve<'a>(path: &str, schema: &'a Json, arrays: bool) -> Result<(String, &'a Json), String> {
+pub fn resolve<'a>(path: &str, schema: &'a Json, arrays: bool) -> Result<(String, &'a Json), FieldPathError> {
     let mut found = Path::root();
     let mut schema = schema;
     let mut tokens = tokens(path).into_iter();
-    let end = || "unexpected end of JSON path".to_owned();
-    let unknown = || "does not refer to a valid field".to_owned();
+    let end = || FieldPathError::UnexpectedEnd;
+    let unknown = || FieldPathError::UnknownField;
     while let Some(token) = tokens.next() {
         let name = match token {
             "." => tokens.next().ok_or_else(end)?.to_owned(),
             "[" => {
                 if !arrays {
-                    return Err("array notation is not allowed".into());
+                    return Err(FieldPathError::Brackets);
                 }
                 let quoted = tokens.next().ok_or_else(end)?;
                 let inner = quoted
                     .strip_prefix('\'')
                     .and_then(|q| q.strip_suffix('\''))
                     .filter(|_| quoted.len() >= 2);
-                let name = unquoted(
-                    inner.ok_or_else(|| format!("expected single quoted string but got {quoted}"))?,
-                )?;
+                let name = unquoted(inner.ok_or_else(|| FieldPathError::ExpectedString(quoted.into()))?)?;
                 match tokens.next().ok_or_else(end)? {
                     "]" => name,
-                    other => return Err(format!("expected ] but got {other}")),
+                    other => return Err(FieldPathError::ExpectedBracket(other.into())),
                 }
             }
-            other => return Err(format!("expected [ or . but got: {other}")),
+            other => return Err(FieldPathError::ExpectedStep(other.into())),
         };
         if let Some(properties) = schema["properties"].as_object() {
             found = found.child(&name);
@@ -111,9 +130,12 @@ mod tests {
             (".spec[0]", Err("expected single quoted string but got 0")),
             (".spec.", Err("unexpected end of JSON path")),
         ] {
-            let got = resolve(path, &schema, true).map(|(p, _)| p);
+            let got = resolve(path, &schema, true).map(|(p, _)| p).map_err(|e| e.to_string());
             assert_eq!(got.as_deref().map_err(String::as_str), want, "{path}");
         }
-        assert_eq!(resolve(".spec['a.b']", &schema, false).unwrap_err(), "array notation is not allowed");
+        assert_eq!(
+            resolve(".spec['a.b']", &schema, false).unwrap_err().to_string(),
+            "array notation is not allowed"
+        );
     }
 }

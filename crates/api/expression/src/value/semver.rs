@@ -3,6 +3,8 @@
 use std::cmp::Ordering;
 use std::fmt::{self, Display};
 
+use apimachinery::status::quote;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Semver {
     pub major: u64,
@@ -18,14 +20,47 @@ enum Part {
     Text(String),
 }
 
+/// Why a text is no semantic version, in the words of upstream's library.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SemverError {
+    #[error("Version string empty")]
+    Empty,
+    #[error("No Major.Minor.Patch elements found")]
+    Incomplete,
+    #[error("Prerelease is empty")]
+    EmptyPrerelease,
+    #[error("Build meta data is empty")]
+    EmptyBuild,
+    #[error("short version cannot contain PreRelease/Build meta data")]
+    ShortWithSuffix,
+    #[error("Invalid character(s) found in {what} number {}", quote(.text))]
+    NotANumber { what: &'static str, text: String },
+    #[error("{} number must not contain leading zeroes {}", capitalized(.what), quote(.text))]
+    LeadingZero { what: &'static str, text: String },
+    #[error("strconv.ParseUint: parsing {}: value out of range", quote(.0))]
+    TooLarge(String),
+    #[error("Numeric PreRelease version must not contain leading zeroes {}", quote(.0))]
+    PrereleaseLeadingZero(String),
+    #[error("value out of range")]
+    PrereleaseTooLarge,
+    #[error("Invalid character(s) found in prerelease {}", quote(.0))]
+    PrereleaseCharacter(String),
+    #[error("Invalid character(s) found in build meta data {}", quote(.0))]
+    BuildCharacter(String),
+}
+
+fn capitalized(word: &str) -> String {
+    word[..1].to_uppercase() + &word[1..]
+}
+
 impl Semver {
-    pub fn parse(text: &str) -> Result<Semver, String> {
+    pub fn parse(text: &str) -> Result<Semver, SemverError> {
         if text.is_empty() {
-            return Err("Version string empty".into());
+            return Err(SemverError::Empty);
         }
         let mut parts = text.splitn(3, '.');
         let (Some(major), Some(minor), Some(rest)) = (parts.next(), parts.next(), parts.next()) else {
-            return Err("No Major.Minor.Patch elements found".into());
+            return Err(SemverError::Incomplete);
         };
         let (rest, build) = match rest.split_once('+') {
             Some((rest, build)) => (rest, Some(build)),
@@ -35,19 +70,14 @@ impl Semver {
             Some((patch, pre)) => (patch, Some(pre)),
             None => (rest, None),
         };
-        let number = |what: &str, text: &str| -> Result<u64, String> {
-            let quoted = apimachinery::status::quote(text);
+        let number = |what: &'static str, text: &str| -> Result<u64, SemverError> {
             if text.is_empty() || !text.bytes().all(|b| b.is_ascii_digit()) {
-                return Err(format!("Invalid character(s) found in {what} number {quoted}"));
+                return Err(SemverError::NotANumber { what, text: text.into() });
             }
             if text.len() > 1 && text.starts_with('0') {
-                return Err(format!(
-                    "{}{} number must not contain leading zeroes {quoted}",
-                    what[..1].to_uppercase(),
-                    &what[1..]
-                ));
+                return Err(SemverError::LeadingZero { what, text: text.into() });
             }
-            text.parse().map_err(|_| format!("strconv.ParseUint: parsing {quoted}: value out of range"))
+            text.parse().map_err(|_| SemverError::TooLarge(text.into()))
         };
         let word =
             |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
@@ -60,35 +90,26 @@ impl Semver {
         };
         for part in pre.into_iter().flat_map(|p| p.split('.')) {
             if part.is_empty() {
-                return Err("Prerelease is empty".into());
+                return Err(SemverError::EmptyPrerelease);
             }
             if part.bytes().all(|b| b.is_ascii_digit()) {
                 if part.len() > 1 && part.starts_with('0') {
-                    let quoted = apimachinery::status::quote(part);
-                    return Err(format!(
-                        "Numeric PreRelease version must not contain leading zeroes {quoted}"
-                    ));
+                    return Err(SemverError::PrereleaseLeadingZero(part.into()));
                 }
-                let number = part.parse().map_err(|_| "value out of range".to_owned())?;
+                let number = part.parse().map_err(|_| SemverError::PrereleaseTooLarge)?;
                 version.pre.push(Part::Number(number));
             } else if word(part) {
                 version.pre.push(Part::Text(part.to_owned()));
             } else {
-                return Err(format!(
-                    "Invalid character(s) found in prerelease {}",
-                    apimachinery::status::quote(part)
-                ));
+                return Err(SemverError::PrereleaseCharacter(part.into()));
             }
         }
         for part in build.into_iter().flat_map(|b| b.split('.')) {
             if part.is_empty() {
-                return Err("Build meta data is empty".into());
+                return Err(SemverError::EmptyBuild);
             }
             if !word(part) {
-                return Err(format!(
-                    "Invalid character(s) found in build meta data {}",
-                    apimachinery::status::quote(part)
-                ));
+                return Err(SemverError::BuildCharacter(part.into()));
             }
             version.build.push(part.to_owned());
         }
@@ -96,7 +117,7 @@ impl Semver {
     }
 
     /// As [`Semver::parse`], of a version with a `v`, leading zeroes or fewer than three numbers.
-    pub fn parse_normalized(text: &str) -> Result<Semver, String> {
+    pub fn parse_normalized(text: &str) -> Result<Semver, SemverError> {
         let text = text.strip_prefix('v').unwrap_or(text);
         let mut parts: Vec<String> = text.splitn(3, '.').map(str::to_owned).collect();
         for part in &mut parts {
@@ -108,7 +129,7 @@ impl Semver {
         }
         if parts.len() < 3 {
             if parts.last().is_some_and(|p| p.contains(['+', '-'])) {
-                return Err("short version cannot contain PreRelease/Build meta data".into());
+                return Err(SemverError::ShortWithSuffix);
             }
             parts.resize(3, "0".to_owned());
         }

@@ -60,7 +60,10 @@ fn version_conversion_error(owner: &Owner<'_>, owned: &Value, objects: &[&Value]
     versions.dedup();
     versions.iter().find_map(|version| {
         let schema = owner.entry.strategy.owner_schema(version)?;
-        objects.iter().find_map(|object| managed_fields::typed::check(object, schema).err())
+        objects
+            .iter()
+            .find_map(|object| managed_fields::typed::check(object, schema).err())
+            .map(|why| why.to_string())
     })
 }
 

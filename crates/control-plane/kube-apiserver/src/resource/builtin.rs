@@ -174,7 +174,7 @@ impl Resource for BuiltIn {
     }
 
     fn field_label(&self, label: &str) -> Result<String, String> {
-        self.rules.field_label(&self.api_version, label).map(str::to_owned)
+        self.rules.field_label(&self.api_version, label).map(str::to_owned).map_err(|why| why.to_string())
     }
 
     fn columns(&self) -> Vec<Value> {

@@ -8,7 +8,7 @@ use apimachinery::pod_resources::{
     CLASS_RESOURCE_PREFIX as CLASS_PREFIX, EXTENDED_CLAIM_ANNOTATION as ANNOTATION,
 };
 use apimachinery::quantity::Quantity;
-use expression::devices::Selector;
+use expression::devices::{InvalidSelector, Selector};
 use k8s_openapi::api::resource::v1::{
     AllocationResult, DeviceClass, DeviceTaint, ResourceClaim, ResourceSlice,
 };
@@ -110,7 +110,7 @@ struct Pending {
     users: usize,
 }
 
-type Selectors = HashMap<String, Arc<Result<Selector, String>>>;
+type Selectors = HashMap<String, Arc<Result<Selector, InvalidSelector>>>;
 
 #[derive(Debug, Default)]
 pub struct Inventory {
@@ -209,7 +209,7 @@ impl Inventory {
     }
 
     /// A selector, compiled the first time it is needed.
-    pub fn selector(&self, source: &str) -> Arc<Result<Selector, String>> {
+    pub fn selector(&self, source: &str) -> Arc<Result<Selector, InvalidSelector>> {
         let mut known = self.selectors.lock();
         if let Some(selector) = known.get(source) {
             return selector.clone();

@@ -73,13 +73,13 @@ fn list_arguments(configs: &mut Vec<Value>, profile: &Profile) {
             "minCandidateNodesAbsolute": profile.candidates_least,
             "minCandidateNodesPercentage": profile.candidates_percent,
         },
-        "DynamicResources": {"bindingTimeout": duration::format(profile.device_patience)},
+        "DynamicResources": {"bindingTimeout": duration::format(profile.device_binding_timeout)},
         "InterPodAffinity": {"hardPodAffinityWeight": profile.hard_pod_affinity_weight},
         "NodeAffinity": {},
         "NodeResourcesBalancedAllocation": {"resources": resources(&profile.balance)},
         "NodeResourcesFit": {"scoringStrategy": {"type": "LeastAllocated", "resources": resources(&profile.fit)}},
         "PodTopologySpread": {"defaultingType": spread},
-        "VolumeBinding": {"bindTimeoutSeconds": profile.volume_patience.as_secs()},
+        "VolumeBinding": {"bindTimeoutSeconds": profile.volume_binding_timeout.as_secs()},
     });
     for (name, defaults) in defaults.as_object().into_iter().flatten() {
         let at = configs.iter().position(|config| config["name"] == **name).unwrap_or_else(|| {

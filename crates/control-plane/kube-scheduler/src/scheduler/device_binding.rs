@@ -21,6 +21,39 @@ use crate::pod::Pod;
 
 const CONFLICTS_MAX: u32 = 5;
 
+/// Why a pod cannot use its claims.
+#[derive(Debug, thiserror::Error)]
+#[error("running PreBind plugin \"DynamicResources\": {0}")]
+pub struct BindError(#[from] pub ClaimError);
+
+/// The step that failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ClaimError {
+    #[error("create claim for extended resources {namespace}/: {source}")]
+    Create { namespace: String, source: kube::Error },
+    #[error("update pod {pod} ExtendedResourceClaimStatus: {source}")]
+    PodStatus { pod: String, source: kube::Error },
+    #[error("get updated claim {claim}: {source}")]
+    Read { claim: String, source: kube::Error },
+    #[error("add reservation to claim {claim}: {source}")]
+    Reserve { claim: String, source: kube::Error },
+    #[error("too many conflicts")]
+    Conflicts,
+    #[error("claim {0} got deleted in the meantime")]
+    Deleted(String),
+    #[error("claim {0} got allocated elsewhere in the meantime")]
+    AllocatedElsewhere(String),
+    #[error("claim {0} got deallocated elsewhere in the meantime")]
+    DeallocatedElsewhere(String),
+    /// A claim is gone, or a device reports that it cannot be bound.
+    #[error("{0}")]
+    Failed(String),
+    #[error("device binding timeout")]
+    TimedOut,
+    #[error("the scheduler is shutting down")]
+    Stopping,
+}
+
 fn name(claim: &ResourceClaim) -> (&str, &str) {
     let meta = &claim.metadata;
     (meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
@@ -36,9 +69,8 @@ pub async fn bind(
     node: &str,
     allocations: &Allocations,
     wait_limit: Duration,
-) -> Result<(), String> {
+) -> Result<(), BindError> {
     let mut waits = false;
-    let failed = |why| format!("running PreBind plugin \"DynamicResources\": {why}");
     let (mut names, mut drivers) = (Vec::new(), Vec::new());
     for (claim, allocation) in &allocations.claims {
         let made = match claim.metadata.name {
@@ -46,13 +78,13 @@ pub async fn bind(
             None => {
                 let created = create(client, shared, claim).await;
                 metrics.claim_created(created.is_ok());
-                Some(created.map_err(failed)?)
+                Some(created?)
             }
         };
         let claim = made.as_ref().unwrap_or(claim);
-        let written = reserve(client, pod, claim, allocation.as_ref()).await.map_err(failed)?;
+        let written = reserve(client, pod, claim, allocation.as_ref()).await?;
         if made.is_some() {
-            report_extended(client, pod, &written, allocations).await.map_err(failed)?;
+            report_extended(client, pod, &written, allocations).await?;
         }
         waits |= readiness(&written) != Readiness::Ready;
         names.push(name(claim).1.to_owned());
@@ -82,13 +114,13 @@ pub async fn bind(
                 Readiness::Failed(why) => Some(why.clone()),
                 _ => None,
             }) {
-                return Err(why);
+                return Err(ClaimError::Failed(why));
             }
             if seen.iter().all(|r| *r == Readiness::Ready) {
                 return Ok(());
             }
             if changes.changed().await.is_err() {
-                return Err("the scheduler is shutting down".to_owned());
+                return Err(ClaimError::Stopping);
             }
         }
     };
@@ -96,12 +128,12 @@ pub async fn bind(
     let (status, outcome) = match tokio::time::timeout(wait_limit, ready).await {
         Ok(Ok(())) => ("success", Ok(())),
         Ok(Err(why)) => ("failure", Err(why)),
-        Err(_) => ("timeout", Err("device binding timeout".into())),
+        Err(_) => ("timeout", Err(ClaimError::TimedOut)),
     };
     for driver in drivers {
         metrics.device_awaited(&pod.scheduler_name, &driver, status, began.elapsed());
     }
-    outcome.map_err(failed)
+    outcome.map_err(BindError)
 }
 
 /// The driver of each allocated device that has binding conditions.
@@ -118,13 +150,13 @@ async fn create(
     client: &Client,
     shared: &Shared,
     claim: &ResourceClaim,
-) -> Result<Arc<ResourceClaim>, String> {
+) -> Result<Arc<ResourceClaim>, ClaimError> {
     let mut claim = claim.clone();
     claim.metadata.uid = None;
     let namespace = claim.metadata.namespace.clone().unwrap_or_default();
     let api = client.namespaced::<ResourceClaim>(&namespace);
     let made = api.create(&PostParams::default(), &claim).await;
-    let made = made.map_err(|error| format!("create claim for extended resources {namespace}/: {error}"))?;
+    let made = made.map_err(|source| ClaimError::Create { namespace, source })?;
     // Cache it immediately, so that `release` finds it after a failure.
     shared.state.lock().snapshot.devices.keep(made.clone());
     Ok(Arc::new(made))
@@ -136,14 +168,12 @@ async fn report_extended(
     pod: &Pod,
     claim: &ResourceClaim,
     allocations: &Allocations,
-) -> Result<(), String> {
+) -> Result<(), ClaimError> {
     let status = json!({"resourceClaimName": claim.metadata.name, "requestMappings": allocations.extended});
     let patch = json!({"metadata": {"uid": pod.uid}, "status": {"extendedResourceClaimStatus": status}});
     let api = client.namespaced::<ApiPod>(&pod.namespace);
     let written = api.patch_status(&pod.name, &PatchParams::default(), &Patch::Strategic(patch)).await;
-    written
-        .map(drop)
-        .map_err(|error| format!("update pod {} ExtendedResourceClaimStatus: {error}", pod.key()))
+    written.map(drop).map_err(|source| ClaimError::PodStatus { pod: pod.key(), source })
 }
 
 /// The consumer that a pod's claim is reserved for: its group, if the claim is shared, or the pod itself.
@@ -171,29 +201,33 @@ async fn reserve(
     pod: &Pod,
     claim: &ResourceClaim,
     allocation: Option<&AllocationResult>,
-) -> Result<ResourceClaim, String> {
+) -> Result<ResourceClaim, ClaimError> {
     let (namespace, name) = name(claim);
     let api = client.namespaced::<ResourceClaim>(namespace);
     let params = PostParams::default();
+    let key = || format!("{namespace}/{name}");
     let mut claim = claim.clone();
     let consumer = consumer(pod, name);
     for attempt in 0.. {
         // Another pod of the group may be writing the same claim.
         if attempt > 0 || claim.metadata.resource_version.is_none() {
-            claim = api.get(name).await.map_err(|e| format!("get updated claim {namespace}/{name}: {e}"))?;
+            claim = api.get(name).await.map_err(|source| ClaimError::Read { claim: key(), source })?;
         }
         if claims::reserved_for(&claim).iter().any(|other| other.uid == consumer.uid) {
             return Ok(claim);
         }
         if claim.metadata.deletion_timestamp.is_some() {
-            return Err(format!("claim {namespace}/{name} got deleted in the meantime"));
+            return Err(ClaimError::Deleted(key()));
         }
         let written = claim.status.as_ref().and_then(|s| s.allocation.as_ref());
         let is_written = allocation.is_some_and(|wanted| written.is_some_and(|w| is_same(w, wanted)));
         let allocation = allocation.filter(|_| !is_written);
         if written.is_some() != allocation.is_none() {
-            let how = if allocation.is_some() { "allocated" } else { "deallocated" };
-            return Err(format!("claim {namespace}/{name} got {how} elsewhere in the meantime"));
+            return Err(if allocation.is_some() {
+                ClaimError::AllocatedElsewhere(key())
+            } else {
+                ClaimError::DeallocatedElsewhere(key())
+            });
         }
         let write = async {
             if let Some(allocation) = allocation {
@@ -213,10 +247,10 @@ async fn reserve(
         match write.await {
             Ok(written) => return Ok(written),
             Err(kube::Error::Api(status)) if status.code == 409 && attempt < CONFLICTS_MAX => {}
-            Err(error) => return Err(format!("add reservation to claim {namespace}/{name}: {error}")),
+            Err(source) => return Err(ClaimError::Reserve { claim: key(), source }),
         }
     }
-    Err("too many conflicts".into())
+    Err(ClaimError::Conflicts)
 }
 
 /// Removes the reservations of a pod whose binding failed. Its claims stay allocated, except for its extended resource

@@ -22,6 +22,30 @@ struct Written {
     version: u64,
 }
 
+/// Why a pod's claims were not bound.
+#[derive(Debug, thiserror::Error)]
+pub enum BindError {
+    #[error(transparent)]
+    Write(kube::Error),
+    #[error("running PreBind plugin \"VolumeBinding\": binding volumes: {0}")]
+    Wait(WaitError),
+}
+
+/// What ended the wait for a binding.
+#[derive(Debug, thiserror::Error)]
+pub enum WaitError {
+    #[error("pod does not exist any more")]
+    PodGone,
+    #[error("persistentvolumeclaim {0:?} not found")]
+    ClaimGone(String),
+    #[error("selectedNode annotation reset for PVC {0:?}")]
+    NodeRefused(String),
+    #[error("context deadline exceeded")]
+    TimedOut,
+    #[error("the scheduler is shutting down")]
+    Stopping,
+}
+
 /// Returns once all claims are bound. On error the pod must be rescheduled.
 pub async fn bind(
     client: &Client,
@@ -30,29 +54,27 @@ pub async fn bind(
     node: &str,
     bindings: &Bindings,
     wait_limit: Duration,
-) -> Result<(), String> {
-    let written = write(client, node, bindings).await.map_err(|e| e.to_string())?;
+) -> Result<(), BindError> {
+    let written = write(client, node, bindings).await.map_err(BindError::Write)?;
     let mut changes = shared.storage_changed.subscribe();
     let done = async {
         loop {
             {
                 let state = shared.state.lock();
                 if !state.is_waiting(&pod.uid) {
-                    return Err("pod does not exist any more".to_owned());
+                    return Err(WaitError::PodGone);
                 }
                 if all_bound(&state.snapshot.storage, &written)? {
                     return Ok(());
                 }
             }
             if changes.changed().await.is_err() {
-                return Err("the scheduler is shutting down".to_owned());
+                return Err(WaitError::Stopping);
             }
         }
     };
     let outcome = tokio::time::timeout(wait_limit, done).await;
-    outcome
-        .unwrap_or_else(|_| Err("context deadline exceeded".into()))
-        .map_err(|why| format!("running PreBind plugin \"VolumeBinding\": binding volumes: {why}"))
+    outcome.unwrap_or(Err(WaitError::TimedOut)).map_err(BindError::Wait)
 }
 
 async fn write(client: &Client, node: &str, bindings: &Bindings) -> kube::Result<Vec<Written>> {
@@ -82,20 +104,20 @@ async fn write(client: &Client, node: &str, bindings: &Bindings) -> kube::Result
     Ok(written)
 }
 
-fn all_bound(storage: &Storage, written: &[Written]) -> Result<bool, String> {
+fn all_bound(storage: &Storage, written: &[Written]) -> Result<bool, WaitError> {
     let mut all = true;
     for Written { claim, provision, version } in written {
         let now = storage
             .claim(&claim.namespace, &claim.name)
             .filter(|now| now.uid == claim.uid)
-            .ok_or_else(|| format!("persistentvolumeclaim {:?} not found", claim.name))?;
+            .ok_or_else(|| WaitError::ClaimGone(claim.name.clone()))?;
         if now.version < *version {
             all = false;
             continue;
         }
         // A provisioner clears the selected node if it cannot provision the volume there.
         if *provision && now.selected_node.is_empty() {
-            return Err(format!("selectedNode annotation reset for PVC {:?}", claim.name));
+            return Err(WaitError::NodeRefused(claim.name.clone()));
         }
         all &= now.bound && !now.volume.is_empty();
     }

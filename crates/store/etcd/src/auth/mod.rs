@@ -246,7 +246,10 @@ impl Auth {
             // The password may have been changed while it was compared.
             if state.revision == self.revision() {
                 let index = self.engine.applied_index();
-                return self.tokens.assign(name, state.revision, index).map_err(Status::unknown);
+                return self
+                    .tokens
+                    .assign(name, state.revision, index)
+                    .map_err(|why| Status::unknown(why.to_string()));
             }
         }
     }

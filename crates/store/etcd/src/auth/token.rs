@@ -23,6 +23,15 @@ pub struct Holder {
     pub revision: u64,
 }
 
+/// Why no token could be issued.
+#[derive(Debug, thiserror::Error)]
+pub enum SignError {
+    #[error("auth: token signing attempted with verify-only key")]
+    VerifyOnly,
+    #[error(transparent)]
+    Jwt(#[from] jsonwebtoken::errors::Error),
+}
+
 pub enum Tokens {
     Simple(Simple),
     Jwt(Box<Jwt>),
@@ -49,7 +58,7 @@ impl Tokens {
     }
 
     /// A new token for `user`; `index` is the log's, which makes simple tokens unique.
-    pub fn assign(&self, user: &str, revision: u64, index: u64) -> Result<String, String> {
+    pub fn assign(&self, user: &str, revision: u64, index: u64) -> Result<String, SignError> {
         match self {
             Tokens::Simple(simple) => Ok(simple.assign(user, index)),
             Tokens::Jwt(jwt) => jwt.assign(user, revision),
@@ -199,17 +208,17 @@ impl Jwt {
         };
         let jwt = Jwt { algorithm, ttl, sign, verify };
         if jwt.sign.is_some() {
-            let probe = jwt.assign("", 1).map_err(anyhow::Error::msg)?;
+            let probe = jwt.assign("", 1)?;
             ensure!(jwt.holder(&probe).is_some(), "auth: public and private keys don't match");
         }
         Ok(jwt)
     }
 
-    fn assign(&self, user: &str, revision: u64) -> Result<String, String> {
-        let sign = self.sign.as_ref().ok_or("auth: token signing attempted with verify-only key")?;
+    fn assign(&self, user: &str, revision: u64) -> Result<String, SignError> {
+        let sign = self.sign.as_ref().ok_or(SignError::VerifyOnly)?;
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let claims = json!({"username": user, "revision": revision, "exp": (now + self.ttl).as_secs()});
-        jsonwebtoken::encode(&Header::new(self.algorithm), &claims, sign).map_err(|e| e.to_string())
+        jsonwebtoken::encode(&Header::new(self.algorithm), &claims, sign).map_err(SignError::Jwt)
     }
 
     fn holder(&self, token: &str) -> Option<Holder> {

@@ -45,8 +45,16 @@ pub(super) fn plain(text: &str) -> Scalar<'_> {
     known.unwrap_or(Scalar::Text(Cow::Borrowed(text)))
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("cannot decode !!{found} `{text}` as a !!{wanted}")]
+pub(super) struct TagMismatch {
+    text: String,
+    found: &'static str,
+    wanted: String,
+}
+
 /// Resolves a tagged scalar, or fails if it does not match the tag.
-pub(super) fn tagged<'a>(text: &'a str, tag: &str) -> Result<Scalar<'a>, String> {
+pub(super) fn tagged<'a>(text: &'a str, tag: &str) -> Result<Scalar<'a>, TagMismatch> {
     let as_text = Scalar::Text(Cow::Borrowed(text));
     let Some(wanted) = tag.strip_prefix(TAGS) else { return Ok(as_text) };
     if !matches!(wanted, "bool" | "int" | "float" | "null" | "timestamp") {
@@ -57,7 +65,7 @@ pub(super) fn tagged<'a>(text: &'a str, tag: &str) -> Result<Scalar<'a>, String>
         ("timestamp", Scalar::Text(_)) if is_time(text) => Ok(as_text),
         ("float", Scalar::Int(n)) => Ok(Scalar::Float(n as f64)),
         (_, found) if found.tag() == wanted => Ok(found),
-        (_, found) => Err(format!("cannot decode !!{} `{text}` as a !!{wanted}", found.tag())),
+        (_, found) => Err(TagMismatch { text: text.into(), found: found.tag(), wanted: wanted.into() }),
     }
 }
 

@@ -171,7 +171,7 @@ impl<'d> Writer<'d> {
             None if *plain => Ok(scalar::plain(text)),
             None => Ok(Scalar::Text(Cow::Borrowed(text))),
             Some(tag) if tag == scalar::BINARY => self.binary(id, text),
-            Some(tag) => scalar::tagged(text, tag).map_err(|why| self.wrong(id, why)),
+            Some(tag) => scalar::tagged(text, tag).map_err(|why| self.wrong(id, why.to_string())),
         }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use apimachinery::quantity::Quantity;
-use expression::devices::{Attribute, Device as View};
+use expression::devices::{Attribute, Device as View, InvalidSelector, MatchError};
 use k8s_openapi::api::resource::v1::{
     Device, DeviceClaim, DeviceRequest, DeviceSelector, DeviceTaint, DeviceToleration, ResourceClaim,
 };
@@ -17,8 +17,6 @@ use crate::cache::inventory::{Amounts, Class, Inventory};
 
 /// The maximum number of devices per claim.
 const RESULTS_MAX: usize = 32;
-/// This error affects only one node; all others come from the claim or its class.
-pub const INVALID_POOLS: &str = "invalid resource pools were encountered";
 /// The step limit of a search: some constraints cannot be decided in a reasonable time.
 const STEPS_MAX: usize = 1_000_000;
 
@@ -104,12 +102,40 @@ struct Search<'a, 's> {
     steps: usize,
 }
 
+/// Why a search ended without an answer.
+#[derive(Debug, thiserror::Error)]
+pub enum AllocationError {
+    /// Affects only one node; all other errors come from the claim or its class.
+    #[error("invalid resource pools were encountered")]
+    InvalidPools,
+    #[error(
+        "claim {claim}, request {request}: could not retrieve device class {class}: \
+         deviceclass.resource.k8s.io {class:?} not found"
+    )]
+    UnknownClass { claim: String, request: String, class: String },
+    #[error(
+        "claim {claim}, request {request}: asks for all devices, but resource pool {pool} is currently {state}"
+    )]
+    PoolNotReady { claim: String, request: String, pool: String, state: &'static str },
+    #[error(
+        "claim {claim}, request {request}: cannot add device {device} because a claim constraint would not be \
+         satisfied"
+    )]
+    Constraint { claim: String, request: String, device: String },
+    #[error("{whose}: CEL compile error: {source}")]
+    InvalidSelector { whose: String, source: InvalidSelector },
+    #[error("{whose}: CEL runtime error: {source}")]
+    Selector { whose: String, source: MatchError },
+    #[error("timed out trying to allocate devices")]
+    TimedOut,
+}
+
 /// Finds devices for all claims on a node; `None` where there are none. An error aborts the scheduling attempt.
 pub fn search<'a>(
     inventory: &'a Inventory,
     node: NodeView<'_>,
     claims: &[&'a ResourceClaim],
-) -> Result<Option<Found<'a>>, String> {
+) -> Result<Option<Found<'a>>, AllocationError> {
     let pools = Pools::of(inventory, node);
     let found = Found { pools, wants: Vec::new(), taken: Vec::new(), chosen: Vec::new() };
     let mut search = Search { inventory, claims, found, meets: HashMap::new(), steps: 0 };
@@ -125,19 +151,22 @@ pub fn search<'a>(
     }
     match search.claim(0)? {
         Step::Done => Ok(Some(search.found)),
-        _ if !search.found.pools.invalid.is_empty() => Err(INVALID_POOLS.into()),
+        _ if !search.found.pools.invalid.is_empty() => Err(AllocationError::InvalidPools),
         _ => Ok(None),
     }
 }
 
 impl<'a> Search<'a, '_> {
-    fn wants(&self, claim: &ResourceClaim, request: &'a DeviceRequest) -> Result<Vec<Want<'a>>, String> {
+    fn wants(
+        &self,
+        claim: &ResourceClaim,
+        request: &'a DeviceRequest,
+    ) -> Result<Vec<Want<'a>>, AllocationError> {
         let class = |request: &str, class: &str| {
-            self.inventory.class(class).map(|c| &**c).ok_or_else(|| {
-                format!(
-                    "claim {}, request {request}: could not retrieve device class {class}: deviceclass.resource.k8s.io {class:?} not found",
-                    key(claim)
-                )
+            self.inventory.class(class).map(|c| &**c).ok_or_else(|| AllocationError::UnknownClass {
+                claim: key(claim),
+                request: request.into(),
+                class: class.into(),
             })
         };
         let count = |mode: &Option<String>, count: Option<i64>| match mode.as_deref() {
@@ -174,7 +203,7 @@ impl<'a> Search<'a, '_> {
     }
 
     /// Collects the devices for requests with allocation mode `All`.
-    fn gather_all(&mut self, claim: usize, request: usize) -> Result<(), String> {
+    fn gather_all(&mut self, claim: usize, request: usize) -> Result<(), AllocationError> {
         for alternative in 0..self.found.wants[claim][request].len() {
             let want = &self.found.wants[claim][request][alternative];
             if want.all.is_none() {
@@ -183,13 +212,12 @@ impl<'a> Search<'a, '_> {
             let pools = &self.found.pools;
             let troubled = pools.incomplete.first().map(|p| (p, "being updated"));
             if let Some((pool, why)) = troubled.or(pools.invalid.first().map(|p| (p, "invalid"))) {
-                return Err(format!(
-                    "claim {}, request {}: asks for all devices, but resource pool {}/{} is currently {why}",
-                    key(self.claims[claim]),
-                    want.name,
-                    pool.0,
-                    pool.1
-                ));
+                return Err(AllocationError::PoolNotReady {
+                    claim: key(self.claims[claim]),
+                    request: want.name.clone(),
+                    pool: format!("{}/{}", pool.0, pool.1),
+                    state: why,
+                });
             }
             let mut all = Vec::new();
             for device in 0..self.found.pools.devices.len() {
@@ -205,11 +233,11 @@ impl<'a> Search<'a, '_> {
         Ok(())
     }
 
-    fn claim(&mut self, claim: usize) -> Result<Step, String> {
+    fn claim(&mut self, claim: usize) -> Result<Step, AllocationError> {
         if claim == self.claims.len() { Ok(Step::Done) } else { self.request(claim, 0) }
     }
 
-    fn request(&mut self, claim: usize, request: usize) -> Result<Step, String> {
+    fn request(&mut self, claim: usize, request: usize) -> Result<Step, AllocationError> {
         if request == self.found.wants[claim].len() {
             // If the next claim exceeds its device limit, choosing fewer devices for this one does not help.
             return Ok(match self.claim(claim + 1)? {
@@ -239,10 +267,10 @@ impl<'a> Search<'a, '_> {
         alternative: usize,
         had: usize,
         start: usize,
-    ) -> Result<Step, String> {
+    ) -> Result<Step, AllocationError> {
         self.steps += 1;
         if self.steps > STEPS_MAX {
-            return Err("timed out trying to allocate devices".into());
+            return Err(AllocationError::TimedOut);
         }
         let want = &self.found.wants[claim][request][alternative];
         let (count, all) = (want.count, want.all.clone());
@@ -280,7 +308,7 @@ impl<'a> Search<'a, '_> {
         request: usize,
         alternative: usize,
         device: usize,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, AllocationError> {
         let candidate = &self.found.pools.devices[device];
         let want = &self.found.wants[claim][request][alternative];
         let shared = is_shared(candidate.device);
@@ -306,14 +334,11 @@ impl<'a> Search<'a, '_> {
         }
         if !self.constraints_hold(claim, request, alternative, device) {
             if want.all.is_some() {
-                return Err(format!(
-                    "claim {}, request {}: cannot add device {}/{}/{} because a claim constraint would not be satisfied",
-                    key(self.claims[claim]),
-                    want.name,
-                    candidate.id.0,
-                    candidate.id.1,
-                    candidate.id.2
-                ));
+                return Err(AllocationError::Constraint {
+                    claim: key(self.claims[claim]),
+                    request: want.name.clone(),
+                    device: format!("{}/{}/{}", candidate.id.0, candidate.id.1, candidate.id.2),
+                });
             }
             return Ok(false);
         }
@@ -390,7 +415,7 @@ impl<'a> Search<'a, '_> {
         request: usize,
         alternative: usize,
         device: usize,
-    ) -> Result<bool, String> {
+    ) -> Result<bool, AllocationError> {
         let place = (claim, request, alternative, device);
         if let Some(known) = self.meets.get(&place) {
             return Ok(*known);
@@ -416,9 +441,9 @@ impl<'a> Search<'a, '_> {
             let selector = self.inventory.selector(source);
             let selector = match &*selector {
                 Ok(selector) => selector,
-                Err(error) => return Err(format!("{whose}: CEL compile error: {error}")),
+                Err(error) => return Err(AllocationError::InvalidSelector { whose, source: error.clone() }),
             };
-            if !selector.matches(&view).map_err(|e| format!("{whose}: CEL runtime error: {e}"))? {
+            if !selector.matches(&view).map_err(|source| AllocationError::Selector { whose, source })? {
                 meets = false;
                 break;
             }

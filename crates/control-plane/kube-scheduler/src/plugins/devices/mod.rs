@@ -224,8 +224,10 @@ pub fn allocate(inventory: &Inventory, devices: &PodDevices, node: &Node) -> Res
         let open = open.iter().map(|claim| &***claim);
         let open: Vec<&ResourceClaim> = open.chain(extended.as_ref().map(|(claim, _)| claim)).collect();
         let search = allocator::search(inventory, node.view(), &open);
-        let search =
-            search.map_err(|why| Rejection { aborts: why != allocator::INVALID_POOLS, ..refuse(why) })?;
+        let search = search.map_err(|why| Rejection {
+            aborts: !matches!(why, allocator::AllocationError::InvalidPools),
+            ..refuse(why.to_string())
+        })?;
         let search = search.ok_or_else(|| refuse("cannot allocate all claims"))?;
         found = open.iter().enumerate().map(|(n, c)| result::allocation(&search, n, c, &node.name)).collect();
     }
