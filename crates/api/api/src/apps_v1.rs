@@ -4,11 +4,11 @@ pub(crate) mod validation;
 
 use serde_json::{Value, json};
 
-use crate::core_v1::pod::warnings;
 use crate::core_v1::{persistent_volume, pod};
 use crate::scale;
 use crate::strategy::{DEFAULT, Rules, WITH_STATUS};
 use crate::value::{Read, Write};
+use crate::warnings;
 
 pub const GROUP: &str = "apps";
 
@@ -19,7 +19,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "deployments",
         template: "spec.template",
-        warnings: |new, old| warnings::of_workload(new, old, "spec.template", true),
+        warnings: |new, old| warnings::pod::of_workload(new, old, "spec.template", true),
         first_status: r#"{}"#,
         defaults: deployment_defaults,
         prepare_for_status_update: |new, old| new.copy_from(old, "metadata.labels"),
@@ -34,7 +34,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "replicasets",
         template: "spec.template",
-        warnings: |new, old| warnings::of_workload(new, old, "spec.template", true),
+        warnings: |new, old| warnings::pod::of_workload(new, old, "spec.template", true),
         first_status: r#"{"replicas":0}"#,
         defaults: replica_set_defaults,
         validate: validation::replica_set,
@@ -47,7 +47,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "statefulsets",
         template: "spec.template",
-        warnings: crate::warnings::of_stateful_set,
+        warnings: warnings::of_stateful_set,
         first_status: r#"{"replicas":0,"availableReplicas":0}"#,
         defaults: stateful_set_defaults,
         name: crate::meta::label_name,
@@ -68,7 +68,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "daemonsets",
         template: "spec.template",
-        warnings: |new, old| warnings::of_workload(new, old, "spec.template", false),
+        warnings: |new, old| warnings::pod::of_workload(new, old, "spec.template", false),
         first_status: r#"{"currentNumberScheduled":0,"numberMisscheduled":0,"desiredNumberScheduled":0,"numberReady":0}"#,
         defaults: daemon_set_defaults,
         prepare_for_create: |set| set_template_generation(set, 1),

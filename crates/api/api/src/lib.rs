@@ -37,6 +37,7 @@ pub mod strategy;
 pub mod table;
 pub mod value;
 pub mod warnings;
+mod well_known;
 
 pub use groups::strategy;
 /// The former name of what [`strategy()`] returns, kept for compatibility.

@@ -1,5 +1,7 @@
 //! Warnings, sent as Warning headers, about values that are valid but deprecated or probably unintended. For pods and
-//! pod templates, see [`crate::core_v1::pod::warnings`].
+//! pod templates, see [`pod`].
+
+pub mod pod;
 
 use std::net::IpAddr;
 
@@ -7,7 +9,7 @@ use apimachinery::validation::{parse_cidr, parse_ip};
 use base64::Engine;
 use serde_json::Value;
 
-use crate::core_v1::pod::warnings::{node_label, node_labels_of_term, of_workload};
+use self::pod::{node_label, node_labels_of_term, of_workload};
 use crate::path::Path;
 use crate::value::{Read, quantity};
 

@@ -40,7 +40,7 @@ pub static RULES: &[Rules] = &[
         validate_status_update: pod::update::status_update,
         partial_updates: pod::PARTIAL_UPDATES,
         validate_subresource: Some(pod::update::subresource),
-        warnings: pod::warnings::of_pod,
+        warnings: warnings::pod::of_pod,
         generation: &["spec"],
         prepare_for_create: pod::prepare_for_create,
         prepare_for_update: |new, _| new.find_mut("spec").into_iter().for_each(pod::drop_disabled),
@@ -70,7 +70,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "podtemplates",
         template: "template",
-        warnings: |new, old| pod::warnings::of_workload(new, old, "template", false),
+        warnings: |new, old| warnings::pod::of_workload(new, old, "template", false),
         generation: &["template"],
         defaults: |template| {
             if let Some(template) = template.find_mut("template") {
@@ -84,7 +84,7 @@ pub static RULES: &[Rules] = &[
     Rules {
         resource: "replicationcontrollers",
         template: "spec.template",
-        warnings: |new, old| pod::warnings::of_workload(new, old, "spec.template", true),
+        warnings: |new, old| warnings::pod::of_workload(new, old, "spec.template", true),
         first_status: r#"{"replicas":0}"#,
         defaults: replication_controller::defaults,
         validate: replication_controller::validate,

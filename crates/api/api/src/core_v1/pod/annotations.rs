@@ -6,11 +6,9 @@ use super::{container, scheduling, volume};
 use crate::check::{Errors, Report};
 use crate::path::Path;
 use crate::value::{Read, Write};
+pub use crate::well_known::{APPARMOR_CONTAINER, SECCOMP_CONTAINER, SECCOMP_POD};
 
 pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
-pub const SECCOMP_POD: &str = "seccomp.security.alpha.kubernetes.io/pod";
-pub const SECCOMP_CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
-pub const APPARMOR_CONTAINER: &str = "container.apparmor.security.beta.kubernetes.io/";
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 const TOLERATIONS: &str = "scheduler.alpha.kubernetes.io/tolerations";
 

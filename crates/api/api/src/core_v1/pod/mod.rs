@@ -7,7 +7,6 @@ pub mod scheduling;
 pub mod update;
 pub mod validation;
 pub mod volume;
-pub mod warnings;
 
 use apimachinery::codec::partial::Mask;
 use apimachinery::quantity::Quantity;

@@ -4,10 +4,10 @@ use std::collections::HashMap;
 
 use serde_json::Value;
 
-use super::annotations::{APPARMOR_CONTAINER, SECCOMP_CONTAINER, SECCOMP_POD};
 use crate::check;
 use crate::path::Path;
 use crate::value::{Read, quantity};
+use crate::well_known::{APPARMOR_CONTAINER, SECCOMP_CONTAINER, SECCOMP_POD};
 
 /// Deprecated node labels.
 const NODE_LABELS: [(&str, &str); 8] = [
