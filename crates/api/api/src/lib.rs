@@ -26,6 +26,8 @@ pub mod meta;
 pub mod networking_v1;
 pub mod node_v1;
 pub mod path;
+#[cfg(test)]
+mod path_tests;
 pub mod policy_v1;
 pub mod rbac_v1;
 pub mod resource_v1;

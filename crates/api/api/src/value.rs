@@ -1,5 +1,5 @@
 //! Accessors for `serde_json::Value`. An absent or mistyped field reads as the empty value: decoding has already
-//! checked types against the schema.
+//! checked types against the schema. `path_tests` checks the paths that callers give.
 
 use apimachinery::field_name::{field, field_mut, remove_field};
 use apimachinery::quantity::Quantity;
@@ -10,16 +10,25 @@ static NULL: Value = Value::Null;
 /// Reading access by name and dotted path.
 pub trait Read {
     /// The member of that name; null where there is none.
+    #[cfg_attr(test, track_caller)]
     fn get_or_null(&self, name: &str) -> &Value;
     /// The value at a dotted path; null where there is none.
+    #[cfg_attr(test, track_caller)]
     fn at(&self, path: &str) -> &Value;
+    #[cfg_attr(test, track_caller)]
     fn text(&self, path: &str) -> &str;
+    #[cfg_attr(test, track_caller)]
     fn int(&self, path: &str) -> i64;
+    #[cfg_attr(test, track_caller)]
     fn maybe_int(&self, path: &str) -> Option<i64>;
+    #[cfg_attr(test, track_caller)]
     fn flag(&self, path: &str) -> bool;
+    #[cfg_attr(test, track_caller)]
     fn list(&self, path: &str) -> &[Value];
     /// The members of an object, in order.
+    #[cfg_attr(test, track_caller)]
     fn entries(&self, path: &str) -> Entries<'_>;
+    #[cfg_attr(test, track_caller)]
     fn has(&self, path: &str) -> bool;
 }
 
@@ -73,12 +82,16 @@ fn at_dotted<'a>(mut value: &'a Value, mut path: &str) -> &'a Value {
 impl Read for Value {
     #[inline(never)]
     fn get_or_null(&self, name: &str) -> &Value {
+        #[cfg(test)]
+        crate::path_tests::typed::record(self, name);
         field(self, name).unwrap_or(&NULL)
     }
 
     // Inlined, the search for a dot in a constant path is done at compile time, if it has no early exit.
     #[inline(always)]
     fn at(&self, path: &str) -> &Value {
+        #[cfg(test)]
+        crate::path_tests::typed::record(self, path);
         if path.bytes().fold(false, |found, byte| found | (byte == b'.')) {
             at_dotted(self, path)
         } else {
@@ -125,18 +138,26 @@ impl Read for Value {
 /// Write access. Missing intermediate objects are created; if an intermediate value has another type, nothing happens.
 pub trait Write {
     /// The object at a dotted path, created if missing.
+    #[cfg_attr(test, track_caller)]
     fn object_mut(&mut self, path: &str) -> Option<&mut Map<String, Value>>;
     /// The value at a dotted path, if it is there and not null.
+    #[cfg_attr(test, track_caller)]
     fn find_mut(&mut self, path: &str) -> Option<&mut Value>;
     /// The elements of the list at a dotted path.
+    #[cfg_attr(test, track_caller)]
     fn list_mut(&mut self, path: &str) -> std::slice::IterMut<'_, Value>;
+    #[cfg_attr(test, track_caller)]
     fn put(&mut self, path: &str, value: impl Into<Value>);
     /// Sets the value if it is absent or null.
+    #[cfg_attr(test, track_caller)]
     fn put_default(&mut self, path: &str, value: impl Into<Value>);
     /// Sets the string if it is absent or empty.
+    #[cfg_attr(test, track_caller)]
     fn put_default_text(&mut self, path: &str, text: &str);
+    #[cfg_attr(test, track_caller)]
     fn remove(&mut self, path: &str) -> Option<Value>;
     /// Copies the field at the path from `from`, or removes it if it is absent there.
+    #[cfg_attr(test, track_caller)]
     fn copy_from(&mut self, from: &Value, path: &str);
 }
 
@@ -164,11 +185,15 @@ fn descend<'a>(root: &'a mut Value, path: Option<&str>) -> Option<&'a mut Map<St
 
 impl Write for Value {
     fn object_mut(&mut self, path: &str) -> Option<&mut Map<String, Value>> {
+        #[cfg(test)]
+        crate::path_tests::typed::record(self, path);
         descend(self, Some(path))
     }
 
     #[inline(never)]
     fn find_mut(&mut self, path: &str) -> Option<&mut Value> {
+        #[cfg(test)]
+        crate::path_tests::typed::record(self, path);
         let (mut value, mut rest) = (self, Some(path));
         while let Some(path) = rest {
             let (name, below) = first(path);
@@ -186,6 +211,8 @@ impl Write for Value {
     }
 
     fn put(&mut self, path: &str, value: impl Into<Value>) {
+        #[cfg(test)]
+        crate::path_tests::typed::record(self, path);
         let (head, last) = split(path);
         if let Some(map) = descend(self, head) {
             map.insert(last.to_owned(), value.into());
@@ -205,6 +232,8 @@ impl Write for Value {
     }
 
     fn remove(&mut self, path: &str) -> Option<Value> {
+        #[cfg(test)]
+        crate::path_tests::typed::record(self, path);
         let (head, last) = split(path);
         let holder = match head {
             Some(head) => self.find_mut(head)?,
