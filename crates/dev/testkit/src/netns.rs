@@ -18,13 +18,14 @@ pub struct Namespace {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Whether network namespaces can be created; if not, prints a skip notice that bypasses output capture.
+/// Whether a test can make and configure network namespaces. If not, it fails: see [`prerequisites`].
+#[track_caller]
 pub fn privileged(test: &str) -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        let _ = writeln!(std::io::stderr(), "SKIPPED {test}: needs root to make network namespaces");
+        prerequisites::missing(&format!("root, to make the network namespaces of {test}"));
     }
-    root
+    root && prerequisites::program("ip") && prerequisites::program("nft")
 }
 
 impl Namespace {

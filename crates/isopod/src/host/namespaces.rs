@@ -227,7 +227,7 @@ mod tests {
     /// Linux 6.18 allocates namespace IDs per CPU, so a new namespace may appear older than the enclosing one.
     #[test]
     fn machines_are_made_whatever_processor_made_the_mounts_around() {
-        if !nix::unistd::geteuid().is_root() {
+        if !prerequisites::root() {
             return;
         }
         if std::env::var_os(WITHIN).is_some() {

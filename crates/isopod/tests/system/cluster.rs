@@ -24,19 +24,8 @@ pub struct Cluster {
 impl Cluster {
     /// Starts a cluster with the images of the example.
     pub fn start() -> Cluster {
-        for program in ["containerd", "runc", "nft", "ip", "kubectl", "curl"] {
-            let found = Command::new("sh")
-                .args(["-c", &format!("PATH=$PATH:/usr/sbin:/sbin command -v {program}")])
-                .output();
-            assert!(
-                found.is_ok_and(|o| o.status.success()),
-                "{program} is missing: run scripts/install-dependencies, or leave these tests out with ISOPOD_SYSTEM_TESTS=off"
-            );
-        }
-        assert!(
-            nix::unistd::geteuid().is_root(),
-            "these tests need root; ISOPOD_SYSTEM_TESTS=off leaves them out"
-        );
+        let programs = ["containerd", "runc", "nft", "ip", "kubectl", "curl"];
+        assert!(prerequisites::root() && programs.into_iter().all(prerequisites::program));
         let images = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/example-images");
         testkit::example_images::build(&images).expect("build the example's images");
         sweep();

@@ -146,7 +146,7 @@ fn main() -> ExitCode {
     let chosen = |name: &str| filters.is_empty() || filters.iter().any(|f| name.contains(f.as_str()));
     let chosen: Vec<Scenario> = SCENARIOS.iter().copied().filter(|(name, _)| chosen(name)).collect();
     println!("\nrunning {} tests", chosen.len());
-    if chosen.is_empty() || std::env::var("ISOPOD_SYSTEM_TESTS").is_ok_and(|v| v == "off") {
+    if chosen.is_empty() || prerequisites::opted_out() {
         println!("test result: ok. 0 passed; 0 failed; {} ignored", chosen.len());
         return ExitCode::SUCCESS;
     }

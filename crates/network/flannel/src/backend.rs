@@ -515,7 +515,7 @@ mod tests {
     fn kernel_has_wireguard() -> bool {
         let has = crate::modules::load_wireguard();
         if let Err(reason) = &has {
-            eprintln!("not tested with WireGuard: {reason}");
+            prerequisites::kernel_lacks(&format!("WireGuard: {reason}"));
         }
         has.is_ok()
     }

@@ -1,10 +1,10 @@
 //! Network namespaces for tests: each is a thread of this process, so that they end with it.
 
-use std::io::Write;
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
 
 use nix::sched::{CloneFlags, unshare};
+pub use testkit::netns::privileged;
 
 type Job = Box<dyn FnOnce() + Send>;
 
@@ -54,13 +54,4 @@ impl Drop for Namespace {
             let _ = thread.join();
         }
     }
-}
-
-/// Whether network namespaces can be created; if not, prints a skip notice that bypasses output capture.
-pub fn privileged(test: &str) -> bool {
-    let root = nix::unistd::geteuid().is_root();
-    if !root {
-        let _ = writeln!(std::io::stderr(), "SKIPPED {test}: needs root to make network namespaces");
-    }
-    root
 }

@@ -119,9 +119,8 @@ mod tests {
     }
 
     /// Runs `test` in a network namespace of its own.
-    fn in_namespace(name: &str, test: impl AsyncFnOnce() + Send + 'static) {
-        if !nix::unistd::geteuid().is_root() {
-            let _ = writeln!(std::io::stderr(), "SKIPPED {name}: needs root to make network namespaces");
+    fn in_namespace(test: impl AsyncFnOnce() + Send + 'static) {
+        if !(prerequisites::root() && prerequisites::program("nft")) {
             return;
         }
         let thread = std::thread::spawn(|| {
@@ -134,7 +133,7 @@ mod tests {
 
     #[test]
     fn changes_by_others_are_reported_with_their_table() {
-        in_namespace("changes_by_others_are_reported_with_their_table", async || {
+        in_namespace(async || {
             nft("table ip mine { chain a { accept; }; set s { type ipv4_addr; }; }; table ip theirs { }");
             let mut firewall = Firewall::open().unwrap();
             assert_eq!(firewall.pending(), Changes::default());
@@ -166,7 +165,7 @@ mod tests {
 
     #[test]
     fn after_lost_events_only_a_missing_table_is_damaged() {
-        in_namespace("after_lost_events_only_a_missing_table_is_damaged", async || {
+        in_namespace(async || {
             nft("table ip mine { }");
             let lost = Changes { incomplete: true, ..Changes::default() };
             assert!(!lost.damaged("ip", "mine"));

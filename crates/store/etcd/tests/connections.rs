@@ -167,6 +167,9 @@ async fn browsers_watch_over_a_websocket() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_certificate_may_be_server_client_and_authority() {
+    if !prerequisites::program("openssl") {
+        return;
+    }
     use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();

@@ -52,18 +52,8 @@ async fn start(data_dir: &Path, more: &[&str]) -> Running {
     Running { address, shutdown, task }
 }
 
-/// Whether the distribution's tools are here. In CI they must be.
 fn tools_are_installed() -> bool {
-    let found = |program: &str| Command::new(program).arg("--version").output().is_ok();
-    let all = found("etcd") && found("etcdctl");
-    assert!(
-        all || std::env::var("CI").as_deref() != Ok("true"),
-        "etcd and etcdctl are not installed, and CI=true"
-    );
-    if !all {
-        eprintln!("NOT RUN: etcd and etcdctl are not installed (scripts/install-dependencies installs them)");
-    }
-    all
+    prerequisites::program("etcd") && prerequisites::program("etcdctl")
 }
 
 async fn etcdctl(endpoint: impl ToString, arguments: &[&str]) -> Output {

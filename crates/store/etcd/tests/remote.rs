@@ -158,32 +158,28 @@ impl Drop for Ended {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn remote_store_works_against_upstream_etcd() {
+    if !prerequisites::program("etcd") {
+        return;
+    }
     let directory = tempfile::tempdir().unwrap();
     let port = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let (url, peer) = (format!("http://127.0.0.1:{}", port()), format!("http://127.0.0.1:{}", port()));
-    let started = Command::new("etcd")
+    let process = Command::new("etcd")
         .arg("--data-dir")
         .arg(directory.path().join("b"))
         .args(["--listen-client-urls", &url, "--advertise-client-urls", &url, "--listen-peer-urls", &peer])
         .args(["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("default={peer}")])
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        .spawn();
-    let Ok(process) = started else {
-        assert!(
-            std::env::var("CI").as_deref() != Ok("true"),
-            "the program etcd is not installed, and CI=true"
-        );
-        eprintln!("NOT RUN: the program etcd is not installed (scripts/install-dependencies installs it)");
-        return;
-    };
+        .spawn()
+        .unwrap();
     let _ended = Ended(process);
     let plain = connect(url.clone(), None).await;
     behaves(connect(url, None).await, plain, "/registry").await;
 }
 
 /// Three members of the distribution's etcd; `None` where it is not installed.
-fn cluster(directory: &std::path::Path) -> Option<Vec<(String, Ended)>> {
+fn cluster(directory: &std::path::Path) -> Vec<(String, Ended)> {
     let port = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let urls: Vec<(String, String)> = (0..3)
         .map(|_| (format!("http://127.0.0.1:{}", port()), format!("http://127.0.0.1:{}", port())))
@@ -191,7 +187,7 @@ fn cluster(directory: &std::path::Path) -> Option<Vec<(String, Ended)>> {
     let all: Vec<String> = urls.iter().enumerate().map(|(i, (_, peer))| format!("m{i}={peer}")).collect();
     let mut members = Vec::new();
     for (i, (client, peer)) in urls.iter().enumerate() {
-        let started = Command::new("etcd")
+        let process = Command::new("etcd")
             .args(["--name", &format!("m{i}"), "--initial-cluster", &all.join(",")])
             .arg("--data-dir")
             .arg(directory.join(i.to_string()))
@@ -199,26 +195,20 @@ fn cluster(directory: &std::path::Path) -> Option<Vec<(String, Ended)>> {
             .args(["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
-            .spawn();
-        let Ok(process) = started else {
-            assert!(
-                std::env::var("CI").as_deref() != Ok("true"),
-                "the program etcd is not installed, and CI=true"
-            );
-            eprintln!(
-                "NOT RUN: the program etcd is not installed (scripts/install-dependencies installs it)"
-            );
-            return None;
-        };
+            .spawn()
+            .unwrap();
         members.push((client.clone(), Ended(process)));
     }
-    Some(members)
+    members
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_while_one_of_three_members_is_down() {
+    if !prerequisites::program("etcd") {
+        return;
+    }
     let directory = tempfile::tempdir().unwrap();
-    let Some(mut members) = cluster(directory.path()) else { return };
+    let mut members = cluster(directory.path());
     let endpoints = members.iter().map(|(url, _)| url.clone()).collect();
     let store = Remote::connect(Options { endpoints, ..Options::default() }).await.unwrap();
     let settled = async {
@@ -267,6 +257,9 @@ fn put(key: &str) -> WriteRequest {
 /// An API server whose role covers only its prefix, on a member that requires client certificates, with concurrent writes to other keys.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_user_limited_to_the_prefix_reads_consistently() {
+    if !prerequisites::program("etcd") {
+        return;
+    }
     use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
     let _ = rustls::crypto::ring::default_provider().install_default();
     let directory = tempfile::tempdir().unwrap();
@@ -286,7 +279,7 @@ async fn a_user_limited_to_the_prefix_reads_consistently() {
     }
     let port = || std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let (url, peer) = (format!("https://127.0.0.1:{}", port()), format!("http://127.0.0.1:{}", port()));
-    let started = Command::new("etcd")
+    let process = Command::new("etcd")
         .args([
             "--data-dir",
             &file("data"),
@@ -306,11 +299,8 @@ async fn a_user_limited_to_the_prefix_reads_consistently() {
         .args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer])
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        .spawn();
-    let Ok(process) = started else {
-        eprintln!("NOT RUN: the program etcd is not installed (scripts/install-dependencies installs it)");
-        return;
-    };
+        .spawn()
+        .unwrap();
     let _ended = Ended(process);
     let connect = async |name: &str| {
         let read = |name: String| Some(std::fs::read(file(&name)).unwrap());

@@ -75,15 +75,14 @@ pub(super) fn detach(target: &Path, has_submounts: bool) -> nix::Result<()> {
 #[cfg(test)]
 pub(crate) mod tests {
     use std::fs;
-    use std::io::Write;
 
     use super::super::{disk, subpath};
     use super::*;
 
-    /// Unlike `eprintln!`, bypasses output capture.
+    /// Fails the test, unless the developer has opted out.
+    #[track_caller]
     pub(crate) fn report_skipped() {
-        let thread = std::thread::current();
-        let _ = writeln!(io::stderr(), "SKIPPED {}: needs root to mount", thread.name().unwrap_or_default());
+        prerequisites::missing("root, to mount");
     }
 
     #[test]

@@ -103,15 +103,6 @@ async fn refused(endpoints: &str, arguments: &[&str]) -> String {
     String::from_utf8(output.stderr).unwrap()
 }
 
-fn etcdctl_is_installed() -> bool {
-    let found = Command::new("etcdctl").arg("version").output().is_ok();
-    assert!(found || std::env::var("CI").as_deref() != Ok("true"), "etcdctl is not installed, and CI=true");
-    if !found {
-        eprintln!("NOT RUN: etcdctl is not installed (scripts/install-dependencies installs it)");
-    }
-    found
-}
-
 /// The id by which the tools know a member.
 fn id(list: &str, url: &str) -> String {
     let line =
@@ -121,7 +112,7 @@ fn id(list: &str, url: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_members_serve_etcdctl() {
-    if !etcdctl_is_installed() {
+    if !prerequisites::program("etcdctl") {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
@@ -185,7 +176,7 @@ async fn three_members_serve_etcdctl() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_alone_grows_to_three_and_replaces_one() {
-    if !etcdctl_is_installed() {
+    if !prerequisites::program("etcdctl") {
         return;
     }
     let directory = tempfile::tempdir().unwrap();

@@ -76,7 +76,7 @@ async fn answer(peer: &Peer, step: &Step) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn responses_match_etcds() {
-    if !peer::etcd_is_installed() {
+    if !prerequisites::program("etcd") {
         return;
     }
     let directory = tempfile::tempdir().unwrap();

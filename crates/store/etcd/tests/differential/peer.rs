@@ -70,20 +70,6 @@ impl Drop for Process {
     }
 }
 
-/// Whether the distribution's etcd is here. In CI it must be.
-pub fn etcd_is_installed() -> bool {
-    let found = Command::new("etcd").arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
-    let found = found.is_ok_and(|status| status.success());
-    assert!(
-        found || std::env::var("CI").as_deref() != Ok("true"),
-        "the program etcd is not installed, and CI=true: scripts/install-dependencies installs it"
-    );
-    if !found {
-        eprintln!("NOT RUN: the program etcd is not installed (scripts/install-dependencies installs it)");
-    }
-    found
-}
-
 fn free_port() -> u16 {
     TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port()
 }

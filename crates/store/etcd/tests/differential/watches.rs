@@ -205,7 +205,7 @@ const OLD: &[(&str, &str)] =
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn watch_responses_match_etcds() {
-    if !peer::etcd_is_installed() {
+    if !prerequisites::program("etcd") {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
