@@ -2,6 +2,8 @@
 //! conversions between versions. Objects are JSON values in the version they are stored in. Pure: nothing here does
 //! I/O or reads a clock.
 
+#![forbid(unsafe_code)]
+
 pub mod admissionregistration_v1;
 pub mod apiextensions_v1;
 pub mod apiregistration_v1;

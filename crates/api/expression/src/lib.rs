@@ -4,6 +4,8 @@
 //! Pure: no I/O, no clock. JSON data is accessed in place. Expressions are bounded in length and depth, evaluation in
 //! cost, and in the depth and size of the values that it builds.
 
+#![forbid(unsafe_code)]
+
 mod allowance;
 mod checker;
 mod cost;

@@ -1,6 +1,8 @@
 //! A pod's node requirements, as shared by scheduler, kubelet and controllers: resources, host ports, quality of
 //! service, tolerations, node selectors, affinity and ResourceClaims. Pure.
 
+#![forbid(unsafe_code)]
+
 pub mod claims;
 pub mod device_taints;
 pub mod placement;

@@ -3,6 +3,8 @@
 //! A request passes through these modules in order: `http` (socket, filters), `authentication`, `authorization`,
 //! `registry` (with `admission` and `allocators` for writes), `resource`, `cache`, and the store beneath.
 
+#![forbid(unsafe_code)]
+
 pub mod admission;
 mod aggregate;
 pub mod aggregation;

@@ -1,6 +1,8 @@
 //! kube-controller-manager: one module per controller. Each computes a plan from the informer caches; a thin layer
 //! around it reads keys from a work queue and executes the plan.
 
+#![forbid(unsafe_code)]
+
 mod attachdetach;
 mod bootstrap_tokens;
 mod certificates;

@@ -3,6 +3,8 @@
 //! [`schedule::schedule`] selects a node, and [`preemption::preempt`] selects victims if no node is feasible; both are
 //! pure. [`queue`] orders the pending pods; [`scheduler`] does the I/O.
 
+#![forbid(unsafe_code)]
+
 pub mod cache;
 pub mod configuration;
 pub mod extender;

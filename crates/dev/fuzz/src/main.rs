@@ -2,6 +2,7 @@
 //! not round-trip. `cargo run --profile fuzz -p fuzz -- --seconds 600` runs each target for that long. Findings are
 //! saved in `target/fuzz`, and `--target NAME --input FILE` replays one.
 
+#![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a tool of developers may panic")]
 
 mod growth;

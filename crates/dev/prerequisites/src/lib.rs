@@ -7,6 +7,8 @@
 //! }
 //! ```
 
+#![forbid(unsafe_code)]
+
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 

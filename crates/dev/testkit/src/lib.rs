@@ -1,6 +1,7 @@
 //! Support for tests, examples and benchmarks: images built from the distribution's packages, a fake API server, a
 //! load generator.
 
+#![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a tool of developers may panic")]
 
 #[cfg(feature = "load")]

@@ -3,6 +3,8 @@
 //! [`index`] caches services and endpoints, [`zone`] answers from it (pure), [`server`] implements the protocol,
 //! [`forward`] queries the node's resolvers, [`clients`] decides who gets answers.
 
+#![forbid(unsafe_code)]
+
 mod clients;
 mod forward;
 mod http;

@@ -1,6 +1,8 @@
 //! Flannel: a subnet lease per node through the Kubernetes API, VXLAN and host-gw between nodes, and the CNI
 //! plugins that connect pods, in the same binary under other names.
 
+#![forbid(unsafe_code)]
+
 mod backend;
 mod cleanup;
 pub mod cni;

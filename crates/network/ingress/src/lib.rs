@@ -5,6 +5,8 @@
 //! addresses into the Ingresses. [`annotations`] say who may use a rule, [`access`] enforces it, [`claims`] gives hosts
 //! to namespaces, and [`warnings`] reports what is not served.
 
+#![forbid(unsafe_code)]
+
 mod access;
 mod annotations;
 mod certificates;

@@ -2,6 +2,8 @@
 //!
 //! [`ruleset`] computes the rules (pure), [`table`] holds them, and [`proxier`] watches the API and applies them.
 
+#![forbid(unsafe_code)]
+
 mod categorize;
 mod config;
 mod config_file;

@@ -4,6 +4,8 @@
 //! pure), using [`tiers`] for cluster-wide policies; [`controller`] watches and applies; [`explain`] reports which
 //! policy allows which traffic.
 
+#![forbid(unsafe_code)]
+
 mod blocks;
 mod cluster_policy;
 mod conditions;

@@ -1,6 +1,8 @@
 //! nftables for components that derive rules from objects: each object's desired rules are data, and only
 //! differences are sent to the kernel. A [`Driver`] sends them, and restores a table that another program changes.
 
+#![forbid(unsafe_code)]
+
 mod command;
 mod driver;
 mod table;

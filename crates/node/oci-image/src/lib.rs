@@ -1,6 +1,8 @@
 //! Builds container images without a registry or a daemon: a single-layer root file system, in the `docker save`
 //! archive format that containerd imports.
 
+#![forbid(unsafe_code)]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

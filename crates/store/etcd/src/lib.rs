@@ -28,6 +28,8 @@
 //! `<file>` is a running number that is never used again; all numbers are hexadecimal. Frames carry checksums, and so
 //! does every value, which is checked when it is read from disk.
 
+#![forbid(unsafe_code)]
+
 mod access;
 pub mod api;
 pub mod auth;

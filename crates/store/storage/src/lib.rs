@@ -4,6 +4,8 @@
 //! The model is etcd's: a single, ever-growing revision orders all writes; each key carries the revision that
 //! created it and the one that last changed it; a watch resumes from any revision that is not compacted.
 
+#![forbid(unsafe_code)]
+
 use std::pin::Pin;
 use std::sync::Arc;
 

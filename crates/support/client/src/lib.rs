@@ -4,6 +4,8 @@
 //! Components know nothing of the transport: in one process the informers are fed the API server's own bytes, over
 //! the network the same informers run on list and watch.
 
+#![forbid(unsafe_code)]
+
 mod api;
 mod cert_reload;
 mod client;

@@ -1,5 +1,7 @@
 //! Metrics in Prometheus' text form: families of counters, gauges and histograms, and those of the process itself.
 
+#![forbid(unsafe_code)]
+
 mod families;
 mod process;
 mod samples;

@@ -1,5 +1,7 @@
 //! Connection handling around hyper, shared by the HTTP/2 servers.
 
+#![forbid(unsafe_code)]
+
 pub mod authority;
 pub mod calls;
 pub mod gather;

@@ -3,6 +3,8 @@
 //! Whatever approves, signs, admits or authenticates reads identities here, so that no two of them can disagree. Pure: no
 //! I/O, no clock.
 
+#![forbid(unsafe_code)]
+
 mod chain;
 pub mod der;
 mod request;

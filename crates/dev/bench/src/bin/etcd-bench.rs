@@ -5,6 +5,8 @@
 //! [--endpoint URL]
 //! PROGRAM is the isopod binary (default: `member` beside this program). CPU and memory are those of all members together.
 
+#![forbid(unsafe_code)]
+
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! A member alone, with etcd's flags: what `isopod etcd` runs, without the rest of the binary. For measuring.
 
+#![forbid(unsafe_code)]
+
 use clap::Parser;
 use etcd::flags::Flags;
 use tokio_util::sync::CancellationToken;

@@ -1,5 +1,7 @@
 //! Durable puts per second through the store trait. Usage: store-bench [DIRECTORY] [WRITERS] [SECONDS]
 
+#![forbid(unsafe_code)]
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};

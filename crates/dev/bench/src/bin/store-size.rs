@@ -4,6 +4,8 @@
 //! `store-size stalls DIRECTORY [SECONDS]` writes steadily and prints the longest that a write had to wait while nothing
 //! else happens, during compaction, defragmentation, a backup and a list of everything.
 
+#![forbid(unsafe_code)]
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};

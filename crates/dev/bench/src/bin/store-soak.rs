@@ -1,6 +1,8 @@
 //! A soak test at half of the machine's maximum load, with compaction, leases that expire, and watchers that come and
 //! go. Memory, latency and disk should stay flat. Usage: `store-soak DIRECTORY [SECONDS]`, 1200 seconds by default.
 
+#![forbid(unsafe_code)]
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};

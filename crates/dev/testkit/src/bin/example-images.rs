@@ -1,5 +1,7 @@
 //! The images of examples/two-services for machines without a registry. Separate from `testkit`, which takes minutes to build.
 
+#![forbid(unsafe_code)]
+
 use std::path::PathBuf;
 
 use clap::Parser;

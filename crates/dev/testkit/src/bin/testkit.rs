@@ -1,5 +1,7 @@
 //! Builds what tests and examples need.
 
+#![forbid(unsafe_code)]
+
 use std::path::PathBuf;
 
 use clap::Parser;
