@@ -8,12 +8,44 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
+/// Why a JSON value is not the message that was expected.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("expected {expected}, got {found}")]
+    Type { expected: &'static str, found: String },
+    #[error("illegal base64 data: {0}")]
+    Base64(base64::DecodeError),
+    #[error("{0} is out of range")]
+    OutOfRange(i64),
+    /// Of an enumeration's value.
+    #[error("unknown value {0}")]
+    UnknownName(String),
+    #[error("{name}: {error}")]
+    InField { name: String, error: Box<Error> },
+}
+
+impl Error {
+    fn expected(expected: &'static str, found: &Value) -> Error {
+        Error::Type { expected, found: found.to_string() }
+    }
+
+    pub(crate) fn in_field(name: &str, error: Error) -> Error {
+        Error::InField { name: name.to_owned(), error: Box::new(error) }
+    }
+}
+
+impl From<Error> for tonic::Status {
+    fn from(error: Error) -> tonic::Status {
+        tonic::Status::invalid_argument(error.to_string())
+    }
+}
+
 /// A message with a JSON form.
 pub trait Json: Default {
     /// Adds the fields that are set.
     fn write(&self, out: &mut Map<String, Value>);
     /// Sets the field of this name; false when there is none.
-    fn read(&mut self, name: &str, value: &Value) -> Result<bool, String>;
+    fn read(&mut self, name: &str, value: &Value) -> Result<bool, Error>;
 }
 
 /// The names of an enumeration's values.
@@ -29,8 +61,8 @@ pub fn to_value<T: Json>(message: &T) -> Value {
 
 /// Decodes a message. Unknown fields are ignored, since newer clients may send them; `null` is an unset
 /// field.
-pub fn from_value<T: Json>(value: &Value) -> Result<T, String> {
-    let Value::Object(fields) = value else { return Err(format!("expected an object, got {value}")) };
+pub fn from_value<T: Json>(value: &Value) -> Result<T, Error> {
+    let Value::Object(fields) = value else { return Err(Error::expected("an object", value)) };
     let mut message = T::default();
     for (name, value) in fields {
         if !value.is_null() {
@@ -64,7 +96,7 @@ pub fn same_name(given: &str, name: &str) -> bool {
 pub trait Field: Sized {
     /// `None` when unset.
     fn to_json(&self) -> Option<Value>;
-    fn from_json(value: &Value) -> Result<Self, String>;
+    fn from_json(value: &Value) -> Result<Self, Error>;
 }
 
 /// Accepts both alphabets and any padding, as protobuf's JSON does.
@@ -77,10 +109,10 @@ impl Field for Bytes {
     fn to_json(&self) -> Option<Value> {
         (!self.is_empty()).then(|| LENIENT.encode(self).into())
     }
-    fn from_json(value: &Value) -> Result<Bytes, String> {
-        let text = value.as_str().ok_or_else(|| format!("expected base64, got {value}"))?;
+    fn from_json(value: &Value) -> Result<Bytes, Error> {
+        let text = value.as_str().ok_or_else(|| Error::expected("base64", value))?;
         let text = text.replace('-', "+").replace('_', "/");
-        LENIENT.decode(text).map(Bytes::from).map_err(|e| format!("illegal base64 data: {e}"))
+        LENIENT.decode(text).map(Bytes::from).map_err(Error::Base64)
     }
 }
 
@@ -88,8 +120,8 @@ impl Field for String {
     fn to_json(&self) -> Option<Value> {
         (!self.is_empty()).then(|| self.as_str().into())
     }
-    fn from_json(value: &Value) -> Result<String, String> {
-        value.as_str().map(str::to_owned).ok_or_else(|| format!("expected a string, got {value}"))
+    fn from_json(value: &Value) -> Result<String, Error> {
+        value.as_str().map(str::to_owned).ok_or_else(|| Error::expected("a string", value))
     }
 }
 
@@ -97,8 +129,8 @@ impl Field for bool {
     fn to_json(&self) -> Option<Value> {
         self.then_some(Value::Bool(true))
     }
-    fn from_json(value: &Value) -> Result<bool, String> {
-        value.as_bool().ok_or_else(|| format!("expected true or false, got {value}"))
+    fn from_json(value: &Value) -> Result<bool, Error> {
+        value.as_bool().ok_or_else(|| Error::expected("true or false", value))
     }
 }
 
@@ -108,8 +140,8 @@ macro_rules! integers {
             fn to_json(&self) -> Option<Value> {
                 (*self != 0).then(|| ($out)(*self))
             }
-            fn from_json(value: &Value) -> Result<$t, String> {
-                let wrong = || format!("expected an integer, got {value}");
+            fn from_json(value: &Value) -> Result<$t, Error> {
+                let wrong = || Error::expected("an integer", value);
                 match value {
                     Value::Number(n) => n.to_string().parse().map_err(|_| wrong()),
                     Value::String(s) => s.parse().map_err(|_| wrong()),
@@ -125,7 +157,7 @@ impl<T: Json> Field for Option<T> {
     fn to_json(&self) -> Option<Value> {
         self.as_ref().map(to_value)
     }
-    fn from_json(value: &Value) -> Result<Option<T>, String> {
+    fn from_json(value: &Value) -> Result<Option<T>, Error> {
         from_value(value).map(Some)
     }
 }
@@ -133,14 +165,14 @@ impl<T: Json> Field for Option<T> {
 /// An element of a repeated field.
 pub trait Element: Sized {
     fn element(&self) -> Value;
-    fn from_element(value: &Value) -> Result<Self, String>;
+    fn from_element(value: &Value) -> Result<Self, Error>;
 }
 
 impl<T: Json> Element for T {
     fn element(&self) -> Value {
         to_value(self)
     }
-    fn from_element(value: &Value) -> Result<T, String> {
+    fn from_element(value: &Value) -> Result<T, Error> {
         from_value(value)
     }
 }
@@ -151,7 +183,7 @@ macro_rules! elements {
             fn element(&self) -> Value {
                 self.to_json().unwrap_or_else(|| Value::String(String::new()))
             }
-            fn from_element(value: &Value) -> Result<$t, String> {
+            fn from_element(value: &Value) -> Result<$t, Error> {
                 Field::from_json(value)
             }
         }
@@ -163,8 +195,8 @@ impl<T: Element> Field for Vec<T> {
     fn to_json(&self) -> Option<Value> {
         (!self.is_empty()).then(|| Value::Array(self.iter().map(T::element).collect()))
     }
-    fn from_json(value: &Value) -> Result<Vec<T>, String> {
-        let Value::Array(items) = value else { return Err(format!("expected an array, got {value}")) };
+    fn from_json(value: &Value) -> Result<Vec<T>, Error> {
+        let Value::Array(items) = value else { return Err(Error::expected("an array", value)) };
         items.iter().map(T::from_element).collect()
     }
 }
@@ -178,7 +210,7 @@ impl Plain {
             out.insert(name.into(), value);
         }
     }
-    pub fn read<T: Field>(self, value: &Value) -> Result<T, String> {
+    pub fn read<T: Field>(self, value: &Value) -> Result<T, Error> {
         T::from_json(value)
     }
 }
@@ -201,12 +233,12 @@ impl<E: EnumNames> Enumeration<E> {
             out.insert(name.into(), Self::name(*field));
         }
     }
-    pub fn read(self, value: &Value) -> Result<i32, String> {
+    pub fn read(self, value: &Value) -> Result<i32, Error> {
         if let Some(n) = value.as_i64() {
-            return i32::try_from(n).map_err(|_| format!("{n} is out of range"));
+            return i32::try_from(n).map_err(|_| Error::OutOfRange(n));
         }
         let found = value.as_str().and_then(|s| E::NAMES.iter().find(|(name, _)| *name == s));
-        found.map(|(_, n)| *n).ok_or_else(|| format!("unknown value {value}"))
+        found.map(|(_, n)| *n).ok_or_else(|| Error::UnknownName(value.to_string()))
     }
 }
 
@@ -225,8 +257,8 @@ impl<E: EnumNames> Enumerations<E> {
             out.insert(name.into(), field.iter().map(|n| Enumeration::<E>::name(*n)).collect());
         }
     }
-    pub fn read(self, value: &Value) -> Result<Vec<i32>, String> {
-        let Value::Array(items) = value else { return Err(format!("expected an array, got {value}")) };
+    pub fn read(self, value: &Value) -> Result<Vec<i32>, Error> {
+        let Value::Array(items) = value else { return Err(Error::expected("an array", value)) };
         items.iter().map(|item| Enumeration::<E>::default().read(item)).collect()
     }
 }
@@ -246,15 +278,15 @@ macro_rules! message {
                     }
                 )?
             }
-            fn read(&mut self, _name: &str, _value: &::serde_json::Value) -> Result<bool, String> {
+            fn read(&mut self, _name: &str, _value: &::serde_json::Value) -> Result<bool, $crate::api::json::Error> {
                 $(if $crate::api::json::same_name(_name, $name) {
-                    self.$field = $form.read(_value).map_err(|e| format!("{_name}: {e}"))?;
+                    self.$field = $form.read(_value).map_err(|e| $crate::api::json::Error::in_field(_name, e))?;
                     return Ok(true);
                 })*
                 $(
                     type Union = $union;
                     $(if $crate::api::json::same_name(_name, $member) {
-                        let inner = $crate::api::json::OneofMember::from_member(_value).map_err(|e| format!("{_name}: {e}"))?;
+                        let inner = $crate::api::json::OneofMember::from_member(_value).map_err(|e| $crate::api::json::Error::in_field(_name, e))?;
                         self.$oneof = Some(Union::$variant(inner));
                         return Ok(true);
                     })+
@@ -269,14 +301,14 @@ pub(crate) use message;
 /// A member of a oneof: set even when it has its default.
 pub trait OneofMember: Sized {
     fn member(&self) -> Value;
-    fn from_member(value: &Value) -> Result<Self, String>;
+    fn from_member(value: &Value) -> Result<Self, Error>;
 }
 
 impl<T: Json> OneofMember for T {
     fn member(&self) -> Value {
         to_value(self)
     }
-    fn from_member(value: &Value) -> Result<T, String> {
+    fn from_member(value: &Value) -> Result<T, Error> {
         from_value(value)
     }
 }
@@ -285,7 +317,7 @@ impl OneofMember for Bytes {
     fn member(&self) -> Value {
         Value::String(LENIENT.encode(self))
     }
-    fn from_member(value: &Value) -> Result<Bytes, String> {
+    fn from_member(value: &Value) -> Result<Bytes, Error> {
         Bytes::from_json(value)
     }
 }
@@ -294,7 +326,7 @@ impl OneofMember for i64 {
     fn member(&self) -> Value {
         Value::String(self.to_string())
     }
-    fn from_member(value: &Value) -> Result<i64, String> {
+    fn from_member(value: &Value) -> Result<i64, Error> {
         i64::from_json(value)
     }
 }

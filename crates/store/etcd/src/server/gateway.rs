@@ -23,11 +23,11 @@ struct Route {
     path: &'static str,
     service: &'static str,
     method: &'static str,
-    request: fn(&Value) -> Result<Vec<u8>, String>,
+    request: fn(&Value) -> Result<Vec<u8>, api::json::Error>,
     response: fn(&[u8]) -> Result<Value, Status>,
 }
 
-fn encoded<M: Message + Json>(value: &Value) -> Result<Vec<u8>, String> {
+fn encoded<M: Message + Json>(value: &Value) -> Result<Vec<u8>, api::json::Error> {
     api::json::from_value::<M>(value).map(|message| message.encode_to_vec())
 }
 
@@ -168,9 +168,8 @@ impl Input {
             Input::Messages(messages) => {
                 let decoded = futures::stream::unfold(messages, |mut messages| async move {
                     let value = messages.recv().await?;
-                    let message = json_of(&value).and_then(|value| {
-                        encoded::<M>(&value).map(Bytes::from).map_err(Status::invalid_argument)
-                    });
+                    let message = json_of(&value)
+                        .and_then(|value| encoded::<M>(&value).map(Bytes::from).map_err(Status::from));
                     Some((message, messages))
                 });
                 Ok(Requests::streamed(Box::pin(decoded)))
@@ -226,7 +225,7 @@ async fn route(
         return Err(Status::not_found("Not Found"));
     };
     let value = json_of(&input.whole().await)?;
-    let request = (route.request)(&value).map_err(Status::invalid_argument)?;
+    let request = (route.request)(&value)?;
     let frame = member.unary(route.service, route.method, call, &request).await?;
     let value = (route.response)(&frame[PREFIX..])?;
     Ok(text(StatusCode::OK, "application/json", value.to_string()))
@@ -241,15 +240,15 @@ fn json_of(body: &[u8]) -> Result<Value, Status> {
 }
 
 fn from_json<M: Json>(body: &[u8]) -> Result<M, Status> {
-    api::json::from_value(&json_of(body)?).map_err(Status::invalid_argument)
+    api::json::from_value(&json_of(body)?).map_err(Status::from)
 }
 
 /// The messages of a streamed request: JSON values one after the other.
 fn messages<M: Message + Json>(body: &[u8]) -> Result<Vec<Bytes>, Status> {
-    let wrong = |e: String| Status::invalid_argument(e);
+    let wrong = |e: serde_json::Error| Status::invalid_argument(e.to_string());
     serde_json::Deserializer::from_slice(body)
         .into_iter::<Value>()
-        .map(|value| encoded::<M>(&value.map_err(|e| wrong(e.to_string()))?).map(Bytes::from).map_err(wrong))
+        .map(|value| encoded::<M>(&value.map_err(wrong)?).map(Bytes::from).map_err(Status::from))
         .collect()
 }
 
