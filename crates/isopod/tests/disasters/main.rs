@@ -40,7 +40,7 @@ fn main() -> ExitCode {
         chosen.iter().for_each(|name| println!("{name}: test"));
         return ExitCode::SUCCESS;
     }
-    if chosen.is_empty() || std::env::var("ISOPOD_SYSTEM_TESTS").is_ok_and(|v| v == "off") {
+    if chosen.is_empty() || prerequisites::opted_out() {
         println!("test result: ok. 0 passed; 0 failed; {} ignored", chosen.len());
         return ExitCode::SUCCESS;
     }
