@@ -6,6 +6,7 @@ pub mod eviction;
 mod feature_gates;
 mod file;
 pub mod file_flags;
+mod kernel;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,11 +16,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
 use component::{accepted_flags, ignored_flags};
-use eviction::Eviction;
-use file_flags::FileFlags;
 use futures::future::BoxFuture;
 use jiff::SignedDuration;
 use k8s_openapi::api::core::v1::Taint;
+
+use self::eviction::Eviction;
+use self::file_flags::FileFlags;
 
 /// Called with the runtime's endpoint before the first pod starts; the place to import images.
 pub type RuntimeReady = Arc<dyn Fn(String) -> BoxFuture<'static, Result<()>> + Send + Sync>;
@@ -35,6 +37,11 @@ pub enum Authorization {
     /// Every authenticated request is allowed.
     AlwaysAllow,
 }
+
+/// The defaults of the first and the longest CrashLoopBackOff delay.
+pub const CRASH_LOOP_FIRST: SignedDuration = SignedDuration::from_secs(10);
+
+pub const CRASH_LOOP_MAX: SignedDuration = SignedDuration::from_mins(5);
 
 /// The priority from which pods are critical.
 const CRITICAL: i32 = 2_000_000_000;
@@ -105,7 +112,7 @@ pub struct Config {
     pub allowed_unsafe_sysctls: Vec<String>,
     pub seccomp_default: bool,
     /// Settings of the CPU, memory and topology managers.
-    pub alignment: crate::alignment::Settings,
+    pub alignment: crate::resources::alignment::Settings,
     pub max_parallel_image_pulls: u32,
     pub node_lease_duration_seconds: u32,
     pub node_status_report_frequency: Duration,
@@ -124,7 +131,7 @@ pub struct Config {
     pub image_maximum_gc_age: Option<Duration>,
     pub serialize_image_pulls: bool,
     /// Which images on the node a pod needs credentials for.
-    pub image_access: crate::image_access::Policy,
+    pub image_access: crate::runtime::images::access::Policy,
     /// The configuration of credential provider plugins, and the directory of their programs.
     pub image_credential_provider: Option<(PathBuf, PathBuf)>,
     /// How long a shutdown of the machine waits for pods, and how much of that is for critical ones. Zero: not at all.
@@ -141,7 +148,7 @@ pub struct Config {
     pub cpu_cfs_quota: bool,
     /// Whether pods together can use no more memory than is allocatable.
     pub enforce_pods_allocatable: bool,
-    pub swap_behavior: crate::swap::Behavior,
+    pub swap_behavior: crate::resources::swap::Behavior,
     pub feature_gates: component::feature_gates::FeatureGates,
     /// The first and the longest CrashLoopBackOff delay.
     pub crash_loop_first: SignedDuration,
@@ -251,8 +258,8 @@ impl Config {
             enforce_pods_allocatable: true,
             swap_behavior: Default::default(),
             feature_gates: Default::default(),
-            crash_loop_first: crate::pod::plan::CRASH_LOOP_FIRST,
-            crash_loop_max: crate::pod::plan::CRASH_LOOP_MAX,
+            crash_loop_first: CRASH_LOOP_FIRST,
+            crash_loop_max: CRASH_LOOP_MAX,
             on_runtime_ready: None,
             ready: tokio::sync::watch::Sender::new(false),
         }
@@ -263,7 +270,7 @@ impl Config {
     /// Fails, naming the setting, if one cannot be honoured on this machine. Changes nothing.
     pub fn check(&self) -> Result<()> {
         transport::tls::provider(&self.tls_cipher_suites).context("tlsCipherSuites")?;
-        if let Some(pattern) = crate::pod::sysctls::not_namespaced(&self.allowed_unsafe_sysctls) {
+        if let Some(pattern) = crate::model::sysctls::not_namespaced(&self.allowed_unsafe_sysctls) {
             bail!("allowedUnsafeSysctls: the sysctls {pattern:?} are not known to be namespaced");
         }
         let requested = self.tls.iter().filter(|_| !self.server_tls_bootstrap);
@@ -272,7 +279,7 @@ impl Config {
         for (setting, path) in pair.chain(self.client_ca_file.iter().map(|path| ("clientCAFile", path))) {
             std::fs::File::open(path).with_context(|| format!("{setting} {}", path.display()))?;
         }
-        crate::kernel::check(self)
+        kernel::check(self)
     }
 
     /// The shutdown grace period for each minimum priority, in ascending order of priority.

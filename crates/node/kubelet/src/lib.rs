@@ -1,47 +1,29 @@
 //! The kubelet: keeps the pods of one node running through a CRI runtime, and reports their status to the API.
 //!
-//! One worker per pod ([`pod::worker`]) observes the runtime, plans ([`pod::plan`], pure), executes, and reports the
-//! pod's status ([`pod::status`], pure). Workers sleep until something happens: a pod update from the API or a
-//! manifest, a runtime event, a probe result, or a timer.
+//! This file alone knows all parts, and gives each what it uses. A part imports only those before it in this list:
+//!
+//! - `host`: files, mounts, sockets and tasks
+//! - `model`, `metrics`: what all parts share about pods and the node
+//! - `plugins`: registration of CSI, DRA and device plugins
+//! - `runtime`: CRI, containerd, images and logs
+//! - `resources`: cgroups, CPUs, memory, devices and claims
+//! - `volumes`: volume types and CSI
+//! - `config`: flags and the configuration file
+//! - `pod`: one worker per pod observes the runtime, plans, executes, and reports the pod's status. It sleeps until
+//!   something happens: a pod update from the API or a manifest, a runtime event, a probe result, or a timer.
+//! - `node`: the Node object, eviction, garbage collection and shutdown
+//! - `server`: the kubelet API
 
-pub mod alignment;
-mod allocation;
-mod api_error;
-pub mod cgroup;
 pub mod config;
-pub mod cri;
-pub mod csi;
-mod dbus;
-pub mod devices;
-mod directories;
-pub mod dra;
-pub mod events;
-pub mod files;
-pub mod grpc;
-pub mod image_access;
-mod images;
-mod kernel;
-mod kubelet;
-mod logind;
+mod host;
 mod metrics;
-pub mod mount_table;
-mod net;
+mod model;
 mod node;
-mod outage;
 pub mod plugins;
 mod pod;
-pub mod pod_logs;
-pub mod pod_resources;
-mod pods;
-mod probes;
-pub mod quantity;
-mod registry_credentials;
+mod resources;
 pub mod runtime;
 mod server;
-mod slices;
-mod sources;
-mod status_patch;
-mod swap;
 mod volumes;
 
 use std::sync::Arc;
@@ -49,20 +31,33 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use client::{Client, Selection};
-use k8s_openapi::api::core::v1::{Node, Pod, Service};
+use k8s_openapi::api::core::v1::{Node, Service};
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 pub use component::inotify;
 pub use config::{Config, Flags, RuntimeReady};
+pub use host::{files, mount_table};
+pub use plugins::grpc;
+pub use resources::{devices, dra, pod_resources};
+pub use runtime::{cri, pod_logs};
 pub use volumes::in_memory::remove_from_disk as remove_secrets_from_disk;
 
-use crate::kubelet::Kubelet;
+use crate::host::tasks::Tasks;
+use crate::model::node::NodeState;
+use crate::model::outage::Outage;
+use crate::model::pods::Pods;
+use crate::node::machine::Machine;
+use crate::plugins::{Handler, PluginPaths};
+use crate::resources::alignment::{self, Alignment, Reserved};
+use crate::resources::cgroup::Cgroups;
+use crate::runtime::RuntimeInfo;
+use crate::runtime::images::{Images, access::ImageAccess, credentials};
+use crate::volumes::csi::{self, Csi};
 
 /// Runs a kubelet until `shutdown`. Pods keep running, and the next kubelet adopts them.
 pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken) -> Result<()> {
     config.check()?;
-    directories::prepare(&config)?;
+    node::directories::prepare(&config)?;
     let endpoint = match &config.container_runtime_endpoint {
         Some(endpoint) => endpoint.clone(),
         None => {
@@ -93,107 +88,163 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
             result => result.context("preparing the container runtime")?,
         }
     }
-    let machine = node::machine::Machine::detect(&config)?;
+    let machine = Machine::detect(&config)?;
     if config.node_ips.is_empty() {
-        config.node_ips = node::machine::default_addresses();
+        config.node_ips = host::machine::default_addresses();
     }
     // Paths below it are compared with the mount table, in which symbolic links are resolved.
     config.root_dir = config.root_dir.canonicalize().context("resolving the root directory")?;
+    let cgroups = prepare_cgroups(&config, &machine);
+    let image_dir =
+        cri.image_fs_info().await.ok().and_then(|i| i.image_filesystems.into_iter().next()?.fs_id);
+    let image_dir = image_dir.map(|f| f.mountpoint).filter(|path| std::path::Path::new(path).exists());
+    let runtime = RuntimeInfo {
+        name: version.runtime_name,
+        version: version.runtime_version,
+        image_dir: image_dir.map_or_else(|| config.containerd.root.clone(), Into::into),
+    };
+    let events = client.recorder("kubelet", config.node_name.clone());
+    let images = open_images(&config, &cri, &client, &events).await?;
+    remove_secrets_of_stopped_pods(&cri, &config.root_dir).await;
+
+    let tasks = Tasks::new(shutdown);
+    let node = Arc::new(NodeState {
+        name: config.node_name.clone(),
+        host_ips: config.node_ips.iter().map(ToString::to_string).collect(),
+        allocatable: machine.allocatable(&config),
+        ..NodeState::default()
+    });
+    let (config, metrics, runtime, images) =
+        (Arc::new(config), Arc::new(metrics), Arc::new(runtime), Arc::new(images));
+    let (pods, outage) = (Arc::new(Pods::default()), Arc::new(Outage::default()));
+    let paths = PluginPaths { root: config.root_dir.clone() };
+    let reserved = Reserved {
+        system: &config.system_reserved,
+        kube: &config.kube_reserved,
+        eviction_hard: &config.eviction_hard,
+    };
+    let alignment = Alignment::start(config.root_dir.clone(), config.alignment.clone(), &reserved)?;
+    let resources =
+        Arc::new(resources::Managers::new(&config.root_dir, cgroups.clone(), alignment, pods.clone()));
+    let (devices, dra) = (resources.devices.clone(), resources.dra.clone());
+    let csi = Arc::new(Csi::new(
+        paths.clone(),
+        client.clone(),
+        events.clone(),
+        metrics.clone(),
+        node.clone(),
+        pods.clone(),
+        tasks.clone(),
+    ));
+    let node_informer = client
+        .informer_selected::<Node>(Selection::all().with_fields(format!("metadata.name={}", node.name)));
+
+    // A part's dependencies: clones of the variables that it names, and what it alone has.
+    macro_rules! give {
+        ($part:path { $($shared:ident),* $(; $($own:ident: $value:expr),*)? }) => {{
+            type Part = $part;
+            Arc::new(Part { $($shared: $shared.clone(),)* $($($own: $value),*)? })
+        }};
+    }
+    let volumes = give!(volumes::Dependencies {
+        paths, client, events, metrics, node, pods, cri, runtime, images, csi;
+        objects: volumes::objects::Objects::new(client.clone()), usages: Default::default()
+    });
+    let workers = give!(pod::Dependencies {
+        config, client, outage, events, metrics, node_informer, node, pods, cri, runtime, images, resources, volumes, tasks;
+        services: client.informer::<Service>(), mirror_lost: tokio::sync::watch::Sender::new(())
+    });
+    let status = give!(node::StatusDependencies {
+        config,
+        client,
+        outage,
+        events,
+        node_informer,
+        node,
+        machine,
+        cri,
+        runtime,
+        devices,
+        csi,
+        tasks
+    });
+    let reclaim = give!(node::ReclaimDependencies {
+        config, events, metrics, node, machine, pods, cri, runtime, images, cgroups, tasks;
+        started_at: jiff::Timestamp::now()
+    });
+    let api = give!(server::Dependencies {
+        config, client, metrics, node, machine, pods, cri, runtime, cgroups, volumes, tasks;
+        rates: Default::default(), started_at: jiff::Timestamp::now()
+    });
+    let device_plugins = give!(devices::registration::Registrar { devices, pods, node, paths, tasks });
+    let dra_drivers = give!(dra::registration::Registrar { dra, client, pods, node, paths, tasks });
+    let handlers = plugins::Handlers::from([
+        ("CSIPlugin", csi.clone() as Arc<dyn Handler>),
+        ("DevicePlugin", device_plugins.clone() as Arc<dyn Handler>),
+        ("DRAPlugin", dra_drivers.clone() as Arc<dyn Handler>),
+    ]);
+
+    let spawn = |task: futures::future::BoxFuture<'static, ()>| drop(tasks.spawn(task));
+    let shutdown = || tasks.shutdown.clone();
+    // First, so that a node whose server cannot start does not become Ready.
+    server::start(&api)?;
+    spawn(Box::pin(node::run(status)));
+    if let Some(address) = config.healthz {
+        own_health(&tasks, address).await;
+    }
+    spawn(Box::pin(plugins::run(paths, handlers, shutdown())));
+    csi::staging::release_all(&csi);
+    spawn(Box::pin(csi::limits::run(csi)));
+    spawn(Box::pin(devices::registration::run(device_plugins)));
+    spawn(Box::pin(pod_resources::run(config.root_dir.clone(), resources.clone(), shutdown())));
+    let (all_pods, own_cri, stop) = (pods.clone(), cri.clone(), shutdown());
+    spawn(Box::pin(async move { alignment::run(&resources.alignment, &all_pods, &own_cri, &stop).await }));
+    // Drivers register again and republish their slices.
+    spawn(Box::pin(async move { dra::registration::delete_slices(&dra_drivers, None).await }));
+    spawn(Box::pin(runtime_events(cri, pods, node, shutdown())));
+    spawn(Box::pin(pod::sources::run(workers.clone())));
+    spawn(Box::pin(node::eviction::run(reclaim.clone())));
+    spawn(Box::pin(node::gc::run(reclaim)));
+    spawn(Box::pin(node::shutdown::run(workers)));
+    tasks.shutdown.cancelled().await;
+    if tokio::time::timeout(Duration::from_secs(5), tasks.ended()).await.is_err() {
+        tracing::warn!("some of the kubelet's tasks did not end in time");
+    }
+    Ok(())
+}
+
+fn prepare_cgroups(config: &Config, machine: &Machine) -> Cgroups {
     let mut cgroups =
-        cgroup::Cgroups::detect(config.systemd_cgroup, &config.cgroup_root, machine.memory_bytes as i64);
+        Cgroups::detect(config.systemd_cgroup, &config.cgroup_root, machine.memory_bytes as i64);
     cgroups.pids_max = config.pod_pids_limit;
     cgroups.cpu_quota = config.cpu_cfs_quota;
     cgroups.static_cpus = config.alignment.static_cpus;
-    let (cpu, memory) = machine.for_pods(&config);
+    let (cpu, memory) = machine.for_pods(config);
     cgroups.prepare(cpu, Some(memory).filter(|memory| *memory > 0 && config.enforce_pods_allocatable));
     cgroups.hugepage_sizes =
         machine.hugepages.iter().filter(|(_, bytes)| *bytes > 0).map(|(kb, _)| *kb as i64 * 1024).collect();
     cgroups.detect_swap(config.swap_behavior);
-    let image_dir =
-        cri.image_fs_info().await.ok().and_then(|i| i.image_filesystems.into_iter().next()?.fs_id);
-    let image_dir = image_dir.map(|f| f.mountpoint).filter(|path| std::path::Path::new(path).exists());
-    let credential_plugins = match &config.image_credential_provider {
-        Some((file, directory)) => registry_credentials::Plugins::read(file, directory)?,
+    cgroups
+}
+
+async fn open_images(
+    config: &Config,
+    cri: &cri::Cri,
+    client: &Client,
+    events: &client::EventRecorder,
+) -> Result<Images> {
+    let plugins = match &config.image_credential_provider {
+        Some((file, directory)) => credentials::Plugins::read(file, directory)?,
         None => Default::default(),
     };
-    let image_access = image_access::ImageAccess::open(&config.root_dir, config.image_access.clone())?;
-    if image_access.has_interrupted_pulls()
+    let access = ImageAccess::open(&config.root_dir, config.image_access.clone())?;
+    if access.has_interrupted_pulls()
         && let Ok(present) = cri.list_images().await
     {
-        image_access.settle_interrupted_pulls(&present);
+        access.settle_interrupted_pulls(&present);
     }
-    remove_secrets_of_stopped_pods(&cri, &config.root_dir).await;
-    let events = client.recorder("kubelet", config.node_name.clone());
-    let own_node = Selection::all().with_fields(format!("metadata.name={}", config.node_name));
-    let kubelet = Arc::new(Kubelet {
-        host_ips: config.node_ips.iter().map(ToString::to_string).collect(),
-        images: images::Images::new(
-            cri.clone(),
-            events.clone(),
-            image_access,
-            if config.serialize_image_pulls { 1 } else { config.max_parallel_image_pulls as usize },
-        ),
-        objects: volumes::objects::Objects::new(client.clone()),
-        pods: pods::Pods::default(),
-        csi: csi::Csi::new(&config.root_dir),
-        devices: devices::Devices::new(&config.root_dir),
-        allocation: Default::default(),
-        alignment: alignment::Alignment::start(&config)?,
-        dra: dra::Dra::new(&config.root_dir),
-        services: client.informer::<Service>(),
-        node: client.informer_selected::<Node>(own_node),
-        runtime_name: version.runtime_name,
-        runtime_version: version.runtime_version,
-        started_at: jiff::Timestamp::now(),
-        metrics,
-        usages: Default::default(),
-        burstable_milli_cpu: Default::default(),
-        outage: Default::default(),
-        credential_plugins,
-        image_dir: image_dir.map_or_else(|| config.containerd.root.clone(), Into::into),
-        rates: Default::default(),
-        going_down: Default::default(),
-        mirror_lost: tokio::sync::watch::Sender::new(()),
-        shutdown: shutdown.clone(),
-        tasks: TaskTracker::new(),
-        pressure: Default::default(),
-        node_changed: tokio::sync::Notify::new(),
-        config,
-        cri,
-        client,
-        events,
-        cgroups,
-        machine,
-    });
-    let tasks = kubelet.tasks.clone();
-    let own = |f: fn(Arc<Kubelet>) -> futures::future::BoxFuture<'static, ()>| {
-        tasks.spawn(f(kubelet.clone()));
-    };
-    // First, so that a node whose server cannot start does not become Ready.
-    server::start(&kubelet)?;
-    own(|k| Box::pin(node::run(k)));
-    if let Some(address) = kubelet.config.healthz {
-        own_health(&kubelet, address).await;
-    }
-    own(|k| Box::pin(plugins::run(k)));
-    csi::staging::release_all(&kubelet);
-    own(|k| Box::pin(csi::limits::run(k)));
-    own(|k| Box::pin(devices::registration::run(k)));
-    own(|k| Box::pin(pod_resources::run(k)));
-    own(|k| Box::pin(alignment::run(k)));
-    // Drivers register again and republish their slices.
-    own(|k| Box::pin(async move { dra::registration::delete_slices(&k, None).await }));
-    own(|k| Box::pin(runtime_events(k)));
-    own(|k| Box::pin(sources::run(k)));
-    own(|k| Box::pin(node::eviction::run(k)));
-    own(|k| Box::pin(node::gc::run(k)));
-    own(|k| Box::pin(node::shutdown::run(k)));
-    shutdown.cancelled().await;
-    tasks.close();
-    if tokio::time::timeout(Duration::from_secs(5), tasks.wait()).await.is_err() {
-        tracing::warn!("some of the kubelet's tasks did not end in time");
-    }
-    Ok(())
+    let pulls_max = if config.serialize_image_pulls { 1 } else { config.max_parallel_image_pulls as usize };
+    Ok(Images::new(cri.clone(), client.clone(), events.clone(), plugins, access, pulls_max))
 }
 
 async fn remove_secrets_of_stopped_pods(cri: &cri::Cri, root: &std::path::Path) {
@@ -209,7 +260,7 @@ async fn remove_secrets_of_stopped_pods(cri: &cri::Cri, root: &std::path::Path) 
 }
 
 /// Serves healthz on a separate address, over plain HTTP without authentication. Node provisioning tools wait for it.
-async fn own_health(kubelet: &Arc<Kubelet>, address: std::net::SocketAddr) {
+async fn own_health(tasks: &Tasks, address: std::net::SocketAddr) {
     use component::plain::{self, Answer};
     let listener = match plain::bind(address).await {
         Ok(listener) => listener,
@@ -222,7 +273,7 @@ async fn own_health(kubelet: &Arc<Kubelet>, address: std::net::SocketAddr) {
         }
         _ => Answer::text(404, "404 page not found\n"),
     });
-    kubelet.tasks.spawn(plain::serve(listener, handler, kubelet.shutdown.clone()));
+    tasks.spawn(plain::serve(listener, handler, tasks.shutdown.clone()));
 }
 
 async fn wait_for_runtime(
@@ -248,23 +299,17 @@ async fn wait_for_runtime(
 }
 
 /// Passes the runtime's events to the workers of their pods.
-async fn runtime_events(kubelet: Arc<Kubelet>) {
-    let notified = kubelet.clone();
-    cri::events::follow(kubelet.cri.clone(), kubelet.shutdown.clone(), move |event| match event {
-        cri::events::Event::Changed(id) => notified.pods.ended(id),
+async fn runtime_events(cri: cri::Cri, pods: Arc<Pods>, node: Arc<NodeState>, shutdown: CancellationToken) {
+    cri::events::follow(cri, shutdown, move |event| match event {
+        cri::events::Event::Changed(id) => pods.ended(id),
         // The node status loop checks whether the runtime has exited, and restarts it.
-        cri::events::Event::Interrupted => notified.node_changed.notify_one(),
+        cri::events::Event::Interrupted => node.changed.notify_one(),
         cri::events::Event::Relist => {
-            for pod in notified.pods.list() {
+            for pod in pods.list() {
                 pod.observe_again();
             }
-            notified.node_changed.notify_one();
+            node.changed.notify_one();
         }
     })
     .await;
-}
-
-/// An informer for the pods bound to a node, which are all that its kubelet may read.
-fn pods_of(client: &Client, node: &str) -> client::Informer<Pod> {
-    client.informer_selected::<Pod>(Selection::all().with_fields(format!("spec.nodeName={node}")))
 }

@@ -6,8 +6,7 @@ use anyhow::{Result, anyhow, bail, ensure};
 use serde::Deserialize;
 
 use super::Config;
-use crate::alignment::Policy;
-use crate::alignment::machine;
+use crate::resources::alignment::{Policy, machine};
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -74,7 +73,7 @@ impl FileAlignment {
         for reservation in self.reserved_memory {
             let node = settings.reserved_memory.entry(reservation.numa_node).or_default();
             for (name, amount) in reservation.limits {
-                let bytes = crate::quantity::value(&amount).and_then(|v| u64::try_from(v).ok());
+                let bytes = crate::model::quantity::value(&amount).and_then(|v| u64::try_from(v).ok());
                 let bytes =
                     bytes.ok_or_else(|| anyhow!("reservedMemory: {amount:?} is no quantity such as 1Gi"))?;
                 node.insert(name, bytes);

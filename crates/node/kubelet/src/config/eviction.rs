@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::node::eviction::thresholds::{self, Texts, Threshold};
+use crate::model::thresholds::{self, Texts, Threshold};
 
 /// Eviction settings other than the hard thresholds. Maps are keyed by signal.
 #[derive(Clone, Debug)]

@@ -7,9 +7,8 @@ use component::feature_gates::{Component, FeatureGates, GateError};
 use jiff::SignedDuration;
 use serde_json::Value;
 
-use super::Config;
-use crate::image_access::Policy;
-use crate::pod::plan::CRASH_LOOP_MAX;
+use super::{CRASH_LOOP_MAX, Config};
+use crate::runtime::images::access::Policy;
 
 /// The settings that need a gate, each with it.
 const GATED: [(&str, &str); 7] = [

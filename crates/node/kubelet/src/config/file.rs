@@ -19,8 +19,8 @@ use super::alignment::{FileAlignment, MemoryReservation};
 use super::eviction::Eviction;
 use super::file_flags::merge;
 use super::{Authorization, Config, parse_driver};
-use crate::image_access::Policy;
-use crate::swap::Behavior;
+use crate::resources::swap::Behavior;
+use crate::runtime::images::access::Policy;
 
 const GROUP: &str = "kubelet.config.k8s.io";
 
@@ -519,7 +519,7 @@ fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
     }
     if let Some(size) = file.container_log_max_size {
         let wrong = || anyhow!("containerLogMaxSize: {size:?} is no quantity such as 10Mi");
-        config.container_log_max_size = crate::quantity::value(&size).ok_or_else(wrong)? as u64;
+        config.container_log_max_size = crate::model::quantity::value(&size).ok_or_else(wrong)? as u64;
     }
     if let Some(ca) =
         file.authentication.x509.client_ca_file_upper.or(file.authentication.x509.client_ca_file)

@@ -6,54 +6,54 @@ use std::time::{Duration, Instant};
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::machine::free_disk;
-use crate::cri::api::Image;
-use crate::kubelet::Kubelet;
+use super::ReclaimDependencies;
+use crate::host::machine::free_disk;
+use crate::runtime::cri::api::Image;
 
 const IMAGE_PERIOD: Duration = Duration::from_secs(300);
 
-pub async fn run(kubelet: Arc<Kubelet>) {
+pub async fn run(deps: Arc<ReclaimDependencies>) {
     let mut last_image_gc = Instant::now();
-    while kubelet.pause(kubelet.config.container_log_monitor_interval).await {
-        rotate_logs(&kubelet).await;
+    while deps.tasks.pause(deps.config.container_log_monitor_interval).await {
+        rotate_logs(&deps).await;
         if last_image_gc.elapsed() >= IMAGE_PERIOD {
             last_image_gc = Instant::now();
-            crate::pod::log_links::sweep(&kubelet.config.pod_logs_dir);
-            let used =
-                free_disk(&kubelet.image_dir).map_or(0, |(free, total, ..)| 100 - free * 100 / total.max(1));
-            if used >= u64::from(kubelet.config.image_gc_high_percent) {
-                free_images(&kubelet, false).await;
+            crate::runtime::log_links::sweep(&deps.config.pod_logs_dir);
+            let used = free_disk(&deps.runtime.image_dir)
+                .map_or(0, |(free, total, ..)| 100 - free * 100 / total.max(1));
+            if used >= u64::from(deps.config.image_gc_high_percent) {
+                free_images(&deps, false).await;
             }
-            if let Some(age) = kubelet.config.image_maximum_gc_age {
-                remove_images(&kubelet, unused_images(&kubelet, age).await, u64::MAX).await;
+            if let Some(age) = deps.config.image_maximum_gc_age {
+                remove_images(&deps, unused_images(&deps, age).await, u64::MAX).await;
             }
         }
     }
 }
 
 /// Removes images that no container uses, the longest unused first, until enough is free. Returns the bytes freed.
-pub async fn free_images(kubelet: &Kubelet, all: bool) -> u64 {
-    let target = free_disk(&kubelet.image_dir).map_or(0, |(free, total, ..)| {
-        (total * u64::from(100 - kubelet.config.image_gc_low_percent) / 100).saturating_sub(free)
+pub async fn free_images(deps: &ReclaimDependencies, all: bool) -> u64 {
+    let target = free_disk(&deps.runtime.image_dir).map_or(0, |(free, total, ..)| {
+        (total * u64::from(100 - deps.config.image_gc_low_percent) / 100).saturating_sub(free)
     });
-    let unused = unused_images(kubelet, kubelet.config.image_minimum_gc_age).await;
-    remove_images(kubelet, unused, if all { u64::MAX } else { target }).await
+    let unused = unused_images(deps, deps.config.image_minimum_gc_age).await;
+    remove_images(deps, unused, if all { u64::MAX } else { target }).await
 }
 
 /// Removes the exited containers with large layers that no pod's status depends on. Returns the bytes freed.
-pub async fn free_dead_containers(kubelet: &Kubelet) -> u64 {
+pub async fn free_dead_containers(deps: &ReclaimDependencies) -> u64 {
     // Removing smaller ones would cost their logs and gain little.
     const WORTHWHILE: (u64, u64) = (1 << 20, 1000);
     let mut freed = 0;
-    for usage in crate::server::stats::usage_with_exited(kubelet).await.unwrap_or_default() {
-        let Some(handle) = kubelet.pods.get(&usage.uid) else { continue };
+    for usage in crate::runtime::stats::usage_with_exited(&deps.cri).await.unwrap_or_default() {
+        let Some(handle) = deps.pods.get(&usage.uid) else { continue };
         let observed = handle.observed();
         let is_replaced = observed.newest(&usage.container).is_some_and(|newest| newest.id != usage.id);
         let phase = || handle.decode()?.status?.phase;
         let is_dead = observed.by_id(&usage.id).is_some_and(|instance| instance.exited())
             && (is_replaced || matches!(phase().as_deref(), Some("Succeeded" | "Failed")));
         let is_large = usage.layer > WORTHWHILE.0 || usage.inodes > WORTHWHILE.1;
-        if is_dead && is_large && kubelet.cri.remove_container(&usage.id).await.is_ok() {
+        if is_dead && is_large && deps.cri.remove_container(&usage.id).await.is_ok() {
             tracing::info!(
                 pod = handle.name,
                 container = usage.container,
@@ -69,15 +69,14 @@ pub async fn free_dead_containers(kubelet: &Kubelet) -> u64 {
 
 /// The images unused for at least `age`, least recently used first. No registry may have those that were imported, so
 /// only images that the kubelet pulled count.
-async fn unused_images(kubelet: &Kubelet, age: Duration) -> Vec<Image> {
-    let (Ok(images), Ok(containers)) =
-        (kubelet.cri.list_images().await, kubelet.cri.list_containers(None).await)
+async fn unused_images(deps: &ReclaimDependencies, age: Duration) -> Vec<Image> {
+    let (Ok(images), Ok(containers)) = (deps.cri.list_images().await, deps.cri.list_containers(None).await)
     else {
         return Vec::new();
     };
-    let used = kubelet.images.used.lock().clone();
+    let used = deps.images.used.lock().clone();
     let age = SignedDuration::try_from(age).unwrap_or(SignedDuration::MAX);
-    let sandbox = &kubelet.config.containerd.sandbox_image;
+    let sandbox = &deps.config.containerd.sandbox_image;
     let mut unused: Vec<_> = images
         .into_iter()
         .filter(|i| {
@@ -86,9 +85,9 @@ async fn unused_images(kubelet: &Kubelet, age: Duration) -> Vec<Image> {
                     || c.image.as_ref().is_some_and(|s| s.image == i.id)
                     || i.repo_digests.contains(&c.image_ref)
             });
-            !in_use && !i.pinned && kubelet.images.access.was_pulled(&i.id) && !i.repo_tags.contains(sandbox)
+            !in_use && !i.pinned && deps.images.access.was_pulled(&i.id) && !i.repo_tags.contains(sandbox)
         })
-        .map(|i| (used.get(&i.id).copied().unwrap_or(kubelet.started_at), i))
+        .map(|i| (used.get(&i.id).copied().unwrap_or(deps.started_at), i))
         .filter(|(at, _)| Timestamp::now().duration_since(*at) > age)
         .collect();
     unused.sort_by_key(|(at, _)| *at);
@@ -96,15 +95,15 @@ async fn unused_images(kubelet: &Kubelet, age: Duration) -> Vec<Image> {
 }
 
 /// Removes images until `target` bytes are freed. Returns the bytes freed.
-async fn remove_images(kubelet: &Kubelet, unused: Vec<Image>, target: u64) -> u64 {
+async fn remove_images(deps: &ReclaimDependencies, unused: Vec<Image>, target: u64) -> u64 {
     let mut freed = 0;
     for image in unused {
         if freed >= target {
             break;
         }
-        match kubelet.cri.remove_image(&image.id).await {
+        match deps.cri.remove_image(&image.id).await {
             Ok(()) => {
-                kubelet.images.access.forget(&image.id);
+                deps.images.access.forget(&image.id);
                 tracing::info!(image = image.repo_tags.join(","), bytes = image.size, "unused image removed");
                 freed += image.size;
             }
@@ -114,24 +113,23 @@ async fn remove_images(kubelet: &Kubelet, unused: Vec<Image>, target: u64) -> u6
     freed
 }
 
-async fn rotate_logs(kubelet: &Kubelet) {
-    for handle in kubelet.pods.list() {
+async fn rotate_logs(deps: &ReclaimDependencies) {
+    for handle in deps.pods.list() {
         for instance in handle.observed().running() {
             let path = Path::new(&instance.log_path);
-            let large =
-                std::fs::metadata(path).is_ok_and(|m| m.len() > kubelet.config.container_log_max_size);
-            if large && let Err(error) = rotate(kubelet, path, &instance.id).await {
+            let large = std::fs::metadata(path).is_ok_and(|m| m.len() > deps.config.container_log_max_size);
+            if large && let Err(error) = rotate(deps, path, &instance.id).await {
                 tracing::warn!(log = instance.log_path, %error, "rotating a log");
             }
         }
     }
 }
 
-async fn rotate(kubelet: &Kubelet, path: &Path, id: &str) -> anyhow::Result<()> {
+async fn rotate(deps: &ReclaimDependencies, path: &Path, id: &str) -> anyhow::Result<()> {
     let stamp = Timestamp::now().strftime("%Y%m%d-%H%M%S").to_string();
     let rotated = format!("{}.{stamp}", path.display());
     std::fs::rename(path, &rotated)?;
-    if let Err(error) = kubelet.cri.reopen_log(id).await {
+    if let Err(error) = deps.cri.reopen_log(id).await {
         // Restore the name, or the runtime would keep writing to a file that is never read.
         let _ = std::fs::rename(&rotated, path);
         return Err(error.into());
@@ -144,7 +142,7 @@ async fn rotate(kubelet: &Kubelet, path: &Path, id: &str) -> anyhow::Result<()> 
         .filter(|p| p.file_name().is_some_and(|n| n.to_string_lossy().starts_with(&prefix)))
         .collect();
     old.sort();
-    let keep = (kubelet.config.container_log_max_files.max(2) - 1) as usize;
+    let keep = (deps.config.container_log_max_files.max(2) - 1) as usize;
     let excess = old.len().saturating_sub(keep);
     for path in &old[..excess] {
         let _ = std::fs::remove_file(path);

@@ -1,7 +1,10 @@
 //! Node registration, status updates and lease renewal.
 
+mod dependencies;
+pub mod directories;
 pub mod eviction;
 pub mod gc;
+mod logind;
 pub mod machine;
 pub mod shutdown;
 mod status;
@@ -12,13 +15,13 @@ use std::time::Duration;
 use backoff::Backoff;
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
-use k8s_openapi::api::core::v1::{Node, NodeStatus, ObjectReference};
+use k8s_openapi::api::core::v1::{Node, NodeStatus};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, OwnerReference};
 use kube::api::PostParams;
 use serde_json::{Value, json};
 
-use crate::api_error::RequestError;
-use crate::kubelet::Kubelet;
+pub use self::dependencies::{ReclaimDependencies, StatusDependencies};
+use crate::model::api_error::RequestError;
 
 /// The number of renewals per lease duration.
 const RENEWALS: u32 = 4;
@@ -30,46 +33,37 @@ const RUNTIME_CHECK: Duration = Duration::from_secs(30);
 /// The timeout of node requests: a connection can die silently.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub fn reference(kubelet: &Kubelet) -> ObjectReference {
-    ObjectReference {
-        kind: Some("Node".into()),
-        name: Some(kubelet.config.node_name.clone()),
-        uid: Some(kubelet.config.node_name.clone()),
-        ..ObjectReference::default()
-    }
-}
-
-pub async fn run(kubelet: Arc<Kubelet>) {
-    kubelet.events.normal(&reference(&kubelet), "Starting", "Starting kubelet.");
-    if kubelet.config.register_node && !register(&kubelet).await {
+pub async fn run(deps: Arc<StatusDependencies>) {
+    deps.events.normal(&deps.node.reference(), "Starting", "Starting kubelet.");
+    if deps.config.register_node && !register(&deps).await {
         return;
     }
-    let lease = kubelet.tasks.spawn(keep_lease(kubelet.clone()));
-    keep_status(&kubelet).await;
+    let lease = deps.tasks.spawn(keep_lease(deps.clone()));
+    keep_status(&deps).await;
     let _ = lease.await;
 }
 
 /// Creates the Node, or updates its labels if it exists. Returns false if the kubelet stops first.
-async fn register(kubelet: &Arc<Kubelet>) -> bool {
-    let nodes = kubelet.client.all::<Node>();
-    let node = status::new_node(kubelet);
+async fn register(deps: &Arc<StatusDependencies>) -> bool {
+    let nodes = deps.client.all::<Node>();
+    let node = status::new_node(deps);
     loop {
         let attempt = async {
             match nodes.create(&PostParams::default(), &node).await {
                 Err(kube::Error::Api(status)) if status.code == 409 => {
                     let patch = json!({"metadata": {"labels": node.metadata.labels}});
                     let params = kube::api::PatchParams::default();
-                    nodes.patch(&kubelet.config.node_name, &params, &kube::api::Patch::Strategic(patch)).await
+                    nodes.patch(&deps.config.node_name, &params, &kube::api::Patch::Strategic(patch)).await
                 }
                 result => result,
             }
         };
-        match answered(kubelet, attempt).await {
+        match answered(deps, attempt).await {
             Ok(_) => return true,
             Err(RequestError::Unreachable) => {}
             Err(error) => tracing::warn!(%error, "registering the node"),
         }
-        if !kubelet.pause(Duration::from_millis(500)).await {
+        if !deps.tasks.pause(Duration::from_millis(500)).await {
             return false;
         }
     }
@@ -77,29 +71,29 @@ async fn register(kubelet: &Arc<Kubelet>) -> bool {
 
 /// Awaits a request with a timeout.
 async fn answered<T>(
-    kubelet: &Kubelet,
+    deps: &StatusDependencies,
     request: impl Future<Output = kube::Result<T>>,
 ) -> Result<T, RequestError> {
     match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(Ok(answer)) => {
-            kubelet.outage.answered();
+            deps.outage.answered();
             Ok(answer)
         }
-        Ok(Err(error)) => Err(kubelet.refusal(error)),
+        Ok(Err(error)) => Err(deps.outage.refusal(error)),
         Err(_) => {
-            kubelet.outage.failed("no answer within 10 s");
+            deps.outage.failed("no answer within 10 s");
             Err(RequestError::Unreachable)
         }
     }
 }
 
-async fn keep_status(kubelet: &Arc<Kubelet>) {
-    let nodes = kubelet.client.all::<Node>();
+async fn keep_status(deps: &Arc<StatusDependencies>) {
+    let nodes = deps.client.all::<Node>();
     // The Node may be deleted, or marked Unknown after it was unreachable.
-    let weak = Arc::downgrade(kubelet);
-    kubelet.node.subscribe(move |_| {
-        if let Some(kubelet) = weak.upgrade() {
-            kubelet.node_changed.notify_one();
+    let weak = Arc::downgrade(deps);
+    deps.node_informer.subscribe(move |_| {
+        if let Some(deps) = weak.upgrade() {
+            deps.node.changed.notify_one();
         }
     });
     let mut sent: Option<Value> = None;
@@ -108,29 +102,27 @@ async fn keep_status(kubelet: &Arc<Kubelet>) {
     let mut announced = false;
     let mut unready_checks = 0u32;
     loop {
-        let old = match kubelet.node.get_typed("", &kubelet.config.node_name) {
+        let old = match deps.node_informer.get_typed("", &deps.config.node_name) {
             Some(node) => node,
-            None => answered(kubelet, nodes.get_opt(&kubelet.config.node_name))
-                .await
-                .ok()
-                .flatten()
-                .unwrap_or_default(),
+            None => {
+                answered(deps, nodes.get_opt(&deps.config.node_name)).await.ok().flatten().unwrap_or_default()
+            }
         };
         if let Some(cidr) = old.spec.as_ref().and_then(|s| s.pod_cidr.clone()).filter(|c| *c != cidr_reported)
         {
             // Runtimes that write their own network configuration need the pod CIDR; others ignore it.
-            let _ = kubelet.cri.update_pod_cidr(cidr.clone()).await;
+            let _ = deps.cri.update_pod_cidr(cidr.clone()).await;
             cidr_reported = cidr;
         }
         let old_status = old.status.clone().unwrap_or_default();
-        let (new, ready) = status::compute(kubelet, &old_status).await;
+        let (new, ready) = status::compute(deps, &old_status).await;
         let comparable = status::comparable(&new);
-        let overdue = sent_at.is_none_or(|at| at.elapsed() >= kubelet.config.node_status_report_frequency);
+        let overdue = sent_at.is_none_or(|at| at.elapsed() >= deps.config.node_status_report_frequency);
         if overdue || sent.as_ref() != Some(&comparable) || status::contradicts(&old_status, &new) {
-            match send(kubelet, &old_status, &new).await {
+            match send(deps, &old_status, &new).await {
                 Ok(()) => {
-                    announce(kubelet, &old_status, &new, &mut announced);
-                    kubelet.config.ready.send_replace(ready);
+                    announce(deps, &old_status, &new, &mut announced);
+                    deps.config.ready.send_replace(ready);
                     sent = Some(comparable);
                     sent_at = Some(tokio::time::Instant::now());
                 }
@@ -142,19 +134,16 @@ async fn keep_status(kubelet: &Arc<Kubelet>) {
                 }
             }
         }
-        if !ready
-            && kubelet.config.container_runtime_endpoint.is_none()
-            && kubelet.cri.version().await.is_err()
-        {
+        if !ready && deps.config.container_runtime_endpoint.is_none() && deps.cri.version().await.is_err() {
             // The managed containerd has exited: start a new one, which adopts its shims.
-            if let Err(error) = kubelet.config.containerd.ensure().await {
+            if let Err(error) = deps.config.containerd.ensure().await {
                 tracing::warn!(error = format!("{error:#}"), "starting containerd again");
             }
         }
         let settled = sent.is_some() && ready;
         unready_checks = if settled { 0 } else { unready_checks + 1 };
         let pause = if settled {
-            let period = kubelet.config.node_status_report_frequency;
+            let period = deps.config.node_status_report_frequency;
             period.saturating_sub(sent_at.map_or(Duration::ZERO, |at| at.elapsed()))
         } else if unready_checks < if sent.is_some() { 240 } else { 20 } {
             RECHECK
@@ -162,27 +151,27 @@ async fn keep_status(kubelet: &Arc<Kubelet>) {
             RECHECK_LATER
         };
         tokio::select! {
-            _ = kubelet.shutdown.cancelled() => return,
-            _ = kubelet.node_changed.notified() => {
+            _ = deps.tasks.shutdown.cancelled() => return,
+            _ = deps.node.changed.notified() => {
                 // Debounce: pod and image changes come in bursts.
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
             _ = tokio::time::sleep(pause) => {}
-            () = runtime_fails(kubelet) => {}
+            () = runtime_fails(deps) => {}
         }
     }
 }
 
-async fn runtime_fails(kubelet: &Kubelet) {
+async fn runtime_fails(deps: &StatusDependencies) {
     loop {
         tokio::time::sleep(RUNTIME_CHECK).await;
-        if kubelet.cri.version().await.is_err() {
+        if deps.cri.version().await.is_err() {
             return;
         }
     }
 }
 
-async fn send(kubelet: &Kubelet, old: &NodeStatus, new: &NodeStatus) -> Result<(), RequestError> {
+async fn send(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus) -> Result<(), RequestError> {
     let old = serde_json::to_value(old)?;
     let mut new = serde_json::to_value(new)?;
     if old["addresses"] != new["addresses"]
@@ -191,36 +180,36 @@ async fn send(kubelet: &Kubelet, old: &NodeStatus, new: &NodeStatus) -> Result<(
     {
         list.push(json!({"$patch": "replace"}));
     }
-    let Some(patch) = crate::status_patch::difference(&old, &new) else { return Ok(()) };
+    let Some(patch) = crate::model::status_patch::difference(&old, &new) else { return Ok(()) };
     // Every condition gets a new heartbeat time; fields of other writers are left alone.
     let body = json!({"status": patch});
-    let request = http::Request::patch(format!("/api/v1/nodes/{}/status", kubelet.config.node_name))
+    let request = http::Request::patch(format!("/api/v1/nodes/{}/status", deps.config.node_name))
         .header(http::header::CONTENT_TYPE, "application/strategic-merge-patch+json")
         .body(body.to_string().into_bytes())?;
-    let client = kubelet.client.kube();
+    let client = deps.client.kube();
     let attempt = async {
         match client.request_text(request).await {
-            Err(kube::Error::Api(status)) if status.code == 404 && kubelet.config.register_node => {
+            Err(kube::Error::Api(status)) if status.code == 404 && deps.config.register_node => {
                 // The Node was deleted while this kubelet is running.
-                let nodes = kubelet.client.all::<Node>();
-                nodes.create(&PostParams::default(), &status::new_node(kubelet)).await?;
+                let nodes = deps.client.all::<Node>();
+                nodes.create(&PostParams::default(), &status::new_node(deps)).await?;
                 Ok(false)
             }
             result => result.map(|_| true),
         }
     };
-    match answered(kubelet, attempt).await? {
+    match answered(deps, attempt).await? {
         true => Ok(()),
         false => Err(RequestError::NodeRegisteredAgain),
     }
 }
 
-fn announce(kubelet: &Kubelet, old: &NodeStatus, new: &NodeStatus, announced: &mut bool) {
+fn announce(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus, announced: &mut bool) {
     let get = |s: &NodeStatus, kind: &str| {
         s.conditions.iter().flatten().find(|c| c.type_ == kind).map(|c| c.status.clone()).unwrap_or_default()
     };
-    let name = &kubelet.config.node_name;
-    let reference = reference(kubelet);
+    let name = &deps.config.node_name;
+    let reference = deps.node.reference();
     for (kind, yes, no) in [
         ("MemoryPressure", "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
         ("DiskPressure", "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
@@ -230,34 +219,34 @@ fn announce(kubelet: &Kubelet, old: &NodeStatus, new: &NodeStatus, announced: &m
         let (was, is) = (get(old, kind), get(new, kind));
         if was != is || !*announced {
             let event = if is == "True" { yes } else { no };
-            kubelet.events.normal(&reference, event, format!("Node {name} status is now: {event}"));
+            deps.events.normal(&reference, event, format!("Node {name} status is now: {event}"));
         }
     }
     *announced = true;
 }
 
-async fn keep_lease(kubelet: Arc<Kubelet>) {
-    let leases = kubelet.client.namespaced::<Lease>("kube-node-lease");
-    let name = kubelet.config.node_name.clone();
+async fn keep_lease(deps: Arc<StatusDependencies>) {
+    let leases = deps.client.namespaced::<Lease>("kube-node-lease");
+    let name = deps.config.node_name.clone();
     let mut held: Option<Lease> = None;
-    let lasts = Duration::from_secs(kubelet.config.node_lease_duration_seconds.max(1).into());
+    let lasts = Duration::from_secs(deps.config.node_lease_duration_seconds.max(1).into());
     let mut timer = tokio::time::interval(lasts / RENEWALS);
     timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tokio::select! {
-            _ = kubelet.shutdown.cancelled() => return,
+            _ = deps.tasks.shutdown.cancelled() => return,
             _ = timer.tick() => {}
         }
         let mut delays = Backoff::new(Duration::from_millis(200), Duration::from_secs(7)).delays();
         for _ in 0..5 {
-            match renew(&kubelet, &leases, &name, held.take()).await {
+            match renew(&deps, &leases, &name, held.take()).await {
                 Ok(lease) => {
                     held = Some(lease);
                     break;
                 }
                 Err(error) => {
                     tracing::debug!(?error, "renewing the node's lease");
-                    if !kubelet.pause(delays.next_delay()).await {
+                    if !deps.tasks.pause(delays.next_delay()).await {
                         return;
                     }
                 }
@@ -267,28 +256,28 @@ async fn keep_lease(kubelet: Arc<Kubelet>) {
 }
 
 async fn renew(
-    kubelet: &Kubelet,
+    deps: &StatusDependencies,
     leases: &client::Api<Lease>,
     name: &str,
     held: Option<Lease>,
 ) -> Result<Lease, RequestError> {
     let lease = match held {
         Some(lease) => Some(lease),
-        None => answered(kubelet, leases.get_opt(name)).await?,
+        None => answered(deps, leases.get_opt(name)).await?,
     };
     let fresh = LeaseSpec {
         holder_identity: Some(name.to_owned()),
-        lease_duration_seconds: i32::try_from(kubelet.config.node_lease_duration_seconds).ok(),
+        lease_duration_seconds: i32::try_from(deps.config.node_lease_duration_seconds).ok(),
         renew_time: Some(MicroTime(Timestamp::now())),
         ..LeaseSpec::default()
     };
     match lease {
         Some(mut lease) => {
             lease.spec = Some(LeaseSpec { ..fresh });
-            answered(kubelet, leases.replace(name, &PostParams::default(), &lease)).await
+            answered(deps, leases.replace(name, &PostParams::default(), &lease)).await
         }
         None => {
-            let owner = kubelet.node.get("", name).map(|node| OwnerReference {
+            let owner = deps.node_informer.get("", name).map(|node| OwnerReference {
                 api_version: "v1".into(),
                 kind: "Node".into(),
                 name: name.to_owned(),
@@ -299,7 +288,7 @@ async fn renew(
             lease.metadata.name = Some(name.to_owned());
             lease.metadata.namespace = Some("kube-node-lease".into());
             lease.metadata.owner_references = owner.map(|o| vec![o]);
-            answered(kubelet, leases.create(&PostParams::default(), &lease)).await
+            answered(deps, leases.create(&PostParams::default(), &lease)).await
         }
     }
 }

@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 
-use crate::kubelet::Kubelet;
-use crate::logind::Logind;
+use super::logind::Logind;
+use crate::model::pods::PodHandle;
+use crate::model::spec;
+use crate::pod::Dependencies;
 use crate::pod::operations::PodContext;
-use crate::pod::spec;
-use crate::pods::PodHandle;
 
 const RETRY: Duration = Duration::from_secs(30);
 const BUS: &str = "/run/dbus/system_bus_socket";
 
-pub async fn run(kubelet: Arc<Kubelet>) {
-    let grace = kubelet.config.shutdown_periods().iter().map(|(_, period)| *period).sum::<Duration>();
+pub async fn run(deps: Arc<Dependencies>) {
+    let grace = deps.config.shutdown_periods().iter().map(|(_, period)| *period).sum::<Duration>();
     if grace.is_zero() || !std::path::Path::new(BUS).exists() {
         return;
     }
@@ -27,8 +27,8 @@ pub async fn run(kubelet: Arc<Kubelet>) {
             Ok(Ok(logind)) => {
                 warned = false;
                 tokio::select! {
-                    () = kubelet.shutdown.cancelled() => return,
-                    () = follow(&kubelet, logind) => {}
+                    () = deps.tasks.shutdown.cancelled() => return,
+                    () = follow(&deps, logind) => {}
                 }
             }
             Ok(Err(error)) if !std::mem::replace(&mut warned, true) => {
@@ -36,40 +36,40 @@ pub async fn run(kubelet: Arc<Kubelet>) {
             }
             _ => {}
         }
-        if !kubelet.pause(RETRY).await {
+        if !deps.tasks.pause(RETRY).await {
             return;
         }
     }
 }
 
-async fn follow(kubelet: &Arc<Kubelet>, mut logind: Logind) {
+async fn follow(deps: &Arc<Dependencies>, mut logind: Logind) {
     while logind.shutdown.changed().await.is_ok() {
         let begins = *logind.shutdown.borrow_and_update();
-        kubelet.going_down.store(begins, Ordering::Release);
-        kubelet.node_changed.notify_one();
+        deps.node.going_down.store(begins, Ordering::Release);
+        deps.node.changed.notify_one();
         if begins {
             tracing::info!("the machine is being shut down; stopping pods");
-            stop_all(kubelet).await;
+            stop_all(deps).await;
             tracing::info!("pods have terminated; the shutdown continues");
             logind.release();
         } else {
             tracing::info!("the shutdown was called off; starting pods again");
-            kubelet.pods.list().iter().for_each(|pod| pod.observe_again());
+            deps.pods.list().iter().for_each(|pod| pod.observe_again());
         }
     }
 }
 
-async fn stop_all(kubelet: &Arc<Kubelet>) {
-    let periods = kubelet.config.shutdown_periods();
+async fn stop_all(deps: &Arc<Dependencies>) {
+    let periods = deps.config.shutdown_periods();
     let mut groups: Vec<Vec<_>> = periods.iter().map(|_| Vec::new()).collect();
-    for handle in kubelet.pods.list() {
+    for handle in deps.pods.list() {
         let Some(pod) = handle.decode() else { continue };
         if let Some(group) = groups.get_mut(group_of(spec::spec(&pod).priority.unwrap_or(0), &periods)) {
             group.push((pod, handle));
         }
     }
     for (pods, (_, limit)) in groups.into_iter().zip(periods).filter(|(pods, _)| !pods.is_empty()) {
-        let stopping = pods.into_iter().map(|(pod, handle)| stop(kubelet.clone(), handle, pod, limit));
+        let stopping = pods.into_iter().map(|(pod, handle)| stop(deps.clone(), handle, pod, limit));
         // Pods that do not stop in time are killed by the shutdown.
         let _ = tokio::time::timeout(limit, futures::future::join_all(stopping)).await;
     }
@@ -80,20 +80,15 @@ fn group_of(priority: i32, periods: &[(i32, Duration)]) -> usize {
     periods.iter().rposition(|(from, _)| *from <= priority).unwrap_or(0)
 }
 
-async fn stop(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, pod: Pod, limit: Duration) {
+async fn stop(deps: Arc<Dependencies>, handle: Arc<PodHandle>, pod: Pod, limit: Duration) {
     let grace = spec::grace_seconds(&pod).min(limit.as_secs() as i64);
     let seen = handle.observed();
     for instance in seen.running() {
-        crate::pod::observed::mark_interrupted(instance).await;
+        crate::runtime::observer::mark_interrupted(instance).await;
     }
     let name = handle.name.clone();
-    let context = PodContext {
-        kubelet,
-        handle,
-        pod: Arc::new(pod),
-        volumes: Arc::default(),
-        starts: Default::default(),
-    };
+    let context =
+        PodContext { deps, handle, pod: Arc::new(pod), volumes: Arc::default(), starts: Default::default() };
     if let Err(error) = context.terminate(&seen, grace).await {
         tracing::warn!(pod = name, %error, "stopping a pod for the shutdown");
     }

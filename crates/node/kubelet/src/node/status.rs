@@ -13,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde_json::Value;
 
-use crate::kubelet::Kubelet;
+use super::StatusDependencies;
 
 pub const VERSION: &str = concat!("v1.36.2+isopod.", env!("CARGO_PKG_VERSION"));
 
@@ -39,8 +39,8 @@ fn architecture() -> &'static str {
     }
 }
 
-pub fn new_node(kubelet: &Kubelet) -> Node {
-    let config = &kubelet.config;
+pub fn new_node(deps: &StatusDependencies) -> Node {
+    let config = &deps.config;
     let mut labels = config.labels.clone();
     for (key, value) in [
         ("kubernetes.io/hostname", config.node_name.as_str()),
@@ -68,10 +68,10 @@ pub fn new_node(kubelet: &Kubelet) -> Node {
             ..NodeSpec::default()
         }),
         status: Some(NodeStatus {
-            capacity: Some(kubelet.machine.capacity(config)),
-            allocatable: Some(kubelet.allocatable()),
-            addresses: Some(addresses(kubelet)),
-            node_info: Some(info(kubelet)),
+            capacity: Some(deps.machine.capacity(config)),
+            allocatable: Some(deps.node.allocatable.clone()),
+            addresses: Some(addresses(deps)),
+            node_info: Some(info(deps)),
             conditions: Some(vec![condition(
                 "Ready",
                 false,
@@ -79,32 +79,33 @@ pub fn new_node(kubelet: &Kubelet) -> Node {
                 "the kubelet is starting".into(),
                 &NodeStatus::default(),
             )]),
-            daemon_endpoints: Some(endpoints(kubelet)),
+            daemon_endpoints: Some(endpoints(deps)),
             ..NodeStatus::default()
         }),
     }
 }
 
-fn endpoints(kubelet: &Kubelet) -> NodeDaemonEndpoints {
-    NodeDaemonEndpoints { kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(kubelet.config.port) }) }
+fn endpoints(deps: &StatusDependencies) -> NodeDaemonEndpoints {
+    NodeDaemonEndpoints { kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(deps.config.port) }) }
 }
 
-fn addresses(kubelet: &Kubelet) -> Vec<NodeAddress> {
-    let mut out: Vec<NodeAddress> = kubelet
+fn addresses(deps: &StatusDependencies) -> Vec<NodeAddress> {
+    let mut out: Vec<NodeAddress> = deps
+        .node
         .host_ips
         .iter()
         .map(|ip| NodeAddress { type_: "InternalIP".into(), address: ip.clone() })
         .collect();
-    out.push(NodeAddress { type_: "Hostname".into(), address: kubelet.config.node_name.clone() });
+    out.push(NodeAddress { type_: "Hostname".into(), address: deps.config.node_name.clone() });
     out
 }
 
-fn info(kubelet: &Kubelet) -> NodeSystemInfo {
-    let m = &kubelet.machine;
+fn info(deps: &StatusDependencies) -> NodeSystemInfo {
+    let m = &deps.machine;
     NodeSystemInfo {
         architecture: architecture().into(),
         boot_id: m.boot_id.clone(),
-        container_runtime_version: format!("{}://{}", kubelet.runtime_name, kubelet.runtime_version),
+        container_runtime_version: format!("{}://{}", deps.runtime.name, deps.runtime.version),
         kernel_version: m.kernel.clone(),
         kube_proxy_version: String::new(),
         kubelet_version: VERSION.into(),
@@ -135,8 +136,8 @@ fn condition(kind: &str, is: bool, reason: &str, message: String, old: &NodeStat
 }
 
 /// The status, and whether the node can run pods.
-pub async fn compute(kubelet: &Arc<Kubelet>, old: &NodeStatus) -> (NodeStatus, bool) {
-    let runtime = kubelet.cri.status(false).await;
+pub async fn compute(deps: &Arc<StatusDependencies>, old: &NodeStatus) -> (NodeStatus, bool) {
+    let runtime = deps.cri.status(false).await;
     let (mut problems, mut handlers, mut features) = (Vec::new(), Vec::new(), None);
     match &runtime {
         Err(error) => problems.push(format!("container runtime is down: {error}")),
@@ -167,11 +168,11 @@ pub async fn compute(kubelet: &Arc<Kubelet>, old: &NodeStatus) -> (NodeStatus, b
                 .map(|f| NodeFeatures { supplemental_groups_policy: Some(f.supplemental_groups_policy) });
         }
     }
-    if kubelet.going_down.load(Ordering::Acquire) {
+    if deps.node.going_down.load(Ordering::Acquire) {
         problems.push("node is shutting down".to_owned());
     }
     let ready = problems.is_empty();
-    let pressure = *kubelet.pressure.lock();
+    let pressure = *deps.node.pressure.lock();
     let mut conditions = vec![
         match pressure.memory {
             true => condition(
@@ -231,8 +232,9 @@ pub async fn compute(kubelet: &Arc<Kubelet>, old: &NodeStatus) -> (NodeStatus, b
             conditions.push(foreign.clone());
         }
     }
-    let (mut capacity, mut allocatable) = (kubelet.machine.capacity(&kubelet.config), kubelet.allocatable());
-    for (name, count) in kubelet.devices.counts() {
+    let (mut capacity, mut allocatable) =
+        (deps.machine.capacity(&deps.config), deps.node.allocatable.clone());
+    for (name, count) in deps.devices.counts() {
         capacity.insert(name.clone(), Quantity(count.capacity.to_string()));
         allocatable.insert(name, Quantity(count.allocatable.to_string()));
     }
@@ -241,16 +243,16 @@ pub async fn compute(kubelet: &Arc<Kubelet>, old: &NodeStatus) -> (NodeStatus, b
         capacity: Some(capacity),
         allocatable: Some(allocatable),
         conditions: Some(conditions),
-        addresses: Some(addresses(kubelet)),
-        daemon_endpoints: Some(endpoints(kubelet)),
-        node_info: Some(info(kubelet)),
-        images: Some(if runtime.is_ok() { images(kubelet).await } else { Vec::new() })
+        addresses: Some(addresses(deps)),
+        daemon_endpoints: Some(endpoints(deps)),
+        node_info: Some(info(deps)),
+        images: Some(if runtime.is_ok() { images(deps).await } else { Vec::new() })
             .filter(|i| !i.is_empty())
             .or_else(|| old.images.clone()),
         runtime_handlers: Some(handlers).filter(|h| !h.is_empty()),
         features,
         volumes_attached: old.volumes_attached.clone(),
-        volumes_in_use: Some(kubelet.csi.in_use()).filter(|v| !v.is_empty()),
+        volumes_in_use: Some(deps.csi.in_use()).filter(|v| !v.is_empty()),
         phase: old.phase.clone(),
         config: old.config.clone(),
         declared_features: Some(DECLARED_FEATURES.map(String::from).into()),
@@ -268,10 +270,10 @@ fn adopt(capacity: &mut Amounts, allocatable: &mut Amounts, reported: Option<&Am
     }
 }
 
-async fn images(kubelet: &Kubelet) -> Vec<ContainerImage> {
-    let mut list = kubelet.cri.list_images().await.unwrap_or_default();
+async fn images(deps: &StatusDependencies) -> Vec<ContainerImage> {
+    let mut list = deps.cri.list_images().await.unwrap_or_default();
     list.sort_by(|a, b| b.size.cmp(&a.size).then_with(|| a.id.cmp(&b.id)));
-    list.truncate(kubelet.config.node_status_max_images);
+    list.truncate(deps.config.node_status_max_images);
     list.into_iter()
         .map(|i| {
             let mut names: Vec<String> = i.repo_digests.into_iter().chain(i.repo_tags).collect();

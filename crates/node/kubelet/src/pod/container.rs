@@ -3,12 +3,13 @@
 use k8s_openapi::api::core::v1::{Container, Pod, SeccompProfile};
 
 use super::container_edits::ContainerEdits;
+use super::sandbox;
 use super::user_namespace::Users;
-use super::{sandbox, security_context, spec};
-use crate::cgroup::Cgroups;
 use crate::config::Config;
-use crate::cri::api::*;
-use crate::cri::{self};
+use crate::model::{security_context, spec};
+use crate::resources::cgroup::Cgroups;
+use crate::runtime::cri;
+use crate::runtime::cri::api::*;
 
 /// Why `runAsNonRoot` refuses a container. `place` names it and its pod.
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +32,7 @@ pub enum NonRootError {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
-    Command(#[from] super::env::Error),
+    Command(#[from] crate::model::env::Error),
     #[error(transparent)]
     Seccomp(#[from] sandbox::SeccompError),
 }
@@ -116,7 +117,7 @@ const READ_ONLY: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys",
 /// Includes the processors' throttling counters, a side channel between containers.
 fn masked_paths() -> Vec<String> {
     static PATHS: std::sync::LazyLock<Vec<String>> = std::sync::LazyLock::new(|| {
-        let cpus = crate::files::entries("/sys/devices/system/cpu".as_ref()).unwrap_or_default();
+        let cpus = crate::host::files::entries("/sys/devices/system/cpu".as_ref()).unwrap_or_default();
         let counters = cpus.iter().map(|cpu| cpu.join("thermal_throttle")).filter(|path| path.exists());
         MASKED.map(str::to_owned).into_iter().chain(counters.map(|path| path.display().to_string())).collect()
     });
@@ -167,8 +168,8 @@ fn security(parts: &Parts<'_>, config: &Config) -> Result<LinuxContainerSecurity
 pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Result<ContainerConfig, Error> {
     let (pod, container) = (parts.pod, parts.container);
     let lookup = |name: &str| parts.env.iter().find(|(n, _)| n == name).map(|(_, v)| v.clone());
-    let expand = |list: &Option<Vec<String>>| super::env::expand_all(list.iter().flatten(), lookup);
-    let mut labels = spec::runtime_labels(pod);
+    let expand = |list: &Option<Vec<String>>| crate::model::env::expand_all(list.iter().flatten(), lookup);
+    let mut labels = sandbox::runtime_labels(pod);
     labels.insert(cri::CONTAINER_NAME_LABEL.into(), container.name.clone());
     let path = container.termination_message_path.clone().unwrap_or_default();
     let policy = container.termination_message_policy.clone().unwrap_or_else(|| "File".into());

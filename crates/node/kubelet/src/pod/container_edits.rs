@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::cri::api::{Device, Mount};
-use crate::devices::api::ContainerAllocateResponse;
+use crate::resources::devices::api::ContainerAllocateResponse;
+use crate::runtime::cri::api::{Device, Mount};
 
 #[derive(Debug, Default, PartialEq)]
 pub struct ContainerEdits {

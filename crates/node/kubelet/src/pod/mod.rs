@@ -1,26 +1,20 @@
-//! One pod: its spec, its runtime state, the next operations, and its status.
+//! Pods: where they come from, and for each a worker that plans and executes operations and reports its status.
 
-pub mod admission;
 pub mod cdi;
 pub mod container;
 pub mod container_edits;
-pub mod env;
-mod env_file;
-pub mod lifecycle;
-pub mod log_links;
+mod dependencies;
 pub mod network;
-pub mod observed;
 pub mod operations;
 pub mod plan;
 #[cfg(test)]
 mod plan_tests;
 mod preemption;
+mod probes;
 pub mod resize;
 pub mod resize_admission;
-pub mod resize_metrics;
 pub mod sandbox;
-pub mod security_context;
-pub mod spec;
+pub mod sources;
 pub mod starts;
 pub mod state;
 #[cfg(test)]
@@ -28,7 +22,7 @@ mod state_tests;
 pub mod status;
 #[cfg(test)]
 mod status_tests;
-pub mod stopping;
-pub mod sysctls;
 pub mod user_namespace;
 pub mod worker;
+
+pub use self::dependencies::Dependencies;

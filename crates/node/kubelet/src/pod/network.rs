@@ -4,9 +4,9 @@ use std::path::Path;
 
 use k8s_openapi::api::core::v1::{HostAlias, Pod};
 
-use super::spec;
 use crate::config::Config;
-use crate::cri::api::DnsConfig;
+use crate::model::spec;
+use crate::runtime::cri::api::DnsConfig;
 
 /// The name of a pod's `/etc/hosts` in its directory.
 pub const HOSTS_FILE: &str = "etc-hosts";
@@ -192,6 +192,7 @@ fn compose_dns(
 #[cfg(test)]
 mod tests {
     use super::*;
+
     use k8s_openapi::api::core::v1::{PodDNSConfig, PodDNSConfigOption, PodSpec};
 
     fn pod(spec: PodSpec) -> Pod {

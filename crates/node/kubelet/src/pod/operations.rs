@@ -9,18 +9,17 @@ use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
 use tokio::time::Instant;
 
 use super::container_edits::ContainerEdits;
-use super::observed::{Instance, Observed, Observer, mark_interrupted, message_host_path};
-use super::spec::{self, Kind};
 use super::starts::Starts;
-use super::{
-    cdi, container, env, env_file, lifecycle, log_links, network, sandbox, security_context, stopping,
-    user_namespace,
-};
-use crate::cri::CriError;
-use crate::cri::api::{ContainerConfig, Device, Image, Mount, MountPropagation, PodSandboxConfig};
-use crate::events::{container_reference, pod_reference};
-use crate::kubelet::Kubelet;
-use crate::pods::PodHandle;
+use super::{Dependencies, cdi, container, network, sandbox, user_namespace};
+use crate::model::events::{container_reference, pod_reference};
+use crate::model::observed::{Instance, Observed};
+use crate::model::pods::PodHandle;
+use crate::model::spec::{self, Kind};
+use crate::model::{env, env_file, security_context};
+use crate::runtime::cri::CriError;
+use crate::runtime::cri::api::{ContainerConfig, Device, Image, Mount, MountPropagation, PodSandboxConfig};
+use crate::runtime::observer::{Observer, mark_interrupted, message_host_path};
+use crate::runtime::{lifecycle, log_links, stopping};
 use crate::volumes::objects::Kind as ObjectKind;
 use crate::volumes::{self, PodVolumes, subpath};
 
@@ -51,9 +50,9 @@ pub enum Error {
     #[error(transparent)]
     Runtime(#[from] CriError),
     #[error(transparent)]
-    Claims(#[from] crate::dra::Error),
+    Claims(#[from] crate::resources::dra::Error),
     #[error(transparent)]
-    Volumes(#[from] crate::csi::Error),
+    Volumes(#[from] crate::volumes::csi::Error),
     #[error(transparent)]
     Io(#[from] std::io::Error),
 }
@@ -69,7 +68,7 @@ pub type Volumes = Arc<tokio::sync::Mutex<PodVolumes>>;
 /// The context shared by all operations on a pod.
 #[derive(Clone)]
 pub struct PodContext {
-    pub kubelet: Arc<Kubelet>,
+    pub deps: Arc<Dependencies>,
     pub handle: Arc<PodHandle>,
     pub pod: Arc<Pod>,
     pub volumes: Volumes,
@@ -78,16 +77,16 @@ pub struct PodContext {
 
 impl PodContext {
     fn warn(&self, reason: &str, message: impl Into<String>) {
-        self.kubelet.events.warning(&pod_reference(&self.pod), reason, message);
+        self.deps.events.warning(&pod_reference(&self.pod), reason, message);
     }
 
     fn pod_ips(&self, observed: &Observed) -> Vec<String> {
-        if spec::host_network(&self.pod) { self.kubelet.host_ips.clone() } else { observed.ips().to_vec() }
+        if spec::host_network(&self.pod) { self.deps.node.host_ips.clone() } else { observed.ips().to_vec() }
     }
 
     pub async fn sync_volumes(&self, observed: &Observed) -> Result<(), SandboxError> {
         let ips = self.pod_ips(observed);
-        let result = self.volumes.lock().await.sync(&self.kubelet, &self.handle, &self.pod, &ips).await;
+        let result = self.volumes.lock().await.sync(&self.deps.volumes, &self.handle, &self.pod, &ips).await;
         result.map_err(|failures| {
             let texts = volumes::failure::event_messages(&failures);
             for text in &texts {
@@ -103,8 +102,8 @@ impl PodContext {
             return Ok(String::new());
         };
         let class: k8s_openapi::api::node::v1::RuntimeClass =
-            self.kubelet.client.all().get(class).await.map_err(|e| {
-                anyhow::anyhow!("failed to get RuntimeClass: {}", crate::api_error::api_message(&e))
+            self.deps.client.all().get(class).await.map_err(|e| {
+                anyhow::anyhow!("failed to get RuntimeClass: {}", crate::model::api_error::api_message(&e))
             })?;
         Ok(class.handler)
     }
@@ -114,30 +113,31 @@ impl PodContext {
         if attempt > 0 {
             for old in &observed.sandboxes {
                 // Its network must be torn down before that of the new sandbox is set up.
-                if let Err(error) = self.kubelet.cri.stop_sandbox(&old.id).await {
+                if let Err(error) = self.deps.cri.stop_sandbox(&old.id).await {
                     tracing::debug!(sandbox = %old.id, %error, "stopping an old sandbox");
                 }
             }
             let text = "Pod sandbox changed, it will be killed and re-created.";
-            self.kubelet.events.normal(&pod_reference(&self.pod), "SandboxChanged", text);
+            self.deps.events.normal(&pod_reference(&self.pod), "SandboxChanged", text);
         }
-        if let Some(refusal) = super::sysctls::refusal(&self.pod, &self.kubelet.config.allowed_unsafe_sysctls)
+        if let Some(refusal) =
+            crate::model::sysctls::refusal(&self.pod, &self.deps.config.allowed_unsafe_sysctls)
         {
             return Err(SandboxError::Other(refusal));
         }
-        let dir = sandbox::log_dir(&self.kubelet.config, &self.pod);
-        let (root, uid) = (self.kubelet.config.root_dir.clone(), self.handle.uid.clone());
-        crate::files::blocking(move || {
-            crate::pod_logs::create(&root, &uid, &dir).map_err(crate::files::at(&dir))
+        let dir = sandbox::log_dir(&self.deps.config, &self.pod);
+        let (root, uid) = (self.deps.config.root_dir.clone(), self.handle.uid.clone());
+        crate::host::files::blocking(move || {
+            crate::runtime::pod_logs::create(&root, &uid, &dir).map_err(crate::host::files::at(&dir))
         })
         .await
         .map_err(|e| SandboxError::Other(e.to_string()))?;
-        self.kubelet.cgroups.make_pod(&self.pod).map_err(|e| {
+        self.deps.resources.cgroups.make_pod(&self.pod).map_err(|e| {
             let text = format!("unable to ensure pod container exists: {e}");
             self.warn("FailedCreatePodContainer", text.clone());
             SandboxError::Other(text)
         })?;
-        self.kubelet.dra.prepare(&self.kubelet, &self.pod).await.map_err(|e| {
+        self.deps.resources.dra.prepare(&self.deps.client, &self.pod).await.map_err(|e| {
             let text = format!("Failed to prepare dynamic resources: prepare dynamic resources: {e}");
             self.warn("FailedPrepareDynamicResources", text.clone());
             SandboxError::Other(text)
@@ -150,27 +150,27 @@ impl PodContext {
         };
         let handler = self.runtime_handler().await.map_err(|e| fail(e.to_string()))?;
         if spec::spec(&self.pod).host_users == Some(false) {
-            let status = self.kubelet.cri.status(false).await.map_err(|e| fail(e.to_string()))?;
+            let status = self.deps.cri.status(false).await.map_err(|e| fail(e.to_string()))?;
             user_namespace::check(&self.pod, &handler, &status.runtime_handlers)
                 .map_err(|e| fail(e.to_string()))?;
         }
-        let own = &self.kubelet;
+        let own = &self.deps;
         let users =
             user_namespace::allocate(&self.pod, &own.config.root_dir).map_err(|e| fail(e.to_string()))?;
-        let config = sandbox::config(&self.pod, attempt, users, &own.config, &own.cgroups);
-        self.kubelet.cri.run_sandbox(config, handler).await.map_err(|e| fail(e.to_string()))?;
+        let config = sandbox::config(&self.pod, attempt, users, &own.config, &own.resources.cgroups);
+        self.deps.cri.run_sandbox(config, handler).await.map_err(|e| fail(e.to_string()))?;
         Ok(())
     }
 
     /// Stops everything that runs in unusable sandboxes.
     pub async fn reset(&self, observed: &Observed) {
         for instance in observed.running() {
-            if let Err(error) = self.kubelet.cri.stop_container(&instance.id, 0).await {
+            if let Err(error) = self.deps.cri.stop_container(&instance.id, 0).await {
                 tracing::debug!(container = %instance.id, %error, "stopping");
             }
         }
         for sandbox in &observed.sandboxes {
-            if let Err(error) = self.kubelet.cri.stop_sandbox(&sandbox.id).await {
+            if let Err(error) = self.deps.cri.stop_sandbox(&sandbox.id).await {
                 tracing::debug!(sandbox = %sandbox.id, %error, "stopping");
             }
         }
@@ -186,7 +186,7 @@ impl PodContext {
         let mut sources = env::Sources::default();
         for (kind, names) in [(ObjectKind::ConfigMap, maps), (ObjectKind::Secret, secrets)] {
             for (name, optional) in names {
-                let data = match self.kubelet.objects.get(kind, namespace, &name).await? {
+                let data = match self.deps.volumes.objects.get(kind, namespace, &name).await? {
                     Some(data) => data,
                     None if optional => continue,
                     None => bail!("{} \"{name}\" not found", kind.name()),
@@ -205,10 +205,10 @@ impl PodContext {
             sources.files.insert(key, read?);
         }
         let services = self
-            .kubelet
+            .deps
             .service_variables(namespace, spec::spec(&self.pod).enable_service_links.unwrap_or(true));
-        let allocatable = self.kubelet.allocatable();
-        let facts = env::Facts { host_ips: &self.kubelet.host_ips, pod_ips, allocatable: &allocatable };
+        let allocatable = &self.deps.node.allocatable;
+        let facts = env::Facts { host_ips: &self.deps.node.host_ips, pod_ips, allocatable };
         Ok(env::variables(&self.pod, container, &services, &sources, &facts)?)
     }
 
@@ -219,7 +219,7 @@ impl PodContext {
             let volume = volumes.get(&device.name).filter(|volume| volume.block);
             let volume = volume.with_context(|| format!("volume {:?} is no block device", device.name))?;
             let path = std::fs::canonicalize(&volume.path);
-            let path = path.map_err(crate::files::at(&volume.path))?;
+            let path = path.map_err(crate::host::files::at(&volume.path))?;
             Ok(Device {
                 container_path: device.device_path.clone(),
                 host_path: path.to_string_lossy().into_owned(),
@@ -236,7 +236,7 @@ impl PodContext {
         pod_ips: &[String],
         env: &[(String, String)],
     ) -> anyhow::Result<Vec<Mount>> {
-        let config = &self.kubelet.config;
+        let config = &self.deps.config;
         let uid = spec::uid(&self.pod);
         let volumes = self.volumes.lock().await.mounted().clone();
         let mut mounts = Vec::new();
@@ -283,7 +283,7 @@ impl PodContext {
                 // An unreachable NFS server blocks this call. The thread keeps the lock even if this task is
                 // cancelled: teardown must not delete files through a mount that appears late.
                 let (guard, root) = (self.volumes.clone().lock_owned().await, volume.path.clone());
-                let bind = crate::files::blocking(move || {
+                let bind = crate::host::files::blocking(move || {
                     let _guard = guard;
                     subpath::bind(&root, &part, &place)
                 });
@@ -326,7 +326,7 @@ impl PodContext {
             if let Some(parent) = PathBuf::from(&file).parent() {
                 tokio::fs::create_dir_all(parent).await?;
             }
-            tokio::fs::write(&file, b"").await.map_err(crate::files::at(file.as_ref()))?;
+            tokio::fs::write(&file, b"").await.map_err(crate::host::files::at(file.as_ref()))?;
             // The file must be writable by any container user.
             let mode = std::os::unix::fs::PermissionsExt::from_mode(0o666);
             tokio::fs::set_permissions(&file, mode).await?;
@@ -343,16 +343,16 @@ impl PodContext {
     /// Whether the pod's runtime supports recursive read-only mounts.
     async fn recursive_read_only(&self) -> anyhow::Result<bool> {
         let handler = self.runtime_handler().await?;
-        let status = self.kubelet.cri.status(false).await?;
+        let status = self.deps.cri.status(false).await?;
         let mut handlers = status.runtime_handlers.iter().filter(|h| h.name == handler);
         Ok(handlers.any(|h| h.features.as_ref().is_some_and(|f| f.recursive_read_only_mounts)))
     }
 
     async fn hosts_file(&self, pod_ips: &[String]) -> anyhow::Result<PathBuf> {
-        let dir = volumes::pod_dir(&self.kubelet.config.root_dir, spec::uid(&self.pod));
+        let dir = volumes::pod_dir(&self.deps.config.root_dir, spec::uid(&self.pod));
         tokio::fs::create_dir_all(&dir).await?;
         let path = dir.join(network::HOSTS_FILE);
-        let (name, domain) = network::hostname(&self.pod, &self.kubelet.config.cluster_domain);
+        let (name, domain) = network::hostname(&self.pod, &self.deps.config.cluster_domain);
         let host = spec::host_network(&self.pod);
         let of_host = if host { std::fs::read("/etc/hosts").unwrap_or_default() } else { Vec::new() };
         let aliases = spec::spec(&self.pod).host_aliases.as_deref().unwrap_or_default();
@@ -369,7 +369,7 @@ impl PodContext {
         restarts: u32,
         observed: &Observed,
     ) -> Result<(), StartError> {
-        let kubelet = &self.kubelet;
+        let deps = &self.deps;
         let now = Timestamp::now();
         let error = |reason, message: String| StartError { reason, message, retry_at: now + RETRY };
         let Some((_, spec_container)) = spec::find(&self.pod, name) else {
@@ -381,16 +381,16 @@ impl PodContext {
         };
         let reference = container_reference(&self.pod, kind, name);
         let config_error = |cause: anyhow::Error| {
-            kubelet.events.warning(&reference, "Failed", format!("Error: {cause}"));
+            deps.events.warning(&reference, "Failed", format!("Error: {cause}"));
             error("CreateContainerConfigError", cause.to_string())
         };
         let users =
-            user_namespace::of(&self.pod, &kubelet.config.root_dir).map_err(|e| config_error(e.into()))?;
+            user_namespace::of(&self.pod, &deps.config.root_dir).map_err(|e| config_error(e.into()))?;
         let sandbox_config: PodSandboxConfig =
-            sandbox::config(&self.pod, current.attempt, users, &kubelet.config, &kubelet.cgroups);
+            sandbox::config(&self.pod, current.attempt, users, &deps.config, &deps.resources.cgroups);
         let wanted = container.image.as_deref().unwrap_or_default();
-        let credentials = crate::registry_credentials::of(kubelet, &self.pod, wanted).await;
-        let image = kubelet
+        let credentials = crate::runtime::images::credentials::of(&deps.images, &self.pod, wanted).await;
+        let image = deps
             .images
             .ensure(&self.pod, container, &reference, credentials, sandbox_config.clone())
             .await
@@ -403,40 +403,40 @@ impl PodContext {
         for left in
             observed.instances.iter().filter(|i| i.name == name && i.restarts == restarts && !i.running())
         {
-            let _ = kubelet.cri.remove_container(&left.id).await;
+            let _ = deps.cri.remove_container(&left.id).await;
         }
-        let id = kubelet.cri.create_container(&current.id, config, sandbox_config).await.map_err(|e| {
-            kubelet.events.warning(&reference, "Failed", format!("Error: {e}"));
+        let id = deps.cri.create_container(&current.id, config, sandbox_config).await.map_err(|e| {
+            deps.events.warning(&reference, "Failed", format!("Error: {e}"));
             error("CreateContainerError", e.to_string())
         })?;
-        kubelet.events.normal(&reference, "Created", "Container created");
+        deps.events.normal(&reference, "Created", "Container created");
         // The container may be restarting for a resize, and its limits cannot exceed the pod cgroup's. If the pod
         // shrinks, its cgroup is updated afterwards.
-        let resized = if restarts > 0 { kubelet.cgroups.make_pod(&self.pod) } else { Ok(()) };
-        let (own, started) = (kubelet.clone(), id.clone());
+        let resized = if restarts > 0 { deps.resources.cgroups.make_pod(&self.pod) } else { Ok(()) };
+        let (own, started) = (deps.clone(), id.clone());
         let start = async move { own.cri.start_container(&started).await };
         let started =
             self.starts.run(start).await.unwrap_or_else(|| Err(CriError::Failed("the call failed".into())));
         if let Err(text) = started.map_err(|failure| failure.to_string()) {
-            kubelet.events.warning(&reference, "Failed", format!("Error: {text}"));
+            deps.events.warning(&reference, "Failed", format!("Error: {text}"));
             return Err(error("RunContainerError", text));
         }
         if resized.is_err()
-            && let Err(error) = kubelet.cgroups.make_pod(&self.pod)
+            && let Err(error) = deps.resources.cgroups.make_pod(&self.pod)
         {
             tracing::warn!(pod = self.handle.name, %error, "setting the pod's resources");
         }
-        kubelet.events.normal(&reference, "Started", "Container started");
-        kubelet.alignment.started();
-        let logs = &kubelet.config.pod_logs_dir;
-        let log = sandbox::log_dir(&kubelet.config, &self.pod).join(container::log_name(name, restarts));
+        deps.events.normal(&reference, "Started", "Container started");
+        deps.resources.alignment.started();
+        let logs = &deps.config.pod_logs_dir;
+        let log = sandbox::log_dir(&deps.config, &self.pod).join(container::log_name(name, restarts));
         if let Err(error) = log_links::add(logs, &self.pod, name, &id, &log) {
             tracing::warn!(pod = self.handle.name, container = name, %error, "linking a log for collectors");
         }
         if let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.post_start.as_ref()) {
             self.handle.observe_again();
             let ip = pod_ips.first().map(String::as_str);
-            if let Err(failure) = lifecycle::run(&kubelet.cri, &id, container, ip, hook).await {
+            if let Err(failure) = lifecycle::run(&deps.cri, &id, container, ip, hook).await {
                 let text = failure.to_string();
                 tracing::info!(
                     pod = self.handle.name,
@@ -444,7 +444,7 @@ impl PodContext {
                     error = text,
                     "postStart hook failed"
                 );
-                kubelet.events.warning(&reference, "FailedPostStartHook", "PostStartHook failed");
+                deps.events.warning(&reference, "FailedPostStartHook", "PostStartHook failed");
                 let log_path = log.to_string_lossy().into_owned();
                 let instance = Instance { id, name: name.to_owned(), log_path, ..Instance::default() };
                 self.kill(&instance, "FailedPostStartHook", None).await;
@@ -467,7 +467,7 @@ impl PodContext {
         users: user_namespace::Users,
         observed: &Observed,
     ) -> anyhow::Result<ContainerConfig> {
-        let (kubelet, name, pod_ips) = (&self.kubelet, container.name.as_str(), self.pod_ips(observed));
+        let (deps, name, pod_ips) = (&self.deps, container.name.as_str(), self.pod_ips(observed));
         let image_user = match (&image.uid, image.username.as_str()) {
             (Some(uid), _) => (Some(uid.value), String::new()),
             (None, "") => (Some(0), String::new()),
@@ -480,14 +480,14 @@ impl PodContext {
         }
         let env = self.environment(container, &pod_ips).await?;
         let mounts = self.mounts(container, restarts, &pod_ips, &env).await?;
-        let devices = kubelet.devices.prepare(spec::uid(&self.pod), container).await?;
-        let mut edits = ContainerEdits::of(devices, |path| kubelet.csi.host_path(path));
+        let devices = deps.resources.devices.prepare(spec::uid(&self.pod), container).await?;
+        let mut edits = ContainerEdits::of(devices, |path| deps.volumes.paths.host_path(path));
         edits.devices.extend(self.volume_devices(container).await?);
-        edits.add_cdi(kubelet.dra.devices(&self.pod, container)?);
-        if !cdi::is_known_to(&kubelet.runtime_name, &kubelet.runtime_version) {
+        edits.add_cdi(deps.resources.dra.devices(&self.pod, container)?);
+        if !cdi::is_known_to(&deps.runtime.name, &deps.runtime.version) {
             edits.resolve_cdi()?;
         }
-        let log = sandbox::log_dir(&kubelet.config, &self.pod).join(name);
+        let log = sandbox::log_dir(&deps.config, &self.pod).join(name);
         tokio::fs::create_dir_all(&log).await?;
         let target_id = spec::ephemeral_containers(&self.pod)
             .iter()
@@ -508,11 +508,11 @@ impl PodContext {
                 target_id,
                 edits,
             },
-            &kubelet.config,
-            &kubelet.cgroups,
+            &deps.config,
+            &deps.resources.cgroups,
         )?;
         if let Some(resources) = config.linux.as_mut().and_then(|l| l.resources.as_mut()) {
-            kubelet.alignment.confine(spec::uid(&self.pod), name, resources);
+            deps.resources.alignment.confine(spec::uid(&self.pod), name, resources);
         }
         if let Some(security) = config.linux.as_mut().and_then(|l| l.security_context.as_mut()) {
             self.volumes.lock().await.add_groups(&mut security.supplemental_groups);
@@ -522,15 +522,15 @@ impl PodContext {
 
     /// Applies the spec's resources to a running container, and resizes the pod cgroup to match.
     pub async fn resize(&self, id: &str, container: &Container) -> Result<(), Error> {
-        self.kubelet.balance_cpu();
+        self.deps.resources.balance_cpu();
         // The pod cgroup must be updated first when growing and last when shrinking; doing both covers either case.
-        let grown = self.kubelet.cgroups.make_pod(&self.pod);
-        let mut resources = self.kubelet.cgroups.container_resources(&self.pod, container);
-        self.kubelet.alignment.lift_quota(spec::uid(&self.pod), &container.name, &mut resources);
-        self.kubelet.cri.update_resources(id, resources).await?;
+        let grown = self.deps.resources.cgroups.make_pod(&self.pod);
+        let mut resources = self.deps.resources.cgroups.container_resources(&self.pod, container);
+        self.deps.resources.alignment.lift_quota(spec::uid(&self.pod), &container.name, &mut resources);
+        self.deps.cri.update_resources(id, resources).await?;
         match grown {
             Ok(()) => Ok(()),
-            Err(_) => Ok(self.kubelet.cgroups.make_pod(&self.pod)?),
+            Err(_) => Ok(self.deps.resources.cgroups.make_pod(&self.pod)?),
         }
     }
 
@@ -544,7 +544,7 @@ impl PodContext {
     async fn stop(&self, instances: &[&Instance], message: Option<&str>, grace: i64) {
         for instance in instances {
             let text = message.map_or_else(|| format!("Stopping container {}", instance.name), str::to_owned);
-            self.kubelet.events.normal(&self.reference(instance), "Killing", text);
+            self.deps.events.normal(&self.reference(instance), "Killing", text);
         }
         let sidecars: Vec<_> = instances.iter().map(|i| spec::sidecar_position(&self.pod, &i.name)).collect();
         let signal = |n: usize, left| self.signal(instances[n], left);
@@ -561,15 +561,14 @@ impl PodContext {
         let Some(hook) = container.lifecycle.as_ref().and_then(|l| l.pre_stop.as_ref()) else { return };
         let ips = self.pod_ips(&self.handle.observed());
         let ip = ips.first().map(String::as_str);
-        if let Err(error) = lifecycle::run(&self.kubelet.cri, &instance.id, &container, ip, hook).await {
+        if let Err(error) = lifecycle::run(&self.deps.cri, &instance.id, &container, ip, hook).await {
             tracing::info!(pod = self.handle.name, container = instance.name, %error, "preStop hook failed");
-            self.kubelet.events.warning(&self.reference(instance), "FailedPreStopHook", "PreStopHook failed");
+            self.deps.events.warning(&self.reference(instance), "FailedPreStopHook", "PreStopHook failed");
         }
     }
 
     async fn signal(&self, instance: &Instance, grace: i64) {
-        if let Err(error) = self.kubelet.cri.stop_container(&instance.id, grace).await.or_else(ignore_missing)
-        {
+        if let Err(error) = self.deps.cri.stop_container(&instance.id, grace).await.or_else(ignore_missing) {
             tracing::warn!(pod = self.handle.name, container = instance.id, %error, "stopping a container");
         }
         self.handle.observe_again();
@@ -581,7 +580,7 @@ impl PodContext {
             observed.instances.iter().filter(|i| !i.exited()).map(|i| &**i).collect();
         self.stop(&running, None, grace).await;
         for sandbox in &observed.sandboxes {
-            match self.kubelet.cri.stop_sandbox(&sandbox.id).await {
+            match self.deps.cri.stop_sandbox(&sandbox.id).await {
                 Err(error) if !error.is_not_found() => {
                     let error = Error::Kill(error);
                     self.warn("FailedKillPod", error.to_string());
@@ -590,7 +589,7 @@ impl PodContext {
                 _ => {}
             }
         }
-        self.kubelet.dra.unprepare(&self.handle.uid).await.map_err(|e| {
+        self.deps.resources.dra.unprepare(&self.handle.uid).await.map_err(|e| {
             tracing::warn!(pod = self.handle.name, error = %e, "failed to unprepare devices");
             e.into()
         })
@@ -598,25 +597,32 @@ impl PodContext {
 
     /// Removes a pod's remaining runtime objects and files.
     pub async fn remove(&self) -> Result<(), Error> {
-        let observed = Observer::default().observe(&self.kubelet, &self.handle.uid).await?;
+        let observed =
+            Observer::default().observe(&self.deps.cri, &self.deps.node.host_ips, &self.handle.uid).await?;
         for instance in &observed.instances {
-            self.kubelet.cri.remove_container(&instance.id).await.or_else(ignore_missing)?;
+            self.deps.cri.remove_container(&instance.id).await.or_else(ignore_missing)?;
         }
         for sandbox in &observed.sandboxes {
-            self.kubelet.cri.stop_sandbox(&sandbox.id).await.or_else(ignore_missing)?;
-            self.kubelet.cri.remove_sandbox(&sandbox.id).await.or_else(ignore_missing)?;
+            self.deps.cri.stop_sandbox(&sandbox.id).await.or_else(ignore_missing)?;
+            self.deps.cri.remove_sandbox(&sandbox.id).await.or_else(ignore_missing)?;
         }
-        Ok(crate::pod_logs::remove_async(&self.kubelet.config, vec![self.handle.uid.clone()]).await?)
+        let config = &self.deps.config;
+        Ok(crate::runtime::pod_logs::remove_async(
+            &config.root_dir,
+            &config.pod_logs_dir,
+            vec![self.handle.uid.clone()],
+        )
+        .await?)
     }
 
     /// Unmounts and removes the volumes and the control group.
     pub async fn clean(&self) -> Result<(), Error> {
-        crate::allocation::release(&self.kubelet, &self.handle.uid);
+        self.deps.resources.release(&self.handle.uid);
         let _volumes = self.volumes.lock().await;
         let started_at = Instant::now();
-        let result = volumes::teardown::pod(&self.kubelet, &self.handle.uid).await;
+        let result = volumes::teardown::pod(&self.deps.volumes, &self.handle.uid).await;
         for volume in self.handle.volumes().values() {
-            self.kubelet.metrics.volume_operation(
+            self.deps.metrics.volume_operation(
                 &volume.plugin,
                 "volume_unmount",
                 started_at.elapsed(),
@@ -626,13 +632,13 @@ impl PodContext {
         result?;
         self.handle.set_volumes(&Default::default());
         // A failure may concern another pod's disk. It is retried when the next pod terminates.
-        volumes::teardown::unused_disks(&self.kubelet.config.root_dir).await;
+        volumes::teardown::unused_disks(&self.deps.config.root_dir).await;
         for volume in spec::spec(&self.pod).volumes.iter().flatten().filter(|v| v.image.is_some()) {
-            volumes::image::release(&self.kubelet, &self.handle.uid, &volume.name).await;
+            volumes::image::release(&self.deps.volumes, &self.handle.uid, &volume.name).await;
         }
-        self.kubelet.objects.release(&self.handle.uid);
-        self.kubelet.node_changed.notify_one();
-        self.kubelet.cgroups.remove_pod(&self.pod);
+        self.deps.volumes.objects.release(&self.handle.uid);
+        self.deps.node.changed.notify_one();
+        self.deps.resources.cgroups.remove_pod(&self.pod);
         // An evicted pod stays in the API for days, and its layers and logs may be what fills the disk.
         if self.handle.is_evicted() {
             self.remove().await?;

@@ -5,12 +5,10 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
-use super::observed::{Instance, Observed};
-use super::spec::{self, Kind};
-use crate::cri::api::ContainerState;
+use crate::model::observed::{Instance, Observed, timestamp};
+use crate::model::spec::{self, Kind};
+use crate::runtime::cri::api::ContainerState;
 
-pub const CRASH_LOOP_FIRST: SignedDuration = SignedDuration::from_secs(10);
-pub const CRASH_LOOP_MAX: SignedDuration = SignedDuration::from_mins(5);
 /// The back-off is reset after a container has run this long.
 const CRASH_LOOP_RESET: SignedDuration = SignedDuration::from_mins(10);
 
@@ -388,7 +386,7 @@ fn expired(backoff: &Backoff, ended: Timestamp) -> bool {
 fn crash_loop(pod: &Pod, container: &str, delay: SignedDuration) -> (String, String) {
     let message = format!(
         "back-off {} restarting failed container={container} pod={}_{}({})",
-        crate::events::go_duration(delay),
+        crate::model::events::go_duration(delay),
         spec::name(pod),
         spec::namespace(pod),
         spec::uid(pod)
@@ -414,8 +412,4 @@ fn collect_garbage(pod: &Pod, observed: &Observed, know: &Knowledge<'_>, reset: 
             plan.actions.push(Action::RemoveSandbox { id: sandbox.id.clone() });
         }
     }
-}
-
-pub fn timestamp(nanos: i64) -> Timestamp {
-    Timestamp::from_nanosecond(i128::from(nanos)).unwrap_or_default()
 }

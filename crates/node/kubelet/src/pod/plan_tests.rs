@@ -7,10 +7,11 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
-use super::observed::{Instance, Observed, Sandbox};
-use super::plan::{Action, Backoff, CRASH_LOOP_FIRST, CRASH_LOOP_MAX, Knowledge, Plan, Unhealthy, plan};
-use super::spec::Kind;
-use crate::cri::api::ContainerState::{self, Created, Exited, Running};
+use super::plan::{Action, Backoff, Knowledge, Plan, Unhealthy, plan};
+use crate::config::{CRASH_LOOP_FIRST, CRASH_LOOP_MAX};
+use crate::model::observed::{Instance, Observed, Sandbox};
+use crate::model::spec::Kind;
+use crate::runtime::cri::api::ContainerState::{self, Created, Exited, Running};
 
 const NOW: i64 = 1_000_000;
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 use k8s_openapi::api::core::v1::Pod;
 use pod_rules::placement::NodeView;
 
-use super::admission::{self, Claims};
-use super::spec::{self, Qos};
-use super::status::Verdict;
-use crate::kubelet::Kubelet;
-use crate::pods::PodHandle;
+use super::Dependencies;
+use crate::model::admission::{self, Claims};
+use crate::model::pods::PodHandle;
+use crate::model::spec::{self, Qos};
+use crate::model::verdict::Verdict;
 
 const REASON: &str = "Preempting";
 const MESSAGE: &str = "Preempted in order to admit critical pod";
@@ -18,9 +18,9 @@ const MESSAGE: &str = "Preempted in order to admit critical pod";
 const CLEANUP: Duration = Duration::from_secs(30);
 
 /// Returns when the victims have ended. Stops nobody if the pod would be refused anyway.
-pub async fn make_room(kubelet: &Kubelet, pod: &Pod) {
+pub async fn make_room(deps: &Dependencies, pod: &Pod) {
     let (mut fixed, mut candidates) = (Vec::new(), Vec::<(Claims, (Pod, Arc<PodHandle>))>::new());
-    for handle in kubelet.pods.list() {
+    for handle in deps.pods.list() {
         let Some((claims, other)) = handle.claims().zip(handle.decode()) else { continue };
         match handle.is_static || spec::is_critical(&other) {
             true => fixed.push(claims),
@@ -34,22 +34,22 @@ pub async fn make_room(kubelet: &Kubelet, pod: &Pod) {
         (leaves, class, std::cmp::Reverse((claims.requests.memory, claims.requests.milli_cpu)))
     });
     let (wanted, allocatable, name) =
-        (admission::claims(pod), kubelet.allocatable(), &kubelet.config.node_name);
-    let labels = kubelet.node.get_typed("", name).and_then(|node| node.metadata.labels);
+        (admission::claims(pod), &deps.node.allocatable, &deps.config.node_name);
+    let labels = deps.node_informer.get_typed("", name).and_then(|node| node.metadata.labels);
     let fits = |others: &[Claims]| {
         let node = labels.as_ref().map(|labels| NodeView { name, labels });
-        admission::admit(pod, &wanted, others, &allocatable, node).is_ok()
+        admission::admit(pod, &wanted, others, allocatable, node).is_ok()
     };
     let victims = victims(fixed, candidates, fits);
     for (victim, handle) in &victims {
-        kubelet.events.warning(&crate::events::pod_reference(victim), REASON, MESSAGE);
+        deps.events.warning(&crate::model::events::pod_reference(victim), REASON, MESSAGE);
         handle
             .set_verdict(Verdict { reason: REASON.into(), message: MESSAGE.into(), disruption: true }, None);
     }
     for (victim, handle) in &victims {
         let limit = Duration::from_secs(spec::grace_seconds(victim) as u64) + CLEANUP;
         let ended = tokio::time::timeout(limit, handle.cleaned.cancelled());
-        kubelet.shutdown.run_until_cancelled(ended).await;
+        deps.tasks.shutdown.run_until_cancelled(ended).await;
     }
 }
 

@@ -2,11 +2,10 @@
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 
-use super::spec;
-use crate::alignment::Settings;
-use crate::quantity::{self, Resources};
-
-pub const RESIZABLE: [&str; 2] = ["cpu", "memory"];
+use crate::model::quantity::{self, Resources};
+use crate::model::resize_request::RESIZABLE;
+use crate::model::spec;
+use crate::resources::alignment::Settings;
 
 fn same(a: Option<&Resources>, b: Option<&Resources>, name: &str) -> bool {
     quantity::milli_of(a, name) == quantity::milli_of(b, name)
@@ -66,7 +65,7 @@ pub fn pinned(
 
 /// Why the pod would never fit this node.
 pub fn infeasible(pod: &Pod, allocatable: &Resources) -> Option<Infeasible> {
-    let totals = crate::cgroup::pod_totals(pod);
+    let totals = crate::model::totals::pod_totals(pod);
     let cpu = quantity::milli_of(Some(allocatable), "cpu").unwrap_or(0);
     let memory = quantity::of(Some(allocatable), "memory").unwrap_or(0);
     for (what, requested, there) in
@@ -85,6 +84,7 @@ pub fn infeasible(pod: &Pod, allocatable: &Resources) -> Option<Infeasible> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
     use k8s_openapi::api::core::v1::ContainerResizePolicy;
     use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 

@@ -1,81 +1,21 @@
 //! Admission of in-place resizes. A pod keeps its allocated resources, also for containers that restart, until the node has
 //! room for those of its spec.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Instant;
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 use serde_json::{Value, json};
 
-use super::admission::{self, Claims};
+use super::Dependencies;
 use super::resize::{self, Infeasible};
-use super::resize_metrics::GaugeGuard;
-use super::spec;
-use crate::alignment::Settings;
-use crate::events::pod_reference;
-use crate::kubelet::Kubelet;
-use crate::pods::PodHandle;
-use crate::quantity::Resources;
-
-/// A resize that waits for room on the node.
-#[derive(Clone)]
-pub struct Request {
-    pub claims: Claims,
-    /// Lower goes first: by priority, then Guaranteed pods, then the longest wait.
-    rank: (Reverse<i32>, bool, Instant),
-}
-
-impl Request {
-    pub fn new(pod: &Pod, since: Instant) -> Request {
-        let priority = spec::spec(pod).priority.unwrap_or(0);
-        // Without the status, whose resources would count where they are larger.
-        let claims = admission::claims(&Pod { spec: pod.spec.clone(), ..Pod::default() });
-        Request { claims, rank: (Reverse(priority), spec::qos(pod) != spec::Qos::Guaranteed, since) }
-    }
-
-    /// Checks whether a pod that holds `held` may be resized beside the `others` and their waiting resizes.
-    pub fn check(
-        &self,
-        held: &Claims,
-        mut others: Vec<(Claims, Option<Request>)>,
-        allocatable: &Resources,
-    ) -> Result<(), admission::InsufficientResource> {
-        let mut used = pod_rules::Resources::default();
-        for claims in others.iter().map(|(claims, _)| claims).chain([held]) {
-            used.add(&claims.requests);
-        }
-        let capacity = pod_rules::Resources::from_typed(Some(allocatable));
-        others.retain(|(_, request)| request.as_ref().is_some_and(|other| other.rank < self.rank));
-        others.sort_by_key(|(_, request)| request.as_ref().map(|request| request.rank));
-        for (held, request) in &others {
-            if let Some(request) = request
-                && request.fits(held, &used, &capacity).is_ok()
-            {
-                // Reserved for that pod's worker, which frees what shrinks only when it accepts the resize.
-                used.milli_cpu += (request.claims.requests.milli_cpu - held.requests.milli_cpu).max(0);
-                used.memory += (request.claims.requests.memory - held.requests.memory).max(0);
-            }
-        }
-        self.fits(held, &used, &capacity)
-    }
-
-    /// `used` includes `held`.
-    fn fits(
-        &self,
-        held: &Claims,
-        used: &pod_rules::Resources,
-        capacity: &pod_rules::Resources,
-    ) -> Result<(), admission::InsufficientResource> {
-        for name in resize::RESIZABLE {
-            let (requested, held) = (self.claims.requests.get(name), held.requests.get(name));
-            if requested > held {
-                admission::check_room(name, requested, used.get(name) - held, capacity.get(name))?;
-            }
-        }
-        Ok(())
-    }
-}
+use crate::metrics::GaugeGuard;
+use crate::model::events::pod_reference;
+use crate::model::pods::PodHandle;
+use crate::model::quantity::Resources;
+use crate::model::resize_request::Request;
+use crate::model::spec;
+use crate::resources::alignment::Settings;
 
 /// Why a resize is not accepted: reason and message of the condition `PodResizePending`.
 pub type Pending = (&'static str, String);
@@ -106,12 +46,12 @@ impl Resize {
     /// Returns the pod to run: `desired`, with the resources of `allocated` unless its own are accepted.
     pub fn admit(
         &mut self,
-        kubelet: &Kubelet,
+        deps: &Dependencies,
         handle: &PodHandle,
         allocated: &Pod,
         desired: Pod,
     ) -> Arc<Pod> {
-        let metrics = &kubelet.metrics.resizes;
+        let metrics = &deps.metrics.resizes;
         let before = self.waiting.take();
         let previous = before.as_ref().map_or(allocated, |before| &before.desired);
         let is_new = is_resized(previous, &desired);
@@ -120,16 +60,16 @@ impl Resize {
         }
         if !is_resized(allocated, &desired) || !handle.is_admitted() {
             if before.is_some() {
-                kubelet.pods.withdraw_resize(handle);
+                deps.pods.withdraw_resize(handle);
             }
             return Arc::new(desired);
         }
-        let allocatable = kubelet.allocatable();
+        let allocatable = &deps.node.allocatable;
         let mut deferred_since = before.as_ref().and_then(|before| before.deferred_since);
         let reason_before = before.as_ref().map(|before| before.condition.0);
-        let pending = match infeasible(allocated, &desired, &kubelet.config.alignment, &allocatable) {
+        let pending = match infeasible(allocated, &desired, &deps.config.alignment, allocatable) {
             Some(Infeasible { cause, message }) => {
-                kubelet.pods.withdraw_resize(handle);
+                deps.pods.withdraw_resize(handle);
                 if is_new || reason_before != Some(INFEASIBLE) {
                     metrics.infeasible(cause);
                 }
@@ -137,9 +77,8 @@ impl Resize {
             }
             None => {
                 let request = Request::new(&desired, *deferred_since.get_or_insert_with(Instant::now));
-                kubelet
-                    .pods
-                    .resize(handle, request, &allocatable)
+                deps.pods
+                    .resize(handle, request, allocatable)
                     .err()
                     .map(|error| (DEFERRED, error.to_string()))
             }
@@ -150,16 +89,12 @@ impl Resize {
                 metrics.deferred_accepted(trigger.filter(|_| !is_new).unwrap_or("pod_updated"));
             }
             self.in_progress.get_or_insert_with(|| metrics.in_progress());
-            kubelet.events.normal(
-                &pod_reference(&desired),
-                "ResizeStarted",
-                summary("started", &desired, ""),
-            );
+            deps.events.normal(&pod_reference(&desired), "ResizeStarted", summary("started", &desired, ""));
             return Arc::new(desired);
         };
         if reason_before != Some(reason) {
             let text = summary(reason, &desired, &message);
-            kubelet.events.warning(&pod_reference(&desired), &format!("Resize{reason}"), text);
+            deps.events.warning(&pod_reference(&desired), &format!("Resize{reason}"), text);
         }
         let pod = Arc::new(with_resources_of(desired.clone(), allocated));
         let same = before.filter(|before| before.condition.0 == reason);
@@ -170,9 +105,9 @@ impl Resize {
     }
 
     /// All running containers have their allocated resources.
-    pub fn applied(&mut self, kubelet: &Kubelet, pod: &Pod) {
+    pub fn applied(&mut self, deps: &Dependencies, pod: &Pod) {
         if self.in_progress.take().is_some() {
-            kubelet.events.normal(&pod_reference(pod), "ResizeCompleted", summary("completed", pod, ""));
+            deps.events.normal(&pod_reference(pod), "ResizeCompleted", summary("completed", pod, ""));
         }
     }
 
@@ -279,6 +214,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::model::admission::{self, Claims};
 
     fn pod(cpu: &str, memory: &str, is_guaranteed: bool) -> Pod {
         let size = json!({"cpu": cpu, "memory": memory});

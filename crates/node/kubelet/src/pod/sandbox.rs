@@ -1,18 +1,30 @@
 //! A sandbox's configuration for CRI.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Pod, SeccompProfile};
 
+use super::network;
 use super::user_namespace::Users;
-use super::{network, security_context, spec};
-use crate::cgroup::Cgroups;
 use crate::config::Config;
-use crate::cri::api::*;
+use crate::model::{security_context, spec};
+use crate::resources::cgroup::Cgroups;
+use crate::runtime::cri;
+use crate::runtime::cri::api::*;
 
 /// The directory of a pod's container logs.
 pub fn log_dir(config: &Config, pod: &Pod) -> PathBuf {
     config.pod_logs_dir.join(format!("{}_{}_{}", spec::namespace(pod), spec::name(pod), spec::uid(pod)))
+}
+
+/// Labels with which the runtime's objects are marked.
+pub fn runtime_labels(pod: &Pod) -> BTreeMap<String, String> {
+    BTreeMap::from([
+        (cri::POD_NAME_LABEL.to_owned(), spec::name(pod).to_owned()),
+        (cri::POD_NAMESPACE_LABEL.to_owned(), spec::namespace(pod).to_owned()),
+        (cri::POD_UID_LABEL.to_owned(), spec::uid(pod).to_owned()),
+    ])
 }
 
 pub fn namespaces(pod: &Pod, users: Users) -> NamespaceOption {
@@ -84,15 +96,15 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
     let s = spec::spec(pod);
     let (hostname, _) = network::hostname(pod, &config.cluster_domain);
     let mut labels = pod.metadata.labels.clone().unwrap_or_default();
-    labels.extend(spec::runtime_labels(pod));
+    labels.extend(runtime_labels(pod));
     let context = s.security_context.as_ref();
     let privileged = spec::init_containers(pod)
         .iter()
         .chain(&s.containers)
         .any(|c| c.security_context.as_ref().and_then(|c| c.privileged) == Some(true));
-    let mut sysctls = std::collections::BTreeMap::new();
+    let mut sysctls = BTreeMap::new();
     for sysctl in context.and_then(|c| c.sysctls.as_ref()).into_iter().flatten() {
-        sysctls.insert(super::sysctls::dotted(&sysctl.name), sysctl.value.clone());
+        sysctls.insert(crate::model::sysctls::dotted(&sysctl.name), sysctl.value.clone());
     }
     let port_mappings = s
         .containers
@@ -110,7 +122,7 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
             host_ip: p.host_ip.clone().unwrap_or_default(),
         })
         .collect();
-    let totals = crate::cgroup::pod_totals(pod);
+    let totals = crate::model::totals::pod_totals(pod);
     PodSandboxConfig {
         metadata: Some(PodSandboxMetadata {
             name: spec::name(pod).into(),
@@ -147,7 +159,7 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
             resources: Some(LinuxContainerResources {
                 cpu_period: 100_000,
                 cpu_quota: totals.cpu_limit.filter(|_| cgroups.has_cpu_quota(pod)).map_or(0, |l| l * 100),
-                cpu_shares: crate::cgroup::milli_to_shares(totals.cpu_request),
+                cpu_shares: crate::resources::cgroup::milli_to_shares(totals.cpu_request),
                 memory_limit_in_bytes: totals.memory_limit.unwrap_or(0),
                 ..LinuxContainerResources::default()
             }),

@@ -29,6 +29,7 @@ impl Starts {
 #[cfg(test)]
 mod tests {
     use super::*;
+
     use futures::FutureExt;
     use tokio::sync::oneshot;
 

@@ -7,12 +7,13 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodStatus, ResourceRequirements};
 use serde_json::Value;
 
-use super::observed::{Instance, Observed};
 use super::operations::{SandboxError, StartError};
 use super::plan::{self, Backoff, Knowledge, Unhealthy};
-use super::status::Verdict;
-use super::{resize, spec};
-use crate::cgroup;
+use super::resize;
+use crate::model::observed::{Instance, Observed};
+use crate::model::spec;
+use crate::model::verdict::Verdict;
+use crate::resources::cgroup;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
@@ -299,8 +300,8 @@ impl State {
             not_before: HashMap::new(),
             sandbox_failures: 0,
             crash_loops: HashMap::new(),
-            crash_loop_first: plan::CRASH_LOOP_FIRST,
-            crash_loop_max: plan::CRASH_LOOP_MAX,
+            crash_loop_first: crate::config::CRASH_LOOP_FIRST,
+            crash_loop_max: crate::config::CRASH_LOOP_MAX,
             generation: None,
             retry_at: None,
             shown: None,

@@ -7,13 +7,13 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::{Value, json};
 
-use super::observed::{Instance, Observed, Sandbox};
 use super::operations::{SandboxError, StartError};
 use super::plan;
-use super::spec::Kind;
 use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, View, Volumes, step};
-use super::status::Verdict;
-use crate::cri::api::ContainerState::{self, Exited, Running};
+use crate::model::observed::{Instance, Observed, Sandbox};
+use crate::model::spec::Kind;
+use crate::model::verdict::Verdict;
+use crate::runtime::cri::api::ContainerState::{self, Exited, Running};
 
 /// A pod, its runtime state, and a fake clock.
 struct World {

@@ -12,19 +12,11 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use pod_rules::Asks;
 
-use super::observed::{Instance, Observed};
-use super::plan::{last_reset, timestamp};
-use super::spec::{self, Kind};
-use crate::cri::api::ContainerState as RuntimeState;
-
-/// An external reason to terminate a pod, such as eviction or the active deadline.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Verdict {
-    pub reason: String,
-    pub message: String,
-    /// Also reported as the condition `DisruptionTarget`.
-    pub disruption: bool,
-}
+use super::plan::last_reset;
+use crate::model::observed::{Instance, Observed, timestamp};
+use crate::model::spec::{self, Kind};
+use crate::model::verdict::Verdict;
+use crate::runtime::cri::api::ContainerState as RuntimeState;
 
 pub struct Inputs<'a> {
     pub pod: &'a Pod,
@@ -153,7 +145,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     let some = |v: Vec<ContainerStatus>| Some(v).filter(|v| !v.is_empty());
     let some_amounts = |amounts: BTreeMap<String, Quantity>| Some(amounts).filter(|a| !a.is_empty());
     let requests = Asks::of(pod, |r| r.requests.as_ref()).total().to_typed();
-    let totals = crate::cgroup::pod_totals(pod);
+    let totals = crate::model::totals::pod_totals(pod);
     let limits = pod_rules::Resources {
         milli_cpu: totals.cpu_limit.unwrap_or(0),
         memory: totals.memory_limit.unwrap_or(0),

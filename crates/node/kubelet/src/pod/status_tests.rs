@@ -7,9 +7,10 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::{Value, json};
 
-use super::observed::{Instance, Observed, Sandbox};
-use super::status::{Inputs, Verdict, generate};
-use crate::cri::api::ContainerState::{self, Created, Exited, Running, Unknown};
+use super::status::{Inputs, generate};
+use crate::model::observed::{Instance, Observed, Sandbox};
+use crate::model::verdict::Verdict;
+use crate::runtime::cri::api::ContainerState::{self, Created, Exited, Running, Unknown};
 
 const NOW: i64 = 1_000_000;
 

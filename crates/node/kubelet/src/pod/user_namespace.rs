@@ -9,8 +9,8 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::spec;
-use crate::cri::api::{IdMapping, NamespaceMode, RuntimeHandler, UserNamespace};
+use crate::model::spec;
+use crate::runtime::cri::api::{IdMapping, NamespaceMode, RuntimeHandler, UserNamespace};
 use crate::volumes::pod_dir;
 
 /// The number of user and group IDs per pod.
@@ -129,7 +129,7 @@ pub fn allocate(pod: &Pod, root: &Path) -> Result<Users, Error> {
     let record = Record { uid_mappings: mapping.clone(), gid_mappings: mapping };
     // Persist the range before any process can use its IDs.
     let record = serde_json::to_vec(&record).map_err(|e| Error::Write(e.into()))?;
-    crate::files::replace(&pod_dir(root, uid).join(FILE), &record).map_err(Error::Write)?;
+    crate::host::files::replace(&pod_dir(root, uid).join(FILE), &record).map_err(Error::Write)?;
     Ok(Users::Own { first })
 }
 
@@ -156,7 +156,8 @@ fn read(root: &Path, uid: &str) -> Result<Option<u32>, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cri::api::RuntimeHandlerFeatures;
+    use crate::runtime::cri::api::RuntimeHandlerFeatures;
+
     use serde_json::json;
 
     fn pod(uid: &str, host_users: Option<bool>) -> Pod {
@@ -186,9 +187,9 @@ mod tests {
         // A record written by upstream's kubelet.
         let record = r#"{"uidMappings":[{"hostId":196608,"containerId":0,"length":65536}],
             "gidMappings":[{"hostId":196608,"containerId":0,"length":65536}]}"#;
-        crate::files::replace(&pod_dir(root, "e").join(FILE), record.as_bytes()).unwrap();
+        crate::host::files::replace(&pod_dir(root, "e").join(FILE), record.as_bytes()).unwrap();
         assert_eq!(of(&pod("e", Some(false)), root), Ok(Users::Own { first: 196_608 }));
-        crate::files::replace(&pod_dir(root, "e").join(FILE), record.replace("196608", "0").as_bytes())
+        crate::host::files::replace(&pod_dir(root, "e").join(FILE), record.replace("196608", "0").as_bytes())
             .unwrap();
         assert!(of(&pod("e", Some(false)), root).is_err(), "the machine's own users");
     }

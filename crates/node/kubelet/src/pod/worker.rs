@@ -10,17 +10,18 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodStatus};
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::observed::{Instance, Observed, Observer, interruption_path, message_host_path};
 use super::operations::{PodContext, SandboxError};
+use super::probes::Probes;
 use super::resize_admission::{self, Resize};
 use super::starts::Starts;
 use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, View, Volumes, step};
-use super::status::{self, Verdict};
-use super::{admission, plan, sandbox, spec, sysctls};
-use crate::api_error::RequestError;
-use crate::kubelet::Kubelet;
-use crate::pods::{PodHandle, Update};
-use crate::probes::Probes;
+use super::{Dependencies, plan, sandbox, status};
+use crate::model::api_error::RequestError;
+use crate::model::observed::{Instance, Observed};
+use crate::model::pods::{PodHandle, Update};
+use crate::model::verdict::Verdict;
+use crate::model::{admission, spec, sysctls};
+use crate::runtime::observer::{Observer, interruption_path, message_host_path};
 
 type Ended = Result<(), Failure>;
 
@@ -43,14 +44,31 @@ struct Worker {
     reads: u32,
 }
 
+/// Starts the worker of a pod that is not known yet.
+pub fn start(deps: &Arc<Dependencies>, handle: Arc<PodHandle>) {
+    deps.pods.insert(handle.clone());
+    let (tasks, deps) = (&deps.tasks, deps.clone());
+    let stop = tasks.shutdown.child_token();
+    tasks.spawn(async move {
+        let uid = handle.uid.clone();
+        run(deps.clone(), handle.clone(), stop).await;
+        if !deps.tasks.shutdown.is_cancelled() {
+            deps.pods.remove(&uid);
+            if let Some(pod) = handle.take_returned().filter(|_| deps.pods.get(&uid).is_none()) {
+                start(&deps, Arc::new(PodHandle::new(pod, false)));
+            }
+        }
+    });
+}
+
 /// Runs until the pod is fully removed, or the kubelet stops.
-pub async fn run(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, stop: CancellationToken) {
+async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: CancellationToken) {
     let Some(pod) = handle.decode() else {
         tracing::error!(pod = handle.name, namespace = handle.namespace, "a pod cannot be read");
         return;
     };
     let context = PodContext {
-        kubelet,
+        deps,
         handle: handle.clone(),
         pod: Arc::new(pod),
         volumes: Arc::default(),
@@ -72,7 +90,7 @@ pub async fn run(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, stop: Cancellati
     loop {
         let (started_at, is_first) = (Instant::now(), worker.state.is_none());
         let wake_at = Box::pin(worker.sync()).await;
-        worker.context.kubelet.metrics.worked(is_first, started_at.elapsed());
+        worker.context.deps.metrics.worked(is_first, started_at.elapsed());
         // Rate-limited, so that a bug here cannot starve other tasks of CPU.
         pace.keep().await;
         let now = Timestamp::now();
@@ -87,8 +105,8 @@ pub async fn run(kubelet: Arc<Kubelet>, handle: Arc<PodHandle>, stop: Cancellati
             worker.ended(ended);
         }
         if worker.state.as_ref().is_some_and(|state| state.stage == Stage::Removed) {
-            worker.context.kubelet.images.forget(&handle.uid);
-            worker.context.kubelet.metrics.forget_pod(&handle.uid, &handle.namespace, &handle.name);
+            worker.context.deps.images.forget(&handle.uid);
+            worker.context.deps.metrics.forget_pod(&handle.uid, &handle.namespace, &handle.name);
             return;
         }
     }
@@ -143,10 +161,10 @@ impl Worker {
             None => self.take_over(&desired, &old, &observed, &update).await,
         };
 
-        let kubelet = self.context.kubelet.clone();
-        let pod = self.resize.admit(&kubelet, &self.context.handle, &self.context.pod, desired);
+        let deps = self.context.deps.clone();
+        let pod = self.resize.admit(&deps, &self.context.handle, &self.context.pod, desired);
         self.context.pod = pod.clone();
-        let shutting_down = kubelet.going_down.load(Ordering::Acquire);
+        let shutting_down = deps.node.going_down.load(Ordering::Acquire);
         let volumes = self.context.volumes.try_lock().ok();
         let volumes = volumes.map(|v| Volumes { mounted: v.mounted().len(), refresh_at: v.refresh_at() });
         let view = View {
@@ -166,7 +184,7 @@ impl Worker {
         if state.stage != Stage::Running {
             self.resize.abandon();
         } else if state.resize.is_none() {
-            self.resize.applied(&kubelet, &pod);
+            self.resize.applied(&deps, &pod);
         }
         if self.resize.pending().is_some() {
             wake_at = sooner(wake_at, Some(Timestamp::now() + RESIZE_RETRY));
@@ -175,7 +193,7 @@ impl Worker {
         let terminating = state.stage != Stage::Running || shutting_down;
         let handle = self.handle().clone();
         self.probes
-            .sync(&kubelet, &handle, &pod, &observed, terminating, &|container| state.is_settling(container));
+            .sync(&deps, &handle, &pod, &observed, terminating, &|container| state.is_settling(container));
 
         let (object, patch) = self.status(&state, &observed, &update, &old);
         let computed = Event::Computed { pod: &pod, gone: update.gone, object, patch };
@@ -192,8 +210,12 @@ impl Worker {
         if !runtime_changed && self.expected.is_empty() {
             return None;
         }
-        let kubelet = self.context.kubelet.clone();
-        let observed = match self.observer.observe(&kubelet, &self.context.handle.uid).await {
+        let deps = self.context.deps.clone();
+        let observed = match self
+            .observer
+            .observe(&deps.cri, &deps.node.host_ips, &self.context.handle.uid)
+            .await
+        {
             Ok(observed) => Arc::new(observed),
             Err(error) => {
                 tracing::warn!(pod = self.handle().name, %error, "reading a pod's containers from the runtime");
@@ -202,7 +224,7 @@ impl Worker {
             }
         };
         self.handle().set_observed(observed.clone());
-        kubelet.pods.own(self.handle(), &observed);
+        deps.pods.own(self.handle(), &observed);
         // The runtime sends an exit event shortly before its status shows the exit, or even the start; under load this
         // delay can be long.
         self.expected.retain(|id| {
@@ -243,42 +265,43 @@ impl Worker {
         let pod = Arc::new(resize_admission::as_reported(pod));
         self.context.pod = pod.clone();
         let mut state = State::new(old, observed);
-        state.crash_loop_first = self.context.kubelet.config.crash_loop_first;
-        state.crash_loop_max = self.context.kubelet.config.crash_loop_max;
+        state.crash_loop_first = self.context.deps.config.crash_loop_first;
+        state.crash_loop_max = self.context.deps.config.crash_loop_max;
         if state.stage == Stage::Running && update.verdict.is_none() {
             state.verdict = self.admit(&pod, old, observed).await;
         }
-        self.context.kubelet.pods.admission_ended(self.handle());
-        self.context.kubelet.balance_cpu();
+        self.context.deps.pods.admission_ended(self.handle());
+        self.context.deps.resources.balance_cpu();
         state
     }
 
     /// Reserves the pod's node resources. Returns a verdict if the pod is rejected.
     async fn admit(&mut self, pod: &Pod, old: &PodStatus, observed: &Observed) -> Option<Verdict> {
-        let kubelet = &self.context.kubelet;
-        let reference = crate::events::pod_reference(pod);
+        let deps = &self.context.deps;
+        let reference = crate::model::events::pod_reference(pod);
         let is_deleted = pod.metadata.deletion_timestamp.is_some();
         let runs = self.handle().is_static || !observed.sandboxes.is_empty() || is_deleted;
         let has_ended = is_deleted || matches!(old.phase.as_deref(), Some("Failed" | "Succeeded"));
-        let taints = kubelet.node.get_typed("", &kubelet.config.node_name).and_then(|node| node.spec?.taints);
+        let taints =
+            deps.node_informer.get_typed("", &deps.config.node_name).and_then(|node| node.spec?.taints);
         let tolerated =
             if runs { Ok(()) } else { admission::admit_tainted(&taints.unwrap_or_default(), pod) };
         if tolerated.is_ok() && !has_ended && observed.sandboxes.is_empty() && spec::is_critical(pod) {
-            Box::pin(super::preemption::make_room(kubelet, pod)).await;
+            Box::pin(super::preemption::make_room(deps, pod)).await;
         }
-        let pressure = *kubelet.pressure.lock();
+        let pressure = *deps.node.pressure.lock();
         let allocated = match if runs { Ok(()) } else { admission::admit_under(pressure, pod).and(tolerated) }
         {
-            Ok(()) if !has_ended => crate::allocation::allocate(kubelet, pod, observed).await,
+            Ok(()) if !has_ended => deps.resources.allocate(pod, observed).await,
             outcome => outcome,
         };
-        let name = &kubelet.config.node_name;
-        let labels: Option<std::collections::BTreeMap<String, String>> = kubelet
-            .node
+        let name = &deps.config.node_name;
+        let labels: Option<std::collections::BTreeMap<String, String>> = deps
+            .node_informer
             .get("", name)
             .map(|node| node.attributes.labels.iter().map(|(k, v)| (k.to_string(), v.to_string())).collect());
         let node = labels.as_ref().map(|labels| pod_rules::placement::NodeView { name, labels });
-        let admit = |()| kubelet.pods.admit(self.handle(), pod, runs, &kubelet.allocatable(), node);
+        let admit = |()| deps.pods.admit(self.handle(), pod, runs, &deps.node.allocatable, node);
         if let Err(refusal) = allocated.and_then(admit) {
             tracing::info!(
                 pod = self.handle().name,
@@ -286,17 +309,18 @@ impl Worker {
                 refusal.message,
                 "refused"
             );
-            kubelet.events.warning(&reference, &refusal.reason, refusal.message.clone());
+            deps.events.warning(&reference, &refusal.reason, refusal.message.clone());
             return Some(Verdict { reason: refusal.reason, message: refusal.message, disruption: false });
         }
         if !observed.sandboxes.is_empty() {
             return None;
         }
-        let (reason, why) = match sysctls::refusal(pod, &kubelet.config.allowed_unsafe_sysctls) {
+        let (reason, why) = match sysctls::refusal(pod, &deps.config.allowed_unsafe_sysctls) {
             Some(why) => ("SysctlForbidden", why),
             None if !runs
-                && sandbox::groups_policy(pod) == crate::cri::api::SupplementalGroupsPolicy::Strict
-                && !runtime_has_strict_groups(kubelet).await =>
+                && sandbox::groups_policy(pod)
+                    == crate::runtime::cri::api::SupplementalGroupsPolicy::Strict
+                && !runtime_has_strict_groups(deps).await =>
             {
                 (
                     "SupplementalGroupsPolicyNotSupported",
@@ -306,7 +330,7 @@ impl Worker {
             None => return None,
         };
         let message = format!("Pod was rejected: {why}");
-        kubelet.events.warning(&reference, reason, message.clone());
+        deps.events.warning(&reference, reason, message.clone());
         Some(Verdict { reason: reason.into(), message, disruption: false })
     }
 
@@ -323,15 +347,15 @@ impl Worker {
                 }
                 Action::Observe => self.handle().runtime_changed.store(true, Ordering::Release),
                 Action::ReleaseResources => {
-                    self.context.kubelet.pods.release(self.handle());
-                    self.context.kubelet.balance_cpu();
-                    crate::allocation::release(&self.context.kubelet, &self.handle().uid);
+                    self.context.deps.pods.release(self.handle());
+                    self.context.deps.resources.balance_cpu();
+                    self.context.deps.resources.release(&self.handle().uid);
                 }
                 Action::Warn { container, reason, message } => {
                     let pod = &self.context.pod;
                     let kind = spec::find(pod, &container).map_or(spec::Kind::Main, |(kind, _)| kind);
-                    let reference = crate::events::container_reference(pod, kind, &container);
-                    self.context.kubelet.events.warning(&reference, reason, message);
+                    let reference = crate::model::events::container_reference(pod, kind, &container);
+                    self.context.deps.events.warning(&reference, reason, message);
                 }
                 Action::WakeAt(at) => wake_at = sooner(wake_at, Some(at)),
             }
@@ -377,7 +401,7 @@ impl Worker {
         update: &Update,
         old: &PodStatus,
     ) -> (Option<ObjectId>, Option<serde_json::Value>) {
-        let kubelet = &self.context.kubelet;
+        let deps = &self.context.deps;
         let pod = &*self.context.pod;
         let uid = &self.context.handle.uid;
         let started = |c: &Container, i: &Instance| !state.is_settling(c) && self.probes.started(c, i);
@@ -385,13 +409,13 @@ impl Worker {
         let resources =
             |c: &Container, i: &Instance| state.applied.get(&i.id).cloned().or_else(|| c.resources.clone());
         let devices = |c: &Container| {
-            let mut health = kubelet.devices.health(uid, &c.name);
-            health.extend(kubelet.dra.health(pod, c));
+            let mut health = deps.resources.devices.health(uid, &c.name);
+            health.extend(deps.resources.dra.health(pod, c));
             health
         };
         let new = status::generate(&status::Inputs {
             devices: &devices,
-            holds_devices: kubelet.dra.holds(uid),
+            holds_devices: deps.resources.dra.holds(uid),
             resources: &resources,
             resize: state.resize.as_ref(),
             resize_pending: self.resize.pending(),
@@ -402,8 +426,8 @@ impl Worker {
             waiting: &state.waiting,
             ready: &ready,
             started: &started,
-            host_ips: &kubelet.host_ips,
-            runtime: &kubelet.runtime_name,
+            host_ips: &deps.node.host_ips,
+            runtime: &deps.runtime.name,
             terminating: state.stage != Stage::Running,
             verdict: state.verdict.as_ref(),
         });
@@ -419,14 +443,14 @@ impl Worker {
         };
         let new = Arc::new(new);
         let before = self.handle().set_status(new.clone());
-        kubelet.metrics.status_changed(before.as_deref().unwrap_or(&old), &new, self.handle().seen_since);
-        (object, crate::status_patch::difference(&old, &new))
+        deps.metrics.status_changed(before.as_deref().unwrap_or(&old), &new, self.handle().seen_since);
+        (object, crate::model::status_patch::difference(&old, &new))
     }
 }
 
 /// An older runtime ignores the policy, and adds the groups that the image names.
-async fn runtime_has_strict_groups(kubelet: &Kubelet) -> bool {
-    let features = kubelet.cri.status(false).await.ok().and_then(|status| status.features);
+async fn runtime_has_strict_groups(deps: &Dependencies) -> bool {
+    let features = deps.cri.status(false).await.ok().and_then(|status| status.features);
     features.is_some_and(|features| features.supplemental_groups_policy)
 }
 
@@ -439,7 +463,7 @@ fn request_failed(error: RequestError) -> Failure {
 }
 
 async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operation) -> Ended {
-    let kubelet = &context.kubelet;
+    let deps = &context.deps;
     match operation {
         Operation::Planned(action) => return execute_planned(&context, &observed, action).await,
         Operation::SyncVolumes => {
@@ -450,28 +474,33 @@ async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operat
             Some((_, container)) => {
                 let began = Instant::now();
                 let outcome = context.resize(&id, &container).await;
-                kubelet.metrics.resizes.applied(outcome.is_ok(), began.elapsed());
+                deps.metrics.resizes.applied(outcome.is_ok(), began.elapsed());
                 outcome.map_err(|error| {
                     let error = error.to_string();
                     let text = resize_admission::summary("error", &context.pod, &error);
-                    kubelet.events.warning(&crate::events::pod_reference(&context.pod), "ResizeError", text);
+                    deps.events.warning(
+                        &crate::model::events::pod_reference(&context.pod),
+                        "ResizeError",
+                        text,
+                    );
                     Failure::Other(error)
                 })
             }
             None => Ok(()),
         },
-        Operation::StopWithin { id, grace } => kubelet.cri.stop_container(&id, grace).await.map_err(failed),
+        Operation::StopWithin { id, grace } => deps.cri.stop_container(&id, grace).await.map_err(failed),
         Operation::Terminate { grace } => {
             // Leftovers of aborted operations belong to the pod too.
             context.starts.ended().await;
-            let observed = Observer::default().observe(kubelet, &context.handle.uid).await;
+            let observed =
+                Observer::default().observe(&deps.cri, &deps.node.host_ips, &context.handle.uid).await;
             let observed = observed.map_err(failed)?;
             context.terminate(&observed, grace).await.map_err(failed)
         }
         Operation::Clean => context.clean().await.map_err(failed),
         Operation::Remove => context.remove().await.map_err(failed),
         Operation::WriteStatus { object, patch } => {
-            match kubelet.patch_status(&object.namespace, &object.name, &object.uid, patch).await {
+            match deps.patch_status(&object.namespace, &object.name, &object.uid, patch).await {
                 Ok(Some(answer)) => {
                     context.handle.written(answer);
                     Ok(())
@@ -480,23 +509,23 @@ async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operat
                 Err(error) => Err(request_failed(error)),
             }
         }
-        Operation::DeleteObject => kubelet.delete_pod(&context.pod).await.map_err(request_failed),
+        Operation::DeleteObject => deps.delete_pod(&context.pod).await.map_err(request_failed),
     }
 }
 
 async fn execute_planned(context: &PodContext, observed: &Observed, action: plan::Action) -> Ended {
-    let cri = &context.kubelet.cri;
+    let cri = &context.deps.cri;
     match action {
         plan::Action::CreateSandbox { attempt } => {
             let created = context.create_sandbox(attempt, observed).await;
-            context.kubelet.metrics.pod_started(created.is_ok());
+            context.deps.metrics.pod_started(created.is_ok());
             created.map_err(Failure::Sandbox)?;
         }
         plan::Action::ResetSandbox => context.reset(observed).await,
         plan::Action::Start { kind, name, restarts } => {
             let started = context.start(kind, &name, restarts, observed).await;
             let reason = started.as_ref().err().map(|error| error.reason);
-            context.kubelet.metrics.container_started(kind, reason);
+            context.deps.metrics.container_started(kind, reason);
             started.map_err(Failure::Start)?;
         }
         plan::Action::Kill { id, message, grace, .. } => {

@@ -11,8 +11,8 @@ use backoff::Backoff;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
+use super::cri::Cri;
 use super::snapshotter;
-use crate::cri::Cri;
 
 /// Paths and settings of Isopod's own containerd.
 #[derive(Clone, Debug)]
@@ -141,7 +141,7 @@ impl Containerd {
         let of_plugin = |name: &str| self.state.join("state").join(name);
         let plugins = ["io.containerd.grpc.v1.cri", "io.containerd.sandbox.controller.v1.shim"];
         for dir in plugins.map(of_plugin).iter().chain([&self.root]) {
-            crate::files::make_private(dir).with_context(|| format!("creating {}", dir.display()))?;
+            crate::host::files::make_private(dir).with_context(|| format!("creating {}", dir.display()))?;
         }
         Ok(())
     }

@@ -3,8 +3,8 @@
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
 use serde::de::DeserializeOwned;
 
-use crate::cri::{self, Cri, api};
-use crate::pod::{lifecycle, stopping};
+use super::cri::{self, Cri, api};
+use super::{lifecycle, stopping};
 
 /// What [`drain`] is doing.
 pub enum Progress {
@@ -87,7 +87,7 @@ impl Running {
         };
         let status = cri.sandbox_status(&self.sandbox.id).await?;
         // A pod in the host's network has no address of its own.
-        let of_host = || crate::node::machine::default_addresses().first().map(ToString::to_string);
+        let of_host = || crate::host::machine::default_addresses().first().map(ToString::to_string);
         let ip = status.network.map(|network| network.ip).filter(|ip| !ip.is_empty()).or_else(of_host);
         let spec = Container { ports: annotation(container, cri::PORTS_ANNOTATION), ..Container::default() };
         lifecycle::run(cri, &container.id, &spec, ip.as_deref(), &hook).await

@@ -1,10 +1,29 @@
-//! Finds, starts and stops the container runtime process.
+//! The container runtime: its process, its CRI client, and the containers, images and logs that it has.
 
 pub mod containerd;
+pub mod cri;
 pub mod drain;
+pub(crate) mod images;
+pub(crate) mod lifecycle;
+pub(crate) mod log_links;
+pub(crate) mod logs;
+pub(crate) mod observer;
+pub mod pod_logs;
 mod snapshotter;
+pub(crate) mod stats;
+pub(crate) mod stopping;
 
-use crate::cri::{self, Cri};
+use self::cri::Cri;
+
+/// What the runtime reported when the kubelet started.
+#[derive(Default)]
+pub(crate) struct RuntimeInfo {
+    /// The prefix of container IDs, such as `containerd` or `cri-o`.
+    pub name: String,
+    pub version: String,
+    /// Where it keeps images: often on another disk than the kubelet's own files.
+    pub image_dir: std::path::PathBuf,
+}
 
 /// Kills and removes the pods with the chosen UIDs. Fails if listing fails; a failure to stop one is only logged.
 pub async fn end_pods(endpoint: &str, chosen: impl Fn(&str) -> bool) -> cri::Result<()> {

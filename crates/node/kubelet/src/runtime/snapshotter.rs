@@ -15,7 +15,7 @@ pub const NATIVE: &str = "native";
 pub fn choose(directory: &Path) -> &'static str {
     let place = directory.join("overlay-check");
     let outcome = try_overlay(&place);
-    let _ = crate::files::remove_tree(&place);
+    let _ = crate::host::files::remove_tree(&place);
     match outcome {
         Ok(()) => OVERLAYFS,
         Err(error) => {

@@ -6,16 +6,15 @@ use http::{Request, Response, StatusCode};
 use k8s_openapi::api::authorization::v1::{ResourceAttributes, SubjectAccessReviewSpec};
 
 use super::route::Call;
-use super::{Body, text};
-use crate::api_error::api_message;
+use super::{Body, Dependencies, text};
 use crate::config::{Authorization, Config};
-use crate::kubelet::Kubelet;
+use crate::model::api_error::api_message;
 
 /// The server's TLS settings.
-pub fn tls(kubelet: &Kubelet) -> tls::Settings {
-    let config = &kubelet.config;
+pub fn tls(deps: &Dependencies) -> tls::Settings {
+    let config = &deps.config;
     let mut names = vec![config.node_name.clone(), "localhost".to_owned()];
-    names.extend(kubelet.host_ips.iter().cloned());
+    names.extend(deps.node.host_ips.iter().cloned());
     tls::Settings {
         pair: config.tls.clone(),
         pair_is_requested: config.server_tls_bootstrap,
@@ -34,9 +33,9 @@ pub struct Auth {
 }
 
 impl Auth {
-    pub fn new(kubelet: &Kubelet) -> Auth {
+    pub fn new(deps: &Dependencies) -> Auth {
         let Config { anonymous_auth, authenticate_tokens, authentication_ttl, authorization, .. } =
-            kubelet.config;
+            *deps.config;
         let mut settings = Settings {
             anonymous: anonymous_auth,
             tokens: authenticate_tokens,
@@ -48,8 +47,8 @@ impl Auth {
             (settings.allowed_ttl, settings.denied_ttl) = (allowed_ttl, denied_ttl);
         }
         Auth {
-            callers: Delegated::new(kubelet.client.clone(), settings, kubelet.config.client_ca_file.clone()),
-            node: kubelet.config.node_name.clone(),
+            callers: Delegated::new(deps.client.clone(), settings, deps.config.client_ca_file.clone()),
+            node: deps.config.node_name.clone(),
             allows_all: authorization == Authorization::AlwaysAllow,
         }
     }

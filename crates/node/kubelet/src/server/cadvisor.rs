@@ -9,34 +9,33 @@ use http::Response;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::Body;
-use super::stats::{self, Usage, value};
-use crate::kubelet::Kubelet;
-use crate::pod::spec;
-use crate::pods::PodHandle;
+use super::{Body, Dependencies, stats};
+use crate::model::pods::PodHandle;
+use crate::model::spec;
+use crate::runtime::stats::{Usage, value};
 
-pub async fn metrics(kubelet: &Kubelet) -> Result<String, Response<Body>> {
-    let usage = stats::usage(kubelet).await?;
-    let m = &kubelet.machine;
+pub async fn metrics(deps: &Dependencies) -> Result<String, Response<Body>> {
+    let usage = stats::usage(deps).await?;
+    let m = &deps.machine;
     let mut samples = Samples::default();
     samples.add("machine_cpu_cores", "gauge", &[], m.cpus as f64);
     samples.add("machine_memory_bytes", "gauge", &[], m.memory_bytes as f64);
     let mut networks: BTreeMap<String, i32> = BTreeMap::new();
     for u in &usage {
-        let handle = kubelet.pods.get(&u.uid);
+        let handle = deps.pods.get(&u.uid);
         let pod = handle.as_deref().and_then(PodHandle::decode);
-        container(kubelet, &mut samples, u, pod.as_ref(), handle.as_ref());
+        container(deps, &mut samples, u, pod.as_ref(), handle.as_ref());
         if let Some(pod) = &pod
             && !spec::host_network(pod)
             && !networks.contains_key(&u.uid)
-            && let Some(process) = process(kubelet, pod, &u.id)
+            && let Some(process) = process(deps, pod, &u.id)
         {
             networks.insert(u.uid.clone(), process);
         }
     }
     for (uid, process) in networks {
-        if let Some(handle) = kubelet.pods.get(&uid) {
-            network(kubelet, &mut samples, &handle, process);
+        if let Some(handle) = deps.pods.get(&uid) {
+            network(deps, &mut samples, &handle, process);
         }
     }
     let mut out = String::new();
@@ -45,13 +44,13 @@ pub async fn metrics(kubelet: &Kubelet) -> Result<String, Response<Body>> {
 }
 
 /// A process of a container that runs.
-pub fn process(kubelet: &Kubelet, pod: &Pod, id: &str) -> Option<i32> {
-    let processes = kubelet.cgroups.container_dir("cpu", pod, id)?.join("cgroup.procs");
+pub fn process(deps: &Dependencies, pod: &Pod, id: &str) -> Option<i32> {
+    let processes = deps.cgroups.container_dir("cpu", pod, id)?.join("cgroup.procs");
     std::fs::read_to_string(processes).ok()?.lines().next()?.parse().ok()
 }
 
 fn container(
-    kubelet: &Kubelet,
+    deps: &Dependencies,
     samples: &mut Samples,
     u: &Usage,
     pod: Option<&Pod>,
@@ -61,8 +60,10 @@ fn container(
     let instance = observed.as_ref().and_then(|o| o.by_id(&u.id));
     let named = pod.and_then(|p| spec::find(p, &u.container)).and_then(|(_, c)| c.image);
     let image = named.or_else(|| instance.map(|i| i.image.clone())).unwrap_or_default();
-    let dir = |controller: &str| kubelet.cgroups.container_dir(controller, pod?, &u.id);
-    let group = dir("cpu").and_then(|d| crate::cgroup::path_of(&d)).unwrap_or_else(|| format!("/{}", u.id));
+    let dir = |controller: &str| deps.cgroups.container_dir(controller, pod?, &u.id);
+    let group = dir("cpu")
+        .and_then(|d| crate::resources::cgroup::path_of(&d))
+        .unwrap_or_else(|| format!("/{}", u.id));
     let labels = [
         ("container", &*u.container),
         ("id", &group),
@@ -151,10 +152,10 @@ fn figures(path: &Path) -> BTreeMap<String, u64> {
         .collect()
 }
 
-fn network(kubelet: &Kubelet, samples: &mut Samples, handle: &PodHandle, process: i32) {
+fn network(deps: &Dependencies, samples: &mut Samples, handle: &PodHandle, process: i32) {
     let observed = handle.observed();
     let Some(sandbox) = observed.current() else { return };
-    let (now, image) = (Timestamp::now().as_millisecond(), &kubelet.config.containerd.sandbox_image);
+    let (now, image) = (Timestamp::now().as_millisecond(), &deps.config.containerd.sandbox_image);
     let group = format!("/{}", sandbox.id);
     for interface in stats::network(&format!("/proc/{process}/net/dev")) {
         let labels = [

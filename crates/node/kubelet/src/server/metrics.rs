@@ -5,19 +5,20 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use ::metrics::{Process, Samples};
 use jiff::Timestamp;
 
-use super::stats::{self, Outcome, value};
-use crate::cri::api;
-use crate::kubelet::Kubelet;
-use crate::pod::spec;
+use super::Dependencies;
+use super::stats::{self, Outcome};
+use crate::model::spec;
+use crate::runtime::cri::api;
+use crate::runtime::stats::value;
 use crate::volumes;
 
 const COUNTER: &str = "counter";
 const GAUGE: &str = "gauge";
 
 /// The kubelet's own metrics and the usage of persistent volume claims.
-pub async fn own(kubelet: &Kubelet) -> String {
+pub async fn own(deps: &Dependencies) -> String {
     let mut samples = Samples::default();
-    let pods = kubelet.pods.list();
+    let pods = deps.pods.list();
     let running = pods.iter().filter(|p| p.observed().current().is_some()).count();
     let mut states: BTreeMap<&str, usize> = BTreeMap::new();
     let (mut desired, mut mounted) = (HashMap::<String, usize>::new(), HashMap::<String, usize>::new());
@@ -45,7 +46,7 @@ pub async fn own(kubelet: &Kubelet) -> String {
     }
     let mut gauge =
         |name, labels: &[(&str, &str)], value: usize| samples.add(name, GAUGE, labels, value as f64);
-    gauge("kubelet_node_name", &[("node", &kubelet.config.node_name)], 1);
+    gauge("kubelet_node_name", &[("node", &deps.config.node_name)], 1);
     gauge("kubelet_running_pods", &[], running);
     for is_static in [true, false] {
         let count = pods.iter().filter(|pod| pod.is_static == is_static).count();
@@ -60,19 +61,19 @@ pub async fn own(kubelet: &Kubelet) -> String {
         }
     }
     gauge("kubernetes_build_info", &[("git_version", "v1.36.2+isopod"), ("major", "1"), ("minor", "36")], 1);
-    claims(kubelet, &mut samples).await;
+    claims(deps, &mut samples).await;
     let mut out = String::with_capacity(16 << 10);
     samples.render(&mut out);
-    kubelet.config.feature_gates.publish(&kubelet.metrics.families);
-    kubelet.metrics.families.render(&mut out);
+    deps.config.feature_gates.publish(&deps.metrics.families);
+    deps.metrics.families.render(&mut out);
     Process::default().render(&mut out);
     out
 }
 
-async fn claims(kubelet: &Kubelet, samples: &mut Samples) {
+async fn claims(deps: &Dependencies, samples: &mut Samples) {
     let mut seen = HashSet::new();
-    for handle in kubelet.pods.list() {
-        for volume in stats::volumes(kubelet, &handle, true).await {
+    for handle in deps.pods.list() {
+        for volume in stats::volumes(deps, &handle, true).await {
             let Some(claim) =
                 volume.claim.filter(|claim| seen.insert((handle.namespace.clone(), claim.clone())))
             else {
@@ -95,10 +96,9 @@ async fn claims(kubelet: &Kubelet, samples: &mut Samples) {
 }
 
 /// `/metrics/slis`: whether the kubelet answers, and whether it last reported its node as Ready.
-pub fn slis(kubelet: &Kubelet) -> String {
+pub fn slis(deps: &Dependencies) -> String {
     let (mut samples, mut out) = (Samples::default(), String::new());
-    for (name, kind, holds) in [("ping", "healthz", true), ("node", "readyz", *kubelet.config.ready.borrow())]
-    {
+    for (name, kind, holds) in [("ping", "healthz", true), ("node", "readyz", *deps.config.ready.borrow())] {
         samples.add(
             "kubernetes_healthcheck",
             GAUGE,
@@ -110,17 +110,17 @@ pub fn slis(kubelet: &Kubelet) -> String {
     out
 }
 
-pub fn probes(kubelet: &Kubelet) -> String {
+pub fn probes(deps: &Dependencies) -> String {
     let mut out = String::new();
-    kubelet.metrics.probes.render(&mut out);
+    deps.metrics.probes.render(&mut out);
     out
 }
 
 /// CPU and memory of node, pods and containers, for the metrics API.
-pub async fn resource(kubelet: &Kubelet) -> Outcome<String> {
-    let usage = stats::usage(kubelet).await?;
+pub async fn resource(deps: &Dependencies) -> Outcome<String> {
+    let usage = stats::usage(deps).await?;
     let (mut samples, now) = (Samples::default(), Timestamp::now().as_millisecond());
-    let (used, _) = stats::node_memory(kubelet);
+    let (used, _) = stats::node_memory(deps);
     let seconds = |nanos: u64| nanos as f64 / 1e9;
     samples.add_at("node_cpu_usage_seconds_total", COUNTER, &[], seconds(stats::node_cpu_nanos()), now);
     samples.add_at("node_memory_working_set_bytes", GAUGE, &[], used as f64, now);
@@ -130,7 +130,7 @@ pub async fn resource(kubelet: &Kubelet) -> Outcome<String> {
         let (at, memory) = (u.at.as_millisecond(), value(&u.memory.working_set_bytes));
         samples.add_at("container_cpu_usage_seconds_total", COUNTER, &labels, seconds(u.cpu_nanos), at);
         samples.add_at("container_memory_working_set_bytes", GAUGE, &labels, memory as f64, at);
-        if let Some(handle) = kubelet.pods.get(&u.uid)
+        if let Some(handle) = deps.pods.get(&u.uid)
             && let Some(instance) = handle.observed().by_id(&u.id)
         {
             let started = instance.started_at as f64 / 1e9;

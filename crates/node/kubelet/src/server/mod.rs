@@ -2,14 +2,14 @@
 
 mod auth;
 mod cadvisor;
+mod dependencies;
 mod host_logs;
 mod idle;
-pub mod logs;
 mod metrics;
-pub mod rates;
+mod rates;
 mod route;
 mod spdy;
-pub mod stats;
+mod stats;
 mod streaming;
 
 use std::convert::Infallible;
@@ -30,13 +30,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc};
 
+pub use self::dependencies::Dependencies;
+use self::route::{Call, Metrics, PodName, Route};
+use self::streaming::{Session, Streams};
 use crate::config::{Authorization, TlsVersion};
-use crate::cri::api::{AttachRequest, ExecRequest, PortForwardRequest};
-use crate::kubelet::Kubelet;
-use crate::pods::PodHandle;
+use crate::model::pods::PodHandle;
+use crate::runtime::cri::api::{AttachRequest, ExecRequest, PortForwardRequest};
+use crate::runtime::logs;
 use crate::volumes::local_path;
-use route::{Call, Metrics, PodName, Route};
-use streaming::{Session, Streams};
 
 pub type Body = BoxBody<Bytes, std::io::Error>;
 
@@ -64,27 +65,27 @@ const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
 const CONNECTIONS_MAX: usize = 1024;
 
 /// Starts the server and, if it is configured, the read-only one.
-pub fn start(kubelet: &Arc<Kubelet>) -> Result<()> {
+pub fn start(deps: &Arc<Dependencies>) -> Result<()> {
     let listen = |port: u16| -> Result<TcpListener> {
-        let address = std::net::SocketAddr::from((kubelet.config.address, port));
+        let address = std::net::SocketAddr::from((deps.config.address, port));
         let listener = transport::socket::listen(address);
         Ok(TcpListener::from_std(listener.with_context(|| format!("the kubelet's server on {address}"))?)?)
     };
-    if kubelet.config.serve {
-        let mut tls = component::tls::Tls::new(auth::tls(kubelet)).context("the kubelet's server")?;
-        let (own, auth) = (kubelet.clone(), Arc::new(auth::Auth::new(kubelet)));
+    if deps.config.serve {
+        let mut tls = component::tls::Tls::new(auth::tls(deps)).context("the kubelet's server")?;
+        let (own, auth) = (deps.clone(), Arc::new(auth::Auth::new(deps)));
         let serve = move |stream| serve_tls(own.clone(), auth.clone(), tls.acceptor().accept(stream));
-        kubelet.tasks.spawn(Box::pin(accept(kubelet.clone(), listen(kubelet.config.port)?, serve)));
+        deps.tasks.spawn(Box::pin(accept(deps.clone(), listen(deps.config.port)?, serve)));
     }
-    if let Some(port) = kubelet.config.read_only_port {
-        let own = kubelet.clone();
+    if let Some(port) = deps.config.read_only_port {
+        let own = deps.clone();
         let serve = move |stream| serve_http(own.clone(), stream, None);
-        kubelet.tasks.spawn(Box::pin(accept(kubelet.clone(), listen(port)?, serve)));
+        deps.tasks.spawn(Box::pin(accept(deps.clone(), listen(port)?, serve)));
     }
     Ok(())
 }
 
-async fn accept<F>(kubelet: Arc<Kubelet>, listener: TcpListener, mut serve: impl FnMut(TcpStream) -> F)
+async fn accept<F>(deps: Arc<Dependencies>, listener: TcpListener, mut serve: impl FnMut(TcpStream) -> F)
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -92,12 +93,12 @@ where
     loop {
         let Ok(slot) = slots.clone().acquire_owned().await else { return };
         let stream = tokio::select! {
-            _ = kubelet.shutdown.cancelled() => return,
+            _ = deps.tasks.shutdown.cancelled() => return,
             accepted = listener.accept() => match accepted {
                 Ok((stream, _)) => stream,
                 Err(error) => {
                     tracing::warn!(%error, "accepting a connection");
-                    if !kubelet.pause(Duration::from_millis(100)).await {
+                    if !deps.tasks.pause(Duration::from_millis(100)).await {
                         return;
                     }
                     continue;
@@ -106,30 +107,34 @@ where
         };
         let _ = stream.set_nodelay(true);
         let connection = serve(stream);
-        kubelet.tasks.spawn(async move {
+        deps.tasks.spawn(async move {
             let _slot = slot;
             connection.await;
         });
     }
 }
 
-async fn serve_tls(kubelet: Arc<Kubelet>, auth: Arc<auth::Auth>, handshake: tokio_rustls::Accept<TcpStream>) {
+async fn serve_tls(
+    deps: Arc<Dependencies>,
+    auth: Arc<auth::Auth>,
+    handshake: tokio_rustls::Accept<TcpStream>,
+) {
     let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_LIMIT, handshake).await else { return };
     let chain = component::delegated::presented(stream.get_ref().1);
-    serve_http(kubelet, stream, Some((auth, chain))).await;
+    serve_http(deps, stream, Some((auth, chain))).await;
 }
 
 /// How a connection's requests are authorized, and its client's certificates. `None` on the read-only port.
 type Guard = Option<(Arc<auth::Auth>, component::delegated::Chain)>;
 
 async fn serve_http(
-    kubelet: Arc<Kubelet>,
+    deps: Arc<Dependencies>,
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     guard: Guard,
 ) {
-    let stop = kubelet.shutdown.clone();
+    let stop = deps.tasks.shutdown.clone();
     let service = service_fn(move |request| {
-        let answer = Box::pin(answer(kubelet.clone(), request, guard.clone()));
+        let answer = Box::pin(answer(deps.clone(), request, guard.clone()));
         async move { Ok::<_, Infallible>(answer.await) }
     });
     let connection = hyper::server::conn::http1::Builder::new()
@@ -144,7 +149,7 @@ async fn serve_http(
     }
 }
 
-async fn answer(kubelet: Arc<Kubelet>, request: Request<Incoming>, guard: Guard) -> Response<Body> {
+async fn answer(deps: Arc<Dependencies>, request: Request<Incoming>, guard: Guard) -> Response<Body> {
     let (started_at, method, path) =
         (Instant::now(), request.method().clone(), request.uri().path().to_owned());
     let call = Call::read(&method, &path);
@@ -153,10 +158,10 @@ async fn answer(kubelet: Arc<Kubelet>, request: Request<Incoming>, guard: Guard)
         None => ("readonly", Ok(if call.route.is_public() { call.route } else { Route::NotFound })),
     };
     let response = match route {
-        Ok(route) => handle(&kubelet, route, request).await.unwrap_or_else(|refusal| *refusal),
+        Ok(route) => handle(&deps, route, request).await.unwrap_or_else(|refusal| *refusal),
         Err(refusal) => refusal,
     };
-    kubelet.metrics.requested(&method, &path, server, started_at.elapsed());
+    deps.metrics.requested(&method, &path, server, started_at.elapsed());
     response
 }
 
@@ -172,10 +177,10 @@ fn flag(query: &Query, names: &[&str]) -> bool {
         .any(|n| get(query, n).is_some_and(|v| matches!(v, "1" | "true" | "True" | "TRUE" | "t" | "T" | "")))
 }
 
-async fn handle(kubelet: &Arc<Kubelet>, route: Route, request: Request<Incoming>) -> Answer {
+async fn handle(deps: &Arc<Dependencies>, route: Route, request: Request<Incoming>) -> Answer {
     let query: Query =
         form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes()).into_owned().collect();
-    let config = &kubelet.config;
+    let config = &deps.config;
     if route.is_for_debugging() && !config.enable_debugging_handlers
         || matches!(route, Route::HostLogs(_)) && !config.enable_system_log_handler
     {
@@ -184,24 +189,24 @@ async fn handle(kubelet: &Arc<Kubelet>, route: Route, request: Request<Incoming>
     let ok = |body: String| text(StatusCode::OK, body);
     match route {
         Route::Health => Ok(ok("ok".into())),
-        Route::Pods | Route::RunningPods => Ok(as_json(&pod_list(kubelet))),
-        Route::Config => Ok(as_json(&configz(kubelet))),
-        Route::Metrics(Metrics::Kubelet) => Ok(ok(metrics::own(kubelet).await)),
-        Route::Metrics(Metrics::Resource) => Ok(ok(metrics::resource(kubelet).await?)),
-        Route::Metrics(Metrics::Cadvisor) => Ok(ok(cadvisor::metrics(kubelet).await?)),
-        Route::Metrics(Metrics::Probes) => Ok(ok(metrics::probes(kubelet))),
-        Route::Metrics(Metrics::Slis) => Ok(ok(metrics::slis(kubelet))),
-        Route::Summary => Ok(as_json(&stats::summary(kubelet).await?)),
+        Route::Pods | Route::RunningPods => Ok(as_json(&pod_list(deps))),
+        Route::Config => Ok(as_json(&configz(deps))),
+        Route::Metrics(Metrics::Kubelet) => Ok(ok(metrics::own(deps).await)),
+        Route::Metrics(Metrics::Resource) => Ok(ok(metrics::resource(deps).await?)),
+        Route::Metrics(Metrics::Cadvisor) => Ok(ok(cadvisor::metrics(deps).await?)),
+        Route::Metrics(Metrics::Probes) => Ok(ok(metrics::probes(deps))),
+        Route::Metrics(Metrics::Slis) => Ok(ok(metrics::slis(deps))),
+        Route::Summary => Ok(as_json(&stats::summary(deps).await?)),
         Route::HostLogs(parts) => Ok(host_logs::serve(parts).await),
-        Route::ContainerLogs(pod, container) => container_logs(kubelet, &pod, &container, &query),
-        Route::Exec(pod, container) => exec(kubelet, request, &pod, &container, &query).await,
-        Route::Attach(pod, container) => attach(kubelet, request, &pod, &container, &query).await,
-        Route::PortForward(pod) => port_forward(kubelet, request, &pod, &query).await,
-        Route::Run(pod, container) => run(kubelet, &pod, &container, &query).await,
+        Route::ContainerLogs(pod, container) => container_logs(deps, &pod, &container, &query),
+        Route::Exec(pod, container) => exec(deps, request, &pod, &container, &query).await,
+        Route::Attach(pod, container) => attach(deps, request, &pod, &container, &query).await,
+        Route::PortForward(pod) => port_forward(deps, request, &pod, &query).await,
+        Route::Run(pod, container) => run(deps, &pod, &container, &query).await,
         Route::CreateVolume(name) => {
-            local_volume(kubelet, true, &name, get(&query, "size").and_then(|size| size.parse().ok())).await
+            local_volume(deps, true, &name, get(&query, "size").and_then(|size| size.parse().ok())).await
         }
-        Route::DeleteVolume(name) => local_volume(kubelet, false, &name, None).await,
+        Route::DeleteVolume(name) => local_volume(deps, false, &name, None).await,
         Route::WrongMethod => Err(refuse(StatusCode::METHOD_NOT_ALLOWED, "405: Method Not Allowed")),
         Route::NotFound => Err(refuse(StatusCode::NOT_FOUND, "404 page not found\n")),
     }
@@ -218,17 +223,17 @@ fn failed(error: impl std::fmt::Display) -> Box<Response<Body>> {
     refuse(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
 }
 
-fn find_pod(kubelet: &Kubelet, pod: &PodName) -> Result<Arc<PodHandle>, Box<Response<Body>>> {
+fn find_pod(deps: &Dependencies, pod: &PodName) -> Result<Arc<PodHandle>, Box<Response<Body>>> {
     let PodName { namespace, name, uid } = pod;
-    let found = kubelet.pods.find(namespace, name);
+    let found = deps.pods.find(namespace, name);
     found
         .filter(|found| uid.as_ref().is_none_or(|uid| *uid == found.uid))
         .ok_or_else(|| refuse(StatusCode::NOT_FOUND, format!("pod \"{name}_{namespace}\" does not exist")))
 }
 
 /// The id of a container that runs.
-fn running(kubelet: &Kubelet, pod: &PodName, container: &str) -> Result<String, Box<Response<Body>>> {
-    let handle = find_pod(kubelet, pod)?;
+fn running(deps: &Dependencies, pod: &PodName, container: &str) -> Result<String, Box<Response<Body>>> {
+    let handle = find_pod(deps, pod)?;
     let observed = handle.observed();
     match observed.newest(container).filter(|i| i.running()) {
         Some(instance) => Ok(instance.id.clone()),
@@ -237,8 +242,8 @@ fn running(kubelet: &Kubelet, pod: &PodName, container: &str) -> Result<String, 
 }
 
 /// Creates or deletes the directory of a `local-path` volume; the response has its path.
-async fn local_volume(kubelet: &Kubelet, make: bool, name: &str, size: Option<u64>) -> Answer {
-    let (root, name) = (kubelet.config.local_volumes_dir.clone(), name.to_owned());
+async fn local_volume(deps: &Dependencies, make: bool, name: &str, size: Option<u64>) -> Answer {
+    let (root, name) = (deps.config.local_volumes_dir.clone(), name.to_owned());
     let work = tokio::task::spawn_blocking(move || match make {
         true => local_path::create(&root, &name, size),
         false => local_path::delete(&root, &name).map(|()| root.join(name)),
@@ -253,9 +258,9 @@ async fn local_volume(kubelet: &Kubelet, make: bool, name: &str, size: Option<u6
 }
 
 /// The pods in API form, each with the kubelet's latest status.
-fn pod_list(kubelet: &Kubelet) -> Value {
+fn pod_list(deps: &Dependencies) -> Value {
     let mut items = Vec::new();
-    for handle in kubelet.pods.list() {
+    for handle in deps.pods.list() {
         let Ok(mut pod) = handle.encoded().to_value() else { continue };
         if let Some(status) = handle.status() {
             pod["status"] = (*status).clone();
@@ -265,8 +270,8 @@ fn pod_list(kubelet: &Kubelet) -> Value {
     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
 }
 
-fn configz(kubelet: &Kubelet) -> Value {
-    let c = &kubelet.config;
+fn configz(deps: &Dependencies) -> Value {
+    let c = &deps.config;
     let mut settings = json!({
         "kind": "KubeletConfiguration",
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
@@ -312,7 +317,7 @@ fn configz(kubelet: &Kubelet) -> Value {
         "containerLogMaxFiles": c.container_log_max_files,
         "imageGCHighThresholdPercent": c.image_gc_high_percent,
         "imageGCLowThresholdPercent": c.image_gc_low_percent,
-        "containerRuntimeEndpoint": format!("unix://{}", kubelet.cri.socket().display()),
+        "containerRuntimeEndpoint": format!("unix://{}", deps.cri.socket().display()),
     });
     // Apart, because `json!` recurses once for each member.
     for (name, value) in [
@@ -343,12 +348,12 @@ fn number(query: &Query, key: &str) -> Result<Option<u64>, Box<Response<Body>>> 
     }
 }
 
-fn container_logs(kubelet: &Arc<Kubelet>, pod: &PodName, container: &str, query: &Query) -> Answer {
-    let handle = find_pod(kubelet, pod)?;
+fn container_logs(deps: &Arc<Dependencies>, pod: &PodName, container: &str, query: &Query) -> Answer {
+    let handle = find_pod(deps, pod)?;
     let PodName { namespace, name: pod, .. } = pod;
     let observed = handle.observed();
     let previous = flag(query, &["previous"]) && get(query, "previous").is_some();
-    let known = handle.decode().is_some_and(|p| crate::pod::spec::find(&p, container).is_some());
+    let known = handle.decode().is_some_and(|p| crate::model::spec::find(&p, container).is_some());
     if !known {
         let message = format!("container {container:?} not found in pod \"{pod}_{namespace}\"");
         return Err(refuse(StatusCode::NOT_FOUND, message));
@@ -373,7 +378,7 @@ fn container_logs(kubelet: &Arc<Kubelet>, pod: &PodName, container: &str, query:
     };
     if !std::path::Path::new(&instance.log_path).exists() && instance.exited() {
         let message =
-            format!("unable to retrieve container logs for {}://{}", kubelet.runtime_name, instance.id);
+            format!("unable to retrieve container logs for {}://{}", deps.runtime.name, instance.id);
         return Err(refuse(StatusCode::BAD_REQUEST, message));
     }
     let since = match (number(query, "sinceSeconds")?, get(query, "sinceTime")) {
@@ -399,8 +404,8 @@ fn container_logs(kubelet: &Arc<Kubelet>, pod: &PodName, container: &str, query:
     let (sink, source) = mpsc::channel(4);
     let following = options.follow.then(|| (handle.clone(), instance.id.clone()));
     let path = std::path::PathBuf::from(&instance.log_path);
-    let stop = kubelet.shutdown.clone();
-    kubelet.tasks.spawn(async move {
+    let stop = deps.tasks.shutdown.clone();
+    deps.tasks.spawn(async move {
         tokio::select! {
             _ = stop.cancelled() => {}
             _ = Box::pin(logs::send(path, options, following, sink)) => {}
@@ -414,10 +419,10 @@ fn container_logs(kubelet: &Arc<Kubelet>, pod: &PodName, container: &str, query:
 }
 
 /// How long a log request waits for the first output of a container that has just started.
-fn first_output_timeout(instance: &crate::pod::observed::Instance) -> Duration {
+fn first_output_timeout(instance: &crate::model::observed::Instance) -> Duration {
     const FIRST_WORDS: SignedDuration = SignedDuration::from_millis(500);
     let left =
-        FIRST_WORDS - Timestamp::now().duration_since(crate::pod::plan::timestamp(instance.started_at));
+        FIRST_WORDS - Timestamp::now().duration_since(crate::model::observed::timestamp(instance.started_at));
     Duration::try_from(left.min(FIRST_WORDS)).unwrap_or_default()
 }
 
@@ -446,13 +451,13 @@ fn streams(query: &Query) -> Streams {
 }
 
 async fn exec(
-    kubelet: &Kubelet,
+    deps: &Dependencies,
     request: Request<Incoming>,
     pod: &PodName,
     container: &str,
     query: &Query,
 ) -> Answer {
-    let (streams, id) = (streams(query), running(kubelet, pod, container)?);
+    let (streams, id) = (streams(query), running(deps, pod, container)?);
     let requested = ExecRequest {
         container_id: id,
         cmd: commands(query),
@@ -461,21 +466,21 @@ async fn exec(
         stdout: streams.stdout,
         stderr: streams.stderr && !streams.tty,
     };
-    let url = kubelet.cri.exec(requested).await.map_err(failed)?;
-    Ok(streaming::connect(kubelet, request, &url, Session::Command(streams)).await)
+    let url = deps.cri.exec(requested).await.map_err(failed)?;
+    Ok(streaming::connect(deps, request, &url, Session::Command(streams)).await)
 }
 
 async fn attach(
-    kubelet: &Kubelet,
+    deps: &Dependencies,
     request: Request<Incoming>,
     pod: &PodName,
     container: &str,
     query: &Query,
 ) -> Answer {
-    let (mut streams, id) = (streams(query), running(kubelet, pod, container)?);
+    let (mut streams, id) = (streams(query), running(deps, pod, container)?);
     // The TTY setting was fixed when the container was created.
-    let pod = find_pod(kubelet, pod)?.decode();
-    if let Some((_, c)) = pod.as_ref().and_then(|p| crate::pod::spec::find(p, container)) {
+    let pod = find_pod(deps, pod)?.decode();
+    if let Some((_, c)) = pod.as_ref().and_then(|p| crate::model::spec::find(p, container)) {
         streams.tty = c.tty.unwrap_or(false);
     }
     let requested = AttachRequest {
@@ -485,12 +490,17 @@ async fn attach(
         stdout: streams.stdout,
         stderr: streams.stderr && !streams.tty,
     };
-    let url = kubelet.cri.attach(requested).await.map_err(failed)?;
-    Ok(streaming::connect(kubelet, request, &url, Session::Command(streams)).await)
+    let url = deps.cri.attach(requested).await.map_err(failed)?;
+    Ok(streaming::connect(deps, request, &url, Session::Command(streams)).await)
 }
 
-async fn port_forward(kubelet: &Kubelet, request: Request<Incoming>, pod: &PodName, query: &Query) -> Answer {
-    let Some(sandbox) = find_pod(kubelet, pod)?.observed().current().map(|s| s.id.clone()) else {
+async fn port_forward(
+    deps: &Dependencies,
+    request: Request<Incoming>,
+    pod: &PodName,
+    query: &Query,
+) -> Answer {
+    let Some(sandbox) = find_pod(deps, pod)?.observed().current().map(|s| s.id.clone()) else {
         let message = format!("sandbox of pod \"{}_{}\" does not run", pod.name, pod.namespace);
         return Err(refuse(StatusCode::NOT_FOUND, message));
     };
@@ -501,16 +511,16 @@ async fn port_forward(kubelet: &Kubelet, request: Request<Incoming>, pod: &PodNa
         .filter_map(|p| p.parse().ok())
         .collect();
     let requested = PortForwardRequest { pod_sandbox_id: sandbox, port: ports };
-    let url = kubelet.cri.port_forward(requested).await.map_err(failed)?;
-    Ok(streaming::connect(kubelet, request, &url, Session::PortForward).await)
+    let url = deps.cri.port_forward(requested).await.map_err(failed)?;
+    Ok(streaming::connect(deps, request, &url, Session::PortForward).await)
 }
 
-async fn run(kubelet: &Kubelet, pod: &PodName, container: &str, query: &Query) -> Answer {
-    let id = running(kubelet, pod, container)?;
+async fn run(deps: &Dependencies, pod: &PodName, container: &str, query: &Query) -> Answer {
+    let id = running(deps, pod, container)?;
     let command: Vec<String> =
         get(query, "cmd").map(|c| c.split(' ').map(str::to_owned).collect()).unwrap_or_default();
     let limit = Duration::from_secs(60);
-    let answer = kubelet.cri.exec_sync(&id, command, Some(limit)).await.map_err(failed)?;
+    let answer = deps.cri.exec_sync(&id, command, Some(limit)).await.map_err(failed)?;
     let mut output = answer.stdout;
     output.extend(answer.stderr);
     Ok(text(StatusCode::OK, String::from_utf8_lossy(&output).into_owned()))

@@ -7,72 +7,20 @@ use http::{Response, StatusCode};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{Body, text};
-use crate::cri::{self, api};
-use crate::kubelet::Kubelet;
-use crate::node::eviction::pids;
-use crate::node::machine::{free_disk, memory_info};
-use crate::pod::spec;
-use crate::pods::PodHandle;
+use super::{Body, Dependencies, text};
+use crate::host::machine::{free_disk, memory_info, pids};
+use crate::model::pods::PodHandle;
+use crate::model::spec;
+use crate::runtime::cri::api;
+use crate::runtime::stats::{Usage, value};
 use crate::volumes::usage;
 
 pub type Outcome<T> = Result<T, Response<Body>>;
 
-pub struct Usage {
-    pub namespace: String,
-    pub pod: String,
-    pub uid: String,
-    pub container: String,
-    pub id: String,
-    pub at: Timestamp,
-    pub cpu_nanos: u64,
-    pub memory: api::MemoryUsage,
-    pub layer: u64,
-    pub inodes: u64,
-}
-
-/// The usage of running containers. Exited ones have no CPU sample, which would void that of their whole pod.
-pub async fn usage(kubelet: &Kubelet) -> Outcome<Vec<Usage>> {
-    let mut usage = usage_with_exited(kubelet).await?;
-    usage.retain(|u| {
-        let observed = kubelet.pods.get(&u.uid).map(|handle| handle.observed());
-        u.at > Timestamp::UNIX_EPOCH && observed.is_some_and(|o| o.by_id(&u.id).is_some_and(|i| i.running()))
-    });
-    Ok(usage)
-}
-
-/// Exited containers still have layers on the disk.
-pub async fn usage_with_exited(kubelet: &Kubelet) -> Outcome<Vec<Usage>> {
-    let stats = kubelet
-        .cri
-        .container_stats()
-        .await
-        .map_err(|e| text(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))?;
-    Ok(stats
-        .into_iter()
-        .filter_map(|s| {
-            let attributes = s.attributes?;
-            let label = |key: &str| attributes.labels.get(key).cloned().unwrap_or_default();
-            let cpu = s.cpu.unwrap_or_default();
-            let layer = s.writable_layer.unwrap_or_default();
-            Some(Usage {
-                namespace: label(cri::POD_NAMESPACE_LABEL),
-                pod: label(cri::POD_NAME_LABEL),
-                uid: label(cri::POD_UID_LABEL),
-                container: label(cri::CONTAINER_NAME_LABEL),
-                id: attributes.id,
-                at: crate::pod::plan::timestamp(cpu.timestamp),
-                cpu_nanos: cpu.usage_core_nano_seconds.map_or(0, |v| v.value),
-                memory: s.memory.unwrap_or_default(),
-                layer: layer.used_bytes.map_or(0, |v| v.value),
-                inodes: layer.inodes_used.map_or(0, |v| v.value),
-            })
-        })
-        .collect())
-}
-
-pub fn value(v: &Option<api::UInt64Value>) -> u64 {
-    v.as_ref().map_or(0, |v| v.value)
+/// The usage of running containers.
+pub async fn usage(deps: &Dependencies) -> Outcome<Vec<Usage>> {
+    let usage = crate::runtime::stats::usage(&deps.cri, &deps.pods).await;
+    usage.map_err(|e| text(StatusCode::INTERNAL_SERVER_ERROR, e.to_string()))
 }
 
 /// Processor time since boot, all processors together.
@@ -92,9 +40,9 @@ pub fn node_cpu_nanos() -> u64 {
     busy * (1_000_000_000 / 100)
 }
 
-pub fn node_memory(kubelet: &Kubelet) -> (u64, u64) {
+pub fn node_memory(deps: &Dependencies) -> (u64, u64) {
     let available = memory_info("MemAvailable").unwrap_or(0);
-    (kubelet.machine.memory_bytes.saturating_sub(available), available)
+    (deps.machine.memory_bytes.saturating_sub(available), available)
 }
 
 fn fs_stats(path: &std::path::Path, at: &str) -> Value {
@@ -142,12 +90,12 @@ pub fn network(path: &str) -> Vec<Interface> {
 }
 
 /// A process in the pod's own network, if it has one.
-fn network_process(kubelet: &Kubelet, containers: &[&Usage]) -> Option<i32> {
-    let pod = kubelet.pods.get(&containers.first()?.uid)?.decode()?;
+fn network_process(deps: &Dependencies, containers: &[&Usage]) -> Option<i32> {
+    let pod = deps.pods.get(&containers.first()?.uid)?.decode()?;
     if spec::host_network(&pod) {
         return None;
     }
-    containers.iter().find_map(|container| super::cadvisor::process(kubelet, &pod, &container.id))
+    containers.iter().find_map(|container| super::cadvisor::process(deps, &pod, &container.id))
 }
 
 fn memory_json(memory: &api::MemoryUsage, at: &str) -> Value {
@@ -171,7 +119,7 @@ pub struct Volume {
 }
 
 /// The pod's volumes whose usage is known, optionally only those backed by claims.
-pub async fn volumes(kubelet: &Kubelet, handle: &PodHandle, claims_only: bool) -> Vec<Volume> {
+pub async fn volumes(deps: &Dependencies, handle: &PodHandle, claims_only: bool) -> Vec<Volume> {
     let (mounted, mut out) = (handle.volumes(), Vec::new());
     if mounted.is_empty() {
         return out;
@@ -185,7 +133,7 @@ pub async fn volumes(kubelet: &Kubelet, handle: &PodHandle, claims_only: bool) -
             _ if claims_only => continue,
             _ => None,
         };
-        let Some(usage) = kubelet.usages.of(kubelet, mounted).await else { continue };
+        let Some(usage) = deps.volumes.usages.of(&deps.volumes.csi, mounted).await else { continue };
         out.push(Volume { name: volume.name.clone(), claim, usage });
     }
     out
@@ -220,10 +168,10 @@ fn network_json(interfaces: &[Interface], at: &str) -> Value {
     out
 }
 
-pub async fn summary(kubelet: &Kubelet) -> Outcome<Value> {
-    let usage = usage(kubelet).await?;
+pub async fn summary(deps: &Dependencies) -> Outcome<Value> {
+    let usage = usage(deps).await?;
     let now = Timestamp::now().to_string();
-    let root = &kubelet.config.root_dir;
+    let root = &deps.config.root_dir;
     let disk = fs_stats(root, &now);
     let mut pods: BTreeMap<String, Vec<&Usage>> = BTreeMap::new();
     for u in &usage {
@@ -231,8 +179,8 @@ pub async fn summary(kubelet: &Kubelet) -> Outcome<Value> {
     }
     let mut volumes: BTreeMap<String, Vec<Value>> = BTreeMap::new();
     for uid in pods.keys() {
-        let Some(handle) = kubelet.pods.get(uid) else { continue };
-        let of_pod = self::volumes(kubelet, &handle, false).await;
+        let Some(handle) = deps.pods.get(uid) else { continue };
+        let of_pod = self::volumes(deps, &handle, false).await;
         let shown = of_pod.iter().map(|volume| volume_json(volume, &handle.namespace, &now)).collect();
         volumes.insert(uid.clone(), shown);
     }
@@ -242,15 +190,15 @@ pub async fn summary(kubelet: &Kubelet) -> Outcome<Value> {
             let first = containers.first()?;
             let sum = |f: &dyn Fn(&Usage) -> u64| containers.iter().map(|c| f(c)).sum::<u64>();
             let started = |id: &str| {
-                let handle = kubelet.pods.get(&first.uid)?;
+                let handle = deps.pods.get(&first.uid)?;
                 let observed = handle.observed();
-                observed.by_id(id).map(|i| crate::pod::plan::timestamp(i.started_at))
+                observed.by_id(id).map(|i| crate::model::observed::timestamp(i.started_at))
             };
-            let rate = |c: &Usage| kubelet.rates.nano_cores(&c.id, c.at, c.cpu_nanos, started(&c.id));
+            let rate = |c: &Usage| deps.rates.nano_cores(&c.id, c.at, c.cpu_nanos, started(&c.id));
             let start = |id: &str| started(id).map_or_else(|| now.clone(), |at| at.to_string());
             let log_usage = |c: &Usage| {
                 let pod = format!("{}_{}_{}", c.namespace, c.pod, c.uid);
-                usage::files(&kubelet.config.pod_logs_dir.join(pod).join(&c.container))
+                usage::files(&deps.config.pod_logs_dir.join(pod).join(&c.container))
             };
             let list: Vec<Value> = containers
                 .iter()
@@ -290,13 +238,13 @@ pub async fn summary(kubelet: &Kubelet) -> Outcome<Value> {
             if let Some(volumes) = volumes.remove(&first.uid).filter(|volumes| !volumes.is_empty()) {
                 pod["volume"] = json!(volumes);
             }
-            if let Some(process) = network_process(kubelet, containers) {
+            if let Some(process) = network_process(deps, containers) {
                 pod["network"] = network_json(&network(&format!("/proc/{process}/net/dev")), &now);
             }
             Some(pod)
         })
         .collect();
-    let (used, available) = node_memory(kubelet);
+    let (used, available) = node_memory(deps);
     let (procs, max) = pids().unwrap_or_default();
     let cpu = node_cpu_nanos();
     // The total is cumulative since boot.
@@ -304,11 +252,11 @@ pub async fn summary(kubelet: &Kubelet) -> Outcome<Value> {
     let uptime: f64 = uptime.split(' ').next().and_then(|s| s.parse().ok()).unwrap_or(0.0);
     let at = Timestamp::now();
     let booted = at - jiff::SignedDuration::from_secs(uptime as i64);
-    let node_rate = kubelet.rates.nano_cores("", at, cpu, Some(booted));
+    let node_rate = deps.rates.nano_cores("", at, cpu, Some(booted));
     Ok(json!({
         "node": {
-            "nodeName": kubelet.config.node_name,
-            "startTime": kubelet.started_at.to_string(),
+            "nodeName": deps.config.node_name,
+            "startTime": deps.started_at.to_string(),
             "cpu": {"time": now, "usageNanoCores": node_rate, "usageCoreNanoSeconds": cpu},
             "memory": {
                 "time": now, "availableBytes": available, "usageBytes": used, "workingSetBytes": used,
@@ -316,7 +264,7 @@ pub async fn summary(kubelet: &Kubelet) -> Outcome<Value> {
             },
             "network": network_json(&network("/proc/net/dev"), &now),
             "fs": disk,
-            "runtime": {"imageFs": fs_stats(&kubelet.image_dir, &now), "containerFs": disk},
+            "runtime": {"imageFs": fs_stats(&deps.runtime.image_dir, &now), "containerFs": disk},
             "rlimit": {"time": now, "maxpid": max, "curproc": procs},
         },
         "pods": pods,

@@ -18,7 +18,7 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, frame::coding::
 
 use super::idle::IdleLimited;
 use super::spdy::{self, Event};
-use super::{Body, full, text};
+use super::{Body, Dependencies, full, text};
 
 pub const V5: &str = "v5.channel.k8s.io";
 pub const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
@@ -53,7 +53,7 @@ fn protocols(headers: &HeaderMap) -> Vec<String> {
 
 /// Answers an upgrade request by connecting it with the runtime's stream at `url`.
 pub async fn connect(
-    kubelet: &crate::kubelet::Kubelet,
+    deps: &Dependencies,
     request: Request<Incoming>,
     url: &str,
     session: Session,
@@ -63,17 +63,17 @@ pub async fn connect(
     let offers = |p: &str| offered.iter().any(|o| o == p);
     let result = match (upgrade.as_str(), session) {
         ("websocket", Session::Command(streams)) if offers(V5) => {
-            translate(kubelet, request, url, streams).await
+            translate(deps, request, url, streams).await
         }
-        ("websocket", Session::PortForward) if offers(TUNNEL) => tunnel(kubelet, request, url).await,
-        ("websocket" | "spdy/3.1", _) => pass_through(kubelet, request, url).await,
+        ("websocket", Session::PortForward) if offers(TUNNEL) => tunnel(deps, request, url).await,
+        ("websocket" | "spdy/3.1", _) => pass_through(deps, request, url).await,
         _ => return text(StatusCode::BAD_REQUEST, "Upgrade request required"),
     };
     result.unwrap_or_else(|error| text(StatusCode::INTERNAL_SERVER_ERROR, error))
 }
 
 async fn pass_through(
-    kubelet: &crate::kubelet::Kubelet,
+    deps: &Dependencies,
     mut request: Request<Incoming>,
     url: &str,
 ) -> Result<Response<Body>, String> {
@@ -81,14 +81,14 @@ async fn pass_through(
     for private in [header::AUTHORIZATION, header::HOST, header::CONTENT_LENGTH, header::ORIGIN] {
         headers.remove(private);
     }
-    let answer = open(kubelet, url, headers).await?;
+    let answer = open(deps, url, headers).await?;
     let (answer, runtime) = match answer {
         Answer::Refused(response) => return Ok(response),
         Answer::Upgraded(headers, runtime) => (headers, runtime),
     };
     let client = hyper::upgrade::on(&mut request);
-    let stop = kubelet.shutdown.clone();
-    kubelet.tasks.spawn(async move {
+    let stop = deps.tasks.shutdown.clone();
+    deps.tasks.spawn(async move {
         let Ok(client) = client.await else { return };
         let (mut client, mut runtime) = (TokioIo::new(client), runtime);
         tokio::select! {
@@ -114,15 +114,15 @@ enum Answer {
 type Runtime = IdleLimited<TokioIo<Upgraded>>;
 
 /// Upgrades a connection to the runtime and keeps it driven.
-async fn open(kubelet: &crate::kubelet::Kubelet, url: &str, headers: HeaderMap) -> Result<Answer, String> {
+async fn open(deps: &Dependencies, url: &str, headers: HeaderMap) -> Result<Answer, String> {
     let uri: http::Uri = url.parse().map_err(|e| format!("{url}: {e}"))?;
     let authority = uri.authority().ok_or("the runtime's URL has no host")?.clone();
     let tcp = TcpStream::connect(authority.as_str()).await.map_err(|e| format!("{authority}: {e}"))?;
     let _ = tcp.set_nodelay(true);
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(tcp)).await.map_err(|e| e.to_string())?;
-    let stop = kubelet.shutdown.clone();
-    kubelet.tasks.spawn(async move {
+    let stop = deps.tasks.shutdown.clone();
+    deps.tasks.spawn(async move {
         tokio::select! {
             _ = stop.cancelled() => {}
             _ = connection.with_upgrades() => {}
@@ -144,7 +144,7 @@ async fn open(kubelet: &crate::kubelet::Kubelet, url: &str, headers: HeaderMap) 
     }
     let headers = response.headers().clone();
     let upgraded = hyper::upgrade::on(response).await.map_err(|e| e.to_string())?;
-    let limit = kubelet.config.streaming_idle_timeout;
+    let limit = deps.config.streaming_idle_timeout;
     Ok(Answer::Upgraded(headers, IdleLimited::new(TokioIo::new(upgraded), limit)))
 }
 
@@ -180,17 +180,17 @@ async fn socket(upgrade: hyper::upgrade::OnUpgrade) -> Option<Socket> {
 
 /// Bytes of SPDY wrapped in WebSocket messages.
 async fn tunnel(
-    kubelet: &crate::kubelet::Kubelet,
+    deps: &Dependencies,
     mut request: Request<Incoming>,
     url: &str,
 ) -> Result<Response<Body>, String> {
-    let runtime = match open(kubelet, url, spdy_headers("portforward.k8s.io")).await? {
+    let runtime = match open(deps, url, spdy_headers("portforward.k8s.io")).await? {
         Answer::Refused(response) => return Ok(response),
         Answer::Upgraded(_, runtime) => runtime,
     };
     let (headers, upgrade) = accept(&mut request, TUNNEL)?;
-    let stop = kubelet.shutdown.clone();
-    kubelet.tasks.spawn(async move {
+    let stop = deps.tasks.shutdown.clone();
+    deps.tasks.spawn(async move {
         let Some(socket) = socket(upgrade).await else { return };
         tokio::select! {
             _ = stop.cancelled() => {}
@@ -250,18 +250,18 @@ mod channel {
 
 /// Translates between WebSocket channels and SPDY streams.
 async fn translate(
-    kubelet: &crate::kubelet::Kubelet,
+    deps: &Dependencies,
     mut request: Request<Incoming>,
     url: &str,
     streams: Streams,
 ) -> Result<Response<Body>, String> {
-    let runtime = match open(kubelet, url, spdy_headers("v4.channel.k8s.io")).await? {
+    let runtime = match open(deps, url, spdy_headers("v4.channel.k8s.io")).await? {
         Answer::Refused(response) => return Ok(response),
         Answer::Upgraded(_, runtime) => runtime,
     };
     let (headers, upgrade) = accept(&mut request, V5)?;
-    let stop = kubelet.shutdown.clone();
-    kubelet.tasks.spawn(async move {
+    let stop = deps.tasks.shutdown.clone();
+    deps.tasks.spawn(async move {
         let Some(socket) = socket(upgrade).await else { return };
         let work = session(socket, runtime, streams);
         tokio::select! {

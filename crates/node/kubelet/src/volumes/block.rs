@@ -70,8 +70,8 @@ pub fn unlink(root: &Path, uid: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::teardown::remove_pod_dir;
     use super::*;
+    use crate::volumes::teardown::remove_pod_dir;
 
     #[test]
     fn links_are_removed_with_their_pod() {

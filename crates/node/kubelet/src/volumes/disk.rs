@@ -36,7 +36,7 @@ pub async fn run(program: &Path, arguments: &[&str]) -> Result<(i32, String), Er
     let command = tokio::process::Command::new(program).args(arguments).kill_on_drop(true).output();
     let output = tokio::time::timeout(COMMAND_TIMEOUT, command).await;
     let output = output.map_err(|_| Error::Timeout(program.display().to_string()))?;
-    let output = output.map_err(crate::files::at(program))?;
+    let output = output.map_err(crate::host::files::at(program))?;
     let said = [output.stdout, output.stderr].concat();
     Ok((output.status.code().unwrap_or(-1), String::from_utf8_lossy(&said).trim().to_owned()))
 }
@@ -124,8 +124,10 @@ pub fn bind_existing(place: &Path, path: &Path) -> Result<(), Error> {
 /// Unmounts a disk, which waits until its dirty pages are written.
 pub async fn unmount(place: &Path) -> Result<(), Error> {
     let place = place.to_owned();
-    crate::files::blocking(move || umount(&place).map_err(|error| Error::Unmount { path: place, error }))
-        .await
+    crate::host::files::blocking(move || {
+        umount(&place).map_err(|error| Error::Unmount { path: place, error })
+    })
+    .await
 }
 
 #[cfg(test)]

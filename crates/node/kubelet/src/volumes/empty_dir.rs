@@ -7,10 +7,10 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
 use nix::mount::{MsFlags, mount};
 
-use super::{TMPFS, is_mount_point};
-use crate::kubelet::Kubelet;
-use crate::pod::spec;
-use crate::{cgroup, quantity};
+use super::{Dependencies, TMPFS};
+use crate::host::mount_table::is_mount_point;
+use crate::model::totals::pod_totals;
+use crate::model::{quantity, spec};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -28,7 +28,7 @@ pub enum Error {
 type FileSystem = (&'static str, String);
 
 pub fn set_up(
-    kubelet: &Kubelet,
+    deps: &Dependencies,
     pod: &Pod,
     source: &EmptyDirVolumeSource,
     path: &Path,
@@ -39,7 +39,7 @@ pub fn set_up(
         true if path.exists() => return Ok(()),
         true => None,
         false if is_mount_point(path)? => return Ok(()),
-        false => Some(file_system(pod, source, quantity::of(Some(&kubelet.allocatable()), "memory"))?),
+        false => Some(file_system(pod, source, quantity::of(Some(&deps.node.allocatable), "memory"))?),
     };
     Ok(create(path, backing, group)?)
 }
@@ -70,7 +70,7 @@ fn file_system(
     let medium = source.medium.as_deref().unwrap_or_default();
     if medium == "Memory" {
         let size_limit = source.size_limit.as_ref().and_then(|limit| quantity::value(&limit.0));
-        let limits = [size_limit, cgroup::pod_totals(pod).memory_limit, allocatable_memory];
+        let limits = [size_limit, pod_totals(pod).memory_limit, allocatable_memory];
         let size = limits.into_iter().flatten().filter(|bytes| *bytes > 0).min();
         return Ok((TMPFS, size.map(|bytes| format!("size={bytes}")).unwrap_or_default()));
     }
@@ -97,6 +97,7 @@ fn file_system(
 #[cfg(test)]
 mod tests {
     use super::*;
+
     use serde_json::json;
 
     #[test]

@@ -1,8 +1,7 @@
 //! Volume setup failures and their `FailedMount` events.
 
-use super::{empty_dir, host_path, image, iscsi, local, nfs, objects};
-use crate::csi;
-use crate::pod::env;
+use super::{csi, empty_dir, host_path, image, iscsi, local, nfs, objects};
+use crate::model::env;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Step {
@@ -65,7 +64,7 @@ pub enum SetupError {
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimError {
     #[error("error processing PVC {claim}: {error}")]
-    Fetch { claim: String, error: crate::api_error::ApiError },
+    Fetch { claim: String, error: crate::model::api_error::ApiError },
     #[error("error processing PVC {0}: PVC is being deleted")]
     Deleted(String),
     #[error("PVC {claim} was not created for pod {pod} (pod is not owner)")]

@@ -17,11 +17,11 @@ pub enum Error {
 /// Checks that `path` has the type `kind`, creating it for the `OrCreate` types.
 pub async fn check(path: &Path, kind: &str) -> Result<(), Error> {
     let (path, kind) = (path.to_owned(), kind.to_owned());
-    crate::files::blocking(move || check_blocking(&path, &kind)).await
+    crate::host::files::blocking(move || check_blocking(&path, &kind)).await
 }
 
 fn check_blocking(path: &Path, kind: &str) -> Result<(), Error> {
-    let failed = |error| Error::Io(crate::files::at(path)(error));
+    let failed = |error| Error::Io(crate::host::files::at(path)(error));
     let wrong = |wanted| Err(Error::WrongType { path: path.to_owned(), wanted });
     let meta = fs::metadata(path);
     match kind {

@@ -7,19 +7,19 @@ use std::path::Path;
 use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, Pod};
 use nix::mount::{MsFlags, mount};
 
-use crate::cri::api;
-use crate::kubelet::Kubelet;
+use super::Dependencies;
+use crate::runtime::cri::api;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("image volumes need containerd")]
     NeedsContainerd,
     #[error("{}: {}", .0.reason, .0.message)]
-    Pull(crate::images::ImageError),
+    Pull(crate::runtime::images::ImageError),
     #[error("mounting an image: {0}")]
     Mount(nix::Error),
     #[error(transparent)]
-    Runtime(#[from] crate::cri::CriError),
+    Runtime(#[from] crate::runtime::cri::CriError),
     #[error(transparent)]
     Io(#[from] std::io::Error),
 }
@@ -29,16 +29,16 @@ fn key(uid: &str, volume: &str) -> String {
 }
 
 pub async fn set_up(
-    kubelet: &Kubelet,
+    deps: &Dependencies,
     pod: &Pod,
     volume: &str,
     source: &ImageVolumeSource,
     path: &Path,
 ) -> Result<(), Error> {
-    if super::is_mount_point(path)? {
+    if crate::host::mount_table::is_mount_point(path)? {
         return Ok(());
     }
-    if kubelet.runtime_name != "containerd" {
+    if deps.runtime.name != "containerd" {
         return Err(Error::NeedsContainerd);
     }
     let wanted = Container {
@@ -47,17 +47,17 @@ pub async fn set_up(
         image_pull_policy: source.pull_policy.clone(),
         ..Container::default()
     };
-    let reference = crate::events::pod_reference(pod);
+    let reference = crate::model::events::pod_reference(pod);
     let name = source.reference.as_deref().unwrap_or_default();
-    let credentials = crate::registry_credentials::of(kubelet, pod, name).await;
-    let image = kubelet
+    let credentials = crate::runtime::images::credentials::of(&deps.images, pod, name).await;
+    let image = deps
         .images
         .ensure(pod, &wanted, &reference, credentials, api::PodSandboxConfig::default())
         .await
         .map_err(Error::Pull)?;
-    let chain = kubelet.cri.image_chain(&image.id).await?;
-    let key = key(crate::pod::spec::uid(pod), volume);
-    let mounts = kubelet.cri.view_snapshot(&key, &chain).await?;
+    let chain = deps.cri.image_chain(&image.id).await?;
+    let key = key(crate::model::spec::uid(pod), volume);
+    let mounts = deps.cri.view_snapshot(&key, &chain).await?;
     fs::create_dir_all(path)?;
     for m in mounts {
         let bind = m.options.iter().any(|o| o == "bind" || o == "rbind");
@@ -84,8 +84,8 @@ pub async fn set_up(
 }
 
 /// Gives the view back, once it is unmounted.
-pub async fn release(kubelet: &Kubelet, uid: &str, volume: &str) {
-    if let Err(error) = kubelet.cri.remove_snapshot(&key(uid, volume)).await
+pub async fn release(deps: &Dependencies, uid: &str, volume: &str) {
+    if let Err(error) = deps.cri.remove_snapshot(&key(uid, volume)).await
         && !error.is_not_found()
     {
         tracing::warn!(volume, %error, "failed to release an image volume");

@@ -6,8 +6,8 @@ use std::path::Path;
 use nix::mount::{MsFlags, mount};
 
 use super::{TMPFS, pod_dir};
-use crate::files::{entries, remove_tree};
-use crate::mount_table::is_mount_point;
+use crate::host::files::{entries, remove_tree};
+use crate::host::mount_table::is_mount_point;
 
 /// The plugins whose volumes may hold secrets.
 pub const PLUGINS: [&str; 2] = ["secret", "projected"];
@@ -55,9 +55,9 @@ pub fn remove_from_disk(root: &Path, is_running: impl Fn(&str) -> bool) -> io::R
 mod tests {
     use std::fs;
 
-    use super::super::teardown::{self, tests::report_skipped};
-    use super::super::volume_dir;
     use super::*;
+    use crate::host::files::tests::report_skipped;
+    use crate::volumes::{teardown, volume_dir};
 
     fn on_disk(root: &Path, uid: &str, plugin: &str) -> std::path::PathBuf {
         let volume = volume_dir(root, uid, plugin, "v");

@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{LocalVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod};
 
+use super::csi::expansion;
+use super::csi::volumes::is_claimed_read_only;
 use super::ownership::Ownership;
-use super::{disk, is_mount_point, mount_points_below};
-use crate::csi::expansion;
-use crate::csi::volumes::is_claimed_read_only;
-use crate::events::pod_reference;
-use crate::files::blocking;
-use crate::kubelet::Kubelet;
+use super::{Dependencies, disk};
+use crate::host::files::blocking;
+use crate::host::mount_table::{is_mount_point, mount_points_below};
+use crate::model::events::pod_reference;
 
 pub const PLUGIN: &str = "local-volume";
 
@@ -28,7 +28,7 @@ pub enum Error {
     Disk(#[from] disk::Error),
     /// The claim did not get its new size.
     #[error(transparent)]
-    Claim(#[from] crate::csi::Error),
+    Claim(#[from] super::csi::Error),
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -38,7 +38,7 @@ fn mounts(root: &Path) -> PathBuf {
 }
 
 async fn metadata(path: &Path) -> io::Result<std::fs::Metadata> {
-    tokio::fs::metadata(path).await.map_err(crate::files::at(path))
+    tokio::fs::metadata(path).await.map_err(crate::host::files::at(path))
 }
 
 /// Whether the volume is a disk, which can grow.
@@ -60,7 +60,7 @@ pub(super) fn ownership(pod: &Pod, volume: &PersistentVolume) -> Option<Ownershi
 
 /// Makes a volume available to a pod at `path`.
 pub async fn set_up(
-    kubelet: &Kubelet,
+    deps: &Dependencies,
     pod: &Pod,
     volume: &PersistentVolume,
     source: &LocalVolumeSource,
@@ -69,7 +69,7 @@ pub async fn set_up(
     if is_mount_point(path)? {
         return Ok(());
     }
-    let root = &kubelet.config.root_dir;
+    let root = &deps.paths.root;
     let name = volume.metadata.name.as_deref().unwrap_or_default();
     let mut from = PathBuf::from(&source.path);
     // Before the lock, so that a dead mount does not block other volumes.
@@ -99,7 +99,7 @@ pub async fn set_up(
             let text = format!(
                 "The requested fsGroup is {wanted}, but the volume {name} has GID {has}. The volume may not be shareable."
             );
-            kubelet.events.warning(&pod_reference(pod), "AlreadyMountedVolume", text);
+            deps.events.warning(&pod_reference(pod), "AlreadyMountedVolume", text);
         }
         return Ok(());
     }
@@ -108,18 +108,18 @@ pub async fn set_up(
 
 /// Lets the file system fill a disk whose volume has grown. Directories have no size of their own.
 pub async fn expand(
-    kubelet: &Kubelet,
+    deps: &Dependencies,
     pod: &Pod,
     claim: PersistentVolumeClaim,
     volume: &PersistentVolume,
     source: &LocalVolumeSource,
 ) -> Result<(), Error> {
     let Some(size) = expansion::grown(&claim, volume) else { return Ok(()) };
-    let place = mounts(&kubelet.config.root_dir).join(volume.metadata.name.as_deref().unwrap_or_default());
+    let place = mounts(&deps.paths.root).join(volume.metadata.name.as_deref().unwrap_or_default());
     if is_mount_point(&place)? {
         disk::grow(Path::new(&source.path), &place).await?;
     }
-    Ok(expansion::report(kubelet, pod, claim, volume, size).await?)
+    Ok(expansion::report(&deps.csi, pod, claim, volume, size).await?)
 }
 
 /// Unmounts disks that no pod uses any more.

@@ -6,7 +6,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use super::{mount_points_below, project_quota};
+use super::project_quota;
+use crate::host::mount_table::mount_points_below;
 
 const NAME_BYTES_MAX: usize = 255;
 
@@ -28,7 +29,7 @@ fn directory(root: &Path, name: &str) -> io::Result<PathBuf> {
 pub fn create(root: &Path, name: &str, size: Option<u64>) -> io::Result<PathBuf> {
     let path = directory(root, name)?;
     // Otherwise every user of the machine could, too.
-    crate::files::make_private(root)?;
+    crate::host::files::make_private(root)?;
     match fs::create_dir(&path) {
         Ok(()) => fs::set_permissions(&path, fs::Permissions::from_mode(0o777))?,
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
@@ -51,7 +52,7 @@ pub fn delete(root: &Path, name: &str) -> io::Result<()> {
         return Err(io::Error::other(format!("{} is a mount point", mount.display())));
     }
     let project = project_quota::project(&path);
-    crate::files::remove_tree(&path)?;
+    crate::host::files::remove_tree(&path)?;
     if let Some(Err(error)) = project.map(|project| project_quota::release(root, project)) {
         tracing::warn!(volume = name, %error, "removing its project quota failed");
     }

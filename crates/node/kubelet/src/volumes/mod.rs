@@ -2,6 +2,8 @@
 
 pub mod atomic;
 mod block;
+pub mod csi;
+mod dependencies;
 mod disk;
 mod empty_dir;
 pub mod failure;
@@ -33,58 +35,17 @@ use k8s_openapi::api::core::v1::{
     ProjectedVolumeSource, Volume,
 };
 
-use crate::csi::{expansion, volumes as csi};
-use crate::events::pod_reference;
-use crate::kubelet::Kubelet;
-use crate::mount_table::{is_mount_point, mount_points_below};
-use crate::pod::{env, spec};
-use crate::pods::PodHandle;
-use atomic::{File, Payload};
-use failure::{ClaimError, Failure, SetupError, Step};
-use objects::{Data, Kind};
-use ownership::Ownership;
-use usage::Measure;
-
-/// Where a volume is on the host.
-#[derive(Clone, Debug, PartialEq)]
-pub struct Mounted {
-    pub path: PathBuf,
-    pub read_only: bool,
-    /// The path is a device, not a directory.
-    pub block: bool,
-    /// How to find out how full it is.
-    pub measure: Measure,
-    /// Belongs to the pod, so that SELinux may give its files the pod's label.
-    pub relabel: bool,
-    /// The volume plugin, for metrics.
-    pub plugin: String,
-}
-
-impl Mounted {
-    fn new(path: PathBuf, read_only: bool) -> Mounted {
-        Mounted {
-            path,
-            read_only,
-            block: false,
-            measure: Measure::Files,
-            relabel: true,
-            plugin: String::new(),
-        }
-    }
-
-    fn measured(self, measure: Measure) -> Mounted {
-        Mounted { measure, ..self }
-    }
-
-    fn device(path: PathBuf) -> Mounted {
-        Mounted { block: true, measure: Measure::Device, relabel: false, ..Mounted::new(path, false) }
-    }
-
-    /// Files that others use as well, or that have no labels.
-    fn keeping_labels(self) -> Mounted {
-        Mounted { relabel: false, ..self }
-    }
-}
+use self::atomic::{File, Payload};
+use self::csi::{expansion, volumes as csi_volumes};
+pub use self::dependencies::Dependencies;
+use self::failure::{ClaimError, Failure, SetupError, Step};
+use self::objects::{Data, Kind};
+use self::ownership::Ownership;
+use crate::host::mount_table::is_mount_point;
+use crate::model::events::pod_reference;
+use crate::model::mounted::{Measure, Mounted};
+use crate::model::pods::PodHandle;
+use crate::model::{env, spec};
 
 struct Token {
     text: String,
@@ -138,7 +99,7 @@ impl PodVolumes {
     /// Sets up what is missing and brings the rest up to date.
     pub async fn sync(
         &mut self,
-        kubelet: &Arc<Kubelet>,
+        deps: &Dependencies,
         handle: &Arc<PodHandle>,
         pod: &Pod,
         pod_ips: &[String],
@@ -148,7 +109,7 @@ impl PodVolumes {
         for volume in spec::used_volumes(pod) {
             let next_resync = &mut self.resync_at;
             let mut setup = Setup {
-                kubelet,
+                deps,
                 handle,
                 pod,
                 pod_ips,
@@ -172,14 +133,9 @@ impl PodVolumes {
             let outcome = setup.volume(volume, claim).await;
             let step = outcome.as_ref().err().map_or(Step::SetUp, SetupError::step);
             if !mounted && step == Step::SetUp {
-                kubelet.metrics.volume_operation(
-                    &plugin,
-                    "volume_mount",
-                    started_at.elapsed(),
-                    outcome.is_ok(),
-                );
+                deps.metrics.volume_operation(&plugin, "volume_mount", started_at.elapsed(), outcome.is_ok());
                 if outcome.is_ok() {
-                    kubelet.metrics.volume_ready(&plugin, handle.seen_since.elapsed());
+                    deps.metrics.volume_ready(&plugin, handle.seen_since.elapsed());
                 }
             }
             match outcome {
@@ -217,7 +173,7 @@ pub fn plugin(volume: &Volume, persistent: Option<&PersistentVolume>) -> String 
 }
 
 struct Setup<'a> {
-    kubelet: &'a Arc<Kubelet>,
+    deps: &'a Dependencies,
     handle: &'a Arc<PodHandle>,
     pod: &'a Pod,
     pod_ips: &'a [String],
@@ -236,7 +192,7 @@ impl Setup<'_> {
     }
 
     fn dir(&self, plugin: &str, name: &str) -> PathBuf {
-        volume_dir(&self.kubelet.config.root_dir, spec::uid(self.pod), plugin, name)
+        volume_dir(&self.deps.paths.root, spec::uid(self.pod), plugin, name)
     }
 
     async fn volume(&mut self, volume: &Volume, claim: Option<BoundClaim>) -> Outcome {
@@ -245,18 +201,18 @@ impl Setup<'_> {
         let writable = |path: PathBuf| Ok(Mounted::new(path, false));
         if let Some(source) = &volume.empty_dir {
             let path = self.dir("empty-dir", name);
-            empty_dir::set_up(self.kubelet, self.pod, source, &path, self.fs_group())?;
+            empty_dir::set_up(self.deps, self.pod, source, &path, self.fs_group())?;
             return writable(path);
         }
         if let Some(source) = &volume.host_path {
-            let path = self.kubelet.csi.host_path(Path::new(&source.path));
+            let path = self.deps.paths.host_path(Path::new(&source.path));
             host_path::check(&path, source.type_.as_deref().unwrap_or_default()).await?;
             return Ok(Mounted::new(path, false).measured(Measure::Nothing).keeping_labels());
         }
         if let Some(source) = &volume.csi {
-            let path = csi::inline(self.kubelet, self.pod, name, source, self.fs_group()).await?;
+            let path = csi_volumes::inline(&self.deps.csi, self.pod, name, source, self.fs_group()).await?;
             *self.next_resync = Some(Timestamp::now() + RESYNC_INTERVAL);
-            let (driver, handle) = (source.driver.clone(), csi::inline_handle(self.pod, name));
+            let (driver, handle) = (source.driver.clone(), csi_volumes::inline_handle(self.pod, name));
             let read_only = source.read_only.unwrap_or(false);
             // Labels cannot be written to a read-only file system.
             let mounted = Mounted { relabel: !read_only, ..Mounted::new(path, read_only) };
@@ -295,7 +251,7 @@ impl Setup<'_> {
         }
         if let Some(source) = &volume.image {
             let path = self.dir("image", name);
-            image::set_up(self.kubelet, self.pod, name, source, &path).await?;
+            image::set_up(self.deps, self.pod, name, source, &path).await?;
             return Ok(Mounted::new(path, true).measured(Measure::Nothing).keeping_labels());
         }
         if let Some(source) = &volume.nfs {
@@ -314,7 +270,7 @@ impl Setup<'_> {
         let is_new = !is_mount_point(&path)?;
         let mode = iscsi::Mode::Filesystem { mount_options: options };
         let read_only =
-            iscsi::set_up(self.kubelet, spec::namespace(self.pod), name, source, mode, &path).await?;
+            iscsi::set_up(self.deps, spec::namespace(self.pod), name, source, mode, &path).await?;
         if let Some(ownership) = Ownership::of(self.pod).filter(|_| is_new && !read_only) {
             ownership.apply_or_unmount(&path).await?;
         }
@@ -358,7 +314,7 @@ impl Setup<'_> {
     ) -> Result<(), SetupError> {
         let namespace = spec::namespace(self.pod);
         let optional = optional.unwrap_or(false);
-        let data = match self.kubelet.objects.watch(self.handle, kind, namespace, name).await? {
+        let data = match self.deps.objects.watch(self.handle, kind, namespace, name).await? {
             Some(data) => data,
             None if optional => Data::new(),
             None => return Err(SetupError::NoObject { kind: kind.name(), name: name.to_owned() }),
@@ -388,9 +344,8 @@ impl Setup<'_> {
         mode: i32,
         payload: &mut Payload,
     ) -> Result<(), SetupError> {
-        let allocatable = self.kubelet.allocatable();
-        let facts =
-            env::Facts { host_ips: &self.kubelet.host_ips, pod_ips: self.pod_ips, allocatable: &allocatable };
+        let allocatable = &self.deps.node.allocatable;
+        let facts = env::Facts { host_ips: &self.deps.node.host_ips, pod_ips: self.pod_ips, allocatable };
         for item in items {
             let text = if let Some(field) = &item.field_ref {
                 env::field(self.pod, &field.field_path, &facts)
@@ -456,7 +411,7 @@ impl Setup<'_> {
             return Ok(token.text.clone());
         }
         let seconds = expiration.unwrap_or(3600);
-        let status = crate::csi::tokens::request(self.kubelet, self.pod, audience, seconds).await?;
+        let status = csi::tokens::request(&self.deps.client, self.pod, audience, seconds).await?;
         let text = status["token"].as_str().ok_or(SetupError::NoToken)?.to_owned();
         let expires: Timestamp = status["expirationTimestamp"]
             .as_str()
@@ -473,7 +428,7 @@ impl Setup<'_> {
     /// Whether another pod of this node has been set up with the claim: one with a sandbox has its volumes.
     fn is_in_use(&self, claim: &str) -> bool {
         let (namespace, uid) = (spec::namespace(self.pod), spec::uid(self.pod));
-        let others = self.kubelet.pods.list().into_iter();
+        let others = self.deps.pods.list().into_iter();
         let mut others = others.filter(|other| other.namespace == namespace && other.uid != uid);
         others.any(|other| {
             other.observed().current().is_some() && other.decode().is_some_and(|pod| uses_claim(&pod, claim))
@@ -487,15 +442,13 @@ impl Setup<'_> {
         device: &Path,
     ) -> Result<(), SetupError> {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
-        layout
-            .link(&self.kubelet.config.root_dir, spec::uid(self.pod), name, device)
-            .map_err(SetupError::LinkDevice)
+        layout.link(&self.deps.paths.root, spec::uid(self.pod), name, device).map_err(SetupError::LinkDevice)
     }
 
     fn report_failed_expansion(&self, volume: &PersistentVolume, error: &dyn std::fmt::Display) {
         let name = volume.metadata.name.as_deref().unwrap_or_default();
         let text = format!("NodeExpandVolume.NodeExpandVolume failed for volume {name:?} : {error}");
-        self.kubelet.events.warning(&pod_reference(self.pod), "VolumeResizeFailed", text);
+        self.deps.events.warning(&pod_reference(self.pod), "VolumeResizeFailed", text);
     }
 
     /// The claim and persistent volume behind `source`, if it refers to a claim.
@@ -510,7 +463,7 @@ impl Setup<'_> {
         let shown = || format!("{namespace}/{name}");
         let api_error = |e: kube::Error| ClaimError::Fetch { claim: shown(), error: e.into() };
         let claim: PersistentVolumeClaim =
-            self.kubelet.client.namespaced(namespace).get(name).await.map_err(api_error)?;
+            self.deps.client.namespaced(namespace).get(name).await.map_err(api_error)?;
         if ephemeral && !is_controlled_by(&claim, spec::uid(self.pod)) {
             let pod = format!("{namespace}/{}", spec::name(self.pod));
             return Err(ClaimError::NotOwner { claim: shown(), pod });
@@ -520,7 +473,7 @@ impl Setup<'_> {
         let Some(volume) = volume.filter(|_| bound) else {
             return Err(ClaimError::NotBound(shown()));
         };
-        let volume: PersistentVolume = self.kubelet.client.all().get(&volume).await.map_err(api_error)?;
+        let volume: PersistentVolume = self.deps.client.all().get(&volume).await.map_err(api_error)?;
         if is_being_released(&claim) {
             return Err(ClaimError::Deleted(shown()));
         }
@@ -542,18 +495,19 @@ impl Setup<'_> {
         }
         let block = spec.volume_mode.as_deref() == Some("Block");
         if let Some(source) = &spec.csi {
-            let path = csi::persistent(self.kubelet, self.pod, &volume, self.fs_group()).await?;
+            let path = csi_volumes::persistent(&self.deps.csi, self.pod, &volume, self.fs_group()).await?;
             *self.next_resync = Some(Timestamp::now() + RESYNC_INTERVAL);
             if block {
                 self.link_device(&block::CSI, &volume, &path)?;
             }
             // The pod can run on the unexpanded volume; the next sync retries.
-            if let Err(error) = expansion::expand(self.kubelet, self.pod, claim, &volume, &path).await {
+            if let Err(error) = expansion::expand(&self.deps.csi, self.pod, claim, &volume, &path).await {
                 self.report_failed_expansion(&volume, &error);
             }
             let (driver, handle) = (source.driver.clone(), source.volume_handle.clone());
             // Labels cannot be written to a volume that is published read-only.
-            let relabel = source.read_only != Some(true) && !csi::is_claimed_read_only(self.pod, &volume);
+            let relabel =
+                source.read_only != Some(true) && !csi_volumes::is_claimed_read_only(self.pod, &volume);
             let mounted = Mounted { block, relabel, ..Mounted::new(path, false) };
             return Ok(mounted.measured(Measure::Driver { driver, handle }));
         }
@@ -565,11 +519,10 @@ impl Setup<'_> {
         }
         if let Some(source) = spec.iscsi.as_ref().filter(|_| block) {
             let name = volume.metadata.name.as_deref().unwrap_or_default();
-            let path = pod_dir(&self.kubelet.config.root_dir, spec::uid(self.pod))
-                .join(iscsi::POD_DEVICES)
-                .join(name);
+            let path =
+                pod_dir(&self.deps.paths.root, spec::uid(self.pod)).join(iscsi::POD_DEVICES).join(name);
             let read_only =
-                iscsi::set_up(self.kubelet, namespace, name, source, iscsi::Mode::Block, &path).await?;
+                iscsi::set_up(self.deps, namespace, name, source, iscsi::Mode::Block, &path).await?;
             return Ok(Mounted { read_only, ..Mounted::device(path) });
         }
         if block {
@@ -594,14 +547,14 @@ impl Setup<'_> {
         }
         if let Some(source) = &spec.local {
             let path = self.dir(local::PLUGIN, volume.metadata.name.as_deref().unwrap_or_default());
-            local::set_up(self.kubelet, self.pod, &volume, source, &path).await?;
+            local::set_up(self.deps, self.pod, &volume, source, &path).await?;
             if local::is_disk(source).await {
                 *self.next_resync = Some(Timestamp::now() + RESYNC_INTERVAL);
             }
-            if let Err(error) = local::expand(self.kubelet, self.pod, claim, &volume, source).await {
+            if let Err(error) = local::expand(self.deps, self.pod, claim, &volume, source).await {
                 self.report_failed_expansion(&volume, &error);
             }
-            let relabel = !csi::is_claimed_read_only(self.pod, &volume);
+            let relabel = !csi_volumes::is_claimed_read_only(self.pod, &volume);
             return Ok(Mounted { relabel, ..Mounted::new(path, false) }.measured(Measure::FileSystem));
         }
         Err(SetupError::UnsupportedType("persistent volume"))
@@ -620,7 +573,7 @@ fn refuse_git_repo(volume: &Volume) -> Result<(), SetupError> {
 /// of them would corrupt it.
 fn spec_as_claimed(pod: &Pod, volume: &PersistentVolume) -> PersistentVolumeSpec {
     let mut spec = volume.spec.clone().unwrap_or_default();
-    if let Some(source) = spec.iscsi.as_mut().filter(|_| csi::is_claimed_read_only(pod, volume)) {
+    if let Some(source) = spec.iscsi.as_mut().filter(|_| csi_volumes::is_claimed_read_only(pod, volume)) {
         source.read_only = Some(true);
     }
     spec
@@ -706,6 +659,7 @@ fn is_controlled_by(claim: &PersistentVolumeClaim, uid: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
     use serde_json::json;
 
     #[test]

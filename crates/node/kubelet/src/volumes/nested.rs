@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 
 use k8s_openapi::api::core::v1::{Pod, VolumeMount};
 
-use crate::pod::spec;
+use crate::model::spec;
 
 /// The mount path without `.`, `..` and repeated slashes.
 fn clean(path: &str) -> PathBuf {
@@ -63,6 +63,7 @@ pub fn make_mountpoints(dir: &Path, pod: &Pod, name: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
     use serde_json::json;
 
     #[test]

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::is_mount_point;
+use crate::host::mount_table::is_mount_point;
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use client::{Client, RawInformer, Resource, Selection};
 use parking_lot::Mutex;
 
-use crate::pods::PodHandle;
+use crate::model::pods::PodHandle;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Kind {

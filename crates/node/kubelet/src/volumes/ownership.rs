@@ -9,8 +9,8 @@ use k8s_openapi::api::core::v1::Pod;
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
 
-use crate::files::{names, path_of};
-use crate::pod::spec;
+use crate::host::files::{names, path_of};
+use crate::model::spec;
 
 /// The permissions added for owner and group. New files inherit the group of their directory.
 const FILE: u32 = 0o660;
@@ -37,7 +37,7 @@ impl Ownership {
     /// Gives a volume to the group.
     pub async fn apply(self, root: &Path) -> std::io::Result<()> {
         let root = root.to_owned();
-        crate::files::blocking(move || self.apply_blocking(&root)).await
+        crate::host::files::blocking(move || self.apply_blocking(&root)).await
     }
 
     /// For volumes that count as set up once they are mounted: after a failure, the next attempt must start over.
@@ -96,6 +96,7 @@ impl Ownership {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::volumes::{disk, teardown};
 
     #[test]
     fn the_ownership_walk_is_skipped_if_the_root_matches() {
@@ -122,17 +123,17 @@ mod tests {
     fn unreadable_volume(directory: &tempfile::TempDir) -> std::path::PathBuf {
         let root = directory.path().join("volume");
         fs::create_dir(&root).unwrap();
-        crate::files::tests::bury(&root, DEPTH_MAX + 1);
+        crate::host::files::tests::bury(&root, DEPTH_MAX + 1);
         root
     }
 
     #[tokio::test]
     async fn a_volume_is_unmounted_after_an_incomplete_walk() {
-        use crate::volumes::{disk, is_mount_point, teardown};
+        use crate::host::mount_table::is_mount_point;
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("target");
         if disk::bind(&unreadable_volume(&directory), &target).is_err() {
-            return teardown::tests::report_skipped();
+            return crate::host::files::tests::report_skipped();
         }
         let result = Ownership { group: 0, only_if_root_differs: false }.apply_or_unmount(&target).await;
         let mounted = is_mount_point(&target);

@@ -9,7 +9,7 @@ use std::path::Path;
 
 use parking_lot::Mutex;
 
-use crate::mount_table::MountTable;
+use crate::host::mount_table::MountTable;
 
 const PROJECT: libc::c_int = 2;
 /// Files in the directory belong to its project, too.

@@ -11,7 +11,7 @@ use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2};
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, mkdirat};
 
-use crate::files::{is_listed, path_of};
+use crate::host::files::{is_listed, path_of};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -43,7 +43,7 @@ fn open(volume: &Path, part: &Path) -> std::io::Result<OwnedFd> {
 
 fn attach(opened: &OwnedFd, place: &Path) -> std::io::Result<()> {
     let source = path_of(opened);
-    if super::is_mount_point(place)? {
+    if crate::host::mount_table::is_mount_point(place)? {
         let _ = super::teardown::detach(place, true);
     }
     if let Some(parent) = place.parent() {
@@ -99,8 +99,8 @@ fn share(root: &OwnedFd, parent: &OwnedFd, name: &OsStr) -> nix::Result<()> {
 mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
-    use super::super::teardown;
     use super::*;
+    use crate::volumes::teardown;
 
     /// CVE-2017-1002101.
     #[test]
@@ -151,7 +151,7 @@ mod tests {
         fs::rename(volume.join("sub"), volume.join("moved")).unwrap();
         symlink(&host, volume.join("sub")).unwrap();
         if attach(&checked, &place).is_err() {
-            return teardown::tests::report_skipped();
+            return crate::host::files::tests::report_skipped();
         }
         let seen = (place.join("own").exists(), place.join("foreign").exists());
         teardown::detach(&place, false).unwrap();

@@ -3,23 +3,22 @@
 
 use std::io;
 use std::path::Path;
-use std::sync::Arc;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-use super::{block, iscsi, local, mount_points_below, pod_dir};
-use crate::files::{blocking, remove_tree};
-use crate::kubelet::Kubelet;
+use super::{Dependencies, block, iscsi, local, pod_dir};
+use crate::host::files::{blocking, remove_tree};
+use crate::host::mount_table::mount_points_below;
 
 /// Unpublishes and unmounts a pod's volumes, and removes its directory.
-pub async fn pod(kubelet: &Arc<Kubelet>, uid: &str) -> Result<(), crate::csi::Error> {
-    let root = kubelet.config.root_dir.clone();
+pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error> {
+    let root = deps.paths.root.clone();
     // These keep a volume's file system busy, so they go before its driver unstages it.
     let subpaths = pod_dir(&root, uid).join("volume-subpaths");
     if subpaths.exists() {
         blocking(move || unmount_below(&subpaths)).await?;
     }
-    crate::csi::volumes::tear_down(kubelet, uid).await?;
+    super::csi::volumes::tear_down(&deps.csi, uid).await?;
     let uid = uid.to_owned();
     Ok(blocking(move || remove_pod_dir(&root, &uid)).await?)
 }
@@ -73,17 +72,12 @@ pub(super) fn detach(target: &Path, has_submounts: bool) -> nix::Result<()> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use std::fs;
 
-    use super::super::{disk, subpath};
     use super::*;
-
-    /// Fails the test, unless the developer has opted out.
-    #[track_caller]
-    pub(crate) fn report_skipped() {
-        prerequisites::missing("root, to mount");
-    }
+    use crate::host::files::tests::report_skipped;
+    use crate::volumes::{disk, subpath};
 
     #[test]
     fn data_survives_teardown_below_a_symlinked_root() {

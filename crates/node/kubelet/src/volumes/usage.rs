@@ -9,31 +9,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::Mounted;
-use crate::csi::volumes as csi;
-use crate::kubelet::Kubelet;
-use crate::node::machine::free_disk;
+use super::csi::{Csi, volumes as csi};
+use crate::host::machine::free_disk;
+use crate::model::mounted::{Measure, Mounted};
 
 /// How long a measurement is cached: files are counted one by one, and drivers may have to query a backend.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// How the usage of a volume is found out.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub enum Measure {
-    /// By adding up its files: the file system holds other things as well.
-    #[default]
-    Files,
-    /// The file system is the volume's own.
-    FileSystem,
-    /// A raw block device has only a capacity.
-    Device,
-    /// The CSI driver knows.
-    Driver { driver: String, handle: String },
-    /// Not at all.
-    Nothing,
-}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Usage {
@@ -91,7 +74,7 @@ pub struct Usages(Arc<Mutex<HashMap<PathBuf, Known>>>);
 
 impl Usages {
     /// `None` where it is not known.
-    pub async fn of(&self, kubelet: &Kubelet, mounted: &Mounted) -> Option<Usage> {
+    pub async fn of(&self, drivers: &Csi, mounted: &Mounted) -> Option<Usage> {
         let path = mounted.path.clone();
         {
             let mut known = self.0.lock();
@@ -103,7 +86,7 @@ impl Usages {
         match &mounted.measure {
             Measure::Nothing => None,
             Measure::Driver { driver, handle } => {
-                let usage = csi::usage(kubelet, driver, handle, &path).await;
+                let usage = csi::usage(drivers, driver, handle, &path).await;
                 self.keep(path, usage, false);
                 usage
             }

@@ -7,19 +7,18 @@ use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
 use super::{empty_dirs, evict, hosts_file, runs_on};
-use crate::kubelet::Kubelet;
-use crate::pod::spec;
-use crate::quantity;
-use crate::server::stats::{self, Usage};
+use crate::model::{quantity, spec};
+use crate::node::ReclaimDependencies;
+use crate::runtime::stats::{self, Usage};
 use crate::volumes::usage::files;
 
 /// Bytes used, by name.
 type Used = BTreeMap<String, u64>;
 
 /// Evicts pods that exceed their local storage limits.
-pub async fn enforce(kubelet: &Kubelet) {
+pub async fn enforce(deps: &ReclaimDependencies) {
     let mut usage: Option<Vec<Usage>> = None;
-    for handle in kubelet.pods.list() {
+    for handle in deps.pods.list() {
         if !runs_on(&handle) {
             continue;
         }
@@ -33,21 +32,22 @@ pub async fn enforce(kubelet: &Kubelet) {
         let mut containers = Used::new();
         if containers_limited {
             if usage.is_none() {
-                usage = stats::usage(kubelet).await.ok();
+                usage = stats::usage(&deps.cri, &deps.pods).await.ok();
             }
-            let logs = crate::pod::sandbox::log_dir(&kubelet.config, &pod);
+            let logs = crate::pod::sandbox::log_dir(&deps.config, &pod);
             for instance in handle.observed().running() {
                 let layer = usage.iter().flatten().find(|u| u.id == instance.id).map_or(0, |u| u.layer);
                 containers.insert(instance.name.clone(), layer + files(&logs.join(&instance.name)).0);
             }
         }
-        let (root, measured) = (kubelet.config.root_dir.clone(), pod.clone());
-        let volumes = crate::files::blocking(move || std::io::Result::Ok(volume_usage(&root, &measured)))
-            .await
-            .unwrap_or_default();
+        let (root, measured) = (deps.config.root_dir.clone(), pod.clone());
+        let volumes =
+            crate::host::files::blocking(move || std::io::Result::Ok(volume_usage(&root, &measured)))
+                .await
+                .unwrap_or_default();
         if let Some((signal, message)) = over_limits(&pod, &volumes, &containers) {
-            kubelet.metrics.evicted(signal);
-            evict(kubelet, &handle, message, 1);
+            deps.metrics.evicted(signal);
+            evict(deps, &handle, message, 1);
         }
     }
 }
@@ -111,6 +111,7 @@ fn memchr_contains(haystack: &[u8], needle: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
     use serde_json::json;
 
     #[test]
@@ -153,7 +154,7 @@ mod tests {
             || over_limits(&pod, &volume_usage(root.path(), &pod), &Used::new()).map(|over| over.0);
         assert_eq!(exceeded(), None);
         let filling: Vec<u8> = std::iter::repeat_with(rand::random).take(128 << 10).collect();
-        crate::files::replace(&hosts_file(root.path(), "u"), &filling).unwrap();
+        crate::host::files::replace(&hosts_file(root.path(), "u"), &filling).unwrap();
         assert_eq!(exceeded(), Some("ephemeralpodfs.limit"));
     }
 }

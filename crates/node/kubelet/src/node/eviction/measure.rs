@@ -7,11 +7,12 @@ use k8s_openapi::api::core::v1::Pod;
 use pod_rules::{Asks, Resources};
 
 use super::ranking::{Candidate, Container};
-use super::thresholds::Signal;
-use crate::kubelet::Kubelet;
-use crate::pod::{resize_admission, spec};
-use crate::pods::PodHandle;
-use crate::server::stats::{self, Usage, value};
+use crate::model::pods::PodHandle;
+use crate::model::spec;
+use crate::model::thresholds::Signal;
+use crate::node::ReclaimDependencies;
+use crate::pod::resize_admission;
+use crate::runtime::stats::{self, Usage, value};
 use crate::volumes::usage::files;
 
 /// Upstream's default.
@@ -31,25 +32,25 @@ pub struct Measure {
 
 impl Measure {
     /// The running pods that may be evicted, with their usage.
-    pub async fn candidates(&self, kubelet: &Arc<Kubelet>) -> Vec<Candidate<Victim>> {
-        let mut usage = stats::usage_with_exited(kubelet).await.unwrap_or_default();
+    pub async fn candidates(&self, deps: &Arc<ReclaimDependencies>) -> Vec<Candidate<Victim>> {
+        let mut usage = stats::usage_with_exited(&deps.cri).await.unwrap_or_default();
         // A container's name stands for its latest sample.
         usage.sort_by_key(|usage| std::cmp::Reverse(usage.at));
         let measure = Measure { ..*self };
-        let kubelet = kubelet.clone();
+        let deps = deps.clone();
         // Files are counted one by one.
         let counted = tokio::task::spawn_blocking(move || {
-            let handles = kubelet.pods.list().into_iter().filter(|handle| super::runs_on(handle));
+            let handles = deps.pods.list().into_iter().filter(|handle| super::runs_on(handle));
             let pods = handles.filter_map(|handle| Some((handle.decode()?, handle)));
             let pods = pods.filter(|(pod, handle)| !handle.is_static && !spec::is_critical(pod));
-            pods.map(|(pod, handle)| measure.candidate(&kubelet, &pod, handle, &usage)).collect()
+            pods.map(|(pod, handle)| measure.candidate(&deps, &pod, handle, &usage)).collect()
         });
         counted.await.unwrap_or_default()
     }
 
     fn candidate(
         &self,
-        kubelet: &Kubelet,
+        deps: &ReclaimDependencies,
         pod: &Pod,
         handle: Arc<PodHandle>,
         usage: &[Usage],
@@ -63,19 +64,19 @@ impl Measure {
                 (sum(&containers), requested("memory"), containers)
             }
             Signal::NodeFs | Signal::ImageFs => {
-                let logs = crate::pod::sandbox::log_dir(&kubelet.config, pod);
+                let logs = crate::pod::sandbox::log_dir(&deps.config, pod);
                 let own = |name: &str| files(&logs.join(name)).0;
                 let containers = self.containers(pod, &handle, usage, |u| u.layer + own(&u.container));
                 (
-                    Some(self.disk(kubelet, pod, &handle, usage, false)),
+                    Some(self.disk(deps, pod, &handle, usage, false)),
                     requested("ephemeral-storage"),
                     containers,
                 )
             }
             Signal::NodeFsInodes | Signal::ImageFsInodes => {
-                (Some(self.disk(kubelet, pod, &handle, usage, true)), Some(0), Vec::new())
+                (Some(self.disk(deps, pod, &handle, usage, true)), Some(0), Vec::new())
             }
-            Signal::Pids => (Some(processes(kubelet, pod, &handle)), None, Vec::new()),
+            Signal::Pids => (Some(processes(deps, pod, &handle)), None, Vec::new()),
         };
         let grace = spec.termination_grace_period_seconds.unwrap_or(GRACE_SECONDS);
         Candidate {
@@ -111,7 +112,14 @@ impl Measure {
     }
 
     /// A pod's bytes or inodes on the disk under pressure. A separate imagefs holds the layers, nodefs the rest.
-    fn disk(&self, kubelet: &Kubelet, pod: &Pod, handle: &PodHandle, usage: &[Usage], inodes: bool) -> u64 {
+    fn disk(
+        &self,
+        deps: &ReclaimDependencies,
+        pod: &Pod,
+        handle: &PodHandle,
+        usage: &[Usage],
+        inodes: bool,
+    ) -> u64 {
         let is_runtimes = matches!(self.signal, Signal::ImageFs | Signal::ImageFsInodes);
         let mut sum = 0;
         if self.one_disk || is_runtimes {
@@ -119,9 +127,9 @@ impl Measure {
             sum += layers.map(|u| if inodes { u.inodes } else { u.layer }).sum::<u64>();
         }
         if self.one_disk || !is_runtimes {
-            let volumes = super::empty_dirs(&kubelet.config.root_dir, &handle.uid);
-            let hosts = super::hosts_file(&kubelet.config.root_dir, &handle.uid);
-            for dir in [crate::pod::sandbox::log_dir(&kubelet.config, pod), volumes, hosts] {
+            let volumes = super::empty_dirs(&deps.config.root_dir, &handle.uid);
+            let hosts = super::hosts_file(&deps.config.root_dir, &handle.uid);
+            for dir in [crate::pod::sandbox::log_dir(&deps.config, pod), volumes, hosts] {
                 let (bytes, files) = files(&dir);
                 sum += if inodes { files } else { bytes };
             }
@@ -141,9 +149,9 @@ fn sum(containers: &[Container]) -> Option<u64> {
     (!containers.is_empty()).then(|| containers.iter().map(|container| container.used).sum())
 }
 
-fn processes(kubelet: &Kubelet, pod: &Pod, handle: &PodHandle) -> u64 {
+fn processes(deps: &ReclaimDependencies, pod: &Pod, handle: &PodHandle) -> u64 {
     let count = |id: &str| -> Option<u64> {
-        let dir = kubelet.cgroups.container_dir("pids", pod, id)?;
+        let dir = deps.cgroups.container_dir("pids", pod, id)?;
         std::fs::read_to_string(dir.join("pids.current")).ok()?.trim().parse().ok()
     };
     handle.observed().running().filter_map(|instance| count(&instance.id)).sum()

@@ -6,18 +6,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::machine::{free_disk, memory_info};
-use crate::kubelet::Kubelet;
-use crate::pod::status::Verdict;
-use crate::pods::PodHandle;
-use measure::Measure;
-use thresholds::{Observation, Observations, Signal, Threshold, Watch};
+use self::measure::Measure;
+use super::ReclaimDependencies;
+use crate::host::machine::{free_disk, memory_info, pids};
+use crate::model::pods::PodHandle;
+use crate::model::thresholds::{Observation, Observations, Signal, Threshold, Watch};
+use crate::model::verdict::Verdict;
 
 mod limits;
 mod measure;
 mod ranking;
 mod reserve;
-pub mod thresholds;
 
 const PERIOD: Duration = Duration::from_secs(10);
 /// How long to wait for an evicted pod to terminate before evicting the next.
@@ -30,47 +29,15 @@ const ROOM: u64 = 1 << 20;
 /// The runtime measures layers this often, and frees their space a moment after it has removed them.
 const LAYERS_SETTLE: Duration = Duration::from_secs(10);
 
-/// A node pressure condition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Condition {
-    Memory,
-    Disk,
-    Pids,
-}
-
-/// The node's conditions.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pressure {
-    pub memory: bool,
-    pub disk: bool,
-    pub pids: bool,
-}
-
-impl Pressure {
-    /// The names of the conditions that are true.
-    pub fn names(self) -> Vec<&'static str> {
-        let all = [(self.memory, "MemoryPressure"), (self.disk, "DiskPressure"), (self.pids, "PIDPressure")];
-        all.into_iter().filter(|(holds, _)| *holds).map(|(_, name)| name).collect()
-    }
-}
-
-/// The number of PIDs in use, and their limit.
-pub fn pids() -> Option<(u64, u64)> {
-    let max: u64 = fs::read_to_string("/proc/sys/kernel/pid_max").ok()?.trim().parse().ok()?;
-    let load = fs::read_to_string("/proc/loadavg").ok()?;
-    let used: u64 = load.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()?;
-    Some((used, max))
-}
-
-fn observe(kubelet: &Kubelet) -> Observations {
+fn observe(deps: &ReclaimDependencies) -> Observations {
     let mut seen = Vec::new();
     if let Some(available) = memory_info("MemAvailable") {
-        seen.push((Signal::Memory, Observation { available, capacity: kubelet.machine.memory_bytes }));
+        seen.push((Signal::Memory, Observation { available, capacity: deps.machine.memory_bytes }));
     }
     // nodefs, and imagefs, which holds images and writable layers.
     for (dir, bytes, inodes) in [
-        (&kubelet.config.root_dir, Signal::NodeFs, Signal::NodeFsInodes),
-        (&kubelet.image_dir, Signal::ImageFs, Signal::ImageFsInodes),
+        (&deps.config.root_dir, Signal::NodeFs, Signal::NodeFsInodes),
+        (&deps.runtime.image_dir, Signal::ImageFs, Signal::ImageFsInodes),
     ] {
         let Some((free, total, inodes_free, inodes_total)) = free_disk(dir) else { continue };
         seen.push((bytes, Observation { available: free, capacity: total }));
@@ -85,36 +52,36 @@ fn observe(kubelet: &Kubelet) -> Observations {
     Observations(seen)
 }
 
-pub async fn run(kubelet: Arc<Kubelet>) {
-    let settings = &kubelet.config.eviction;
-    let thresholds = settings.thresholds(&kubelet.config.eviction_hard).unwrap_or_default();
+pub async fn run(deps: Arc<ReclaimDependencies>) {
+    let settings = &deps.config.eviction;
+    let thresholds = settings.thresholds(&deps.config.eviction_hard).unwrap_or_default();
     let mut watch = Watch::new(thresholds, settings.transition);
     let mut disk_low_since = None;
     loop {
-        let seen = observe(&kubelet);
+        let seen = observe(&deps);
         let due = watch.observe(&seen, Instant::now());
         let pressure = watch.pressure(Instant::now());
-        if std::mem::replace(&mut *kubelet.pressure.lock(), pressure) != pressure {
-            kubelet.node_changed.notify_one();
+        if std::mem::replace(&mut *deps.node.pressure.lock(), pressure) != pressure {
+            deps.node.changed.notify_one();
         }
         // The reserve file must not itself fill the disk.
         if !pressure.disk
             && watch.is_resolved(&seen.clone().with_written(reserve::SIZE))
-            && let Err(error) = reserve::keep(&kubelet.config.root_dir)
+            && let Err(error) = reserve::keep(&deps.config.root_dir)
         {
             tracing::debug!(%error, "failed to reserve disk space for evictions");
         }
-        limits::enforce(&kubelet).await;
+        limits::enforce(&deps).await;
         let disk_is_low = due.iter().any(|threshold| is_of_disk(threshold.signal));
         disk_low_since = disk_is_low.then(|| disk_low_since.unwrap_or_else(Instant::now));
         // Until the layers are measured anew, the pod that has just filled the disk looks harmless.
         let is_measured = disk_low_since.is_some_and(|since| since.elapsed() >= LAYERS_SETTLE);
         let evicted = match due.iter().find(|threshold| is_measured || !is_of_disk(threshold.signal)) {
-            Some(threshold) => reclaim(&kubelet, &watch, threshold, &due, &seen).await,
+            Some(threshold) => reclaim(&deps, &watch, threshold, &due, &seen).await,
             None => false,
         };
         // After an eviction, check at once whether another is needed.
-        if !evicted && !kubelet.pause(PERIOD).await || kubelet.shutdown.is_cancelled() {
+        if !evicted && !deps.tasks.pause(PERIOD).await || deps.tasks.shutdown.is_cancelled() {
             return;
         }
     }
@@ -122,7 +89,7 @@ pub async fn run(kubelet: Arc<Kubelet>) {
 
 /// Reclaims unused resources and, if that is not enough, evicts a pod. Returns whether it evicted one.
 async fn reclaim(
-    kubelet: &Arc<Kubelet>,
+    deps: &Arc<ReclaimDependencies>,
     watch: &Watch,
     threshold: &Threshold,
     due: &[Threshold],
@@ -130,34 +97,33 @@ async fn reclaim(
 ) -> bool {
     let resource = threshold.signal.resource();
     let message = format!("Attempting to reclaim {resource}");
-    kubelet.events.warning(&super::reference(kubelet), "EvictionThresholdMet", message);
-    let one_disk = same_disk(&kubelet.config.root_dir, &kubelet.image_dir);
+    deps.events.warning(&deps.node.reference(), "EvictionThresholdMet", message);
+    let one_disk = same_disk(&deps.config.root_dir, &deps.runtime.image_dir);
     let holds_images = match threshold.signal {
         Signal::ImageFs | Signal::ImageFsInodes => true,
         Signal::NodeFs | Signal::NodeFsInodes => one_disk,
         Signal::Memory | Signal::Pids => false,
     };
     if holds_images {
-        let freed =
-            super::gc::free_dead_containers(kubelet).await + super::gc::free_images(kubelet, true).await;
-        if resolves(kubelet, watch, freed > 0).await {
+        let freed = super::gc::free_dead_containers(deps).await + super::gc::free_images(deps, true).await;
+        if resolves(deps, watch, freed > 0).await {
             return false;
         }
     }
     let measure = Measure { signal: threshold.signal, one_disk };
-    let mut candidates = measure.candidates(kubelet).await;
+    let mut candidates = measure.candidates(deps).await;
     ranking::sort(&mut candidates);
     let Some(victim) = candidates.into_iter().next() else {
         tracing::warn!(resource, "the node is low on a resource, and there is no pod to evict");
         return false;
     };
     let own = i64::from(victim.pod.grace);
-    let grace = if threshold.is_hard() { 1 } else { own.min(kubelet.config.eviction.pod_grace_max) };
-    kubelet.metrics.evicted(threshold.signal.name());
+    let grace = if threshold.is_hard() { 1 } else { own.min(deps.config.eviction.pod_grace_max) };
+    deps.metrics.evicted(threshold.signal.name());
     let message = ranking::message(resource, due, seen, &victim.containers);
-    evict(kubelet, &victim.pod.handle, message, grace);
-    wait_for_end(kubelet, &victim.pod.handle).await;
-    resolves(kubelet, watch, is_of_disk(threshold.signal)).await;
+    evict(deps, &victim.pod.handle, message, grace);
+    wait_for_end(deps, &victim.pod.handle).await;
+    resolves(deps, watch, is_of_disk(threshold.signal)).await;
     true
 }
 
@@ -166,12 +132,12 @@ fn is_of_disk(signal: Signal) -> bool {
 }
 
 /// Whether the pressure is gone. After `layers_were_removed`, gives the runtime time to free their space.
-async fn resolves(kubelet: &Kubelet, watch: &Watch, layers_were_removed: bool) -> bool {
+async fn resolves(deps: &ReclaimDependencies, watch: &Watch, layers_were_removed: bool) -> bool {
     let started_at = Instant::now();
-    while !watch.is_resolved(&observe(kubelet)) {
+    while !watch.is_resolved(&observe(deps)) {
         if !layers_were_removed
             || started_at.elapsed() > LAYERS_SETTLE
-            || !kubelet.pause(Duration::from_secs(1)).await
+            || !deps.tasks.pause(Duration::from_secs(1)).await
         {
             return false;
         }
@@ -184,10 +150,10 @@ fn same_disk(a: &Path, b: &Path) -> bool {
     device(a) == device(b)
 }
 
-async fn wait_for_end(kubelet: &Kubelet, victim: &PodHandle) {
-    let (started_at, root) = (Instant::now(), &kubelet.config.root_dir);
+async fn wait_for_end(deps: &ReclaimDependencies, victim: &PodHandle) {
+    let (started_at, root) = (Instant::now(), &deps.config.root_dir);
     while started_at.elapsed() < TERMINATION_TIMEOUT && !victim.cleaned.is_cancelled() {
-        if !kubelet.pause(Duration::from_secs(1)).await {
+        if !deps.tasks.pause(Duration::from_secs(1)).await {
             return;
         }
         let is_full = || free_disk(root).is_some_and(|(free, ..)| free < ROOM);
@@ -200,10 +166,10 @@ async fn wait_for_end(kubelet: &Kubelet, victim: &PodHandle) {
     }
 }
 
-fn evict(kubelet: &Kubelet, victim: &Arc<PodHandle>, message: String, grace: i64) {
+fn evict(deps: &ReclaimDependencies, victim: &Arc<PodHandle>, message: String, grace: i64) {
     tracing::warn!(pod = victim.name, namespace = victim.namespace, message, "evicting a pod");
     if let Some(pod) = victim.decode() {
-        kubelet.events.warning(&crate::events::pod_reference(&pod), "Evicted", message.clone());
+        deps.events.warning(&crate::model::events::pod_reference(&pod), "Evicted", message.clone());
     }
     victim.set_verdict(Verdict { reason: "Evicted".into(), message, disruption: true }, Some(grace));
 }

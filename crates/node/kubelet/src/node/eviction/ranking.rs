@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use apimachinery::quantity::{Format, Quantity};
 
-use super::thresholds::{Observations, Threshold};
+use crate::model::thresholds::{Observations, Threshold};
 
 /// A container's usage and request of the resource.
 #[derive(Clone, Debug, PartialEq)]
@@ -64,8 +64,8 @@ pub fn message(resource: &str, due: &[Threshold], seen: &Observations, container
 
 #[cfg(test)]
 mod tests {
-    use super::super::thresholds::{Amount, Observation, Signal};
     use super::*;
+    use crate::model::thresholds::{Amount, Observation, Signal};
 
     #[test]
     fn pods_above_their_requests_are_evicted_first() {

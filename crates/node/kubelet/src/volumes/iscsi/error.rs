@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::csi::volumes::SecretError;
+use crate::volumes::csi::volumes::SecretError;
 use crate::volumes::disk;
 
 #[derive(Debug, thiserror::Error)]

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{Disk, Error, Initiator, Usage, entries};
+use super::{Disk, Error, Initiator, Usage};
+use crate::host::files::entries;
 use crate::volumes::disk::{run, succeed};
 
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -121,7 +122,7 @@ impl Host {
         let scan = self.sys.join("class/scsi_host").join(adapter).join("scan");
         // Any channel and target, but only this LUN.
         let scanned = tokio::fs::write(&scan, format!("- - {}", disk.lun)).await;
-        scanned.map_err(crate::files::at(&scan))?;
+        scanned.map_err(crate::host::files::at(&scan))?;
         let deadline = Instant::now() + DEVICE_TIMEOUT;
         while Instant::now() < deadline {
             if let Some(device) = self.device(disk, portal).filter(|name| self.dev.join(name).exists()) {

@@ -15,11 +15,10 @@ use serde::{Deserialize, Serialize};
 
 pub use self::error::Error;
 use self::host::Host;
-use super::{disk, is_mount_point};
-use crate::csi::volumes::secrets;
-use crate::files::entries;
-use crate::kubelet::Kubelet;
-use crate::mount_table::MountTable;
+use super::csi::volumes::secrets;
+use super::{Dependencies, disk};
+use crate::host::files::entries;
+use crate::host::mount_table::{MountTable, is_mount_point};
 
 /// The directory of a pod's links to raw block devices, relative to the pod's directory.
 pub const POD_DEVICES: &str = "volumeDevices/kubernetes.io~iscsi";
@@ -119,7 +118,7 @@ pub enum Mode {
 
 /// Makes a volume available to a pod at `path`, as a mount or as a link to the device. Returns whether it is read-only.
 pub async fn set_up(
-    kubelet: &Kubelet,
+    deps: &Dependencies,
     namespace: &str,
     volume_name: &str,
     source: &impl Serialize,
@@ -138,7 +137,7 @@ pub async fn set_up(
     let named = source.secret_ref.map(|secret| {
         (secret.namespace.unwrap_or_else(|| namespace.to_owned()), secret.name.unwrap_or_default())
     });
-    let secret = secrets(kubelet, &named).await?;
+    let secret = secrets(&deps.client, &named).await?;
     let part = |wanted: bool, prefix: &str| {
         secret
             .iter()
@@ -153,7 +152,7 @@ pub async fn set_up(
         discovery_secret: part(source.chap_auth_discovery, "discovery.sendtargets.auth."),
         session_secret: part(source.chap_auth_session, "node.session.auth."),
     };
-    publish(&host, &kubelet.config.root_dir, &disk, &usage, path).await?;
+    publish(&host, &deps.paths.root, &disk, &usage, path).await?;
     Ok(source.read_only)
 }
 
@@ -199,7 +198,7 @@ fn is_set_up(host: &Host, disk: &Disk, path: &Path) -> io::Result<bool> {
 fn replace_link(target: &Path, link: &Path) -> io::Result<()> {
     let _ = std::fs::remove_file(link);
     let created = link.parent().map_or(Ok(()), std::fs::create_dir_all);
-    created.and_then(|()| std::os::unix::fs::symlink(target, link)).map_err(crate::files::at(link))
+    created.and_then(|()| std::os::unix::fs::symlink(target, link)).map_err(crate::host::files::at(link))
 }
 
 /// Attaches a disk unless it is attached, and makes it available at `path`.
@@ -220,7 +219,7 @@ async fn publish(host: &Host, root: &Path, wanted: &Disk, usage: &Usage, path: &
     if !is_set_up(host, wanted, &place)? {
         // Recorded first, so that a partial attachment is cleaned up too.
         let content = serde_json::to_vec(wanted)?;
-        crate::files::replace(&record(&place), &content)?;
+        crate::host::files::replace(&record(&place), &content)?;
         let device = host.attach(wanted, usage).await?;
         if wanted.block {
             replace_link(&device, &place)?;

@@ -1,0 +1,203 @@
+//! Atomic writes of state files, private directories, deletion of trees, and access to paths whose file system may not respond.
+
+use std::ffi::OsString;
+use std::fs;
+use std::io::{self, Write as _};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use nix::errno::Errno;
+use nix::fcntl::{OFlag, open, openat};
+use nix::sys::stat::{Mode, fstat};
+use nix::unistd::{UnlinkatFlags, unlinkat};
+
+/// Puts a path before an error's message; for `map_err`.
+pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+/// Creates a directory if it is missing, and closes it to all users but its owner and group.
+pub fn make_private(path: &Path) -> io::Result<()> {
+    fs::create_dir_all(path)?;
+    let mode = fs::metadata(path)?.permissions().mode() & 0o7777;
+    if mode & 0o007 == 0 {
+        Ok(())
+    } else {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode & !0o007))
+    }
+}
+
+/// A path that leads to an open file, however that was renamed or replaced since.
+pub(crate) fn path_of(file: &OwnedFd) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// The names in an open directory.
+pub(crate) fn names(directory: &OwnedFd) -> io::Result<Vec<OsString>> {
+    fs::read_dir(path_of(directory))?.map(|entry| entry.map(|entry| entry.file_name())).collect()
+}
+
+/// Deletes a file, or a directory with all in it; one that is gone is no error. Fails at a mount point, whose files are
+/// somebody else's, and follows no link. Containers choose the depth, so it costs neither stack nor descriptors.
+pub fn remove_tree(path: &Path) -> io::Result<()> {
+    let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("cannot delete {}", path.display())));
+    };
+    let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+    let identity = |directory: &OwnedFd| fstat(directory).map(|stat| (stat.st_dev, stat.st_ino));
+    let mut directory = match open(&Path::new(".").join(parent), flags, Mode::empty()) {
+        Err(Errno::ENOENT) => return Ok(()),
+        opened => opened?,
+    };
+    let (mut left, mut above) = (vec![name.to_owned()], Vec::new());
+    loop {
+        let Some(name) = left.pop() else {
+            let Some((emptied, expected, rest)): Option<(OsString, _, _)> = above.pop() else {
+                return Ok(());
+            };
+            directory = openat(&directory, "..", flags, Mode::empty())?;
+            if identity(&directory)? != expected {
+                return Err(io::Error::other(format!("{} changed while it was deleted", path.display())));
+            }
+            unlinkat(&directory, emptied.as_os_str(), UnlinkatFlags::RemoveDir)?;
+            left = rest;
+            continue;
+        };
+        let removed = match unlinkat(&directory, name.as_os_str(), UnlinkatFlags::NoRemoveDir) {
+            // The kernel reports a mount point before it looks whether a directory is empty.
+            Err(Errno::EISDIR) => unlinkat(&directory, name.as_os_str(), UnlinkatFlags::RemoveDir),
+            removed => removed,
+        };
+        match removed {
+            Ok(()) | Err(Errno::ENOENT) => {}
+            Err(Errno::ENOTEMPTY | Errno::EEXIST) => {
+                let inner = openat(&directory, name.as_os_str(), flags | OFlag::O_NOFOLLOW, Mode::empty())?;
+                above.push((name, identity(&directory)?, std::mem::replace(&mut left, names(&inner)?)));
+                directory = inner;
+            }
+            Err(Errno::EBUSY) => {
+                let point = fs::read_link(path_of(&directory))?.join(name);
+                return Err(io::Error::other(format!("{} is still mounted", point.display())));
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
+/// Replaces a file atomically and durably. Only root may read it.
+pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+    let directory = path.parent().unwrap_or(Path::new("/"));
+    fs::create_dir_all(directory)?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let temporary = directory.join(format!(".{name}.tmp"));
+    let mut file =
+        fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+    file.write_all(content)?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)?;
+    fs::File::open(directory)?.sync_all()
+}
+
+/// Runs `work` on a blocking thread. A call into a dead network mount never returns, and the async threads also serve
+/// the other components of the process. `work` continues if the caller is cancelled.
+pub async fn blocking<T: Send + 'static, E: From<io::Error> + Send + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, E> {
+    // Boxed, so that the task machinery is instantiated per result type instead of per closure.
+    let work: Box<dyn FnOnce() -> Result<T, E> + Send> = Box::new(work);
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
+/// The entries of a directory; none if there is no such directory.
+pub fn entries(path: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(path) {
+        Ok(list) => list.map(|entry| entry.map(|entry| entry.path())).collect(),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            Ok(Vec::new())
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether the parent directory lists `path`. Unlike `stat`, this neither hangs on a dead mount nor misses a stale one.
+pub fn is_listed(path: &Path) -> bool {
+    let entries = path.parent().and_then(|parent| fs::read_dir(parent).ok());
+    entries.into_iter().flatten().flatten().any(|entry| entry.path() == path)
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    /// Fails the test, unless the developer has opted out.
+    #[track_caller]
+    pub(crate) fn report_skipped() {
+        prerequisites::missing("root, to mount");
+    }
+
+    /// Wraps the directory's content in `depth` more directories.
+    pub(crate) fn bury(root: &Path, depth: usize) {
+        let outer = root.with_extension("outer");
+        for _ in 0..depth {
+            fs::create_dir(&outer).unwrap();
+            fs::rename(root, outer.join("deeper")).unwrap();
+            fs::rename(&outer, root).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_tree_of_any_depth_is_deleted_without_following_links() {
+        let directory = tempfile::tempdir().unwrap();
+        let [tree, kept] = ["tree", "kept"].map(|name| directory.path().join(name));
+        for path in [&tree, &kept] {
+            fs::create_dir(path).unwrap();
+            fs::write(path.join("file"), "").unwrap();
+        }
+        std::os::unix::fs::symlink(&kept, tree.join("link")).unwrap();
+        bury(&tree, 2000);
+        for _ in 0..2 {
+            remove_tree(&tree).unwrap();
+        }
+        assert!(!tree.exists() && kept.join("file").exists());
+        assert!(remove_tree(&kept.join("..")).is_err());
+    }
+
+    #[test]
+    fn deletion_stops_at_a_mount_point() {
+        let directory = tempfile::tempdir().unwrap();
+        let [tree, data] = ["tree", "data"].map(|name| directory.path().join(name));
+        let point = tree.join("a/b/c/d/e/mount");
+        for path in [&point, &data] {
+            fs::create_dir_all(path).unwrap();
+        }
+        fs::write(data.join("file"), "").unwrap();
+        let none = None::<&str>;
+        if nix::mount::mount(Some(&data), &point, none, nix::mount::MsFlags::MS_BIND, none).is_err() {
+            return report_skipped();
+        }
+        let removed = remove_tree(&tree);
+        nix::mount::umount(&point).unwrap();
+        assert!(removed.unwrap_err().to_string().ends_with("e/mount is still mounted"));
+        assert!(data.join("file").exists());
+    }
+
+    #[tokio::test]
+    async fn blocked_work_does_not_stall_the_runtime() {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let work = blocking(move || {
+            receiver.recv_timeout(std::time::Duration::from_secs(30)).map_err(io::Error::other)
+        });
+        let (result, ()) = futures::join!(work, async { sender.send(1).unwrap() });
+        assert_eq!(result.unwrap(), 1);
+    }
+
+    #[test]
+    fn a_path_is_listed_even_if_stat_fails() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("globalmount");
+        assert!(!is_listed(&path));
+        std::os::unix::fs::symlink("missing", &path).unwrap();
+        assert!(is_listed(&path) && !path.exists());
+    }
+}

@@ -1,0 +1,65 @@
+//! What the kernel reports about memory, disks, processes and addresses.
+
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::path::Path;
+
+use nix::sys::statvfs::statvfs;
+
+/// The number of PIDs in use, and their limit.
+pub fn pids() -> Option<(u64, u64)> {
+    let max: u64 = fs::read_to_string("/proc/sys/kernel/pid_max").ok()?.trim().parse().ok()?;
+    let load = fs::read_to_string("/proc/loadavg").ok()?;
+    let used: u64 = load.split_whitespace().nth(3)?.split_once('/')?.1.parse().ok()?;
+    Some((used, max))
+}
+
+pub fn apparmor_enabled() -> bool {
+    let on = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled");
+    on.is_ok_and(|text| text.starts_with('Y')) && Path::new("/sys/kernel/security/apparmor").exists()
+}
+
+/// A line of /proc/meminfo, in bytes.
+pub fn memory_info(field: &str) -> Option<u64> {
+    let text = fs::read_to_string("/proc/meminfo").ok()?;
+    let line = text.lines().find(|l| l.split(':').next() == Some(field))?;
+    let kb: u64 = line.split_whitespace().nth(1)?.parse().ok()?;
+    Some(kb * 1024)
+}
+
+/// Free bytes, total bytes, free inodes and total inodes of the file system of `path`. Blocks reserved for root count
+/// toward neither, or a disk with a large reserve would never have enough free space.
+pub fn free_disk(path: &Path) -> Option<(u64, u64, u64, u64)> {
+    let s = statvfs(path).ok()?;
+    let size = s.fragment_size();
+    let set_aside = s.blocks_free().saturating_sub(s.blocks_available());
+    Some((s.blocks_available() * size, (s.blocks() - set_aside) * size, s.files_available(), s.files()))
+}
+
+/// The source addresses of the default routes. No packet is sent.
+pub fn default_addresses() -> Vec<IpAddr> {
+    let from = |bind: IpAddr, to: IpAddr| -> Option<IpAddr> {
+        let socket = UdpSocket::bind((bind, 0)).ok()?;
+        socket.connect((to, 53)).ok()?;
+        let ip = socket.local_addr().ok()?.ip();
+        (!ip.is_unspecified() && !ip.is_loopback()).then_some(ip)
+    };
+    let v4 = from(Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(198, 51, 100, 1).into());
+    let v6 = from(Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into());
+    match v4.or(v6) {
+        Some(ip) => vec![ip],
+        None => interface_address().into_iter().collect(),
+    }
+}
+
+/// The fallback without a default route: the first address of an interface that is up.
+fn interface_address() -> Option<IpAddr> {
+    let mut found: Vec<IpAddr> = Vec::new();
+    for interface in nix::ifaddrs::getifaddrs().ok()? {
+        let Some(address) = interface.address else { continue };
+        if let Some(v4) = address.as_sockaddr_in() {
+            found.push(v4.ip().into());
+        }
+    }
+    found.iter().copied().find(|ip| !ip.is_loopback()).or_else(|| found.first().copied())
+}

@@ -1,0 +1,8 @@
+//! The machine and the process: files, mounts, sockets, D-Bus and tasks. Knows nothing of pods.
+
+pub mod dbus;
+pub mod files;
+pub mod machine;
+pub mod mount_table;
+pub mod net;
+pub mod tasks;

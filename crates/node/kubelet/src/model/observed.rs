@@ -1,0 +1,182 @@
+//! A pod's sandboxes and containers as observed in the runtime.
+
+use std::sync::Arc;
+
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Container, Pod};
+
+use super::cri::{ContainerState, Signal};
+use super::spec;
+
+/// A container instance in the runtime: one run of a container in the spec.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Instance {
+    pub id: String,
+    pub name: String,
+    pub sandbox: String,
+    pub restarts: u32,
+    pub state: ContainerState,
+    pub created_at: i64,
+    pub started_at: i64,
+    pub finished_at: i64,
+    pub exit_code: i32,
+    pub image: String,
+    pub image_id: String,
+    pub reason: String,
+    pub message: String,
+    pub hash: String,
+    pub log_path: String,
+    pub user: Option<(i64, i64, Vec<i64>)>,
+    pub stop_signal: Signal,
+    pub message_path: String,
+    pub message_policy: String,
+    /// The kubelet stopped it before its work was done, so its exit code is no sign of success.
+    pub interrupted: bool,
+}
+
+impl Instance {
+    pub fn running(&self) -> bool {
+        self.state == ContainerState::Running
+    }
+
+    pub fn exited(&self) -> bool {
+        self.state == ContainerState::Exited
+    }
+
+    /// Whether the container was started, even if it exited at once or the start failed.
+    pub fn was_started(&self) -> bool {
+        self.state != ContainerState::Created
+    }
+
+    /// Whether the container runs again after this instance has exited.
+    pub fn is_restarted(&self, pod: &Pod, container: &Container) -> bool {
+        spec::restarts(pod, container, self.exit_code)
+            || self.interrupted && spec::restart_policy(pod, container) != "Never"
+    }
+
+    /// The restart count of the next instance.
+    pub fn next_restarts(&self) -> u32 {
+        self.restarts + u32::from(self.was_started())
+    }
+
+    /// The runtime aborts a start when its caller disconnects, as a killed kubelet does, and reports a failure. The
+    /// container never ran, so starting it again is not a restart.
+    pub fn forget_interrupted_start(&mut self) {
+        let interrupted = ["context canceled", "start failed: : signal: killed"];
+        if self.exited() && self.started_at <= 0 && interrupted.iter().any(|text| self.message.contains(text))
+        {
+            (self.state, self.exit_code, self.finished_at) = (ContainerState::Created, 0, 0);
+            (self.reason, self.message) = (String::new(), String::new());
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Sandbox {
+    pub id: String,
+    pub ready: bool,
+    pub attempt: u32,
+    pub created_at: i64,
+    pub ips: Vec<String>,
+}
+
+/// A pod's sandboxes and container instances, newest first.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Observed {
+    pub sandboxes: Vec<Sandbox>,
+    pub instances: Vec<Arc<Instance>>,
+}
+
+impl Observed {
+    /// By count before time: the clock may have gone back, as on a machine without a battery.
+    pub fn sort(&mut self) {
+        self.sandboxes.sort_by_key(|s| std::cmp::Reverse((s.attempt, s.created_at)));
+        self.instances.sort_by_key(|i| std::cmp::Reverse((i.restarts, i.created_at)));
+    }
+
+    pub fn newest(&self, name: &str) -> Option<&Arc<Instance>> {
+        self.instances.iter().find(|i| i.name == name)
+    }
+
+    /// The second newest instance.
+    pub fn previous(&self, name: &str) -> Option<&Arc<Instance>> {
+        self.instances.iter().filter(|i| i.name == name).nth(1)
+    }
+
+    pub fn by_id(&self, id: &str) -> Option<&Arc<Instance>> {
+        self.instances.iter().find(|i| i.id == id)
+    }
+
+    /// The sandbox in which containers can be started.
+    pub fn current(&self) -> Option<&Sandbox> {
+        self.sandboxes.first().filter(|s| s.ready)
+    }
+
+    pub fn running(&self) -> impl Iterator<Item = &Arc<Instance>> {
+        self.instances.iter().filter(|i| i.running())
+    }
+
+    pub fn ips(&self) -> &[String] {
+        self.current().map_or(&[], |s| &s.ips)
+    }
+}
+
+pub fn timestamp(nanos: i64) -> Timestamp {
+    Timestamp::from_nanosecond(i128::from(nanos)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interrupted_start_is_not_counted_as_a_run() {
+        for (message, started_at, state) in [
+            (
+                "failed to create containerd task: failed to create shim task: context canceled: unknown",
+                0,
+                ContainerState::Created,
+            ),
+            (
+                "failed to create containerd task: failed to start shim: start failed: : signal: killed: unknown",
+                0,
+                ContainerState::Created,
+            ),
+            ("exec: \"nothing\": executable file not found in $PATH: unknown", 0, ContainerState::Exited),
+            ("context canceled", 1, ContainerState::Exited),
+        ] {
+            let mut instance = Instance {
+                state: ContainerState::Exited,
+                exit_code: 128,
+                reason: "StartError".into(),
+                message: message.into(),
+                started_at,
+                restarts: 2,
+                ..Instance::default()
+            };
+            instance.forget_interrupted_start();
+            assert_eq!(instance.state, state, "{message}");
+            assert_eq!(instance.next_restarts(), if state == ContainerState::Created { 2 } else { 3 });
+        }
+    }
+
+    #[test]
+    fn the_latest_attempt_is_the_newest_even_if_the_clock_went_back() {
+        let runs = [(0, 2000), (1, 1000)];
+        let sandbox = |(attempt, created_at)| Sandbox {
+            attempt,
+            created_at,
+            ready: attempt == 1,
+            ..Sandbox::default()
+        };
+        let instance =
+            |(restarts, created_at)| Arc::new(Instance { restarts, created_at, ..Instance::default() });
+        let mut observed =
+            Observed { sandboxes: runs.map(sandbox).into(), instances: runs.map(instance).into() };
+        observed.sort();
+        assert_eq!(
+            (observed.current().map(|s| s.attempt), observed.newest("").map(|i| i.restarts)),
+            (Some(1), Some(1))
+        );
+    }
+}

@@ -1,0 +1,347 @@
+//! Static pods: manifests in a directory or behind a URL. Each runs whether or not there is an API server; if there is
+//! one, the kubelet maintains a mirror pod in it.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use apimachinery::object::Encoded;
+use client::Informer;
+use component::inotify::Watcher;
+use http_body_util::{BodyExt as _, Limited};
+use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use kube::api::{DeleteParams, PostParams, Preconditions};
+use nix::sys::inotify::AddWatchFlags;
+use tokio_util::sync::CancellationToken;
+
+use super::static_pod::{self, Manifest, Origin};
+use crate::model::pods::PodHandle;
+use crate::model::spec;
+use crate::pod::Dependencies;
+
+const MANIFEST_BYTES_MAX: u64 = 10 << 20;
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+/// The retry interval for creating a mirror pod.
+const MIRROR_RETRY: Duration = Duration::from_secs(2);
+/// How long static pods wait for the services of their environment variables. The API server may itself be a static pod.
+const API_WAIT: Duration = Duration::from_secs(2);
+
+/// Cancels `all_read` once the static pods of every source are known to the kubelet.
+pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: CancellationToken) {
+    let (path, url) = (deps.config.manifest_path.clone(), deps.config.manifest_url.clone());
+    if path.is_none() && url.is_none() {
+        all_read.cancel();
+        return;
+    }
+    let watch = path.as_deref().and_then(|p| match watch(p) {
+        Ok(watch) => Some(watch),
+        Err(error) => {
+            tracing::warn!(path = %p.display(), %error, "static pods cannot be watched; they are read now and then");
+            None
+        }
+    });
+    let _ = tokio::time::timeout(API_WAIT, deps.services.synced()).await;
+    let mut mirror_lost = deps.mirror_lost.subscribe();
+    let mut known: HashMap<String, Arc<PodHandle>> = HashMap::new();
+    // Manifests are reread periodically; each error is logged only once.
+    let mut reported: BTreeSet<String> = BTreeSet::new();
+    let mut remote = Remote::default();
+    loop {
+        let node = &deps.config.node_name;
+        let texts = path.as_deref().map(read_all).unwrap_or_default();
+        let (mut found, mut errors, _) = collect(node, texts);
+        if let Some(url) = &url {
+            let answer = fetch(url, &deps.config.manifest_url_header).await;
+            errors.extend(remote.update(node, url, answer));
+            found.extend(remote.pods.clone());
+        }
+        for error in errors.difference(&reported) {
+            tracing::warn!("{error}");
+        }
+        reported = errors;
+        known.retain(|uid, handle| {
+            let keep = found.contains_key(uid);
+            if !keep {
+                handle.set_gone();
+            }
+            keep
+        });
+        for (uid, pod) in &found {
+            if known.contains_key(uid) {
+                continue;
+            }
+            // A changed manifest yields a new pod with the same name, which must wait for the old one to terminate.
+            let same_name = deps
+                .pods
+                .list()
+                .iter()
+                .any(|p| p.is_static && p.name == spec::name(pod) && p.namespace == spec::namespace(pod));
+            if same_name {
+                continue;
+            }
+            let Ok(text) = serde_json::to_string(pod) else { continue };
+            let Ok(encoded) = crate::pod::dependencies::encoded(&text) else { continue };
+            let handle = Arc::new(PodHandle::new(Arc::new(encoded), true));
+            known.insert(uid.clone(), handle.clone());
+            crate::pod::worker::start(&deps, handle);
+        }
+        if url.is_none() || remote.is_read {
+            all_read.cancel();
+        }
+        let waiting = found.len() > known.len();
+        let mut incomplete = !pods.raw().has_synced();
+        if !incomplete {
+            for (uid, handle) in &known {
+                incomplete |= !mirror(&deps, handle, &found[uid], &pods).await;
+            }
+            sweep(&deps, &found, &pods).await;
+        }
+        let pause = if waiting || incomplete {
+            MIRROR_RETRY
+        } else if url.is_some() || watch.is_none() {
+            deps.config.http_check_frequency
+        } else {
+            Duration::from_secs(300)
+        };
+        tokio::select! {
+            _ = deps.tasks.shutdown.cancelled() => return,
+            _ = tokio::time::sleep(pause) => {}
+            _ = changed(watch.as_ref()) => {}
+            _ = mirror_lost.changed() => {}
+        }
+    }
+}
+
+fn watch(path: &Path) -> std::io::Result<Watcher> {
+    if !path.exists() {
+        std::fs::create_dir_all(path)?;
+    }
+    let flags = AddWatchFlags::IN_CLOSE_WRITE
+        | AddWatchFlags::IN_MOVED_TO
+        | AddWatchFlags::IN_MOVED_FROM
+        | AddWatchFlags::IN_DELETE
+        | AddWatchFlags::IN_ATTRIB;
+    let watcher = Watcher::new()?;
+    watcher.add(path, flags)?;
+    Ok(watcher)
+}
+
+async fn changed(watch: Option<&Watcher>) {
+    let Some(watch) = watch else { return std::future::pending().await };
+    watch.changed().await;
+    // Editors write in several steps.
+    tokio::time::sleep(Duration::from_millis(50)).await;
+}
+
+/// Source, name, and the content or a read error.
+type Text = (&'static str, String, Result<Vec<u8>, String>);
+
+fn read_all(path: &Path) -> Vec<Text> {
+    let files: Vec<_> = if path.is_dir() {
+        std::fs::read_dir(path).into_iter().flatten().flatten().map(|e| e.path()).collect()
+    } else {
+        vec![path.to_path_buf()]
+    };
+    let read = |path: &Path| -> Result<Vec<u8>, String> {
+        let size = std::fs::metadata(path).map_err(|e| e.to_string())?.len();
+        if size > MANIFEST_BYTES_MAX {
+            return Err(format!("{size} bytes are too many for a manifest"));
+        }
+        std::fs::read(path).map_err(|e| e.to_string())
+    };
+    files
+        .into_iter()
+        .filter(|p| p.is_file() && !p.file_name().is_some_and(|n| n.to_string_lossy().starts_with('.')))
+        .map(|p| ("file", p.to_string_lossy().into_owned(), read(&p)))
+        .collect()
+}
+
+/// The pods behind the URL.
+#[derive(Default)]
+struct Remote {
+    pods: BTreeMap<String, Pod>,
+    /// Whether there has been a valid answer.
+    is_read: bool,
+}
+
+impl Remote {
+    /// Returns the answer's errors. Only a valid answer removes pods, because their volumes are deleted with them.
+    fn update(&mut self, node: &str, url: &str, answer: Result<Vec<u8>, String>) -> BTreeSet<String> {
+        let (pods, errors, is_complete) = collect(node, vec![("http", url.to_owned(), answer)]);
+        self.is_read |= is_complete;
+        if is_complete || self.pods.is_empty() {
+            self.pods = pods;
+        }
+        errors
+    }
+}
+
+/// The pods of all manifests by their identity, the manifests' errors, and whether every pod could be read.
+fn collect(node: &str, texts: Vec<Text>) -> (BTreeMap<String, Pod>, BTreeSet<String>, bool) {
+    let mut is_complete = true;
+    let (mut found, mut errors) = (BTreeMap::new(), BTreeSet::new());
+    for (source, name, text) in texts {
+        let manifest = match text {
+            Ok(text) => static_pod::read(&text, Origin { node, source, name: &name }),
+            Err(why) => Manifest { errors: vec![why], is_incomplete: true, ..Manifest::default() },
+        };
+        is_complete &= !manifest.is_incomplete;
+        errors.extend(manifest.errors.iter().map(|why| format!("static pods of {name}: {why}")));
+        found.extend(manifest.pods.into_iter().map(|pod| (spec::uid(&pod).to_owned(), pod)));
+    }
+    (found, errors, is_complete)
+}
+
+/// Over HTTPS the server's certificate must be trusted by the host, because its manifests run here as root.
+async fn fetch(url: &str, headers: &[(String, String)]) -> Result<Vec<u8>, String> {
+    fn text(error: impl std::fmt::Display) -> String {
+        error.to_string()
+    }
+    let uri: http::Uri = url.parse().map_err(text)?;
+    let path = uri.path_and_query().map_or("/", |p| p.as_str()).to_owned();
+    let mut parts = uri.into_parts();
+    parts.path_and_query = Some(http::uri::PathAndQuery::from_static("/"));
+    let mut config = kube::Config::new(http::Uri::from_parts(parts).map_err(text)?);
+    config.connect_timeout = Some(FETCH_TIMEOUT);
+    config.read_timeout = Some(FETCH_TIMEOUT);
+    let client = kube::Client::try_from(config).map_err(text)?;
+    let mut request = http::Request::get(path);
+    for (name, value) in headers {
+        request = request.header(name, value);
+    }
+    let request = request.body(kube::client::Body::empty()).map_err(text)?;
+    let exchange = async {
+        let response = client.send(request).await.map_err(text)?;
+        if response.status() != http::StatusCode::OK {
+            return Err(format!("status {}", response.status()));
+        }
+        let body = Limited::new(response.into_body(), MANIFEST_BYTES_MAX as usize).collect().await;
+        Ok(body.map_err(text)?.to_bytes().to_vec())
+    };
+    let late = || Err("the server did not answer in time".to_owned());
+    tokio::time::timeout(FETCH_TIMEOUT, exchange).await.unwrap_or_else(|_| late())
+}
+
+/// Reconciles a static pod's mirror pod. Returns true if it is up to date.
+async fn mirror(deps: &Dependencies, handle: &Arc<PodHandle>, pod: &Pod, pods: &Informer<Pod>) -> bool {
+    let api = deps.client.namespaced::<Pod>(&handle.namespace);
+    if let Some(existing) = pods.raw().get(&handle.namespace, &handle.name) {
+        if super::mirrored(&existing).as_deref() == Some(&handle.uid) && !existing.attributes.deleting {
+            handle.set_mirror(Some(existing));
+            return true;
+        }
+        if is_replaceable(&existing) {
+            remove_mirror(deps, &existing).await;
+        }
+        return false;
+    }
+    let mut mirror = pod.clone();
+    mirror.metadata.uid = None;
+    mirror.metadata.resource_version = None;
+    mirror
+        .metadata
+        .annotations
+        .get_or_insert_default()
+        .insert(spec::MIRROR_ANNOTATION.into(), handle.uid.clone());
+    if let Some(node) = deps.node_informer.get("", &deps.config.node_name) {
+        mirror.metadata.owner_references = Some(vec![OwnerReference {
+            api_version: "v1".into(),
+            kind: "Node".into(),
+            name: node.name().to_owned(),
+            uid: node.uid().to_owned(),
+            controller: Some(true),
+            block_owner_deletion: None,
+        }]);
+    }
+    match api.create(&PostParams::default(), &mirror).await {
+        Ok(_) => true,
+        Err(error) => {
+            let text = crate::model::api_error::api_message(&error);
+            tracing::debug!(pod = handle.name, error = text, "failed to create a mirror pod");
+            false
+        }
+    }
+}
+
+/// Whether a pod that has a mirror's name may be deleted for it. An ordinary pod is a user's.
+fn is_replaceable(existing: &Encoded) -> bool {
+    super::mirrored(existing).is_some()
+}
+
+/// Deletes mirror pods whose static pods no longer exist.
+async fn sweep(deps: &Dependencies, found: &BTreeMap<String, Pod>, pods: &Informer<Pod>) {
+    for pod in pods.raw().list(None) {
+        if let Some(uid) = super::mirrored(&pod)
+            && !found.contains_key(&uid)
+        {
+            remove_mirror(deps, &pod).await;
+        }
+    }
+}
+
+async fn remove_mirror(deps: &Dependencies, mirror: &Encoded) {
+    let api = deps.client.namespaced::<Pod>(mirror.namespace());
+    // The cache may be behind, and the name taken by another pod.
+    let preconditions = Some(Preconditions { uid: Some(mirror.uid().to_owned()), resource_version: None });
+    let params = DeleteParams { grace_period_seconds: Some(0), preconditions, ..DeleteParams::default() };
+    if let Err(error) = api.delete(mirror.name(), &params).await {
+        tracing::debug!(pod = mirror.name(), %error, "removing a mirror");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    const URL: &str = "http://manifests.invalid/";
+
+    fn list(names: &[&str]) -> Vec<u8> {
+        let pod = |name: &&str| {
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name},
+                "spec": {"containers": [{"name": "c", "image": "i"}]}})
+        };
+        let items: Vec<_> = names.iter().map(pod).collect();
+        json!({"apiVersion": "v1", "kind": "PodList", "items": items}).to_string().into_bytes()
+    }
+
+    #[test]
+    fn only_a_valid_answer_removes_the_pods_of_a_url() {
+        let mut remote = Remote::default();
+        for (answer, pods) in [
+            (Ok(list(&["a", "b"])), 2),
+            (Err("status 503".to_owned()), 2),
+            (Ok(b"{".to_vec()), 2),
+            (Ok(list(&["a", ""])), 2),
+            (Ok(list(&["a"])), 1),
+            (Ok(list(&[])), 0),
+        ] {
+            let errors = remote.update("n", URL, answer);
+            assert_eq!(remote.pods.len(), pods, "{errors:?}");
+        }
+    }
+
+    #[test]
+    fn a_url_counts_as_read_from_its_first_valid_answer() {
+        let mut remote = Remote::default();
+        let down = || Err("status 503".to_owned());
+        for (answer, is_read) in
+            [(down(), false), (Ok(list(&[""])), false), (Ok(list(&[])), true), (down(), true)]
+        {
+            let errors = remote.update("n", URL, answer);
+            assert_eq!(remote.is_read, is_read, "{errors:?}");
+        }
+    }
+
+    #[test]
+    fn an_ordinary_pod_is_not_deleted_for_a_mirror_of_its_name() {
+        for (annotations, want) in [(json!({}), false), (json!({(spec::MIRROR_ANNOTATION): "old"}), true)] {
+            let pod = json!({"metadata": {"namespace": "a", "name": "p-n", "annotations": annotations}});
+            let pod = Encoded::new(pod.to_string().into(), 1, |_| vec![]).unwrap();
+            assert_eq!(is_replaceable(&pod), want);
+        }
+    }
+}

@@ -1,0 +1,625 @@
+//! Pod cgroups: names, limits, creation and removal, for cgroup v1 (a hierarchy per controller) and v2 (unified). With
+//! the systemd driver, systemd creates the slices.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+
+use super::{slices, swap};
+use crate::host::machine::memory_info;
+use crate::model::quantity;
+use crate::model::spec::{self, Qos};
+use crate::model::totals::{Totals, pod_totals};
+use crate::runtime::cri::api::{HugepageLimit, LinuxContainerResources};
+
+const ROOT: &str = "/sys/fs/cgroup";
+const CPU_PERIOD: i64 = 100_000;
+const CPU_SHARES_MIN: i64 = 2;
+const CPU_SHARES_MAX: i64 = 262_144;
+
+#[derive(Clone, Debug)]
+pub struct Cgroups {
+    pub v2: bool,
+    pub systemd: bool,
+    /// Path of the cgroup that holds all pods: `kubepods` below the configured root.
+    pods: String,
+    /// Mounted hierarchies; one for version 2.
+    hierarchies: Vec<PathBuf>,
+    memory_capacity: i64,
+    /// The PID limit per pod.
+    pub pids_max: Option<i64>,
+    /// Whether CPU limits are enforced with CFS quotas.
+    pub cpu_quota: bool,
+    /// Whether the CPU manager's policy is static.
+    pub(crate) static_cpus: bool,
+    /// The node's huge page sizes, in bytes.
+    pub hugepage_sizes: Vec<i64>,
+    /// The swap behaviour and capacity, if the kernel has swap accounting.
+    swap: Option<(swap::Behavior, i64)>,
+}
+
+impl Cgroups {
+    /// `root` is the parent of the pod cgroups; empty or `/` for the root cgroup.
+    pub fn detect(systemd: bool, root: &str, memory_capacity: i64) -> Cgroups {
+        let v2 = Path::new(ROOT).join("cgroup.controllers").exists();
+        let hierarchies = if v2 {
+            vec![PathBuf::from(ROOT)]
+        } else {
+            let mut dirs: Vec<PathBuf> = fs::read_dir(ROOT)
+                .into_iter()
+                .flatten()
+                .flatten()
+                .filter(|e| e.file_type().is_ok_and(|t| t.is_dir()))
+                .map(|e| e.path())
+                .collect();
+            dirs.sort();
+            dirs
+        };
+        Cgroups {
+            v2,
+            systemd,
+            pods: pods_group(root),
+            hierarchies,
+            memory_capacity,
+            pids_max: None,
+            cpu_quota: true,
+            static_cpus: false,
+            hugepage_sizes: Vec::new(),
+            swap: None,
+        }
+    }
+
+    /// The cgroup parent of a pod's containers in CRI.
+    pub fn parent(&self, pod: &Pod) -> String {
+        self.pod_group(spec::uid(pod), spec::qos(pod))
+    }
+
+    fn pod_group(&self, uid: &str, qos: Qos) -> String {
+        let class = match qos {
+            Qos::Guaranteed => "",
+            Qos::Burstable => "burstable",
+            Qos::BestEffort => "besteffort",
+        };
+        if self.systemd {
+            // A slice's name contains its path: a-b.slice is a child of a.slice.
+            let (uid, pods) = (uid.replace('-', "_"), self.pods.replace('/', "-"));
+            match class {
+                "" => format!("{pods}-pod{uid}.slice"),
+                class => format!("{pods}-{class}-pod{uid}.slice"),
+            }
+        } else {
+            match class {
+                "" => format!("/{}/pod{uid}", self.pods),
+                class => format!("/{}/{class}/pod{uid}", self.pods),
+            }
+        }
+    }
+
+    /// Detects swap accounting. Call it after [`Cgroups::prepare`], because the root cgroup does not expose it.
+    pub fn detect_swap(&mut self, behavior: swap::Behavior) {
+        let (path, file) = match self.v2 {
+            true if self.systemd => {
+                (slice_path(&format!("{}.slice", self.pods.replace('/', "-"))), "memory.swap.max")
+            }
+            true => (PathBuf::from(&self.pods), "memory.swap.max"),
+            false => (PathBuf::new(), "memory.memsw.limit_in_bytes"),
+        };
+        let counts = self.controller("memory").is_some_and(|base| base.join(path).join(file).exists());
+        let total = memory_info("SwapTotal").unwrap_or(0) as i64;
+        self.swap = counts.then_some((behavior, total));
+    }
+
+    /// Creates the parent cgroups of all pods, with a total limit of `memory` bytes.
+    pub fn prepare(&self, cpu_milli: i64, memory: Option<i64>) {
+        if self.systemd {
+            let pods = self.pods.replace('/', "-");
+            for (name, shares, memory) in [
+                (format!("{pods}.slice"), milli_to_shares(cpu_milli), memory),
+                (format!("{pods}-burstable.slice"), CPU_SHARES_MIN, None),
+                (format!("{pods}-besteffort.slice"), CPU_SHARES_MIN, None),
+            ] {
+                let properties = [
+                    ("CPUWeight", shares_to_weight(shares) as u64),
+                    ("MemoryMax", memory.map_or(u64::MAX, |bytes| bytes as u64)),
+                ];
+                if let Err(error) = slices::make(&name, &properties) {
+                    tracing::warn!(name, %error, "slice");
+                }
+            }
+            return;
+        }
+        for (path, shares) in [
+            (self.pods.clone(), milli_to_shares(cpu_milli)),
+            (format!("{}/burstable", self.pods), CPU_SHARES_MIN),
+            (format!("{}/besteffort", self.pods), CPU_SHARES_MIN),
+        ] {
+            if let Err(error) = self.make(&path).and_then(|()| self.set_shares(&path, shares)) {
+                tracing::warn!(path, %error, "control group");
+            }
+        }
+        if let Err(error) = self.limit_memory(&self.pods, memory) {
+            tracing::warn!(path = self.pods, %error, "limiting the memory of all pods together");
+        }
+    }
+
+    /// Gives the cgroup of Burstable pods the weight of these CPU requests.
+    pub(crate) fn weigh_burstable(&self, milli: i64) -> io::Result<()> {
+        let shares = milli_to_shares(milli);
+        if !self.systemd {
+            return self.set_shares(&format!("{}/burstable", self.pods), shares);
+        }
+        let slice = format!("{}-burstable.slice", self.pods.replace('/', "-"));
+        slices::make(&slice, &[("CPUWeight", shares_to_weight(shares) as u64)]).map_err(io::Error::other)
+    }
+
+    fn limit_memory(&self, path: &str, memory: Option<i64>) -> io::Result<()> {
+        match (self.v2, memory) {
+            (true, None) => self.write("memory", path, "memory.max", "max"),
+            (true, Some(bytes)) => self.write("memory", path, "memory.max", &bytes.to_string()),
+            (false, memory) => {
+                self.write("memory", path, "memory.limit_in_bytes", &memory.unwrap_or(-1).to_string())
+            }
+        }
+    }
+
+    fn make(&self, path: &str) -> io::Result<()> {
+        if self.v2 {
+            // A cgroup has only the controllers that all its ancestors enable for their subtrees.
+            let mut dir = PathBuf::from(ROOT);
+            for part in Path::new(path).components() {
+                let control = dir.join("cgroup.subtree_control");
+                for controller in ["+cpu", "+cpuset", "+memory", "+io", "+pids", "+hugetlb"] {
+                    let _ = fs::write(&control, controller);
+                }
+                dir.push(part);
+                fs::create_dir_all(&dir)?;
+            }
+            return Ok(());
+        }
+        for controller in ["cpu", "memory", "pids"] {
+            if let Some(base) = self.controller(controller) {
+                fs::create_dir_all(base.join(path))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn controller(&self, name: &str) -> Option<PathBuf> {
+        if self.v2 {
+            return self.hierarchies.first().cloned();
+        }
+        // Controllers may share a hierarchy, as in "cpu,cpuacct".
+        self.hierarchies
+            .iter()
+            .find(|h| h.file_name().is_some_and(|n| n.to_string_lossy().split(',').any(|c| c == name)))
+            .cloned()
+    }
+
+    fn write(&self, controller: &str, path: &str, file: &str, value: &str) -> io::Result<()> {
+        match self.controller(controller) {
+            Some(base) => fs::write(base.join(path).join(file), value),
+            None => Ok(()),
+        }
+    }
+
+    fn set_shares(&self, path: &str, shares: i64) -> io::Result<()> {
+        if self.v2 {
+            self.write("cpu", path, "cpu.weight", &shares_to_weight(shares).to_string())
+        } else {
+            self.write("cpu", path, "cpu.shares", &shares.to_string())
+        }
+    }
+
+    /// Whether the pod cgroup gets a CFS quota. It would throttle containers with exclusive CPUs.
+    pub(crate) fn has_cpu_quota(&self, pod: &Pod) -> bool {
+        let mut containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
+        self.cpu_quota && !(self.static_cpus && containers.any(|c| super::alignment::whole_cpus(pod, c) > 0))
+    }
+
+    /// Creates the pod cgroup with the pod's total limits.
+    pub fn make_pod(&self, pod: &Pod) -> io::Result<()> {
+        let path = self.parent(pod);
+        let mut totals = pod_totals(pod);
+        totals.cpu_limit = totals.cpu_limit.filter(|_| self.has_cpu_quota(pod));
+        if self.systemd {
+            slices::make(&path, &slice_properties(&totals, self.pids_max)).map_err(io::Error::other)?;
+            return self.limit_hugepages(&slice_path(&path), pod);
+        }
+        let path = path.trim_start_matches('/');
+        self.make(path)?;
+        self.limit_pids(path)?;
+        self.limit_hugepages(Path::new(path), pod)?;
+        self.set_shares(path, milli_to_shares(totals.cpu_request))?;
+        let quota = totals.cpu_limit.map(|cpu| (cpu * CPU_PERIOD / 1000).max(1000));
+        if self.v2 {
+            let quota = quota.map_or_else(|| "max".to_owned(), |q| q.to_string());
+            self.write("cpu", path, "cpu.max", &format!("{quota} {CPU_PERIOD}"))?;
+        } else {
+            self.write("cpu", path, "cpu.cfs_period_us", &CPU_PERIOD.to_string())?;
+            self.write("cpu", path, "cpu.cfs_quota_us", &quota.unwrap_or(-1).to_string())?;
+        }
+        self.limit_memory(path, totals.memory_limit)
+    }
+
+    /// Limits a pod to the huge pages that it requests. Writes the files with either driver: systemd does not manage
+    /// this controller.
+    fn limit_hugepages(&self, path: &Path, pod: &Pod) -> io::Result<()> {
+        let Some(mut dir) = self.controller("hugetlb").filter(|_| !self.hugepage_sizes.is_empty()) else {
+            return Ok(());
+        };
+        for part in path.components() {
+            if self.v2 {
+                let _ = fs::write(dir.join("cgroup.subtree_control"), "+hugetlb");
+            }
+            dir.push(part);
+            fs::create_dir_all(&dir)?;
+        }
+        let limits = Some(pod_rules::Asks::requests(pod).total().to_typed());
+        let total = ResourceRequirements { limits, ..Default::default() };
+        let suffix = if self.v2 { "max" } else { "limit_in_bytes" };
+        for HugepageLimit { page_size, limit } in
+            hugepage_limits(&self.hugepage_sizes, &total, &Default::default())
+        {
+            for kind in ["", "rsvd."] {
+                let file = dir.join(format!("hugetlb.{page_size}.{kind}{suffix}"));
+                // The controller and its accounting of reservations are optional.
+                if file.exists() {
+                    fs::write(file, limit.to_string())?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn limit_pids(&self, path: &str) -> io::Result<()> {
+        match self.pids_max {
+            Some(limit) => self.write("pids", path, "pids.max", &limit.to_string()),
+            None => Ok(()),
+        }
+    }
+
+    /// Removes a pod's cgroup; its processes have already exited.
+    pub fn remove_pod(&self, pod: &Pod) {
+        self.remove(self.parent(pod));
+    }
+
+    /// Removes the group of a pod whose spec, and with it its QoS class, is unknown.
+    pub(crate) fn remove_orphan(&self, uid: &str) {
+        for qos in [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort] {
+            self.remove(self.pod_group(uid, qos));
+        }
+    }
+
+    fn remove(&self, path: String) {
+        if self.systemd {
+            if let Err(error) = slices::remove(&path) {
+                tracing::warn!(name = path, %error, "removing a pod's slice");
+            }
+            if let Some(base) = self.controller("hugetlb").filter(|_| !self.v2) {
+                remove_tree(&base.join(slice_path(&path)));
+            }
+            return;
+        }
+        for base in &self.hierarchies {
+            remove_tree(&base.join(path.trim_start_matches('/')));
+        }
+    }
+
+    /// A container's cgroup directory for `controller`.
+    pub fn container_dir(&self, controller: &str, pod: &Pod, id: &str) -> Option<PathBuf> {
+        let (base, parent) = (self.controller(controller)?, self.parent(pod));
+        let (parent, names) = if self.systemd {
+            (
+                base.join(slice_path(&parent)),
+                [format!("cri-containerd-{id}.scope"), format!("crio-{id}.scope")],
+            )
+        } else {
+            (base.join(parent.trim_start_matches('/')), [id.to_owned(), format!("crio-{id}")])
+        };
+        names.into_iter().map(|name| parent.join(name)).find(|d| d.exists())
+    }
+
+    /// CRI's form of a container's limits.
+    pub fn container_resources(&self, pod: &Pod, container: &Container) -> LinuxContainerResources {
+        let own = container.resources.clone().unwrap_or_default();
+        let whole = spec::spec(pod).resources.clone().unwrap_or_default();
+        let mut out = linux_resources(&effective(&own, &whole));
+        out.hugepage_limits = hugepage_limits(&self.hugepage_sizes, &own, &whole);
+        out.oom_score_adj = self.oom_score_adj(pod, container);
+        if self.v2 {
+            out.unified.insert("memory.oom.group".into(), "1".into());
+        }
+        if !self.cpu_quota {
+            out.cpu_quota = 0;
+        }
+        match self.swap {
+            Some((behavior, total)) if self.v2 => {
+                let limit = swap::limit(behavior, pod, container, self.memory_capacity, total);
+                out.unified.insert("memory.swap.max".into(), limit.to_string());
+            }
+            // Memory and swap space together.
+            Some(_) => out.memory_swap_limit_in_bytes = out.memory_limit_in_bytes,
+            None => {}
+        }
+        out
+    }
+
+    fn oom_score_adj(&self, pod: &Pod, container: &Container) -> i64 {
+        if spec::is_critical(pod) {
+            return -997;
+        }
+        match spec::qos(pod) {
+            Qos::Guaranteed => -997,
+            Qos::BestEffort => 1000,
+            Qos::Burstable => {
+                let requests = container.resources.as_ref().and_then(|r| r.requests.as_ref());
+                let memory = quantity::of(requests, "memory").unwrap_or(0);
+                let share = 1000 - 1000 * memory / self.memory_capacity.max(1);
+                share.clamp(3, 999)
+            }
+        }
+    }
+}
+
+/// A pod's limits as systemd names them; its infinity is the largest number.
+fn slice_properties(totals: &Totals, pids_max: Option<i64>) -> [(&'static str, u64); 4] {
+    let weight = shares_to_weight(milli_to_shares(totals.cpu_request));
+    [
+        ("CPUWeight", weight as u64),
+        // Microseconds per second.
+        ("CPUQuotaPerSecUSec", totals.cpu_limit.map_or(u64::MAX, |milli| (milli * 1000).max(10_000) as u64)),
+        ("MemoryMax", totals.memory_limit.map_or(u64::MAX, |bytes| bytes as u64)),
+        ("TasksMax", pids_max.map_or(u64::MAX, |limit| limit as u64)),
+    ]
+}
+
+/// The cgroup path of a slice: `a-b.slice` is in `a.slice`.
+fn slice_path(name: &str) -> PathBuf {
+    let stem = name.strip_suffix(".slice").unwrap_or(name);
+    let ends = stem.match_indices('-').map(|(at, _)| at).chain([stem.len()]);
+    ends.map(|end| format!("{}.slice", &stem[..end])).collect()
+}
+
+/// The cgroup's path, without the hierarchy's mount point.
+pub fn path_of(dir: &Path) -> Option<String> {
+    let mut parts = dir.strip_prefix(ROOT).ok()?.components();
+    if !Path::new(ROOT).join("cgroup.controllers").exists() {
+        parts.next();
+    }
+    Some(format!("/{}", parts.as_path().display()))
+}
+
+fn pods_group(root: &str) -> String {
+    match root.trim_matches('/') {
+        "" => "kubepods".to_owned(),
+        root => format!("{root}/kubepods"),
+    }
+}
+
+fn remove_tree(dir: &Path) {
+    if let Ok(entries) = fs::read_dir(dir) {
+        for entry in entries.flatten() {
+            if entry.file_type().is_ok_and(|t| t.is_dir()) {
+                remove_tree(&entry.path());
+            }
+        }
+        let _ = fs::remove_dir(dir);
+    }
+}
+
+pub fn milli_to_shares(milli: i64) -> i64 {
+    if milli == 0 { CPU_SHARES_MIN } else { (milli * 1024 / 1000).clamp(CPU_SHARES_MIN, CPU_SHARES_MAX) }
+}
+
+fn shares_to_weight(shares: i64) -> i64 {
+    1 + (shares.clamp(CPU_SHARES_MIN, CPU_SHARES_MAX) - 2) * 9999 / 262_142
+}
+
+/// A container's effective resources: its `own`, with pod-level limits where it has none.
+pub fn effective(own: &ResourceRequirements, whole: &ResourceRequirements) -> ResourceRequirements {
+    let mut resources = own.clone();
+    let limits = whole.limits.iter().flatten().filter(|(name, _)| matches!(name.as_str(), "cpu" | "memory"));
+    for (name, limit) in limits {
+        if quantity::milli_of(resources.limits.as_ref(), name).unwrap_or(0) == 0 {
+            resources.limits.get_or_insert_default().insert(name.clone(), limit.clone());
+        }
+    }
+    resources
+}
+
+fn linux_resources(resources: &ResourceRequirements) -> LinuxContainerResources {
+    let (limits, requests) = (resources.limits.as_ref(), resources.requests.as_ref());
+    let cpu_limit = quantity::milli_of(limits, "cpu").unwrap_or(0);
+    let cpu_request = quantity::milli_of(requests, "cpu").unwrap_or(cpu_limit);
+    let mut out = LinuxContainerResources {
+        cpu_shares: milli_to_shares(cpu_request),
+        cpu_period: CPU_PERIOD,
+        memory_limit_in_bytes: quantity::of(limits, "memory").unwrap_or(0),
+        ..LinuxContainerResources::default()
+    };
+    if cpu_limit > 0 {
+        out.cpu_quota = (cpu_limit * CPU_PERIOD / 1000).max(1000);
+    }
+    out
+}
+
+/// A container's hugetlb limits: its `own`, else those of the `whole` pod, else zero for each of the node's `sizes`.
+fn hugepage_limits(
+    sizes: &[i64],
+    own: &ResourceRequirements,
+    whole: &ResourceRequirements,
+) -> Vec<HugepageLimit> {
+    let given = own.limits.iter().chain(&whole.limits).flatten().filter_map(|(name, limit)| {
+        Some((quantity::value(name.strip_prefix("hugepages-")?)?, quantity::value(&limit.0)?))
+    });
+    let mut limits: Vec<HugepageLimit> = Vec::new();
+    for (size, limit) in given.chain(sizes.iter().map(|size| (*size, 0))) {
+        let page_size = match size {
+            _ if size >= 1 << 30 => format!("{}GB", size >> 30),
+            _ if size >= 1 << 20 => format!("{}MB", size >> 20),
+            _ => format!("{}KB", size >> 10),
+        };
+        if limits.iter().all(|known| known.page_size != page_size) {
+            limits.push(HugepageLimit { page_size, limit: limit as u64 });
+        }
+    }
+    limits
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pod_cgroups_are_below_the_cgroup_root() {
+        let uid = "0a-1";
+        let pod: Pod = serde_json::from_value(serde_json::json!({
+            "metadata": {"uid": uid}, "spec": {"containers": [{"name": "c"}]}
+        }))
+        .unwrap();
+        for (systemd, root, want) in [
+            (false, "", "/kubepods/besteffort/pod0a-1"),
+            (false, "/", "/kubepods/besteffort/pod0a-1"),
+            (false, "/test/a", "/test/a/kubepods/besteffort/pod0a-1"),
+            (true, "", "kubepods-besteffort-pod0a_1.slice"),
+            (true, "/test", "test-kubepods-besteffort-pod0a_1.slice"),
+        ] {
+            assert_eq!(Cgroups::detect(systemd, root, 1).parent(&pod), want, "{systemd} {root:?}");
+        }
+    }
+
+    #[test]
+    fn the_pod_pid_limit_is_applied() {
+        let root = tempfile::tempdir().unwrap();
+        let hierarchies = ["cpu", "memory", "pids"].map(|name| root.path().join(name)).to_vec();
+        let pod: Pod = serde_json::from_value(serde_json::json!({
+            "metadata": {"uid": "1"}, "spec": {"containers": [{"name": "c"}]}
+        }))
+        .unwrap();
+        for (limit, want) in [(None, None), (Some(100), Some("100"))] {
+            let (pods, memory_capacity) = ("kubepods".to_owned(), 1);
+            let hierarchies = hierarchies.clone();
+            let groups = Cgroups {
+                v2: false,
+                pods,
+                hierarchies,
+                memory_capacity,
+                pids_max: limit,
+                ..Cgroups::detect(false, "", 1)
+            };
+            groups.make_pod(&pod).unwrap();
+            let written = fs::read_to_string(root.path().join("pids/kubepods/besteffort/pod1/pids.max"));
+            assert_eq!(written.ok().as_deref(), want);
+        }
+    }
+
+    #[test]
+    fn containers_groups_are_found_by_the_names_that_runtimes_give_them() {
+        let pod: Pod = serde_json::from_value(serde_json::json!({
+            "metadata": {"uid": "1"}, "spec": {"containers": [{"name": "c"}]}
+        }))
+        .unwrap();
+        for (systemd, path) in [
+            (false, "kubepods/besteffort/pod1/abc"),
+            (false, "kubepods/besteffort/pod1/crio-abc"),
+            (
+                true,
+                "kubepods.slice/kubepods-besteffort.slice/kubepods-besteffort-pod1.slice/cri-containerd-abc.scope",
+            ),
+            (true, "kubepods.slice/kubepods-besteffort.slice/kubepods-besteffort-pod1.slice/crio-abc.scope"),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            let (pods, hierarchies) = ("kubepods".to_owned(), vec![root.path().to_owned()]);
+            let groups = Cgroups { v2: true, pods, hierarchies, ..Cgroups::detect(systemd, "", 1) };
+            assert_eq!(groups.container_dir("cpu", &pod, "abc"), None);
+            let want = root.path().join(path);
+            fs::create_dir_all(&want).unwrap();
+            assert_eq!(groups.container_dir("cpu", &pod, "abc"), Some(want));
+        }
+    }
+
+    #[test]
+    fn containers_without_limits_have_those_of_their_pod() {
+        let pod: Pod = serde_json::from_value(serde_json::json!({"spec": {
+            "resources": {"limits": {"cpu": "2", "memory": "1Ki"}},
+            "containers": [{"name": "a"}, {"name": "b", "resources": {"limits": {"cpu": "1"}}}]}}))
+        .unwrap();
+        let groups = Cgroups::detect(false, "", 1);
+        let of = |index: usize| groups.container_resources(&pod, &spec::spec(&pod).containers[index]);
+        assert_eq!([of(0).cpu_quota, of(1).cpu_quota], [2 * CPU_PERIOD, CPU_PERIOD]);
+        assert_eq!([of(0).memory_limit_in_bytes, of(1).memory_limit_in_bytes], [1024, 1024]);
+    }
+
+    #[test]
+    fn slice_names_expand_to_nested_paths() {
+        let path = "a.slice/a-b.slice/a-b-c.slice";
+        assert_eq!(slice_path("a-b-c.slice"), Path::new(path));
+    }
+
+    #[test]
+    fn millicores_convert_to_shares_and_weights() {
+        for (milli, shares) in [(0, 2), (1, 2), (100, 102), (1000, 1024), (4000, 4096)] {
+            assert_eq!(milli_to_shares(milli), shares);
+        }
+        assert_eq!(shares_to_weight(2), 1);
+        assert_eq!(shares_to_weight(262_144), 10_000);
+    }
+
+    #[test]
+    fn a_pod_is_limited_to_the_huge_pages_that_it_requests() {
+        let container = serde_json::json!({"name": "c", "resources": {"requests": {"hugepages-2Mi": "4Mi"}}});
+        let pod = serde_json::json!({"spec": {"containers": [container, container]}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        for (v2, suffix) in [(true, "max"), (false, "limit_in_bytes")] {
+            let root = tempfile::tempdir().unwrap();
+            let base = root.path().join("hugetlb");
+            fs::create_dir_all(base.join("pod")).unwrap();
+            let files =
+                ["2MB", "2MB.rsvd", "1GB"].map(|size| base.join(format!("pod/hugetlb.{size}.{suffix}")));
+            files.iter().for_each(|file| fs::write(file, "max").unwrap());
+            let (hierarchies, hugepage_sizes) = (vec![base], vec![2 << 20, 1 << 30]);
+            let groups = Cgroups { v2, hierarchies, hugepage_sizes, ..Cgroups::detect(false, "", 1) };
+            groups.limit_hugepages(Path::new("pod"), &pod).unwrap();
+            assert_eq!(files.map(|file| fs::read_to_string(file).unwrap()), ["8388608", "8388608", "0"]);
+        }
+    }
+
+    #[test]
+    fn an_orphans_cgroup_is_removed_in_every_qos_class() {
+        let root = tempfile::tempdir().unwrap();
+        let dirs = ["pod1", "burstable/pod1", "besteffort/pod1", "besteffort/pod2"]
+            .map(|path| root.path().join("kubepods").join(path));
+        dirs.iter().for_each(|dir| fs::create_dir_all(dir.join("container")).unwrap());
+        let groups = Cgroups { hierarchies: vec![root.path().to_owned()], ..Cgroups::detect(false, "", 1) };
+        groups.remove_orphan("1");
+        assert_eq!(dirs.map(|dir| dir.exists()), [false, false, false, true]);
+    }
+
+    #[test]
+    fn a_pod_with_exclusive_cpus_has_no_quota() {
+        let mut groups = Cgroups::detect(false, "", 1);
+        for (static_cpus, cpu, want) in [(true, "2", false), (true, "1500m", true), (false, "2", true)] {
+            let containers = [cpu, "500m"].map(|cpu| {
+                let size = serde_json::json!({"cpu": cpu, "memory": "1Gi"});
+                serde_json::json!({"name": cpu, "resources": {"requests": size, "limits": size}})
+            });
+            let pod =
+                serde_json::from_value(serde_json::json!({"spec": {"containers": containers}})).unwrap();
+            groups.static_cpus = static_cpus;
+            assert_eq!(groups.has_cpu_quota(&pod), want, "{static_cpus} {cpu}");
+        }
+    }
+
+    #[test]
+    fn burstable_pods_together_weigh_as_much_as_they_request() {
+        let root = tempfile::tempdir().unwrap();
+        let group = root.path().join("kubepods/burstable");
+        fs::create_dir_all(&group).unwrap();
+        let cgroups =
+            Cgroups { v2: true, hierarchies: vec![root.path().into()], ..Cgroups::detect(false, "", 0) };
+        cgroups.weigh_burstable(1000).unwrap();
+        assert_eq!(fs::read_to_string(group.join("cpu.weight")).unwrap(), "39");
+    }
+}

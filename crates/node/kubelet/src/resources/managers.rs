@@ -1,0 +1,145 @@
+//! Allocation of exclusive devices, CPUs and memory at pod admission, from the NUMA nodes that the topology manager
+//! chooses.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use k8s_openapi::api::core::v1::Pod;
+
+use super::alignment::machine::CpuSet;
+use super::alignment::{Alignment, unexpected};
+use super::cgroup::Cgroups;
+use super::devices::{Devices, Named};
+use super::dra::Dra;
+use crate::model::admission::Refusal;
+use crate::model::observed::Observed;
+use crate::model::pods::Pods;
+use crate::model::spec;
+
+/// The managers of all kinds of resources.
+pub struct Managers {
+    pub cgroups: Cgroups,
+    pub alignment: Alignment,
+    pub devices: Arc<Devices>,
+    pub dra: Arc<Dra>,
+    pub(super) pods: Arc<Pods>,
+    /// Held while a pod's exclusive devices, CPUs and memory are allocated.
+    allocation: tokio::sync::Mutex<()>,
+    /// The requests that the cgroup of Burstable pods is weighed by.
+    burstable_milli_cpu: parking_lot::Mutex<i64>,
+}
+
+impl Managers {
+    /// Restores the devices and claims that are checkpointed in `root`.
+    pub fn new(root: &std::path::Path, cgroups: Cgroups, alignment: Alignment, pods: Arc<Pods>) -> Managers {
+        Managers {
+            cgroups,
+            alignment,
+            devices: Arc::new(Devices::new(root)),
+            dra: Arc::new(Dra::new(root)),
+            pods,
+            allocation: Default::default(),
+            burstable_milli_cpu: Default::default(),
+        }
+    }
+
+    /// Allocates resources to a pod's containers in start order. Running containers keep their allocation from before the
+    /// kubelet restarted.
+    pub async fn allocate(&self, pod: &Pod, observed: &Observed) -> Result<(), Refusal> {
+        if !self.alignment.is_active() && !self.devices.are_wanted(pod) {
+            return Ok(());
+        }
+        // Serialized, so that two pods cannot get the same device.
+        let _guard = self.allocation.lock().await;
+        let (uid, alignment, devices) = (spec::uid(pod), &self.alignment, &self.devices);
+        for other in self.pods.list().iter().filter(|other| other.is_inactive()) {
+            self.release(&other.uid);
+        }
+        let nodes = alignment.nodes();
+        // Resources of init containers that will have completed when later containers start.
+        let (mut reusable, mut reusable_cpus) = (Named::new(), CpuSet::new());
+        let whole = match alignment.is_for_pods() {
+            true => {
+                Some(alignment.affinity(pod, None, &reusable_cpus, devices.hints_for_pod(pod, &nodes))?)
+            }
+            false => None,
+        };
+        let init = spec::init_containers(pod).iter().map(|c| (c, !spec::is_sidecar(c)));
+        for (container, ends) in init.chain(spec::spec(pod).containers.iter().map(|c| (c, false))) {
+            let runs = observed.newest(&container.name).is_some_and(|i| i.running());
+            let affinity = match whole {
+                _ if runs => None,
+                Some(affinity) => affinity,
+                None => {
+                    let hints = devices.hints(uid, container, &reusable, &nodes);
+                    alignment.affinity(pod, Some(container), &reusable_cpus, hints)?
+                }
+            };
+            // After a kubelet restart no device is healthy until its plugin has registered again. That must not fail a
+            // running pod for the sake of an init container that is done.
+            let served = runs || ends && has_completed(observed, &container.name);
+            devices.allocate(uid, container, &reusable, affinity, served).await.map_err(unexpected)?;
+            alignment.allocate(pod, container, &mut reusable_cpus, affinity, ends)?;
+            for (resource, devices) in devices.held(uid, &container.name) {
+                let devices: BTreeSet<String> = devices.into_keys().collect();
+                let of_resource = reusable.entry(resource).or_default();
+                match ends {
+                    true => of_resource.extend(devices),
+                    false => of_resource.retain(|device| !devices.contains(device)),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Releases a pod's devices, CPUs and memory.
+    pub fn release(&self, uid: &str) {
+        self.devices.release(uid);
+        self.alignment.release(uid);
+    }
+
+    /// Weighs the cgroup of Burstable pods by their CPU requests, against Guaranteed and BestEffort pods.
+    pub fn balance_cpu(&self) {
+        let mut applied = self.burstable_milli_cpu.lock();
+        let claims = self.pods.list().into_iter().filter_map(|pod| pod.claims());
+        let wanted =
+            claims.filter(|claims| claims.is_burstable).map(|claims| claims.requests.milli_cpu).sum();
+        if wanted != *applied {
+            match self.cgroups.weigh_burstable(wanted) {
+                Ok(()) => *applied = wanted,
+                Err(error) => tracing::warn!(%error, "failed to set the CPU weight of Burstable pods"),
+            }
+        }
+    }
+}
+
+/// Whether a container has succeeded in the sandbox that still runs.
+fn has_completed(observed: &Observed, name: &str) -> bool {
+    let (Some(sandbox), Some(instance)) = (observed.current(), observed.newest(name)) else { return false };
+    instance.sandbox == sandbox.id && instance.exited() && instance.exit_code == 0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::observed::{Instance, Sandbox};
+    use crate::runtime::cri::api::ContainerState::{Created, Exited};
+
+    #[test]
+    fn an_init_container_that_completed_in_the_running_sandbox_needs_no_devices() {
+        for (case, ready, sandbox, state, exit_code, want) in [
+            ("completed", true, "s", Exited, 0, true),
+            ("failed", true, "s", Exited, 1, false),
+            ("not started", true, "s", Created, 0, false),
+            ("in an earlier sandbox", true, "old", Exited, 0, false),
+            ("after a reboot", false, "s", Exited, 0, false),
+        ] {
+            let (name, sandbox) = ("init".into(), sandbox.into());
+            let observed = Observed {
+                sandboxes: vec![Sandbox { id: "s".into(), ready, ..Sandbox::default() }],
+                instances: vec![Instance { name, sandbox, state, exit_code, ..Instance::default() }.into()],
+            };
+            assert_eq!(has_completed(&observed, "init"), want, "{case}");
+        }
+    }
+}

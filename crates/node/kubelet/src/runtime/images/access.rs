@@ -1,0 +1,523 @@
+//! Credential verification for images already on the node. An image pulled with a secret is available to pods with the
+//! same secret and to pods that can pull it themselves. Pulls and their credentials are recorded below `image_manager`,
+//! as upstream does.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result, bail, ensure};
+use jiff::Timestamp;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+
+use crate::runtime::cri::api::{AuthConfig, Image};
+
+const API_VERSION: &str = "kubelet.config.k8s.io/v1beta1";
+/// Bounds the secrets added to an image's record by matching a recorded one, since namespaces may churn.
+const MATCHED_SECRETS_MAX: usize = 100;
+
+/// Which images already on the node require credential verification.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub enum Policy {
+    NeverVerify,
+    /// Verify only images that the kubelet pulled.
+    #[default]
+    NeverVerifyPreloadedImages,
+    /// Verify all images except these: names, or prefixes followed by `*`.
+    NeverVerifyAllowlistedImages(Vec<String>),
+    AlwaysVerify,
+}
+
+/// An entry of the allowlist, spelled as the images of Docker Hub that it is compared with.
+fn with_full_hub_name(pattern: String) -> String {
+    match pattern.split_once('/') {
+        Some(("docker.io" | "index.docker.io", rest)) if rest.contains(['/', '*']) => {
+            format!("docker.io/{rest}")
+        }
+        Some(("docker.io" | "index.docker.io", rest)) => format!("docker.io/library/{rest}"),
+        _ => pattern,
+    }
+}
+
+impl Policy {
+    /// From a KubeletConfiguration.
+    pub fn parse(name: Option<&str>, allowed: Vec<String>) -> Result<Policy> {
+        let policy = match name {
+            None | Some("NeverVerifyPreloadedImages") => Policy::default(),
+            Some("NeverVerify") => Policy::NeverVerify,
+            Some("AlwaysVerify") => Policy::AlwaysVerify,
+            Some("NeverVerifyAllowlistedImages") => {
+                let allowed: Vec<String> = allowed.into_iter().map(with_full_hub_name).collect();
+                for pattern in &allowed {
+                    let name = pattern.strip_suffix("/*").unwrap_or(pattern);
+                    let example = if name == pattern { name.to_owned() } else { format!("{name}/a") };
+                    let is_repository = super::normalize(&example) == Some(format!("{example}:latest"));
+                    // A prefix may consist of only a registry.
+                    let is_registry =
+                        name != pattern && !name.is_empty() && !name.contains(['*', '/', '@', ' ']);
+                    ensure!(
+                        is_repository || is_registry,
+                        "preloadedImagesVerificationAllowlist: {pattern:?} is neither a full image name without tag nor ends with /*"
+                    );
+                }
+                return Ok(Policy::NeverVerifyAllowlistedImages(allowed));
+            }
+            Some(other) => bail!("imagePullCredentialsVerificationPolicy: unknown policy {other:?}"),
+        };
+        ensure!(
+            allowed.is_empty(),
+            "preloadedImagesVerificationAllowlist: needs imagePullCredentialsVerificationPolicy: NeverVerifyAllowlistedImages"
+        );
+        Ok(policy)
+    }
+
+    fn verifies(&self, repository: &str, pulled: bool) -> bool {
+        match self {
+            Policy::NeverVerify => false,
+            Policy::NeverVerifyPreloadedImages => pulled,
+            Policy::NeverVerifyAllowlistedImages(allowed) => {
+                !allowed.iter().any(|pattern| match pattern.strip_suffix('*') {
+                    Some(beginning) => repository.starts_with(beginning),
+                    None => repository == pattern,
+                })
+            }
+            Policy::AlwaysVerify => true,
+        }
+    }
+}
+
+/// The Secret that a credential came from.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Secret {
+    pub uid: String,
+    pub namespace: String,
+    pub name: String,
+    /// The hash of user name and password.
+    pub credential_hash: String,
+}
+
+/// A registry credential. Without a Secret it belongs to the node, and all pods may use it.
+#[derive(Clone, Debug)]
+pub struct Credential {
+    pub login: AuthConfig,
+    pub secret: Option<Secret>,
+}
+
+impl Credential {
+    pub fn of_secret(login: AuthConfig, uid: &str, namespace: &str, name: &str) -> Credential {
+        let credential_hash = hash(&format!("{}\0{}", login.username, login.password));
+        let secret =
+            Secret { uid: uid.into(), namespace: namespace.into(), name: name.into(), credential_hash };
+        Credential { login, secret: Some(secret) }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Access {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    kubernetes_secrets: Vec<Secret>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    node_pods_accessible: bool,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Pulled {
+    kind: String,
+    api_version: String,
+    last_updated_time: String,
+    image_ref: String,
+    /// By the image's name without tag and digest.
+    credential_mapping: BTreeMap<String, Access>,
+}
+
+impl Pulled {
+    fn describe(&mut self, reference: &str) {
+        (self.kind, self.api_version) = ("ImagePulledRecord".into(), API_VERSION.into());
+        self.image_ref = reference.to_owned();
+        self.last_updated_time = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
+    }
+}
+
+/// Written before a pull, so that an image is not mistaken for a preloaded one if the kubelet dies during the pull.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Intent {
+    kind: String,
+    api_version: String,
+    image: String,
+}
+
+#[derive(Default)]
+struct Records {
+    /// By the runtime's id of the image.
+    pulled: HashMap<String, Pulled>,
+    /// How many pulls of an image are under way.
+    pulling: HashMap<String, usize>,
+    /// Images whose pull was interrupted by a kubelet restart.
+    interrupted: HashSet<String>,
+}
+
+pub struct ImageAccess {
+    directory: PathBuf,
+    policy: Policy,
+    records: Mutex<Records>,
+}
+
+fn hash(text: &str) -> String {
+    Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The full name of an image without tag and digest.
+fn repository(image: &str) -> &str {
+    let name = image.split('@').next().unwrap_or(image);
+    match name.rsplit_once(':') {
+        Some((name, tag)) if !tag.contains('/') => name,
+        _ => name,
+    }
+}
+
+fn read_all<T: DeserializeOwned>(directory: &Path) -> Result<Vec<T>> {
+    fs::create_dir_all(directory).with_context(|| format!("creating {}", directory.display()))?;
+    let mut all = Vec::new();
+    for entry in
+        fs::read_dir(directory).with_context(|| format!("reading {}", directory.display()))?.flatten()
+    {
+        let path = entry.path();
+        let read = fs::read(&path).map_err(anyhow::Error::from);
+        match read.and_then(|text| Ok(serde_json::from_slice(&text)?)) {
+            Ok(record) => all.push(record),
+            Err(error) => tracing::warn!(path = %path.display(), %error, "an image's record cannot be read"),
+        }
+    }
+    Ok(all)
+}
+
+impl ImageAccess {
+    pub fn open(root_dir: &Path, policy: Policy) -> Result<ImageAccess> {
+        let directory = root_dir.join("image_manager");
+        let pulled = read_all::<Pulled>(&directory.join("pulled"))?;
+        let interrupted = read_all::<Intent>(&directory.join("pulling"))?;
+        let records = Records {
+            pulled: pulled.into_iter().map(|record| (record.image_ref.clone(), record)).collect(),
+            interrupted: interrupted.into_iter().map(|intent| intent.image).collect(),
+            pulling: HashMap::new(),
+        };
+        Ok(ImageAccess { directory, policy, records: Mutex::new(records) })
+    }
+
+    pub fn has_interrupted_pulls(&self) -> bool {
+        !self.records.lock().interrupted.is_empty()
+    }
+
+    /// Resolves pulls that a kubelet restart interrupted, using the images present at startup. An image that is there
+    /// was pulled with unknown credentials. One that is missing was not pulled: if it appears later, it was preloaded.
+    pub fn settle_interrupted_pulls(&self, present: &[Image]) {
+        let mut records = self.records.lock();
+        for name in std::mem::take(&mut records.interrupted) {
+            let digest = name.split_once('@').map(|(_, digest)| format!("{}@{digest}", repository(&name)));
+            let is_it = |image: &&Image| {
+                image.repo_tags.contains(&name) || digest.iter().any(|name| image.repo_digests.contains(name))
+            };
+            if let Some(image) = present.iter().find(is_it) {
+                let record = records.pulled.entry(image.id.clone()).or_default();
+                record.credential_mapping.entry(repository(&name).to_owned()).or_default();
+                record.describe(&image.id);
+                self.write("pulled", &image.id, record);
+            }
+            self.remove("pulling", &name);
+        }
+    }
+
+    fn path(&self, kind: &str, name: &str) -> PathBuf {
+        self.directory.join(kind).join(format!("sha256-{}", hash(name)))
+    }
+
+    fn write(&self, kind: &str, name: &str, record: &impl Serialize) {
+        let written = serde_json::to_vec(record).map_err(std::io::Error::from);
+        if let Err(error) =
+            written.and_then(|text| crate::host::files::replace(&self.path(kind, name), &text))
+        {
+            tracing::warn!(image = name, %error, "recording the pull of an image");
+        }
+    }
+
+    fn remove(&self, kind: &str, name: &str) {
+        match fs::remove_file(self.path(kind, name)) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                tracing::warn!(image = name, %error, "removing the record of an image");
+            }
+            _ => {}
+        }
+    }
+
+    /// Whether a pod with these credentials may use `image`, which is on the node under the id `reference`, without pulling it.
+    pub fn may_use(&self, image: &str, reference: &str, credentials: &[Credential]) -> bool {
+        let mut records = self.records.lock();
+        // A record that cannot be read still shows that the image was pulled.
+        let pulled = records.pulled.contains_key(reference)
+            || self.path("pulled", reference).try_exists().unwrap_or(true)
+            || records.pulling.contains_key(image)
+            || records.interrupted.contains(image);
+        if !self.policy.verifies(repository(image), pulled) {
+            return true;
+        }
+        let Some(record) = records.pulled.get_mut(reference) else { return false };
+        let Some(access) = record.credential_mapping.get_mut(repository(image)) else { return false };
+        if access.node_pods_accessible {
+            return true;
+        }
+        let same_secret =
+            |a: &Secret, b: &Secret| (&a.uid, &a.namespace, &a.name) == (&b.uid, &b.namespace, &b.name);
+        let matches = |own: &&Secret| {
+            let known = &access.kubernetes_secrets;
+            known.iter().any(|s| s.credential_hash == own.credential_hash || same_secret(s, own))
+        };
+        let Some(own) = credentials.iter().filter_map(|c| c.secret.as_ref()).find(matches) else {
+            return false;
+        };
+        if !access.kubernetes_secrets.contains(own) && access.kubernetes_secrets.len() < MATCHED_SECRETS_MAX {
+            // Record a rotated or copied Secret, so that it stays valid after the original is deleted.
+            access.kubernetes_secrets.push(own.clone());
+            self.write("pulled", reference, record);
+        }
+        true
+    }
+
+    /// Whether the image with this id came from a registry, as opposed to an archive.
+    pub fn was_pulled(&self, reference: &str) -> bool {
+        self.records.lock().pulled.contains_key(reference)
+    }
+
+    pub fn begin_pull(&self, image: &str) {
+        let mut records = self.records.lock();
+        let under_way = records.pulling.entry(image.to_owned()).or_default();
+        *under_way += 1;
+        if *under_way == 1 {
+            let intent = Intent {
+                kind: "ImagePullIntent".into(),
+                api_version: API_VERSION.into(),
+                image: image.into(),
+            };
+            self.write("pulling", image, &intent);
+        }
+    }
+
+    /// Records a pull's result: the image ID and the accepted credential, or `None` on failure.
+    pub fn end_pull(&self, image: &str, pulled: Option<(&str, Option<&Credential>)>) {
+        let mut records = self.records.lock();
+        if let Some((reference, credential)) = pulled {
+            let record = records.pulled.entry(reference.to_owned()).or_default();
+            let access = record.credential_mapping.entry(repository(image).to_owned()).or_default();
+            match credential.and_then(|c| c.secret.as_ref()) {
+                None => *access = Access { node_pods_accessible: true, ..Access::default() },
+                Some(secret)
+                    if !access.node_pods_accessible && !access.kubernetes_secrets.contains(secret) =>
+                {
+                    access.kubernetes_secrets.push(secret.clone());
+                }
+                Some(_) => {}
+            }
+            record.describe(reference);
+            self.write("pulled", reference, record);
+            records.interrupted.remove(image);
+        }
+        let under_way = records.pulling.get(image).copied().unwrap_or_default();
+        if under_way > 1 {
+            records.pulling.insert(image.to_owned(), under_way - 1);
+            return;
+        }
+        records.pulling.remove(image);
+        if !records.interrupted.contains(image) {
+            self.remove("pulling", image);
+        }
+    }
+
+    /// Drops the record of an image that was removed from the node.
+    pub fn forget(&self, reference: &str) {
+        self.records.lock().pulled.remove(reference);
+        self.remove("pulled", reference);
+    }
+}
+
+/// A pull in progress. It counts as failed if it is cancelled, as when its pod is deleted.
+pub struct Pull<'a> {
+    access: &'a ImageAccess,
+    image: &'a str,
+}
+
+impl<'a> Pull<'a> {
+    pub fn begin(access: &'a ImageAccess, image: &'a str) -> Pull<'a> {
+        access.begin_pull(image);
+        Pull { access, image }
+    }
+
+    /// See [`ImageAccess::end_pull`].
+    pub fn end(self, pulled: Option<(&str, Option<&Credential>)>) {
+        self.access.end_pull(self.image, pulled);
+        std::mem::forget(self);
+    }
+}
+
+impl Drop for Pull<'_> {
+    fn drop(&mut self) {
+        self.access.end_pull(self.image, None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const IMAGE: &str = "registry.test/app:1";
+
+    fn secret(uid: &str, password: &str) -> Vec<Credential> {
+        let login = AuthConfig { username: "u".into(), password: password.into(), ..AuthConfig::default() };
+        vec![Credential::of_secret(login, uid, "n", "s")]
+    }
+
+    #[test]
+    fn images_pulled_with_a_secret_are_for_pods_that_have_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || ImageAccess::open(directory.path(), Policy::default()).unwrap();
+        let access = open();
+        assert!(access.may_use(IMAGE, "id", &[]), "nobody knows where it is from: it was preloaded");
+        access.begin_pull(IMAGE);
+        assert!(!access.may_use(IMAGE, "id", &[]), "its pull is under way");
+        access.end_pull(IMAGE, Some(("id", Some(&secret("1", "p")[0]))));
+        for access in [access, open()] {
+            assert!(access.may_use(IMAGE, "id", &secret("1", "p")));
+            assert!(access.may_use("registry.test/app:2", "id", &secret("1", "p")), "another tag of it");
+            assert!(
+                !access.may_use("other.test/app:1", "id", &secret("1", "p")),
+                "the same image from elsewhere"
+            );
+            assert!(!access.may_use(IMAGE, "id", &[]));
+            assert!(!access.may_use(IMAGE, "id", &secret("2", "q")));
+            assert!(access.was_pulled("id") && !access.was_pulled("imported"));
+        }
+        let access = open();
+        assert!(access.may_use(IMAGE, "id", &secret("2", "p")), "a copy of the secret");
+        assert!(access.may_use(IMAGE, "id", &secret("2", "q")), "the copy, with a new password");
+        access.begin_pull(IMAGE);
+        access.end_pull(IMAGE, Some(("id", None)));
+        assert!(open().may_use(IMAGE, "id", &[]), "a pull without any login shows that it is public");
+        access.forget("id");
+        assert!(open().may_use(IMAGE, "id", &[]));
+        assert_eq!(fs::read_dir(directory.path().join("image_manager/pulled")).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn an_image_that_is_imported_after_a_pull_was_given_up_is_for_all_pods() {
+        let directory = tempfile::tempdir().unwrap();
+        let access = ImageAccess::open(directory.path(), Policy::default()).unwrap();
+        let pull = Pull::begin(&access, IMAGE);
+        assert!(!access.may_use(IMAGE, "id", &[]));
+        drop(pull);
+        assert!(access.may_use(IMAGE, "id", &[]));
+        Pull::begin(&access, IMAGE).end(Some(("id", Some(&secret("1", "p")[0]))));
+        assert!(!access.may_use(IMAGE, "id", &[]));
+        assert_eq!(fs::read_dir(directory.path().join("image_manager/pulling")).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn an_interrupted_pull_is_remembered() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || ImageAccess::open(directory.path(), Policy::default()).unwrap();
+        open().begin_pull(IMAGE);
+        let access = open();
+        assert!(!access.may_use(IMAGE, "id", &[]));
+        access.begin_pull(IMAGE);
+        access.end_pull(IMAGE, None);
+        assert!(!open().may_use(IMAGE, "id", &[]), "a pull that fails says nothing about the earlier one");
+        access.begin_pull(IMAGE);
+        access.end_pull(IMAGE, Some(("id", None)));
+        assert!(open().may_use(IMAGE, "id", &[]));
+        assert_eq!(fs::read_dir(directory.path().join("image_manager/pulling")).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn an_image_that_came_after_an_interrupted_pull_is_a_preloaded_one() {
+        let image = Image {
+            id: "id".into(),
+            repo_tags: vec![IMAGE.into()],
+            repo_digests: vec!["registry.test/app@sha256:1".into()],
+            ..Image::default()
+        };
+        for (name, present, may_use) in [
+            (IMAGE, &[][..], true),
+            (IMAGE, std::slice::from_ref(&image), false),
+            ("registry.test/app@sha256:1", std::slice::from_ref(&image), false),
+            ("registry.test/app:1@sha256:1", std::slice::from_ref(&image), false),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let open = || ImageAccess::open(directory.path(), Policy::default()).unwrap();
+            open().begin_pull(name);
+            let access = open();
+            assert!(access.has_interrupted_pulls());
+            access.settle_interrupted_pulls(present);
+            for access in [access, open()] {
+                assert!(!access.has_interrupted_pulls());
+                assert_eq!(access.may_use(name, "id", &[]), may_use, "{name} {}", present.len());
+            }
+        }
+    }
+
+    #[test]
+    fn policies_decide_which_images_are_verified() {
+        let allowed = || vec!["registry.test/app".to_owned(), "other.test/*".to_owned()];
+        for (name, allowed, preloaded, pulled, other) in [
+            (None, vec![], true, false, true),
+            (Some("NeverVerify"), vec![], true, true, true),
+            (Some("AlwaysVerify"), vec![], false, false, false),
+            (Some("NeverVerifyAllowlistedImages"), allowed(), true, true, true),
+            (Some("NeverVerifyAllowlistedImages"), vec!["other.test/*".into()], false, false, true),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let policy = Policy::parse(name, allowed).unwrap();
+            let access = ImageAccess::open(directory.path(), policy.clone()).unwrap();
+            assert_eq!(access.may_use(IMAGE, "id", &[]), preloaded, "{policy:?}");
+            access.begin_pull(IMAGE);
+            access.end_pull(IMAGE, Some(("id", Some(&secret("1", "p")[0]))));
+            assert_eq!(access.may_use(IMAGE, "id", &[]), pulled, "{policy:?}");
+            assert_eq!(access.may_use("other.test/a/b:1", "id2", &[]), other, "{policy:?}");
+        }
+        for (name, allowed) in [
+            ("Sometimes", vec![]),
+            ("NeverVerify", allowed()),
+            ("NeverVerifyAllowlistedImages", vec!["a.test/b:1".into()]),
+            ("NeverVerifyAllowlistedImages", vec!["a.test/b*".into()]),
+            ("NeverVerifyAllowlistedImages", vec!["/*".into()]),
+        ] {
+            assert!(Policy::parse(Some(name), allowed.clone()).is_err(), "{name} {allowed:?}");
+        }
+    }
+
+    #[test]
+    fn a_damaged_record_does_not_open_its_image_to_all_pods() {
+        let directory = tempfile::tempdir().unwrap();
+        let open = || ImageAccess::open(directory.path(), Policy::default()).unwrap();
+        fs::write(open().path("pulled", "id"), "{").unwrap();
+        assert!(!open().may_use(IMAGE, "id", &[]));
+    }
+
+    #[test]
+    fn the_allowlist_may_spell_docker_hub_in_any_way() {
+        for (pattern, repository) in [
+            ("docker.io/nginx", "docker.io/library/nginx"),
+            ("docker.io/team/*", "docker.io/team/app"),
+            ("index.docker.io/*", "docker.io/team/app"),
+        ] {
+            let policy = Policy::parse(Some("NeverVerifyAllowlistedImages"), vec![pattern.into()]).unwrap();
+            assert!(
+                !policy.verifies(repository, true) && policy.verifies("other.test/app", true),
+                "{pattern}"
+            );
+        }
+    }
+}

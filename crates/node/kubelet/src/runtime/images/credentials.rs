@@ -1,0 +1,396 @@
+//! Image pull credentials: the pod's secrets first, then the node's credential provider plugins.
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use apimachinery::config_file;
+use base64::Engine;
+use k8s_openapi::api::core::v1::{Pod, Secret};
+use parking_lot::Mutex;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt;
+
+use super::access::Credential;
+use super::{Images, normalize};
+use crate::model::events::pod_reference;
+use crate::model::spec;
+use crate::runtime::cri::api::AuthConfig;
+
+/// A secret's values, by key.
+type Data = BTreeMap<String, Vec<u8>>;
+
+const PLUGIN_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The pod's candidate credentials for `image`, most specific first.
+pub async fn of(images: &Images, pod: &Pod, image: &str) -> Vec<Credential> {
+    let Some(name) = normalize(image) else { return vec![] };
+    let mut out = Vec::new();
+    for reference in spec::spec(pod).image_pull_secrets.iter().flatten() {
+        let secrets = images.client.namespaced::<Secret>(spec::namespace(pod));
+        match secrets.get_opt(&reference.name).await {
+            Ok(Some(secret)) => {
+                let data = secret.data.unwrap_or_default().into_iter().map(|(k, v)| (k, v.0)).collect();
+                let (uid, namespace) = (secret.metadata.uid.unwrap_or_default(), spec::namespace(pod));
+                let credential = |login| Credential::of_secret(login, &uid, namespace, &reference.name);
+                out.extend(in_secret(&data, &name).into_iter().map(credential));
+            }
+            Ok(None) => {
+                let text = format!(
+                    "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
+                    reference.name
+                );
+                images.events.warning(&pod_reference(pod), "FailedToRetrieveImagePullSecret", text);
+            }
+            Err(error) => tracing::debug!(%error, secret = reference.name, "image pull secret"),
+        }
+    }
+    let of_node = images.plugins.ask(&name).await;
+    out.extend(of_node.into_iter().map(|login| Credential { login, secret: None }));
+    out
+}
+
+/// The credentials for a fully qualified image in a Docker configuration (`.dockerconfigjson`, or the bare map of
+/// `.dockercfg`).
+fn in_secret(data: &Data, image: &str) -> Vec<AuthConfig> {
+    let parse = |key: &str| data.get(key).and_then(|d| serde_json::from_slice::<Value>(d).ok());
+    let map = parse(".dockerconfigjson").map(|v| v["auths"].clone()).or_else(|| parse(".dockercfg"));
+    let Some(Value::Object(map)) = map else { return vec![] };
+    let fitting =
+        map.iter().map(|(server, entry)| (location(server), entry)).filter(|(l, _)| matches(l, image));
+    let mut found: Vec<(usize, AuthConfig)> = fitting.map(|(l, entry)| (l.len(), login(entry))).collect();
+    found.sort_by_key(|(length, _)| std::cmp::Reverse(*length));
+    found.into_iter().map(|(_, login)| login).collect()
+}
+
+fn login(entry: &Value) -> AuthConfig {
+    let text = |k: &str| entry[k].as_str().unwrap_or_default().to_owned();
+    let (mut username, mut password) = (text("username"), text("password"));
+    if username.is_empty()
+        && let Ok(plain) = base64::engine::general_purpose::STANDARD.decode(text("auth"))
+        && let Some((u, p)) = String::from_utf8_lossy(&plain).split_once(':')
+    {
+        (username, password) = (u.to_owned(), p.to_owned());
+    }
+    AuthConfig { username, password, ..AuthConfig::default() }
+}
+
+/// Normalizes a Docker configuration key to host and path, without the scheme and API version that older clients add.
+fn location(server: &str) -> String {
+    let rest = server.strip_prefix("https://").or(server.strip_prefix("http://")).unwrap_or(server);
+    let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
+    let path = ["v1", "v2"]
+        .iter()
+        .find_map(|v| {
+            let rest = path.strip_prefix(v)?;
+            (rest.is_empty() || rest.starts_with('/')).then(|| rest.trim_start_matches('/'))
+        })
+        .unwrap_or(path);
+    let host = if host == "index.docker.io" { "docker.io" } else { host };
+    format!("{host}/{path}").trim_end_matches('/').to_owned()
+}
+
+/// Whether `pattern` matches `image`: the same port, a host matched label by label (`*.example.org`), and a path
+/// prefix.
+fn matches(pattern: &str, image: &str) -> bool {
+    let split = |text: &str| {
+        let (host, path) = text.split_once('/').unwrap_or((text, ""));
+        let (host, port) = host.split_once(':').unwrap_or((host, ""));
+        (host.to_owned(), port.to_owned(), path.to_owned())
+    };
+    let ((host, port, path), (image_host, image_port, image_path)) = (split(pattern), split(image));
+    let (parts, image_parts): (Vec<&str>, Vec<&str>) =
+        (host.split('.').collect(), image_host.split('.').collect());
+    port == image_port
+        && parts.len() == image_parts.len()
+        && image_path.starts_with(&path)
+        && parts.iter().zip(image_parts).all(|(p, part)| fits(p.as_bytes(), part.as_bytes()))
+}
+
+/// `*` for any text, `?` for any character. Users write the pattern, so only the last `*` is ever tried again.
+fn fits(pattern: &[u8], text: &[u8]) -> bool {
+    let (mut p, mut t, mut last_star) = (0, 0, None);
+    while t < text.len() {
+        match (pattern.get(p), last_star) {
+            (Some(b'*'), _) => (p, last_star) = (p + 1, Some((p + 1, t))),
+            (Some(c), _) if *c == b'?' || *c == text[t] => (p, t) = (p + 1, t + 1),
+            (_, Some((after, from))) => (p, t, last_star) = (after, from + 1, Some((after, from + 1))),
+            (_, None) => return false,
+        }
+    }
+    pattern[p..].iter().all(|c| *c == b'*')
+}
+
+/// The node's credential provider plugins, as upstream's `CredentialProviderConfig` names them.
+#[derive(Default)]
+pub struct Plugins {
+    directory: PathBuf,
+    plugins: Vec<Plugin>,
+    /// Cached responses, by plugin and cache key.
+    answers: Mutex<HashMap<(String, String), (Instant, Answer)>>,
+}
+
+type Answer = BTreeMap<String, Login>;
+
+#[derive(Clone, Deserialize)]
+struct Login {
+    #[serde(default)]
+    username: String,
+    #[serde(default)]
+    password: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct PluginConfig {
+    #[serde(default)]
+    kind: String,
+    #[serde(default)]
+    providers: Vec<Plugin>,
+}
+
+#[derive(Clone, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Plugin {
+    name: String,
+    match_images: Vec<String>,
+    default_cache_duration: String,
+    api_version: String,
+    #[serde(default)]
+    args: Vec<String>,
+    #[serde(default)]
+    env: Vec<Variable>,
+    token_attributes: Option<Value>,
+}
+
+#[derive(Clone, Deserialize)]
+struct Variable {
+    name: String,
+    value: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Response {
+    api_version: String,
+    #[serde(default)]
+    cache_key_type: String,
+    cache_duration: Option<String>,
+    #[serde(default)]
+    auth: Option<Answer>,
+}
+
+impl Plugins {
+    /// Reads the configuration, and checks that every plugin exists.
+    pub fn read(config: &Path, directory: &Path) -> Result<Plugins> {
+        let text = std::fs::read(config).with_context(|| format!("reading {}", config.display()))?;
+        let parsed = config_file::read(&text).and_then(|file| file.decode_whole::<PluginConfig>());
+        let parsed = parsed.with_context(|| format!("in {}", config.display()))?;
+        for field in parsed.unknown.iter().filter(|field| field.field != "apiVersion") {
+            tracing::warn!("{}: {field}", config.display());
+        }
+        let parsed = parsed.value;
+        ensure!(
+            parsed.kind == "CredentialProviderConfig",
+            "{}: kind is {:?}, not CredentialProviderConfig",
+            config.display(),
+            parsed.kind
+        );
+        for plugin in &parsed.providers {
+            let program = directory.join(&plugin.name);
+            ensure!(
+                !plugin.name.contains('/') && program.is_file(),
+                "plugin binary {} did not exist",
+                program.display()
+            );
+            ensure!(plugin.token_attributes.is_none(), "{}: tokenAttributes is not supported", plugin.name);
+            ensure!(!plugin.match_images.is_empty(), "{}: matchImages is required", plugin.name);
+            duration(&plugin.default_cache_duration)
+                .with_context(|| format!("{}: defaultCacheDuration", plugin.name))?;
+        }
+        Ok(Plugins { directory: directory.to_owned(), plugins: parsed.providers, answers: Mutex::default() })
+    }
+
+    async fn ask(&self, image: &str) -> Vec<AuthConfig> {
+        let mut found: Vec<(usize, AuthConfig)> = Vec::new();
+        for plugin in self.plugins.iter().filter(|p| p.match_images.iter().any(|m| matches(m, image))) {
+            match self.answer(plugin, image).await {
+                Ok(answer) => {
+                    found.extend(answer.into_iter().filter(|(l, _)| matches(l, image)).map(|(l, login)| {
+                        let Login { username, password } = login;
+                        (l.len(), AuthConfig { username, password, ..AuthConfig::default() })
+                    }))
+                }
+                Err(error) => {
+                    let error = format!("{error:#}");
+                    tracing::warn!(plugin = plugin.name, image, error, "no credentials from a plugin");
+                }
+            }
+        }
+        found.sort_by_key(|(length, _)| std::cmp::Reverse(*length));
+        found.into_iter().map(|(_, login)| login).collect()
+    }
+
+    async fn answer(&self, plugin: &Plugin, image: &str) -> Result<Answer> {
+        let registry = image.split('/').next().unwrap_or_default();
+        let now = Instant::now();
+        {
+            let mut answers = self.answers.lock();
+            answers.retain(|_, (until, _)| *until > now);
+            for key in [image, registry, ""] {
+                if let Some((_, answer)) = answers.get(&(plugin.name.clone(), key.to_owned())) {
+                    return Ok(answer.clone());
+                }
+            }
+        }
+        let response = tokio::time::timeout(PLUGIN_TIMEOUT, run(&self.directory, plugin, image)).await??;
+        let key = match response.cache_key_type.as_str() {
+            "Image" => image,
+            "Registry" => registry,
+            "Global" => "",
+            other => bail!("the plugin did not return a valid cacheKeyType: {other}"),
+        };
+        let kept = duration(response.cache_duration.as_deref().unwrap_or(&plugin.default_cache_duration))?;
+        let answer = response.auth.unwrap_or_default();
+        if !kept.is_zero() {
+            let key = (plugin.name.clone(), key.to_owned());
+            self.answers.lock().insert(key, (now + kept, answer.clone()));
+        }
+        Ok(answer)
+    }
+}
+
+async fn run(directory: &Path, plugin: &Plugin, image: &str) -> Result<Response> {
+    let mut child = tokio::process::Command::new(directory.join(&plugin.name))
+        .args(&plugin.args)
+        .envs(plugin.env.iter().map(|v| (&v.name, &v.value)))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()
+        .context("starting it")?;
+    let request =
+        json!({"apiVersion": plugin.api_version, "kind": "CredentialProviderRequest", "image": image});
+    if let Some(mut stdin) = child.stdin.take() {
+        // A plugin that does not read its input closes the pipe early.
+        let _ = stdin.write_all(request.to_string().as_bytes()).await;
+    }
+    let output = child.wait_with_output().await?;
+    ensure!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+    // The output may contain credentials, and so may an error that quotes it.
+    let Ok(response) = serde_json::from_slice::<Response>(&output.stdout) else {
+        bail!("its answer is not a CredentialProviderResponse")
+    };
+    ensure!(
+        response.api_version == plugin.api_version,
+        "it answered with apiVersion {}, not {}",
+        response.api_version,
+        plugin.api_version
+    );
+    Ok(response)
+}
+
+fn duration(text: &str) -> Result<Duration> {
+    apimachinery::duration::parse(text).with_context(|| format!("{text:?} is not a duration"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_for_registries_repositories_and_wildcards() {
+        let image = |name: &str| normalize(name).unwrap();
+        for (server, name, want) in [
+            ("https://index.docker.io/v1/", "nginx", true),
+            ("index.docker.io", "index.docker.io/a/b", true),
+            ("registry.example.org", "registry.example.org/a/b:1", true),
+            ("registry.example.org/a", "registry.example.org/a/b:1", true),
+            ("registry.example.org/c", "registry.example.org/a/b:1", false),
+            ("https://registry.example.org/v2/a", "registry.example.org/a/b:1", true),
+            ("*.example.org", "registry.example.org/a/b:1", true),
+            ("*.example.org", "a.registry.example.org/b:1", false),
+            ("*.*.org", "registry.example.org/a", true),
+            ("reg*y.example.org", "registry.example.org/a", true),
+            ("registry.example.org:5000", "registry.example.org/a", false),
+            ("registry.example.org:5000", "registry.example.org:5000/a", true),
+            ("registry.example.org", "registry.example.org:5000/a", false),
+        ] {
+            assert_eq!(matches(&location(server), &image(name)), want, "{server} {name}");
+        }
+    }
+
+    #[test]
+    fn the_most_specific_login_comes_first() {
+        let auths = json!({"auths": {
+            "*.example.org": {"auth": "YTpi"},
+            "registry.example.org/team": {"username": "team", "password": "t"},
+            "other.org": {"username": "no", "password": "n"}}});
+        let data: Data = [(".dockerconfigjson".to_owned(), auths.to_string().into_bytes())].into();
+        let found = in_secret(&data, "registry.example.org/team/app:1");
+        let users: Vec<&str> = found.iter().map(|a| a.username.as_str()).collect();
+        assert_eq!(users, ["team", "a"]);
+    }
+
+    #[tokio::test]
+    async fn plugin_credentials_are_cached_for_their_duration() {
+        let dir = tempfile::tempdir().unwrap();
+        let (program, config) = (dir.path().join("login"), dir.path().join("config.yaml"));
+        let script = "#!/bin/sh\nread request\ncase $request in *example.org/a*) ;; *) exit 1;; esac\n\
+            echo x >> \"$CALLS\"\necho '{\"kind\":\"CredentialProviderResponse\",\
+            \"apiVersion\":\"credentialprovider.kubelet.k8s.io/v1\",\"cacheKeyType\":\"Registry\",\
+            \"auth\":{\"*.example.org\":{\"username\":\"u\",\"password\":\"p\"}}}'\n";
+        std::fs::write(&program, script).unwrap();
+        std::fs::set_permissions(&program, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        let calls = dir.path().join("calls");
+        let text = format!(
+            "kind: CredentialProviderConfig\napiVersion: kubelet.config.k8s.io/v1\nproviders:\n- name: login\n  \
+             matchImages: ['*.example.org']\n  defaultCacheDuration: 1h30m\n  \
+             apiVersion: credentialprovider.kubelet.k8s.io/v1\n  env: [{{name: CALLS, value: '{}'}}]\n",
+            calls.display()
+        );
+        std::fs::write(&config, &text).unwrap();
+        let plugins = Plugins::read(&config, dir.path()).unwrap();
+        for image in ["r.example.org/a:1", "r.example.org/b:1"] {
+            let found = plugins.ask(image).await;
+            assert_eq!(found.iter().map(|a| a.username.as_str()).collect::<Vec<_>>(), ["u"], "{image}");
+        }
+        assert!(plugins.ask("other.org/a:1").await.is_empty());
+        assert_eq!(std::fs::read_to_string(&calls).unwrap(), "x\n");
+        std::fs::write(&config, text.replace("name: login", "name: absent")).unwrap();
+        assert!(Plugins::read(&config, dir.path()).is_err());
+    }
+
+    #[test]
+    fn no_pattern_in_a_secret_exhausts_stack_or_time() {
+        let host = "a".repeat(200);
+        for (pattern, want) in
+            [("*".repeat(1 << 20), true), ("*a".repeat(50) + "b", false), ("*a".repeat(50), true)]
+        {
+            assert_eq!(fits(pattern.as_bytes(), host.as_bytes()), want);
+        }
+    }
+
+    /// CVE-2020-8564
+    #[tokio::test]
+    async fn malformed_credentials_are_not_logged() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = std::sync::Arc::new(std::fs::File::create(dir.path().join("log")).unwrap());
+        let subscriber = tracing_subscriber::fmt().with_writer(log).with_max_level(tracing::Level::DEBUG);
+        let _logging = tracing::subscriber::set_default(subscriber.finish());
+        for text in [r#"{"auths": "hunter2"}"#, r#"{"auths": {"r.io": {"password": "hunter2""#] {
+            let data: Data = [(".dockerconfigjson".to_owned(), text.as_bytes().to_vec())].into();
+            assert!(in_secret(&data, "r.io/a:1").is_empty());
+        }
+        assert!(!std::fs::read_to_string(dir.path().join("log")).unwrap().contains("hunter2"));
+
+        let plugin = json!({"name": "echo", "matchImages": [], "defaultCacheDuration": "0s", "apiVersion": "v1",
+            "args": [r#"{"apiVersion": "v1", "auth": "hunter2"}"#]});
+        let answer = run(Path::new("/bin"), &serde_json::from_value(plugin).unwrap(), "r.io/a:1").await;
+        assert_eq!(format!("{:#}", answer.err().unwrap()), "its answer is not a CredentialProviderResponse");
+    }
+}

@@ -1,0 +1,280 @@
+//! Ensures that images are present, pulling them with a per-image back-off.
+
+pub mod access;
+pub mod credentials;
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use backoff::Backoff;
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
+use parking_lot::Mutex;
+
+use self::access::{Credential, ImageAccess, Pull};
+use super::cri::Cri;
+use super::cri::api::{AuthConfig, Image, PodSandboxConfig};
+use crate::model::events::go_duration;
+
+const BACKOFF: Backoff = Backoff::exact(Duration::from_secs(10), Duration::from_secs(300));
+
+/// Why there is no image, as a container's waiting reason.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ImageError {
+    pub reason: &'static str,
+    pub message: String,
+    pub retry_at: Timestamp,
+}
+
+struct Failed {
+    delay: Duration,
+    until: Timestamp,
+    message: String,
+}
+
+pub struct Images {
+    cri: Cri,
+    client: client::Client,
+    events: client::EventRecorder,
+    plugins: credentials::Plugins,
+    pub access: ImageAccess,
+    failed: Mutex<HashMap<String, Failed>>,
+    /// Limits the number of parallel pulls.
+    serial: tokio::sync::Semaphore,
+    /// When an image was last used, which decides what is collected first.
+    pub used: Mutex<HashMap<String, Timestamp>>,
+}
+
+impl Images {
+    pub fn new(
+        cri: Cri,
+        client: client::Client,
+        events: client::EventRecorder,
+        plugins: credentials::Plugins,
+        access: ImageAccess,
+        pulls_max: usize,
+    ) -> Images {
+        Images {
+            cri,
+            client,
+            events,
+            plugins,
+            access,
+            failed: Mutex::default(),
+            serial: tokio::sync::Semaphore::new(pulls_max),
+            used: Mutex::default(),
+        }
+    }
+
+    pub async fn ensure(
+        &self,
+        pod: &Pod,
+        container: &Container,
+        reference: &ObjectReference,
+        credentials: Vec<Credential>,
+        sandbox: PodSandboxConfig,
+    ) -> Result<Image, ImageError> {
+        let wanted = container.image.as_deref().unwrap_or_default();
+        let now = Timestamp::now();
+        let error = |reason, message, retry_at| ImageError { reason, message, retry_at };
+        let Some(name) = normalize(wanted) else {
+            let message = format!(
+                "Failed to apply default image tag \"{wanted}\": couldn't parse image name \"{wanted}\": invalid reference format"
+            );
+            self.events.warning(reference, "InspectFailed", message.clone());
+            return Err(error("InvalidImageName", message, now + BACKOFF.first));
+        };
+        let policy = container
+            .image_pull_policy
+            .as_deref()
+            .unwrap_or_else(|| if name.ends_with(":latest") { "Always" } else { "IfNotPresent" });
+        let present = match self.cri.image_status(&name).await {
+            Ok(image) => image,
+            Err(e) => {
+                let message = format!("Failed to inspect image \"{name}\": {e}");
+                self.events.warning(reference, "InspectFailed", message.clone());
+                return Err(error("ImageInspectError", message, now + BACKOFF.first));
+            }
+        };
+        if policy != "Always" {
+            // A pod that may not use an image must not learn whether it is present.
+            if let Some(image) = present.filter(|i| self.access.may_use(&name, &i.id, &credentials)) {
+                let message = format!(
+                    "Container image \"{wanted}\" already present on machine and can be accessed by the pod"
+                );
+                self.events.normal(reference, "Pulled", message);
+                self.used.lock().insert(image.id.clone(), now);
+                return Ok(image);
+            }
+            if policy == "Never" {
+                let message =
+                    format!("Container image \"{wanted}\" is not present with pull policy of Never");
+                self.events.warning(reference, "ErrImageNeverPull", message.clone());
+                return Err(error("ErrImageNeverPull", message, now + BACKOFF.first));
+            }
+        }
+        let key = format!("{}/{name}", crate::model::spec::uid(pod));
+        if let Some(failed) = self.failed.lock().get(&key).filter(|f| f.until > now) {
+            let message = format!("Back-off pulling image \"{wanted}\"");
+            self.events.normal(reference, "BackOff", message.clone());
+            return Err(error("ImagePullBackOff", format!("{message}: {}", failed.message), failed.until));
+        }
+        self.events.normal(reference, "Pulling", format!("Pulling image \"{wanted}\""));
+        let requested = Instant::now();
+        let (pull, result) = {
+            let _guard = self.serial.acquire().await;
+            let started_at = Instant::now();
+            let pull = Pull::begin(&self.access, &name);
+            let attempt = |login| self.cri.pull_image(&name, login, Some(sandbox.clone()));
+            let result = first_accepted(&credentials, attempt).await;
+            (pull, result.map(|(pulled, credential)| (pulled, credential, started_at.elapsed())))
+        };
+        // Recorded even if its status cannot be read: an image without a record is open to all pods.
+        let image = match &result {
+            Ok((pulled, ..)) => self.cri.image_status(pulled).await.ok().flatten(),
+            Err(_) => None,
+        };
+        pull.end(result.as_ref().ok().map(|(pulled, credential, _)| {
+            (image.as_ref().map_or(pulled, |image| &image.id).as_str(), *credential)
+        }));
+        let pulled = result.map_err(|e| e.to_string()).and_then(|(pulled, _, took)| {
+            Ok((image.ok_or_else(|| format!("image {pulled} is not there after it was pulled"))?, took))
+        });
+        let span = |d: std::time::Duration| {
+            let ms = SignedDuration::from_millis(d.as_millis() as i64);
+            go_duration(ms)
+        };
+        match pulled {
+            Ok((image, took)) => {
+                self.failed.lock().remove(&key);
+                self.events.normal(
+                    reference,
+                    "Pulled",
+                    format!(
+                        "Successfully pulled image \"{wanted}\" in {} ({} including waiting). Image size: {} bytes.",
+                        span(took),
+                        span(requested.elapsed()),
+                        image.size
+                    ),
+                );
+                self.used.lock().insert(image.id.clone(), Timestamp::now());
+                Ok(image)
+            }
+            Err(message) => {
+                let now = Timestamp::now();
+                let full = format!("failed to pull image \"{wanted}\": {message}");
+                self.events.warning(
+                    reference,
+                    "Failed",
+                    format!("Failed to pull image \"{wanted}\": {message}"),
+                );
+                self.events.warning(reference, "Failed", "Error: ErrImagePull");
+                let mut failed = self.failed.lock();
+                let delay = BACKOFF.following(failed.get(&key).map_or(Duration::ZERO, |f| f.delay));
+                failed.insert(
+                    key,
+                    Failed { delay, until: now + delay, message: format!("ErrImagePull: {full}") },
+                );
+                // Retry soon, so that the status changes to ImagePullBackOff.
+                Err(error("ErrImagePull", full, now + SignedDuration::from_secs(2)))
+            }
+        }
+    }
+
+    /// Clears a pod's pull failures.
+    pub fn forget(&self, uid: &str) {
+        self.failed.lock().retain(|key, _| !key.starts_with(uid));
+    }
+}
+
+/// Pulls with each credential, and then with none. The error is that of the first, most specific credential: a private
+/// registry's answer to strangers says nothing about the image.
+async fn first_accepted<T, E, F: Future<Output = Result<T, E>>>(
+    credentials: &[Credential],
+    pull: impl Fn(Option<AuthConfig>) -> F,
+) -> Result<(T, Option<&Credential>), E> {
+    let mut first_error = None;
+    for credential in credentials {
+        match pull(Some(credential.login.clone())).await {
+            Ok(pulled) => return Ok((pulled, Some(credential))),
+            Err(error) => first_error = first_error.or(Some(error)),
+        }
+    }
+    pull(None).await.map(|pulled| (pulled, None)).map_err(|error| first_error.unwrap_or(error))
+}
+
+/// The full name of an image: with its registry and tag. `None` if it is no image name.
+pub fn normalize(image: &str) -> Option<String> {
+    if image.is_empty() || image.len() > 512 {
+        return None;
+    }
+    let (name, digest) = match image.split_once('@') {
+        Some((n, d)) => (n, Some(d)),
+        None => (image, None),
+    };
+    let (path, tag) = match name.rsplit_once(':') {
+        Some((p, t)) if !t.contains('/') => (p, Some(t)),
+        _ => (name, None),
+    };
+    let tag_ok = |t: &str| {
+        !t.is_empty() && t.len() <= 128 && t.bytes().all(|b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
+    };
+    if tag.is_some_and(|t| !tag_ok(t)) || digest.is_some_and(|d| !d.contains(':')) {
+        return None;
+    }
+    let (registry, rest) = match path.split_once('/') {
+        Some(("index.docker.io", rest)) => ("docker.io", rest),
+        Some((r, rest)) if r.contains(['.', ':']) || r == "localhost" => (r, rest),
+        _ => ("docker.io", path),
+    };
+    let library = if registry == "docker.io" && !rest.contains('/') { "library/" } else { "" };
+    let rest = format!("{library}{rest}");
+    let part_ok = |p: &str| {
+        !p.is_empty()
+            && p.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b"_.-".contains(&b))
+            && p.bytes().next().is_some_and(|b| b.is_ascii_alphanumeric())
+            && p.bytes().last().is_some_and(|b| b.is_ascii_alphanumeric())
+    };
+    if !rest.split('/').all(part_ok) {
+        return None;
+    }
+    Some(match (tag, digest) {
+        (_, Some(d)) => format!("{registry}/{rest}@{d}"),
+        (Some(t), None) => format!("{registry}/{rest}:{t}"),
+        (None, None) => format!("{registry}/{rest}:latest"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn image_names_are_normalized() {
+        for (image, want) in [
+            ("nginx", Some("docker.io/library/nginx:latest")),
+            ("docker.io/nginx", Some("docker.io/library/nginx:latest")),
+            ("index.docker.io/nginx:1", Some("docker.io/library/nginx:1")),
+            ("index.docker.io/a/b:1", Some("docker.io/a/b:1")),
+            ("a/b:1", Some("docker.io/a/b:1")),
+            ("localhost:5000/x", Some("localhost:5000/x:latest")),
+            ("r.io/x@sha256:ab", Some("r.io/x@sha256:ab")),
+            ("Bad Image", None),
+            ("", None),
+            ("x:", None),
+            ("registry.k8s.io/e2e/A:1", None),
+        ] {
+            assert_eq!(normalize(image).as_deref(), want, "{image}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_anonymous_attempt_does_not_hide_why_a_pull_failed() {
+        let credentials = [Credential { login: AuthConfig::default(), secret: None }];
+        let pull = |login: Option<AuthConfig>| {
+            std::future::ready(Err::<(), _>(login.map_or("401", |_| "not found")))
+        };
+        assert_eq!(first_accepted(&credentials, pull).await.err(), Some("not found"));
+        assert_eq!(first_accepted(&[], pull).await.err(), Some("401"));
+    }
+}

@@ -1,0 +1,183 @@
+//! This node's CSI drivers: their [`registration`], and their [`volumes`] in pods.
+
+pub mod api;
+mod error;
+pub mod expansion;
+pub mod limits;
+pub mod registration;
+pub mod staging;
+pub mod tokens;
+pub mod volumes;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use client::{Client, EventRecorder};
+use parking_lot::Mutex;
+
+use self::api::NodeCapability;
+pub use self::error::Error;
+use crate::host::tasks::Tasks;
+use crate::metrics::Metrics;
+use crate::model::node::NodeState;
+use crate::model::pods::Pods;
+use crate::plugins::PluginPaths;
+pub use crate::plugins::grpc::Plugin;
+
+/// A driver's node service capabilities.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Capabilities {
+    pub stages: bool,
+    /// Knows how full volumes are.
+    pub measures: bool,
+    /// Grows volumes that are in use.
+    pub expands: bool,
+    /// Distinguishes one writer on a node from one in the cluster.
+    pub single_node_multi_writer: bool,
+    /// Gives files to a pod's group itself.
+    pub mount_group: bool,
+}
+
+impl Capabilities {
+    fn of(types: impl Iterator<Item = NodeCapability>) -> Capabilities {
+        let mut out = Capabilities::default();
+        for capability in types {
+            match capability {
+                NodeCapability::StageUnstageVolume => out.stages = true,
+                NodeCapability::GetVolumeStats => out.measures = true,
+                NodeCapability::ExpandVolume => out.expands = true,
+                NodeCapability::SingleNodeMultiWriter => out.single_node_multi_writer = true,
+                NodeCapability::VolumeMountGroup => out.mount_group = true,
+                NodeCapability::Unknown => {}
+            }
+        }
+        out
+    }
+}
+
+#[derive(Clone)]
+pub struct Driver {
+    pub plugin: Plugin,
+    pub capabilities: Capabilities,
+}
+
+/// The exclusive right to call the driver about one volume.
+struct VolumeLock(Arc<tokio::sync::OwnedMutexGuard<()>>);
+
+impl VolumeLock {
+    /// Runs a call to its end, and keeps the lock until then, even if the caller is dropped. A pod that ends drops its
+    /// setup, but the driver would go on, and might mount the volume after its teardown.
+    async fn complete<T: Send + 'static>(
+        &self,
+        tasks: &Tasks,
+        call: impl Future<Output = Result<T, Error>> + Send + 'static,
+    ) -> Result<T, Error> {
+        let lock = self.0.clone();
+        let task = tasks.spawn(tasks.shutdown.clone().run_until_cancelled_owned(async move {
+            let _lock = lock;
+            call.await
+        }));
+        task.await.map_err(std::io::Error::other)?.unwrap_or(Err(Error::ShuttingDown))
+    }
+}
+
+#[derive(Default)]
+struct VolumeLocks(Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>);
+
+impl VolumeLocks {
+    /// One call at a time for each volume, as CSI wants it.
+    async fn lock(&self, volume: &str) -> VolumeLock {
+        let lock = {
+            let mut locks = self.0.lock();
+            // Those that nobody holds or waits for are not needed.
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            locks.entry(volume.to_owned()).or_default().clone()
+        };
+        VolumeLock(Arc::new(lock.lock_owned().await))
+    }
+}
+
+/// The registered drivers, and a lock for each volume.
+pub struct Csi {
+    paths: PluginPaths,
+    client: Client,
+    events: EventRecorder,
+    metrics: Arc<Metrics>,
+    node: Arc<NodeState>,
+    pods: Arc<Pods>,
+    tasks: Tasks,
+    drivers: Mutex<HashMap<String, Driver>>,
+    locks: VolumeLocks,
+    staging: staging::Staging,
+    sizes: expansion::Sizes,
+    tokens: tokens::Cache,
+    /// Held while a driver is entered in the Node and the CSINode, which list all drivers in one field.
+    entering: tokio::sync::Mutex<()>,
+}
+
+impl Csi {
+    pub fn new(
+        paths: PluginPaths,
+        client: Client,
+        events: EventRecorder,
+        metrics: Arc<Metrics>,
+        node: Arc<NodeState>,
+        pods: Arc<Pods>,
+        tasks: Tasks,
+    ) -> Csi {
+        Csi {
+            paths,
+            client,
+            events,
+            metrics,
+            node,
+            pods,
+            tasks,
+            drivers: Mutex::default(),
+            locks: VolumeLocks::default(),
+            staging: staging::Staging::default(),
+            sizes: expansion::Sizes::default(),
+            tokens: tokens::Cache::default(),
+            entering: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub fn driver(&self, name: &str) -> Result<Driver, Error> {
+        self.drivers.lock().get(name).cloned().ok_or_else(|| Error::NotRegistered(name.to_owned()))
+    }
+
+    /// The CSI volumes that pods on this node have or that are staged for them, as a node's status names them: none of these may be
+    /// detached.
+    pub fn in_use(&self) -> Vec<String> {
+        let of_pods = volumes::recorded(&self.paths.root)
+            .into_iter()
+            .filter(|(_, data)| data.get("volumeLifecycleMode").is_some_and(|m| m == "Persistent"))
+            .map(|(_, data)| staging::Volume::of(&data));
+        let mut names: Vec<String> = of_pods
+            .chain(staging::volumes(&self.paths.root))
+            .map(|volume| format!("kubernetes.io/csi/{}^{}", volume.driver, volume.handle))
+            .collect();
+        names.sort();
+        names.dedup();
+        names
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn teardown_waits_for_the_call_of_an_aborted_setup() {
+        let (locks, tasks) = (VolumeLocks::default(), Tasks::default());
+        let (respond, response) = tokio::sync::oneshot::channel();
+        let call = async { response.await.map_err(|_| Error::ShuttingDown) };
+        let setup = async { locks.lock("v").await.complete(&tasks, call).await };
+        assert!(setup.now_or_never().is_none());
+        assert!(locks.lock("v").now_or_never().is_none(), "the call is still in flight");
+        respond.send(()).expect("the call was not dropped");
+        locks.lock("v").await;
+    }
+}

@@ -1,0 +1,247 @@
+//! Volumes staged on this node, which pods share. One that no pod uses any more is unstaged in the background: its pods need not wait
+//! for a driver that fails. Each has a record beside its directory, where upstream's kubelet has it too.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use backoff::Backoff;
+use parking_lot::Mutex;
+use sha2::{Digest, Sha256};
+use tonic::{Code, Status};
+
+use super::api::{Empty, NodeStageVolumeRequest, NodeUnstageVolumeRequest};
+use super::volumes::{DATA, records_to_unpublish};
+use super::{Csi, Error, Plugin};
+use crate::host::files::{entries, is_listed};
+use crate::host::mount_table::is_mount_point;
+use crate::plugins::grpc::RpcError;
+
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(122));
+const STAGED: &str = "plugins/kubernetes.io/csi";
+
+/// In-memory state of staged volumes, by staging directory.
+#[derive(Default)]
+pub struct Staging {
+    /// Staged for certain. All others are staged again before a pod gets them.
+    certain: Mutex<HashSet<PathBuf>>,
+    /// The latest attempt to unstage each volume; earlier ones give up.
+    attempts: Mutex<HashMap<PathBuf, u64>>,
+}
+
+/// A volume as its driver knows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Volume {
+    pub driver: String,
+    pub handle: String,
+}
+
+impl Volume {
+    pub fn of(record: &BTreeMap<String, String>) -> Volume {
+        let get = |key: &str| record.get(key).cloned().unwrap_or_default();
+        Volume { driver: get("driverName"), handle: get("volumeHandle") }
+    }
+
+    /// Where the driver stages it.
+    pub fn directory(&self, root: &Path) -> PathBuf {
+        let hash: String = Sha256::digest(&self.handle).iter().map(|byte| format!("{byte:02x}")).collect();
+        root.join(STAGED).join(&self.driver).join(hash).join("globalmount")
+    }
+
+    /// Whether a pod on this node has it, or is about to get it. Fails at a record that cannot be read, which may be this volume's.
+    fn is_used(&self, root: &Path, is_mounted: fn(&Path) -> std::io::Result<bool>) -> Result<bool, Error> {
+        for pod in entries(&root.join("pods")).map_err(|e| Error::Listing("pods", e))? {
+            let uid = pod.file_name().unwrap_or_default().to_string_lossy();
+            let records = records_to_unpublish(root, &uid, is_mounted)?;
+            if records.iter().any(|(_, record)| Volume::of(record) == *self) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Whether an error is final: no operation is still in progress in the driver, and the volume is unchanged.
+pub fn is_final(status: &Status) -> bool {
+    !matches!(
+        status.code(),
+        Code::Cancelled
+            | Code::DeadlineExceeded
+            | Code::Unavailable
+            | Code::ResourceExhausted
+            | Code::Aborted
+    )
+}
+
+impl Staging {
+    pub fn is_certain(&self, directory: &Path) -> bool {
+        self.certain.lock().contains(directory)
+    }
+
+    pub fn staged(&self, directory: &Path) {
+        self.certain.lock().insert(directory.to_owned());
+    }
+
+    /// The volume is not staged, and there is nothing to take back.
+    pub fn forget(&self, directory: &Path) {
+        self.certain.lock().remove(directory);
+        let _ = std::fs::remove_file(directory.with_file_name(DATA));
+        let _ = std::fs::remove_dir(directory);
+        let _ = directory.parent().map(std::fs::remove_dir);
+    }
+
+    fn begin_attempt(&self, directory: &Path) -> u64 {
+        let mut attempts = self.attempts.lock();
+        let latest = attempts.entry(directory.to_owned()).or_default();
+        *latest += 1;
+        *latest
+    }
+
+    fn is_latest(&self, directory: &Path, attempt: u64) -> bool {
+        self.attempts.lock().get(directory) == Some(&attempt)
+    }
+}
+
+/// Makes a volume's directory and its record, without which nobody would know later whose it is.
+pub fn record(directory: &Path, volume: &Volume) -> std::io::Result<()> {
+    if !is_listed(directory) {
+        std::fs::create_dir_all(directory)?;
+    }
+    let record = BTreeMap::from([("driverName", &volume.driver), ("volumeHandle", &volume.handle)]);
+    crate::host::files::replace(&directory.with_file_name(DATA), &serde_json::to_vec(&record)?)
+}
+
+/// Has the driver stage a volume, and remembers what is certain afterwards.
+pub(super) async fn stage(
+    csi: Arc<Csi>,
+    plugin: Plugin,
+    request: NodeStageVolumeRequest,
+    directory: PathBuf,
+) -> Result<(), Error> {
+    if let Err(status) = plugin.try_call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request).await {
+        if is_final(&status) {
+            csi.staging.forget(&directory);
+        }
+        return Err(RpcError(status).into());
+    }
+    csi.staging.staged(&directory);
+    Ok(())
+}
+
+/// All volumes that are staged, or may be.
+pub fn volumes(root: &Path) -> Vec<Volume> {
+    let list = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
+    let records = list(root.join(STAGED)).flat_map(list).map(|volume| volume.join(DATA));
+    let read = |path: PathBuf| serde_json::from_str(&std::fs::read_to_string(path).ok()?).ok();
+    records.filter_map(read).map(|record: BTreeMap<String, String>| Volume::of(&record)).collect()
+}
+
+/// Unstages volumes that an earlier kubelet left behind.
+pub fn release_all(csi: &Arc<Csi>) {
+    for volume in volumes(&csi.paths.root) {
+        release(csi, volume);
+    }
+}
+
+/// Unstages a volume as soon as its driver manages it, unless a pod uses it.
+pub fn release(csi: &Arc<Csi>, volume: Volume) {
+    let directory = volume.directory(&csi.paths.root);
+    let attempt = csi.staging.begin_attempt(&directory);
+    let (tasks, csi) = (csi.tasks.clone(), csi.clone());
+    tasks.spawn(async move {
+        let mut delays = RETRY.delays();
+        while let Err(error) = unstage(&csi, &volume, &directory, attempt).await {
+            tracing::warn!(
+                driver = volume.driver,
+                volume = volume.handle,
+                %error,
+                "a volume was not unstaged"
+            );
+            if csi.tasks.shutdown.run_until_cancelled(tokio::time::sleep(delays.next_delay())).await.is_none()
+            {
+                return;
+            }
+        }
+    });
+}
+
+async fn unstage(csi: &Csi, volume: &Volume, directory: &Path, attempt: u64) -> Result<(), Error> {
+    let root = &csi.paths.root;
+    let _guard = csi.locks.lock(&volume.handle).await;
+    if !csi.staging.is_latest(directory, attempt)
+        || !is_listed(directory)
+        || volume.is_used(root, is_mount_point)?
+    {
+        return Ok(());
+    }
+    let driver = csi.driver(&volume.driver)?;
+    let request = NodeUnstageVolumeRequest {
+        volume_id: volume.handle.clone(),
+        staging_target_path: csi.paths.as_seen(directory),
+    };
+    if let Err(status) = driver.plugin.try_call::<_, Empty>("/csi.v1.Node/NodeUnstageVolume", request).await {
+        csi.staging.certain.lock().remove(directory);
+        return Err(RpcError(status).into());
+    }
+    csi.staging.forget(directory);
+    csi.staging.attempts.lock().remove(directory);
+    csi.node.changed.notify_one();
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn staged_volumes_are_found_by_their_records() {
+        let root = tempfile::tempdir().unwrap();
+        let volume = Volume { driver: "a.example".into(), handle: "vol/1".into() };
+        let directory = volume.directory(root.path());
+        let staging = Staging::default();
+        record(&directory, &volume).unwrap();
+        assert_eq!(volumes(root.path()), std::slice::from_ref(&volume));
+        assert!(!staging.is_certain(&directory) && !volume.is_used(root.path(), is_mount_point).unwrap());
+        staging.staged(&directory);
+        assert!(staging.is_certain(&directory));
+        let pod = root.path().join("pods/u/volumes/kubernetes.io~csi/pv");
+        std::fs::create_dir_all(&pod).unwrap();
+        std::fs::write(pod.join(DATA), r#"{"driverName": "a.example", "volumeHandle": "vol/1"}"#).unwrap();
+        assert!(volume.is_used(root.path(), is_mount_point).unwrap());
+        staging.forget(&directory);
+        assert!(!staging.is_certain(&directory) && !directory.exists());
+        assert_eq!(volumes(root.path()), []);
+    }
+
+    #[test]
+    fn only_some_driver_errors_are_final() {
+        for (status, want) in [
+            (Status::invalid_argument(""), true),
+            (Status::internal(""), true),
+            (Status::deadline_exceeded(""), false),
+            (Status::unavailable(""), false),
+            (Status::aborted(""), false),
+        ] {
+            assert_eq!(is_final(&status), want, "{status}");
+        }
+    }
+
+    #[test]
+    fn an_unreadable_record_of_a_pod_stops_unstaging() {
+        let root = tempfile::tempdir().unwrap();
+        let volume = Volume { driver: "a.example".into(), handle: "vol/1".into() };
+        let is_used = |is_mounted| volume.is_used(root.path(), is_mounted).ok();
+        let mounted_and_not = || (is_used(|_| Ok(true)), is_used(|_| Ok(false)));
+        let pod = root.path().join("pods/u/volumes/kubernetes.io~csi/pv");
+        std::fs::create_dir_all(&pod).unwrap();
+        std::fs::write(pod.join(DATA), r#"{"driverName": "a.example", "volumeHandle": "vol/2"}"#).unwrap();
+        assert_eq!(mounted_and_not(), (Some(false), Some(false)), "another volume");
+        std::fs::write(pod.join(DATA), "{").unwrap();
+        assert_eq!(mounted_and_not(), (None, Some(false)), "corrupt");
+        std::fs::remove_file(pod.join(DATA)).unwrap();
+        assert_eq!(mounted_and_not(), (None, Some(false)), "missing");
+        std::fs::create_dir(pod.join(DATA)).unwrap();
+        assert_eq!(mounted_and_not(), (None, None), "read error");
+    }
+}

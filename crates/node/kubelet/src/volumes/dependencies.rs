@@ -1,0 +1,32 @@
+//! What volumes need of the rest of the kubelet.
+
+use std::sync::Arc;
+
+use client::{Client, EventRecorder};
+
+use super::csi::Csi;
+use super::objects::Objects;
+use super::usage::Usages;
+use crate::metrics::Metrics;
+use crate::model::node::NodeState;
+use crate::model::pods::Pods;
+use crate::plugins::PluginPaths;
+use crate::runtime::RuntimeInfo;
+use crate::runtime::cri::Cri;
+use crate::runtime::images::Images;
+
+pub struct Dependencies {
+    pub paths: PluginPaths,
+    pub client: Client,
+    pub events: EventRecorder,
+    pub metrics: Arc<Metrics>,
+    pub node: Arc<NodeState>,
+    pub pods: Arc<Pods>,
+    /// These three are for image volumes.
+    pub cri: Cri,
+    pub runtime: Arc<RuntimeInfo>,
+    pub images: Arc<Images>,
+    pub csi: Arc<Csi>,
+    pub objects: Objects,
+    pub usages: Usages,
+}
