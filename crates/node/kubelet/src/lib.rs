@@ -127,8 +127,10 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
     let resources =
         Arc::new(resources::Managers::new(&config.root_dir, cgroups.clone(), alignment, pods.clone()));
     let (devices, dra) = (resources.devices.clone(), resources.dra.clone());
+    let mounter = volumes::mounter::Mounter::default();
     let csi = Arc::new(Csi::new(
         paths.clone(),
+        mounter.clone(),
         client.clone(),
         events.clone(),
         metrics.clone(),
@@ -147,7 +149,7 @@ pub async fn run(mut config: Config, client: Client, shutdown: CancellationToken
         }};
     }
     let volumes = give!(volumes::Dependencies {
-        paths, client, events, metrics, node, pods, cri, runtime, images, csi;
+        paths, mounter, client, events, metrics, node, pods, cri, runtime, images, csi;
         objects: volumes::objects::Objects::new(client.clone()), usages: Default::default()
     });
     let workers = give!(pod::Dependencies {

@@ -33,6 +33,16 @@ impl MountTable {
     pub fn mounts(&self) -> impl Iterator<Item = Mount<'_>> {
         self.0.split(|b| *b == b'\n').filter_map(Mount::parse)
     }
+
+    pub fn is_mount_point(&self, path: &Path) -> bool {
+        let path = as_mounted(path);
+        self.mounts().any(|mount| mount.point == path)
+    }
+
+    pub fn points_below(&self, dir: &Path) -> Vec<PathBuf> {
+        let dir = &dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
+        self.mounts().map(|mount| mount.point).filter(|point| point.starts_with(dir)).collect()
+    }
 }
 
 impl Mount<'_> {
@@ -70,17 +80,7 @@ fn unescape(bytes: &[u8]) -> OsString {
 
 /// The mount points at or below a directory.
 pub fn mount_points_below(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let dir = &dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
-    Ok(MountTable::read()?.mounts().map(|mount| mount.point).filter(|p| p.starts_with(dir)).collect())
-}
-
-pub(crate) fn is_mount_point(path: &Path) -> io::Result<bool> {
-    is_mount_point_in(Path::new(MOUNTINFO), path)
-}
-
-fn is_mount_point_in(table: &Path, path: &Path) -> io::Result<bool> {
-    let path = as_mounted(path);
-    Ok(MountTable::read_from(table)?.mounts().any(|mount| mount.point == path))
+    Ok(MountTable::read()?.points_below(dir))
 }
 
 /// A path as in the mount table. Resolves only the parent, because the path itself may be a dead mount.
@@ -110,7 +110,10 @@ mod tests {
     fn the_mount_table_must_be_readable_but_need_not_be_utf8() {
         let directory = tempfile::tempdir().unwrap();
         let table = directory.path().join("mountinfo");
-        let is_mounted = |path: &[u8]| is_mount_point_in(&table, Path::new(&OsString::from_vec(path.into())));
+        let is_mounted = |path: &[u8]| {
+            MountTable::read_from(&table)
+                .map(|table| table.is_mount_point(Path::new(&OsString::from_vec(path.into()))))
+        };
         assert!(is_mounted(b"/b").is_err());
         std::fs::write(&table, b"1 2 0:3 / /a\xff rw - tmpfs t rw\n4 2 0:5 / /b rw - tmpfs t rw\n").unwrap();
         assert!(is_mounted(b"/a\xff").unwrap() && is_mounted(b"/b").unwrap());

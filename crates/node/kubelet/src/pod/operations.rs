@@ -283,9 +283,10 @@ impl PodContext {
                 // An unreachable NFS server blocks this call. The thread keeps the lock even if this task is
                 // cancelled: teardown must not delete files through a mount that appears late.
                 let (guard, root) = (self.volumes.clone().lock_owned().await, volume.path.clone());
+                let mounter = self.deps.volumes.mounter.clone();
                 let bind = crate::host::files::blocking(move || {
                     let _guard = guard;
-                    subpath::bind(&root, &part, &place)
+                    subpath::bind(&mounter, &root, &part, &place)
                 });
                 host_path = bind.await?;
             }
@@ -632,7 +633,7 @@ impl PodContext {
         result?;
         self.handle.set_volumes(&Default::default());
         // A failure may concern another pod's disk. It is retried when the next pod terminates.
-        volumes::teardown::unused_disks(&self.deps.config.root_dir).await;
+        volumes::teardown::unused_disks(&self.deps.volumes).await;
         for volume in spec::spec(&self.pod).volumes.iter().flatten().filter(|v| v.image.is_some()) {
             volumes::image::release(&self.deps.volumes, &self.handle.uid, &volume.name).await;
         }

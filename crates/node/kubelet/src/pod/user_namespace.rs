@@ -182,7 +182,7 @@ mod tests {
             (allocate(&pod("b", Some(false)), root), of(&pod("b", Some(false)), root)),
             (Ok(b), Ok(b))
         );
-        crate::volumes::teardown::remove_pod_dir(root, "b").unwrap();
+        crate::volumes::teardown::remove_pod_dir(&Default::default(), root, "b").unwrap();
         assert_eq!(allocate(&pod("d", Some(false)), root), Ok(b));
         // A record written by upstream's kubelet.
         let record = r#"{"uidMappings":[{"hostId":196608,"containerId":0,"length":65536}],

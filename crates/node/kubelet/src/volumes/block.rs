@@ -84,11 +84,11 @@ mod tests {
             }
             assert_eq!(fs::read_link(pod_dir(root, "a").join(layout.pod).join("pv")).unwrap(), device);
             fs::create_dir(pod_dir(root, "without-links")).unwrap();
-            remove_pod_dir(root, "without-links").unwrap();
-            remove_pod_dir(root, "a").unwrap();
+            remove_pod_dir(&Default::default(), root, "without-links").unwrap();
+            remove_pod_dir(&Default::default(), root, "a").unwrap();
             let users = layout.users_dir(root, Path::new("pv"));
             assert!(!users.join("a").exists() && users.join("b").exists());
-            remove_pod_dir(root, "b").unwrap();
+            remove_pod_dir(&Default::default(), root, "b").unwrap();
             assert!(device.exists() && !root.join(layout.global).join("pv").exists());
         }
     }

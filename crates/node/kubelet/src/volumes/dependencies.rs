@@ -5,6 +5,7 @@ use std::sync::Arc;
 use client::{Client, EventRecorder};
 
 use super::csi::Csi;
+use super::mounter::Mounter;
 use super::objects::Objects;
 use super::usage::Usages;
 use crate::metrics::Metrics;
@@ -17,6 +18,7 @@ use crate::runtime::images::Images;
 
 pub struct Dependencies {
     pub paths: PluginPaths,
+    pub mounter: Mounter,
     pub client: Client,
     pub events: EventRecorder,
     pub metrics: Arc<Metrics>,

@@ -4,7 +4,9 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use nix::mount::{MsFlags, mount, umount};
+use nix::mount::{MntFlags, MsFlags};
+
+use super::mounter::Mounter;
 
 /// Generous, because large disks are slow.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,8 +34,8 @@ pub enum Error {
 }
 
 /// Standard output and exit code.
-pub async fn run(program: &Path, arguments: &[&str]) -> Result<(i32, String), Error> {
-    let command = tokio::process::Command::new(program).args(arguments).kill_on_drop(true).output();
+pub async fn run(mounter: &Mounter, program: &Path, arguments: &[&str]) -> Result<(i32, String), Error> {
+    let command = mounter.run(program, arguments);
     let output = tokio::time::timeout(COMMAND_TIMEOUT, command).await;
     let output = output.map_err(|_| Error::Timeout(program.display().to_string()))?;
     let output = output.map_err(crate::host::files::at(program))?;
@@ -42,8 +44,13 @@ pub async fn run(program: &Path, arguments: &[&str]) -> Result<(i32, String), Er
 }
 
 /// As [`run`]; any exit code but 0 and those `accepted` is an error.
-pub async fn succeed(program: &Path, arguments: &[&str], accepted: &[i32]) -> Result<String, Error> {
-    let (code, said) = run(program, arguments).await?;
+pub async fn succeed(
+    mounter: &Mounter,
+    program: &Path,
+    arguments: &[&str],
+    accepted: &[i32],
+) -> Result<String, Error> {
+    let (code, said) = run(mounter, program, arguments).await?;
     match code == 0 || accepted.contains(&code) {
         true => Ok(said),
         false => Err(Error::Exited { program: program.display().to_string(), code, output: said }),
@@ -51,9 +58,9 @@ pub async fn succeed(program: &Path, arguments: &[&str], accepted: &[i32]) -> Re
 }
 
 /// Whether a disk has neither a file system nor partitions.
-async fn is_empty(device: &str) -> Result<bool, Error> {
+async fn is_empty(mounter: &Mounter, device: &str) -> Result<bool, Error> {
     let probe = ["-p", "-o", "export", "-s", "TYPE", "-s", "PTTYPE", device];
-    match run(Path::new("blkid"), &probe).await? {
+    match run(mounter, Path::new("blkid"), &probe).await? {
         (EMPTY, _) => Ok(true),
         (0, _) => Ok(false),
         (code, output) => Err(Error::Exited { program: format!("blkid {device}"), code, output }),
@@ -61,18 +68,19 @@ async fn is_empty(device: &str) -> Result<bool, Error> {
 }
 
 /// Makes a file system where there is nothing. A disk that anything is on stays as it is.
-async fn format(device: &Path, fs_type: &str) -> Result<(), Error> {
+async fn format(mounter: &Mounter, device: &Path, fs_type: &str) -> Result<(), Error> {
     let device = device.display().to_string();
-    if !is_empty(&device).await? {
+    if !is_empty(mounter, &device).await? {
         return Ok(());
     }
     tracing::info!(device, fs_type, "formatting a blank disk");
     let force = if fs_type.starts_with("ext") { "-F" } else { "-f" };
-    succeed(Path::new(&format!("mkfs.{fs_type}")), &[force, &device], &[]).await.map(drop)
+    succeed(mounter, Path::new(&format!("mkfs.{fs_type}")), &[force, &device], &[]).await.map(drop)
 }
 
 /// Mounts a disk at `place`, which has to be there.
 pub async fn mount_at(
+    mounter: &Mounter,
     device: &Path,
     place: &Path,
     fs_type: Option<&str>,
@@ -85,47 +93,48 @@ pub async fn mount_at(
         return Err(Error::InvalidType(fs_type.to_owned()));
     }
     if !read_only {
-        format(device, fs_type).await?;
+        format(mounter, device, fs_type).await?;
     }
     let mut options = options.to_vec();
     options.push(if read_only { "ro".into() } else { "defaults".into() });
     let (device, place) = (device.display().to_string(), place.display().to_string());
-    succeed(Path::new("mount"), &["-t", fs_type, "-o", &options.join(","), &device, &place], &[])
+    succeed(mounter, Path::new("mount"), &["-t", fs_type, "-o", &options.join(","), &device, &place], &[])
         .await
         .map(drop)
 }
 
 /// Lets the file system of a disk that has grown fill it.
-pub async fn grow(device: &Path, place: &Path) -> Result<(), Error> {
+pub async fn grow(mounter: &Mounter, device: &Path, place: &Path) -> Result<(), Error> {
     let (device, place) = (device.display().to_string(), place.display().to_string());
-    let kind = succeed(Path::new("blkid"), &["-p", "-o", "value", "-s", "TYPE", &device], &[]).await?;
+    let kind =
+        succeed(mounter, Path::new("blkid"), &["-p", "-o", "value", "-s", "TYPE", &device], &[]).await?;
     let (program, arguments) = match kind.as_str() {
         "ext2" | "ext3" | "ext4" => ("resize2fs", vec![&*device]),
         "xfs" => ("xfs_growfs", vec!["-d", &*place]),
         "btrfs" => ("btrfs", vec!["filesystem", "resize", "max", &*place]),
         other => return Err(Error::CannotGrow { format: other.to_owned(), device }),
     };
-    succeed(Path::new(program), &arguments, &[]).await.map(drop)
+    succeed(mounter, Path::new(program), &arguments, &[]).await.map(drop)
 }
 
 /// Shows a directory at `path` too, without what is mounted below it: unmounting that there would unmount it here.
-pub fn bind(place: &Path, path: &Path) -> Result<(), Error> {
+pub fn bind(mounter: &Mounter, place: &Path, path: &Path) -> Result<(), Error> {
     std::fs::create_dir_all(path)?;
-    bind_existing(place, path)
+    bind_existing(mounter, place, path)
 }
 
 /// As [`bind`], for a mount point that exists.
-pub fn bind_existing(place: &Path, path: &Path) -> Result<(), Error> {
-    let none: Option<&str> = None;
-    mount(Some(place), path, none, MsFlags::MS_BIND, none)
+pub fn bind_existing(mounter: &Mounter, place: &Path, path: &Path) -> Result<(), Error> {
+    mounter
+        .mount(Some(place), path, None, MsFlags::MS_BIND, None)
         .map_err(|error| Error::Mount { path: path.to_owned(), error })
 }
 
 /// Unmounts a disk, which waits until its dirty pages are written.
-pub async fn unmount(place: &Path) -> Result<(), Error> {
-    let place = place.to_owned();
+pub async fn unmount(mounter: &Mounter, place: &Path) -> Result<(), Error> {
+    let (mounter, place) = (mounter.clone(), place.to_owned());
     crate::host::files::blocking(move || {
-        umount(&place).map_err(|error| Error::Unmount { path: place, error })
+        mounter.unmount(&place, MntFlags::empty()).map_err(|error| Error::Unmount { path: place, error })
     })
     .await
 }
@@ -150,14 +159,15 @@ mod tests {
         {
             let path = directory.path().join(name);
             std::fs::write(&path, content).unwrap();
-            assert_eq!(is_empty(path.to_str().unwrap()).await.unwrap(), empty, "{name}");
+            assert_eq!(is_empty(&Mounter::default(), path.to_str().unwrap()).await.unwrap(), empty, "{name}");
         }
     }
 
     #[tokio::test]
     async fn a_file_system_type_is_not_a_path_to_a_program() {
         let missing = Path::new("/nonexistent");
-        let refusal = mount_at(missing, missing, Some("d/../true"), &[], false).await.unwrap_err();
+        let refusal =
+            mount_at(&Mounter::default(), missing, missing, Some("d/../true"), &[], false).await.unwrap_err();
         assert!(matches!(refusal, Error::InvalidType(_)), "{refusal}");
     }
 }

@@ -4,11 +4,14 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod};
-use nix::mount::{MsFlags, mount};
+use nix::mount::MsFlags;
 
+use super::mounter::Mounter;
+use super::setup::{Outcome, Setup, VolumeType};
 use super::{Dependencies, TMPFS};
-use crate::host::mount_table::is_mount_point;
+use crate::model::mounted::Mounted;
 use crate::model::totals::pod_totals;
 use crate::model::{quantity, spec};
 
@@ -27,7 +30,20 @@ pub enum Error {
 /// A file system type and its mount options.
 type FileSystem = (&'static str, String);
 
-pub fn set_up(
+#[async_trait]
+impl VolumeType for EmptyDirVolumeSource {
+    fn plugin(&self) -> String {
+        "empty-dir".into()
+    }
+
+    async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
+        let path = setup.dir(&self.plugin(), name);
+        set_up(setup.deps, setup.pod, self, &path, setup.fs_group())?;
+        Ok(Mounted::new(path, false))
+    }
+}
+
+fn set_up(
     deps: &Dependencies,
     pod: &Pod,
     source: &EmptyDirVolumeSource,
@@ -38,19 +54,28 @@ pub fn set_up(
     let backing = match on_disk {
         true if path.exists() => return Ok(()),
         true => None,
-        false if is_mount_point(path)? => return Ok(()),
+        false if deps.mounter.is_mount_point(path)? => return Ok(()),
         false => Some(file_system(pod, source, quantity::of(Some(&deps.node.allocatable), "memory"))?),
     };
-    Ok(create(path, backing, group)?)
+    Ok(create(&deps.mounter, path, backing, group)?)
 }
 
-fn create(path: &Path, backing: Option<FileSystem>, group: Option<u32>) -> std::io::Result<()> {
+fn create(
+    mounter: &Mounter,
+    path: &Path,
+    backing: Option<FileSystem>,
+    group: Option<u32>,
+) -> std::io::Result<()> {
     fs::create_dir_all(path)?;
     match backing {
-        Some((TMPFS, options)) => super::in_memory::mount_tmpfs(path, MsFlags::empty(), &options)?,
-        Some((kind, options)) => {
-            mount(Some(kind), path, Some(kind), MsFlags::empty(), Some(options.as_str()))?
-        }
+        Some((TMPFS, options)) => super::in_memory::mount_tmpfs(mounter, path, MsFlags::empty(), &options)?,
+        Some((kind, options)) => mounter.mount(
+            Some(Path::new(kind)),
+            path,
+            Some(kind),
+            MsFlags::empty(),
+            Some(options.as_str()),
+        )?,
         None => {}
     }
     if group.is_some() {
@@ -105,7 +130,7 @@ mod tests {
         for (before, want) in [(0o700, 0o777), (0o1777, 0o1777)] {
             let directory = tempfile::tempdir().unwrap();
             fs::set_permissions(&directory, fs::Permissions::from_mode(before)).unwrap();
-            create(directory.path(), None, None).unwrap();
+            create(&Mounter::default(), directory.path(), None, None).unwrap();
             assert_eq!(fs::metadata(&directory).unwrap().permissions().mode() & 0o7777, want);
         }
     }

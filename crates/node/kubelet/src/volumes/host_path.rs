@@ -1,17 +1,52 @@
-//! Type checks of `hostPath` volumes.
+//! `hostPath` volumes and their type checks.
 
 use std::fs;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::HostPathVolumeSource;
+
+use super::setup::{Outcome, Persistent, Setup, VolumeType};
+use crate::model::mounted::{Measure, Mounted};
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("hostPath type check failed: {} is not a {wanted}", path.display())]
-    WrongType { path: std::path::PathBuf, wanted: &'static str },
+    WrongType { path: PathBuf, wanted: &'static str },
     #[error("{0} is an invalid volume type")]
     UnknownType(String),
     #[error(transparent)]
     Io(#[from] std::io::Error),
+}
+
+#[async_trait]
+impl VolumeType for HostPathVolumeSource {
+    fn plugin(&self) -> String {
+        "host-path".into()
+    }
+
+    async fn set_up(&self, setup: &mut Setup<'_>, _: &str) -> Outcome {
+        let path = setup.deps.paths.host_path(Path::new(&self.path));
+        set_up(path, self.type_.as_deref().unwrap_or_default()).await
+    }
+}
+
+#[async_trait]
+impl VolumeType for Persistent<'_, HostPathVolumeSource> {
+    fn plugin(&self) -> String {
+        self.source.plugin()
+    }
+
+    async fn set_up(&self, _: &mut Setup<'_>, _: &str) -> Outcome {
+        let kind = self.source.type_.as_deref().filter(|t| !t.is_empty()).unwrap_or("DirectoryOrCreate");
+        set_up(PathBuf::from(&self.source.path), kind).await
+    }
+}
+
+async fn set_up(path: PathBuf, kind: &str) -> Outcome {
+    check(&path, kind).await?;
+    Ok(Mounted::new(path, false).measured(Measure::Nothing).keeping_labels())
 }
 
 /// Checks that `path` has the type `kind`, creating it for the `OrCreate` types.

@@ -4,10 +4,13 @@
 use std::fs;
 use std::path::Path;
 
+use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, Pod};
-use nix::mount::{MsFlags, mount};
+use nix::mount::MsFlags;
 
 use super::Dependencies;
+use super::setup::{Outcome, Setup, VolumeType};
+use crate::model::mounted::{Measure, Mounted};
 use crate::runtime::cri::api;
 
 #[derive(Debug, thiserror::Error)]
@@ -28,14 +31,27 @@ fn key(uid: &str, volume: &str) -> String {
     format!("isopod-volume-{uid}-{volume}")
 }
 
-pub async fn set_up(
+#[async_trait]
+impl VolumeType for ImageVolumeSource {
+    fn plugin(&self) -> String {
+        "image".into()
+    }
+
+    async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
+        let path = setup.dir(&self.plugin(), name);
+        set_up(setup.deps, setup.pod, name, self, &path).await?;
+        Ok(Mounted::new(path, true).measured(Measure::Nothing).keeping_labels())
+    }
+}
+
+async fn set_up(
     deps: &Dependencies,
     pod: &Pod,
     volume: &str,
     source: &ImageVolumeSource,
     path: &Path,
 ) -> Result<(), Error> {
-    if crate::host::mount_table::is_mount_point(path)? {
+    if deps.mounter.is_mount_point(path)? {
         return Ok(());
     }
     if deps.runtime.name != "containerd" {
@@ -74,10 +90,10 @@ pub async fn set_up(
             .collect();
         let options = options.join(",");
         let data = (!options.is_empty()).then_some(options.as_str());
-        mount(Some(m.source.as_str()), path, kind, flags, data).map_err(Error::Mount)?;
+        deps.mounter.mount(Some(Path::new(&m.source)), path, kind, flags, data).map_err(Error::Mount)?;
         if bind {
             let again = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
-            mount(None::<&str>, path, None::<&str>, again, None::<&str>).map_err(Error::Mount)?;
+            deps.mounter.mount(None, path, None, again, None).map_err(Error::Mount)?;
         }
     }
     Ok(())

@@ -3,26 +3,27 @@
 use std::io;
 use std::path::Path;
 
-use nix::mount::{MsFlags, mount};
+use nix::mount::MsFlags;
 
+use super::mounter::Mounter;
 use super::{TMPFS, pod_dir};
 use crate::host::files::{entries, remove_tree};
-use crate::host::mount_table::is_mount_point;
 
 /// The plugins whose volumes may hold secrets.
 pub const PLUGINS: [&str; 2] = ["secret", "projected"];
 
 /// Mounts a tmpfs that is not swapped out, where the kernel can promise that.
-pub fn mount_tmpfs(path: &Path, flags: MsFlags, options: &str) -> nix::Result<()> {
-    let attempt = |options: &str| mount(Some(TMPFS), path, Some(TMPFS), flags, Some(options));
+pub fn mount_tmpfs(mounter: &Mounter, path: &Path, flags: MsFlags, options: &str) -> nix::Result<()> {
+    let attempt =
+        |options: &str| mounter.mount(Some(Path::new(TMPFS)), path, Some(TMPFS), flags, Some(options));
     attempt(format!("noswap,{options}").trim_end_matches(',')).or_else(|_| attempt(options))
 }
 
 /// Makes `path` a tmpfs unless it is one, after deleting what is on the disk there. Returns whether it is new.
 ///
 /// An earlier release may have given the directory on the disk to containers. While they run (`is_in_use`), it stays.
-pub fn ensure(path: &Path, is_in_use: bool) -> io::Result<bool> {
-    if is_mount_point(path)? {
+pub fn ensure(mounter: &Mounter, path: &Path, is_in_use: bool) -> io::Result<bool> {
+    if mounter.is_mount_point(path)? {
         return Ok(false);
     }
     if is_in_use && !entries(path)?.is_empty() {
@@ -31,7 +32,7 @@ pub fn ensure(path: &Path, is_in_use: bool) -> io::Result<bool> {
     }
     remove_tree(path)?;
     std::fs::create_dir_all(path)?;
-    mount_tmpfs(path, MsFlags::MS_NOSUID | MsFlags::MS_NODEV, "")
+    mount_tmpfs(mounter, path, MsFlags::MS_NOSUID | MsFlags::MS_NODEV, "")
         .map_err(|error| io::Error::other(format!("mounting a tmpfs at {}: {error}", path.display())))?;
     Ok(true)
 }
@@ -42,7 +43,7 @@ pub fn remove_from_disk(root: &Path, is_running: impl Fn(&str) -> bool) -> io::R
         let uid = pod.file_name().unwrap_or_default().to_string_lossy();
         for plugin in PLUGINS.iter().filter(|_| !is_running(&uid)) {
             for volume in entries(&pod_dir(root, &uid).join(format!("volumes/kubernetes.io~{plugin}")))? {
-                if !is_mount_point(&volume)? {
+                if !Mounter::default().is_mount_point(&volume)? {
                     remove_tree(&volume)?;
                 }
             }
@@ -57,7 +58,7 @@ mod tests {
 
     use super::*;
     use crate::host::files::tests::report_skipped;
-    use crate::volumes::{teardown, volume_dir};
+    use crate::volumes::volume_dir;
 
     fn on_disk(root: &Path, uid: &str, plugin: &str) -> std::path::PathBuf {
         let volume = volume_dir(root, uid, plugin, "v");
@@ -69,13 +70,13 @@ mod tests {
     #[test]
     fn a_directory_that_outlived_its_tmpfs_gets_a_new_one() {
         let root = tempfile::tempdir().unwrap();
-        let volume = on_disk(root.path(), "u", "secret");
-        assert!(!ensure(&volume, true).unwrap() && volume.join("key").exists());
+        let (mounter, volume) = (Mounter::default(), on_disk(root.path(), "u", "secret"));
+        assert!(!ensure(&mounter, &volume, true).unwrap() && volume.join("key").exists());
         if !nix::unistd::geteuid().is_root() {
             return report_skipped();
         }
-        let (first, second) = (ensure(&volume, false), ensure(&volume, false));
-        teardown::detach(&volume, false).unwrap();
+        let (first, second) = (ensure(&mounter, &volume, false), ensure(&mounter, &volume, false));
+        mounter.detach(&volume, false).unwrap();
         assert_eq!((first.unwrap(), second.unwrap()), (true, false));
         assert!(entries(&volume).unwrap().is_empty(), "nothing is hidden below the tmpfs");
     }

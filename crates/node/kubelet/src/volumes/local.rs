@@ -5,17 +5,21 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{LocalVolumeSource, PersistentVolume, PersistentVolumeClaim, Pod};
 
+use super::claims::mount_options;
 use super::csi::expansion;
 use super::csi::volumes::is_claimed_read_only;
+use super::mounter::Mounter;
 use super::ownership::Ownership;
-use super::{Dependencies, disk};
+use super::setup::{Outcome, Persistent, Setup, VolumeType};
+use super::{Dependencies, block, disk, host_path};
 use crate::host::files::blocking;
-use crate::host::mount_table::{is_mount_point, mount_points_below};
 use crate::model::events::pod_reference;
+use crate::model::mounted::{Measure, Mounted};
 
-pub const PLUGIN: &str = "local-volume";
+const PLUGIN: &str = "local-volume";
 
 /// One at a time: two pods may use a volume first.
 static LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -33,6 +37,34 @@ pub enum Error {
     Io(#[from] io::Error),
 }
 
+#[async_trait]
+impl VolumeType for Persistent<'_, LocalVolumeSource> {
+    fn plugin(&self) -> String {
+        PLUGIN.into()
+    }
+
+    async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
+        let path = setup.dir(PLUGIN, name);
+        set_up(setup.deps, setup.pod, self.volume, self.source, &path).await?;
+        if is_disk(self.source).await {
+            setup.resync_later();
+        }
+        if let Err(error) = expand(setup.deps, setup.pod, self.claim.clone(), self.volume, self.source).await
+        {
+            setup.report_failed_expansion(name, &error);
+        }
+        let relabel = !is_claimed_read_only(setup.pod, self.volume);
+        Ok(Mounted { relabel, ..Mounted::new(path, false) }.measured(Measure::FileSystem))
+    }
+
+    async fn set_up_device(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
+        let path = PathBuf::from(&self.source.path);
+        host_path::check(&path, "BlockDevice").await?;
+        setup.link_device(&block::LOCAL, name, &path)?;
+        Ok(Mounted::device(path))
+    }
+}
+
 fn mounts(root: &Path) -> PathBuf {
     root.join("plugins/kubernetes.io").join(PLUGIN).join("mounts")
 }
@@ -42,13 +74,13 @@ async fn metadata(path: &Path) -> io::Result<std::fs::Metadata> {
 }
 
 /// Whether the volume is a disk, which can grow.
-pub async fn is_disk(source: &LocalVolumeSource) -> bool {
+async fn is_disk(source: &LocalVolumeSource) -> bool {
     metadata(Path::new(&source.path)).await.is_ok_and(|meta| meta.file_type().is_block_device())
 }
 
 /// Whether a pod has the volume.
-fn is_used(root: &Path, name: &str) -> io::Result<bool> {
-    let points = mount_points_below(&root.join("pods"))?;
+fn is_used(mounter: &Mounter, root: &Path, name: &str) -> io::Result<bool> {
+    let points = mounter.points_below(&root.join("pods"))?;
     let of_volume = Path::new(&format!("kubernetes.io~{PLUGIN}")).join(name);
     Ok(points.iter().any(|point| point.ends_with(&of_volume)))
 }
@@ -59,14 +91,15 @@ pub(super) fn ownership(pod: &Pod, volume: &PersistentVolume) -> Option<Ownershi
 }
 
 /// Makes a volume available to a pod at `path`.
-pub async fn set_up(
+async fn set_up(
     deps: &Dependencies,
     pod: &Pod,
     volume: &PersistentVolume,
     source: &LocalVolumeSource,
     path: &Path,
 ) -> Result<(), Error> {
-    if is_mount_point(path)? {
+    let mounter = &deps.mounter;
+    if mounter.is_mount_point(path)? {
         return Ok(());
     }
     let root = &deps.paths.root;
@@ -77,21 +110,21 @@ pub async fn set_up(
     let _guard = LOCK.lock().await;
     if kind.is_block_device() {
         let place = mounts(root).join(name);
-        if !is_mount_point(&place)? {
+        if !mounter.is_mount_point(&place)? {
             std::fs::create_dir_all(&place)?;
-            let options = super::mount_options(volume);
+            let options = mount_options(volume);
             let read_only = is_claimed_read_only(pod, volume);
-            disk::mount_at(&from, &place, source.fs_type.as_deref(), &options, read_only).await?;
+            disk::mount_at(mounter, &from, &place, source.fs_type.as_deref(), &options, read_only).await?;
         }
         from = place;
     } else if !kind.is_dir() {
         return Err(Error::UnsupportedFile(from));
     }
-    let is_shared = is_used(root, name)?;
+    let is_shared = is_used(mounter, root, name)?;
     // Not on the thread: after a cancellation, that must not recreate a mount point that teardown has removed.
     std::fs::create_dir_all(path)?;
-    let target = path.to_owned();
-    blocking(move || disk::bind_existing(&from, &target)).await?;
+    let (own, target) = (mounter.clone(), path.to_owned());
+    blocking(move || disk::bind_existing(&own, &from, &target)).await?;
     let Some(ownership) = ownership(pod, volume) else { return Ok(()) };
     if is_shared {
         let (wanted, has) = (ownership.group, metadata(path).await?.gid());
@@ -103,11 +136,11 @@ pub async fn set_up(
         }
         return Ok(());
     }
-    Ok(ownership.apply_or_unmount(path).await?)
+    Ok(ownership.apply_or_unmount(mounter, path).await?)
 }
 
 /// Lets the file system fill a disk whose volume has grown. Directories have no size of their own.
-pub async fn expand(
+async fn expand(
     deps: &Dependencies,
     pod: &Pod,
     claim: PersistentVolumeClaim,
@@ -115,15 +148,16 @@ pub async fn expand(
     source: &LocalVolumeSource,
 ) -> Result<(), Error> {
     let Some(size) = expansion::grown(&claim, volume) else { return Ok(()) };
+    let mounter = &deps.mounter;
     let place = mounts(&deps.paths.root).join(volume.metadata.name.as_deref().unwrap_or_default());
-    if is_mount_point(&place)? {
-        disk::grow(Path::new(&source.path), &place).await?;
+    if mounter.is_mount_point(&place)? {
+        disk::grow(mounter, Path::new(&source.path), &place).await?;
     }
     Ok(expansion::report(&deps.csi, pod, claim, volume, size).await?)
 }
 
 /// Unmounts disks that no pod uses any more.
-pub async fn release(root: &Path) -> Result<(), Error> {
+pub async fn release(mounter: &Mounter, root: &Path) -> Result<(), Error> {
     let mounts = mounts(root);
     if !mounts.exists() {
         return Ok(());
@@ -131,11 +165,11 @@ pub async fn release(root: &Path) -> Result<(), Error> {
     let _guard = LOCK.lock().await;
     for entry in std::fs::read_dir(mounts)?.flatten() {
         let place = entry.path();
-        if is_used(root, &entry.file_name().to_string_lossy())? {
+        if is_used(mounter, root, &entry.file_name().to_string_lossy())? {
             continue;
         }
-        if is_mount_point(&place)? {
-            disk::unmount(&place).await?;
+        if mounter.is_mount_point(&place)? {
+            disk::unmount(mounter, &place).await?;
         }
         let _ = std::fs::remove_dir(&place);
     }

@@ -3,7 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::host::mount_table::is_mount_point;
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::NFSVolumeSource;
+
+use super::claims::mount_options;
+use super::mounter::Mounter;
+use super::setup::{Outcome, Persistent, Setup, VolumeType};
+use crate::model::mounted::{Measure, Mounted};
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -23,8 +29,37 @@ fn mount_failed(why: &impl std::fmt::Display, arguments: &[String]) -> String {
     format!("mount failed: {why}\nMounting command: mount\nMounting arguments: {}", arguments.join(" "))
 }
 
+#[async_trait]
+impl VolumeType for NFSVolumeSource {
+    fn plugin(&self) -> String {
+        "nfs".into()
+    }
+
+    async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
+        set_up(setup, name, self, &[]).await
+    }
+}
+
+#[async_trait]
+impl VolumeType for Persistent<'_, NFSVolumeSource> {
+    fn plugin(&self) -> String {
+        self.source.plugin()
+    }
+
+    async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
+        set_up(setup, name, self.source, &mount_options(self.volume)).await
+    }
+}
+
+async fn set_up(setup: &Setup<'_>, name: &str, source: &NFSVolumeSource, options: &[String]) -> Outcome {
+    let (path, read_only) = (setup.dir(&source.plugin(), name), source.read_only.unwrap_or(false));
+    mount(&setup.deps.mounter, &source.server, &source.path, read_only, options, &path).await?;
+    Ok(Mounted::new(path, read_only).measured(Measure::FileSystem).keeping_labels())
+}
+
 /// Mounts what a server exports, unless it is mounted.
-pub async fn set_up(
+async fn mount(
+    mounter: &Mounter,
     server: &str,
     export: &str,
     read_only: bool,
@@ -35,7 +70,7 @@ pub async fn set_up(
         // `mount` would take it for an option.
         return Err(Error::InvalidServer(server.to_owned()));
     }
-    if is_mount_point(path)? {
+    if mounter.is_mount_point(path)? {
         return Ok(());
     }
     std::fs::create_dir_all(path)?;
@@ -49,7 +84,8 @@ pub async fn set_up(
         arguments.extend(["-o".to_owned(), all.join(",")]);
     }
     arguments.extend([format!("{server}:{export}"), path.display().to_string()]);
-    let run = tokio::process::Command::new("mount").args(&arguments).kill_on_drop(true).output();
+    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    let run = mounter.run(Path::new("mount"), &words);
     let failed = |why| Error::NoExit { why, arguments: arguments.clone() };
     let output =
         tokio::time::timeout(MOUNT_TIMEOUT, run).await.map_err(|_| failed("no answer in time".into()))?;
@@ -70,7 +106,8 @@ mod tests {
     #[tokio::test]
     async fn a_server_name_is_not_an_option_of_mount() {
         let directory = tempfile::tempdir().unwrap();
-        let refusal = set_up("--version", "/", false, &[], directory.path()).await.unwrap_err();
+        let refusal =
+            mount(&Mounter::default(), "--version", "/", false, &[], directory.path()).await.unwrap_err();
         assert!(matches!(refusal, Error::InvalidServer(_)), "{refusal}");
     }
 }

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
 
+use super::mounter::Mounter;
 use crate::host::files::{names, path_of};
 use crate::model::spec;
 
@@ -41,8 +42,8 @@ impl Ownership {
     }
 
     /// For volumes that count as set up once they are mounted: after a failure, the next attempt must start over.
-    pub(super) async fn apply_or_unmount(self, mount_point: &Path) -> std::io::Result<()> {
-        self.apply(mount_point).await.map_err(|error| match super::teardown::detach(mount_point, true) {
+    pub(super) async fn apply_or_unmount(self, mounter: &Mounter, mount_point: &Path) -> std::io::Result<()> {
+        self.apply(mount_point).await.map_err(|error| match mounter.detach(mount_point, true) {
             Ok(()) => error,
             Err(unmount) => std::io::Error::other(format!("{error}; unmounting failed too: {unmount}")),
         })
@@ -96,7 +97,6 @@ impl Ownership {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::volumes::{disk, teardown};
 
     #[test]
     fn the_ownership_walk_is_skipped_if_the_root_matches() {
@@ -129,15 +129,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_volume_is_unmounted_after_an_incomplete_walk() {
-        use crate::host::mount_table::is_mount_point;
+        let mounter = Mounter::default();
         let directory = tempfile::tempdir().unwrap();
         let target = directory.path().join("target");
-        if disk::bind(&unreadable_volume(&directory), &target).is_err() {
+        if crate::volumes::disk::bind(&mounter, &unreadable_volume(&directory), &target).is_err() {
             return crate::host::files::tests::report_skipped();
         }
-        let result = Ownership { group: 0, only_if_root_differs: false }.apply_or_unmount(&target).await;
-        let mounted = is_mount_point(&target);
-        let _ = teardown::detach(&target, false);
+        let result =
+            Ownership { group: 0, only_if_root_differs: false }.apply_or_unmount(&mounter, &target).await;
+        let mounted = mounter.is_mount_point(&target);
+        let _ = mounter.detach(&target, false);
         assert_eq!((result.is_err(), mounted.unwrap()), (true, false));
     }
 

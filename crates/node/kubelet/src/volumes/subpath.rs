@@ -8,9 +8,10 @@ use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Component, Path, PathBuf};
 
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2};
-use nix::mount::{MsFlags, mount};
+use nix::mount::MsFlags;
 use nix::sys::stat::{Mode, mkdirat};
 
+use super::mounter::Mounter;
 use crate::host::files::{is_listed, path_of};
 
 #[derive(Debug, thiserror::Error)]
@@ -24,12 +25,12 @@ pub enum Error {
 }
 
 /// Bind-mounts `part` of `volume` at `place` and returns that. A missing subpath is created as a directory.
-pub fn bind(volume: &Path, part: &str, place: &Path) -> Result<PathBuf, Error> {
+pub fn bind(mounter: &Mounter, volume: &Path, part: &str, place: &Path) -> Result<PathBuf, Error> {
     if Path::new(part).components().any(|c| matches!(c, Component::ParentDir | Component::RootDir)) {
         return Err(Error::LeavesVolume(part.to_owned()));
     }
     let fail = |error| Error::Prepare { part: part.to_owned(), error };
-    attach(&open(volume, Path::new(part)).map_err(fail)?, place).map_err(fail)?;
+    attach(mounter, &open(volume, Path::new(part)).map_err(fail)?, place).map_err(fail)?;
     Ok(place.to_path_buf())
 }
 
@@ -41,10 +42,10 @@ fn open(volume: &Path, part: &Path) -> std::io::Result<OwnedFd> {
     })
 }
 
-fn attach(opened: &OwnedFd, place: &Path) -> std::io::Result<()> {
+fn attach(mounter: &Mounter, opened: &OwnedFd, place: &Path) -> std::io::Result<()> {
     let source = path_of(opened);
-    if crate::host::mount_table::is_mount_point(place)? {
-        let _ = super::teardown::detach(place, true);
+    if mounter.is_mount_point(place)? {
+        let _ = mounter.detach(place, true);
     }
     if let Some(parent) = place.parent() {
         fs::create_dir_all(parent)?;
@@ -55,7 +56,7 @@ fn attach(opened: &OwnedFd, place: &Path) -> std::io::Result<()> {
         // An existing file may still be a mount of the volume's file, which this would truncate.
         fs::write(place, b"")?;
     }
-    Ok(mount(Some(&source), place, None::<&str>, MsFlags::MS_BIND | MsFlags::MS_REC, None::<&str>)?)
+    Ok(mounter.mount(Some(source.as_path()), place, None, MsFlags::MS_BIND | MsFlags::MS_REC, None)?)
 }
 
 fn beneath(root: &OwnedFd, part: &Path) -> nix::Result<OwnedFd> {
@@ -100,7 +101,6 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     use super::*;
-    use crate::volumes::teardown;
 
     /// CVE-2017-1002101.
     #[test]
@@ -114,7 +114,7 @@ mod tests {
         symlink("../host", volume.join("relative")).unwrap();
         symlink("../host/new", volume.join("dangling")).unwrap();
         for part in ["absolute", "relative", "dangling", "absolute/new", "relative/new", "../host", "/"] {
-            assert!(bind(&volume, part, &place).is_err(), "{part}");
+            assert!(bind(&Mounter::default(), &volume, part, &place).is_err(), "{part}");
         }
         assert!(!place.exists() && !host.join("new").exists());
     }
@@ -150,11 +150,11 @@ mod tests {
         let checked = open(&volume, Path::new("sub")).unwrap();
         fs::rename(volume.join("sub"), volume.join("moved")).unwrap();
         symlink(&host, volume.join("sub")).unwrap();
-        if attach(&checked, &place).is_err() {
+        if attach(&Mounter::default(), &checked, &place).is_err() {
             return crate::host::files::tests::report_skipped();
         }
         let seen = (place.join("own").exists(), place.join("foreign").exists());
-        teardown::detach(&place, false).unwrap();
+        Mounter::default().detach(&place, false).unwrap();
         assert_eq!(seen, (true, false));
     }
 }

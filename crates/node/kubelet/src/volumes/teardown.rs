@@ -4,30 +4,30 @@
 use std::io;
 use std::path::Path;
 
-use nix::mount::{MntFlags, MsFlags, mount, umount2};
-
+use super::mounter::Mounter;
 use super::{Dependencies, block, iscsi, local, pod_dir};
 use crate::host::files::{blocking, remove_tree};
-use crate::host::mount_table::mount_points_below;
 
 /// Unpublishes and unmounts a pod's volumes, and removes its directory.
 pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error> {
-    let root = deps.paths.root.clone();
+    let (mounter, root) = (deps.mounter.clone(), deps.paths.root.clone());
     // These keep a volume's file system busy, so they go before its driver unstages it.
     let subpaths = pod_dir(&root, uid).join("volume-subpaths");
     if subpaths.exists() {
-        blocking(move || unmount_below(&subpaths)).await?;
+        let mounter = mounter.clone();
+        blocking(move || unmount_below(&mounter, &subpaths)).await?;
     }
     super::csi::volumes::tear_down(&deps.csi, uid).await?;
     let uid = uid.to_owned();
-    Ok(blocking(move || remove_pod_dir(&root, &uid)).await?)
+    Ok(blocking(move || remove_pod_dir(&mounter, &root, &uid)).await?)
 }
 
 /// Releases the iSCSI and local disks that no pod uses. Returns whether all were released.
-pub async fn unused_disks(root: &Path) -> bool {
+pub async fn unused_disks(deps: &Dependencies) -> bool {
+    let (mounter, root) = (&deps.mounter, &deps.paths.root);
     let results = [
-        iscsi::release(root).await.map_err(|e| e.to_string()),
-        local::release(root).await.map_err(|e| e.to_string()),
+        iscsi::release(mounter, root).await.map_err(|e| e.to_string()),
+        local::release(mounter, root).await.map_err(|e| e.to_string()),
     ];
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
         tracing::warn!(%error, "failed to release an unused disk");
@@ -36,44 +36,38 @@ pub async fn unused_disks(root: &Path) -> bool {
 }
 
 /// Unmounts and removes everything of a pod, logs excepted.
-pub fn remove_pod_dir(root: &Path, uid: &str) -> io::Result<()> {
+pub fn remove_pod_dir(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<()> {
     let dir = pod_dir(root, uid);
     if !dir.exists() {
         return Ok(());
     }
-    unmount_below(&dir)?;
+    unmount_below(mounter, &dir)?;
     block::unlink(root, uid)?;
     // A cancelled mount may still complete; this stops at it.
     remove_tree(&dir)
 }
 
-fn unmount_below(dir: &Path) -> io::Result<()> {
+fn unmount_below(mounter: &Mounter, dir: &Path) -> io::Result<()> {
     // Detaching a mount may uncover others.
     loop {
-        let mounts = mount_points_below(dir)?;
+        let mounts = mounter.points_below(dir)?;
         if mounts.is_empty() {
             return Ok(());
         }
         let contains = |outer: &Path, inner: &Path| inner != outer && inner.starts_with(outer);
         for target in mounts.iter().filter(|inner| !mounts.iter().any(|outer| contains(outer, inner))) {
-            detach(target, mounts.iter().any(|inner| contains(target, inner)))
+            mounter
+                .detach(target, mounts.iter().any(|inner| contains(target, inner)))
                 .map_err(|error| io::Error::other(format!("unmounting {}: {error}", target.display())))?;
         }
     }
 }
 
-/// Detaches a mount and its submounts. A bind mount of a shared mount is its peer, so propagation is cut first:
-/// otherwise the source would lose its submounts too. Cutting it at setup would break `Bidirectional` mounts.
-pub(super) fn detach(target: &Path, has_submounts: bool) -> nix::Result<()> {
-    if has_submounts {
-        mount(None::<&str>, target, None::<&str>, MsFlags::MS_SLAVE | MsFlags::MS_REC, None::<&str>)?;
-    }
-    umount2(target, MntFlags::MNT_DETACH)
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
+
+    use nix::mount::{MsFlags, mount};
 
     use super::*;
     use crate::host::files::tests::report_skipped;
@@ -81,7 +75,7 @@ mod tests {
 
     #[test]
     fn data_survives_teardown_below_a_symlinked_root() {
-        let dir = tempfile::tempdir().unwrap();
+        let (mounter, dir) = (Mounter::default(), tempfile::tempdir().unwrap());
         let [data, real, root] = ["data", "real", "root"].map(|name| dir.path().join(name));
         fs::create_dir_all(data.join("sub")).unwrap();
         fs::write(data.join("sub/file"), "kept").unwrap();
@@ -89,7 +83,7 @@ mod tests {
         std::os::unix::fs::symlink(&real, &root).unwrap();
         let pod = pod_dir(&root, "u");
         let volume = pod.join("volumes/kubernetes.io~csi/pv/mount");
-        if let Err(error) = disk::bind(&data, &volume) {
+        if let Err(error) = disk::bind(&mounter, &data, &volume) {
             assert!(
                 matches!(error, disk::Error::Mount { error: nix::Error::EPERM | nix::Error::EACCES, .. }),
                 "{error}"
@@ -99,17 +93,17 @@ mod tests {
         let while_mounted = remove_tree(&pod);
         // The file twice, as when its container restarts.
         for (part, index) in [("sub", "0"), ("sub/file", "1"), ("sub/file", "1")] {
-            subpath::bind(&volume, part, &pod.join("volume-subpaths/v/c").join(index)).unwrap();
+            subpath::bind(&mounter, &volume, part, &pod.join("volume-subpaths/v/c").join(index)).unwrap();
         }
         // Propagation may remove a listed mount early; the kubelet retries too.
-        assert!((0..5).any(|_| remove_pod_dir(&root, "u").is_ok()));
+        assert!((0..5).any(|_| remove_pod_dir(&mounter, &root, "u").is_ok()));
         assert!(while_mounted.is_err() && !pod.exists());
         assert_eq!(fs::read_to_string(data.join("sub/file")).unwrap(), "kept");
     }
 
     #[test]
     fn submounts_of_a_shared_host_path_stay_mounted() {
-        let dir = tempfile::tempdir().unwrap();
+        let (mounter, dir) = (Mounter::default(), tempfile::tempdir().unwrap());
         let [data, host, root] = ["data", "host", "root"].map(|name| dir.path().join(name));
         fs::create_dir_all(data.join("kept")).unwrap();
         fs::create_dir(&host).unwrap();
@@ -118,14 +112,15 @@ mod tests {
             return report_skipped();
         }
         mount(None::<&str>, &host, None::<&str>, MsFlags::MS_SHARED, None::<&str>).unwrap();
-        disk::bind(&data, &host.join("sub/disk")).unwrap();
+        disk::bind(&mounter, &data, &host.join("sub/disk")).unwrap();
         // Twice, as when the container restarts.
         for _ in 0..2 {
-            subpath::bind(&host, "sub", &pod_dir(&root, "u").join("volume-subpaths/v/c/0")).unwrap();
+            subpath::bind(&mounter, &host, "sub", &pod_dir(&root, "u").join("volume-subpaths/v/c/0"))
+                .unwrap();
         }
-        let removed = remove_pod_dir(&root, "u");
+        let removed = remove_pod_dir(&mounter, &root, "u");
         let kept = host.join("sub/disk/kept").exists();
-        unmount_below(dir.path()).unwrap();
+        unmount_below(&mounter, dir.path()).unwrap();
         assert!(removed.is_ok() && kept, "{removed:?}");
     }
 }

@@ -117,7 +117,7 @@ async fn clean_up(deps: &Arc<Dependencies>) -> bool {
         // Volumes are detached once the node no longer reports them as in use.
         deps.node.changed.notify_one();
     }
-    teardown::unused_disks(root).await && done
+    teardown::unused_disks(&deps.volumes).await && done
 }
 
 #[cfg(test)]

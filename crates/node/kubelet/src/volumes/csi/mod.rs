@@ -7,6 +7,7 @@ pub mod limits;
 pub mod registration;
 pub mod staging;
 pub mod tokens;
+mod types;
 pub mod volumes;
 
 use std::collections::HashMap;
@@ -17,6 +18,7 @@ use parking_lot::Mutex;
 
 use self::api::NodeCapability;
 pub use self::error::Error;
+use super::mounter::Mounter;
 use crate::host::tasks::Tasks;
 use crate::metrics::Metrics;
 use crate::model::node::NodeState;
@@ -100,6 +102,7 @@ impl VolumeLocks {
 /// The registered drivers, and a lock for each volume.
 pub struct Csi {
     paths: PluginPaths,
+    mounter: Mounter,
     client: Client,
     events: EventRecorder,
     metrics: Arc<Metrics>,
@@ -118,6 +121,7 @@ pub struct Csi {
 impl Csi {
     pub fn new(
         paths: PluginPaths,
+        mounter: Mounter,
         client: Client,
         events: EventRecorder,
         metrics: Arc<Metrics>,
@@ -127,6 +131,7 @@ impl Csi {
     ) -> Csi {
         Csi {
             paths,
+            mounter,
             client,
             events,
             metrics,

@@ -15,7 +15,6 @@ use super::api::{Empty, NodeStageVolumeRequest, NodeUnstageVolumeRequest};
 use super::volumes::{DATA, records_to_unpublish};
 use super::{Csi, Error, Plugin};
 use crate::host::files::{entries, is_listed};
-use crate::host::mount_table::is_mount_point;
 use crate::plugins::grpc::RpcError;
 
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(122));
@@ -50,10 +49,14 @@ impl Volume {
     }
 
     /// Whether a pod on this node has it, or is about to get it. Fails at a record that cannot be read, which may be this volume's.
-    fn is_used(&self, root: &Path, is_mounted: fn(&Path) -> std::io::Result<bool>) -> Result<bool, Error> {
+    fn is_used(
+        &self,
+        root: &Path,
+        is_mounted: impl Fn(&Path) -> std::io::Result<bool>,
+    ) -> Result<bool, Error> {
         for pod in entries(&root.join("pods")).map_err(|e| Error::Listing("pods", e))? {
             let uid = pod.file_name().unwrap_or_default().to_string_lossy();
-            let records = records_to_unpublish(root, &uid, is_mounted)?;
+            let records = records_to_unpublish(root, &uid, &is_mounted)?;
             if records.iter().any(|(_, record)| Volume::of(record) == *self) {
                 return Ok(true);
             }
@@ -171,7 +174,7 @@ async fn unstage(csi: &Csi, volume: &Volume, directory: &Path, attempt: u64) -> 
     let _guard = csi.locks.lock(&volume.handle).await;
     if !csi.staging.is_latest(directory, attempt)
         || !is_listed(directory)
-        || volume.is_used(root, is_mount_point)?
+        || volume.is_used(root, |path| csi.mounter.is_mount_point(path))?
     {
         return Ok(());
     }
@@ -202,13 +205,13 @@ mod tests {
         let staging = Staging::default();
         record(&directory, &volume).unwrap();
         assert_eq!(volumes(root.path()), std::slice::from_ref(&volume));
-        assert!(!staging.is_certain(&directory) && !volume.is_used(root.path(), is_mount_point).unwrap());
+        assert!(!staging.is_certain(&directory) && !volume.is_used(root.path(), |_| Ok(false)).unwrap());
         staging.staged(&directory);
         assert!(staging.is_certain(&directory));
         let pod = root.path().join("pods/u/volumes/kubernetes.io~csi/pv");
         std::fs::create_dir_all(&pod).unwrap();
         std::fs::write(pod.join(DATA), r#"{"driverName": "a.example", "volumeHandle": "vol/1"}"#).unwrap();
-        assert!(volume.is_used(root.path(), is_mount_point).unwrap());
+        assert!(volume.is_used(root.path(), |_| Ok(false)).unwrap());
         staging.forget(&directory);
         assert!(!staging.is_certain(&directory) && !directory.exists());
         assert_eq!(volumes(root.path()), []);
@@ -231,7 +234,8 @@ mod tests {
     fn an_unreadable_record_of_a_pod_stops_unstaging() {
         let root = tempfile::tempdir().unwrap();
         let volume = Volume { driver: "a.example".into(), handle: "vol/1".into() };
-        let is_used = |is_mounted| volume.is_used(root.path(), is_mounted).ok();
+        let is_used =
+            |is_mounted: fn(&Path) -> std::io::Result<bool>| volume.is_used(root.path(), is_mounted).ok();
         let mounted_and_not = || (is_used(|_| Ok(true)), is_used(|_| Ok(false)));
         let pod = root.path().join("pods/u/volumes/kubernetes.io~csi/pv");
         std::fs::create_dir_all(&pod).unwrap();

@@ -19,7 +19,6 @@ use super::api::{
 use super::staging::{self, Volume};
 use super::{Capabilities, Csi, Error, limits};
 use crate::host::files::{entries, is_listed};
-use crate::host::mount_table::is_mount_point;
 use crate::model::api_error::ApiError;
 use crate::model::spec;
 use crate::volumes::ownership::Ownership;
@@ -231,7 +230,7 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     let root = &csi.paths.root;
     let own = directory(root, spec::uid(pod), &wanted.name);
     let target = own.join(if wanted.block { BLOCK_TARGET } else { TARGET });
-    let known = if is_mount_point(&target)? { completed_record(&own) } else { None };
+    let known = if csi.mounter.is_mount_point(&target)? { completed_record(&own) } else { None };
     let is_published = known.is_some();
     if known.is_some_and(|record| !record.contains_key(REPUBLISHED)) {
         return Ok(target);
@@ -390,7 +389,7 @@ fn completed_record(directory: &Path) -> Option<Strings> {
 pub(super) fn records_to_unpublish(
     root: &Path,
     uid: &str,
-    is_mounted: fn(&Path) -> std::io::Result<bool>,
+    is_mounted: impl Fn(&Path) -> std::io::Result<bool>,
 ) -> Result<Vec<(PathBuf, Strings)>, Error> {
     let mut records = Vec::new();
     for dir in entries(&directory(root, uid, "")).map_err(|e| Error::Listing("CSI volumes", e))? {
@@ -420,7 +419,9 @@ pub fn recorded(root: &Path) -> Vec<(PathBuf, Strings)> {
 /// Has drivers take back the volumes of a pod, before anything else of it is removed.
 pub async fn tear_down(csi: &Arc<Csi>, uid: &str) -> Result<(), Error> {
     csi.tokens.forget(uid);
-    for (directory, record) in records_to_unpublish(&csi.paths.root, uid, is_mount_point)? {
+    for (directory, record) in
+        records_to_unpublish(&csi.paths.root, uid, |path| csi.mounter.is_mount_point(path))?
+    {
         let volume = Volume::of(&record);
         let driver = csi.driver(&volume.driver)?;
         let _guard = csi.locks.lock(&volume.handle).await;
@@ -430,14 +431,14 @@ pub async fn tear_down(csi: &Arc<Csi>, uid: &str) -> Result<(), Error> {
         let is_staged = driver.capabilities.stages && is_listed(&staging);
         let is_inline = record.get("volumeLifecycleMode").is_some_and(|mode| mode == "Ephemeral");
         // A driver that could not stage a volume has not published it either.
-        if is_staged || is_inline || !driver.capabilities.stages || is_mount_point(&target)? {
+        if is_staged || is_inline || !driver.capabilities.stages || csi.mounter.is_mount_point(&target)? {
             let request = NodeUnpublishVolumeRequest {
                 volume_id: volume.handle.clone(),
                 target_path: csi.paths.as_seen(&target),
             };
             driver.plugin.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request).await?;
         }
-        if is_mount_point(&target)? {
+        if csi.mounter.is_mount_point(&target)? {
             return Err(Error::LeftMounted { driver: volume.driver, target });
         }
         let _ = std::fs::remove_dir(&target).or_else(|_| std::fs::remove_file(&target));
@@ -525,7 +526,9 @@ mod tests {
     #[test]
     fn an_unreadable_record_stops_teardown() {
         let root = tempfile::tempdir().unwrap();
-        let count = |is_mounted| records_to_unpublish(root.path(), "u", is_mounted).ok().map(|all| all.len());
+        let count = |is_mounted: fn(&Path) -> std::io::Result<bool>| {
+            records_to_unpublish(root.path(), "u", is_mounted).ok().map(|all| all.len())
+        };
         let mounted_and_not = || (count(|_| Ok(true)), count(|_| Ok(false)));
         assert_eq!(mounted_and_not(), (Some(0), Some(0)), "no volumes");
         let dir = directory(root.path(), "u", "pv");

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 use super::{Disk, Error, Initiator, Usage};
 use crate::host::files::entries;
 use crate::volumes::disk::{run, succeed};
+use crate::volumes::mounter::Mounter;
 
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -21,6 +22,7 @@ const NOTHING_FOUND: [i32; 2] = [2, 21];
 
 /// The programs and directories of the host.
 pub(super) struct Host {
+    pub mounter: Mounter,
     pub iscsiadm: PathBuf,
     pub multipath: PathBuf,
     pub dev: PathBuf,
@@ -29,9 +31,10 @@ pub(super) struct Host {
     pub multipath_timeout: Duration,
 }
 
-impl Default for Host {
-    fn default() -> Host {
+impl Host {
+    pub fn new(mounter: &Mounter) -> Host {
         Host {
+            mounter: mounter.clone(),
             iscsiadm: "iscsiadm".into(),
             multipath: "multipath".into(),
             dev: "/dev".into(),
@@ -160,7 +163,7 @@ impl Host {
         let chap = [(method.to_owned(), "CHAP".to_owned())];
         for (name, value) in chap.iter().map(|(name, value)| (name, value)).chain(secret) {
             let update = [of, &["-o", "update", "-n", name, "-v", value]].concat();
-            let (code, _) = run(&self.iscsiadm, &update).await?;
+            let (code, _) = run(&self.mounter, &self.iscsiadm, &update).await?;
             // The output is left out of the error: it repeats the secret.
             if code != 0 {
                 return Err(Error::SettingRefused { name: name.clone(), code });
@@ -207,7 +210,7 @@ impl Host {
         let paths = self.paths(disk);
         if let Some(name) = self.multipath_device(&paths) {
             let device = self.dev.join(name).display().to_string();
-            if let Err(error) = succeed(&self.multipath, &["-f", &device], &[]).await {
+            if let Err(error) = succeed(&self.mounter, &self.multipath, &["-f", &device], &[]).await {
                 tracing::warn!(%device, %error, "failed to flush a multipath device");
             }
         }
@@ -222,7 +225,7 @@ impl Host {
 
     /// Runs an `iscsiadm` operation on a record.
     async fn admin(&self, record: &[&str], operation: &[&str], accepted: &[i32]) -> Result<String, Error> {
-        Ok(succeed(&self.iscsiadm, &[record, operation].concat(), accepted).await?)
+        Ok(succeed(&self.mounter, &self.iscsiadm, &[record, operation].concat(), accepted).await?)
     }
 
     /// Whether `link` resolves to the disk's multipath device or, if it has none, to one of its paths.

@@ -10,18 +10,27 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use k8s_openapi::api::core::v1::SecretReference;
+use async_trait::async_trait;
+use k8s_openapi::api::core::v1::{
+    ISCSIPersistentVolumeSource, ISCSIVolumeSource, PersistentVolume, Pod, SecretReference,
+};
 use serde::{Deserialize, Serialize};
 
 pub use self::error::Error;
 use self::host::Host;
-use super::csi::volumes::secrets;
-use super::{Dependencies, disk};
+use super::claims::mount_options;
+use super::csi::volumes::{is_claimed_read_only, secrets};
+use super::mounter::Mounter;
+use super::ownership::Ownership;
+use super::setup::{Outcome, Persistent, Setup, VolumeType};
+use super::{Dependencies, disk, pod_dir};
 use crate::host::files::entries;
-use crate::host::mount_table::{MountTable, is_mount_point};
+use crate::host::mount_table::MountTable;
+use crate::model::mounted::{Measure, Mounted};
+use crate::model::spec;
 
 /// The directory of a pod's links to raw block devices, relative to the pod's directory.
-pub const POD_DEVICES: &str = "volumeDevices/kubernetes.io~iscsi";
+const POD_DEVICES: &str = "volumeDevices/kubernetes.io~iscsi";
 /// The subdirectory of the plugin's directory for raw block volumes.
 const GLOBAL_DEVICES: &str = "volumeDevices";
 
@@ -110,18 +119,78 @@ struct Source {
     secret_ref: Option<SecretReference>,
 }
 
+#[async_trait]
+impl VolumeType for ISCSIVolumeSource {
+    fn plugin(&self) -> String {
+        "iscsi".into()
+    }
+
+    async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
+        set_up_file_system(setup, name, self, Vec::new()).await
+    }
+}
+
+#[async_trait]
+impl VolumeType for Persistent<'_, ISCSIPersistentVolumeSource> {
+    fn plugin(&self) -> String {
+        "iscsi".into()
+    }
+
+    async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
+        let source = as_claimed(self.source, setup.pod, self.volume);
+        set_up_file_system(setup, name, &source, mount_options(self.volume)).await
+    }
+
+    async fn set_up_device(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
+        let source = as_claimed(self.source, setup.pod, self.volume);
+        let path = pod_dir(&setup.deps.paths.root, spec::uid(setup.pod)).join(POD_DEVICES).join(name);
+        let read_only =
+            set_up(setup.deps, spec::namespace(setup.pod), name, &source, Mode::Block, &path).await?;
+        Ok(Mounted { read_only, ..Mounted::device(path) })
+    }
+}
+
+/// A volume's source as the pod uses it. Nodes may share a disk through read-only claims, and a writable mount on one
+/// of them would corrupt it.
+pub(super) fn as_claimed(
+    source: &ISCSIPersistentVolumeSource,
+    pod: &Pod,
+    volume: &PersistentVolume,
+) -> ISCSIPersistentVolumeSource {
+    let read_only = if is_claimed_read_only(pod, volume) { Some(true) } else { source.read_only };
+    ISCSIPersistentVolumeSource { read_only, ..source.clone() }
+}
+
+async fn set_up_file_system(
+    setup: &Setup<'_>,
+    name: &str,
+    source: &(impl Serialize + Sync),
+    mount_options: Vec<String>,
+) -> Outcome {
+    let (path, mounter) = (setup.dir("iscsi", name), &setup.deps.mounter);
+    let is_new = !mounter.is_mount_point(&path)?;
+    let mode = Mode::Filesystem { mount_options };
+    let read_only = set_up(setup.deps, spec::namespace(setup.pod), name, source, mode, &path).await?;
+    if let Some(ownership) = Ownership::of(setup.pod).filter(|_| is_new && !read_only) {
+        ownership.apply_or_unmount(mounter, &path).await?;
+    }
+    // Labels cannot be written to a read-only file system.
+    let mounted = Mounted { relabel: !read_only, ..Mounted::new(path, read_only) };
+    Ok(mounted.measured(Measure::FileSystem))
+}
+
 /// How a pod accesses a disk.
-pub enum Mode {
+enum Mode {
     Filesystem { mount_options: Vec<String> },
     Block,
 }
 
 /// Makes a volume available to a pod at `path`, as a mount or as a link to the device. Returns whether it is read-only.
-pub async fn set_up(
+async fn set_up(
     deps: &Dependencies,
     namespace: &str,
     volume_name: &str,
-    source: &impl Serialize,
+    source: &(impl Serialize + Sync),
     mode: Mode,
     path: &Path,
 ) -> Result<bool, Error> {
@@ -130,7 +199,7 @@ pub async fn set_up(
         Mode::Filesystem { mount_options } => (false, mount_options),
         Mode::Block => (true, Vec::new()),
     };
-    let (host, disk) = (Host::default(), Disk::new(&source, volume_name, block));
+    let (host, disk) = (Host::new(&deps.mounter), Disk::new(&source, volume_name, block));
     if is_set_up(&host, &disk, path)? {
         return Ok(source.read_only);
     }
@@ -192,7 +261,7 @@ fn record(place: &Path) -> PathBuf {
 
 /// Whether `path` leads to the disk. A link's existence is not enough: after a reboot its target may be another disk.
 fn is_set_up(host: &Host, disk: &Disk, path: &Path) -> io::Result<bool> {
-    if disk.block { Ok(host.is_device_of(disk, path)) } else { is_mount_point(path) }
+    if disk.block { Ok(host.is_device_of(disk, path)) } else { host.mounter.is_mount_point(path) }
 }
 
 fn replace_link(target: &Path, link: &Path) -> io::Result<()> {
@@ -225,15 +294,23 @@ async fn publish(host: &Host, root: &Path, wanted: &Disk, usage: &Usage, path: &
             replace_link(&device, &place)?;
         } else {
             std::fs::create_dir_all(&place)?;
-            disk::mount_at(&device, &place, Some(&usage.fs_type), &usage.options, usage.read_only).await?;
+            disk::mount_at(
+                &host.mounter,
+                &device,
+                &place,
+                Some(&usage.fs_type),
+                &usage.options,
+                usage.read_only,
+            )
+            .await?;
         }
     }
-    if wanted.block { Ok(replace_link(&place, path)?) } else { Ok(disk::bind(&place, path)?) }
+    if wanted.block { Ok(replace_link(&place, path)?) } else { Ok(disk::bind(&host.mounter, &place, path)?) }
 }
 
 /// Detaches the disks that no pod uses any more.
-pub async fn release(root: &Path) -> Result<(), Error> {
-    detach_unused(&Host::default(), root).await
+pub async fn release(mounter: &Mounter, root: &Path) -> Result<(), Error> {
+    detach_unused(&Host::new(mounter), root).await
 }
 
 async fn detach_unused(host: &Host, root: &Path) -> Result<(), Error> {
@@ -241,15 +318,15 @@ async fn detach_unused(host: &Host, root: &Path) -> Result<(), Error> {
         return Ok(());
     }
     let _guard = LOCK.lock().await;
-    let mounts = MountTable::read()?;
+    let mounts = host.mounter.table()?;
     let linked = linked_by_pods(root).map_err(Error::Listing)?;
     let mut attached = recorded(root);
     while let Some(index) =
         attached.iter().position(|(place, _)| !linked.contains(place) && !is_shared(&mounts, place))
     {
         let (place, disk) = attached.remove(index);
-        if is_mount_point(&place)? {
-            disk::unmount(&place).await?;
+        if host.mounter.is_mount_point(&place)? {
+            disk::unmount(&host.mounter, &place).await?;
         }
         let others: Vec<Disk> = attached.iter().map(|(_, other)| other.clone()).collect();
         host.detach(&disk, &others).await?;

@@ -29,6 +29,7 @@ fn fake_host(root: &Path) -> Host {
     // Copied by another process: executing a file written here fails with ETXTBSY if another test forks meanwhile.
     assert!(std::process::Command::new("install").arg(script).arg(&program).status().unwrap().success());
     Host {
+        mounter: Mounter::default(),
         iscsiadm: program.clone(),
         multipath: program,
         dev: root.join("dev"),

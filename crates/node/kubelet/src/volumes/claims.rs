@@ -1,0 +1,210 @@
+//! Finds the persistent volume behind a pod's claim, and checks that the pod may use it.
+
+use client::Client;
+use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+
+use super::failure::ClaimError;
+use crate::model::pods::Pods;
+use crate::model::spec;
+
+const GID_ANNOTATION: &str = "pv.beta.kubernetes.io/gid";
+
+pub struct BoundClaim {
+    pub claim: PersistentVolumeClaim,
+    pub volume: PersistentVolume,
+}
+
+impl BoundClaim {
+    /// The group that containers must be in to use the volume.
+    pub fn group(&self) -> Option<u32> {
+        annotation(&self.volume, GID_ANNOTATION)?.parse().ok()
+    }
+
+    /// Whether the volume is for one pod only, and another pod of this node has been set up with it: one with a sandbox
+    /// has its volumes.
+    pub fn is_taken(&self, pods: &Pods, pod: &Pod) -> bool {
+        let modes = self.volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref());
+        if !matches!(modes, Some([only]) if only == "ReadWriteOncePod") {
+            return false;
+        }
+        let (namespace, uid) = (spec::namespace(pod), spec::uid(pod));
+        let claim = self.claim.metadata.name.as_deref().unwrap_or_default();
+        let mut others =
+            pods.list().into_iter().filter(|other| other.namespace == namespace && other.uid != uid);
+        others.any(|other| {
+            other.observed().current().is_some() && other.decode().is_some_and(|pod| uses_claim(&pod, claim))
+        })
+    }
+}
+
+pub fn is_block(volume: &PersistentVolume) -> bool {
+    volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref()) == Some("Block")
+}
+
+/// The claim and persistent volume behind `source`, if it refers to a claim.
+/// Boxed, because it is part of every setup's future.
+pub async fn resolve(
+    client: &Client,
+    pod: &Pod,
+    source: &Volume,
+) -> Result<Option<Box<BoundClaim>>, ClaimError> {
+    let ephemeral = source.ephemeral.is_some();
+    let name = &match &source.persistent_volume_claim {
+        Some(claim) => claim.claim_name.clone(),
+        None if ephemeral => format!("{}-{}", spec::name(pod), source.name),
+        None => return Ok(None),
+    };
+    let namespace = spec::namespace(pod);
+    let shown = || format!("{namespace}/{name}");
+    let api_error = |e: kube::Error| ClaimError::Fetch { claim: shown(), error: e.into() };
+    let claim: PersistentVolumeClaim = client.namespaced(namespace).get(name).await.map_err(api_error)?;
+    if ephemeral && !is_controlled_by(&claim, spec::uid(pod)) {
+        let pod = format!("{namespace}/{}", spec::name(pod));
+        return Err(ClaimError::NotOwner { claim: shown(), pod });
+    }
+    let bound = claim.status.as_ref().and_then(|s| s.phase.as_deref()) == Some("Bound");
+    let volume = claim.spec.as_ref().and_then(|s| s.volume_name.clone()).filter(|v| !v.is_empty());
+    let Some(volume) = volume.filter(|_| bound) else {
+        return Err(ClaimError::NotBound(shown()));
+    };
+    let volume: PersistentVolume = client.all().get(&volume).await.map_err(api_error)?;
+    if is_being_released(&claim) {
+        return Err(ClaimError::Deleted(shown()));
+    }
+    check_binding(&claim, &volume)?;
+
+    check_mode(pod, &source.name, is_block(&volume))?;
+    Ok(Some(Box::new(BoundClaim { claim, volume })))
+}
+
+/// Whether a claim is deleted and no longer waits for its pods, so that its volume may be deleted under a new one.
+fn is_being_released(claim: &PersistentVolumeClaim) -> bool {
+    let mut finalizers = claim.metadata.finalizers.iter().flatten();
+    claim.metadata.deletion_timestamp.is_some()
+        && !finalizers.any(|name| name == "kubernetes.io/pvc-protection")
+}
+
+/// Anybody may name a volume in a claim; the volume's own reference says whose it is.
+fn check_binding(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Result<(), ClaimError> {
+    let owner = volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref()?.uid.as_ref());
+    if owner.is_some() && owner == claim.metadata.uid.as_ref() {
+        return Ok(());
+    }
+    let [volume, claim] =
+        [&volume.metadata, &claim.metadata].map(|meta| meta.name.clone().unwrap_or_default());
+    Err(ClaimError::BoundElsewhere { volume, claim })
+}
+
+/// Refuses a device that a container wants as a directory, and the other way around.
+fn check_mode(pod: &Pod, volume: &str, block: bool) -> Result<(), ClaimError> {
+    let containers = || spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
+    let (mode, used_as, is_used) = match block {
+        true => {
+            let mut mounts = containers().flat_map(|c| c.volume_mounts.iter().flatten());
+            ("Block", "volumeMounts", mounts.any(|mount| mount.name == volume))
+        }
+        false => {
+            let mut devices = containers().flat_map(|c| c.volume_devices.iter().flatten());
+            ("Filesystem", "volumeDevices", devices.any(|device| device.name == volume))
+        }
+    };
+    match is_used {
+        true => Err(ClaimError::WrongMode { volume: volume.to_owned(), mode, used_as }),
+        false => Ok(()),
+    }
+}
+
+/// Whether a pod uses a claim, by name or through a generic ephemeral volume.
+fn uses_claim(pod: &Pod, claim: &str) -> bool {
+    spec::used_volumes(pod).into_iter().any(|volume| {
+        volume.persistent_volume_claim.as_ref().is_some_and(|source| source.claim_name == claim)
+            || volume.ephemeral.is_some() && format!("{}-{}", spec::name(pod), volume.name) == claim
+    })
+}
+
+/// The mount options of an NFS, iSCSI or local volume. The beta annotation takes precedence over the field.
+pub fn mount_options(volume: &PersistentVolume) -> Vec<String> {
+    match annotation(volume, "volume.beta.kubernetes.io/mount-options") {
+        Some(list) => list.split(',').filter(|option| !option.is_empty()).map(str::to_owned).collect(),
+        None => volume.spec.as_ref().and_then(|spec| spec.mount_options.clone()).unwrap_or_default(),
+    }
+}
+
+fn annotation<'a>(volume: &'a PersistentVolume, key: &str) -> Option<&'a str> {
+    volume.metadata.annotations.as_ref()?.get(key).map(String::as_str)
+}
+
+fn is_controlled_by(claim: &PersistentVolumeClaim, uid: &str) -> bool {
+    claim
+        .metadata
+        .owner_references
+        .iter()
+        .flatten()
+        .any(|owner| owner.controller == Some(true) && owner.uid == uid)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_mount_options_annotation_overrides_the_field() {
+        for (key, want) in [("volume.beta.kubernetes.io/mount-options", "ro soft"), ("other", "hard")] {
+            let volume =
+                json!({"metadata": {"annotations": {key: "ro,,soft"}}, "spec": {"mountOptions": ["hard"]}});
+            assert_eq!(mount_options(&serde_json::from_value(volume).unwrap()).join(" "), want);
+        }
+    }
+
+    #[test]
+    fn an_ephemeral_claim_must_be_controlled_by_its_pod() {
+        for (uid, controller, want) in [("pod", true, true), ("pod", false, false), ("other", true, false)] {
+            let owner =
+                json!({"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid, "controller": controller});
+            let claim = serde_json::from_value(json!({"metadata": {"ownerReferences": [owner]}})).unwrap();
+            assert_eq!(is_controlled_by(&claim, "pod"), want);
+        }
+    }
+
+    #[test]
+    fn devices_and_directories_are_not_confused() {
+        let container = json!({"name": "c", "volumeMounts": [{"name": "files", "mountPath": "/a"}],
+            "volumeDevices": [{"name": "disk", "devicePath": "/b"}]});
+        let pod: Pod = serde_json::from_value(json!({"spec": {"containers": [container]}})).unwrap();
+        for (volume, block, fits) in [
+            ("files", false, true),
+            ("files", true, false),
+            ("disk", true, true),
+            ("disk", false, false),
+            ("unused", true, true),
+            ("unused", false, true),
+        ] {
+            assert_eq!(check_mode(&pod, volume, block).is_ok(), fits, "{volume} {block}");
+        }
+    }
+
+    #[test]
+    fn a_claim_gets_only_a_volume_that_is_bound_to_it() {
+        let claim = serde_json::from_value(json!({"metadata": {"uid": "own"}})).unwrap();
+        for (reference, fits) in
+            [(json!({"uid": "own"}), true), (json!({"uid": "other"}), false), (json!(null), false)]
+        {
+            let volume = serde_json::from_value(json!({"spec": {"claimRef": reference}})).unwrap();
+            assert_eq!(check_binding(&claim, &volume).is_ok(), fits, "{reference}");
+        }
+    }
+
+    #[test]
+    fn a_deleted_claim_is_usable_only_while_it_is_protected() {
+        for (deleted, finalizer, want) in [
+            (None, "example.org/hold", false),
+            (Some("2026-01-01T00:00:00Z"), "kubernetes.io/pvc-protection", false),
+            (Some("2026-01-01T00:00:00Z"), "example.org/hold", true),
+        ] {
+            let claim = json!({"metadata": {"deletionTimestamp": deleted, "finalizers": [finalizer]}});
+            assert_eq!(is_being_released(&serde_json::from_value(claim).unwrap()), want, "{finalizer}");
+        }
+    }
+}
