@@ -213,7 +213,10 @@ fn report_address(flags: &ServerFlags) {
     {
         print_line!(
             "Add servers with isopod up --server {} --token-file FILE, a copy of {}",
-            crate::settings::url(flags.advertise_address.unwrap_or(node), flags.https_listen_port),
+            crate::settings::url(
+                flags.api_vip().or(flags.advertise_address).unwrap_or(node),
+                flags.https_listen_port
+            ),
             crate::server::servers::token::file(&flags.data_dir).display()
         );
     }
