@@ -67,7 +67,7 @@ pub fn outlive_their_server_in_s3(cluster: &Cluster) {
     let service = Service::start(&m);
     let keys = format!("--etcd-s3-access-key test:user --etcd-s3-secret-key {SECRET}");
     run(&format!(
-        "isopod up {BUCKET} {TLS} {keys} --etcd-s3-retention 1 --etcd-snapshot-schedule-cron '@every 1s'"
+        "isopod up {BUCKET} {TLS} {keys} --etcd-s3-retention 1 --etcd-snapshot-schedule-cron '@every 3s'"
     ));
     run("kubectl create configmap first && isopod snapshot save kept");
     let scheduled = |name: &String| name.starts_with("scheduled-");
