@@ -276,17 +276,6 @@ impl Encoded {
         object_key(&self.attributes.namespace, &self.attributes.name)
     }
 
-    /// Where the value of a metadata field begins in `body`.
-    pub fn metadata_offset(&self, name: &str) -> Option<usize> {
-        member(&self.body, self.splice as usize, name.as_bytes()).filter(|_| self.splice > 0)
-    }
-
-    /// The JSON of a metadata field.
-    pub fn metadata_field(&self, name: &str) -> Option<&[u8]> {
-        let start = self.metadata_offset(name)?;
-        self.body.get(start..end_of_value(&self.body, start))
-    }
-
     /// The JSON as clients get it, in three parts: shared bytes, a small one with the resource version, shared bytes.
     pub fn parts(&self) -> [Bytes; 3] {
         let at = self.splice as usize;

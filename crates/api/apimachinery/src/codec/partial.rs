@@ -4,10 +4,7 @@
 //! the object lacks, and panic if one is looked up, so that code which reads an unread field fails its tests.
 
 use std::borrow::Cow;
-use std::ops::Range;
-use std::sync::LazyLock;
 
-use memchr::memmem::Finder;
 use serde_json::{Map, Value};
 
 use super::DecodeError;
@@ -15,19 +12,6 @@ pub use super::compact::{write_fields, write_json, write_name};
 use super::json::Reader;
 use crate::field_name::PLACEHOLDER;
 use crate::object::in_order;
-
-/// Where the spec and the status are in a pod's JSON, if these are its last two fields. The caller must decode the status to be sure:
-/// a nested one is followed by more text, and fails to decode. The same holds for the spec.
-pub fn spec_and_status(pod: &[u8]) -> Option<[Range<usize>; 2]> {
-    // Neither can occur within a string.
-    static FIELDS: LazyLock<[Finder<'_>; 2]> =
-        LazyLock::new(|| [r#","spec":{"#, r#","status":{"#].map(Finder::new));
-    let [spec, status] = &*FIELDS;
-    let pod = pod.strip_suffix(b"}")?;
-    let start = spec.find(pod)? + spec.needle().len() - 1;
-    let end = start + status.find(&pod[start..])?;
-    Some([start..end, end + status.needle().len() - 1..pod.len()])
-}
 
 /// The fields that are not decoded, of an object or of each item of a list.
 #[derive(Clone, Copy, Debug)]
