@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use super::Context;
 use super::authorizer_value::Check;
 use super::description::describe;
+use crate::aggregate::aggregate;
 use crate::interfaces::{AdmissionRequest, Presented};
 
 const COMPILED_MAX: usize = 4096;
@@ -66,13 +67,45 @@ pub(super) static CONDITIONS: LazyLock<Environment> = LazyLock::new(|| {
         .variable("authorizer.requestResource", Type::Opaque(RESOURCE_CHECK))
 });
 
-/// A compiled expression or an error starting with "compilation failed".
-pub(super) type Compiled = Result<Arc<Program>, String>;
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CompileError {
+    /// The compiler's messages about syntax and types.
+    #[error("compilation failed: {0}")]
+    Invalid(String),
+    #[error("must evaluate to {wanted} but got {got}")]
+    WrongResult { wanted: String, got: String },
+}
+
+/// Why an expression has no value.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ExpressionError {
+    #[error("compile error: {0}")]
+    Compile(CompileError),
+    /// As `Compile`; upstream words it differently for a match condition.
+    #[error(transparent)]
+    CompileCondition(CompileError),
+    #[error("validation failed due to running out of cost budget, no further validation rules will be run")]
+    CostExceeded,
+    #[error("expression '{expression}' resulted in error: {why}")]
+    Failed { expression: String, why: String },
+}
+
+/// Why it is not known whether match conditions hold. The failure policy applies.
+#[derive(Debug, thiserror::Error)]
+pub enum ConditionError {
+    /// The request cannot be presented to the expressions.
+    #[error(transparent)]
+    Request(Status),
+    #[error("{}", aggregate(.0))]
+    Expressions(Vec<ExpressionError>),
+}
+
+pub(super) type Compiled = Result<Arc<Program>, CompileError>;
 
 static COMPILED: LazyLock<Mutex<HashMap<String, Compiled>>> = LazyLock::new(Mutex::default);
 
 pub(super) fn compile(source: &str, environment: &Environment) -> Compiled {
-    Program::compile(source, environment).map(Arc::new).map_err(|e| format!("compilation failed: {e}"))
+    Program::compile(source, environment).map(Arc::new).map_err(|e| CompileError::Invalid(e.to_string()))
 }
 
 /// As [`compile`], checking that the result is one of `wanted`.
@@ -83,13 +116,14 @@ pub(super) fn compile_to(source: &str, environment: &Environment, wanted: &[Type
     if wanted.iter().any(fits) {
         return Ok(program);
     }
-    match wanted {
-        [only] => Err(format!("must evaluate to {only} but got {output}")),
+    let wanted = match wanted {
+        [only] => only.to_string(),
         many => {
             let names: Vec<String> = many.iter().map(ToString::to_string).collect();
-            Err(format!("must evaluate to one of [{}] but got {output}", names.join(" ")))
+            format!("one of [{}]", names.join(" "))
         }
-    }
+    };
+    Err(CompileError::WrongResult { wanted, got: output.to_string() })
 }
 
 /// Compiles a webhook's match condition, or returns it from the cache.
@@ -152,14 +186,11 @@ impl RequestVariables {
     }
 }
 
-/// The message of an expression that failed.
-pub(super) fn failure(source: &str, error: &Error) -> String {
+/// The error of an expression that failed.
+pub(super) fn failure(source: &str, error: &Error) -> ExpressionError {
     match error {
-        Error::Cancelled => {
-            "validation failed due to running out of cost budget, no further validation rules will be run"
-                .to_owned()
-        }
-        Error::Failed(why) => format!("expression '{source}' resulted in error: {why}"),
+        Error::Cancelled => ExpressionError::CostExceeded,
+        Error::Failed(why) => ExpressionError::Failed { expression: source.to_owned(), why: why.to_string() },
     }
 }
 
@@ -167,14 +198,14 @@ pub(super) fn failure(source: &str, error: &Error) -> String {
 pub(super) fn hold<'c>(
     conditions: impl Iterator<Item = (&'c str, Compiled)>,
     variables: &Variables<'_>,
-) -> Result<bool, String> {
-    let mut errors: Vec<String> = Vec::new();
+) -> Result<bool, ConditionError> {
+    let mut errors = Vec::new();
     let mut budget = CONDITIONS_COST_MAX;
     for (source, program) in conditions {
         let program = match program {
             Ok(program) => program,
             Err(why) => {
-                errors.push(why);
+                errors.push(ExpressionError::CompileCondition(why));
                 continue;
             }
         };
@@ -186,11 +217,7 @@ pub(super) fn hold<'c>(
             Err(why) => errors.push(failure(source, &why)),
         }
     }
-    match errors.len() {
-        0 => Ok(true),
-        1 => Err(errors.swap_remove(0)),
-        _ => Err(format!("[{}]", errors.join(", "))),
-    }
+    if errors.is_empty() { Ok(true) } else { Err(ConditionError::Expressions(errors)) }
 }
 
 fn evaluate(program: &Program, variables: &Variables<'_>, limit: u64) -> (Result<bool, Error>, u64) {
@@ -209,8 +236,8 @@ pub fn all_hold(
     conditions: &Value,
     presented: &Presented,
     request: &AdmissionRequest<'_>,
-) -> Result<bool, String> {
-    let activation = RequestVariables::new(context, presented, request).map_err(|status| status.message)?;
+) -> Result<bool, ConditionError> {
+    let activation = RequestVariables::new(context, presented, request).map_err(ConditionError::Request)?;
     let conditions = conditions.as_array().into_iter().flatten().map(|c| {
         let source = c["expression"].as_str().unwrap_or_default();
         (source, condition(source))

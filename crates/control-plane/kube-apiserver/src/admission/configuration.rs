@@ -24,7 +24,9 @@ pub fn errors(resource: &str, object: &Value, old: Option<&Value>) -> Vec<FieldE
         for (j, entry) in items(hook, "matchConditions").enumerate() {
             let path = Path::new("webhooks").index(i).child("matchConditions").index(j).child("expression");
             let source = entry["expression"].as_str().unwrap_or_default();
-            errors.extend(condition(source).err().map(|why| FieldError::invalid(&path, source, why)));
+            errors.extend(
+                condition(source).err().map(|why| FieldError::invalid(&path, source, why.to_string())),
+            );
         }
     }
     errors

@@ -12,13 +12,6 @@ use crate::interfaces::Objects;
 #[derive(Default)]
 pub(super) struct Derived<T>(ArcSwap<Snapshot<T>>);
 
-impl<T> Derived<T> {
-    /// The value that was built last.
-    pub(super) fn last(&self) -> Current<T> {
-        self.0.load()
-    }
-}
-
 #[derive(Default)]
 pub(super) struct Snapshot<T> {
     /// Empty until the value is first built.

@@ -1,6 +1,7 @@
 //! Which requests a webhook or policy applies to: rules, namespace and object selectors.
 
-use apimachinery::selector::LabelSelector;
+use apimachinery::selector::{LabelSelector, ParseError};
+use apimachinery::status::Status;
 use serde_json::Value;
 
 use super::{Context, items};
@@ -92,16 +93,26 @@ pub fn presented(rules: &Value, match_policy: &Value, request: &AdmissionRequest
     })
 }
 
-/// Whether the namespace selector matches the request; `Err` describes an invalid selector or a missing namespace.
+/// Why it is not known whether a selector matches.
+#[derive(Debug, thiserror::Error)]
+pub enum SelectorError {
+    #[error(transparent)]
+    Invalid(ParseError),
+    /// The request's namespace cannot be read.
+    #[error(transparent)]
+    Namespace(Status),
+}
+
+/// Whether the namespace selector matches the request.
 pub fn namespace_matches(
     context: &Context,
     selector: &Value,
     request: &AdmissionRequest<'_>,
-) -> Result<bool, String> {
+) -> Result<bool, SelectorError> {
     if selector.as_object().is_none_or(serde_json::Map::is_empty) {
         return Ok(true);
     }
-    let selector = LabelSelector::from_value(selector).map_err(|e| e.0)?;
+    let selector = LabelSelector::from_value(selector).map_err(SelectorError::Invalid)?;
     if request.group.is_empty() && request.resource == "namespaces" {
         let object = match request.operation {
             Operation::Create | Operation::Update if request.subresource.is_empty() => &*request.object,
@@ -112,16 +123,16 @@ pub fn namespace_matches(
     if request.namespace.is_empty() {
         return Ok(true);
     }
-    let namespace = super::namespaces::of(context, request).map_err(|status| status.message)?;
+    let namespace = super::namespaces::of(context, request).map_err(SelectorError::Namespace)?;
     Ok(selector.matches(&namespace.attributes))
 }
 
 /// Whether the object selector selects the new or the old object.
-pub fn object_matches(selector: &Value, request: &AdmissionRequest<'_>) -> Result<bool, String> {
+pub fn object_matches(selector: &Value, request: &AdmissionRequest<'_>) -> Result<bool, SelectorError> {
     if selector.as_object().is_none_or(serde_json::Map::is_empty) {
         return Ok(true);
     }
-    let selector = LabelSelector::from_value(selector).map_err(|e| e.0)?;
+    let selector = LabelSelector::from_value(selector).map_err(SelectorError::Invalid)?;
     let selects = |v: &Value| v["metadata"].is_object() && selector.matches_map(&v["metadata"]["labels"]);
     Ok(selects(request.object) || request.old_object.is_some_and(selects))
 }
@@ -195,7 +206,7 @@ mod tests {
             (json!({"matchExpressions": [{"key": "x", "operator": "DoesNotExist"}]}), true),
         ] {
             let mut request = Request::create("", "pods", object.clone());
-            assert_eq!(request.with(|r| object_matches(&selector, r)), Ok(want), "{selector}");
+            assert_eq!(request.with(|r| object_matches(&selector, r)).unwrap(), want, "{selector}");
         }
     }
 }

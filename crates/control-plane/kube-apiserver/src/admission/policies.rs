@@ -10,9 +10,9 @@ use apimachinery::{managed_fields, patch, schema};
 use serde_json::{Value, json};
 
 use self::compiled::{Evaluation, Expressions, Known, Validation};
-use super::conditions::{RequestVariables, hold};
+use super::conditions::{ConditionError, RequestVariables, hold};
 use super::derived::{Current, Derived};
-use super::matching;
+use super::matching::{self, SelectorError};
 use super::{Context, items, refuse};
 use crate::interfaces::{AdmissionRequest, AdmissionTarget, Presented};
 
@@ -89,7 +89,7 @@ fn selects(
     context: &Context,
     constraints: &Value,
     request: &AdmissionRequest<'_>,
-) -> Result<Option<Presented>, String> {
+) -> Result<Option<Presented>, SelectorError> {
     if constraints.is_null() {
         return Ok(Some(own(request)));
     }
@@ -166,7 +166,7 @@ fn validations<'a>(
             Ok(expression::Value::Bool(true)) => continue,
             Ok(_) => None,
             Err(_) if policy.ignores_failures() => continue,
-            Err(why) => Some(why),
+            Err(why) => Some(why.to_string()),
         };
         let (message, reason) = match failed {
             Some(why) => (why, String::new()),
@@ -193,7 +193,7 @@ fn validations<'a>(
                 }
             }
             Err(_) if policy.ignores_failures() => {}
-            Err(why) => out.push(Finding { always_denies: true, ..Finding::error(why) }),
+            Err(why) => out.push(Finding { always_denies: true, ..Finding::error(why.to_string()) }),
         }
     }
     out
@@ -234,7 +234,7 @@ fn uses<'a>(
     context: &Context,
     policy: &'a Policy,
     request: &AdmissionRequest<'_>,
-) -> Result<Option<(Presented, Vec<Use<'a>>)>, String> {
+) -> Result<Option<(Presented, Vec<Use<'a>>)>, SelectorError> {
     let Some(presented) = selects(context, &policy.spec["matchConstraints"], request)? else {
         return Ok(None);
     };
@@ -242,15 +242,16 @@ fn uses<'a>(
     for (binding, spec) in &policy.bindings {
         let params = match selects(context, &spec["matchResources"], request) {
             Ok(None) => continue,
-            Ok(Some(_)) => params::find(context, &policy.spec["paramKind"], &spec["paramRef"], request),
-            Err(why) => Err(why),
+            Ok(Some(_)) => params::find(context, &policy.spec["paramKind"], &spec["paramRef"], request)
+                .map_err(|why| why.to_string()),
+            Err(why) => Err(why.to_string()),
         };
         out.push(Use { binding, spec, params });
     }
     Ok((!out.is_empty()).then_some((presented, out)))
 }
 
-fn conditions_hold(policy: &Policy, activation: &expression::Variables<'_>) -> Result<bool, String> {
+fn conditions_hold(policy: &Policy, activation: &expression::Variables<'_>) -> Result<bool, ConditionError> {
     hold(policy.expressions.conditions.iter().map(|c| (c.source.as_str(), c.program.clone())), activation)
 }
 
@@ -269,13 +270,6 @@ impl Default for Policies {
 }
 
 impl Policies {
-    /// Whether there is a policy with a binding.
-    pub fn any(&self, context: &Context) -> bool {
-        [&self.validating, &self.mutating]
-            .iter()
-            .any(|source| !source.load(context).is_ok_and(|policies| policies.value.is_empty()))
-    }
-
     pub fn validate(&self, context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
         if is_exempt(request) {
             return Ok(());
@@ -319,7 +313,7 @@ impl Policies {
                             &mut annotations,
                         ),
                         Err(_) if policy.ignores_failures() => continue,
-                        Err(why) => vec![Finding::error(why)],
+                        Err(why) => vec![Finding::error(why.to_string())],
                     };
                     for finding in findings {
                         let actions = match finding.always_denies {
@@ -366,16 +360,15 @@ impl Policies {
     }
 
     /// Whether the rules of any policy with a binding may match such a write. Bindings can only narrow them.
+    /// A policy that cannot be read may.
     pub fn may_match(&self, context: &Context, target: &AdmissionTarget<'_>) -> bool {
         let matches = |policy: &Policy| {
             let mut rules = items(&policy.spec["matchConstraints"], "resourceRules");
             rules.len() == 0 || rules.any(|rule| matching::may_match(rule, target))
         };
-        [&self.validating, &self.mutating].iter().any(|source| {
-            // Brings the cached value up to date.
-            let _ = source.load(context);
-            source.cached.last().value.iter().any(matches)
-        })
+        [&self.validating, &self.mutating]
+            .iter()
+            .any(|source| source.load(context).ok().is_none_or(|all| all.value.iter().any(matches)))
     }
 
     /// Applies the mutating policies and returns whether the object changed. On reinvocation only policies that request
@@ -452,11 +445,11 @@ fn apply(
             RequestVariables::new(context, presented, request).map_err(|status| status.message)?;
         let mut variables = activation.variables();
         variables.set("params", expression::Value::from_json(params, None));
-        if i == 0 && !conditions_hold(policy, &variables)? {
+        if i == 0 && !conditions_hold(policy, &variables).map_err(|why| why.to_string())? {
             return Ok(false);
         }
         let evaluation = Evaluation::new(&policy.expressions, variables);
-        let value = evaluation.value(&mutation.rule)?;
+        let value = evaluation.value(&mutation.rule).map_err(|why| why.to_string())?;
         let value = value.to_json().map_err(|why| why.to_string())?;
         let patched = if mutation.json_patch {
             let operations = serde_json::to_vec(&value).map_err(|e| e.to_string())?;

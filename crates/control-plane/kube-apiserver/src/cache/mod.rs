@@ -26,7 +26,9 @@ use tokio_util::sync::CancellationToken;
 
 pub use events::{CachedEvent, EventKind, Frame};
 use resource::Incoming;
-pub use resource::{Next, ResourceCache, ResourceKind, Snapshot, Start, Unreadable, Unwatchable, Watcher};
+pub use resource::{
+    Next, ParseError, ResourceCache, ResourceKind, Snapshot, Start, Unreadable, Unwatchable, Watcher,
+};
 
 /// Where upstream keeps everything.
 pub const ROOT: &str = "/registry/";

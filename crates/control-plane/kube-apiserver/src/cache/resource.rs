@@ -31,7 +31,21 @@ const TICK: Duration = Duration::from_millis(1);
 /// Selectable fields of an object, read when it enters the cache.
 pub type FieldsOf = Arc<dyn Fn(&Value) -> Vec<(&'static str, String)> + Send + Sync>;
 /// Turns stored bytes of another encoding into the JSON this server keeps.
-pub type ToJson = Arc<dyn Fn(&Bytes) -> Result<Bytes, String> + Send + Sync>;
+pub type ToJson = Arc<dyn Fn(&Bytes) -> Result<Bytes, ParseError> + Send + Sync>;
+
+/// Why stored bytes are not an object.
+#[derive(Debug, thiserror::Error)]
+pub enum ParseError {
+    #[error(transparent)]
+    Json(serde_json::Error),
+    #[error(transparent)]
+    Protobuf(apimachinery::codec::DecodeError),
+    /// Another release may have stored it.
+    #[error("{api_version} {kind} is not known")]
+    UnknownKind { api_version: String, kind: String },
+    #[error("not an object")]
+    NotAnObject,
+}
 
 /// Describes a resource to its cache.
 #[derive(Clone)]
@@ -220,14 +234,14 @@ impl ResourceCache {
     }
 
     /// Parses stored bytes into what the cache holds.
-    pub fn encoded(&self, kv: &KeyValue) -> Result<Arc<Encoded>, String> {
+    pub fn encoded(&self, kv: &KeyValue) -> Result<Arc<Encoded>, ParseError> {
         let body = match &self.kind.to_json {
             Some(to_json) if kv.value.first() != Some(&b'{') => to_json(&kv.value)?,
             _ => kv.value.clone(),
         };
         Encoded::new(body, kv.mod_revision as u64, |v| (self.kind.fields)(v))
             .map(Arc::new)
-            .map_err(|e| e.to_string())
+            .map_err(ParseError::Json)
     }
 
     /// As [`ResourceCache::encoded`]; objects that cannot be read are logged.

@@ -84,7 +84,7 @@ fn parse_fields(entry: &Entry, text: &str) -> Result<FieldSelector, Status> {
         if !out.is_empty() {
             out.push(',');
         }
-        out.push_str(&stored.map_err(|why| refused(&why))?);
+        out.push_str(&stored?);
         out.push_str(if term.equal { "=" } else { "!=" });
         for c in term.value.chars() {
             if matches!(c, '\\' | ',' | '=') {

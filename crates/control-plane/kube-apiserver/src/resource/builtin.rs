@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use super::entry::Subresource;
 use super::{Entry, Fields, Findings, Resource, Table};
-use crate::cache::{Cache, ResourceKind};
+use crate::cache::{Cache, ParseError, ResourceKind};
 
 /// A built-in resource in one version.
 pub struct BuiltIn {
@@ -173,8 +173,11 @@ impl Resource for BuiltIn {
         self.rules.selectable_fields(object)
     }
 
-    fn field_label(&self, label: &str) -> Result<String, String> {
-        self.rules.field_label(&self.api_version, label).map(str::to_owned).map_err(|why| why.to_string())
+    fn field_label(&self, label: &str) -> Result<String, Status> {
+        self.rules
+            .field_label(&self.api_version, label)
+            .map(str::to_owned)
+            .map_err(|why| Status::bad_request(why.to_string()))
     }
 
     fn columns(&self) -> Vec<Value> {
@@ -221,17 +224,18 @@ pub fn table(cache: &Cache, enabled: &dyn Fn(&str) -> Option<bool>, group_featur
 }
 
 /// Reads an object that upstream's server stored: built-in kinds are protobuf there, in whichever version it stores.
-fn from_protobuf(bytes: &Bytes) -> Result<Bytes, String> {
-    let stored = protobuf::unwrap(bytes).map_err(|e| e.to_string())?;
+fn from_protobuf(bytes: &Bytes) -> Result<Bytes, ParseError> {
+    let stored = protobuf::unwrap(bytes).map_err(ParseError::Protobuf)?;
     let (group, version) = stored.api_version.split_once('/').unwrap_or(("", &stored.api_version));
-    let schema = apimachinery::schema::for_kind(group, version, &stored.kind)
-        .ok_or_else(|| format!("{} {} is not known", stored.api_version, stored.kind))?;
-    let value = protobuf::decode(bytes, schema).map_err(|e| e.to_string())?;
+    let schema = apimachinery::schema::for_kind(group, version, &stored.kind).ok_or_else(|| {
+        ParseError::UnknownKind { api_version: stored.api_version.clone(), kind: stored.kind.clone() }
+    })?;
+    let value = protobuf::decode(bytes, schema).map_err(ParseError::Protobuf)?;
     match &value {
         Value::Object(members) => {
-            serde_json::to_vec(&InOrder(members)).map(Bytes::from).map_err(|e| e.to_string())
+            serde_json::to_vec(&InOrder(members)).map(Bytes::from).map_err(ParseError::Json)
         }
-        _ => Err("not an object".to_owned()),
+        _ => Err(ParseError::NotAnObject),
     }
 }
 

@@ -100,7 +100,7 @@ pub trait Resource: Send + Sync + 'static {
     /// The values that field selectors can select by, beyond name and namespace.
     fn selectable_fields(&self, object: &Value) -> Vec<(&'static str, String)>;
     /// The stored name of a field label, or why it cannot be selected by.
-    fn field_label(&self, label: &str) -> Result<String, String>;
+    fn field_label(&self, label: &str) -> Result<String, Status>;
     /// Whether an unstructured object matches, as a client of this version would read it.
     fn selects_converted(&self, _selector: &FieldSelector, _object: &Encoded) -> bool {
         true

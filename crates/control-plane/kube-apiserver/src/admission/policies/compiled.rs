@@ -12,7 +12,7 @@ use expression::{
 };
 use serde_json::Value;
 
-use crate::admission::conditions::{self, CONDITIONS, Compiled, compile, compile_to};
+use crate::admission::conditions::{self, CONDITIONS, Compiled, ExpressionError, compile, compile_to};
 use crate::admission::items;
 
 /// An expression and its compilation result.
@@ -141,7 +141,7 @@ impl Expressions {
         }
         let errors = all.into_iter().filter_map(|(path, expression)| {
             let why = expression.program.as_ref().err()?;
-            Some(FieldError::invalid(&path, expression.source.as_str(), why.as_str()))
+            Some(FieldError::invalid(&path, expression.source.as_str(), why.to_string()))
         });
         errors.collect()
     }
@@ -212,7 +212,7 @@ impl<'a> Evaluation<'a> {
     pub fn run(&self, expression: &'a Expression) -> Result<expression::Value<'a>, Error> {
         let program = match &expression.program {
             Ok(program) => program,
-            Err(why) => return Err(Error::Failed(why.clone().into())),
+            Err(why) => return Err(Error::Failed(why.to_string().into())),
         };
         let limit = self.budget.get().min(CALL_COST_MAX);
         let below = self.height.get();
@@ -227,10 +227,10 @@ impl<'a> Evaluation<'a> {
         evaluated.value
     }
 
-    /// As [`Evaluation::run`]; the error is formatted for users.
-    pub fn value(&self, expression: &'a Expression) -> Result<expression::Value<'a>, String> {
+    /// As [`Evaluation::run`], with an error for users.
+    pub fn value(&self, expression: &'a Expression) -> Result<expression::Value<'a>, ExpressionError> {
         if let Err(why) = &expression.program {
-            return Err(format!("compile error: {why}"));
+            return Err(ExpressionError::Compile(why.clone()));
         }
         self.run(expression).map_err(|why| conditions::failure(&expression.source, &why))
     }

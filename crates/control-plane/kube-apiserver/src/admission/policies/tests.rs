@@ -168,7 +168,7 @@ fn expressions_see_the_kind_of_a_subresource() {
         json!([{"expression": "request.kind.group == 'autoscaling' && request.resource.group == 'apps'"}]);
     let context = context(&objects);
     let holds = request.with(|r| crate::admission::conditions::all_hold(&context, &conditions, &own(r), r));
-    assert_eq!(holds, Ok(true));
+    assert!(holds.unwrap());
 }
 
 #[test]

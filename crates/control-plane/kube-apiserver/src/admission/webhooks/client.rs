@@ -24,6 +24,45 @@ use crate::server_certificates;
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 const CONFIGS_MAX: usize = 256;
 
+/// A call that got no usable response. The message begins with the request, as upstream prints it.
+#[derive(Debug, thiserror::Error)]
+#[error("Post {url:?}: {failure}")]
+pub struct PostError {
+    pub url: String,
+    pub failure: PostFailure,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum PostFailure {
+    /// The client configuration has to be corrected.
+    #[error("{0}")]
+    Configuration(String),
+    #[error(transparent)]
+    Connect(ConnectError),
+    /// The handshake or the request failed, or the response is an error or not JSON.
+    #[error("{0}")]
+    Exchange(String),
+    #[error("context deadline exceeded")]
+    TimedOut,
+}
+
+/// Why there is no connection to a service or host.
+#[derive(Debug, thiserror::Error)]
+pub enum ConnectError {
+    #[error("service {service:?} not found")]
+    NoService { service: String },
+    #[error("no service port {port} found for service {service:?}")]
+    NoPort { service: String, port: u16 },
+    #[error("no endpoints available for service {service:?}")]
+    NoEndpoints { service: String },
+    #[error("dial tcp: lookup {host}: {error}")]
+    Lookup { host: String, error: std::io::Error },
+    #[error("no address")]
+    NoAddress,
+    #[error("dial tcp {address}: connect: {error}")]
+    Dial { address: SocketAddr, error: std::io::Error },
+}
+
 /// Where a webhook listens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Target {
@@ -50,26 +89,25 @@ pub struct Client {
 }
 
 impl Client {
-    /// Posts a review and returns the response. The error says what failed, starting with the request as upstream
-    /// prints it.
+    /// Posts a review and returns the response.
     pub async fn post(
         &self,
         objects: &dyn Objects,
         client_config: &Value,
         review: &Value,
         timeout: Duration,
-    ) -> Result<Value, String> {
+    ) -> Result<Value, PostError> {
         let target = target(objects, client_config, timeout)?;
-        let post = format!("Post {:?}", target.url);
-        let bundle = client_config["caBundle"].as_str().unwrap_or_default();
-        let bundle = STANDARD.decode(bundle).map_err(|e| format!("{post}: caBundle: {e}"))?;
-        let tls = self.tls(bundle).map_err(|e| format!("{post}: {e}"))?;
-        let body = serde_json::to_vec(review).map_err(|e| format!("{post}: {e}"))?;
-        match tokio::time::timeout(timeout, exchange(&target, tls, body)).await {
-            Err(_) => Err(format!("{post}: context deadline exceeded")),
-            Ok(Err(why)) => Err(format!("{post}: {why}")),
-            Ok(Ok(answer)) => Ok(answer),
-        }
+        let call = async {
+            let bundle = STANDARD.decode(client_config["caBundle"].as_str().unwrap_or_default());
+            let bundle = bundle.map_err(|e| PostFailure::Configuration(format!("caBundle: {e}")))?;
+            let tls = self.tls(bundle).map_err(PostFailure::Configuration)?;
+            let body = serde_json::to_vec(review).map_err(|e| PostFailure::Exchange(e.to_string()))?;
+            let stream = connect(&target.addresses).await.map_err(PostFailure::Connect)?;
+            exchange(&target, stream, tls, body).await.map_err(PostFailure::Exchange)
+        };
+        let answer = tokio::time::timeout(timeout, call).await.unwrap_or(Err(PostFailure::TimedOut));
+        answer.map_err(|failure| PostError { url: target.url, failure })
     }
 
     fn tls(&self, bundle: Vec<u8>) -> Result<Arc<ClientConfig>, String> {
@@ -89,15 +127,17 @@ impl Client {
     }
 }
 
-fn target(objects: &dyn Objects, config: &Value, timeout: Duration) -> Result<Target, String> {
+fn target(objects: &dyn Objects, config: &Value, timeout: Duration) -> Result<Target, PostError> {
     let timeout = format!("timeout={}s", timeout.as_secs().max(1));
     let with_timeout = |path: &str| {
         let separator = if path.contains('?') { '&' } else { '?' };
         format!("{path}{separator}{timeout}")
     };
     if let Some(url) = config["url"].as_str() {
-        let uri: http::Uri = url.parse().map_err(|e| format!("Post {url:?}: {e}"))?;
-        let host = uri.host().ok_or_else(|| format!("Post {url:?}: no host in URL"))?.to_owned();
+        let invalid =
+            |why: String| PostError { url: url.to_owned(), failure: PostFailure::Configuration(why) };
+        let uri = url.parse::<http::Uri>().map_err(|e| invalid(e.to_string()))?;
+        let host = uri.host().ok_or_else(|| invalid("no host in URL".to_owned()))?.to_owned();
         let port = uri.port_u16().unwrap_or(443);
         let path = uri.path_and_query().map(|p| p.as_str()).unwrap_or("/");
         let path = with_timeout(path);
@@ -118,8 +158,8 @@ fn target(objects: &dyn Objects, config: &Value, timeout: Duration) -> Result<Ta
     let path = with_timeout(if text("path").is_empty() { "/" } else { text("path") });
     let server_name = format!("{name}.{namespace}.svc");
     let url = format!("https://{server_name}:{port}{path}");
-    let addresses =
-        service_addresses(objects, namespace, name, port).map_err(|e| format!("Post {url:?}: {e}"))?;
+    let addresses = service_addresses(objects, namespace, name, port)
+        .map_err(|e| PostError { url: url.clone(), failure: PostFailure::Connect(e) })?;
     Ok(Target { url, authority: format!("{server_name}:{port}"), server_name, path, addresses })
 }
 
@@ -129,10 +169,10 @@ pub fn service_addresses(
     namespace: &str,
     name: &str,
     port: u16,
-) -> Result<Addresses, String> {
+) -> Result<Addresses, ConnectError> {
     let service = objects.get("", "services", namespace, name);
     let service = service.and_then(|s| serde_json::from_slice::<Value>(&s.body).ok());
-    let service = service.ok_or_else(|| format!("service {name:?} not found"))?;
+    let service = service.ok_or_else(|| ConnectError::NoService { service: name.to_owned() })?;
     let spec = &service["spec"];
     if spec["type"] == "ExternalName" {
         let host = spec["externalName"].as_str().unwrap_or_default().to_owned();
@@ -142,7 +182,7 @@ pub fn service_addresses(
         .list("ports")
         .iter()
         .find(|p| p["port"] == u64::from(port))
-        .ok_or_else(|| format!("no service port {port} found for service {name:?}"))?;
+        .ok_or_else(|| ConnectError::NoPort { service: name.to_owned(), port })?;
     let port_name = service_port["name"].as_str().unwrap_or_default();
     let mut found: Vec<SocketAddr> = Vec::new();
     for slice in objects.list("discovery.k8s.io", "endpointslices", Some(namespace)) {
@@ -164,7 +204,7 @@ pub fn service_addresses(
         }
     }
     if found.is_empty() {
-        return Err(format!("no endpoints available for service {name:?}"));
+        return Err(ConnectError::NoEndpoints { service: name.to_owned() });
     }
     let start = rand::Rng::random_range(&mut rand::rng(), 0..found.len());
     found.rotate_left(start);
@@ -172,26 +212,30 @@ pub fn service_addresses(
 }
 
 /// Connects to the first address that answers.
-pub async fn connect(addresses: &Addresses) -> Result<TcpStream, String> {
+pub async fn connect(addresses: &Addresses) -> Result<TcpStream, ConnectError> {
     let addresses: Vec<SocketAddr> = match addresses {
         Addresses::Known(addresses) => addresses.clone(),
         Addresses::Lookup(host, port) => tokio::net::lookup_host((host.as_str(), *port))
             .await
-            .map_err(|e| format!("dial tcp: lookup {host}: {e}"))?
+            .map_err(|error| ConnectError::Lookup { host: host.clone(), error })?
             .collect(),
     };
-    let mut last = "no address".to_owned();
+    let mut last = ConnectError::NoAddress;
     for address in addresses {
         match TcpStream::connect(address).await {
             Ok(stream) => return Ok(stream),
-            Err(error) => last = format!("dial tcp {address}: connect: {error}"),
+            Err(error) => last = ConnectError::Dial { address, error },
         }
     }
     Err(last)
 }
 
-async fn exchange(target: &Target, tls: Arc<ClientConfig>, body: Vec<u8>) -> Result<Value, String> {
-    let stream = connect(&target.addresses).await?;
+async fn exchange(
+    target: &Target,
+    stream: TcpStream,
+    tls: Arc<ClientConfig>,
+    body: Vec<u8>,
+) -> Result<Value, String> {
     let _ = stream.set_nodelay(true);
     let name = ServerName::try_from(target.server_name.clone()).map_err(|e| e.to_string())?;
     let stream = TlsConnector::from(tls).connect(name, stream).await.map_err(|e| format!("tls: {e}"))?;
@@ -255,7 +299,7 @@ mod tests {
         assert_eq!(url.url, "https://[::1]:99/x?y=z&timeout=5s");
         assert_eq!(url.addresses, Addresses::Lookup("::1".into(), 99));
         let missing = json!({"service": {"namespace": "a", "name": "none"}});
-        let error = target(objects, &missing, timeout).unwrap_err();
+        let error = target(objects, &missing, timeout).unwrap_err().to_string();
         assert_eq!(error, r#"Post "https://none.a.svc:443/?timeout=5s": service "none" not found"#);
     }
 }

@@ -66,7 +66,7 @@ impl Conversion {
             "request": {"uid": uid, "desiredAPIVersion": to, "objects": [object]},
         });
         let answer = self.client.post(&*self.objects, &self.client_config, &review, TIMEOUT).await;
-        converted(&object, to, &uid, &answer.map_err(fail)?).map_err(fail)
+        converted(&object, to, &uid, &answer.map_err(|why| fail(why.to_string()))?).map_err(fail)
     }
 
     /// [`Conversion::convert`] for callers that cannot await; the thread's other tasks move to other threads meanwhile.

@@ -197,13 +197,6 @@ fn take_notes(hook: &Hook, response: &Value, notes: &mut Notes) {
 }
 
 impl Webhooks {
-    /// Whether any webhook is configured.
-    pub fn any(&self, context: &Context) -> bool {
-        [&self.mutating, &self.validating]
-            .iter()
-            .any(|source| !source.hooks(context).is_ok_and(|hooks| hooks.value.is_empty()))
-    }
-
     /// Whether a webhook matches the request, and in which version.
     fn wants(
         context: &Context,
@@ -222,14 +215,12 @@ impl Webhooks {
         }
     }
 
-    /// Whether the rules of any webhook may match such a write.
+    /// Whether the rules of any webhook may match such a write. One that cannot be read may.
     pub fn may_match(&self, context: &Context, target: &AdmissionTarget<'_>) -> bool {
         let matches = |hook: &Hook| items(&hook.spec, "rules").any(|rule| matching::may_match(rule, target));
-        [&self.mutating, &self.validating].iter().any(|source| {
-            // Brings the cached value up to date.
-            let _ = source.hooks(context);
-            source.cached.last().value.iter().any(matches)
-        })
+        [&self.mutating, &self.validating]
+            .iter()
+            .any(|source| source.hooks(context).ok().is_none_or(|all| all.value.iter().any(matches)))
     }
 
     /// Whether all match conditions hold. Errors are subject to the failure policy.

@@ -383,11 +383,11 @@ impl Resource for CustomResource {
         Vec::new()
     }
 
-    fn field_label(&self, label: &str) -> Result<String, String> {
+    fn field_label(&self, label: &str) -> Result<String, Status> {
         if matches!(label, "metadata.name" | "metadata.namespace") || self.labels.iter().any(|l| l == label) {
             return Ok(label.to_owned());
         }
-        Err(format!("field label not supported: {label}"))
+        Err(Status::bad_request(format!("field label not supported: {label}")))
     }
 
     /// An object that cannot be converted has no selectable fields.
