@@ -436,7 +436,9 @@ mod tests {
         let names: Vec<&str> = left["y"].victims.iter().map(|v| v.uid.as_str()).collect();
         assert_eq!((left.len(), names, left["y"].violations), (1, vec!["b"], 0));
         assert!(chosen(answer("z", &["a"]), &all, false).is_err());
-        assert!(chosen(answer("x", &[]), &all, false).unwrap_err().contains("at least one victim"));
+        assert!(
+            chosen(answer("x", &[]), &all, false).unwrap_err().to_string().contains("at least one victim")
+        );
         assert!(chosen(answer("x", &[]), &all, true).unwrap().is_empty());
         assert!(chosen(json!({"nodeNameToMetaVictims": null}), &all, false).unwrap().is_empty());
     }

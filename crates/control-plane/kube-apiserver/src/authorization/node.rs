@@ -444,7 +444,7 @@ mod tests {
         };
         assert_eq!(authorizer.authorize(&user("n1"), &request), Decision::Allow);
         assert!(matches!(authorizer.authorize(&user("n2"), &request), Decision::NoOpinion { .. }));
-        assert!(authorizer.authorize(&UserInfo::new("x", &[]), &request).is_none());
+        assert_eq!(authorizer.authorize(&UserInfo::new("x", &[]), &request), Decision::NotANode);
     }
 
     #[test]

@@ -512,7 +512,7 @@ fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
     config.read_only_port = file.read_only_port.filter(|port| *port != 0);
     config.tls_min_version = match file.tls_min_version.as_deref() {
         None => config.tls_min_version,
-        Some(name) => name.parse().map_err(|why: String| anyhow!(why)).context("tlsMinVersion")?,
+        Some(name) => name.parse().context("tlsMinVersion")?,
     };
     if !file.tls_cipher_suites.is_empty() {
         config.tls_cipher_suites = file.tls_cipher_suites;
