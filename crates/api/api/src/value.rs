@@ -1,6 +1,9 @@
 //! Accessors for `serde_json::Value`. An absent or mistyped field reads as the empty value: decoding has already
 //! checked types against the schema. `path_tests` checks the paths that callers give.
 
+#[cfg(test)]
+pub(crate) mod testing;
+
 use apimachinery::field_name::{field, field_mut, remove_field};
 use apimachinery::quantity::Quantity;
 use serde_json::{Map, Value};
@@ -83,7 +86,7 @@ impl Read for Value {
     #[inline(never)]
     fn get_or_null(&self, name: &str) -> &Value {
         #[cfg(test)]
-        crate::path_tests::typed::record(self, name);
+        testing::record(self, name);
         field(self, name).unwrap_or(&NULL)
     }
 
@@ -91,7 +94,7 @@ impl Read for Value {
     #[inline(always)]
     fn at(&self, path: &str) -> &Value {
         #[cfg(test)]
-        crate::path_tests::typed::record(self, path);
+        testing::record(self, path);
         if path.bytes().fold(false, |found, byte| found | (byte == b'.')) {
             at_dotted(self, path)
         } else {
@@ -186,14 +189,14 @@ fn descend<'a>(root: &'a mut Value, path: Option<&str>) -> Option<&'a mut Map<St
 impl Write for Value {
     fn object_mut(&mut self, path: &str) -> Option<&mut Map<String, Value>> {
         #[cfg(test)]
-        crate::path_tests::typed::record(self, path);
+        testing::record(self, path);
         descend(self, Some(path))
     }
 
     #[inline(never)]
     fn find_mut(&mut self, path: &str) -> Option<&mut Value> {
         #[cfg(test)]
-        crate::path_tests::typed::record(self, path);
+        testing::record(self, path);
         let (mut value, mut rest) = (self, Some(path));
         while let Some(path) = rest {
             let (name, below) = first(path);
@@ -212,7 +215,7 @@ impl Write for Value {
 
     fn put(&mut self, path: &str, value: impl Into<Value>) {
         #[cfg(test)]
-        crate::path_tests::typed::record(self, path);
+        testing::record(self, path);
         let (head, last) = split(path);
         if let Some(map) = descend(self, head) {
             map.insert(last.to_owned(), value.into());
@@ -233,7 +236,7 @@ impl Write for Value {
 
     fn remove(&mut self, path: &str) -> Option<Value> {
         #[cfg(test)]
-        crate::path_tests::typed::record(self, path);
+        testing::record(self, path);
         let (head, last) = split(path);
         let holder = match head {
             Some(head) => self.find_mut(head)?,

@@ -5,7 +5,7 @@ use std::path::Path;
 use apimachinery::schema;
 use regex::Regex;
 
-use super::resolves;
+use crate::value::testing::resolves;
 
 /// Fields of the metrics that autoscaling/v1 keeps in annotations. No served type has them.
 const IN_ANNOTATIONS: [&str; 5] =

@@ -1,46 +1,18 @@
 //! Runs every strategy on objects that are generated from the tables, and in which each part names its type. A call
 //! of an accessor is wrong if its path exists in none of the types that it is used on.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, HashMap};
-use std::panic::Location;
+use std::collections::HashMap;
 
 use apimachinery::schema::{self, Kind, Schema};
 use apimachinery::{resources, user::UserInfo};
 use serde_json::{Map, Value, json};
 
-use super::resolves;
 use crate::features::Features;
 use crate::strategy::Rules;
 use crate::value::Read;
+use crate::value::testing::{TYPE, USES};
 
-/// The member in which a generated object has the name of its type.
-const TYPE: &str = "~type";
 const NOW: &str = "2026-01-01T00:00:00Z";
-
-/// By the place of a call and its path: a type that lacks the path, or `None` once some type had it.
-type Uses = BTreeMap<(&'static str, u32, String), Option<&'static str>>;
-
-thread_local! {
-    static USES: RefCell<Uses> = RefCell::default();
-}
-
-/// Records that the caller uses a path on a value.
-#[track_caller]
-pub(crate) fn record(value: &Value, path: &str) {
-    let Some(schema) = value.get(TYPE).and_then(Value::as_str).and_then(schema::builtin) else { return };
-    let place = Location::caller();
-    // The accessors' own steps along a path are not uses.
-    if path == TYPE || place.file().ends_with("src/value.rs") {
-        return;
-    }
-    USES.with_borrow_mut(|uses| {
-        let lacking = uses.entry((place.file(), place.line(), path.to_owned())).or_insert(Some(schema.name));
-        if lacking.is_some() && resolves(schema, path) {
-            *lacking = None;
-        }
-    });
-}
 
 /// How many uses were recorded, and the wrong ones.
 fn take_uses() -> (usize, Vec<String>) {
