@@ -176,6 +176,10 @@ impl Peers {
         })
     }
 
+    pub fn owner(&self) -> Owner {
+        *self.owner.lock()
+    }
+
     /// Serves other members for this engine.
     pub fn serve(&self, engine: &Engine, listeners: Vec<(TcpListener, bool)>) {
         let _ = self.engine.set(engine.downgrade());

@@ -322,7 +322,8 @@ impl Replication {
 
     /// The members at whose addresses another cluster answers.
     pub async fn strangers(&self) -> Vec<Record> {
-        let (Some(owner), Ok(security)) = (self.engine.owner(), security(&self.config)) else {
+        let owner = self.peers.lock().as_ref().map(|peers| peers.owner());
+        let (Some(owner), Ok(security)) = (owner, security(&self.config)) else {
             return Vec::new();
         };
         let mut strangers = Vec::new();
