@@ -218,7 +218,13 @@ async fn an_extension_server_that_is_not_available_gets_no_requests() {
     let spec = json!({"group": "example.com", "version": "v2", "groupPriorityMinimum": 1, "versionPriority": 1,
         "insecureSkipTLSVerify": true, "service": {"namespace": "default", "name": "s", "port": port}});
     cluster.add(API_SERVICES, json!({"metadata": {"name": "v2.example.com"}, "spec": spec})).await;
-    assert_eq!(cluster.code_of(ADMIN, "GET /apis/example.com/v2/things").await, 503);
+    let mut config = kube::Config::new(format!("https://{}", cluster.handle.address()).parse().unwrap());
+    config.accept_invalid_certs = true;
+    config.auth_info.token = Some(ADMIN.to_owned().into());
+    // The client would repeat the request for minutes.
+    config.default_retry = false;
+    let request = http::Request::get("/apis/example.com/v2/things").body(Vec::<u8>::new().into()).unwrap();
+    assert_eq!(kube::Client::try_from(config).unwrap().send(request).await.unwrap().status(), 503);
     assert!(received.lock().iter().all(|request| request.path == "/apis/example.com/v2"));
 }
 
