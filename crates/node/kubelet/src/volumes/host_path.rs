@@ -39,8 +39,7 @@ impl VolumeType for Persistent<'_, HostPathVolumeSource> {
     }
 
     async fn set_up(&self, _: &mut Setup<'_>, _: &str) -> Outcome {
-        let kind = self.source.type_.as_deref().filter(|t| !t.is_empty()).unwrap_or("DirectoryOrCreate");
-        set_up(PathBuf::from(&self.source.path), kind).await
+        set_up(PathBuf::from(&self.source.path), self.source.type_.as_deref().unwrap_or_default()).await
     }
 }
 

@@ -193,3 +193,30 @@ async fn nothing_is_deleted_while_a_volume_cannot_be_unmounted() {
     assert!(teardown::pod(&node.deps, "u").await.is_err());
     assert!(file.exists());
 }
+
+#[tokio::test]
+async fn a_persistent_host_path_without_a_type_may_be_a_file() {
+    let node = Node::new();
+    let [file, missing] = ["file", "missing"].map(|name| node.deps.paths.root.join(name));
+    std::fs::write(&file, "kept").unwrap();
+    let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "u"}, "spec": {"containers": []}});
+    let encoded = Encoded::new(pod.to_string().into(), 1, |_| vec![]).unwrap();
+    let handle = Arc::new(PodHandle::new(Arc::new(encoded), false));
+    let pod = handle.decode().unwrap();
+    for (path, kind, mounts) in [(&file, "", true), (&file, "Directory", false), (&missing, "", true)] {
+        let volume = json!({"spec": {"hostPath": {"path": path, "type": kind}}});
+        let bound =
+            super::BoundClaim { claim: Default::default(), volume: serde_json::from_value(volume).unwrap() };
+        let mut setup = super::Setup {
+            deps: &node.deps,
+            handle: &handle,
+            pod: &pod,
+            pod_ips: &[],
+            tokens: &mut Default::default(),
+            next_resync: &mut None,
+        };
+        let outcome = super::set_up(&mut setup, &Default::default(), Some(&bound)).await;
+        assert_eq!(outcome.is_ok(), mounts, "{path:?} {kind:?}");
+    }
+    assert!(file.is_file() && missing.is_dir());
+}
