@@ -7,6 +7,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Component, Path, PathBuf};
 
+use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2};
 use nix::mount::MsFlags;
 use nix::sys::stat::{Mode, mkdirat};
@@ -37,7 +38,7 @@ pub fn bind(mounter: &Mounter, volume: &Path, part: &str, place: &Path) -> Resul
 fn open(volume: &Path, part: &Path) -> std::io::Result<OwnedFd> {
     let root = nix::fcntl::open(volume, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
     Ok(match beneath(&root, part) {
-        Err(nix::errno::Errno::ENOENT) => make(&root, part).and_then(|()| beneath(&root, part))?,
+        Err(Errno::ENOENT) => make(&root, part).and_then(|()| beneath(&root, part))?,
         opened => opened?,
     })
 }
@@ -63,7 +64,21 @@ fn beneath(root: &OwnedFd, part: &Path) -> nix::Result<OwnedFd> {
     let how = OpenHow::new()
         .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    openat2(root, part, how)
+    match openat2(root, part, how) {
+        // The kernel refuses absolute links even if they end in the volume, and `..` while anything is renamed or mounted.
+        Err(Errno::EXDEV | Errno::EAGAIN) => openat2(root, &without_links(root, part)?, how),
+        opened => opened,
+    }
+}
+
+/// Where `part` leads, relative to the volume. That may change at once, so it still has to be opened beneath the volume.
+fn without_links(root: &OwnedFd, part: &Path) -> nix::Result<PathBuf> {
+    let resolve = |path: PathBuf| {
+        path.canonicalize().map_err(|error| error.raw_os_error().map_or(Errno::EINVAL, Errno::from_raw))
+    };
+    let volume = resolve(path_of(root))?;
+    let target = resolve(volume.join(part))?;
+    Ok(Path::new(".").join(target.strip_prefix(&volume).map_err(|_| Errno::EXDEV)?))
 }
 
 /// Makes the directories of `part` that are missing, one by one and each beneath the volume.
@@ -76,7 +91,7 @@ fn make(root: &OwnedFd, part: &Path) -> nix::Result<()> {
         let parent = parent.as_ref().unwrap_or(root);
         match mkdirat(parent, name, Mode::from_bits_truncate(0o750)) {
             Ok(()) => share(root, parent, name)?,
-            Err(nix::errno::Errno::EEXIST) => {}
+            Err(Errno::EEXIST) => {}
             Err(e) => return Err(e),
         }
     }
@@ -117,6 +132,18 @@ mod tests {
             assert!(bind(&Mounter::default(), &volume, part, &place).is_err(), "{part}");
         }
         assert!(!place.exists() && !host.join("new").exists());
+    }
+
+    #[test]
+    fn an_absolute_link_that_ends_in_the_volume_is_followed() {
+        let directory = tempfile::tempdir().unwrap();
+        let volume = directory.path().canonicalize().unwrap();
+        fs::create_dir(volume.join("run")).unwrap();
+        symlink(volume.join("run"), volume.join("link")).unwrap();
+        for (part, target) in [("link", "run"), ("link/new/below", "run/new/below")] {
+            let opened = open(&volume, Path::new(part)).unwrap();
+            assert_eq!(fs::read_link(path_of(&opened)).unwrap(), volume.join(target));
+        }
     }
 
     #[test]
