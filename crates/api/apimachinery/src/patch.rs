@@ -42,7 +42,7 @@ pub fn json_patch(target: &Value, patch: &[u8]) -> Result<Value, Status> {
     }
     let mut value = target.clone();
     patch.apply(&mut value).map_err(|error| match error {
-        PatchError::Operation(_) => unprocessable(),
+        PatchError::Operation(_) | PatchError::Test(_) => unprocessable(),
         PatchError::Limit(exceeded) => exceeded.into(),
     })?;
     Ok(value)

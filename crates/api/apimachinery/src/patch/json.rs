@@ -19,6 +19,9 @@ const STRICT_ERRORS_MAX: usize = 100;
 pub enum PatchError {
     #[error("{0}")]
     Operation(String),
+    /// The value at this path is not the one that a `test` operation expects.
+    #[error("testing value {0} failed: test failed")]
+    Test(String),
     #[error(transparent)]
     Limit(#[from] Exceeded),
 }
@@ -177,10 +180,10 @@ fn apply(operation: &Map<String, Value>, target: &mut Value, spent: &mut Spent) 
         }
         "test" => {
             let path = text("path")?;
-            let failed = || format!("testing value {path} failed: test failed");
+            let failed = || PatchError::Test(path.to_owned());
             let wanted = operation.get("value");
             if path.is_empty() {
-                return if wanted == Some(target) { Ok(()) } else { Err(failed().into()) };
+                return if wanted == Some(target) { Ok(()) } else { Err(failed()) };
             }
             let place = Place::find(target, path).ok_or_else(|| {
                 format!("test operation does not apply: is missing path: {path}: missing value")
@@ -188,7 +191,7 @@ fn apply(operation: &Map<String, Value>, target: &mut Value, spent: &mut Spent) 
             match (place.get().map_err(|why| within(path, why))?, wanted) {
                 (None | Some(Value::Null), None | Some(Value::Null)) => Ok(()),
                 (Some(found), Some(wanted)) if found == wanted => Ok(()),
-                _ => Err(failed()),
+                _ => return Err(failed()),
             }
         }
         other => Err(format!("Unexpected kind: {other}")),

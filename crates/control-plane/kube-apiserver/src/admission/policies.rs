@@ -5,6 +5,7 @@ mod params;
 pub mod type_checking;
 
 use apimachinery::limits::Extent;
+use apimachinery::patch::json::{JsonPatch, PatchError};
 use apimachinery::status::{Cause, FieldError, Status};
 use apimachinery::{managed_fields, patch, schema};
 use serde_json::{Value, json};
@@ -453,7 +454,14 @@ fn apply(
         let value = value.to_json().map_err(|why| why.to_string())?;
         let patched = if mutation.json_patch {
             let operations = serde_json::to_vec(&value).map_err(|e| e.to_string())?;
-            patch::json_patch(&activation.object, &operations).map_err(|e| e.message)?
+            let operations = JsonPatch::decode(&operations).map_err(|e| e.to_string())?;
+            let mut object = activation.object.clone();
+            match operations.apply(&mut object) {
+                Ok(()) => object,
+                // A `test` is the condition of its patch.
+                Err(PatchError::Test(_)) => continue,
+                Err(why) => return Err(format!("JSON Patch: {why}")),
+            }
         } else {
             merged(&activation.object, value, presented)?
         };

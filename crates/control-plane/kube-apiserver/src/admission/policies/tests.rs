@@ -183,3 +183,20 @@ fn an_error_in_an_audit_annotation_follows_the_failure_policy() {
         assert!(request.notes.warnings.is_empty());
     }
 }
+
+#[test]
+fn a_failed_test_skips_its_patch_and_admits_the_request() {
+    let objects = Arc::new(FakeObjects::default());
+    let guarded = "[JSONPatch{op: 'add', path: '/spec/paused', value: true}, \
+        JSONPatch{op: 'test', path: '/spec/replicas', value: 2}]";
+    let next = "[JSONPatch{op: 'add', path: '/spec/minReadySeconds', value: 5}]";
+    let mutations =
+        [guarded, next].map(|e| json!({"patchType": "JSONPatch", "jsonPatch": {"expression": e}}));
+    put_policy(&objects, "mutating", json!({"mutations": mutations}), json!({}));
+    for (replicas, paused) in [(1, Value::Null), (2, json!(true))] {
+        let mut request = deployment(replicas);
+        request.with(|r| Policies::default().mutate(&context(&objects), r, false)).unwrap();
+        assert_eq!(request.object["spec"]["paused"], paused);
+        assert_eq!(request.object["spec"]["minReadySeconds"], 5);
+    }
+}
