@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use apimachinery::object::Encoded;
+use apimachinery::schema::Schema;
 use apimachinery::status::Status;
 use apimachinery::user::UserInfo;
 use async_trait::async_trait;
@@ -136,6 +137,8 @@ pub trait Versions: std::fmt::Debug + Send + Sync {
     fn present(&self, object: &Value, presented: &Presented) -> Result<Value, Status>;
     /// Converts `object` from the presented version back to the version of `original`.
     fn restore(&self, object: &Value, original: &Value) -> Result<Value, Status>;
+    /// The schema of the presented kind, built-in or custom.
+    fn schema(&self, presented: &Presented) -> Option<&Schema>;
 }
 
 /// What is known of a write before its object is decoded.

@@ -463,7 +463,7 @@ fn apply(
                 Err(why) => return Err(format!("JSON Patch: {why}")),
             }
         } else {
-            merged(&activation.object, value, presented)?
+            merged(&activation.object, value, request.versions.schema(presented))?
         };
         Extent::of(&patched)
             .check_change(|| Extent::of(&activation.object))
@@ -475,8 +475,12 @@ fn apply(
 }
 
 /// Merges an apply configuration into the object like server-side apply, but without a field manager.
-fn merged(object: &Value, mut configuration: Value, presented: &Presented) -> Result<Value, String> {
-    let Some(schema) = schema::for_kind(&presented.group, &presented.version, &presented.kind) else {
+fn merged(
+    object: &Value,
+    mut configuration: Value,
+    schema: Option<&schema::Schema>,
+) -> Result<Value, String> {
+    let Some(schema) = schema else {
         let bytes = serde_json::to_vec(&configuration).map_err(|e| e.to_string())?;
         return patch::merge_patch(object, &bytes).map_err(|e| e.message);
     };

@@ -1,6 +1,7 @@
 //! Equivalent versions of a resource: rule matching, and object conversion for webhooks and policies.
 
 use apimachinery::resources::api_version;
+use apimachinery::schema::{self, Schema};
 use apimachinery::status::Status;
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -55,6 +56,13 @@ impl Versions for VersionsOf<'_> {
             object["kind"] = Value::String(presented.kind.clone());
         }
         Ok(object)
+    }
+
+    fn schema(&self, presented: &Presented) -> Option<&Schema> {
+        let Presented { group, version, kind, .. } = presented;
+        let own = self.entry.filter(|entry| entry.kind == *kind);
+        let custom = own.and_then(|entry| entry.strategy.custom_schema(&api_version(group, version)));
+        custom.or(schema::for_kind(group, version, kind))
     }
 
     fn restore(&self, object: &Value, original: &Value) -> Result<Value, Status> {

@@ -72,6 +72,11 @@ pub trait Resource: Send + Sync + 'static {
         None
     }
 
+    /// The schema that a CRD gives this version.
+    fn custom_schema(&self, _api_version: &str) -> Option<&Schema> {
+        None
+    }
+
     // Writes, in the working form
 
     /// Applies defaults. Idempotent.

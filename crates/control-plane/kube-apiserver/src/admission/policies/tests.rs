@@ -200,3 +200,18 @@ fn a_failed_test_skips_its_patch_and_admits_the_request() {
         assert_eq!(request.object["spec"]["minReadySeconds"], 5);
     }
 }
+
+#[test]
+fn an_apply_configuration_keeps_the_list_items_of_a_custom_resource() {
+    let text = json!({"type": "string"});
+    let routes = json!({"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["name"],
+        "items": {"type": "object", "required": ["name"], "properties": {"name": text}}});
+    let spec = json!({"type": "object", "properties": {"routes": routes, "hosts": {"type": "array", "items": text}}});
+    let schema = schema::Schema::custom(&json!({"type": "object", "properties": {"spec": spec}}));
+    let object = json!({"apiVersion": "example.com/v1", "kind": "Gate", "metadata": {"name": "g"},
+        "spec": {"routes": [{"name": "own"}], "hosts": ["own"]}});
+    let merge = |spec: Value| merged(&object, json!({"spec": spec}), Some(&*schema));
+    let added = merge(json!({"routes": [{"name": "added"}]})).unwrap();
+    assert_eq!(added["spec"]["routes"], json!([{"name": "own"}, {"name": "added"}]));
+    assert!(merge(json!({"hosts": ["other"]})).unwrap_err().contains("may not mutate atomic"));
+}

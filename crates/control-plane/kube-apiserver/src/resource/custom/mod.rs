@@ -302,6 +302,10 @@ impl Resource for CustomResource {
         others.map(|version| (group.to_owned(), version.clone())).collect()
     }
 
+    fn custom_schema(&self, api_version: &str) -> Option<&Schema> {
+        self.schema_of(api_version)
+    }
+
     /// As upstream, webhook-converted objects are not checked against a schema.
     fn owner_schema(&self, api_version: &str) -> Option<&Schema> {
         if self.conversion.is_some() { None } else { self.schema_of(api_version) }
