@@ -6,6 +6,8 @@ mod certificates;
 mod component_version;
 mod components;
 mod down;
+#[cfg(test)]
+mod flag_reference;
 mod images;
 mod kubeconfig;
 mod kubelet_certificates;
