@@ -343,6 +343,8 @@ fn start_agents(plan: &Plan, flags: &ServerFlags, program: &Path, token: &Path) 
         let log = options.open(&path).with_context(|| format!("open {}", path.display()))?;
         let mut agent = machine(plan, number)?.command(program)?;
         agent.arg("agent").args(plan.place(number)).args(["--server", &server, "--token-file"]).arg(token);
+        // That is the server token, and would conflict with the file.
+        agent.env_remove(settings::secret_flags::TOKEN_VARIABLE);
         agent.args(["--node-ip", &settings::join(&plan.addresses(number))]);
         agent.args(flags.node.words());
         if let Some(image) = &flags.pod_infra_container_image {

@@ -29,7 +29,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use crate::host::output::print_line;
-use crate::settings::{FlagValues, Place, ServerFlags, s3_flags};
+use crate::settings::{FlagValues, Place, ServerFlags, secret_flags};
 
 /// Kubernetes in one small binary.
 ///
@@ -189,20 +189,20 @@ pub struct Invocation {
 }
 
 impl Invocation {
-    /// Commands that start a server pass it the keys for S3 in variables, which it does not pass on.
+    /// Commands that start a server pass it the token and the keys for S3 in variables, which it does not pass on.
     ///
     /// # Safety
     /// No other thread may run.
     pub unsafe fn hide_secrets_from_children(&mut self) {
         match self.cli.command {
             Command::Up(_) | Command::Server { command: Some(_), .. } => {
-                for (name, value) in s3_flags::take_secrets(&mut self.arguments) {
+                for (name, value) in secret_flags::take(&mut self.arguments) {
                     // SAFETY: by the caller's promise.
                     unsafe { std::env::set_var(name, value) };
                 }
             }
             _ => {
-                for name in s3_flags::secret_variables() {
+                for name in secret_flags::variables() {
                     // SAFETY: as above.
                     unsafe { std::env::remove_var(name) };
                 }

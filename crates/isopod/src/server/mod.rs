@@ -120,8 +120,10 @@ async fn join(
     };
     // The variables that set its secrets are gone by now.
     let s3 = flags.snapshots.s3.clone();
+    let token = (flags.token.clone(), flags.token_file.clone());
     let (mut flags, flag_values) = reparse()?;
     flags.snapshots.s3 = s3;
+    (flags.token, flags.token_file) = token;
     preflight::check(&flags)?;
     data_dir::claim(&flags.data_dir, &flags.fixed()?)?;
     serve(&flags, flag_values, initial, started, stop).await

@@ -4,6 +4,7 @@ pub mod addresses;
 pub mod component_flags;
 pub mod configuration;
 pub mod s3_flags;
+pub mod secret_flags;
 mod snapshot_flags;
 
 use std::collections::BTreeMap;

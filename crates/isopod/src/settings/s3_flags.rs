@@ -1,15 +1,11 @@
 //! k3s' flags for S3, and the secret that can stand in for them.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::ValueEnum;
-
-/// Flags whose values no other process may see.
-const SECRET: [&str; 4] = ["s3-access-key", "s3-secret-key", "s3-session-token", "s3-proxy"];
 
 /// Where a request names its bucket.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -159,33 +155,6 @@ fn timeout(text: &str) -> Result<Duration, String> {
     duration.ok_or_else(|| "expected a duration such as 90s or 5m".into())
 }
 
-/// The variables that set the secret flags.
-pub fn secret_variables() -> impl Iterator<Item = String> {
-    SECRET.into_iter().map(variable)
-}
-
-fn variable(flag: &str) -> String {
-    format!("ISOPOD_ETCD_{}", flag.replace('-', "_").to_uppercase())
-}
-
-/// Takes the secret flags out of a command line, which every user of the machine can read. Returns the variables that
-/// replace them.
-pub fn take_secrets(arguments: &mut Vec<OsString>) -> Vec<(String, OsString)> {
-    let (mut words, mut variables) = (std::mem::take(arguments).into_iter(), Vec::new());
-    while let Some(word) = words.next() {
-        let flag = word.to_str().and_then(|word| word.strip_prefix("--")).unwrap_or_default();
-        let flag = flag.strip_prefix("etcd-").unwrap_or(flag);
-        let (name, value) = flag.split_once('=').map_or((flag, None), |(name, value)| (name, Some(value)));
-        if SECRET.contains(&name) {
-            let value = value.map(OsString::from).or_else(|| words.next());
-            variables.push((variable(name), value.unwrap_or_default()));
-        } else {
-            arguments.push(word);
-        }
-    }
-    variables
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -230,15 +199,5 @@ mod tests {
             let error = format!("{:#}", read(line).unwrap_err());
             assert!(error.contains(want), "{error}");
         }
-    }
-
-    #[test]
-    fn secrets_move_from_the_command_line_to_variables() {
-        let line = "--etcd-s3 --etcd-s3-secret-key a=b --s3-access-key=c=d --etcd-s3-bucket b";
-        let mut arguments: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        let want = [("ISOPOD_ETCD_S3_SECRET_KEY", "a=b"), ("ISOPOD_ETCD_S3_ACCESS_KEY", "c=d")];
-        let want = want.map(|(name, value)| (name.to_owned(), OsString::from(value)));
-        assert_eq!(take_secrets(&mut arguments), want);
-        assert_eq!(arguments, ["--etcd-s3", "--etcd-s3-bucket", "b"]);
     }
 }
