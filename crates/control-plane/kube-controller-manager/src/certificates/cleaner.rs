@@ -22,8 +22,8 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     .await
 }
 
-/// The time until a request is deleted: an hour after the decision, a day while pending, and at the latest when its
-/// certificate expires.
+/// The time until a request is deleted: an hour after the decision, a day while it waits for approval or for its
+/// signer, and at the latest when its certificate expires.
 fn left(csr: &CertificateSigningRequest, now: Timestamp) -> Duration {
     let since = |at: Option<Timestamp>, stays: Duration| {
         let at = at.unwrap_or(now) + stays;
@@ -37,9 +37,12 @@ fn left(csr: &CertificateSigningRequest, now: Timestamp) -> Duration {
     let mut left = Duration::MAX;
     for condition in conditions {
         let at = condition.last_update_time.as_ref().or(condition.last_transition_time.as_ref()).map(|t| t.0);
-        if matches!(condition.type_.as_str(), "Approved" | "Denied" | "Failed") {
-            left = left.min(since(at.or(created), DONE));
-        }
+        let stays = match condition.type_.as_str() {
+            "Approved" if !super::is_issued(csr) => PENDING,
+            "Approved" | "Denied" | "Failed" => DONE,
+            _ => continue,
+        };
+        left = left.min(since(at.or(created), stays));
     }
     if let Some(expires) = expires(csr) {
         left = left.min(Duration::try_from(expires.duration_since(now)).unwrap_or_default());
@@ -73,6 +76,10 @@ mod tests {
         let now: Timestamp = "2026-01-02T00:00:00Z".parse().unwrap();
         for (status, want) in [
             (json!({}), 12 * 3600),
+            (
+                json!({"conditions": [{"type": "Approved", "status": "True", "lastUpdateTime": "2026-01-01T22:00:00Z"}]}),
+                22 * 3600,
+            ),
             (
                 json!({"conditions": [{"type": "Denied", "status": "True", "lastUpdateTime": "2026-01-01T23:30:00Z"}]}),
                 1800,
