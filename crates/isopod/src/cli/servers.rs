@@ -49,14 +49,24 @@ async fn remove(flags: &ServerFlags, server: &str) -> Result<()> {
     };
     // A server that has never started is known by its URL, and has no node.
     if !server.contains("://") {
-        match Api::<Node>::all(client).delete(server, &DeleteParams::default()).await {
-            Err(kube::Error::Api(status)) if status.code == 404 => {}
-            deleted => drop(deleted.with_context(|| format!("delete the node {server}"))?),
-        }
+        let left = || format!("{server} was removed, but its Node is left: kubectl delete node {server}");
+        delete_node(client, server).await.with_context(left)?;
     }
     let names: Vec<&str> = left.iter().map(|server| server.name.as_str()).collect();
     print_line!("removed {server}; servers now: {}", names.join(", "));
     Ok(())
+}
+
+/// Tries more than once, because the removal of the store's leader fails the writes that are under way.
+async fn delete_node(client: kube::Client, name: &str) -> Result<(), kube::Error> {
+    let (nodes, mut attempts) = (Api::<Node>::all(client), 1);
+    loop {
+        match nodes.delete(name, &DeleteParams::default()).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => return Ok(()),
+            Err(kube::Error::Api(status)) if status.code == 500 && attempts < 4 => attempts += 1,
+            deleted => return deleted.map(drop),
+        }
+    }
 }
 
 /// Lists the servers; empty with an external datastore.
@@ -65,5 +75,31 @@ pub async fn list(client: &kube::Client) -> Vec<Server> {
     match request {
         Ok(request) => client.request(request).await.unwrap_or_default(),
         Err(_) => Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use kube::client::Body;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_removed_servers_node_is_deleted_although_the_store_was_between_leaders() {
+        for (codes, is_gone) in [(vec![500u16, 500, 404], true), (vec![500; 4], false), (vec![403], false)] {
+            let mut codes = codes.into_iter();
+            let answer = move |_: http::Request<Body>| {
+                let code = codes.next().expect("no further attempt");
+                let status = serde_json::json!({"kind": "Status", "status": "Failure", "code": code});
+                let body = Body::from(status.to_string().into_bytes());
+                std::future::ready(Ok::<_, Infallible>(
+                    http::Response::builder().status(code).body(body).unwrap(),
+                ))
+            };
+            let client = kube::Client::new(tower::service_fn(answer), "default");
+            assert_eq!(delete_node(client, "a").await.is_ok(), is_gone);
+        }
     }
 }
