@@ -12,10 +12,11 @@ const SNAPSHOT: &str = "../snapshot.tar.gz";
 impl Operator<'_> {
     /// Makes every member healthy.
     pub(super) fn mend(&mut self) {
-        let mut stopped = Vec::new();
+        let (mut stopped, mut without_keys) = (Vec::new(), None);
         for at in self.ailing() {
             match self.clear(at) {
                 Some(Fault::Stopped) => stopped.push(at),
+                Some(Fault::LostKey(_)) if self.has_missed_rotations(at) => without_keys = Some(at),
                 Some(Fault::LostKey(key)) => {
                     self.copy_key(at, key);
                     stopped.push(at);
@@ -36,6 +37,9 @@ impl Operator<'_> {
                 assert!(is_told, "isopod up failed on {}:\n{why}", self.machine(at).name);
                 self.rejoin_known(at);
             }
+        }
+        if let Some(at) = without_keys {
+            self.rejoin_known(at);
         }
         while let Some(at) = until("healthy servers", || self.health_or_rejoin()) {
             self.rejoin_known(at);
@@ -72,6 +76,11 @@ impl Operator<'_> {
         if self.clear(WORKER) == Some(Fault::Stopped) {
             self.cluster.start_agent();
         }
+    }
+
+    fn has_missed_rotations(&self, at: usize) -> bool {
+        let generation = |at: usize| std::fs::read(self.machine(at).data("pki/generation.json")).ok();
+        self.cluster.members.iter().any(|other| generation(*other) != generation(at))
     }
 
     /// "Lost files" of docs/credentials.md.
