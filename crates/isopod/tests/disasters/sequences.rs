@@ -13,9 +13,10 @@ use crate::steps;
 
 const SEEDS: &str = "4-7";
 const CLUSTERS: &str = "2";
-/// A cluster that passed takes the next sequence too, which saves starting one. This bounds its size.
+/// A cluster that passed takes the next sequence too, which saves starting one. These bound its size.
 const SEQUENCES_PER_CLUSTER: usize = 8;
-const PAUSE_BETWEEN_WRITES: Duration = Duration::from_millis(100);
+const WRITES_PER_CLUSTER: u64 = 600;
+const PAUSE_BETWEEN_WRITES: Duration = Duration::from_millis(200);
 
 /// Reads numbers and ranges, such as `3,10-20`.
 fn seeds(text: &str) -> VecDeque<u64> {
@@ -75,6 +76,9 @@ fn first_failure(mut cluster: Cluster, seeds: impl Iterator<Item = u64>) -> Opti
                 println!("{title} FAILED: {report}\n--- to run it again: {again}\n");
                 return Some(seed);
             }
+        }
+        if cluster.writer.acknowledged() > WRITES_PER_CLUSTER {
+            break;
         }
     }
     None

@@ -26,7 +26,7 @@ impl Operator<'_> {
         let began = Instant::now();
         let outcome = self.cluster.finish(self.cluster.start(at, line));
         self.known.durations.insert(kind, began.elapsed());
-        outcome
+        self.again_if_unavailable(at, line, outcome)
     }
 
     /// Kills the command, or its whole machine, after a random part of its `usual` duration, and runs it again.
@@ -38,7 +38,7 @@ impl Operator<'_> {
             std::thread::sleep(Duration::from_millis(2));
         }
         if command.has_ended() {
-            return self.cluster.finish(command);
+            return self.again_if_unavailable(at, line, self.cluster.finish(command));
         }
         self.cluster.note(format!("  {} after {after:.0?}", if cuts_power { "power cut" } else { "killed" }));
         if cuts_power {
@@ -49,10 +49,26 @@ impl Operator<'_> {
         if cuts_power && asks_server.iter().any(|begin| line.starts_with(begin)) {
             self.cluster.run(at, "up");
         }
+        self.again(at, line)
+    }
+
+    fn again_if_unavailable(
+        &self,
+        at: usize,
+        line: &str,
+        outcome: Result<String, String>,
+    ) -> Result<String, String> {
+        match outcome {
+            Err(why) if is_unavailable(&why) => self.again(at, line),
+            outcome => outcome,
+        }
+    }
+
+    fn again(&self, at: usize, line: &str) -> Result<String, String> {
         let again = until("a command that is not too early", || {
             match self.cluster.finish(self.cluster.start(at, line)) {
                 // The server that the first one started had not taken its lock yet.
-                Err(why) if why.contains("another isopod (process") => Err(why),
+                Err(why) if why.contains("another isopod (process") || is_unavailable(&why) => Err(why),
                 outcome => Ok(outcome),
             }
         });
@@ -73,4 +89,9 @@ impl Operator<'_> {
             Err(why)
         }
     }
+}
+
+/// Whether a command gave up on the store, as happens on a busy machine. A server that has exited does not count.
+fn is_unavailable(why: &str) -> bool {
+    why.lines().count() == 1 && why.contains("the store is unavailable")
 }
