@@ -12,7 +12,7 @@ mod settings;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use host::{allocator, heap, open_files, progress, supervisor};
+use host::{allocator, heap, open_files, panics, progress};
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
@@ -32,7 +32,7 @@ fn main() -> ExitCode {
     }
     open_files::raise_limit();
     heap::begin_startup();
-    supervisor::end_on_thread_panic();
+    panics::end_on_thread_panic();
     let mut invocation = match cli::parse() {
         Ok(invocation) => invocation,
         Err(error) => return fail(&error),

@@ -20,9 +20,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use backoff::Backoff;
 use certificates::{Certificates, Identity};
 use clap::Parser as _;
 use client::Informers;
+use component::Supervisor;
 use connection::Connection;
 use discovery::Failure;
 use failover::Choice;
@@ -32,7 +34,6 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 use crate::host::run_dir::{self, Lock, Record};
-use crate::host::supervisor::Supervisor;
 use crate::host::{data_dir, heap, log_files, node_lock, process, progress, requirements};
 use crate::node::{self, Node};
 use crate::pki;
@@ -40,8 +41,7 @@ use crate::settings::ServerFlags;
 use crate::settings::component_flags::NodeFlags;
 use token::Token;
 
-const RETRY_FIRST: Duration = Duration::from_millis(500);
-const RETRY_MAX: Duration = Duration::from_secs(15);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(15));
 /// How long a joined agent waits for a server before starting from its saved state.
 const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 
@@ -264,7 +264,7 @@ async fn join(flags: &AgentFlags, token: Option<&Token>, certificates: &Certific
     let server = server_url(&flags.server)?;
     // Kept between attempts, so that the next goes to a server that is ready.
     let choice = Arc::default();
-    let mut pause = RETRY_FIRST;
+    let mut delays = RETRY.delays();
     loop {
         let failure = match try_join(flags, &server, token, certificates, &choice).await {
             Ok(member) => return Ok(Arc::new(member)),
@@ -272,8 +272,7 @@ async fn join(flags: &AgentFlags, token: Option<&Token>, certificates: &Certific
             Err(Failure::Unavailable(error)) => error,
         };
         tracing::warn!(server, "cannot join yet: {failure:#}; trying again");
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RETRY_MAX);
+        tokio::time::sleep(delays.next_delay()).await;
     }
 }
 

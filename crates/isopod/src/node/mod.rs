@@ -14,10 +14,10 @@ use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use client::Client;
+use component::Supervisor;
 use tokio::sync::watch;
 
 use crate::host::progress;
-use crate::host::supervisor::Supervisor;
 use crate::pki::{Pki, Subject};
 use crate::settings::{Part, ServerFlags};
 

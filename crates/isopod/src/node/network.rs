@@ -2,9 +2,9 @@
 
 use anyhow::Result;
 use client::Client;
+use component::Supervisor;
 use ipnet::IpNet;
 
-use crate::host::supervisor::Supervisor;
 use crate::node::Node;
 use crate::node::addons;
 use crate::settings::{Part, ServerFlags};

@@ -29,6 +29,7 @@ use anyhow::{Context, Result, bail, ensure};
 use apimachinery::status::Status;
 use apimachinery::user::{SYSTEM_MASTERS, UserInfo};
 use client::{Client, Informers, LeaderElection, LeaderElector};
+use component::Supervisor;
 use futures::FutureExt as _;
 use kube_apiserver::Component;
 use kube_apiserver::audit::{self, LogConfig};
@@ -38,7 +39,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::host::run_dir::{self, Lock, Record};
-use crate::host::supervisor::Supervisor;
 use crate::host::{data_dir, heap, log_files, node_lock, progress};
 use crate::node::network;
 use crate::pki::keyring::Keyring;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use apimachinery::user::SYSTEM_MASTERS;
 use client::Client;
+use component::Supervisor;
 use k8s_openapi::api::core::v1::Node as NodeObject;
 use kube::api::{Patch, PatchParams};
 use serde_json::json;
@@ -13,7 +14,6 @@ use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::{component, service_account_clients};
-use crate::host::supervisor::Supervisor;
 use crate::node::{Clients, Node, addons, dns_endpoints, kubelet_certificate};
 use crate::pki::Pki;
 use crate::server::local::Local;

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
+use component::Supervisor;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
 
 use super::{Operator, Request};
-use crate::host::supervisor::Supervisor;
 use crate::pki;
 use crate::pki::keyring::{DIRECTORY, Keyring};
 use crate::server::servers;

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use backoff::Backoff;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -22,8 +23,7 @@ use crate::settings::{ENCRYPTION_FLAG, ServerFlags};
 
 /// The cluster's encryption configuration among the keys.
 const ENCRYPTION: &str = "encryption.yaml";
-const RETRY_FIRST: Duration = Duration::from_millis(500);
-const RETRY_MAX: Duration = Duration::from_secs(10);
+const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
 /// Longer than a server takes to answer a join, so that one that has fallen silent holds up no other for good.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(60);
 
@@ -35,7 +35,7 @@ pub async fn run(flags: &ServerFlags) -> Result<Vec<(String, String)>> {
         _ => candidates(flags, &marker.peers)?,
     };
     let (tokens, body) = (tokens(flags)?, serde_json::to_value(joining(flags)?)?);
-    let mut pause = RETRY_FIRST;
+    let mut delays = RETRY.delays();
     let (server, token, joined): (_, _, Joined) = loop {
         let why =
             match first_of(&servers, &tokens, |server, token| request(flags, server, token, &body)).await {
@@ -44,8 +44,7 @@ pub async fn run(flags: &ServerFlags) -> Result<Vec<(String, String)>> {
                 Err(error) => error,
             };
         tracing::warn!("cannot join yet: {why:#}; trying again");
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RETRY_MAX);
+        tokio::time::sleep(delays.next_delay()).await;
     };
     if joined.initial.is_empty() == flags.datastore_endpoint.is_empty() {
         bail!("all servers need the same --datastore-endpoint, or none");

@@ -236,10 +236,11 @@ impl Worker {
             self.reads = 0;
             return None;
         }
-        let pause = (4i64 << self.reads.min(9)).min(1000);
         self.reads += 1;
+        let pause =
+            backoff::Backoff::exact(Duration::from_millis(4), Duration::from_secs(1)).after(self.reads);
         self.handle().runtime_changed.store(true, Ordering::Release);
-        Some(Timestamp::now() + SignedDuration::from_millis(pause))
+        Some(Timestamp::now() + pause)
     }
 
     /// The pod's current status in the API.

@@ -1,6 +1,4 @@
-//! The supervisor of the components, and what a panic outside of them does to the process.
-
-pub use component::Supervisor;
+//! What a panic does to the process.
 
 /// As for a panic of the main thread.
 const PANIC_EXIT_CODE: i32 = 101;
