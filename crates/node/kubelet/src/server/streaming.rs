@@ -22,6 +22,8 @@ use super::{Body, Dependencies, full, text};
 
 pub const V5: &str = "v5.channel.k8s.io";
 pub const TUNNEL: &str = "SPDY/3.1+portforward.k8s.io";
+/// Answers to pings that wait while the runtime takes no input; further ones are dropped.
+const REPLIES_MAX: usize = 16;
 
 /// Which streams a session has.
 #[derive(Clone, Copy, Debug, Default)]
@@ -274,7 +276,7 @@ async fn translate(
     switching(headers)
 }
 
-async fn session<C, R>(mut socket: WebSocketStream<C>, runtime: R, streams: Streams) -> std::io::Result<()>
+async fn session<C, R>(socket: WebSocketStream<C>, runtime: R, streams: Streams) -> std::io::Result<()>
 where
     C: AsyncRead + AsyncWrite + Unpin,
     R: AsyncRead + AsyncWrite,
@@ -302,53 +304,70 @@ where
     // An empty message signals that the connection is established.
     let first = [channel::STDOUT, channel::STDERR].into_iter().find(|n| open.contains(n));
     let greeting = Message::binary(vec![first.unwrap_or(channel::ERROR)]);
-    let mut client_gone = socket.send(greeting).await.is_err();
-    while !open.is_empty() {
-        tokio::select! {
-            event = reader.next() => match event? {
+    let (mut to_client, mut from_client) = socket.split();
+    let (replies, mut unsent) = tokio::sync::mpsc::channel::<Bytes>(REPLIES_MAX);
+    // Neither direction waits for the other: a command may take no input until its output is read.
+    let outward = async {
+        let mut client_gone = to_client.send(greeting).await.is_err();
+        while !open.is_empty() {
+            match reader.next().await? {
                 Event::Data { stream, data, fin } => {
                     let Some(number) = channel_of(stream) else { continue };
                     if !data.is_empty() && !client_gone {
                         let mut message = Vec::with_capacity(data.len() + 1);
                         message.push(number);
                         message.extend_from_slice(&data);
-                        client_gone = socket.send(Message::binary(message)).await.is_err();
+                        client_gone = to_client.send(Message::binary(message)).await.is_err();
                     }
                     if fin {
                         open.retain(|n| *n != number);
                     }
                 }
                 Event::Reset { stream } => open.retain(|n| Some(*n) != channel_of(stream)),
-                Event::Reply(bytes) => writer.raw(&bytes).await?,
+                Event::Reply(bytes) => {
+                    let _ = replies.try_send(bytes);
+                }
                 Event::Closed => break,
-            },
-            message = socket.next(), if !client_gone => match message {
-                // Clients send text or binary frames, depending on their language.
-                Some(Ok(message @ (Message::Binary(_) | Message::Text(_)))) => {
-                    let data = message.into_data();
-                    let Some((number, payload)) = data.split_first() else { continue };
-                    if *number == channel::CLOSE {
-                        if let Some(stream) = payload.first().and_then(|n| stream_of(*n)) {
-                            writer.data(stream, &[], true).await?;
-                        }
-                    } else if let Some(stream) = stream_of(*number) {
-                        // A message may be longer than a frame can say.
-                        for part in payload.chunks(32 << 10) {
-                            writer.data(stream, part, false).await?;
-                        }
-                    }
-                }
-                Some(Ok(Message::Close(_)) | Err(_)) | None => {
-                    // The client has disconnected; the runtime terminates the command.
-                    return Ok(());
-                }
-                Some(Ok(_)) => {}
-            },
+            }
         }
+        let normal = CloseFrame { code: CloseCode::Normal, reason: "".into() };
+        let _ = to_client.send(Message::Close(Some(normal))).await;
+        Ok::<(), std::io::Error>(())
+    };
+    // A failed write ends nothing: the rest of the output and the exit status are still to be read.
+    let inward = async {
+        loop {
+            let message = tokio::select! {
+                Some(reply) = unsent.recv() => {
+                    let _ = writer.raw(&reply).await;
+                    continue;
+                }
+                message = from_client.next() => message,
+            };
+            let data = match message {
+                // Clients send text or binary frames, depending on their language.
+                Some(Ok(message @ (Message::Binary(_) | Message::Text(_)))) => message.into_data(),
+                // The client has disconnected; the runtime terminates the command.
+                Some(Ok(Message::Close(_)) | Err(_)) | None => return,
+                Some(Ok(_)) => continue,
+            };
+            let Some((number, payload)) = data.split_first() else { continue };
+            if *number == channel::CLOSE {
+                if let Some(stream) = payload.first().and_then(|n| stream_of(*n)) {
+                    let _ = writer.data(stream, &[], true).await;
+                }
+            } else if let Some(stream) = stream_of(*number) {
+                // A message may be longer than a frame can say.
+                for part in payload.chunks(32 << 10) {
+                    let _ = writer.data(stream, part, false).await;
+                }
+            }
+        }
+    };
+    tokio::select! {
+        result = outward => result,
+        () = inward => Ok(()),
     }
-    let normal = CloseFrame { code: CloseCode::Normal, reason: "".into() };
-    let _ = socket.close(Some(normal)).await;
-    Ok(())
 }
 
 #[cfg(test)]
@@ -378,5 +397,31 @@ mod tests {
         assert_eq!(client.next().await.unwrap().unwrap(), Message::binary(b"\x01words\n".to_vec()));
         assert!(matches!(client.next().await, Some(Ok(Message::Close(Some(_))))));
         work.await.unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn output_and_the_exit_status_arrive_while_input_is_not_taken() {
+        for hangs_up in [false, true] {
+            let (near, far) = tokio::io::duplex(1 << 20);
+            let (runtime, container) = tokio::io::duplex(4096);
+            let server = WebSocketStream::from_raw_socket(far, Role::Server, None).await;
+            let streams = Streams { stdin: true, stdout: true, ..Streams::default() };
+            let work = tokio::spawn(session(server, runtime, streams));
+            let mut client = WebSocketStream::from_raw_socket(near, Role::Client, None).await;
+            let (mut reader, mut writer) = spdy::client(container).unwrap();
+            let exchange = async move {
+                client.next().await.unwrap().unwrap();
+                client.send(Message::binary(vec![channel::STDIN; 256 << 10])).await.unwrap();
+                // The command takes the first part only.
+                reader.next().await.unwrap();
+                writer.data(5, b"out", true).await.unwrap();
+                writer.data(1, b"status", true).await.unwrap();
+                let _connection = (!hangs_up).then_some((reader, writer));
+                assert_eq!(client.next().await.unwrap().unwrap(), Message::binary(b"\x01out".to_vec()));
+                assert_eq!(client.next().await.unwrap().unwrap(), Message::binary(b"\x03status".to_vec()));
+                work.await.unwrap().unwrap();
+            };
+            tokio::time::timeout(std::time::Duration::from_secs(60), exchange).await.unwrap();
+        }
     }
 }
