@@ -137,7 +137,9 @@ fn same(dir: &Path, payload: &Payload) -> bool {
                 continue;
             }
             let Ok(relative) = path.strip_prefix(dir) else { return false };
-            let wanted = payload.iter().find(|(p, _)| Path::new(p) == relative);
+            let wanted = payload.iter().find(|(p, _)| {
+                Path::new(p).components().filter(|c| *c != Component::CurDir).eq(relative.components())
+            });
             match wanted {
                 Some((_, file)) if fs::read(&path).is_ok_and(|d| d == file.data) => found += 1,
                 _ => return false,
@@ -199,5 +201,14 @@ mod tests {
         fs::create_dir(tmp.path().join("..earlier")).unwrap();
         write(tmp.path(), &payload, None).unwrap();
         assert!(tmp.path().join("a").exists() && !tmp.path().join("..earlier").exists());
+    }
+
+    #[test]
+    fn a_path_with_a_leading_dot_is_not_written_again() {
+        let tmp = tempfile::tempdir().unwrap();
+        let file = File { data: "1".into(), mode: 0o644, owner: None };
+        let payload = Payload::from([("./a".into(), file.clone()), ("./d/./b".into(), file)]);
+        assert!(write(tmp.path(), &payload, None).unwrap());
+        assert!(!write(tmp.path(), &payload, None).unwrap());
     }
 }

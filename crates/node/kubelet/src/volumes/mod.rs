@@ -84,7 +84,7 @@ impl PodVolumes {
 
     /// When the next token renewal or volume resync is due.
     pub fn refresh_at(&self) -> Option<Timestamp> {
-        self.tokens.values().map(|t| t.refresh_at).chain(self.resync_at).min()
+        self.tokens.values().map(|t| t.due(Timestamp::now())).chain(self.resync_at).min()
     }
 
     /// Sets up what is missing and brings the rest up to date.

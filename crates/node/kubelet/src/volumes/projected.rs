@@ -203,7 +203,7 @@ impl Setup<'_> {
     ) -> Result<String, SetupError> {
         let key = (volume.to_owned(), path.to_owned());
         let now = Timestamp::now();
-        if let Some(token) = self.tokens.get(&key).filter(|t| t.refresh_at > now) {
+        if let Some(token) = self.tokens.get(&key).filter(|t| t.due(now) > now) {
             return Ok(token.text.clone());
         }
         let seconds = expiration.unwrap_or(3600);
@@ -217,7 +217,7 @@ impl Setup<'_> {
         let life = expires.duration_since(now);
         let refresh_at =
             now + (life * 4 / 5).min(SignedDuration::from_hours(24)).max(SignedDuration::from_secs(10));
-        self.tokens.insert(key, Token { text: text.clone(), refresh_at });
+        self.tokens.insert(key, Token { text: text.clone(), issued_at: now, refresh_at });
         Ok(text)
     }
 }

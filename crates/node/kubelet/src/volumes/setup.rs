@@ -48,7 +48,15 @@ pub struct Persistent<'a, S> {
 /// A projected service account token.
 pub struct Token {
     pub text: String,
+    pub issued_at: Timestamp,
     pub refresh_at: Timestamp,
+}
+
+impl Token {
+    /// When to renew it. After the clock went back it is overdue, as it may count as not yet valid.
+    pub fn due(&self, now: Timestamp) -> Timestamp {
+        if now < self.issued_at { Timestamp::UNIX_EPOCH } else { self.refresh_at }
+    }
 }
 
 /// The pod whose volume is set up.
@@ -85,5 +93,18 @@ impl Setup<'_> {
     pub fn report_failed_expansion(&self, volume: &str, error: &dyn std::fmt::Display) {
         let text = format!("NodeExpandVolume.NodeExpandVolume failed for volume {volume:?} : {error}");
         self.deps.events.warning(&pod_reference(self.pod), "VolumeResizeFailed", text);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_overdue_after_the_clock_went_back() {
+        let at = |second: i64| Timestamp::from_second(second).unwrap();
+        let token = Token { text: String::new(), issued_at: at(100), refresh_at: at(900) };
+        assert_eq!(token.due(at(100)), at(900));
+        assert!(token.due(at(99)) <= at(99));
     }
 }

@@ -33,6 +33,7 @@ type Key = (String, String, i64);
 #[derive(Clone)]
 struct Issued {
     status: Value,
+    issued_at: Timestamp,
     renew_at: Timestamp,
     expires: Timestamp,
 }
@@ -42,7 +43,8 @@ struct Issued {
 pub(super) struct Cache(Mutex<HashMap<Key, Issued>>);
 
 impl Cache {
-    /// Awaits `request` once a fifth of the token's life is left, and once a day in any case.
+    /// Awaits `request` once a fifth of the token's life is left, once a day in any case, and after the clock
+    /// went back.
     async fn get<E: std::fmt::Display>(
         &self,
         key: Key,
@@ -50,7 +52,7 @@ impl Cache {
         request: impl Future<Output = Result<Value, E>>,
     ) -> Result<Value, E> {
         let old = self.0.lock().get(&key).filter(|old| now < old.expires).cloned();
-        if let Some(old) = old.as_ref().filter(|old| now < old.renew_at) {
+        if let Some(old) = old.as_ref().filter(|old| (old.issued_at..old.renew_at).contains(&now)) {
             return Ok(old.status.clone());
         }
         let status = match (request.await, old) {
@@ -67,7 +69,7 @@ impl Cache {
             // If the API server's clock is ahead, the token expires sooner than it says.
             let life = expires.duration_since(now).min(SignedDuration::from_secs(key.2));
             let renew_at = now + (life * 4 / 5).min(SignedDuration::from_hours(24));
-            self.0.lock().insert(key, Issued { status: status.clone(), renew_at, expires });
+            self.0.lock().insert(key, Issued { status: status.clone(), issued_at: now, renew_at, expires });
         }
         Ok(status)
     }
@@ -140,6 +142,7 @@ mod tests {
         assert_eq!(get("a", 800, Some("second")).await, "second");
         assert_eq!(get("a", 1799, None).await, "second");
         assert_eq!(get("a", 1800, None).await, Value::Null);
+        assert_eq!(get("a", 700, Some("after the clock went back")).await, "after the clock went back");
         cache.forget("b");
         assert_eq!(get("b", 1, None).await, Value::Null);
     }
