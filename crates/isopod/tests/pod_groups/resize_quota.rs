@@ -60,7 +60,9 @@ async fn storage_that_a_resizer_allocates_is_charged_and_freed() {
     };
     allocate("3Gi").await.unwrap();
     plane.usage_becomes("quota", &["requests.storage"], "3Gi").await;
-    assert!(allocate("4Gi").await.unwrap_err().contains("exceeded quota"));
+    // What a resizer reports is counted even beyond the quota.
+    allocate("4Gi").await.unwrap();
+    plane.usage_becomes("quota", &["requests.storage"], "4Gi").await;
     allocate("2Gi").await.unwrap();
     plane.usage_becomes("quota", &["requests.storage"], "2Gi").await;
 }

@@ -70,8 +70,7 @@ fn mask(amounts: &Amounts, keep: impl Fn(&str) -> bool) -> Amounts {
 /// A quota's new `status.used` if it admits the object: `Ok(None)` if the quota does not apply, `Err` if it rejects the object.
 /// `extra` is usage that depends on other objects.
 fn charge(
-    group: &str,
-    resource: &str,
+    (group, resource, subresource): (&str, &str, &str),
     quota: &Value,
     object: &Value,
     old: Option<&Value>,
@@ -122,7 +121,8 @@ fn charge(
         };
         requested.contains_key(n) && total > hard
     };
-    if requested.keys().any(|n| exceeds(n)) {
+    // A status reports what has happened, so it is counted even beyond the quota.
+    if subresource != "status" && requested.keys().any(|n| exceeds(n)) {
         return Err(format!(
             "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
             pretty(&mask(&requested, exceeds)),
@@ -221,8 +221,7 @@ impl Quotas {
             }
             let mut value = quota.to_value().map_err(Status::internal)?;
             let total = charge(
-                request.group,
-                request.resource,
+                (request.group, request.resource, request.subresource),
                 &value,
                 request.object,
                 request.old_object.filter(|_| request.operation == Operation::Update),
@@ -284,7 +283,7 @@ mod tests {
         let pod = |cpu: &str| json!({"spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]}});
         let now = Timestamp::UNIX_EPOCH;
         let run = |quota: &Value, object: &Value, old: Option<&Value>| {
-            charge("", "pods", quota, object, old, now, &Amounts::new()).map(|a| a.map(|a| pretty(&a)))
+            charge(("", "pods", ""), quota, object, old, now, &Amounts::new()).map(|a| a.map(|a| pretty(&a)))
         };
         let cpu =
             quota(json!({"requests.cpu": "2", "pods": "5"}), json!({"requests.cpu": "1500m", "pods": "1"}));
@@ -337,5 +336,19 @@ mod tests {
             let got = quotas.validate(&context, &admission).await;
             assert_eq!(got.is_ok(), want, "{got:?}");
         }
+    }
+
+    #[test]
+    fn the_status_of_a_claim_is_counted_beyond_the_quota() {
+        let full = quota(json!({"requests.storage": "1Gi"}), json!({"requests.storage": "1Gi"}));
+        let old = json!({"spec": {"resources": {"requests": {"storage": "1Gi"}}}});
+        let mut new = old.clone();
+        new["status"] = json!({"allocatedResources": {"storage": "2Gi"}});
+        let run = |subresource: &str| {
+            let target = ("", "persistentvolumeclaims", subresource);
+            charge(target, &full, &new, Some(&old), Timestamp::UNIX_EPOCH, &Amounts::new())
+        };
+        assert_eq!(pretty(&run("status").unwrap().unwrap()), "requests.storage=2Gi");
+        assert!(run("").is_err());
     }
 }
