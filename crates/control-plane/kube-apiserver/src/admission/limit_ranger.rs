@@ -194,7 +194,9 @@ fn limit_request_ratio(
         return Some(format!("{text}, but no limit is specified or limit is 0"));
     };
     let ratio = limit.as_f64() / request.as_f64();
-    (ratio > max.as_f64()).then(|| format!("{text}, but provided ratio is {ratio:.6}"))
+    // In floating point, 2100m is more than three times 700m.
+    let exceeds = limit.times(1000) > request.times(max.milli_value());
+    exceeds.then(|| format!("{text}, but provided ratio is {ratio:.6}"))
 }
 
 #[cfg(test)]
@@ -278,5 +280,16 @@ mod tests {
         let mut request = Request::create("", "pods", pod);
         request.with(|r| admit(&context, &confirmed, r).now_or_never()).unwrap().unwrap();
         assert_eq!(request.object["spec"]["containers"][0]["resources"]["limits"]["cpu"], "1");
+    }
+
+    #[test]
+    fn a_ratio_at_the_maximum_is_allowed() {
+        let quantity = |text: &str| Quantity::parse(text).unwrap();
+        for (limit, refused) in [("2100m", false), ("2101m", true)] {
+            let (request, limit) = (quantity("700m"), quantity(limit));
+            let problem =
+                limit_request_ratio("Container", "cpu", quantity("3"), Some(&request), Some(&limit));
+            assert_eq!(problem.is_some(), refused, "{limit}");
+        }
     }
 }
