@@ -162,18 +162,23 @@ pub(super) fn claim_resize(context: &Context, request: &mut AdmissionRequest<'_>
 }
 
 /// The runtime class that a pod names.
-fn class_of(context: &Context, request: &AdmissionRequest<'_>) -> Result<Option<Value>, Status> {
+async fn class_of(context: &Context, request: &AdmissionRequest<'_>) -> Result<Option<Value>, Status> {
     let name = request.object.at("spec.runtimeClassName").as_str().filter(|name| !name.is_empty());
     let Some(name) = name else { return Ok(None) };
-    let class = context.objects.get("node.k8s.io", "runtimeclasses", "", name);
-    match class.and_then(|c| serde_json::from_slice(&c.body).ok()) {
-        Some(class) => Ok(Some(class)),
-        None => Err(refuse(request, format!("pod rejected: RuntimeClass {name:?} not found"))),
+    match context.find("node.k8s.io", "runtimeclasses", "", name).await {
+        Ok(class) => class.to_value().map(Some).map_err(Status::internal),
+        Err(status) if status.reason == "NotFound" => {
+            Err(refuse(request, format!("pod rejected: RuntimeClass {name:?} not found")))
+        }
+        Err(status) => Err(status),
     }
 }
 
 /// A pod's overhead must match its RuntimeClass, and be unset if the class defines none.
-pub(super) fn runtime_overhead(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+pub(super) async fn runtime_overhead(
+    context: &Context,
+    request: &AdmissionRequest<'_>,
+) -> Result<(), Status> {
     if !creates(request, "", "pods") {
         return Ok(());
     }
@@ -182,7 +187,7 @@ pub(super) fn runtime_overhead(context: &Context, request: &mut AdmissionRequest
     if given.is_null() && !request.object.has("spec.runtimeClassName") {
         return Ok(());
     }
-    let class = class_of(context, request)?;
+    let class = class_of(context, request).await?;
     let fixed = class.as_ref().map_or(&Value::Null, |class| &class["overhead"]);
     if fixed.is_null() && !given.is_null() {
         let why = "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
@@ -197,13 +202,16 @@ pub(super) fn runtime_overhead(context: &Context, request: &mut AdmissionRequest
     Ok(())
 }
 
-pub(super) fn runtime_class(context: &Context, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
+pub(super) async fn runtime_class(
+    context: &Context,
+    request: &mut AdmissionRequest<'_>,
+) -> Result<(), Status> {
     if !creates(request, "", "pods") {
         return Ok(());
     }
     let spec = &request.object["spec"];
     let overhead = spec["overhead"].as_object().filter(|o| !o.is_empty()).cloned();
-    let Some(class) = class_of(context, request)? else { return Ok(()) };
+    let Some(class) = class_of(context, request).await? else { return Ok(()) };
     let fixed = class["overhead"]["podFixed"].as_object().filter(|o| !o.is_empty()).cloned();
     match (fixed, overhead) {
         (Some(fixed), None) => request.object["spec"]["overhead"] = Value::Object(fixed),
@@ -303,6 +311,8 @@ mod tests {
 
     #[test]
     fn runtime_classes_set_overhead_and_scheduling() {
+        use futures::FutureExt;
+
         let objects = Arc::new(FakeObjects::default());
         objects.put(
             "node.k8s.io",
@@ -314,9 +324,18 @@ mod tests {
         let run = |spec: Value| {
             let mut request = Request::create("", "pods", json!({"metadata": {"name": "p"}, "spec": spec}));
             request
-                .with(|r| runtime_class(&context, r).and_then(|()| runtime_overhead(&context, r)))
+                .with(|r| {
+                    runtime_class(&context, r).now_or_never().unwrap()?;
+                    runtime_overhead(&context, r).now_or_never().unwrap()
+                })
                 .map(|()| request.object["spec"].clone())
         };
+        objects.lagging.lock().push((
+            "node.k8s.io",
+            "runtimeclasses",
+            json!({"metadata": {"name": "uncached"}}),
+        ));
+        run(json!({"runtimeClassName": "uncached"})).unwrap();
         let spec = run(json!({"runtimeClassName": "r"})).unwrap();
         assert_eq!(spec["overhead"], json!({"cpu": "1"}));
         assert_eq!(

@@ -168,6 +168,7 @@ impl Writer for FakeObjects {
         namespace: &str,
         name: &str,
     ) -> Result<Arc<Encoded>, Status> {
+        self.catch_up().await?;
         self.get(group, resource, namespace, name).ok_or_else(|| Status::not_found(resource, group, name))
     }
 
