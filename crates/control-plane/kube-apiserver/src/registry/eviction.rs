@@ -143,7 +143,8 @@ async fn take_from_budget(
     let mut covering = Vec::new();
     for budget in all {
         let value = budget.to_value().map_err(Status::internal)?;
-        let selector = LabelSelector::from_value(&value["spec"]["selector"]).map_err(Status::internal)?;
+        // An invalid selector covers no pod.
+        let Ok(selector) = LabelSelector::from_value(&value["spec"]["selector"]) else { continue };
         if selector.matches_map(&pod["metadata"]["labels"]) {
             covering.push(value);
         }
@@ -238,5 +239,39 @@ mod tests {
         }
         let stored = registry.read(registry.cache_of(pods).unwrap(), "n/p").await.unwrap().unwrap();
         assert_eq!(stored.to_value().unwrap(), pod);
+    }
+
+    #[tokio::test]
+    async fn a_budget_with_an_invalid_selector_covers_no_pod() {
+        let (registry, _data) = lagging_registry();
+        let (table, user) = (registry.table.load_full(), UserInfo::default());
+        let write = Write::own(&registry, table.find_any("", "pods").unwrap(), &user);
+        let budget = json!({"metadata": {"namespace": "n", "name": "b"},
+            "spec": {"selector": {"matchExpressions": [{"key": "a", "operator": "Near"}]}}});
+        put(&registry, "policy", "poddisruptionbudgets", budget).await;
+        let charge = take_from_budget(&registry, &write, "n", "p", &json!({})).await.unwrap();
+        assert!(charge == Charge::NoBudget);
+    }
+
+    #[tokio::test]
+    async fn only_eviction_and_deletion_may_grow_a_pod_beyond_the_size_limit() {
+        let (registry, _data) = lagging_registry();
+        let (table, user) = (registry.table.load_full(), UserInfo::default());
+        let mut write = Write::own(&registry, table.find_any("", "pods").unwrap(), &user);
+        write.dry_run = true;
+        put(&registry, "", "pods", json!({"metadata": {"namespace": "n", "name": "p"}, "spec": {}})).await;
+        for (subresource, deletes, want) in
+            [("binding", false, Some(413)), ("eviction", false, None), ("", true, None)]
+        {
+            write.subresource = subresource;
+            let grow = |pod: &mut Value| -> Result<bool, Status> {
+                pod["metadata"]["annotations"] = json!({"a": "x".repeat(4 << 20)});
+                if deletes {
+                    meta::set(pod, "deletionTimestamp", "2020-01-01T00:00:00Z");
+                }
+                Ok(true)
+            };
+            assert_eq!(write.amend("n", "p", &grow).await.err().map(|status| status.code), want);
+        }
     }
 }

@@ -30,7 +30,7 @@ impl Write<'_> {
         let amended = decode(&stored, unread).and_then(|(mut object, undecoded)| {
             matches!(change(&mut object), Ok(true)).then(|| self.encode_partial(&stored, object, &undecoded))
         });
-        match amended {
+        match amended.filter(|new| check_limits(new, Some(&stored)).is_ok()) {
             Some(new) => self.replace(&stored, new).await,
             None => Ok(None),
         }

@@ -716,6 +716,10 @@ impl Write<'_> {
                 return Ok(stored);
             }
             let encoded = encode_with(entry, &mut object, managed.as_deref());
+            // An object of any size can be removed.
+            if self.subresource != "eviction" && !meta::is_deleting(&object) {
+                check_limits(&encoded, Some(&stored))?;
+            }
             drop(object);
             if self.dry_run {
                 return Ok(Arc::new(Encoded { resource_version: stored.resource_version, ..encoded }));
