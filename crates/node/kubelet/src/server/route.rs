@@ -129,10 +129,17 @@ impl Route {
 
     /// Whether `enableDebuggingHandlers` governs it.
     pub fn is_for_debugging(&self) -> bool {
-        use Route::{Attach, ContainerLogs, Exec, HostLogs, PortForward, Run, RunningPods};
+        use Route::{Attach, Config, ContainerLogs, Exec, HostLogs, PortForward, Run, RunningPods};
         matches!(
             self,
-            Exec(..) | Attach(..) | Run(..) | PortForward(_) | ContainerLogs(..) | RunningPods | HostLogs(_)
+            Exec(..)
+                | Attach(..)
+                | Run(..)
+                | PortForward(_)
+                | ContainerLogs(..)
+                | RunningPods
+                | HostLogs(_)
+                | Config
         )
     }
 
@@ -188,6 +195,12 @@ mod tests {
         for line in ["GET /metrics/../exec/n/p/c", "GET /stats/%2e%2e/pods", "GET /exec/n/p/a/b/c", "GET /"] {
             assert_eq!(call(line).route, Route::NotFound, "{line}");
         }
+    }
+
+    #[test]
+    fn the_configuration_is_served_only_with_the_debugging_handlers() {
+        assert!(call("GET /configz").route.is_for_debugging());
+        assert!(!call("GET /pods").route.is_for_debugging());
     }
 
     /// CVE-2025-0426 (checkpoints on the read-only port), CVE-2019-11248 (profiles without authorization).
