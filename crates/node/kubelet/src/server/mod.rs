@@ -10,6 +10,7 @@ mod rates;
 mod route;
 mod spdy;
 mod stats;
+mod strangers;
 mod streaming;
 
 use std::convert::Infallible;
@@ -28,10 +29,11 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 
 pub use self::dependencies::Dependencies;
 use self::route::{Call, Metrics, PodName, Route};
+use self::strangers::{Strangers, Ticket};
 use self::streaming::{Session, Streams};
 use crate::config::{Authorization, TlsVersion};
 use crate::model::pods::PodHandle;
@@ -61,8 +63,6 @@ fn as_json(value: &Value) -> Response<Body> {
 }
 
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(10);
-/// Connections served at the same time; more wait.
-const CONNECTIONS_MAX: usize = 1024;
 
 /// Starts the server and, if it is configured, the read-only one.
 pub fn start(deps: &Arc<Dependencies>) -> Result<()> {
@@ -74,24 +74,27 @@ pub fn start(deps: &Arc<Dependencies>) -> Result<()> {
     if deps.config.serve {
         let mut tls = component::tls::Tls::new(auth::tls(deps)).context("the kubelet's server")?;
         let (own, auth) = (deps.clone(), Arc::new(auth::Auth::new(deps)));
-        let serve = move |stream| serve_tls(own.clone(), auth.clone(), tls.acceptor().accept(stream));
+        let serve =
+            move |stream, ticket| serve_tls(own.clone(), auth.clone(), tls.acceptor().accept(stream), ticket);
         deps.tasks.spawn(Box::pin(accept(deps.clone(), listen(deps.config.port)?, serve)));
     }
     if let Some(port) = deps.config.read_only_port {
         let own = deps.clone();
-        let serve = move |stream| serve_http(own.clone(), stream, None);
+        let serve = move |stream, _| serve_http(own.clone(), stream, None);
         deps.tasks.spawn(Box::pin(accept(deps.clone(), listen(port)?, serve)));
     }
     Ok(())
 }
 
-async fn accept<F>(deps: Arc<Dependencies>, listener: TcpListener, mut serve: impl FnMut(TcpStream) -> F)
-where
+async fn accept<F>(
+    deps: Arc<Dependencies>,
+    listener: TcpListener,
+    mut serve: impl FnMut(TcpStream, Arc<Ticket>) -> F,
+) where
     F: Future<Output = ()> + Send + 'static,
 {
-    let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let mut strangers = Strangers::default();
     loop {
-        let Ok(slot) = slots.clone().acquire_owned().await else { return };
         let stream = tokio::select! {
             _ = deps.tasks.shutdown.cancelled() => return,
             accepted = listener.accept() => match accepted {
@@ -106,10 +109,13 @@ where
             },
         };
         let _ = stream.set_nodelay(true);
-        let connection = serve(stream);
+        let ticket = strangers.admit();
+        let connection = serve(stream, ticket.clone());
         deps.tasks.spawn(async move {
-            let _slot = slot;
-            connection.await;
+            tokio::select! {
+                _ = ticket.evicted.cancelled() => {}
+                _ = connection => {}
+            }
         });
     }
 }
@@ -118,14 +124,15 @@ async fn serve_tls(
     deps: Arc<Dependencies>,
     auth: Arc<auth::Auth>,
     handshake: tokio_rustls::Accept<TcpStream>,
+    ticket: Arc<Ticket>,
 ) {
     let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_LIMIT, handshake).await else { return };
     let chain = component::delegated::presented(stream.get_ref().1);
-    serve_http(deps, stream, Some((auth, chain))).await;
+    serve_http(deps, stream, Some((auth, chain, ticket))).await;
 }
 
-/// How a connection's requests are authorized, and its client's certificates. `None` on the read-only port.
-type Guard = Option<(Arc<auth::Auth>, component::delegated::Chain)>;
+/// How a connection's requests are authorized, its client's certificates, and its ticket. `None` on the read-only port.
+type Guard = Option<(Arc<auth::Auth>, component::delegated::Chain, Arc<Ticket>)>;
 
 async fn serve_http(
     deps: Arc<Dependencies>,
@@ -154,7 +161,13 @@ async fn answer(deps: Arc<Dependencies>, request: Request<Incoming>, guard: Guar
         (Instant::now(), request.method().clone(), request.uri().path().to_owned());
     let call = Call::read(&method, &path);
     let (server, route) = match guard {
-        Some((auth, chain)) => ("readwrite", auth.check(&request, &call, chain).await.map(|()| call.route)),
+        Some((auth, chain, ticket)) => {
+            let checked = auth.check(&request, &call, chain).await;
+            if checked.is_ok() {
+                ticket.mark_authorized();
+            }
+            ("readwrite", checked.map(|()| call.route))
+        }
         None => ("readonly", Ok(if call.route.is_public() { call.route } else { Route::NotFound })),
     };
     let response = match route {
