@@ -109,11 +109,10 @@ pub fn amount(errors: &mut Errors, resource: &str, value: &Value, path: &Path<'_
 
 /// Huge page quantities must be multiples of the page size.
 fn whole_pages(errors: &mut Errors, resource: &str, value: &Value, path: &Path<'_>) {
-    let size = resource.strip_prefix("hugepages-").and_then(|size| Quantity::parse(size).ok());
-    if let (Some(size), Some(q)) = (size, quantity(value))
-        && size.value() > 0
-        && (q.value() <= 0 || q.value() % size.value() != 0)
-    {
+    let (Some(size), Some(q)) = (resource.strip_prefix("hugepages-"), quantity(value)) else { return };
+    let size = Quantity::parse(size).ok().filter(|size| size.is_whole()).map_or(0, |size| size.value());
+    // Zero pages are valid, whatever the message says: manifests turn huge pages off that way.
+    if size <= 0 || q.value() % size != 0 {
         errors.invalid(path, q.to_string(), format!("{q} is not positive integer multiple of {resource}"));
     }
 }
@@ -209,6 +208,33 @@ pub fn requirements(
                 Some(name.into()),
                 format!("must be one of the names in pod.spec.resourceClaims{known}"),
             );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn huge_pages_are_zero_or_more_whole_pages_of_a_valid_size() {
+        for (resource, amount, accepted) in [
+            ("hugepages-2Mi", "0", true),
+            ("hugepages-1Gi", "0Gi", true),
+            ("hugepages-2Mi", "6Mi", true),
+            ("hugepages-2Mi", "3Mi", false),
+            ("hugepages-2Mi", "-2Mi", false),
+            ("hugepages-large", "0", false),
+            ("hugepages-0", "2Mi", false),
+            ("hugepages-500m", "2Mi", false),
+        ] {
+            let amounts = json!({"memory": "1Gi", resource: amount});
+            let given = json!({"limits": amounts, "requests": amounts});
+            let mut errors = Errors::new();
+            requirements(&mut errors, &given, &[], false, &Path::new("resources"));
+            assert_eq!(errors.is_empty(), accepted, "{resource}: {amount}");
         }
     }
 }
