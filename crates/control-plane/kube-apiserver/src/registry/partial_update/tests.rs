@@ -102,7 +102,7 @@ impl Server {
 }
 
 fn node(name: &str) -> UserInfo {
-    UserInfo::new(&format!("system:node:{name}"), &["system:nodes"])
+    UserInfo::new(format!("system:node:{name}"), &["system:nodes"])
 }
 
 #[tokio::test]
