@@ -10,7 +10,7 @@ use apimachinery::status::{Cause, FieldError, Status};
 use apimachinery::{managed_fields, patch, schema};
 use serde_json::{Value, json};
 
-use self::compiled::{Evaluation, Expressions, Known, Validation};
+use self::compiled::{Evaluation, Expressions, Known, Mutation, Validation};
 use super::conditions::{ConditionError, RequestVariables, hold};
 use super::derived::{Current, Derived};
 use super::matching::{self, SelectorError};
@@ -450,28 +450,42 @@ fn apply(
             return Ok(false);
         }
         let evaluation = Evaluation::new(&policy.expressions, variables);
-        let value = evaluation.value(&mutation.rule).map_err(|why| why.to_string())?;
-        let value = value.to_json().map_err(|why| why.to_string())?;
-        let patched = if mutation.json_patch {
-            let operations = serde_json::to_vec(&value).map_err(|e| e.to_string())?;
-            let operations = JsonPatch::decode(&operations).map_err(|e| e.to_string())?;
-            let mut object = activation.object.clone();
-            match operations.apply(&mut object) {
-                Ok(()) => object,
-                // A `test` is the condition of its patch.
-                Err(PatchError::Test(_)) => continue,
-                Err(why) => return Err(format!("JSON Patch: {why}")),
-            }
-        } else {
-            merged(&activation.object, value, request.versions.schema(presented))?
-        };
-        Extent::of(&patched)
-            .check_change(|| Extent::of(&activation.object))
-            .map_err(|why| why.to_string())?;
-        *request.object =
-            request.versions.restore(&patched, request.object).map_err(|status| status.message)?;
+        match mutated(&evaluation, mutation, &activation.object, presented, request) {
+            Ok(Some(object)) => *request.object = object,
+            Ok(None) => {}
+            // Otherwise an object that makes one mutation fail would escape all that follow.
+            Err(_) if policy.ignores_failures() => {}
+            Err(why) => return Err(why),
+        }
     }
     Ok(*request.object != before)
+}
+
+/// The request's object after one mutation of `shown`, its presented form; `None` if the mutation does not apply.
+fn mutated<'a>(
+    evaluation: &Evaluation<'a>,
+    mutation: &'a Mutation,
+    shown: &Value,
+    presented: &Presented,
+    request: &AdmissionRequest<'_>,
+) -> Result<Option<Value>, String> {
+    let value = evaluation.value(&mutation.rule).map_err(|why| why.to_string())?;
+    let value = value.to_json().map_err(|why| why.to_string())?;
+    let patched = if mutation.json_patch {
+        let operations = serde_json::to_vec(&value).map_err(|e| e.to_string())?;
+        let operations = JsonPatch::decode(&operations).map_err(|e| e.to_string())?;
+        let mut object = shown.clone();
+        match operations.apply(&mut object) {
+            Ok(()) => object,
+            // A `test` is the condition of its patch.
+            Err(PatchError::Test(_)) => return Ok(None),
+            Err(why) => return Err(format!("JSON Patch: {why}")),
+        }
+    } else {
+        merged(shown, value, request.versions.schema(presented))?
+    };
+    Extent::of(&patched).check_change(|| Extent::of(shown)).map_err(|why| why.to_string())?;
+    request.versions.restore(&patched, request.object).map(Some).map_err(|status| status.message)
 }
 
 /// Merges an apply configuration into the object like server-side apply, but without a field manager.

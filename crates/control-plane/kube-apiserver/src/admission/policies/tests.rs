@@ -215,3 +215,17 @@ fn an_apply_configuration_keeps_the_list_items_of_a_custom_resource() {
     assert_eq!(added["spec"]["routes"], json!([{"name": "own"}, {"name": "added"}]));
     assert!(merge(json!({"hosts": ["other"]})).unwrap_err().contains("may not mutate atomic"));
 }
+
+#[test]
+fn an_ignored_failure_skips_only_its_own_mutation() {
+    let objects = Arc::new(FakeObjects::default());
+    let failing = "[JSONPatch{op: 'add', path: '/spec/paused', value: object.spec.missing == 1}]";
+    let next = "[JSONPatch{op: 'add', path: '/spec/minReadySeconds', value: 5}]";
+    let mutations =
+        [failing, next].map(|e| json!({"patchType": "JSONPatch", "jsonPatch": {"expression": e}}));
+    put_policy(&objects, "mutating", json!({"failurePolicy": "Ignore", "mutations": mutations}), json!({}));
+    let mut request = deployment(1);
+    assert!(request.with(|r| Policies::default().mutate(&context(&objects), r, false)).unwrap());
+    assert_eq!(request.object["spec"]["paused"], Value::Null);
+    assert_eq!(request.object["spec"]["minReadySeconds"], 5);
+}
