@@ -135,7 +135,7 @@ pub trait Versions: std::fmt::Debug + Send + Sync {
     fn others(&self, group: &str, version: &str, resource: &str) -> Vec<(String, String)>;
     /// Converts the object to the presented version.
     fn present(&self, object: &Value, presented: &Presented) -> Result<Value, Status>;
-    /// Converts `object` from the presented version back to the version of `original`.
+    /// Converts `object` from the presented version back to the version of `original`, and applies defaults.
     fn restore(&self, object: &Value, original: &Value) -> Result<Value, Status>;
     /// The schema of the presented kind, built-in or custom.
     fn schema(&self, presented: &Presented) -> Option<&Schema>;

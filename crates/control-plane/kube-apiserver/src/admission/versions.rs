@@ -66,10 +66,17 @@ impl Versions for VersionsOf<'_> {
     }
 
     fn restore(&self, object: &Value, original: &Value) -> Result<Value, Status> {
-        match original["apiVersion"].as_str() {
-            Some(own) if object["apiVersion"] != own => self.convert(object, own),
-            _ => Ok(object.clone()),
+        let mut restored = match original["apiVersion"].as_str() {
+            Some(own) if object["apiVersion"] != own => self.convert(object, own)?,
+            _ => object.clone(),
+        };
+        // The plugins, policies and webhooks that follow rely on defaults. A subresource may have another kind.
+        if let Some(entry) = self.entry
+            && restored["kind"] == entry.kind.as_str()
+        {
+            entry.strategy.defaults(&mut restored);
         }
+        Ok(restored)
     }
 }
 

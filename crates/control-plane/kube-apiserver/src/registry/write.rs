@@ -886,6 +886,22 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn what_a_webhook_or_policy_adds_has_defaults_for_the_next_step() {
+        use crate::interfaces::Versions as _;
+
+        let (registry, _data) = lagging_registry();
+        let table = registry.table.load_full();
+        let versions = VersionsOf::new(table.find_any("", "pods").unwrap());
+        let sidecar = json!({"name": "sidecar", "image": "i", "resources": {"limits": {"cpu": "50m"}}});
+        let pod =
+            json!({"apiVersion": "v1", "kind": "Pod", "metadata": {}, "spec": {"containers": [sidecar]}});
+        let restored = versions.restore(&pod, &pod).unwrap();
+        assert_eq!(restored["spec"]["containers"][0]["resources"]["requests"]["cpu"], "50m");
+        let binding = json!({"apiVersion": "v1", "kind": "Binding", "metadata": {}, "target": {"name": "n"}});
+        assert_eq!(versions.restore(&binding, &binding).unwrap(), binding);
+    }
+
+    #[tokio::test]
     async fn a_generated_name_that_is_taken_is_replaced_and_admitted_again() {
         let (registry, _data) = lagging_registry();
         let rival = Arc::new(Rival(registry.clone(), Mutex::default()));
