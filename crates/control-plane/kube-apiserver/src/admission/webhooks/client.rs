@@ -9,6 +9,8 @@ use api::value::Read as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use futures::stream::FuturesUnordered;
+use futures::{StreamExt as _, TryFutureExt as _};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
@@ -23,6 +25,8 @@ use crate::server_certificates;
 
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 const CONFIGS_MAX: usize = 256;
+/// How long an address may stay silent before the next one is dialled as well.
+const HEAD_START: Duration = Duration::from_millis(250);
 
 /// A call that got no usable response. The message begins with the request, as upstream prints it.
 #[derive(Debug, thiserror::Error)]
@@ -220,14 +224,28 @@ pub async fn connect(addresses: &Addresses) -> Result<TcpStream, ConnectError> {
             .map_err(|error| ConnectError::Lookup { host: host.clone(), error })?
             .collect(),
     };
+    first_to_answer(addresses, TcpStream::connect).await
+}
+
+/// An endpoint on a dead node neither accepts nor refuses, and must not use up the time of the whole call.
+async fn first_to_answer<T, F: Future<Output = std::io::Result<T>>>(
+    addresses: Vec<SocketAddr>,
+    dial: impl Fn(SocketAddr) -> F,
+) -> Result<T, ConnectError> {
+    let mut addresses = addresses.into_iter();
+    let mut dialling = FuturesUnordered::new();
     let mut last = ConnectError::NoAddress;
-    for address in addresses {
-        match TcpStream::connect(address).await {
-            Ok(stream) => return Ok(stream),
-            Err(error) => last = ConnectError::Dial { address, error },
+    loop {
+        if let Some(address) = addresses.next() {
+            dialling.push(dial(address).map_err(move |error| ConnectError::Dial { address, error }));
+        }
+        match tokio::time::timeout(HEAD_START, dialling.next()).await {
+            Ok(Some(Ok(stream))) => return Ok(stream),
+            Ok(Some(Err(error))) => last = error,
+            Ok(None) => return Err(last),
+            Err(_) => {}
         }
     }
-    Err(last)
 }
 
 async fn exchange(
@@ -301,5 +319,23 @@ mod tests {
         let missing = json!({"service": {"namespace": "a", "name": "none"}});
         let error = target(objects, &missing, timeout).unwrap_err().to_string();
         assert_eq!(error, r#"Post "https://none.a.svc:443/?timeout=5s": service "none" not found"#);
+    }
+
+    #[tokio::test]
+    async fn a_silent_address_does_not_keep_the_others_from_being_dialled() {
+        let dial = |address: SocketAddr| async move {
+            match address.port() {
+                1 => std::future::pending::<std::io::Result<u16>>().await,
+                2 => Err(std::io::Error::from(std::io::ErrorKind::ConnectionRefused)),
+                port => Ok(port),
+            }
+        };
+        let at = |ports: &[u16]| -> Vec<SocketAddr> {
+            ports.iter().map(|port| SocketAddr::from(([127, 0, 0, 1], *port))).collect()
+        };
+        let answer = tokio::time::timeout(Duration::from_secs(60), first_to_answer(at(&[1, 2, 3]), dial));
+        assert_eq!(answer.await.unwrap().unwrap(), 3);
+        assert!(matches!(first_to_answer(at(&[2, 2]), dial).await, Err(ConnectError::Dial { .. })));
+        assert!(matches!(first_to_answer(at(&[]), dial).await, Err(ConnectError::NoAddress)));
     }
 }
