@@ -21,6 +21,8 @@ const GROUP: &str = "admissionregistration.k8s.io";
 /// The maximum length of a `messageExpression` result.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
 const ANNOTATION_BYTES_MAX: usize = 10 << 10;
+const FAILURES_ANNOTATION: &str = "validation.policy.admission.k8s.io/validation_failure";
+const AUDITED_FAILURES_MAX: usize = 50;
 
 /// A policy with the bindings that use it.
 struct Policy {
@@ -278,6 +280,7 @@ impl Policies {
         let policies = self.validating.load(context)?;
         let mut refusal: Option<Status> = None;
         let mut warnings: Vec<String> = Vec::new();
+        let mut audited: Vec<Value> = Vec::new();
         for policy in &policies.value {
             let (presented, uses) = match uses(context, policy, request) {
                 Ok(Some(found)) => found,
@@ -334,12 +337,10 @@ impl Policies {
                                     "Validation failed for ValidatingAdmissionPolicy '{}' with binding '{}': {}",
                                     policy.name, used.binding, finding.message
                                 )),
-                                "Audit" => {
-                                    let failure = json!([{"message": finding.message, "policy": policy.name,
+                                "Audit" if audited.len() < AUDITED_FAILURES_MAX => {
+                                    audited.push(json!({"message": finding.message, "policy": policy.name,
                                         "binding": used.binding, "expressionIndex": finding.index,
-                                        "validationActions": used.spec["validationActions"]}]);
-                                    let key = "validation.policy.admission.k8s.io/validation_failure";
-                                    request.notes.annotations.insert(key.to_owned(), failure.to_string());
+                                        "validationActions": used.spec["validationActions"]}));
                                 }
                                 _ => {}
                             }
@@ -355,6 +356,12 @@ impl Policies {
                     *all = format!("{all}, {value}");
                 }
             }
+        }
+        if !audited.is_empty() {
+            request
+                .notes
+                .annotations
+                .insert(FAILURES_ANNOTATION.to_owned(), Value::Array(audited).to_string());
         }
         request.notes.warnings.extend(warnings);
         refusal.map_or(Ok(()), Err)

@@ -229,3 +229,18 @@ fn an_ignored_failure_skips_only_its_own_mutation() {
     assert_eq!(request.object["spec"]["paused"], Value::Null);
     assert_eq!(request.object["spec"]["minReadySeconds"], 5);
 }
+
+#[test]
+fn the_audit_annotation_lists_every_failed_validation() {
+    let objects = Arc::new(FakeObjects::default());
+    objects.put("", "namespaces", json!({"metadata": {"name": "a"}}));
+    let spec =
+        json!({"validations": [{"expression": "false"}, {"expression": "true"}, {"expression": "false"}]});
+    put_policy(&objects, "validating", spec, json!({"validationActions": ["Audit"]}));
+    let context = context(&objects);
+    let mut request = deployment(1);
+    request.with(|r| Policies::default().validate(&context, r)).unwrap();
+    let failures: Vec<Value> = serde_json::from_str(&request.notes.annotations[FAILURES_ANNOTATION]).unwrap();
+    let indexes: Vec<Option<u64>> = failures.iter().map(|f| f["expressionIndex"].as_u64()).collect();
+    assert_eq!(indexes, [Some(0), Some(2)]);
+}
