@@ -210,12 +210,12 @@ pub(super) async fn runtime_class(
         return Ok(());
     }
     let spec = &request.object["spec"];
-    let overhead = spec["overhead"].as_object().filter(|o| !o.is_empty()).cloned();
+    let overhead = spec["overhead"].as_object().filter(|o| !o.is_empty()).map(|_| amounts(&spec["overhead"]));
     let Some(class) = class_of(context, request).await? else { return Ok(()) };
     let fixed = class["overhead"]["podFixed"].as_object().filter(|o| !o.is_empty()).cloned();
     match (fixed, overhead) {
         (Some(fixed), None) => request.object["spec"]["overhead"] = Value::Object(fixed),
-        (Some(fixed), Some(given)) if fixed != given => {
+        (Some(_), Some(given)) if amounts(&class["overhead"]["podFixed"]) != given => {
             return Err(refuse(
                 request,
                 "pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead",
@@ -390,6 +390,22 @@ mod tests {
             let mut request = Request::create("", "pods", pod);
             request.with(|r| topology_labels(&context(&objects), r)).unwrap();
             assert_eq!(request.object["metadata"]["labels"], json!({ZONE: want}));
+        }
+    }
+
+    #[test]
+    fn an_overhead_is_compared_by_its_amounts() {
+        use futures::FutureExt;
+
+        let objects = Arc::new(FakeObjects::default());
+        let class = json!({"metadata": {"name": "r"}, "overhead": {"podFixed": {"memory": "1Ki"}}});
+        objects.put("node.k8s.io", "runtimeclasses", class);
+        let context = context(&objects);
+        for (memory, allowed) in [("1024", true), ("1k", false)] {
+            let pod = json!({"metadata": {"name": "p"}, "spec": {"runtimeClassName": "r", "overhead": {"memory": memory}}});
+            let mut request = Request::create("", "pods", pod);
+            let outcome = request.with(|r| runtime_class(&context, r).now_or_never().unwrap());
+            assert_eq!(outcome.is_ok(), allowed, "{memory}");
         }
     }
 }
