@@ -179,7 +179,11 @@ fn is_best_effort(spec: &Value) -> bool {
         amounts(list).iter().any(|(name, amount)| (name == "cpu" || name == "memory") && !amount.is_zero())
     };
     let sets = |v: &Value| counts(&v["resources"]["requests"]) || counts(&v["resources"]["limits"]);
-    !sets(spec) && !items(spec, "containers").chain(items(spec, "initContainers")).any(sets)
+    // Pod-level resources alone decide the QoS class of a pod that has them.
+    if spec["resources"].is_object() {
+        return !sets(spec);
+    }
+    !items(spec, "containers").chain(items(spec, "initContainers")).any(sets)
 }
 
 fn crosses_namespaces(affinity: &Value) -> bool {
@@ -434,5 +438,16 @@ mod tests {
             "must specify limits.memory for: a,b,c; requests.cpu for: a,b"
         );
         assert!(missing("", "pods", &pod, &["pods"]).is_none());
+    }
+
+    #[test]
+    fn pod_level_resources_alone_decide_the_best_effort_scope() {
+        let cpu = |amount: &str| json!({"requests": {"cpu": amount}});
+        for (pod_level, container, want) in
+            [(cpu("1"), json!({}), false), (json!({}), cpu("1"), true), (Value::Null, cpu("1"), false)]
+        {
+            let pod = json!({"spec": {"resources": pod_level, "containers": [{"resources": container}]}});
+            assert_eq!(in_scope("", "pods", &pod, "BestEffort", "Exists", &[]), want, "{pod}");
+        }
     }
 }

@@ -77,11 +77,16 @@ impl Settings {
         used.retain(|_, amount| amount.sign() > 0);
         let before =
             request.old_object.map(|old| usage::usage(group, resource, old, now)).unwrap_or_default();
-        if used.iter().all(|(name, amount)| before.get(name).is_some_and(|before| amount <= before)) {
-            return Ok(());
-        }
+        let grows = used.iter().any(|(name, amount)| before.get(name).is_none_or(|before| amount > before));
         let covering: Vec<&Value> =
             quotas.iter().filter(|quota| scopes_match(group, resource, quota, object)).collect();
+        // To a quota whose scope the object enters, all of its usage is new.
+        let enters = request
+            .old_object
+            .is_some_and(|old| covering.iter().any(|quota| !scopes_match(group, resource, quota, old)));
+        if !grows && !enters {
+            return Ok(());
+        }
         let is_limited =
             |name: &&str| limited().flat_map(|l| &l.match_contains).any(|part| name.contains(part));
         let is_uncovered =
@@ -114,4 +119,33 @@ fn scope_names(quota: &Value) -> impl Iterator<Item = &str> {
     let selected =
         quota.list("spec.scopeSelector.matchExpressions").iter().map(|scope| scope.text("scopeName"));
     quota.list("spec.scopes").iter().filter_map(Value::as_str).chain(selected)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::admission::testing::Request;
+    use crate::interfaces::Operation;
+
+    #[test]
+    fn an_update_into_the_scope_of_another_quota_needs_limited_resources_covered() {
+        let limited = json!({"limitedResources": [{"resource": "pods", "matchContains": ["requests.cpu"]}]});
+        let settings: Settings = serde_json::from_value(limited).unwrap();
+        let old = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"resources": {"requests": {"cpu": "1"}}}]}});
+        let mut new = old.clone();
+        new["spec"]["activeDeadlineSeconds"] = json!(5);
+        for (before, hard, allowed) in [
+            (&old, json!({"pods": "9"}), false),
+            (&old, json!({"requests.cpu": "9"}), true),
+            (&new, json!({"pods": "9"}), true),
+        ] {
+            let quotas = [json!({"spec": {"scopes": ["Terminating"]}, "status": {"hard": hard}})];
+            let mut request = Request::create("", "pods", new.clone());
+            (request.operation, request.old) = (Operation::Update, Some(before.clone()));
+            let outcome = request.with(|r| settings.check(r, &quotas, Timestamp::UNIX_EPOCH));
+            assert_eq!(outcome.is_ok(), allowed, "{before} {hard}");
+        }
+    }
 }
