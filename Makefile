@@ -14,15 +14,18 @@ ISOPOD := target/release/isopod
 KUBECONFIG ?= /etc/isopod/kubeconfig.yaml
 export KUBECONFIG
 
-.PHONY: up test check deny demo bench down purge deps build quick example lint package
+.PHONY: up test check deny demo bench down purge deps node-deps build quick example lint package
 
 # Updates the release build if one exists; otherwise uses the quick profile, to avoid waiting for the optimizer.
-up: deps $(if $(wildcard target/release/deps),build,quick)
+up: node-deps $(if $(wildcard target/release/deps),build,quick)
 	$(ROOT) $(ISOPOD) up
 	$(MAKE) --no-print-directory example
 
 deps:
 	$(ROOT) scripts/install-dependencies
+
+node-deps:
+	$(ROOT) scripts/install-dependencies node
 
 build:
 	cargo build --release --locked -p isopod
@@ -42,7 +45,7 @@ demo:
 test: deps
 	scripts/test
 
-check:
+check: deps
 	scripts/check
 
 deny:
