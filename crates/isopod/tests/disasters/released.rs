@@ -2,6 +2,7 @@
 //! gets a new archive. Their keys protect nothing.
 //!
 //! Each cluster got the secret `before-snapshot`, then a snapshot on its first server, then the secret `after-snapshot`.
+//! `earliest-data` is of the first release with store format 2, which had no such snapshots.
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,8 +13,11 @@ use crate::waiting::until;
 use crate::writer::{self, SECRETS};
 
 /// The archive, the machines that it is of, and the format of their stores.
-const ARCHIVES: [(&str, &[usize], &str); 2] =
-    [("single-server-data", &[3], "2"), ("three-servers-data", &[0, 1, 2], "3")];
+const ARCHIVES: [(&str, &[usize], &str); 3] = [
+    ("earliest-data", &[3], "2"),
+    ("single-server-data", &[3], "2"),
+    ("three-servers-data", &[0, 1, 2], "3"),
+];
 
 /// Whether all open.
 pub fn run(sandbox: &Sandbox, program: &Path) -> bool {
@@ -34,7 +38,8 @@ fn open(cluster: &mut Cluster, name: &str, servers: &[usize], format: &str) {
     let read = |path: &Path| std::fs::read_to_string(path).expect("read a file of the archive");
     assert!(read(&version).starts_with(format));
     let old_ca = read(&ca);
-    let snapshot = std::fs::read_dir(snapshots).unwrap().next().expect("a snapshot").unwrap().path();
+    let snapshot = (name != "earliest-data")
+        .then(|| std::fs::read_dir(snapshots).unwrap().next().expect("a snapshot").unwrap().path());
 
     let commands: Vec<_> = servers.iter().map(|at| cluster.start(*at, "up")).collect();
     for command in commands {
@@ -48,6 +53,9 @@ fn open(cluster: &mut Cluster, name: &str, servers: &[usize], format: &str) {
     for at in servers {
         assert_eq!(lost(cluster, *at), "");
     }
+
+    assert_eq!(read(&ca), old_ca, "the cluster has another CA");
+    let Some(snapshot) = snapshot else { return };
 
     for at in servers {
         cluster.run(*at, "down");
