@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 
 use crate::cli;
 use crate::host::data_dir::{Marker, Stage};
@@ -40,6 +40,11 @@ pub async fn run(
         // The quorum may depend on the new store of a rejoin that was interrupted.
         Err(error) if marker.stage == Some(Stage::Joining) => {
             print_line!("continuing the join that has begun, because a new one is refused: {error:#}");
+        }
+        Err(error) if marker.stage == Some(Stage::Member) && run_dir::server(&flags.run_dir).is_none() => {
+            bail!(
+                "nothing was changed: {error:#}. If an interrupted rejoin has filled this server's store, continue with isopod up"
+            )
         }
         Err(error) => return Err(error.context("nothing was changed")),
     }

@@ -75,15 +75,21 @@ impl Operator<'_> {
         again.or_else(|why| self.finish_as_told(at, line, why))
     }
 
+    /// Whether a rejoin is refused because the first one made this server a voter, which the others now miss.
+    fn has_rejoined(&self, at: usize, line: &str, why: &str) -> bool {
+        let marker = std::fs::read_to_string(self.machine(at).data("isopod.json")).unwrap_or_default();
+        let lacks_quorum = why.contains("no quorum") || why.contains("the store is unavailable");
+        line.starts_with("server rejoin") && lacks_quorum && marker.contains(r#""stage": "member""#)
+    }
+
     /// A command that was killed after it had done its work is refused the second time.
     fn finish_as_told(&self, at: usize, line: &str, why: String) -> Result<String, String> {
         let is = |command: &str, refusal: &str| line.starts_with(command) && why.contains(refusal);
-        let marker = std::fs::read_to_string(self.machine(at).data("isopod.json")).unwrap_or_default();
         if is("server remove", "not found") || is("certificates revoke", "no earlier") {
             Ok(why)
         } else if is("snapshot restore", "restore with --force") {
             self.cluster.finish(self.cluster.start(at, &format!("{line} --force")))
-        } else if is("server rejoin", "no quorum") && marker.contains(r#""stage": "member""#) {
+        } else if self.has_rejoined(at, line, &why) {
             self.cluster.finish(self.cluster.start(at, "up"))
         } else {
             Err(why)
