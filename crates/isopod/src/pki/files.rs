@@ -24,6 +24,12 @@ pub fn read(path: &Path) -> Result<Option<String>> {
     }
 }
 
+/// Whether a PEM block begins after the last whole one. The first block of such a bundle still reads well.
+fn is_cut_short(text: &str) -> bool {
+    let Some((_, last)) = text.rsplit_once("-----END ") else { return false };
+    last.split_once("-----").is_none_or(|(_, rest)| rest.lines().any(|line| line.starts_with('-')))
+}
+
 /// Creates a key directory that only its owner can access.
 pub fn make_directory(directory: &Path) -> Result<()> {
     if directory.is_dir() {
@@ -104,13 +110,16 @@ impl Locked {
 
     /// A file that the cluster has had.
     pub fn require(&self, name: &str) -> Result<String> {
-        self.read(name)?.with_context(|| {
-            format!(
-                "{} is missing, and a new one would lock out whoever relies on it. Copy it back from another server or from \
-                 a snapshot, which is a tar archive",
-                self.path(name).display()
-            )
-        })
+        let state = match self.read(name)? {
+            Some(text) if is_cut_short(&text) => "cut short",
+            Some(text) => return Ok(text),
+            None => "missing",
+        };
+        anyhow::bail!(
+            "{} is {state}, and a new one would lock out whoever relies on it. Copy it back from another server or from \
+             a snapshot, which is a tar archive",
+            self.path(name).display()
+        )
     }
 
     pub fn commit(&self, changes: &Changes) -> Result<()> {

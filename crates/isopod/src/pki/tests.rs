@@ -63,6 +63,21 @@ fn a_leaf_that_was_interrupted_between_its_files_is_reissued() {
 }
 
 #[test]
+fn a_bundle_that_is_cut_short_after_its_first_certificate_is_named() {
+    let (_data_dir, directory) = directory();
+    serving(&directory);
+    let path = directory.join("ca.crt");
+    let first = std::fs::read_to_string(&path).unwrap();
+    for length in [3, 20, first.len() / 2, first.len() - 4] {
+        std::fs::write(&path, format!("{first}{}", &first[..length])).unwrap();
+        let error = format!("{:#}", Pki::open(&directory).err().expect("a refusal"));
+        assert!(error.contains("ca.crt is cut short"), "{length}: {error}");
+    }
+    std::fs::write(&path, format!("{first}{first}# the former CA\n")).unwrap();
+    assert!(Pki::open(&directory).is_ok());
+}
+
+#[test]
 fn an_unreadable_or_missing_authority_is_never_replaced() {
     let (_data_dir, directory) = directory();
     serving(&directory);
