@@ -159,14 +159,20 @@ async fn follow(flags: &ServerFlags, pid: i32, log: Log) -> Result<()> {
             quiet_since = Instant::now();
         }
         if began.elapsed() > READY_WITHIN {
-            bail!(
-                "not ready after {} s; the server is still running. Its latest warning: {}. See isopod logs",
-                READY_WITHIN.as_secs(),
-                shown.as_deref().unwrap_or("none")
-            );
+            bail!(not_ready(shown.as_deref().unwrap_or("none")));
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
+}
+
+fn not_ready(warning: &str) -> String {
+    // A damaged value is noticed only when it is read, which is after the store has opened.
+    let next = match warning.contains(&storage::Error::Corrupt(String::new()).to_string()) {
+        true => "If another server is intact, run isopod server rejoin; otherwise restore a snapshot",
+        false => "See isopod logs",
+    };
+    let seconds = READY_WITHIN.as_secs();
+    format!("not ready after {seconds} s; the server is still running. Its latest warning: {warning}. {next}")
 }
 
 /// Waits until an already running server reports the node as Ready.
@@ -243,4 +249,14 @@ fn log_tail(path: &Path, from: u64) -> String {
         }
     }
     Vec::from(last).join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_start_that_hangs_on_a_damaged_value_names_the_repair() {
+        let damage = storage::Error::Corrupt("a value does not match its checksum".into());
+        assert!(super::not_ready(&format!("relisting error={damage}")).contains("isopod server rejoin"));
+        assert!(!super::not_ready("waiting for a quorum").contains("rejoin"));
+    }
 }
