@@ -485,12 +485,7 @@ impl Controller {
             self.pods.list(None).iter().filter(|p| pods::has_claims(p)).filter_map(|p| self.pods.decode(p))
         {
             let spec = pod.spec.clone().unwrap_or_default();
-            let phase = pod.status.as_ref().and_then(|s| s.phase.as_deref()).unwrap_or_default();
-            let Some(node) =
-                spec.node_name.filter(|n| !n.is_empty() && !matches!(phase, "Succeeded" | "Failed"))
-            else {
-                continue;
-            };
+            let Some(node) = spec.node_name.filter(|n| !n.is_empty() && !has_ended(&pod)) else { continue };
             let (namespace, own) =
                 (pod.metadata.namespace.as_deref().unwrap_or_default(), pod.metadata.name.as_deref());
             for volume in spec.volumes.iter().flatten() {
@@ -546,6 +541,18 @@ impl Controller {
         }
         unreported
     }
+}
+
+/// Whether a pod has finished, or is deleted while none of its containers runs. A dead node never finishes such a pod,
+/// which would keep an exclusive volume from its replacement. What is still mounted is protected by the node's status.
+fn has_ended(pod: &Pod) -> bool {
+    let lists = pod.status.iter().flat_map(|status| {
+        [&status.init_container_statuses, &status.container_statuses, &status.ephemeral_container_statuses]
+    });
+    let stopped = lists.flatten().flatten().all(|container| {
+        container.state.as_ref().is_some_and(|state| state.waiting.is_some() || state.terminated.is_some())
+    });
+    pods::is_terminal(pod) || pods::is_deleting(pod) && stopped
 }
 
 /// The name of a claim's volume, once it is bound: until then, `volumeName` may name another claim's volume.
@@ -977,6 +984,46 @@ mod tests {
             let attach = api.next("POST /apis/storage.k8s.io/v1/volumeattachments").await;
             assert_eq!(attach.body["spec"]["source"]["persistentVolumeName"], volume);
             attach.fail(403, "Forbidden").await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_deleted_pod_needs_its_volume_only_while_a_container_may_run() {
+        let status = |list: &str, state: Value| {
+            let container = json!({"name": "c", "image": "i", "imageID": "", "ready": false, "restartCount": 0, "state": state});
+            json!({list: [container]})
+        };
+        let cases = [
+            ("a", true, json!({}), false),
+            ("b", true, status("containerStatuses", json!({"waiting": {}})), false),
+            ("c", true, status("containerStatuses", json!({"terminated": {"exitCode": 1}})), false),
+            ("d", true, status("containerStatuses", json!({"running": {}})), true),
+            ("e", true, status("initContainerStatuses", json!({"running": {}})), true),
+            ("f", true, status("ephemeralContainerStatuses", json!({"running": {}})), true),
+            ("g", true, status("containerStatuses", json!({})), true),
+            ("h", false, json!({"phase": "Failed"}), false),
+            ("i", false, status("containerStatuses", json!({"waiting": {}})), true),
+        ];
+        let mut objects = Vec::new();
+        for (name, deleted, status, _) in &cases {
+            let metadata = json!({"namespace": "n", "name": name, "uid": name});
+            let source = json!({"name": "v", "persistentVolumeClaim": {"claimName": name}});
+            let mut pod = json!({"metadata": metadata, "status": status,
+                "spec": {"nodeName": "node", "containers": [], "volumes": [source]}});
+            if *deleted {
+                pod["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+            }
+            let claim =
+                json!({"metadata": metadata, "spec": {"volumeName": name}, "status": {"phase": "Bound"}});
+            let volume = json!({"metadata": {"name": name},
+                "spec": {"claimRef": {"uid": name}, "csi": {"driver": "d", "volumeHandle": name}}});
+            objects.extend([("pods", pod), ("persistentvolumeclaims", claim), ("persistentvolumes", volume)]);
+        }
+        let api = FakeApi::with(objects).await;
+        tokio::spawn(super::run(api.ctx.clone()));
+        for (name, ..) in cases.into_iter().filter(|(.., needed)| *needed) {
+            let attachment = api.next("POST /apis/storage.k8s.io/v1/volumeattachments").await.accept().await;
+            assert_eq!(attachment["spec"]["source"]["persistentVolumeName"], name);
         }
     }
 }
