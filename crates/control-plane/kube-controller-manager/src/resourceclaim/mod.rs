@@ -241,9 +241,8 @@ impl Controller {
 
     /// Creates the claims that a pod waits for, and reserves those of a pod that was bound without the scheduler.
     async fn sync_pod(&self, key: &str) -> anyhow::Result<()> {
-        let Some(pod) = self.pods.get_key_typed(key).filter(|pod| !pods::is_deleting(pod)) else {
-            return Ok(());
-        };
+        // The claims of a finished pod are deleted, so replacing them would never end.
+        let Some(pod) = self.pods.get_key_typed(key).filter(pods::is_active) else { return Ok(()) };
         let (namespace, name) = key.split_once('/').unwrap_or_default();
         let group = match (&self.groups, claims::group_of(&pod)) {
             (Some(groups), Some(name)) => match groups.get_typed(namespace, name) {
@@ -271,7 +270,7 @@ impl Controller {
             let pods = self.ctx.client.namespaced::<Pod>(namespace);
             pods.patch_status(name, &params, &Patch::Apply(patch)).await.ignore_not_found()?;
         }
-        if pods::node_name(&pod).is_empty() || pods::is_terminal(&pod) {
+        if pods::node_name(&pod).is_empty() {
             return Ok(());
         }
         for entry in claims::entries(&pod) {
@@ -585,5 +584,26 @@ mod tests {
         tokio::spawn(run(api.ctx.clone()));
         api.expect("GET /apis/scheduling.k8s.io/v1alpha2").await.fail(404, "NotFound").await;
         api.expect("GET /api/v1/namespaces/default/pods/web").await;
+    }
+
+    #[tokio::test]
+    async fn the_deleted_claim_of_a_finished_pod_is_not_replaced() {
+        let pod = |name: &str, phase: &str| {
+            let entry = json!({"name": "gpu", "resourceClaimTemplateName": "t"});
+            let made = json!({"name": "gpu", "resourceClaimName": format!("of-{name}")});
+            let pod = json!({"metadata": {"namespace": "default", "name": name, "uid": name},
+                "spec": {"containers": [], "resourceClaims": [entry]},
+                "status": {"phase": phase, "resourceClaimStatuses": [made]}});
+            ("pods", pod)
+        };
+        let template = json!({"metadata": {"namespace": "default", "name": "t"}, "spec": {"spec": {}}});
+        let mut objects = vec![pod("done", "Succeeded"), pod("failed", "Failed"), pod("web", "Pending")];
+        objects.push(("resourceclaimtemplates", template));
+        let api = FakeApi::with(objects).await;
+        tokio::spawn(run(api.ctx.clone()));
+        api.expect("GET /apis/scheduling.k8s.io/v1alpha2").await.fail(404, "NotFound").await;
+        api.expect(&format!("GET {CLAIMS}/of-web")).await.missing().await;
+        let create = api.expect(&format!("POST {CLAIMS}")).await;
+        assert_eq!(create.body["metadata"]["generateName"], "web-gpu-");
     }
 }
