@@ -47,6 +47,16 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         ctx: ctx.clone(),
     });
     let queue = ctx.queue("local_path");
+    let (q, claims) = (queue.clone(), provisioner.claims.clone());
+    // A claim that names its provisioner and node already does not change when its class appears.
+    ctx.subscribe(&provisioner.classes, move |delta| {
+        let Delta::Added(class) = delta else { return };
+        for claim in claims.list(None) {
+            if claims.decode(&claim).is_some_and(|claim| claim_class(&claim) == class.name()) {
+                q.add(Key::Claim(claim.key()));
+            }
+        }
+    });
     provisioner.classes.synced().await;
     let q = queue.clone();
     ctx.subscribe(&provisioner.volumes, move |delta| {
@@ -535,6 +545,24 @@ mod tests {
         api.apply("persistentvolumes", &cached);
         api.next(READ).await.answer(200, &cached).await;
         api.next(READ_CLAIM).await.missing().await;
+        api.next("GET /api/v1/nodes/a").await;
+    }
+
+    #[tokio::test]
+    async fn a_claim_is_provisioned_when_its_class_appears() {
+        let chosen = json!({CLAIM_PROVISIONER: PROVISIONER, SELECTED_NODE: "a"});
+        // The refusal of a later claim shows that the first has been synced.
+        let mut refused = claim(json!({"storageClassName": "other", "volumeMode": "Block"}), chosen.clone());
+        refused.metadata.name = Some("later".to_owned());
+        let api = FakeApi::with(vec![
+            ("storageclasses", json!({"metadata": {"name": "other"}, "provisioner": PROVISIONER})),
+            ("persistentvolumeclaims", json!(claim(json!({}), chosen))),
+            ("persistentvolumeclaims", json!(refused)),
+        ])
+        .await;
+        tokio::spawn(run(api.ctx.clone()));
+        assert!(api.event().await.starts_with("Warning ProvisioningFailed"));
+        api.apply("storageclasses", &json!(class()));
         api.next("GET /api/v1/nodes/a").await;
     }
 }
