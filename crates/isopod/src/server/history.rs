@@ -17,9 +17,11 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use history::{History, Kind};
 use http::Method;
+use kube_apiserver::cache::ROOT;
+use kube_apiserver::encryption::Encrypted;
 use kube_apiserver::interfaces::{Decision, Objects as _, RequestInfo};
+use kube_apiserver::registry::Entry;
 use kube_apiserver::registry::access::Access;
-use kube_apiserver::registry::{Entry, Registry};
 use kube_apiserver::server::Asked;
 use kube_apiserver::{Committed, Handle};
 use parking_lot::Mutex;
@@ -43,7 +45,9 @@ pub struct Recording(Option<(History, JoinHandle<()>, DropGuard)>);
 impl Recording {
     pub fn start(flags: &ServerFlags, api: &Handle) -> Recording {
         let Some(limits) = flags.history.limits() else { return Recording(None) };
-        let history = History::new(flags.data_dir.join(data_dir::HISTORY), limits);
+        let has_own_configuration = flags.encryption.encryption_provider_config.is_some();
+        let encryption = Encryption { store: api.encryption().cloned(), has_own_configuration };
+        let history = History::new(flags.data_dir.join(data_dir::HISTORY), limits, encryption);
         let recording = history.clone();
         api.observe_writes(move |write| recording.record(convert(write)));
         let reading = history.clone();
@@ -142,6 +146,27 @@ async fn blocks(history: History, asked: Asked) -> Result<(&'static str, Bytes),
     Ok(("application/octet-stream", history.blocks(&asked.body, &asked.server.registry.ending).await?))
 }
 
+struct Encryption {
+    store: Option<Arc<Encrypted>>,
+    /// Without one, only Secrets can be encrypted.
+    has_own_configuration: bool,
+}
+
+impl history::Encryption for Encryption {
+    fn is_used(&self) -> bool {
+        self.has_own_configuration || history::Encryption::covers(self, "", "secrets")
+    }
+
+    fn covers(&self, group: &str, resource: &str) -> bool {
+        // Not by the served resources: the history outlasts the definition of a custom one.
+        let key = match apimachinery::resources::find_any_version(group, resource) {
+            Some(builtin) => format!("{ROOT}{}/", builtin.storage_prefix()),
+            None => format!("{ROOT}{group}/{resource}/"),
+        };
+        self.store.as_ref().is_some_and(|store| store.encrypts(key.as_bytes()))
+    }
+}
+
 struct Caller {
     asked: Asked,
     runtime: tokio::runtime::Handle,
@@ -181,16 +206,13 @@ impl history::Caller for Caller {
                 && names.any(|known| known.eq_ignore_ascii_case(name))
                 && group.is_none_or(|group| group == entry.group)
         };
-        let server = &self.asked.server;
-        let table = server.registry.table.load_full();
+        let table = self.asked.server.registry.table.load_full();
         let entry = table.entries().filter(is_meant).min_by_key(|entry| entry.strategy.is_unstructured())?;
-        let key = Registry::store_key(entry.cache.as_ref()?, "");
         Some(Kind {
             group: entry.group.clone(),
             resource: entry.resource.clone(),
             kind: entry.kind.clone(),
             is_namespaced: entry.namespaced,
-            is_encrypted: server.encrypted.as_ref().is_some_and(|store| store.encrypts(&key)),
         })
     }
 

@@ -31,8 +31,11 @@ pub fn secrets_are_encrypted_and_rotated_on_all_servers(cluster: &Cluster) {
     let reads = |server: &Server| server.kubectl("get secret kept -o jsonpath={.data.k}") == VALUE.1;
     until("the secret on the second server's disk", || on_disk(second, VALUE.1).then_some(()));
     assert!(first.isopod("secrets-encrypt status").contains("encryption is off"));
+    let history = || first.kubectl("get --raw /apis/isopod.io/history?namespace=default&user=isopod-admin");
+    assert!(history().contains(r#""name":"kept""#));
 
     second.isopod("secrets-encrypt enable");
+    assert!(!history().contains(r#""kind":"Secret""#));
     third.up(&join);
     let old = active_key(first);
     for server in &servers {

@@ -14,7 +14,6 @@ pub struct Kind {
     pub resource: String,
     pub kind: String,
     pub is_namespaced: bool,
-    pub is_encrypted: bool,
 }
 
 /// The user who asks, and the cluster as it is now. Calls may block.
@@ -57,7 +56,7 @@ impl<'a> Access<'a> {
     /// Who may only get objects sees those that they name, and learns no other names.
     pub fn may_see(&mut self, head: &Head, is_named: bool) -> bool {
         let is_event = head.action == Action::Event;
-        let (group, resource) = (if is_event { "" } else { &*head.group }, &*head.resource);
+        let (group, resource) = head.written();
         let is_named = is_named && !is_event;
         if self.may("list", group, resource, "", "")
             || is_named && self.may("get", group, resource, "", &head.name)

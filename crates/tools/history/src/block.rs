@@ -19,10 +19,12 @@ use flate2::Compression;
 use flate2::bufread::DeflateDecoder;
 use flate2::write::DeflateEncoder;
 
-use crate::record::{Millis, Record};
+use crate::record::{Head, Millis, Record};
 
 const MAGIC: &[u8] = b"IHB1";
 const FRAME: usize = 12;
+/// Reads as damage: it stands for the unreadable parts of a file that is written again.
+pub const DAMAGE: [u8; FRAME] = [0xff; FRAME];
 /// Above a full block with the largest record.
 const INFLATED_MAX: u64 = 32 << 20;
 
@@ -51,10 +53,27 @@ pub struct Blocks {
 impl Block {
     pub fn new(origin: Origin, number: u64, records: &[Record]) -> io::Result<Block> {
         let times = || records.iter().map(|record| record.head.time);
+        Block::spanning(origin, number, [times().min(), times().max()].map(|time| time.unwrap_or(0)), records)
+    }
+
+    /// The block without some records; `None` if it has none of them. It keeps its number and times even if it is
+    /// empty, so that it is not copied again from another server.
+    pub fn without(&self, is_unwanted: impl Fn(&Head) -> bool) -> io::Result<Option<Block>> {
+        // Nothing is served of a block that cannot be read.
+        let mut records = self.records().unwrap_or_default();
+        let count = records.len();
+        records.retain(|record| !is_unwanted(&record.head));
+        if records.len() == count {
+            return Ok(None);
+        }
+        Block::spanning(self.origin, self.number, [self.first, self.last], &records).map(Some)
+    }
+
+    fn spanning(origin: Origin, number: u64, times: [Millis; 2], records: &[Record]) -> io::Result<Block> {
         let keys: BTreeSet<u32> = records.iter().flat_map(Record::keys).collect();
         let mut out = vec![0; FRAME];
         out.extend([origin, number].map(u64::to_le_bytes).as_flattened());
-        out.extend([times().min(), times().max()].map(|time| time.unwrap_or(0).to_le_bytes()).as_flattened());
+        out.extend(times.map(Millis::to_le_bytes).as_flattened());
         out.extend((keys.len() as u32).to_le_bytes());
         out.extend(keys.iter().flat_map(|key| key.to_le_bytes()));
         let mut plain = Vec::new();

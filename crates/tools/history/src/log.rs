@@ -5,20 +5,24 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio_util::sync::CancellationToken;
 
 use crate::block::{self, Block, Blocks, Origin};
-use crate::record::{Millis, now};
+use crate::encryption::Encryption;
+use crate::record::{Head, Millis, now};
 
 /// The ending of files in this format. Others are left alone.
 const FORMAT: &str = ".v1";
 /// Holds the time up to which entries were dropped for their size, so that they are not copied back from other servers.
 const DROPPED: &str = "dropped";
+/// A file that is being written again, until it replaces the old one.
+const REWRITTEN: &str = "rewritten.new";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// A file covers at most this fraction of either limit, since only whole files are deleted.
 const FILES_MIN: u32 = 16;
@@ -42,6 +46,8 @@ struct Summary {
     /// A bit for each key of its blocks.
     filter: Box<[u64; FILTER_WORDS]>,
     is_damaged: bool,
+    /// The groups and resources of its records, if they have been read since it last changed.
+    resources: Option<HashSet<(String, String)>>,
 }
 
 fn bit(key: u32) -> (usize, u64) {
@@ -51,12 +57,13 @@ fn bit(key: u32) -> (usize, u64) {
 impl Summary {
     fn new(bytes: u64, is_damaged: bool) -> Summary {
         let (numbers, filter) = (HashMap::new(), Box::new([0; FILTER_WORDS]));
-        Summary { bytes, first: Millis::MAX, last: Millis::MIN, numbers, filter, is_damaged }
+        Summary { bytes, first: Millis::MAX, last: Millis::MIN, numbers, filter, is_damaged, resources: None }
     }
 
     fn add(&mut self, block: &Block, progress: &mut Progress) {
         (self.first, self.last) = (self.first.min(block.first), self.last.max(block.last));
         self.numbers.insert(block.origin, block.number);
+        self.resources = None;
         for (word, mask) in block.keys().map(bit) {
             self.filter[word] |= mask;
         }
@@ -78,14 +85,15 @@ struct State {
 pub struct Log {
     directory: PathBuf,
     limits: Limits,
+    pub encryption: Box<dyn Encryption>,
     opened: Millis,
     /// Read from the disk at its first use, which keeps that out of the server's start.
     state: Mutex<Option<State>>,
 }
 
 impl Log {
-    pub fn new(directory: PathBuf, limits: Limits) -> Log {
-        Log { directory, limits, opened: now(), state: Mutex::default() }
+    pub fn new(directory: PathBuf, limits: Limits, encryption: Box<dyn Encryption>) -> Log {
+        Log { directory, limits, encryption, opened: now(), state: Mutex::default() }
     }
 
     fn path(&self, file: u64) -> PathBuf {
@@ -106,6 +114,8 @@ impl Log {
 
     fn load(&self) -> io::Result<State> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        let unfinished = self.directory.join(REWRITTEN);
+        complain(&unfinished, fs::remove_file(&unfinished));
         let mut numbers: Vec<u64> = Vec::new();
         for entry in fs::read_dir(&self.directory)? {
             let name = entry?.file_name();
@@ -230,6 +240,65 @@ impl Log {
         }
     }
 
+    pub fn is_encrypted(&self, head: &Head) -> bool {
+        let (group, resource) = head.written();
+        !resource.is_empty() && self.encryption.covers(group, resource)
+    }
+
+    /// Removes the records of resources that are encrypted now, a file at a time, until `stop`.
+    pub fn erase_encrypted(&self, stop: &CancellationToken) -> io::Result<()> {
+        if !self.encryption.is_used() {
+            return Ok(());
+        }
+        let files: Vec<u64> = self.state()?.files.keys().copied().collect();
+        let mut outcome = Ok(());
+        for file in files.into_iter().take_while(|_| !stop.is_cancelled()) {
+            let erased = self.erase_from(file, &mut *self.state()?);
+            outcome = outcome.and(erased);
+        }
+        outcome
+    }
+
+    fn erase_from(&self, number: u64, state: &mut State) -> io::Result<()> {
+        let Some(summary) = state.files.get_mut(&number) else { return Ok(()) };
+        let resources = summary.resources.get_or_insert_with(|| self.resources_in(number));
+        if !resources.iter().any(|(group, resource)| self.encryption.covers(group, resource)) {
+            return Ok(());
+        }
+        summary.resources = None;
+        let (found, mut bytes, mut has_changed) = (self.read(number), Vec::new(), false);
+        for block in &found.blocks {
+            let smaller = block.without(|head| self.is_encrypted(head))?;
+            has_changed |= smaller.is_some();
+            bytes.extend_from_slice(&smaller.as_ref().unwrap_or(block).bytes);
+        }
+        if !has_changed {
+            return Ok(());
+        }
+        if found.is_damaged {
+            bytes.extend(block::DAMAGE);
+        }
+        let new = self.directory.join(REWRITTEN);
+        let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
+        file.write_all(&bytes)?;
+        file.sync_data()?;
+        fs::rename(&new, self.path(number))?;
+        summary.bytes = bytes.len() as u64;
+        state.open.take_if(|(open, _)| *open == number);
+        Ok(())
+    }
+
+    fn resources_in(&self, file: u64) -> HashSet<(String, String)> {
+        let mut resources = HashSet::new();
+        for record in self.read(file).blocks.iter().flat_map(|block| block.records().unwrap_or_default()) {
+            let (group, resource) = record.head.written();
+            if !resource.is_empty() {
+                resources.insert((group.to_owned(), resource.to_owned()));
+            }
+        }
+        resources
+    }
+
     /// The files that may have one of `keys`, or any if there are none, from `until` back: each with its latest time, latest
     /// first. A damaged file is among them whatever its keys.
     pub fn files_with(&self, keys: &HashSet<u32>, until: Millis) -> io::Result<Vec<(Millis, u64)>> {
@@ -264,7 +333,11 @@ impl Log {
         let mut out = Vec::new();
         for block in files.into_iter().flat_map(|file| self.read(file).blocks) {
             if block.last > floor && lacks(&block.origin, &block.number) {
-                out.extend_from_slice(&block.bytes);
+                let smaller = match self.encryption.is_used() {
+                    true => block.without(|head| self.is_encrypted(head))?,
+                    false => None,
+                };
+                out.extend_from_slice(&smaller.as_ref().unwrap_or(&block).bytes);
             }
             if out.len() >= bytes {
                 break;

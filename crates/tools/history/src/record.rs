@@ -53,6 +53,13 @@ pub struct Head {
     pub event: String,
 }
 
+impl Head {
+    /// The group and resource that were written. For an event, `group` is that of the object that it is about.
+    pub fn written(&self) -> (&str, &str) {
+        (if self.action == Action::Event { "" } else { self.group.as_str() }, self.resource.as_str())
+    }
+}
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Record {
     pub head: Head,

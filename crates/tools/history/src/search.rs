@@ -94,13 +94,17 @@ impl<'a> Search<'a> {
                         let (from, to) = (&head.message, timestamp(head.time));
                         self.warnings
                             .insert(format!("a server could not record all writes from {from} to {to}"));
-                    } else if (since..=until).contains(&head.time) {
+                    } else if (since..=until).contains(&head.time) && !self.log.is_encrypted(head) {
                         visit(self, record, &mut since);
                     }
                 }
             }
         }
         Ok(())
+    }
+
+    fn is_encrypted(&self, kind: &Kind) -> bool {
+        self.log.encryption.covers(&kind.group, &kind.resource)
     }
 
     fn is_of_kind(&self, head: &Head) -> bool {
@@ -198,7 +202,7 @@ impl<'a> Search<'a> {
             }
         })?;
         match &self.kind {
-            Some(kind) if kind.is_encrypted => self.warnings.extend([ENCRYPTED.to_owned()]),
+            Some(kind) if self.is_encrypted(kind) => self.warnings.extend([ENCRYPTED.to_owned()]),
             Some(kind) => {
                 self.warnings.extend(select::not_kept(&kind.group, &kind.resource).map(str::to_owned))
             }
@@ -222,7 +226,7 @@ impl<'a> Search<'a> {
         let what = format!("{} {name:?}", self.kind.as_ref().map_or(&self.query.kind, |kind| &kind.kind));
         if let Some(kind) = &self.kind
             && let Some(why) =
-                kind.is_encrypted.then_some(ENCRYPTED).or(select::not_kept(&kind.group, &kind.resource))
+                self.is_encrypted(kind).then_some(ENCRYPTED).or(select::not_kept(&kind.group, &kind.resource))
         {
             return Err(Status::gone(why));
         }

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::access::Caller;
 use crate::copying::{self, Peer, Request};
+use crate::encryption::Encryption;
 use crate::log::{Limits, Log};
 use crate::query::Query;
 use crate::record::timestamp;
@@ -65,9 +66,9 @@ impl Shared {
 
 impl History {
     /// Does not touch the disk, and so cannot keep a server from starting.
-    pub fn new(directory: PathBuf, limits: Limits) -> History {
+    pub fn new(directory: PathBuf, limits: Limits, encryption: impl Encryption) -> History {
         History(Arc::new(Shared {
-            log: Log::new(directory, limits),
+            log: Log::new(directory, limits, Box::new(encryption)),
             writer: Writer::new(),
             is_failing: AtomicBool::new(false),
             grown: watch::Sender::new(()),
@@ -89,8 +90,26 @@ impl History {
         tokio::task::spawn_blocking(move || work(&shared)).await?
     }
 
-    /// Writes what is recorded and deletes what is old, until `shutdown`; then it writes the rest.
+    /// Writes what is recorded and deletes what is old or encrypted, until `shutdown`; then it writes the rest.
     pub async fn run(self, shutdown: CancellationToken) {
+        // Side by side, as the first search for what is encrypted reads all files.
+        tokio::join!(self.keep_writing(&shutdown), self.keep_erasing(&shutdown));
+    }
+
+    async fn keep_erasing(&self, shutdown: &CancellationToken) {
+        let mut ticks = tokio::time::interval(PRUNE_EVERY);
+        while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
+            if let Err(error) = self.erase_encrypted(shutdown.clone()).await {
+                tracing::warn!(%error, "cannot remove encrypted resources from the history");
+            }
+        }
+    }
+
+    pub(crate) async fn erase_encrypted(&self, stop: CancellationToken) -> io::Result<()> {
+        self.blocking(move |shared| shared.log.erase_encrypted(&stop)).await
+    }
+
+    async fn keep_writing(&self, shutdown: &CancellationToken) {
         let mut pruning = tokio::time::interval(PRUNE_EVERY);
         while !shutdown.is_cancelled() {
             let outcome = tokio::select! {

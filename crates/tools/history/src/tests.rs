@@ -43,6 +43,21 @@ impl Caller for User {
     }
 }
 
+/// Names of resources with their groups, as `widgets.example.org`.
+#[derive(Clone, Default)]
+struct Encrypted(Arc<parking_lot::Mutex<Vec<&'static str>>>);
+
+impl Encryption for Encrypted {
+    fn is_used(&self) -> bool {
+        !self.0.lock().is_empty()
+    }
+
+    fn covers(&self, group: &str, resource: &str) -> bool {
+        let name = apimachinery::status::qualified(resource, group);
+        self.0.lock().iter().any(|known| *known == name)
+    }
+}
+
 impl Peer for History {
     fn name(&self) -> String {
         "peer".into()
@@ -105,13 +120,20 @@ async fn all(history: &History) -> Vec<String> {
 }
 
 fn open(directory: &Path) -> History {
-    History::new(directory.to_owned(), LIMITS)
+    History::new(directory.to_owned(), LIMITS, Encrypted::default())
 }
 
 fn files(directory: &Path) -> Vec<std::path::PathBuf> {
     let mut files: Vec<_> = std::fs::read_dir(directory).unwrap().map(|file| file.unwrap().path()).collect();
     files.sort();
     files
+}
+
+/// All records in the files, as text.
+fn on_disk(directory: &Path) -> String {
+    let read = |file: std::path::PathBuf| block::read_all(std::fs::read(file).unwrap().into()).blocks;
+    let blocks = files(directory).into_iter().flat_map(read);
+    format!("{:?}", blocks.flat_map(|block| block.records().unwrap()).collect::<Vec<_>>())
 }
 
 /// Text that does not compress much.
@@ -189,8 +211,7 @@ async fn secrets_are_kept_without_their_values() {
     history.record(write("Secret", "a/s", 2, secret("tiger1"), secret("tiger2")));
     history.record(write("Secret", "a/s", 1, secret("tiger2"), Value::Null));
     assert_eq!(all(&history).await, ["s", "s data.key: (hidden) -> (hidden, changed)", "s"]);
-    let blocks = block::read_all(std::fs::read(&files(directory.path())[0]).unwrap().into()).blocks;
-    let kept = format!("{:?}", blocks[0].records().unwrap());
+    let kept = on_disk(directory.path());
     assert!(kept.contains("kapp/original") && !kept.contains("tiger"), "{kept}");
     let query = Query { at: Some(seconds_ago(2)), ..Query::object("Secret", "a", "s") };
     assert_eq!(page(&history, ADMIN, &query).await.unwrap_err().code, 410);
@@ -312,7 +333,8 @@ async fn a_torn_or_damaged_block_costs_only_its_own_entries() {
 async fn old_entries_are_dropped_and_not_copied_back() {
     let [small, large] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let limits = Limits { bytes: 64 << 10, ..LIMITS };
-    let (history, other) = (History::new(small.path().to_owned(), limits), open(large.path()));
+    let (history, other) =
+        (History::new(small.path().to_owned(), limits, Encrypted::default()), open(large.path()));
     history.record(creation("a/expired", 4000));
     assert_eq!(all(&history).await, [""; 0]);
     assert_eq!(files(small.path()).len(), 0);
@@ -331,7 +353,7 @@ async fn old_entries_are_dropped_and_not_copied_back() {
     assert_eq!(all(&other).await.len(), 30);
     let before = files(small.path());
     assert!(before.iter().map(|file| file.metadata().unwrap().len()).sum::<u64>() <= limits.bytes + 20);
-    let history = History::new(small.path().to_owned(), limits);
+    let history = History::new(small.path().to_owned(), limits, Encrypted::default());
     history.copy(&other, false).await.unwrap();
     assert_eq!((all(&history).await, files(small.path())), (kept, before));
 }
@@ -375,4 +397,72 @@ async fn writes_that_could_not_be_recorded_are_reported_as_a_gap() {
     assert_eq!(all(&history).await, ["kept"]);
     let warnings = page(&open(&path), ADMIN, &Query::object("Pod", "b", "c")).await.unwrap().warnings;
     assert!(warnings[0].contains("could not record all writes"), "{warnings:?}");
+}
+
+#[tokio::test]
+async fn entries_from_before_a_resource_was_encrypted_are_not_served_and_leave_the_disk() {
+    let [own, early, late] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let encrypted = Encrypted::default();
+    let history = History::new(own.path().to_owned(), LIMITS, encrypted.clone());
+    let widget = |key, ago| Write {
+        group: "example.org".into(),
+        ..write("Widget", key, ago, Value::Null, json!({"data": "tiger"}))
+    };
+    history.record(creation("a/plain", 9));
+    history.record(widget("a/tiger-mixed", 8));
+    all(&history).await;
+    history.record(widget("a/tiger-alone", 7));
+    let early = open(early.path());
+    early.copy(&history, false).await.unwrap();
+    // Another resource of the same name leaves them alone.
+    encrypted.0.lock().push("widgets");
+    history.erase_encrypted(CancellationToken::new()).await.unwrap();
+    assert_eq!(all(&history).await, ["plain", "tiger-mixed", "tiger-alone"]);
+
+    encrypted.0.lock().push("widgets.example.org");
+    assert_eq!(all(&history).await, ["plain"]);
+    // Not even once its definition is gone.
+    let query = Query { at: Some(seconds_ago(0)), ..Query::object("widget", "a", "tiger-mixed") };
+    assert_eq!(page(&history, ADMIN, &query).await.unwrap_err().code, 410);
+    let late = open(late.path());
+    late.copy(&history, false).await.unwrap();
+    assert_eq!(all(&late).await, ["plain"]);
+
+    assert!(on_disk(own.path()).contains("tiger"));
+    history.erase_encrypted(CancellationToken::new()).await.unwrap();
+    history.record(creation("a/later", 1));
+    assert_eq!(all(&history).await, ["plain", "later"]);
+    let restarted = open(own.path());
+    restarted.copy(&early, false).await.unwrap();
+    assert_eq!(all(&restarted).await, ["plain", "later"]);
+    assert!(!on_disk(own.path()).contains("tiger"));
+}
+
+#[tokio::test]
+async fn a_start_erases_encrypted_events_and_still_tells_of_damage() {
+    let directory = tempfile::tempdir().unwrap();
+    let history = open(directory.path());
+    let event = json!({"involvedObject": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "web"},
+        "message": "tiger"});
+    history.record(creation("a/plain", 9));
+    history.record(write("Event", "a/e", 8, Value::Null, event));
+    assert_eq!(all(&history).await.len(), 2);
+    let file = files(directory.path()).remove(0);
+    let damaged = [std::fs::read(&file).unwrap(), b"no block begins like this".to_vec()].concat();
+    std::fs::write(&file, damaged).unwrap();
+
+    let (encrypted, stop) = (Encrypted::default(), CancellationToken::new());
+    encrypted.0.lock().push("events");
+    let running =
+        tokio::spawn(History::new(directory.path().to_owned(), LIMITS, encrypted).run(stop.clone()));
+    let erased = async {
+        while std::fs::read(&file).unwrap().ends_with(b"like this") {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), erased).await.unwrap();
+    stop.cancel();
+    running.await.unwrap();
+    let found = page(&open(directory.path()), ADMIN, &Query::default()).await.unwrap();
+    assert_eq!((found.entries.len(), &*found.entries[0].name, found.warnings.len()), (1, "plain", 1));
 }
