@@ -40,10 +40,7 @@ pub struct Endpoint {
 impl Endpoint {
     /// Its DNS label under the service: its hostname, or its address with dashes.
     pub fn label(&self) -> String {
-        match &self.hostname {
-            Some(hostname) => hostname.to_string(),
-            None => self.ip.to_string().replace(['.', ':'], "-"),
-        }
+        crate::names::endpoint_label(self.hostname.as_deref(), self.ip)
     }
 }
 

@@ -13,6 +13,7 @@ mod gate;
 mod hosts;
 mod http;
 mod index;
+pub mod names;
 mod server;
 mod settings;
 #[cfg(test)]

@@ -6,6 +6,7 @@ use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 
 use crate::index::{Endpoint, Index, Kind, Port};
+use crate::names::ServiceName;
 
 pub const TTL_S: u32 = 5;
 /// The version of the DNS-based service discovery specification.
@@ -35,15 +36,6 @@ pub enum Lookup {
 pub struct Zone {
     origin: Name,
     text: String,
-}
-
-/// A name below `svc`.
-struct ServiceName<'a> {
-    namespace: &'a str,
-    service: &'a str,
-    /// `_port._proto`, without underscores.
-    port: Option<(&'a str, &'a str)>,
-    endpoint: Option<&'a str>,
 }
 
 impl Zone {
@@ -92,20 +84,10 @@ impl Zone {
                 false => Lookup::NxDomain,
             },
             ["pod", namespace, pod] if index.has_namespace(namespace) => pod_record(name, pod, kind),
-            ["svc", namespace, service, rest @ ..] => {
-                let mut parts = ServiceName { namespace, service, port: None, endpoint: None };
-                match *rest {
-                    [] => {}
-                    [protocol, port] => match (port.strip_prefix('_'), protocol.strip_prefix('_')) {
-                        (Some(port), Some(protocol)) => parts.port = Some((port, protocol)),
-                        _ => return Lookup::NxDomain,
-                    },
-                    [endpoint] => parts.endpoint = Some(endpoint),
-                    _ => return Lookup::NxDomain,
-                }
-                self.service(index, name, &parts, kind, turn)
-            }
-            _ => Lookup::NxDomain,
+            other => match ServiceName::of(other) {
+                Some(parts) => self.service(index, name, &parts, kind, turn),
+                None => Lookup::NxDomain,
+            },
         }
     }
 

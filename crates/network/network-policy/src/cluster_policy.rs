@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector as ApiSelector;
 use serde::Deserialize;
 
-use crate::model::{Direction, PodPeer, Port, Protocol, Rule, node_peer, pod_peer};
+use crate::model::{Direction, Labels, Pod, PodPeer, Port, Protocol, Rule, node_peer, pod_peer};
 
 pub const GROUP: &str = "policy.networking.k8s.io";
 
@@ -112,6 +112,41 @@ impl ClusterPolicy {
     pub fn all_rules(&self) -> impl Iterator<Item = &Rule> {
         self.ingress.iter().chain(&self.egress).map(|r| &r.rule)
     }
+
+    /// The lowest comes first in its tier.
+    pub fn precedence(&self) -> (i32, &'static str, &str) {
+        (self.priority, self.kind.name(), self.name.as_str())
+    }
+}
+
+/// Policies that are tried together.
+pub enum Stage<'a, T> {
+    /// In order of precedence. What they pass or do not match goes to the next stage.
+    Cluster(Tier, Vec<&'a T>),
+    /// The NetworkPolicies that select the pod. What none allows is denied.
+    Namespace,
+}
+
+/// The stages that decide a pod's traffic, in their order; what none decides is allowed. `is_selected` tells whether a
+/// NetworkPolicy selects the pod in this direction.
+pub fn stages<'a, T>(
+    all: impl Iterator<Item = &'a T>,
+    policy: fn(&T) -> &ClusterPolicy,
+    (pod, namespace): (&Pod, &Labels),
+    direction: Direction,
+    is_selected: bool,
+) -> Vec<Stage<'a, T>> {
+    let applies = |policy: &ClusterPolicy| {
+        !policy.rules(direction).is_empty() && policy.subject.selects(pod, namespace)
+    };
+    let mut about: Vec<&'a T> = all.filter(|item| applies(policy(item))).collect();
+    about.sort_by(|a, b| policy(a).precedence().cmp(&policy(b).precedence()));
+    let of_tier = |tier: Tier| {
+        let items: Vec<&'a T> = about.iter().copied().filter(|item| policy(item).tier == tier).collect();
+        (!items.is_empty()).then_some(Stage::Cluster(tier, items))
+    };
+    let last = if is_selected { Some(Stage::Namespace) } else { of_tier(Tier::Baseline) };
+    of_tier(Tier::Admin).into_iter().chain(last).collect()
 }
 
 /// The fields that are read from any kind of cluster-wide policy.

@@ -78,7 +78,7 @@ async fn cluster_policies(kube: kube::Client) -> anyhow::Result<Vec<ClusterPolic
             ));
         }
     }
-    policies.sort_by(|a, b| (a.priority, a.kind.name(), &a.name).cmp(&(b.priority, b.kind.name(), &b.name)));
+    policies.sort_by(|a, b| a.precedence().cmp(&b.precedence()));
     Ok(policies)
 }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use nftables::{Name, Part, Rules};
 
-use crate::cluster_policy::{ClusterPolicy, Tier};
+use crate::cluster_policy::{ClusterPolicy, Stage, Tier};
 use crate::conditions::{FAMILIES, Family, conditions, declare_sets, pods_set, port_names, port_set};
 use crate::model::{Direction, Labels, Pod, PodPeer, Policy, Rule, Scope, short_hash};
 use crate::tiers::Tiers;
@@ -374,25 +374,27 @@ impl Cluster {
     fn chains(&self, pod: &Pod, namespace: &Labels, direction: Direction) -> Vec<(String, Vec<String>)> {
         let mut chains = vec![];
         let mut next = direction.allowed().to_owned();
-        let mut add = |kind: &str, rules: Vec<String>, next: &mut String| {
-            let name = format!("{}-{kind}-{}", direction.name(), short_hash(&rules.join("\n")));
-            *next = format!("goto {name}");
-            chains.push((name, rules));
-        };
         let from = format!("{}/", pod.namespace);
         let policies = self.policies.range(from.clone()..).take_while(|(key, _)| key.starts_with(&from));
-        let mut rules: Vec<String> = policies
+        let jumps: Vec<String> = policies
             .filter(|(_, policy)| policy.rules(direction).is_some() && policy.selects(pod))
             .map(|(_, policy)| format!("jump {}", policy_chain(policy, direction)))
             .collect();
-        if !rules.is_empty() {
-            rules.push(format!("goto deny-{}", direction.name()));
-            add("group", rules, &mut next);
-        } else if let Some(rules) = self.tiers.rules(Tier::Baseline, direction, pod, namespace, &next) {
-            add("baseline", rules, &mut next);
-        }
-        if let Some(rules) = self.tiers.rules(Tier::Admin, direction, pod, namespace, &next) {
-            add("admin", rules, &mut next);
+        // From the last, as each names the chain of the next.
+        for stage in self.tiers.stages((pod, namespace), direction, !jumps.is_empty()).into_iter().rev() {
+            let (kind, rules) = match stage {
+                Stage::Namespace => {
+                    let deny = format!("goto deny-{}", direction.name());
+                    ("group", jumps.iter().cloned().chain([deny]).collect::<Vec<String>>())
+                }
+                Stage::Cluster(tier, entries) => {
+                    let kind = if tier == Tier::Admin { "admin" } else { "baseline" };
+                    (kind, crate::tiers::rules(&entries, direction, &next))
+                }
+            };
+            let name = format!("{}-{kind}-{}", direction.name(), short_hash(&rules.join("\n")));
+            next = format!("goto {name}");
+            chains.push((name, rules));
         }
         chains
     }

@@ -7,11 +7,11 @@ use std::collections::BTreeMap;
 
 use nftables::Part;
 
-use crate::cluster_policy::{Action, ClusterPolicy, Tier};
+use crate::cluster_policy::{self, Action, ClusterPolicy, Stage};
 use crate::conditions::{conditions, declare_sets};
 use crate::model::{Direction, Labels, Pod};
 
-struct Entry {
+pub struct Entry {
     policy: ClusterPolicy,
     /// Each rule's conditions, any of which is enough.
     ingress: Vec<(Action, String)>,
@@ -64,40 +64,30 @@ impl Tiers {
         self.policies.get(key).map(|entry| entry.part.clone())
     }
 
-    /// A tier's rules for a pod's traffic, in order of precedence; `None` if the tier has none. `next` is the
-    /// verdict for traffic that the tier does not decide.
-    pub fn rules(
+    pub fn stages(
         &self,
-        tier: Tier,
+        pod: (&Pod, &Labels),
         direction: Direction,
-        pod: &Pod,
-        namespace: &Labels,
-        next: &str,
-    ) -> Option<Vec<String>> {
-        let about = |entry: &&Entry| {
-            entry.policy.tier == tier
-                && !entry.policy.rules(direction).is_empty()
-                && entry.policy.subject.selects(pod, namespace)
-        };
-        let mut entries: Vec<&Entry> = self.policies.values().filter(about).collect();
-        if entries.is_empty() {
-            return None;
-        }
-        // The sort is stable: names decide among equal priorities.
-        entries.sort_by_key(|entry| entry.policy.priority);
-        let lines = entries.into_iter().flat_map(|entry| match direction {
-            Direction::Ingress => &entry.ingress,
-            Direction::Egress => &entry.egress,
-        });
-        let deny = format!("goto deny-{}", direction.name());
-        let verdict = |action| match action {
-            Action::Allow => direction.allowed(),
-            Action::Deny => deny.as_str(),
-            Action::Pass => next,
-        };
-        let mut rules: Vec<String> =
-            lines.map(|(action, condition)| format!("{condition}{}", verdict(*action))).collect();
-        rules.push(next.to_owned());
-        Some(rules)
+        is_selected: bool,
+    ) -> Vec<Stage<'_, Entry>> {
+        cluster_policy::stages(self.policies.values(), |entry| &entry.policy, pod, direction, is_selected)
     }
+}
+
+/// The rules of a stage. `next` is the verdict for traffic that it does not decide.
+pub fn rules(entries: &[&Entry], direction: Direction, next: &str) -> Vec<String> {
+    let lines = entries.iter().flat_map(|entry| match direction {
+        Direction::Ingress => &entry.ingress,
+        Direction::Egress => &entry.egress,
+    });
+    let deny = format!("goto deny-{}", direction.name());
+    let verdict = |action| match action {
+        Action::Allow => direction.allowed(),
+        Action::Deny => deny.as_str(),
+        Action::Pass => next,
+    };
+    let mut rules: Vec<String> =
+        lines.map(|(action, condition)| format!("{condition}{}", verdict(*action))).collect();
+    rules.push(next.to_owned());
+    rules
 }

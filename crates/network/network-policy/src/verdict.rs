@@ -1,12 +1,12 @@
-//! Whether the policies let one new connection pass, decided in the order of [`crate::ruleset`]'s chains. Pure.
+//! Whether the policies let one new connection pass, decided by the same stages as [`crate::ruleset`]'s chains. Pure.
 
-use std::collections::BTreeMap;
+use std::cell::Cell;
 use std::net::IpAddr;
 
 use apimachinery::object::typed;
 use serde_json::Value;
 
-use crate::cluster_policy::{Action, ClusterPolicy, Tier};
+use crate::cluster_policy::{Action, ClusterPolicy, Stage, stages};
 pub use crate::cluster_policy::{ClusterKind, GROUP};
 pub use crate::model::Direction;
 use crate::model::{Labels, Pod, Policy, Port, Protocol, Rule, Scope};
@@ -62,8 +62,8 @@ pub fn decide(
     let pod = own.pod.as_ref().filter(|pod| !pod.is_node && from.address != to.address);
     let (Some(pod), Some(protocol)) = (pod, Protocol::parse(Some(protocol))) else { return Verdict::Open };
     let none = Labels::new();
-    let mut is_undecided = false;
-    let mut matches = |rule: &Rule| {
+    let is_undecided = Cell::new(false);
+    let matches = |rule: &Rule| {
         let is_port = |allowed: &Port| match allowed {
             Port::Any(p) => *p == protocol,
             Port::Range(p, first, last) => *p == protocol && (*first..=*last).contains(&port),
@@ -80,7 +80,7 @@ pub fn decide(
             || peers.any(|(pod, selector)| {
                 let needs_labels = matches!(&selector.scope, Scope::Matching(s) if !s.is_everything());
                 let is_blind = needs_labels && !pod.is_node && peer.namespace.is_none();
-                is_undecided |= is_blind;
+                is_undecided.set(is_undecided.get() || is_blind);
                 !is_blind && selector.selects(pod, peer.namespace.as_ref().unwrap_or(&none))
             })
     };
@@ -89,9 +89,9 @@ pub fn decide(
         return Verdict::Undecided;
     }
     let namespace = own.namespace.as_ref().unwrap_or(&none);
-    let of_tier = |tier: Tier, matches: &mut dyn FnMut(&Rule) -> bool| {
-        let about = wide.iter().filter(|p| p.tier == tier && p.subject.selects(pod, namespace));
-        let mut rules = about.flat_map(|policy| policy.rules(direction).iter().map(move |r| (policy, r)));
+    let of_tier = |about: &[&ClusterPolicy]| {
+        let mut rules =
+            about.iter().flat_map(|policy| policy.rules(direction).iter().map(move |r| (policy, r)));
         let (policy, rule) = rules.find(|(_, rule)| matches(&rule.rule))?;
         let (kind, name) = (policy.kind.name(), policy.name.clone());
         match rule.action {
@@ -108,28 +108,82 @@ pub fn decide(
             .iter()
             .flat_map(|p| p.rules(direction).unwrap_or_default().iter().map(move |rule| (p, rule)))
     };
-    let verdict = if let Some(verdict) = of_tier(Tier::Admin, &mut matches) {
-        verdict
-    } else if selecting.is_empty() {
-        of_tier(Tier::Baseline, &mut matches).unwrap_or(Verdict::Open)
-    } else if let Some((policy, _)) = rules().find(|(_, rule)| matches(rule)) {
-        return Verdict::Allowed(KIND, policy.name.clone());
-    } else {
+    let of_namespace = || {
+        let was_undecided = is_undecided.get();
+        if let Some((policy, _)) = rules().find(|(_, rule)| matches(rule)) {
+            // One rule that allows is enough, whatever the others of this stage say.
+            is_undecided.set(was_undecided);
+            return Verdict::Allowed(KIND, policy.name.clone());
+        }
         let text = |(policy, rule): (&Policy, &Rule)| {
             format!("{} allows {}", policy.name, crate::explain::rule_text(rule, direction, None))
         };
         let names = selecting.iter().map(|policy| policy.name.clone()).collect();
         Verdict::Denied { kind: KIND, names, allowed: rules().map(text).collect() }
     };
-    if is_undecided { Verdict::Undecided } else { verdict }
+    let in_order = stages(wide.iter(), |policy| policy, (pod, namespace), direction, !selecting.is_empty());
+    let verdict = in_order.into_iter().find_map(|stage| match stage {
+        Stage::Cluster(_, about) => of_tier(&about[..]),
+        Stage::Namespace => Some(of_namespace()),
+    });
+    if is_undecided.get() { Verdict::Undecided } else { verdict.unwrap_or(Verdict::Open) }
 }
 
-/// In order of precedence.
 fn cluster_policies(policies: &[&Value]) -> Vec<ClusterPolicy> {
     let read = |object: &&Value| {
         let kind = ClusterKind::ALL.into_iter().find(|kind| object["kind"] == kind.name())?;
-        let policy = ClusterPolicy::of(kind, typed(object).ok()?)?;
-        Some(((policy.priority, kind.name(), policy.name.clone()), policy))
+        ClusterPolicy::of(kind, typed(object).ok()?)
     };
-    policies.iter().filter_map(read).collect::<BTreeMap<_, _>>().into_values().collect()
+    policies.iter().filter_map(read).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn administrators_decide_first_and_the_baseline_only_without_a_network_policy() {
+        let wide = |kind: &str, name: &str, priority: i32, action: &str| {
+            json!({"kind": kind, "metadata": {"name": name}, "spec": {"priority": priority, "subject": {"namespaces": {}},
+                "ingress": [{"action": action, "from": [{"namespaces": {"matchLabels": {"team": "a"}}}]}]}})
+        };
+        let pass = wide("AdminNetworkPolicy", "pass", 1, "Pass");
+        let deny = wide("AdminNetworkPolicy", "deny", 2, "Deny");
+        let baseline = wide("BaselineAdminNetworkPolicy", "default", 0, "Deny");
+        let open = json!({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy",
+            "metadata": {"namespace": "n", "name": "open"},
+            "spec": {"podSelector": {}, "policyTypes": ["Ingress"], "ingress": [{}]}});
+        let pod = |ip: &str| {
+            json!({"metadata": {"namespace": "n", "name": ip}, "spec": {"nodeName": "a", "containers": []},
+                "status": {"podIPs": [{"ip": ip}]}})
+        };
+        let (client, server) = (pod("10.0.0.1"), pod("10.0.0.2"));
+        let namespace = json!({"metadata": {"labels": {"team": "a"}}});
+        let denied = |kind: &'static str, name: &str| Verdict::Denied {
+            kind,
+            names: vec![name.to_owned()],
+            allowed: vec![],
+        };
+        for (policies, is_known, want) in [
+            (vec![&pass], true, Verdict::Open),
+            (vec![&open, &deny], true, denied("AdminNetworkPolicy", "deny")),
+            (vec![&baseline, &deny, &pass], true, denied("BaselineAdminNetworkPolicy", "default")),
+            (vec![&baseline, &open, &deny, &pass], true, Verdict::Allowed("NetworkPolicy", "open".into())),
+            (vec![&open, &deny], false, Verdict::Undecided),
+        ] {
+            let from = End {
+                address: IpAddr::from([10, 0, 0, 1]),
+                object: Some(&client),
+                namespace: is_known.then_some(&namespace),
+            };
+            let to = End {
+                address: IpAddr::from([10, 0, 0, 2]),
+                object: Some(&server),
+                namespace: Some(&namespace),
+            };
+            assert_eq!(decide(&policies, Direction::Ingress, (&from, &to), ("TCP", 80)), want);
+        }
+    }
 }

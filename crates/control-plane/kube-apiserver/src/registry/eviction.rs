@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use apimachinery::selector::LabelSelector;
 use apimachinery::status::{Cause, Status};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
+use super::budgets::{self, Refusal, Standing};
 use super::delete::DeleteOptions;
 use super::subresource::{connect, set_condition};
 use super::write::Write;
@@ -19,8 +19,6 @@ use crate::interfaces::{Notes, Operation};
 const VIOLATES: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
 /// Looks at a pod that keeps changing before the client is told to come back.
 const ATTEMPTS_MAX: usize = 8;
-/// Evictions that a budget records before its controller must confirm some.
-const DISRUPTED_PODS_MAX: usize = 2000;
 
 /// Deletes a pod when the disruption budgets over it allow.
 pub async fn evict(
@@ -71,11 +69,12 @@ pub async fn evict(
 async fn attempt(write: &mut Write<'_>, pod: &Value, mut options: DeleteOptions) -> Result<bool, Status> {
     let (entry, registry) = (write.entry, write.registry);
     let (namespace, name) = (meta::text(pod, "namespace"), meta::text(pod, "name"));
-    let exempt = match pod["status"]["phase"].as_str().unwrap_or_default() {
-        _ if meta::is_deleting(pod) => false,
-        "Succeeded" | "Failed" => false,
-        "Pending" | "" => true,
-        _ => take_from_budget(registry, write, namespace, name, pod).await? == Charge::Unready,
+    let exempt = match budgets::standing(pod) {
+        Standing::Leaving => false,
+        Standing::Pending => true,
+        Standing::Guarded => {
+            take_from_budget(registry, write, namespace, name, pod).await? == Charge::Unready
+        }
     };
     // A pod that is exempt only because it is not ready may become ready at any time.
     let pinned = exempt && options.resource_version.is_none();
@@ -111,7 +110,7 @@ async fn attempt(write: &mut Write<'_>, pod: &Value, mut options: DeleteOptions)
     }
 }
 
-/// What an eviction costs.
+/// What an eviction has cost.
 #[derive(PartialEq)]
 enum Charge {
     NoBudget,
@@ -136,44 +135,27 @@ async fn take_from_budget(
     pod: &Value,
 ) -> Result<Charge, Status> {
     let table = registry.table.load_full();
-    let Some(budgets) = table.find("policy", "v1", "poddisruptionbudgets") else {
+    let Some(entry) = table.find("policy", "v1", "poddisruptionbudgets") else {
         return Ok(Charge::NoBudget);
     };
-    let all = registry.list_all(budgets, namespace).await?;
-    let mut covering = Vec::new();
-    for budget in all {
-        let value = budget.to_value().map_err(Status::internal)?;
-        // An invalid selector covers no pod.
-        let Ok(selector) = LabelSelector::from_value(&value["spec"]["selector"]) else { continue };
-        if selector.matches_map(&pod["metadata"]["labels"]) {
-            covering.push(value);
-        }
+    let mut all = Vec::new();
+    for budget in registry.list_all(entry, namespace).await? {
+        all.push(budget.to_value().map_err(Status::internal)?);
     }
-    match covering.as_slice() {
-        [] => return Ok(Charge::NoBudget),
-        [_] => {}
-        _ => {
+    let budget = match budgets::charge(pod, &all) {
+        budgets::Charge::NoBudget => return Ok(Charge::NoBudget),
+        budgets::Charge::Unready => return Ok(Charge::Unready),
+        budgets::Charge::To(budget) => meta::text(budget, "name").to_owned(),
+        budgets::Charge::Ambiguous(_) => {
             return Err(Status::internal(
                 "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.",
             ));
         }
-    }
-    let budget = meta::text(&covering[0], "name").to_owned();
-    let ready = pod["status"]["conditions"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .any(|c| c["type"] == "Ready" && c["status"] == "True");
-    let [healthy, desired] =
-        ["currentHealthy", "desiredHealthy"].map(|field| covering[0]["status"][field].as_i64().unwrap_or(0));
-    let always = covering[0]["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow";
-    if !ready && (always || healthy >= desired && desired > 0) {
-        return Ok(Charge::Unready);
-    }
+    };
     let now = registry.clock.now_rfc3339();
     let budget_write = Write {
         registry,
-        entry: budgets,
+        entry,
         subresource: "status",
         user: write.user,
         impersonator: write.impersonator.clone(),
@@ -185,24 +167,23 @@ async fn take_from_budget(
     };
     budget_write
         .amend(namespace, &budget, &|stored| {
-            let status = &stored["status"];
-            let number = |field: &str| status[field].as_i64().unwrap_or(0);
-            if number("observedGeneration") < stored["metadata"]["generation"].as_i64().unwrap_or(0) {
-                let why = format!("The disruption budget {budget} is still being processed by the server.");
-                return Err(blocked(why).retry_after(10));
+            match budgets::refusal(stored) {
+                Some(Refusal::Uncounted) => {
+                    let why = format!("The disruption budget {budget} is still being processed by the server.");
+                    return Err(blocked(why).retry_after(10));
+                }
+                Some(Refusal::Unconfirmed) => {
+                    let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
+                    return Err(Status::forbidden("poddisruptionbudget", "policy", &budget, why));
+                }
+                Some(Refusal::Exhausted { healthy, desired }) => {
+                    return Err(blocked(format!(
+                        "The disruption budget {budget} needs {desired} healthy pods and has {healthy} currently"
+                    )));
+                }
+                None => {}
             }
-            if status["disruptedPods"].as_object().is_some_and(|pods| pods.len() > DISRUPTED_PODS_MAX) {
-                let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
-                return Err(Status::forbidden("poddisruptionbudget", "policy", &budget, why));
-            }
-            if number("disruptionsAllowed") <= 0 {
-                return Err(blocked(format!(
-                    "The disruption budget {budget} needs {} healthy pods and has {} currently",
-                    number("desiredHealthy"),
-                    number("currentHealthy")
-                )));
-            }
-            let allowed = number("disruptionsAllowed") - 1;
+            let allowed = budgets::count(stored, "disruptionsAllowed") - 1;
             stored["status"]["disruptionsAllowed"] = allowed.into();
             stored["status"]["disruptedPods"][name] = now.as_str().into();
             Ok(true)

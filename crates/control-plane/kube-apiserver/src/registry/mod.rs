@@ -3,6 +3,7 @@
 //! in [`subresource`].
 
 pub mod access;
+pub mod budgets;
 pub mod committed;
 pub mod compaction;
 pub mod component_status;

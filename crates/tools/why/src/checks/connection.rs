@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use cluster_dns::names::{ServiceName, endpoint_label};
 use network_policy::verdict::Direction;
 use serde_json::Value;
 
@@ -39,15 +40,17 @@ pub struct Name<'a> {
 /// What a name can stand for in a pod of `namespace`, in the order of its search path, and whether it can stand for
 /// nothing else.
 pub fn meanings<'a>(host: &'a str, own: &'a str) -> (Vec<Name<'a>>, bool) {
-    let name = |namespace, service, hostname| Name { namespace, service, hostname };
-    match host.trim_end_matches('.').split('.').collect::<Vec<_>>()[..] {
-        [service] => (vec![name(own, service, None)], true),
-        [service, namespace, "svc", ..] => (vec![name(namespace, service, None)], true),
-        [pod, service, namespace, "svc", ..] => (vec![name(namespace, service, Some(pod))], true),
-        [first, second] => (vec![name(own, second, Some(first)), name(second, first, None)], false),
-        [pod, service, namespace] => (vec![name(namespace, service, Some(pod))], false),
-        _ => (vec![], false),
+    let labels: Vec<&str> = host.trim_end_matches('.').rsplit('.').collect();
+    let name = |labels: &[&'a str]| {
+        let name = ServiceName::of(labels).filter(|name| name.port.is_none())?;
+        Some(Name { namespace: name.namespace, service: name.service, hostname: name.endpoint })
+    };
+    // Whatever follows `svc` is taken for the cluster's domain.
+    if let Some(whole) = (0..labels.len()).rev().find_map(|domain| name(&labels[domain..])) {
+        return (vec![whole], true);
     }
+    let searched = [[&["svc", own][..], &labels[..]].concat(), [&["svc"][..], &labels[..]].concat()];
+    (searched.iter().filter_map(|labels| name(&labels[..])).collect(), labels.len() == 1)
 }
 
 /// The host, in lower case, and the port's number or name.
@@ -215,7 +218,7 @@ fn one_pod(service: &Value, hostname: &str, endpoints: &mut Vec<Endpoint<'_>>) -
     let names = list(endpoints.iter().map(|endpoint| endpoint.hostname).filter(|name| !name.is_empty()));
     let has_names = endpoints.iter().any(|endpoint| !endpoint.hostname.is_empty());
     endpoints
-        .retain(|e| e.hostname == hostname || e.address.to_string().replace(['.', ':'], "-") == hostname);
+        .retain(|e| endpoint_label(Some(e.hostname).filter(|own| !own.is_empty()), e.address) == hostname);
     if !endpoints.is_empty() {
         return Ok(());
     }
@@ -339,6 +342,27 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_name_is_tried_in_the_order_of_a_pods_search_path() {
+        for (host, want, is_certain) in [
+            ("db", "own/db/", true),
+            ("svc", "own/svc/", true),
+            ("db.shop", "own/shop/db shop/db/", false),
+            ("a.db.shop", "shop/db/a", false),
+            ("db.shop.svc", "shop/db/", true),
+            ("a.db.shop.svc.cluster.local.", "shop/db/a", true),
+            ("db.svc.svc.cluster.local", "svc/db/", true),
+            ("_sql._tcp.db.shop.svc", "", false),
+            ("a.b.example.org", "", false),
+        ] {
+            let (names, certain) = meanings(host, "own");
+            let text =
+                |name: &Name<'_>| [name.namespace, name.service, name.hostname.unwrap_or("")].join("/");
+            let names: Vec<String> = names.iter().map(text).collect();
+            assert_eq!((names.join(" ").as_str(), certain), (want, is_certain), "{host}");
+        }
+    }
 
     #[test]
     fn a_target_is_a_host_and_port_and_never_an_option_or_a_script() {

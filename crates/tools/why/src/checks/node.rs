@@ -1,5 +1,6 @@
 //! A node's conditions, and what holds up its drain.
 
+use kube_apiserver::registry::budgets::{self, Charge, Refusal, Standing};
 use serde_json::Value;
 
 use super::{deletion, pod};
@@ -110,28 +111,18 @@ fn drain(chain: &mut Chain<'_>, node: &Value) -> Flow {
 
 /// Whether the pod could be evicted, by what the disruption controller has published for its budget.
 fn eviction(chain: &mut Chain<'_>, pod: &Value) -> Flow {
-    if pod["status"]["phase"] != "Running" {
+    if budgets::standing(pod) != Standing::Guarded {
         return Ok(());
     }
-    let all = chain.facts.list(BUDGET, pod.namespace())?.iter();
-    let budgets: Vec<&Value> =
-        all.filter(|budget| budget.selector("spec.selector").matches_map(pod.labels())).collect();
-    match budgets[..] {
-        [] => Ok(()),
-        [only] => {
-            let is_met = only.int("status.currentHealthy") >= only.int("status.desiredHealthy").max(1);
-            match !pod::is_ready(pod)
-                && (is_met || only["spec"]["unhealthyPodEvictionPolicy"] == "AlwaysAllow")
-            {
-                true => Ok(()),
-                false => noting(allows(chain, only), &format!("It holds {} on the node.", pod.id())),
-            }
-        }
-        [first, ..] => {
-            let names = list(budgets.iter().map(|budget| budget.name()));
+    let facts = chain.facts;
+    match budgets::charge(pod, facts.list(BUDGET, pod.namespace())?) {
+        Charge::NoBudget | Charge::Unready => Ok(()),
+        Charge::To(budget) => noting(allows(chain, budget), &format!("It holds {} on the node.", pod.id())),
+        Charge::Ambiguous(covering) => {
+            let names = list(covering.iter().map(|budget| budget.name()));
             broken(
                 "overlapping-budgets",
-                first.id(),
+                covering[0].id(),
                 format!("{} cannot be evicted: it has the budgets {names}.", pod.id()),
             )
             .fix("Change their selectors so that each pod has one.")
@@ -142,13 +133,18 @@ fn eviction(chain: &mut Chain<'_>, pod: &Value) -> Flow {
 
 fn allows(chain: &mut Chain<'_>, budget: &Value) -> Flow {
     let (id, status) = (budget.id(), budget.at("status"));
-    if status.int("observedGeneration") < budget.int("metadata.generation") {
-        return waiting(id.clone(), format!("{id} has changed, and has not been counted again yet.")).end();
-    }
-    if status.int("disruptionsAllowed") > 0 {
-        return Ok(());
-    }
-    let (healthy, needed) = (status.int("currentHealthy"), status.int("desiredHealthy"));
+    let (healthy, needed) = match budgets::refusal(budget) {
+        None => return Ok(()),
+        Some(Refusal::Uncounted) => {
+            return waiting(id.clone(), format!("{id} has changed, and has not been counted again yet."))
+                .end();
+        }
+        Some(Refusal::Unconfirmed) => {
+            return waiting(id.clone(), format!("{id} has too many evictions that are not confirmed yet."))
+                .end();
+        }
+        Some(Refusal::Exhausted { healthy, desired }) => (healthy, desired),
+    };
     let text =
         format!("{id} allows no eviction: it needs {}, and has {healthy}.", count(needed, "ready pod"));
     let mut step = broken("disruption-budget", id, text);
