@@ -18,7 +18,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use serde::{Deserialize, Serialize};
 
-use crate::cli::{published_ports, status};
+use crate::cli::{published_ports, shared_registries, status};
 use crate::host::namespaces::{Machine, NamespaceDir, Overlay};
 use crate::host::output::print_line;
 use crate::host::{data_dir, process, run_dir};
@@ -293,6 +293,11 @@ pub async fn up(flags: &ServerFlags, arguments: &[OsString]) -> Result<()> {
         (None, nodes) => Plan::new(flags, nodes.unwrap_or(1))?,
     };
     plan.save()?;
+    for node_data in plan.data_dirs() {
+        for path in shared_registries::link(&plan.data_dir, &node_data).context("share the registries")? {
+            print_line!("this node uses its own settings, not the cluster's: {}", path.display());
+        }
+    }
     make_machines(&plan, flags)?;
     publish(&plan, &ports).context("publish the ports")?;
     print_line!("starting {} nodes (logs {}/nodes/*/isopod.log)", plan.nodes, plan.data_dir.display());

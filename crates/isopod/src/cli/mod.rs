@@ -21,6 +21,7 @@ mod published_ports;
 mod rejoin;
 mod secrets_encrypt;
 mod servers;
+mod shared_registries;
 mod snapshot;
 mod status;
 mod token;
