@@ -12,9 +12,8 @@ mod settings;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use host::{allocator, heap, open_files, panics, progress};
+use host::{allocator, heap, log_levels, open_files, panics, progress};
 use tracing::level_filters::LevelFilter;
-use tracing_subscriber::filter::Targets;
 use tracing_subscriber::prelude::*;
 
 #[global_allocator]
@@ -66,18 +65,12 @@ fn main() -> ExitCode {
 /// Starts the log, and chooses the cryptography of TLS.
 fn set_up(log_level: LevelFilter) {
     let _ = node::edge::LOG_LEVEL.set(log_level);
-    // Callers log their failed requests; the client library would log them again, even while `up` waits for the server.
-    let levels = Targets::new()
-        .with_default(log_level)
-        .with_target("kube_client::client::builder", LevelFilter::OFF)
-        // It warns of each request by which a token finds its cluster, which is verified afterwards.
-        .with_target("kube_client::client::tls", LevelFilter::ERROR);
     let colors =
         std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_ansi(colors);
     tracing_subscriber::registry()
-        .with(lines.with_filter(levels))
-        .with(progress::Warnings.with_filter(LevelFilter::WARN))
+        .with(lines.with_filter(log_levels::up_to(log_level)))
+        .with(progress::warnings())
         .init();
     let _ = rustls::crypto::ring::default_provider().install_default();
 }

@@ -5,6 +5,7 @@ pub mod data_dir;
 pub mod forwarding;
 pub mod heap;
 pub mod log_files;
+pub mod log_levels;
 pub mod namespaces;
 pub mod node_cleanup;
 pub mod node_lock;

@@ -9,10 +9,13 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use tracing::field::{Field, Visit};
+use tracing::level_filters::LevelFilter;
 use tracing::{Event, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::Context;
+use tracing_subscriber::registry::LookupSpan;
 
+use crate::host::log_levels;
 use crate::host::run_dir::{Progress, Step};
 
 /// The service manager's notification socket, from the environment.
@@ -102,8 +105,12 @@ fn notify(message: &str) {
     }
 }
 
-/// Records the latest log event during startup for `isopod up`. Use it with a filter for warnings.
-pub struct Warnings;
+/// Records the latest warning during startup for `isopod up`.
+pub fn warnings<S: Subscriber + for<'a> LookupSpan<'a>>() -> impl Layer<S> {
+    Warnings.with_filter(log_levels::up_to(LevelFilter::WARN))
+}
+
+struct Warnings;
 
 impl<S: Subscriber> Layer<S> for Warnings {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
@@ -136,7 +143,6 @@ impl Visit for Text {
 
 #[cfg(test)]
 mod tests {
-    use tracing_subscriber::filter::LevelFilter;
     use tracing_subscriber::prelude::*;
 
     use super::*;
@@ -157,13 +163,11 @@ mod tests {
         assert_eq!(received(), "STATUS=API server answers");
         answers();
         assert_eq!(received(), "READY=1");
-        tracing::subscriber::with_default(
-            tracing_subscriber::registry().with(Warnings.with_filter(LevelFilter::WARN)),
-            || {
-                tracing::info!("not this");
-                tracing::warn!(image = "pause", "cannot import");
-            },
-        );
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(warnings()), || {
+            tracing::info!("not this");
+            tracing::warn!(image = "pause", "cannot import");
+            tracing::warn!(target: "kube_client::client::tls::rustls_tls", "Server cert bypassed");
+        });
         let progress = Progress::read(directory.path()).unwrap();
         assert_eq!(progress.pid, std::process::id() as i32);
         assert_eq!(progress.steps[0].what, "API server answers");
