@@ -37,21 +37,9 @@ impl Run {
     }
 }
 
-/// Reads numbers and ranges, such as `3,10-20`.
-fn seeds(text: &str) -> Vec<u64> {
-    let number =
-        |text: &str| text.trim().parse::<u64>().expect("ISOPOD_SEEDS has numbers and ranges: 3,10-20");
-    let range = |part: &str| {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        number(first)..=number(last)
-    };
-    text.split(',').flat_map(range).collect()
-}
-
 #[test]
 fn the_control_plane_keeps_its_invariants_and_comes_to_rest() {
-    let seeds = seeds(&std::env::var("ISOPOD_SEEDS").unwrap_or_else(|_| SEEDS.to_owned()));
-    assert!(!seeds.is_empty(), "there is nothing to run");
+    let seeds = testkit::seeds::chosen(SEEDS);
     let (queue, runs) = (Mutex::new(seeds.iter().copied()), Mutex::new(BTreeMap::new()));
     let next = || queue.lock().unwrap().next();
     std::thread::scope(|scope| {

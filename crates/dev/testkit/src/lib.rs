@@ -18,5 +18,6 @@ pub mod packages;
 pub mod pods;
 #[cfg(feature = "load")]
 pub mod schedule;
+pub mod seeds;
 #[cfg(feature = "load")]
 pub mod workload;

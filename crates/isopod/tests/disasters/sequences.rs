@@ -18,23 +18,12 @@ const SEQUENCES_PER_CLUSTER: usize = 8;
 const WRITES_PER_CLUSTER: u64 = 600;
 const PAUSE_BETWEEN_WRITES: Duration = Duration::from_millis(200);
 
-/// Reads numbers and ranges, such as `3,10-20`.
-fn seeds(text: &str) -> VecDeque<u64> {
-    let number =
-        |text: &str| text.trim().parse::<u64>().expect("ISOPOD_SEEDS has numbers and ranges: 3,10-20");
-    let range = |part: &str| {
-        let (first, last) = part.split_once('-').unwrap_or((part, part));
-        number(first)..=number(last)
-    };
-    text.split(',').flat_map(range).collect()
-}
-
 /// Whether all sequences passed.
 pub fn run(sandbox: &Sandbox, program: &Path) -> bool {
     let setting = |name: &str, default: &str| std::env::var(name).unwrap_or_else(|_| default.to_owned());
-    let seeds = seeds(&setting("ISOPOD_SEEDS", SEEDS));
+    let seeds = VecDeque::from(testkit::seeds::chosen(SEEDS));
     let clusters: usize = setting("ISOPOD_CLUSTERS", CLUSTERS).parse().expect("ISOPOD_CLUSTERS is a number");
-    assert!(clusters > 0 && !seeds.is_empty(), "there is nothing to run");
+    assert!(clusters > 0, "there is nothing to run");
     let (count, queue, failed) = (seeds.len(), Mutex::new(seeds), Mutex::new(Vec::new()));
     let next = || queue.lock().pop_front();
     std::thread::scope(|scope| {

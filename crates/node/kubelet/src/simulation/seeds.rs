@@ -167,11 +167,7 @@ fn simulate(seed: u64) -> (Simulation, Result<(), String>) {
 
 #[test]
 fn pods_come_through_changes_restarts_and_faults() {
-    let text = std::env::var("ISOPOD_SEEDS").unwrap_or_else(|_| SEEDS.to_owned());
-    let number =
-        |text: &str| text.trim().parse::<u64>().expect("ISOPOD_SEEDS has numbers and ranges: 3,10-20");
-    let ranges = text.split(',').map(|range| range.split_once('-').unwrap_or((range, range)));
-    let seeds: Vec<u64> = ranges.flat_map(|(first, last)| number(first)..=number(last)).collect();
+    let seeds = testkit::seeds::chosen(SEEDS);
     let (next, failures) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
