@@ -15,14 +15,41 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 /// How often a controller whose expectations are not met looks again, since no event announces the timeout.
 pub(crate) const RECHECK: Duration = Duration::from_secs(30);
 
+/// An informer that went back in time has listed from a lagging server. If it stays there this long, the store was
+/// restored from a snapshot.
+const RESTORED_AFTER: Duration = Duration::from_secs(60);
+
 struct Expected {
     creations: usize,
     /// UIDs.
     deletions: HashSet<String>,
     since: Instant,
-    /// The revision of the last pod that was created. An informer that has not reached it is behind, however long ago
-    /// that was.
-    written: u64,
+    written: Written,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Written {
+    /// Of the last pod that was created. An informer that has not reached it is behind, however long ago that was.
+    revision: u64,
+    /// The informer's revision at the last check.
+    observed: u64,
+    /// When the informer was seen to go back.
+    fell: Option<Instant>,
+}
+
+impl Written {
+    fn is_reached(&mut self, observed: u64, now: Instant) -> bool {
+        if observed < self.observed {
+            self.fell = Some(now);
+        }
+        self.observed = observed;
+        if observed >= self.revision {
+            self.fell = None;
+        } else if self.fell.is_some_and(|fell| now.duration_since(fell) >= RESTORED_AFTER) {
+            (self.revision, self.fell) = (0, None);
+        }
+        observed >= self.revision
+    }
 }
 
 /// Expectations by controller key.
@@ -43,16 +70,21 @@ impl Expectations {
     /// Both at once, for controllers that create and delete in one go.
     pub(crate) fn set(&self, key: &str, creations: usize, deletions: HashSet<String>) {
         let mut by_key = self.by_key.lock();
-        let written = by_key.get(key).map_or(0, |earlier| earlier.written);
+        let written = by_key.get(key).map(|earlier| earlier.written).unwrap_or_default();
         by_key.insert(key.to_owned(), Expected { creations, deletions, since: Instant::now(), written });
     }
 
     /// Records a pod that the API server has created.
     pub(crate) fn created(&self, key: &str, pod: &ObjectMeta) {
-        let none = || Expected { creations: 0, deletions: HashSet::new(), since: Instant::now(), written: 0 };
+        let none = || Expected {
+            creations: 0,
+            deletions: HashSet::new(),
+            since: Instant::now(),
+            written: Written::default(),
+        };
         let mut by_key = self.by_key.lock();
         let expected = by_key.entry(key.to_owned()).or_insert_with(none);
-        expected.written = expected.written.max(revision(pod));
+        expected.written.revision = expected.written.revision.max(revision(pod));
     }
 
     pub(crate) fn creation_observed(&self, key: &str) {
@@ -79,8 +111,8 @@ impl Expectations {
 
     /// `observed` is the revision of the informer of pods.
     pub(crate) fn satisfied(&self, key: &str, observed: u64) -> bool {
-        self.by_key.lock().get(key).is_none_or(|e| {
-            observed >= e.written
+        self.by_key.lock().get_mut(key).is_none_or(|e| {
+            e.written.is_reached(observed, Instant::now())
                 && ((e.creations == 0 && e.deletions.is_empty()) || e.since.elapsed() > TIMEOUT)
         })
     }
@@ -163,5 +195,20 @@ mod tests {
         e.expect_deletions("a", []);
         assert!(!e.satisfied("a", 6));
         assert!(e.satisfied("a", 7));
+    }
+
+    #[test]
+    fn only_a_revision_that_a_restore_has_undone_is_given_up() {
+        // The second of a check, the informer's revision, and whether revision 70 counts as reached.
+        let lagging = [(0, 68, false), (900, 69, false), (901, 70, true)];
+        let relisted = [(0, 70, true), (1, 60, false), (2, 70, true), (900, 60, false)];
+        let restored = [(0, 70, true), (1, 5, false), (31, 6, false), (61, 7, true), (62, 7, true)];
+        for checks in [&lagging[..], &relisted[..], &restored[..]] {
+            let (mut written, start) = (Written { revision: 70, ..Written::default() }, Instant::now());
+            for &(second, observed, want) in checks {
+                let now = start + Duration::from_secs(second);
+                assert_eq!(written.is_reached(observed, now), want, "{checks:?} {second}");
+            }
+        }
     }
 }
