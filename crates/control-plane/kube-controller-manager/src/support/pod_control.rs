@@ -14,12 +14,13 @@ use crate::support::deletion;
 use crate::support::errors::{ApiError, message};
 use crate::support::ownership::Owner;
 
+const NAME_MAX: usize = 253;
+
 /// A pod of `template`, named after and controlled by `owner`.
 pub(crate) fn pod_from_template(template: &PodTemplateSpec, owner: &Owner) -> Pod {
     let meta = template.metadata.clone().unwrap_or_default();
-    let mut prefix = format!("{}-", owner.name);
-    // Names too long to take a suffix are shortened as the API server does.
-    prefix.truncate(58);
+    // The API server shortens it. Cut here, it could end in a dot, which is refused.
+    let prefix = if owner.name.len() < NAME_MAX { format!("{}-", owner.name) } else { owner.name.clone() };
     Pod {
         metadata: ObjectMeta {
             generate_name: Some(prefix),
@@ -127,6 +128,16 @@ mod tests {
             .await;
             assert_eq!((*calls.borrow(), done), (want_calls, want_done), "{count} {fails_at}");
             assert_eq!(error.is_some(), fails_at < count);
+        }
+    }
+
+    #[test]
+    fn a_long_owner_name_is_not_cut_at_a_dot() {
+        let (dotted, longest) = ("a".repeat(57) + ".example", "a".repeat(253));
+        for (name, want) in [(dotted.clone(), dotted + "-"), (longest.clone(), longest)] {
+            let owner = Owner { name, ..Owner::of(&Pod::default()) };
+            let pod = pod_from_template(&PodTemplateSpec::default(), &owner);
+            assert_eq!(pod.metadata.generate_name, Some(want));
         }
     }
 }
