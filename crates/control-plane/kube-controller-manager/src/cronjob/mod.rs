@@ -182,12 +182,11 @@ impl Controller {
                     // Check the live CronJob: the job may only be missing from a stale cached status.
                     let live =
                         self.ctx.client.namespaced::<CronJob>(&owner.namespace).get_opt(&owner.name).await?;
-                    let known = live
-                        .iter()
-                        .flat_map(|c| &c.status)
-                        .flat_map(|s| s.active.iter().flatten())
-                        .any(|r| r.uid == uid);
-                    if !known {
+                    let entries = live.and_then(|live| live.status?.active).unwrap_or_default();
+                    if let Some(entry) = entries.into_iter().find(|r| r.uid == uid) {
+                        // The concurrency policy must count it.
+                        active.push(entry);
+                    } else {
                         let text = format!("Saw a job that the controller did not create or forgot: {name}");
                         self.recorder.warning(&regarding, "UnexpectedJob", text);
                     }
@@ -507,5 +506,22 @@ mod tests {
         api.next("POST /apis/batch/v1/namespaces/n/jobs").await.fail(403, "Forbidden").await;
         let write = api.next("PUT /apis/batch/v1/namespaces/n/cronjobs/c/status").await;
         assert_eq!(write.body["status"]["lastSuccessfulTime"], AT);
+    }
+
+    #[tokio::test]
+    async fn a_running_job_that_only_the_live_status_lists_forbids_the_next() {
+        let mut cron = json!({"metadata": {"namespace": "n", "name": "c", "uid": "c",
+                "creationTimestamp": "2020-01-01T00:00:00Z"},
+            "spec": {"schedule": "* * * * *", "concurrencyPolicy": "Forbid", "jobTemplate": {}}});
+        let owner =
+            json!({"apiVersion": "batch/v1", "kind": "CronJob", "name": "c", "uid": "c", "controller": true});
+        let job =
+            json!({"metadata": {"namespace": "n", "name": "j", "uid": "j", "ownerReferences": [owner]}});
+        let api = FakeApi::with(vec![("cronjobs", cron.clone()), ("jobs", job)]).await;
+        tokio::spawn(run(api.ctx.clone()));
+        cron["status"] = json!({"active": [{"name": "j", "uid": "j"}]});
+        api.next("GET /apis/batch/v1/namespaces/n/cronjobs/c").await.answer(200, &cron).await;
+        let write = api.next("PUT /apis/batch/v1/namespaces/n/cronjobs/c/status").await;
+        assert_eq!(write.body["status"]["active"], cron["status"]["active"]);
     }
 }
