@@ -37,6 +37,8 @@ struct Controller {
     queue: WorkQueue<String>,
     expectations: Expectations,
     statuses: OwnWrites,
+    /// The last change of the owners of any of a set's claims.
+    claim_writes: OwnWrites,
     recorder: EventRecorder,
 }
 
@@ -49,6 +51,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         queue: ctx.queue("statefulset"),
         expectations: Expectations::default(),
         statuses: OwnWrites::default(),
+        claim_writes: OwnWrites::default(),
         recorder: ctx.client.recorder("statefulset-controller", ""),
         ctx: ctx.clone(),
     });
@@ -101,11 +104,14 @@ impl Controller {
         let Some(set) = self.sets.get_key_typed(key) else {
             self.expectations.forget(key);
             self.statuses.forget(key);
+            self.claim_writes.forget(key);
             return Ok(None);
         };
         // Without the last pod, an ordered set would go on beside it; an old status names an old current revision.
+        // An old claim hides that it is about to be deleted with its pod.
         if !self.expectations.satisfied(key, self.pods.revision())
             || self.statuses.is_stale(key, &set.metadata)
+            || self.claim_writes.is_after(key, self.claims.revision())
         {
             return Ok(Some(RECHECK));
         }
@@ -145,7 +151,7 @@ impl Controller {
         // A surplus pod that owns its claims takes them along if it is evicted, so it gets them only when its turn comes.
         let is_due = |pod: &&Pod| !owner.deleting && (plan.shrinks || plan::is_wanted(&set, pods::name(pod)));
         for pod in all.iter().filter(is_due) {
-            if let Err(error) = self.apply_retention(&set, pod).await {
+            if let Err(error) = self.apply_retention(key, &set, pod).await {
                 unprepared.push(pods::name(pod));
                 failure = Some(error);
             }
@@ -214,7 +220,7 @@ impl Controller {
             anyhow::ensure!(!collected, "a claim of the earlier pod {name} has yet to be deleted");
         }
         self.make_claims(set, pod).await?;
-        self.apply_retention(set, pod).await?;
+        self.apply_retention(key, set, pod).await?;
         let api = self.ctx.client.namespaced::<Pod>(&owner.namespace);
         match api.create(&PostParams::default(), pod).await {
             Ok(created) => {
@@ -282,7 +288,7 @@ impl Controller {
         owners.any(|owner| owner.uid == pods::uid(pod))
     }
 
-    async fn apply_retention(&self, set: &StatefulSet, pod: &Pod) -> anyhow::Result<()> {
+    async fn apply_retention(&self, key: &str, set: &StatefulSet, pod: &Pod) -> anyhow::Result<()> {
         for PersistentVolumeClaim { metadata, .. } in self.claims_of(set, pod) {
             let (namespace, name) =
                 (metadata.namespace.unwrap_or_default(), metadata.name.unwrap_or_default());
@@ -305,7 +311,10 @@ impl Controller {
             anyhow::ensure!(same && live.deletion_timestamp.is_none(), "the StatefulSet has changed");
             let patch = json!({"metadata": {"resourceVersion": metadata.resource_version, "ownerReferences": wanted.owners}});
             let api = self.ctx.client.namespaced::<PersistentVolumeClaim>(&namespace);
-            api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await.ignore_not_found()?;
+            let patched = api.patch(&name, &PatchParams::default(), &Patch::Merge(patch)).await;
+            if let Some(claim) = patched.ignore_not_found()? {
+                self.claim_writes.record(key, &claim.metadata);
+            }
         }
         Ok(())
     }

@@ -151,3 +151,23 @@ async fn a_rollout_takes_no_ready_pod_while_pods_are_refused() {
     api.next("POST /api/v1/namespaces/default/pods").await.fail(403, "Forbidden").await;
     api.next(&format!("PUT {SET}/status")).await;
 }
+
+#[tokio::test]
+async fn a_set_waits_until_the_cache_shows_the_new_owner_of_a_claim() {
+    let api = start(vec![pod("db-0", true)]).await;
+    api.next(&format!("GET {SET}")).await.answer(200, &set()).await;
+    let patch = api.next("PATCH /api/v1/namespaces/default/persistentvolumeclaims/data-db-0").await;
+    patch.answer(200, &json!({"metadata": {"resourceVersion": "9"}})).await;
+    api.next("DELETE /api/v1/namespaces/default/pods/db-0").await.missing().await;
+    let status = api.next(&format!("PUT {SET}/status")).await;
+    let mut grown = set();
+    grown["spec"]["replicas"] = json!(1);
+    api.apply("statefulsets", &grown);
+    status.accept().await;
+    // Only the requests for another set may follow.
+    grown["metadata"] = json!({"namespace": "other", "name": "k", "uid": "k"});
+    grown["spec"]["replicas"] = json!(0);
+    api.apply("statefulsets", &grown);
+    api.next("POST /apis/apps/v1/namespaces/other/controllerrevisions").await.accept().await;
+    api.next("PUT /apis/apps/v1/namespaces/other/statefulsets/k/status").await;
+}
