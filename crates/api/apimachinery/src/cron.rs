@@ -122,6 +122,8 @@ impl Schedule {
         let start = zone.to_datetime(after);
         let mut date = start.date();
         let (today_is, last_year) = (date, date.year().saturating_add(YEARS_AHEAD));
+        // The earliest match in an hour that a clock change repeats.
+        let mut repeated: Option<Timestamp> = None;
         while date.year() <= last_year {
             let day = has(days, date.day());
             let weekday = has(weekdays, date.weekday().to_sunday_zero_offset());
@@ -133,10 +135,15 @@ impl Schedule {
                     }
                     for minute in (0..60i8).filter(|m| has(minutes, *m)) {
                         let at: DateTime = date.at(hour, minute, 0, 0);
+                        let readings = zone.to_ambiguous_timestamp(at);
                         // Times skipped by a clock change fire right after it.
-                        let Ok(at) = zone.to_timestamp(at) else { continue };
+                        let Ok(at) = readings.compatible() else { continue };
                         if at > after {
-                            return Some(at);
+                            return Some(repeated.map_or(at, |repeated| repeated.min(at)));
+                        }
+                        // A schedule that goes on into the next hour must not pause; a daily one must not run twice.
+                        if repeated.is_none() && has(hours, (hour + 1) % 24) {
+                            repeated = readings.later().ok().filter(|again| *again > after);
                         }
                     }
                 }
@@ -177,6 +184,27 @@ mod tests {
         assert_eq!(Schedule::parse("0 0 29 2 *").unwrap().next(late, &TimeZone::UTC), None);
         for wrong in ["", "* * * *", "60 * * * *", "* * 0 * *", "a * * * *", "*/0 * * * *", "5-1 * * * *"] {
             assert!(Schedule::parse(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_frequent_schedule_does_not_pause_when_the_clock_is_set_back() {
+        // On this day 01:00 is 05:00 UTC, and again 06:00 UTC.
+        let zone = TimeZone::posix("EST5EDT,M3.2.0,M11.1.0").unwrap();
+        let utc = |time: &str| format!("2026-11-{time}:00Z").parse::<Timestamp>().unwrap();
+        for (text, after, want) in [
+            ("*/20 * * * *", "01T05:10", "01T05:20"),
+            ("*/20 * * * *", "01T05:40", "01T06:00"),
+            ("*/20 * * * *", "01T06:00", "01T06:20"),
+            ("*/20 * * * *", "01T06:40", "01T07:00"),
+            ("0 0-6 * * *", "01T05:00", "01T06:00"),
+            ("30 1 * * *", "01T05:30", "02T06:30"),
+        ] {
+            assert_eq!(
+                Schedule::parse(text).unwrap().next(utc(after), &zone),
+                Some(utc(want)),
+                "{text} {after}"
+            );
         }
     }
 }
