@@ -109,10 +109,9 @@ pub(crate) fn counts(
 }
 
 pub fn is_complete(deployment: &Deployment, status: &DeploymentStatus) -> bool {
-    let wanted = Some(Targets::of(deployment).replicas);
-    status.updated_replicas == wanted
-        && status.replicas == wanted
-        && status.available_replicas == wanted
+    let wanted = Targets::of(deployment).replicas;
+    [status.updated_replicas, status.replicas, status.available_replicas].map(|n| n.unwrap_or(0))
+        == [wanted; 3]
         && status.observed_generation >= deployment.metadata.generation
 }
 
@@ -269,5 +268,14 @@ mod tests {
         let (d, later) = (deployment(json!(done)), now + Duration::from_secs(600));
         let degraded = rollout_status(&d, &[&set(2, 1)], Some(&set(2, 1)), later);
         assert_eq!(requeue_after(&d, &degraded, later), None);
+    }
+
+    #[test]
+    fn a_deployment_without_replicas_is_complete_although_its_status_omits_zeros() {
+        let mut d = deployment(json!({"observedGeneration": 2}));
+        let status = d.status.clone().unwrap();
+        assert!(!is_complete(&d, &status));
+        d.spec.as_mut().unwrap().replicas = Some(0);
+        assert!(is_complete(&d, &status));
     }
 }
