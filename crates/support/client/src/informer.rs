@@ -167,12 +167,15 @@ impl State {
         self.objects.get(&key as &dyn ByName).map(|e| e.0.clone())
     }
 
-    fn put(&mut self, object: &Arc<Encoded>) -> Option<Arc<Encoded>> {
-        let old = self.objects.replace(Entry(object.clone())).map(|e| e.0);
+    fn put(&mut self, new: Arc<Encoded>) -> Delta {
+        let old = self.objects.replace(Entry(new.clone())).map(|e| e.0);
         for index in self.indexes.values_mut() {
-            index.put(object, old.as_ref());
+            index.put(&new, old.as_ref());
         }
-        old
+        match old {
+            Some(old) => Delta::Updated { old, new },
+            None => Delta::Added(new),
+        }
     }
 
     fn remove(&mut self, object: &Encoded) -> Option<Arc<Encoded>> {
@@ -182,6 +185,30 @@ impl State {
             index.remove(&old);
         }
         Some(old)
+    }
+
+    /// Takes over a list in one step, so that no reader finds a part of it, or its objects without its revision.
+    fn replace(&mut self, items: Vec<Arc<Encoded>>, revision: u64) -> Vec<Delta> {
+        let mut gone = self.objects.clone();
+        let mut deltas = Vec::new();
+        for new in items {
+            match gone.take(&Entry(new.clone())) {
+                // Deleted and recreated while the watch was down.
+                Some(Entry(old)) if old.uid() != new.uid() => {
+                    self.remove(&old);
+                    deltas.push(Delta::Deleted(old));
+                }
+                Some(Entry(old)) if old.resource_version == new.resource_version => continue,
+                _ => {}
+            }
+            deltas.push(self.put(new));
+        }
+        for Entry(old) in gone {
+            self.remove(&old);
+            deltas.push(Delta::Deleted(old));
+        }
+        self.revision = revision;
+        deltas
     }
 
     fn in_namespace(&self, namespace: &str) -> Vec<Arc<Encoded>> {
@@ -410,7 +437,7 @@ impl RawInformer {
         };
         match event {
             SourceEvent::Applied(new) => {
-                let delta = self.put(new);
+                let delta = self.shared.state.write().put(new);
                 advance(delta.object().resource_version);
                 notify(delta);
             }
@@ -423,39 +450,13 @@ impl RawInformer {
                 }
             }
             SourceEvent::Replace { items, resource_version } => {
-                let mut gone: BTreeSet<Entry> = self.shared.state.read().objects.clone();
-                for item in items {
-                    let entry = Entry(item);
-                    if let Some(old) = gone.take(&entry) {
-                        if old.0.resource_version == entry.0.resource_version && old.0.uid() == entry.0.uid()
-                        {
-                            continue;
-                        }
-                        // Deleted and recreated while the watch was down.
-                        if old.0.uid() != entry.0.uid() {
-                            self.shared.state.write().remove(&old.0);
-                            notify(Delta::Deleted(old.0));
-                        }
-                    }
-                    notify(self.put(entry.0));
-                }
-                for old in gone {
-                    self.shared.state.write().remove(&old.0);
-                    notify(Delta::Deleted(old.0));
-                }
-                self.shared.state.write().revision = resource_version;
+                let deltas = self.shared.state.write().replace(items, resource_version);
+                deltas.into_iter().for_each(notify);
                 self.shared.synced.send_if_modified(|s| !std::mem::replace(s, true));
             }
             SourceEvent::Bookmark(revision) => advance(revision),
         }
         self.shared.decoded.lock().take();
-    }
-
-    fn put(&self, new: Arc<Encoded>) -> Delta {
-        match self.shared.state.write().put(&new) {
-            Some(old) => Delta::Updated { old, new },
-            None => Delta::Added(new),
-        }
     }
 }
 
@@ -701,5 +702,18 @@ mod tests {
             assert_eq!((Arc::strong_count(&kept), informer.revision()), (1, revision));
             assert_eq!(Arc::strong_count(&view(&first)), 1, "a late reader leaves nothing behind");
         }
+    }
+
+    #[test]
+    fn subscribers_find_the_whole_of_a_list_and_its_revision() {
+        let informer = RawInformer::new(Resource::of::<ConfigMap>(), Selection::all());
+        informer.apply(SourceEvent::Applied(object("a", "gone", "u", 1)));
+        let found = Arc::new(Mutex::new(Vec::new()));
+        let (all, cache) = (found.clone(), informer.clone());
+        informer.subscribe(move |_| all.lock().push((cache.revision(), names(&cache.list(None)).join(" "))));
+        found.lock().clear();
+        let items = vec![object("a", "x", "u", 2), object("a", "y", "u", 3)];
+        informer.apply(SourceEvent::Replace { items, resource_version: 4 });
+        assert_eq!(*found.lock(), vec![(4, "a/x a/y".to_owned()); 3]);
     }
 }
