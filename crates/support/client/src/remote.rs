@@ -48,6 +48,7 @@ impl WatchSource for RemoteSource {
             api_version: resource.api_version(),
             selection: selection.clone(),
             retry: BACKOFF.delays(),
+            has_listed: false,
         };
         let (sender, receiver) = mpsc::channel(AHEAD);
         // The stream owns the work: dropping it drops the future with it.
@@ -70,6 +71,7 @@ struct Reflector {
     api_version: String,
     selection: Selection,
     retry: Delays,
+    has_listed: bool,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -135,7 +137,8 @@ impl Reflector {
                 }
                 Err(error) => {
                     tracing::debug!(path = self.path, %error, "list or watch failed; will be retried");
-                    if matches!(&error, Failure::Api(kube::Error::Api(_))) {
+                    // A list would only add to the load of a server that has too many requests.
+                    if matches!(&error, Failure::Api(kube::Error::Api(status)) if status.code != 429) {
                         at = None;
                     }
                     self.pause().await;
@@ -172,6 +175,9 @@ impl Reflector {
             let mut parameters = vec![("limit", limit.as_str())];
             match &token {
                 Some(token) => parameters.push(("continue", token)),
+                // Only a consistent list is sure not to take the informer back in time: this server may lag behind
+                // the last one.
+                None if self.has_listed => {}
                 None => parameters.push(("resourceVersion", "0")),
             }
             let request = Request::get(self.url(&parameters)).body(Vec::new())?;
@@ -190,6 +196,7 @@ impl Reflector {
                 let resource_version = list.metadata.resource_version.parse().unwrap_or(0);
                 let replace = SourceEvent::Replace { items, resource_version };
                 events.send(replace).await.map_err(|_| Failure::Stopped)?;
+                self.has_listed = true;
                 return Ok(resource_version);
             }
         }
@@ -282,4 +289,50 @@ fn pod_fields(pod: &Value) -> Vec<(&'static str, String)> {
 
 fn is_expired(status: &Status) -> bool {
     status.code == 410 || status.reason == "Expired" || status.reason == "Gone"
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use kube::client::Body;
+    use serde_json::json;
+
+    use super::*;
+
+    /// The query of the request that follows a watch which was refused with `code`.
+    async fn query_after_a_refused_watch(code: u16) -> String {
+        let (sender, mut queries) = mpsc::unbounded_channel();
+        let server = tower::service_fn(move |request: Request<Body>| {
+            let query = request.uri().query().unwrap_or_default().to_owned();
+            let (code, body) = match query.contains("watch=true") {
+                true => (code, json!({"kind": "Status", "status": "Failure", "code": code})),
+                false => (200, json!({"metadata": {"resourceVersion": "7"}})),
+            };
+            let _ = sender.send(query);
+            let response =
+                http::Response::builder().status(code).body(Body::from(body.to_string().into_bytes()));
+            std::future::ready(Ok::<_, Infallible>(response.unwrap()))
+        });
+        let source = RemoteSource::new(kube::Client::new(server, "default"));
+        let mut events = source.list_watch(&Resource::of::<ConfigMap>(), &Selection::all());
+        tokio::spawn(async move { while events.next().await.is_some() {} });
+        assert_eq!(queries.recv().await.unwrap(), "limit=500&resourceVersion=0");
+        assert!(queries.recv().await.unwrap().starts_with("watch=true"));
+        queries.recv().await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_second_list_is_consistent() {
+        for code in [410, 504] {
+            assert_eq!(query_after_a_refused_watch(code).await, "limit=500", "{code}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_watch_that_is_throttled_is_resumed_without_a_list() {
+        let query = query_after_a_refused_watch(429).await;
+        assert!(query.starts_with("watch=true") && query.contains("resourceVersion=7"), "{query}");
+    }
 }
