@@ -181,14 +181,15 @@ impl Controller {
             Some(_) => self.ctx.config.node_monitor_grace_period,
             None => self.ctx.config.node_startup_grace_period,
         };
-        let silent = silent_for >= grace;
-        if silent && let Some(conditions) = plan::silence(&node, now) {
+        if silent_for < grace {
+            // Set first, so that the back-off of a refused write does not postpone it.
+            self.queue.add_after(name.to_owned(), grace - silent_for + Duration::from_millis(10));
+        } else if let Some(conditions) = plan::silence(&node, now) {
             node.status.get_or_insert_default().conditions = Some(conditions);
             let api = self.ctx.client.all::<Node>();
-            match api.replace_status(name, &PostParams::default(), &node).await.ignore_not_found()? {
-                Some(updated) => node = updated,
-                None => return Ok(None),
-            }
+            api.replace_status(name, &PostParams::default(), &node).await.ignore_not_found()?;
+            // The change queues the node again once its zone counts it as not ready: it may have been the last.
+            return Ok(None);
         }
 
         let again = match self.taint(name, &node, now).await {
@@ -200,9 +201,7 @@ impl Controller {
         let marked = self.mark_pods(name, &node).await;
         let again = again?;
         marked?;
-        // An unresponsive node's next heartbeat triggers a sync by itself.
-        let next_check = (!silent).then(|| grace - silent_for + Duration::from_millis(10));
-        Ok([again, next_check].into_iter().flatten().min())
+        Ok(again)
     }
 
     /// Returns when to retry if the node is rate-limited.
@@ -296,5 +295,26 @@ mod tests {
         api.apply("pods", &ready_pod("late"));
         first.accept().await;
         api.next("PATCH /api/v1/namespaces/n/pods/late/status").await;
+    }
+
+    #[tokio::test]
+    async fn no_eviction_begins_on_the_last_node_that_falls_silent() {
+        let node = json!({"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
+        let mut api = FakeApi::with(vec![("nodes", node)]).await;
+        Arc::get_mut(&mut api.ctx.config).unwrap().node_monitor_grace_period = Duration::ZERO;
+        tokio::spawn(run(api.ctx.clone()));
+        let written = api.next("PUT /api/v1/nodes/a/status").await.accept().await;
+        // Lets the sync go on while the zone still counts the node as ready.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        api.apply("nodes", &written);
+        let patch = loop {
+            let request = api.request().await;
+            if request.line == "PATCH /api/v1/nodes/a" {
+                break request.body;
+            }
+            request.accept().await;
+        };
+        let taints = patch["spec"]["taints"].as_array().unwrap();
+        assert_eq!(taints.iter().map(|t| t["effect"].as_str().unwrap()).collect::<Vec<_>>(), ["NoSchedule"]);
     }
 }

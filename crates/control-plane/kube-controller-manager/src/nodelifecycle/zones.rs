@@ -74,7 +74,7 @@ pub(super) enum Turn {
 pub(super) enum Change {
     Nothing,
     Counts,
-    /// The eviction rate of some zone changed.
+    /// The eviction rate of some zone changed, or whether any node is ready.
     Rates,
 }
 
@@ -135,7 +135,7 @@ impl Zones {
         if self.nodes.get(node) == state.as_ref() {
             return Change::Nothing;
         }
-        let before = self.intervals();
+        let before = (self.any_ready(), self.intervals());
         let old = match state.clone() {
             Some(state) => self.nodes.insert(node.to_owned(), state),
             None => self.nodes.remove(node),
@@ -147,7 +147,7 @@ impl Zones {
         if let Some((zone, standing)) = state {
             self.count(&zone, standing, 1);
         }
-        if before == self.intervals() { Change::Counts } else { Change::Rates }
+        if before == (self.any_ready(), self.intervals()) { Change::Counts } else { Change::Rates }
     }
 
     /// Takes the next eviction slot of a node's zone, if it is due.
@@ -264,5 +264,12 @@ mod tests {
         let mut zones = zones(&[("a", 0, 2)]);
         zones.set("server", Some(("a".to_owned(), Standing::of(&serde_json::from_value(node).unwrap()))));
         assert_eq!(zones.take_turn("a-0", Instant::now()), Turn::Halted);
+    }
+
+    #[test]
+    fn the_loss_of_the_last_node_affects_the_others_also_where_evictions_were_halted() {
+        let mut zones = zones(&[("a", 1, 3)]);
+        assert_eq!(zones.take_turn("a-0", Instant::now()), Turn::Halted);
+        assert_eq!(zones.set("a-3", Some(("a".to_owned(), Standing::NotReady))), Change::Rates);
     }
 }
