@@ -25,7 +25,9 @@ const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Key {
     Finished,
-    Node(String),
+    /// Queued only with the delay of the quarantine.
+    Missing(String),
+    OutOfService(String),
     Pod(String),
 }
 
@@ -89,10 +91,10 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ctx.subscribe(&controller.nodes, move |delta| {
         let name = delta.object().name().to_owned();
         match delta {
-            Delta::Deleted(_) => c.queue.add_after(Key::Node(name), QUARANTINE),
+            Delta::Deleted(_) => c.queue.add_after(Key::Missing(name), QUARANTINE),
             _ => {
                 if c.nodes.decode_shared(delta.object()).is_some_and(|n| is_out_of_service(&n)) {
-                    c.queue.add(Key::Node(name));
+                    c.queue.add(Key::OutOfService(name));
                 }
             }
         }
@@ -106,7 +108,8 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         async move {
             match key {
                 Key::Finished => controller.collect_finished().await,
-                Key::Node(name) => controller.collect_node(&name).await,
+                Key::Missing(name) => controller.collect_orphaned(&name).await,
+                Key::OutOfService(name) => controller.collect_out_of_service(&name).await,
                 Key::Pod(key) => controller.collect_pod(&key).await,
             }
         }
@@ -155,11 +158,11 @@ impl Controller {
                 self.queue.add(Key::Pod(pod.key()));
             }
         } else if self.nodes.get("", node).is_none() {
-            self.queue.add_after(Key::Node(node.to_owned()), QUARANTINE);
+            self.queue.add_after(Key::Missing(node.to_owned()), QUARANTINE);
         } else if pod.attributes.deleting {
             let node = self.nodes.get("", node).and_then(|node| self.nodes.view::<Tainted>(&node));
             if node.is_some_and(|node| node.out_of_service) {
-                self.queue.add(Key::Node(node_of(pod).to_owned()));
+                self.queue.add(Key::OutOfService(node_of(pod).to_owned()));
             }
         }
     }
@@ -185,20 +188,31 @@ impl Controller {
         self.delete_all(aged.into_iter().take(surplus).map(|(_, pod)| pod).collect(), Reason::Finished).await
     }
 
-    async fn collect_node(&self, name: &str) -> anyhow::Result<Option<Duration>> {
-        let mut pods = self.pods.by_index(pods::NODE_INDEX, name);
-        if pods.is_empty() {
+    async fn collect_orphaned(&self, name: &str) -> anyhow::Result<Option<Duration>> {
+        let pods = self.pods.by_index(pods::NODE_INDEX, name);
+        if pods.is_empty() || self.nodes.get("", name).is_some() {
             return Ok(None);
         }
         match self.ctx.client.all::<Node>().get_opt(name).await? {
-            Some(node) => {
-                let ready = node.status.iter().flat_map(|s| s.conditions.iter().flatten());
-                let ready = ready.into_iter().any(|c| c.type_ == "Ready" && c.status == "True");
-                pods.retain(|pod| is_out_of_service(&node) && !ready && pod.attributes.deleting);
-                self.delete_all(pods, Reason::NodeOutOfService).await
-            }
+            // It may go again before the informer has seen it.
+            Some(_) => Ok(Some(QUARANTINE)),
             None => self.delete_all(pods, Reason::NodeGone).await,
         }
+    }
+
+    async fn collect_out_of_service(&self, name: &str) -> anyhow::Result<Option<Duration>> {
+        let mut pods = self.pods.by_index(pods::NODE_INDEX, name);
+        pods.retain(|pod| pod.attributes.deleting);
+        if pods.is_empty() {
+            return Ok(None);
+        }
+        let Some(node) = self.ctx.client.all::<Node>().get_opt(name).await? else { return Ok(None) };
+        let conditions = node.status.as_ref().and_then(|s| s.conditions.as_deref()).unwrap_or_default();
+        let ready = conditions.iter().any(|c| c.type_ == "Ready" && c.status == "True");
+        if ready || !is_out_of_service(&node) {
+            return Ok(None);
+        }
+        self.delete_all(pods, Reason::NodeOutOfService).await
     }
 
     /// A pod that cannot be deleted does not keep the others.
@@ -270,5 +284,27 @@ mod tests {
         api.next("GET /api/v1/nodes/n").await.answer(200, &node).await;
         api.next("DELETE /api/v1/namespaces/default/pods/a").await.fail(403, "Forbidden").await;
         api.next("DELETE /api/v1/namespaces/default/pods/b").await;
+    }
+
+    #[tokio::test]
+    async fn a_node_that_was_out_of_service_has_its_quarantine_too() {
+        let node = json!({"metadata": {"name": "n"}, "spec": {"taints": [{"key": OUT_OF_SERVICE, "effect": "NoExecute"}]}});
+        let pod = |name: &str, node: &str| {
+            json!({"metadata": {"namespace": "default", "name": name, "deletionTimestamp": "2026-01-01T00:00:00Z"},
+                "spec": {"nodeName": node, "containers": []}, "status": {"phase": "Failed"}})
+        };
+        let api = FakeApi::with(vec![("nodes", node), ("pods", pod("bound", "n"))]).await;
+        tokio::spawn(run(api.ctx.clone()));
+        api.next("GET /api/v1/nodes/n").await.missing().await;
+        // Lets the sync go on.
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        api.apply("pods", &pod("unscheduled", ""));
+        let mut request = api.request().await;
+        // The events of the node and of its pod may each have caused a sync.
+        while request.line == "GET /api/v1/nodes/n" {
+            request.missing().await;
+            request = api.request().await;
+        }
+        assert_eq!(request.line, "DELETE /api/v1/namespaces/default/pods/unscheduled");
     }
 }
