@@ -22,6 +22,8 @@ const FINALIZER_ESTIMATE_SECONDS: i64 = 15;
 /// Creations that were admitted just before the deletion of a namespace get this long to be stored. What the last
 /// pass misses would reappear in the next namespace of that name.
 const LATE_CREATIONS: Duration = Duration::from_secs(2);
+/// The longest pause between attempts at a namespace whose content cannot be discovered or deleted.
+const RETRY_MAX: Duration = Duration::from_secs(60);
 /// The number of resource types deleted concurrently.
 const CONCURRENCY: usize = 8;
 const METADATA_LIST: &str =
@@ -190,13 +192,12 @@ async fn sync(ctx: &Context, name: &str) -> anyhow::Result<Option<Duration>> {
         };
         namespace = updated;
     }
-    let ours = |n: &Namespace| {
-        n.spec.as_ref().and_then(|s| s.finalizers.as_ref()).is_some_and(|f| f.iter().any(|f| f == FINALIZER))
-    };
-    if !ours(&namespace) {
+    // Also if only others hold the namespace: its content would reappear in the next one of that name.
+    let finalizers = namespace.spec.as_ref().and_then(|s| s.finalizers.clone()).unwrap_or_default();
+    if finalizers.is_empty() {
         return Ok(None);
     }
-    let too_early = deleted_at.0.duration_until(ctx.clock.now()).unsigned_abs() < LATE_CREATIONS;
+    let age = deleted_at.0.duration_until(ctx.clock.now()).unsigned_abs();
     let remains = empty(ctx, name, deleted_at.0).await?;
     if update_conditions(&mut namespace, &remains, ctx.clock.now()) {
         match api.replace_status(name, &PostParams::default(), &namespace).await.ignore_not_found()? {
@@ -207,16 +208,16 @@ async fn sync(ctx: &Context, name: &str) -> anyhow::Result<Option<Duration>> {
     if remains.estimate_seconds > 0 {
         return Ok(Some(Duration::from_secs(remains.estimate_seconds as u64 / 2 + 1)));
     }
-    anyhow::ensure!(
-        remains.is_empty(),
-        "namespace {name} is not empty: {:?} {:?}",
-        remains.objects,
-        remains.failures
-    );
-    if too_early {
+    if !remains.is_empty() {
+        // The conditions say why, and no event tells when that ends.
+        return Ok(Some(age.clamp(Duration::from_secs(1), RETRY_MAX)));
+    }
+    if age < LATE_CREATIONS {
         return Ok(Some(LATE_CREATIONS / 2));
     }
-    finalize(ctx, namespace).await?;
+    if finalizers.iter().any(|f| f == FINALIZER) {
+        finalize(ctx, namespace).await?;
+    }
     Ok(None)
 }
 
@@ -520,5 +521,33 @@ mod tests {
             api.next("DELETE /apis/example.com/v1/namespaces/n/keys").await.accept().await;
         };
         assert!(tokio::join!(empty(&api.ctx, "n", Timestamp::now()), answers).0.unwrap().is_empty());
+    }
+
+    /// Syncs a namespace that was deleted long ago, up to the write of its conditions.
+    async fn sync_with(finalizer: &str, groups: serde_json::Value) -> Option<Duration> {
+        use serde_json::json;
+
+        let api = crate::support::fake_api::FakeApi::with(Vec::new()).await;
+        let namespace = json!({"metadata": {"name": "n", "deletionTimestamp": "2020-01-01T00:00:00Z"},
+            "spec": {"finalizers": [finalizer]}, "status": {"phase": "Terminating"}});
+        let answers = async {
+            api.next("GET /api/v1/namespaces/n").await.answer(200, &namespace).await;
+            api.next("GET /api").await.answer(200, &json!({})).await;
+            api.next("GET /apis").await.answer(200, &json!({"items": groups})).await;
+            api.next("PUT /api/v1/namespaces/n/status").await.accept().await;
+        };
+        let both = async { tokio::join!(sync(&api.ctx, "n"), answers).0 };
+        tokio::time::timeout(Duration::from_secs(30), both).await.expect("it was finalized").unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_namespace_that_only_another_finalizer_holds_is_emptied() {
+        assert_eq!(sync_with("example.com/other", serde_json::json!([])).await, None);
+    }
+
+    #[tokio::test]
+    async fn a_failed_discovery_is_tried_again_within_a_minute() {
+        let stale = serde_json::json!([{"versions": [{"version": "v1", "freshness": "Stale"}]}]);
+        assert_eq!(sync_with(FINALIZER, stale).await, Some(Duration::from_secs(60)));
     }
 }
