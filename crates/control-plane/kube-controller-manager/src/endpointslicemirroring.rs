@@ -67,9 +67,15 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
                 let mirrored = manual.then(|| endpoints.get_key_typed(&key)).flatten().filter(should_mirror);
                 let present: Vec<EndpointSlice> = slices.by_index_typed(SERVICE_INDEX, &key);
                 let max = usize::from(ctx.config.endpoints.mirroring_max_endpoints_per_subset);
+                let is_deleted = mirrored.as_ref().is_some_and(|e| e.metadata.deletion_timestamp.is_some());
                 let wanted = mirrored.map(|endpoints| wanted(&endpoints, max)).unwrap_or_default();
                 let (namespace, _) = key.split_once('/').unwrap_or_default();
-                carry_out(&ctx, namespace, plan(wanted, present)).await
+                let mut plan = plan(wanted, present);
+                // The garbage collector may be waiting for the last slice to go.
+                if is_deleted {
+                    plan.create.clear();
+                }
+                carry_out(&ctx, namespace, plan).await
             }
         },
     )
@@ -94,7 +100,7 @@ fn should_mirror(endpoints: &Endpoints) -> bool {
     let meta = &endpoints.metadata;
     let skip = meta.labels.as_ref().and_then(|l| l.get(SKIP)).is_some_and(|v| v == "true");
     let leads = meta.annotations.as_ref().is_some_and(|a| a.contains_key(LEADER));
-    !skip && !leads && meta.deletion_timestamp.is_none()
+    !skip && !leads
 }
 
 /// One slice per subset and address family, with at most `max` endpoints of each subset.
@@ -177,18 +183,25 @@ struct Plan {
 fn plan(wanted: Vec<EndpointSlice>, mut present: Vec<EndpointSlice>) -> Plan {
     let mut plan = Plan::default();
     for slice in wanted {
-        let like = |p: &EndpointSlice| p.address_type == slice.address_type && p.ports == slice.ports;
+        // An API server may return an empty list as none.
+        let ports = slice.ports.as_deref().unwrap_or_default();
+        let like = |p: &EndpointSlice| {
+            p.address_type == slice.address_type && p.ports.as_deref().unwrap_or_default() == ports
+        };
         let Some(at) = present.iter().position(like) else {
             plan.create.push(slice);
             continue;
         };
         let mut kept = present.swap_remove(at);
         let same = kept.endpoints == slice.endpoints
+            // With the owner of earlier Endpoints, the slice would be collected.
+            && kept.metadata.owner_references == slice.metadata.owner_references
             && kept.metadata.labels == slice.metadata.labels
             && kept.metadata.annotations.as_ref().filter(|a| !a.is_empty())
                 == slice.metadata.annotations.as_ref();
         if !same {
             kept.endpoints = slice.endpoints;
+            kept.metadata.owner_references = slice.metadata.owner_references;
             kept.metadata.labels = slice.metadata.labels;
             kept.metadata.annotations = slice.metadata.annotations;
             plan.update.push(kept);
@@ -240,5 +253,38 @@ mod tests {
         assert_eq!(plan(wanted(&endpoints(&["1.1.1.1", "fd00::1"]), 1000), slices.clone()), Plan::default());
         let next = plan(wanted(&endpoints(&["1.1.1.2"]), 1000), slices);
         assert_eq!((next.create.len(), next.update.len(), next.delete), (0, 1, vec!["e-1".to_owned()]));
+    }
+
+    fn without_ports(uid: &str, ip: &str) -> Endpoints {
+        let metadata = json!({"name": "e", "namespace": "n", "uid": uid});
+        serde_json::from_value(json!({"metadata": metadata, "subsets": [{"addresses": [{"ip": ip}]}]}))
+            .unwrap()
+    }
+
+    #[test]
+    fn a_slice_without_ports_is_kept() {
+        let slices = wanted(&without_ports("u", "1.1.1.1"), 1000);
+        let stored = EndpointSlice { ports: None, ..slices[0].clone() };
+        assert_eq!(plan(slices, vec![stored]), Plan::default());
+    }
+
+    #[test]
+    fn recreated_endpoints_take_over_the_slice() {
+        let [old, new] = ["old", "new"].map(|uid| wanted(&without_ports(uid, "1.1.1.1"), 1000));
+        assert_eq!(plan(new.clone(), old).update, new);
+    }
+
+    #[tokio::test]
+    async fn endpoints_that_a_finalizer_keeps_are_still_mirrored() {
+        let mut slice = json!(wanted(&without_ports("u", "1.1.1.1"), 1000)[0]);
+        slice["metadata"]["name"] = json!("s");
+        let mut endpoints = json!(without_ports("u", "1.1.1.2"));
+        endpoints["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+        let service = json!({"metadata": {"name": "e", "namespace": "n"}});
+        let objects = vec![("services", service), ("endpoints", endpoints), ("endpointslices", slice)];
+        let api = crate::support::fake_api::FakeApi::with(objects).await;
+        tokio::spawn(run(api.ctx.clone()));
+        let write = api.next("PUT /apis/discovery.k8s.io/v1/namespaces/n/endpointslices/s").await;
+        assert_eq!(write.body["endpoints"][0]["addresses"], json!(["1.1.1.2"]));
     }
 }
