@@ -1,6 +1,6 @@
 //! endpoints-controller: the Endpoints object of every service with a selector.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use crate::Context;
 use crate::support::deletion;
 use crate::support::errors::{ApiError, IgnoreNotFound, message};
-use crate::support::expectations::OwnWrites;
+use crate::support::expectations::{OwnWrites, revision};
 use crate::support::pacing;
 use crate::support::pod_view::{PodView, views};
 use crate::support::services::{ServiceSelectors, has_address, selector};
@@ -35,6 +35,8 @@ struct Controller {
     endpoints: Informer<Endpoints>,
     /// Keys whose last write failed. It may have taken effect, and then the informer is yet to show it.
     in_doubt: Mutex<HashSet<String>>,
+    /// The revision at which each Service was deleted, until its Endpoints are.
+    deleted: Mutex<HashMap<String, u64>>,
     selectors: ServiceSelectors,
     written: OwnWrites,
     queue: WorkQueue<String>,
@@ -47,6 +49,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         pods: ctx.client.informer(),
         endpoints: ctx.client.informer_selected(Selection::all()),
         in_doubt: Mutex::default(),
+        deleted: Mutex::default(),
         selectors: ServiceSelectors::default(),
         written: OwnWrites::default(),
         queue: ctx.queue("endpoint"),
@@ -57,6 +60,10 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let (c, q) = (controller.clone(), queue.clone());
     ctx.subscribe(&controller.services, move |delta| {
         c.selectors.observe(&c.services, delta);
+        match delta {
+            Delta::Deleted(service) => c.deleted.lock().insert(delta.key(), service.resource_version),
+            _ => c.deleted.lock().remove(&delta.key()),
+        };
         q.add(delta.key());
     });
     controller.services.synced().await;
@@ -91,10 +98,15 @@ impl Controller {
         }
         let Some(service) = self.services.get_key_typed(key) else {
             self.written.forget(key);
+            // Users' Endpoints go with their Service too. Newer ones may be meant for the next of that name.
+            let deleted_at = self.deleted.lock().get(key).copied();
             if let Some(present) = present
-                && is_ours(&present)
+                && (is_ours(&present) || deleted_at.is_some_and(|at| revision(&present.metadata) < at))
             {
                 api.delete(name, &deletion::if_unchanged(&present.metadata)).await.ignore_not_found()?;
+            }
+            if deleted_at.is_some() {
+                self.deleted.lock().remove(key);
             }
             return Ok(None);
         };
@@ -361,5 +373,26 @@ mod tests {
         tokio::time::sleep(CACHE_LAG).await;
         api.apply("endpoints", &written);
         assert_eq!(api.next(WRITE).await.body["subsets"][0]["addresses"][0]["ip"], "10.0.0.2");
+    }
+
+    #[tokio::test]
+    async fn a_users_endpoints_go_with_their_service_unless_they_are_newer_than_its_deletion() {
+        let object = |name: &str, version: &str| json!({"metadata": {"namespace": "n", "name": name, "resourceVersion": version}});
+        let mut selecting = object("first", "1");
+        selecting["spec"] = json!({"selector": {"a": "b"}});
+        let api = crate::support::fake_api::FakeApi::with(vec![
+            ("services", selecting),
+            ("services", object("newer", "1")),
+            ("services", object("older", "1")),
+            ("endpoints", object("newer", "9")),
+            ("endpoints", object("older", "2")),
+        ])
+        .await;
+        tokio::spawn(run(api.ctx.clone()));
+        // Shows that the controller is running.
+        api.next("POST /api/v1/namespaces/n/endpoints").await.accept().await;
+        api.delete("services", &object("newer", "5"));
+        api.delete("services", &object("older", "6"));
+        api.next("DELETE /api/v1/namespaces/n/endpoints/older").await;
     }
 }
