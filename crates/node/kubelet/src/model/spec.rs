@@ -60,6 +60,10 @@ pub fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }
 
+pub fn has_post_start(container: &Container) -> bool {
+    container.lifecycle.as_ref().is_some_and(|hooks| hooks.post_start.is_some())
+}
+
 /// The position of a sidecar among the init containers; `None` for other containers.
 pub fn sidecar_position(pod: &Pod, name: &str) -> Option<usize> {
     init_containers(pod).iter().position(|container| container.name == name && is_sidecar(container))

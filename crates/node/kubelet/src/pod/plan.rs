@@ -253,8 +253,18 @@ impl Context<'_> {
         any
     }
 
+    /// Whether the postStart hook of an earlier main container has yet to return. Service meshes rely on this to hold
+    /// an application until its proxy works. A container whose start has failed holds up nobody.
+    fn awaits_hook(&self, name: &str, plan: &Plan) -> bool {
+        let earlier = spec::spec(self.pod).containers.iter().take_while(|c| c.name != name);
+        earlier.filter(|c| spec::has_post_start(c) && !self.know.not_before.contains_key(&c.name)).any(|c| {
+            self.know.busy.contains(&c.name)
+                || plan.actions.iter().any(|a| matches!(a, Action::Start { name, .. } if *name == c.name))
+        })
+    }
+
     fn start(&self, kind: Kind, name: &str, plan: &mut Plan) {
-        if self.know.busy.contains(name) {
+        if self.know.busy.contains(name) || kind == Kind::Main && self.awaits_hook(name, plan) {
             return;
         }
         if let Some(at) = self.know.not_before.get(name).filter(|at| **at > self.know.now) {

@@ -342,8 +342,8 @@ impl State {
     /// Whether the container's postStart hook, or its time to finish before a client attaches, is under way. Until then
     /// it is neither started nor probed.
     pub fn is_settling(&self, container: &Container) -> bool {
-        let has_hook = container.lifecycle.as_ref().is_some_and(|l| l.post_start.is_some());
-        (has_hook || container.stdin_once == Some(true)) && self.is_starting(&container.name)
+        (spec::has_post_start(container) || container.stdin_once == Some(true))
+            && self.is_starting(&container.name)
     }
 
     fn is_free(&self, target: &Target) -> bool {

@@ -424,3 +424,15 @@ fn a_static_pod_follows_its_manifest_also_with_a_uid_of_its_own_and_in_a_new_dir
         assert_eq!(world.violations, [""; 0]);
     }
 }
+
+#[test]
+fn a_container_waits_for_the_post_start_hook_of_an_earlier_one_that_can_start() {
+    for (image, early_runs) in [("proxy:1", 0), ("not a name", 1)] {
+        let hook = json!({"lifecycle": {"postStart": exec("postStart", 10_000, 0)}});
+        let proxy = with(with(container("proxy", SERVER), hook), json!({"image": image}));
+        let mut sim = running(json!({"containers": [proxy, container("main", SERVER)]}));
+        assert_eq!(sim.world().runs_of(POD, "main").count(), early_runs);
+        sim.run(15_000);
+        assert_eq!(sim.status("main")["ready"], true);
+    }
+}
