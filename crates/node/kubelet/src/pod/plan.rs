@@ -321,12 +321,16 @@ impl Context<'_> {
 
     /// Starts init containers and sidecars one at a time, in spec order.
     fn init_containers(&self, plan: &mut Plan) -> Init {
-        let main_seen = spec::spec(self.pod).containers.iter().any(|c| {
+        let is_seen = |c: &Container| {
             self.observed.newest(&c.name).is_some_and(|i| i.sandbox == self.sandbox && !self.is_past(i))
-        });
-        for container in spec::init_containers(self.pod) {
+        };
+        let main_seen = spec::spec(self.pod).containers.iter().any(is_seen);
+        let init = spec::init_containers(self.pod);
+        for (n, container) in init.iter().enumerate() {
             let sidecar = spec::is_sidecar(container);
-            if main_seen && !sidecar {
+            // Exited containers may be removed from the runtime; a later one shows that this one has succeeded.
+            let was_removed = !is_seen(container) && init[n..].iter().any(is_seen);
+            if (main_seen || was_removed) && !sidecar {
                 continue;
             }
             let newest = self.observed.newest(&container.name);

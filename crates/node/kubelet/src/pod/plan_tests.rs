@@ -310,3 +310,11 @@ fn an_ephemeral_container_that_has_ended_is_not_run_again() {
     let planned = actions(serde_json::from_value(pod).unwrap(), observed(&[instance("a", Running, 0)]));
     assert_eq!(planned, [start(Kind::Ephemeral, "new", 0)]);
 }
+
+#[test]
+fn an_init_container_that_was_removed_does_not_run_again_beside_a_later_one() {
+    for (state, want) in [(Running, vec![]), (Exited, vec![start(Kind::Main, "a", 0)])] {
+        let pod = pod("Never", json!([{"name": "i"}, {"name": "j"}]), json!([{"name": "a"}]));
+        assert_eq!(actions(pod, observed(&[instance("j", state, 0)])), want);
+    }
+}
