@@ -30,6 +30,8 @@ pub struct Api {
     pub node: Value,
     /// Changes of the node are not reported.
     pub node_watch_hangs: bool,
+    /// The answer for any secret.
+    pub secret: Value,
     pub down_until: u64,
     revision: u64,
     watches: Vec<Watch>,
@@ -176,6 +178,7 @@ impl World {
             ("POST", ["nodes"]) if self.api.node.is_null() => self.store_node(object()),
             ("POST", ["nodes"]) => refusal(409),
             ("GET", ["nodes", _]) if !self.api.node.is_null() => (200, self.api.node.clone()),
+            ("GET", [.., "secrets", _]) if !self.api.secret.is_null() => (200, self.api.secret.clone()),
             ("PATCH", ["nodes", ..]) => self.store_node(patched("Node", &self.api.node, body)),
             ("PATCH", [.., "pods", name, "status"]) if exists(name) => self.write_status(name, body),
             ("DELETE", [.., "pods", name]) if exists(name) => {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use base64::Engine;
 use serde_json::{Value, json};
 
 use super::calls::Fault;
@@ -434,5 +435,23 @@ fn a_container_waits_for_the_post_start_hook_of_an_earlier_one_that_can_start() 
         assert_eq!(sim.world().runs_of(POD, "main").count(), early_runs);
         sim.run(15_000);
         assert_eq!(sim.status("main")["ready"], true);
+    }
+}
+
+#[test]
+fn a_private_image_serves_a_restart_while_the_api_is_down_but_not_without_its_secret() {
+    for (outage, runs) in [(60_000, 2), (0, 1)] {
+        let mut sim = created(spec(json!({}), json!({"imagePullSecrets": [{"name": "login"}]})));
+        let logins = base64::engine::general_purpose::STANDARD.encode(r#"{"docker.io": {"username": "u"}}"#);
+        sim.world().api.secret = json!({"apiVersion": "v1", "kind": "Secret",
+            "metadata": {"name": "login", "uid": "login"}, "data": {".dockercfg": logins}});
+        sim.run(3000);
+        sim.world().api.secret = Value::Null;
+        sim.world().api.down_until = outage;
+        sim.world().runtime.registry_is_down = true;
+        sim.crash("main", 1);
+        sim.run(5000);
+        assert_eq!(sim.world().runs_of(POD, "main").count(), runs);
+        sim.end();
     }
 }

@@ -25,18 +25,29 @@ type Data = BTreeMap<String, Vec<u8>>;
 
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pod's candidate credentials for `image`, most specific first.
-pub async fn of(images: &Images, pod: &Pod, image: &str) -> Vec<Credential> {
-    let Some(name) = normalize(image) else { return vec![] };
-    let mut out = Vec::new();
+/// A pod's candidate credentials for an image.
+#[derive(Default)]
+pub struct Candidates {
+    /// Most specific first.
+    pub list: Vec<Credential>,
+    /// The API server did not say what one of the pod's secrets holds, or that it does not exist.
+    pub is_incomplete: bool,
+}
+
+pub async fn of(images: &Images, pod: &Pod, image: &str) -> Candidates {
+    let mut out = Candidates::default();
+    let Some(name) = normalize(image) else { return out };
     for reference in spec::spec(pod).image_pull_secrets.iter().flatten() {
+        if reference.name.is_empty() {
+            continue;
+        }
         let secrets = images.client.namespaced::<Secret>(spec::namespace(pod));
         match secrets.get_opt(&reference.name).await {
             Ok(Some(secret)) => {
                 let data = secret.data.unwrap_or_default().into_iter().map(|(k, v)| (k, v.0)).collect();
                 let (uid, namespace) = (secret.metadata.uid.unwrap_or_default(), spec::namespace(pod));
                 let credential = |login| Credential::of_secret(login, &uid, namespace, &reference.name);
-                out.extend(in_secret(&data, &name).into_iter().map(credential));
+                out.list.extend(in_secret(&data, &name).into_iter().map(credential));
             }
             Ok(None) => {
                 let text = format!(
@@ -45,11 +56,14 @@ pub async fn of(images: &Images, pod: &Pod, image: &str) -> Vec<Credential> {
                 );
                 images.events.warning(&pod_reference(pod), "FailedToRetrieveImagePullSecret", text);
             }
-            Err(error) => tracing::debug!(%error, secret = reference.name, "image pull secret"),
+            Err(error) => {
+                tracing::debug!(%error, secret = reference.name, "image pull secret");
+                out.is_incomplete = true;
+            }
         }
     }
     let of_node = images.plugins.ask(&name).await;
-    out.extend(of_node.into_iter().map(|login| Credential { login, secret: None }));
+    out.list.extend(of_node.into_iter().map(|login| Credential { login, secret: None }));
     out
 }
 

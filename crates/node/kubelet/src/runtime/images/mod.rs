@@ -72,11 +72,15 @@ impl Images {
         pod: &Pod,
         container: &Container,
         reference: &ObjectReference,
-        credentials: Vec<Credential>,
+        candidates: credentials::Candidates,
         sandbox: PodSandboxConfig,
     ) -> Result<Image, ImageError> {
         let wanted = container.image.as_deref().unwrap_or_default();
-        let now = clock::now();
+        let (now, credentials) = (clock::now(), candidates.list);
+        // While the pod's secrets cannot be read, a container restarts with the image that it had.
+        let last = crate::model::spec::reported(pod, &container.name).filter(|_| candidates.is_incomplete);
+        let had =
+            |i: &Image| last.is_some_and(|s| s.image_id == i.id || i.repo_digests.contains(&s.image_id));
         let error = |reason, message, retry_at| ImageError { reason, message, retry_at };
         let Some(name) = normalize(wanted) else {
             let message = format!(
@@ -99,7 +103,8 @@ impl Images {
         };
         if policy != "Always" {
             // A pod that may not use an image must not learn whether it is present.
-            if let Some(image) = present.filter(|i| self.access.may_use(&name, &i.id, &credentials)) {
+            if let Some(image) = present.filter(|i| had(i) || self.access.may_use(&name, &i.id, &credentials))
+            {
                 let message = format!(
                     "Container image \"{wanted}\" already present on machine and can be accessed by the pod"
                 );
