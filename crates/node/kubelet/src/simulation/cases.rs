@@ -455,3 +455,13 @@ fn a_private_image_serves_a_restart_while_the_api_is_down_but_not_without_its_se
         sim.end();
     }
 }
+
+#[test]
+fn a_slow_runtime_does_not_fail_a_liveness_probe() {
+    let probe = with(exec("liveness", 10, 0), json!({"failureThreshold": 1}));
+    let mut sim = running(spec(json!({"livenessProbe": probe}), json!({})));
+    sim.fault("ExecSync", Fault::IsLate(20_000), 1);
+    sim.run(40_000);
+    assert_eq!((sim.count("IsLate"), sim.count("told to stop")), (1, 0));
+    sim.end();
+}

@@ -379,9 +379,9 @@ impl Cri {
         cmd: Vec<String>,
         timeout: Option<Duration>,
     ) -> Result<ExecSyncResponse> {
-        // The runtime enforces the timeout; ours is slightly longer, in case the runtime hangs.
+        // The runtime enforces the timeout, from the command's start. Its own slowness must not fail a probe.
         let seconds = timeout.map_or(0, |t| t.as_secs().max(1) as i64);
-        let limit = timeout.map(|t| t + Duration::from_secs(5));
+        let limit = timeout.map(|t| t + CALL_TIMEOUT);
         self.call(
             "runtime.v1.RuntimeService",
             "ExecSync",
