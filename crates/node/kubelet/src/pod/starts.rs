@@ -8,8 +8,9 @@ use tokio::sync::RwLock;
 
 use crate::runtime::cri::{self, CriError};
 
+/// Each call holds the lock for reading. Its value says whether further calls are refused.
 #[derive(Clone, Default)]
-pub struct Starts(Arc<RwLock<()>>);
+pub struct Starts(Arc<RwLock<bool>>);
 
 impl Starts {
     /// Runs the call to completion even if the caller is cancelled.
@@ -18,6 +19,9 @@ impl Starts {
         call: impl Future<Output = cri::Result<T>> + Send + 'static,
     ) -> cri::Result<T> {
         let under_way = self.0.clone().read_owned().await;
+        if *under_way {
+            return Err(CriError::Failed("the pod is terminating".into()));
+        }
         let call = async move {
             let answer = call.await;
             drop(under_way);
@@ -29,6 +33,11 @@ impl Starts {
     /// Returns when no call is under way.
     pub async fn ended(&self) {
         let _ = self.0.write().await;
+    }
+
+    /// As [`Self::ended`], and no call follows: an aborted operation runs on in its thread until it next has to wait.
+    pub async fn close(&self) {
+        *self.0.write().await = true;
     }
 }
 
@@ -60,5 +69,13 @@ mod tests {
         answer.send(()).unwrap();
         starts.ended().await;
         assert_eq!(starts.run(async { Ok(5) }).await.unwrap(), 5);
+    }
+
+    #[tokio::test]
+    async fn nothing_starts_once_termination_has_begun() {
+        let (starts, (called, mut was_called)) = (Starts::default(), oneshot::channel());
+        starts.close().await;
+        assert!(starts.run(async move { Ok(called.send(())) }).await.is_err());
+        assert!(was_called.try_recv().is_err());
     }
 }

@@ -518,7 +518,7 @@ async fn execute(context: PodContext, observed: Arc<Observed>, operation: Operat
         }
         Operation::Terminate { grace } => {
             // Leftovers of aborted operations belong to the pod too.
-            context.starts.ended().await;
+            context.starts.close().await;
             let observed = context.observe().await.map_err(failed)?;
             context.terminate(&observed, grace).await.map_err(failed)
         }
