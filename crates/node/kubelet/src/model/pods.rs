@@ -197,6 +197,10 @@ impl PodHandle {
         self.state.lock().resize_trigger.take()
     }
 
+    pub fn is_gone(&self) -> bool {
+        self.state.lock().gone
+    }
+
     pub fn set_gone(&self) {
         let mut state = self.state.lock();
         (state.gone, state.returned) = (true, None);

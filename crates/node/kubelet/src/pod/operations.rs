@@ -600,6 +600,11 @@ impl PodContext {
                 result.is_ok(),
             );
         }
+        // A volume's driver may never come back.
+        if result.is_err() && self.handle.is_gone() && !self.handle.observed().sandboxes.is_empty() {
+            self.remove().await?;
+            self.handle.observe_again();
+        }
         result?;
         self.handle.set_volumes(&Default::default());
         // A failure may concern another pod's disk. It is retried when the next pod terminates.

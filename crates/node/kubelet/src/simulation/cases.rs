@@ -465,3 +465,16 @@ fn a_slow_runtime_does_not_fail_a_liveness_probe() {
     assert_eq!((sim.count("IsLate"), sim.count("told to stop")), (1, 0));
     sim.end();
 }
+
+#[test]
+fn the_containers_of_a_pod_that_is_gone_are_removed_although_a_volume_stays_mounted() {
+    let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+    let mut sim =
+        running(spec(mounts, json!({"volumes": [{"name": "v", "emptyDir": {"medium": "Memory"}}]})));
+    *sim.mounts.is_busy.lock() = true;
+    sim.world().delete(POD, Some(0));
+    sim.run(10_000);
+    assert!(!sim.mounts.mounted.lock().is_empty());
+    assert!(sim.world().runtime.sandboxes[0].is_removed);
+    sim.end();
+}
