@@ -115,8 +115,27 @@ impl PodContext {
         Ok(class.handler)
     }
 
+    /// Without a network plugin containerd keeps the sandbox that it failed to create, and cannot stop it either.
+    async fn check_network(&self) -> Result<(), SandboxError> {
+        if spec::host_network(&self.pod) {
+            return Ok(());
+        }
+        let status = self.deps.cri.status(false).await.ok().and_then(|answer| answer.status);
+        let conditions = status.unwrap_or_default().conditions;
+        let Some(down) = conditions.iter().find(|c| c.r#type == "NetworkReady" && !c.status) else {
+            return Ok(());
+        };
+        let text = format!(
+            "network is not ready: container runtime network not ready: NetworkReady=false reason:{} message:{}",
+            down.reason, down.message
+        );
+        self.warn("NetworkNotReady", text.clone());
+        Err(SandboxError::Other(text))
+    }
+
     /// Sets up volumes, directories and the cgroup, then creates the sandbox.
     pub async fn create_sandbox(&self, attempt: u32, observed: &Observed) -> Result<(), SandboxError> {
+        self.check_network().await?;
         if attempt > 0 {
             // The old network must be torn down before the new one is set up.
             self.reset().await.map_err(|e| SandboxError::Other(e.to_string()))?;

@@ -478,3 +478,15 @@ fn the_containers_of_a_pod_that_is_gone_are_removed_although_a_volume_stays_moun
     assert!(sim.world().runtime.sandboxes[0].is_removed);
     sim.end();
 }
+
+#[test]
+fn only_a_pod_in_the_hosts_network_gets_a_sandbox_before_the_network_is_ready() {
+    for (host, sandboxes) in [(false, 0), (true, 1)] {
+        let mut sim = created(spec(json!({}), json!({"hostNetwork": host})));
+        sim.world().runtime.network_is_down = true;
+        sim.run(3000);
+        assert_eq!(sim.world().runtime.sandboxes.len(), sandboxes);
+        sim.world().runtime.network_is_down = false;
+        sim.end();
+    }
+}

@@ -104,6 +104,7 @@ pub struct Runtime {
     pub runs: Vec<Run>,
     pub images: BTreeSet<String>,
     pub registry_is_down: bool,
+    pub network_is_down: bool,
     pub calls: Vec<Call>,
     pub events: Option<mpsc::UnboundedSender<Vec<u8>>>,
     pub down_until: u64,
@@ -381,6 +382,11 @@ impl World {
         let named = || call.decode::<RemoveImageRequest>().image.unwrap().image;
         match call.method.as_str() {
             "Version" => ok(VersionResponse { runtime_name: "fake".into(), ..Default::default() }),
+            "Status" if runtime.network_is_down => {
+                let conditions =
+                    vec![RuntimeCondition { r#type: "NetworkReady".into(), ..Default::default() }];
+                ok(StatusResponse { status: Some(RuntimeStatus { conditions }), ..Default::default() })
+            }
             "Status" | "UpdateRuntimeConfig" | "ImageFsInfo" => ok(Empty {}),
             "RunPodSandbox" => self.run_sandbox(call),
             "StopPodSandbox" => self.stop_sandbox(&id, false),
