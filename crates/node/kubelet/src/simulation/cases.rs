@@ -57,6 +57,13 @@ impl Simulation {
         self.world().history.iter().filter(|(.., text)| text.contains(event)).count()
     }
 
+    /// Writes the one manifest of the test's directory `manifests`.
+    fn write_manifest(&self, name: &str) {
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "uid": "fixed"},
+            "spec": spec(json!({}), json!({}))});
+        std::fs::write(self.directory.path().join("manifests/pod.json"), pod.to_string()).unwrap();
+    }
+
     /// Makes the newest run of a container exit.
     fn crash(&self, container: &str, code: i32) {
         let n = self.world().runtime.select(|run| run.name == container).pop().unwrap();
@@ -489,4 +496,17 @@ fn only_a_pod_in_the_hosts_network_gets_a_sandbox_before_the_network_is_ready() 
         sim.world().runtime.network_is_down = false;
         sim.end();
     }
+}
+
+#[test]
+fn a_static_pod_with_a_uid_of_its_own_can_be_renamed() {
+    let mut sim = Simulation::new(0);
+    sim.config.manifest_path = Some(sim.directory.path().join("manifests"));
+    sim.run(3000);
+    for name in ["one", "two"] {
+        sim.write_manifest(name);
+        sim.run(60_000);
+        assert_eq!(sim.world().pod(&format!("{name}-node"))["status"]["phase"], "Running");
+    }
+    assert_eq!(sim.world().violations, [""; 0]);
 }

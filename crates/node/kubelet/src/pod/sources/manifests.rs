@@ -55,7 +55,7 @@ pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: Cancell
         if let Some(url) = &url {
             let answer = fetch(url, &deps.config.manifest_url_header).await;
             errors.extend(remote.update(node, url, answer));
-            found.extend(remote.pods.clone());
+            errors.extend(remote.pods.values().filter_map(|pod| add(&mut found, url, pod.clone())));
         }
         for error in errors.difference(&reported) {
             tracing::warn!("{error}");
@@ -65,7 +65,9 @@ pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: Cancell
         let wanted = found.len();
         found.retain(|uid, pod| {
             let old = known.get(uid).and_then(|handle| handle.decode());
-            old.is_none_or(|old| old.spec == pod.spec && old.metadata.labels == pod.metadata.labels)
+            old.is_none_or(|old| {
+                have_one_name(&old, pod) && old.spec == pod.spec && old.metadata.labels == pod.metadata.labels
+            })
         });
         known.retain(|uid, handle| {
             let keep = found.contains_key(uid);
@@ -78,13 +80,13 @@ pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: Cancell
             if known.contains_key(uid) {
                 continue;
             }
-            // A changed manifest yields a new pod with the same name, which must wait for the old one to terminate.
+            // A changed manifest yields a new pod with the same name or UID, which must wait for the old one to terminate.
             let same_name = deps
                 .pods
                 .list()
                 .iter()
                 .any(|p| p.is_static && p.name == spec::name(pod) && p.namespace == spec::namespace(pod));
-            if same_name {
+            if same_name || deps.pods.get(uid).is_some() {
                 continue;
             }
             let Ok(text) = serde_json::to_string(pod) else { continue };
@@ -140,11 +142,12 @@ async fn changed(watch: Option<&Watcher>) {
 type Text = (&'static str, String, Result<Vec<u8>, String>);
 
 fn read_all(path: &Path) -> Vec<Text> {
-    let files: Vec<_> = if path.is_dir() {
+    let mut files: Vec<_> = if path.is_dir() {
         std::fs::read_dir(path).into_iter().flatten().flatten().map(|e| e.path()).collect()
     } else {
         vec![path.to_path_buf()]
     };
+    files.sort();
     let read = |path: &Path| -> Result<Vec<u8>, String> {
         let size = std::fs::metadata(path).map_err(|e| e.to_string())?.len();
         if size > MANIFEST_BYTES_MAX {
@@ -190,9 +193,25 @@ fn collect(node: &str, texts: Vec<Text>) -> (BTreeMap<String, Pod>, BTreeSet<Str
         };
         is_complete &= !manifest.is_incomplete;
         errors.extend(manifest.errors.iter().map(|why| format!("static pods of {name}: {why}")));
-        found.extend(manifest.pods.into_iter().map(|pod| (spec::uid(&pod).to_owned(), pod)));
+        errors.extend(manifest.pods.into_iter().filter_map(|pod| add(&mut found, &name, pod)));
     }
     (found, errors, is_complete)
+}
+
+fn have_one_name(a: &Pod, b: &Pod) -> bool {
+    (spec::namespace(a), spec::name(a)) == (spec::namespace(b), spec::name(b))
+}
+
+/// Adds a pod of the manifest `origin`. Returns an error instead if an earlier pod has its name or UID.
+fn add(found: &mut BTreeMap<String, Pod>, origin: &str, pod: Pod) -> Option<String> {
+    if found.contains_key(spec::uid(&pod)) || found.values().any(|other| have_one_name(other, &pod)) {
+        let (namespace, name) = (spec::namespace(&pod), spec::name(&pod));
+        return Some(format!(
+            "static pods of {origin}: {namespace}/{name} is ignored: an earlier manifest has its name or UID"
+        ));
+    }
+    found.insert(spec::uid(&pod).to_owned(), pod);
+    None
 }
 
 /// Over HTTPS the server's certificate must be trusted by the host, because its manifests run here as root.
@@ -323,6 +342,17 @@ mod tests {
             let errors = remote.update("n", URL, answer);
             assert_eq!(remote.pods.len(), pods, "{errors:?}");
         }
+    }
+
+    #[test]
+    fn the_second_file_with_a_pods_name_is_ignored_with_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        for file in ["web.yaml.old", "web.yaml"] {
+            std::fs::write(directory.path().join(file), list(&["web"])).unwrap();
+        }
+        let (pods, errors, _) = collect("n", read_all(directory.path()));
+        assert_eq!((pods.len(), errors.len()), (1, 1));
+        assert!(errors.iter().all(|e| e.contains("web.yaml.old: default/web-n is ignored")), "{errors:?}");
     }
 
     #[test]
