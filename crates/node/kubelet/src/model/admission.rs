@@ -36,7 +36,8 @@ pub fn claims(pod: &Pod) -> Claims {
     }
 }
 
-fn conflict(a: &Claims, b: &Claims) -> bool {
+/// Whether two pods want the same host port.
+pub fn conflict(a: &Claims, b: &Claims) -> bool {
     a.ports.iter().any(|port| b.ports.iter().any(|other| port.conflicts(other)))
 }
 

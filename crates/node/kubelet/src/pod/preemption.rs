@@ -1,4 +1,4 @@
-//! Makes room for a critical pod on a full node, by stopping pods that are not critical.
+//! Makes room for a critical pod on a full node, by stopping pods that are not critical or have a lower priority.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +20,12 @@ const CLEANUP: Duration = Duration::from_secs(30);
 /// Returns when the victims have ended. Stops nobody if the pod would be refused anyway.
 pub async fn make_room(deps: &Dependencies, pod: &Pod) {
     let (mut fixed, mut candidates) = (Vec::new(), Vec::<(Claims, (Pod, Arc<PodHandle>))>::new());
+    let (wanted, priority) = (admission::claims(pod), spec::spec(pod).priority);
     for handle in deps.pods.list() {
         let Some((claims, other)) = handle.claims().zip(handle.decode()) else { continue };
-        match handle.is_static || spec::is_critical(&other) {
+        let is_peer = spec::is_critical(&other) && spec::spec(&other).priority >= priority;
+        // A host port is no reason to preempt.
+        match handle.is_static || is_peer || admission::conflict(&wanted, &claims) {
             true => fixed.push(claims),
             false => candidates.push((claims, (other, handle))),
         }
@@ -31,10 +34,14 @@ pub async fn make_room(deps: &Dependencies, pod: &Pod) {
         let leaves = handle.has_verdict() || other.metadata.deletion_timestamp.is_some();
         let class =
             [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort].iter().position(|q| *q == spec::qos(other));
-        (leaves, class, std::cmp::Reverse((claims.requests.memory, claims.requests.milli_cpu)))
+        (
+            leaves,
+            !spec::is_critical(other),
+            class,
+            std::cmp::Reverse((claims.requests.memory, claims.requests.milli_cpu)),
+        )
     });
-    let (wanted, allocatable, name) =
-        (admission::claims(pod), &deps.node.allocatable, &deps.config.node_name);
+    let (allocatable, name) = (&deps.node.allocatable, &deps.config.node_name);
     let labels = deps.node_informer.get_typed("", name).and_then(|node| node.metadata.labels);
     let fits = |others: &[Claims]| {
         let node = labels.as_ref().map(|labels| NodeView { name, labels });

@@ -297,7 +297,8 @@ impl Worker {
             deps.node_informer.get_typed("", &deps.config.node_name).and_then(|node| node.spec?.taints);
         let tolerated =
             if runs { Ok(()) } else { admission::admit_tainted(&taints.unwrap_or_default(), pod) };
-        if tolerated.is_ok() && !has_ended && observed.sandboxes.is_empty() && spec::is_critical(pod) {
+        let is_critical = self.handle().is_static || spec::is_critical(pod);
+        if tolerated.is_ok() && !has_ended && observed.sandboxes.is_empty() && is_critical {
             Box::pin(super::preemption::make_room(deps, pod)).await;
         }
         let pressure = *deps.node.pressure.lock();

@@ -510,3 +510,30 @@ fn a_static_pod_with_a_uid_of_its_own_can_be_renamed() {
     }
     assert_eq!(sim.world().violations, [""; 0]);
 }
+
+#[test]
+fn a_static_pod_preempts_on_a_full_node() {
+    let mut sim = created(spec(json!({}), json!({})));
+    (sim.config.max_pods, sim.config.manifest_path) = (1, Some(sim.directory.path().join("manifests")));
+    sim.run(3000);
+    sim.write_manifest("static");
+    sim.run(60_000);
+    assert_eq!(sim.world().pod(POD)["status"]["reason"], "Preempting");
+    assert_eq!(sim.world().pod("static-node")["status"]["phase"], "Running");
+}
+
+#[test]
+fn a_critical_pod_preempts_lower_priorities_for_room_but_not_for_a_port() {
+    const CRITICAL: i32 = 2_000_000_000;
+    let port = json!({"ports": [{"containerPort": 80, "hostPort": 80}]});
+    for (priority, of_main, phase) in
+        [(CRITICAL, json!({}), "Failed"), (CRITICAL + 1000, json!({}), "Running"), (0, port, "Running")]
+    {
+        let mut sim = created(spec(of_main.clone(), json!({"priority": priority})));
+        sim.config.max_pods = 1;
+        sim.run(3000);
+        sim.world().create("beta", spec(of_main, json!({"priority": CRITICAL + 1000})));
+        sim.run(10_000);
+        assert_eq!(sim.phase(), phase, "{priority}");
+    }
+}
