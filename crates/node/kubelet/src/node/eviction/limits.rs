@@ -5,6 +5,7 @@ use std::path::Path;
 
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Pod, Volume};
+use pod_rules::Asks;
 
 use super::{Cause, empty_dirs, evict, hosts_file, may_evict, runs_on};
 use crate::model::{quantity, spec};
@@ -89,7 +90,9 @@ fn over_limits(pod: &Pod, volumes: &Used, containers: &Used) -> Option<(&'static
             Some((c.name.as_str(), Quantity::parse(&limit.0).ok()?))
         })
         .collect();
-    let limit = limits.iter().map(|(_, limit)| *limit).reduce(|a, b| a + b)?;
+    // Completed init containers count: what they wrote to the pod's volumes is still there.
+    let total = Asks::of(pod, |resources| resources.limits.as_ref()).total().ephemeral_storage;
+    let limit = Quantity::new(total, limits.first()?.1.format());
     let used: u64 = volumes.values().chain(containers.values()).sum();
     if used > u64::try_from(limit.value()).unwrap_or(0) {
         let message =
@@ -139,6 +142,19 @@ mod tests {
             };
             let reason = over_limits(&pod, &used(["v", "w"], volumes), &used(["a", "b"], containers));
             assert_eq!(reason.as_ref().map(|(_, message)| message.as_str()), want);
+        }
+    }
+
+    #[test]
+    fn a_pod_may_keep_what_the_limit_of_its_init_container_allowed() {
+        let limited = |name: &str, limit: &str| json!({"name": name, "resources": {"limits": {"ephemeral-storage": limit}}});
+        let pod = json!({"spec": {"initContainers": [limited("download", "10Mi")],
+            "containers": [limited("serve", "1Mi")], "volumes": [{"name": "v", "emptyDir": {}}]}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        let running = Used::from([("serve".to_owned(), 0)]);
+        for (mebibytes, want) in [(8_u64, None), (11, Some("ephemeralpodfs.limit"))] {
+            let volumes = Used::from([("v".to_owned(), mebibytes << 20)]);
+            assert_eq!(over_limits(&pod, &volumes, &running).map(|over| over.0), want, "{mebibytes}");
         }
     }
 
