@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use pod_rules::Asks;
 
 use super::{Cause, empty_dirs, evict, hosts_file, may_evict, runs_on};
+use crate::model::pods::PodHandle;
 use crate::model::{quantity, spec};
 use crate::node::ReclaimDependencies;
 use crate::runtime::stats::{self, Usage};
@@ -16,8 +18,9 @@ use crate::volumes::usage::files;
 /// Bytes used, by name.
 type Used = BTreeMap<String, u64>;
 
-/// Evicts pods that exceed their local storage limits.
-pub async fn enforce(deps: &ReclaimDependencies) {
+/// Evicts pods that exceed their local storage limits, and returns them.
+pub async fn enforce(deps: &ReclaimDependencies) -> Vec<Arc<PodHandle>> {
+    let mut evicted = Vec::new();
     let mut usage: Option<Vec<Usage>> = None;
     for handle in deps.pods.list() {
         if !runs_on(&handle) {
@@ -49,8 +52,10 @@ pub async fn enforce(deps: &ReclaimDependencies) {
         if let Some((signal, message)) = over_limits(&pod, &volumes, &containers) {
             deps.metrics.evicted(signal);
             evict(deps, &handle, Cause::OwnLimit, message, 1);
+            evicted.push(handle.clone());
         }
     }
+    evicted
 }
 
 /// The pod's volumes on the node's disk, and its hosts file under a name that no volume can have.

@@ -87,12 +87,18 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
         {
             tracing::debug!(%error, "failed to reserve disk space for evictions");
         }
-        limits::enforce(&deps).await;
+        let over_limits = limits::enforce(&deps).await;
         let disk_is_low = due.iter().any(|threshold| is_of_disk(threshold.signal));
         disk_low_since = disk_is_low.then(|| disk_low_since.unwrap_or_else(Instant::now));
         // Until the layers are measured anew, the pod that has just filled the disk looks harmless.
         let is_measured = disk_low_since.is_some_and(|since| since.elapsed() >= LAYERS_SETTLE);
         let evicted = match due.iter().find(|threshold| is_measured || !is_of_disk(threshold.signal)) {
+            // These pods may be the cause, and are no candidates any more.
+            Some(threshold) if !over_limits.is_empty() => {
+                futures::future::join_all(over_limits.iter().map(|victim| wait_for_end(&deps, victim))).await;
+                resolves(&deps, &watch, is_of_disk(threshold.signal)).await;
+                true
+            }
             Some(threshold) => reclaim(&deps, &watch, threshold, &due, &seen).await,
             None => false,
         };

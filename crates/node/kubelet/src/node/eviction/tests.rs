@@ -69,3 +69,17 @@ async fn no_pod_is_chosen_for_disk_pressure_while_the_layers_are_unknown() {
         assert_eq!(candidates.ok().map(|all| all.len()), want);
     }
 }
+
+#[tokio::test]
+async fn no_other_pod_is_evicted_in_the_round_that_evicts_one_for_its_limit() {
+    let (root, api) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let mut deps = node(root.path(), &api);
+    let config = Arc::get_mut(&mut Arc::get_mut(&mut deps).unwrap().config).unwrap();
+    config.eviction_hard = [("pid.available".to_owned(), "1T".to_owned())].into();
+    let pods = ["full", "harmless"].map(|uid| add_pod(&deps, uid, 0, false));
+    fs::remove_dir_all(empty_dirs(&deps.config.root_dir, "harmless")).unwrap();
+    // One round.
+    deps.tasks.shutdown.cancel();
+    run(deps).await;
+    assert_eq!(pods.map(|pod| pod.has_verdict()), [true, false]);
+}
