@@ -195,7 +195,7 @@ async fn run_with(
     });
     let reclaim = give!(node::ReclaimDependencies {
         config, events, metrics, node, machine, pods, cri, runtime, images, cgroups, tasks;
-        started_at: host::clock::now()
+        started_at: host::clock::now(), images_in_use: Default::default()
     });
     let api = give!(server::Dependencies {
         config, client, metrics, node, machine, pods, cri, runtime, cgroups, volumes, tasks;

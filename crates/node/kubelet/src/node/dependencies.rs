@@ -1,5 +1,6 @@
 //! What the node's loops need of the rest of the kubelet.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use client::{Client, EventRecorder, Informer};
@@ -49,5 +50,7 @@ pub struct ReclaimDependencies {
     pub cgroups: Cgroups,
     /// Stands for the last use of images that were not used since.
     pub started_at: jiff::Timestamp,
+    /// When each image was last seen in use, by its ID.
+    pub images_in_use: parking_lot::Mutex<HashMap<String, jiff::Timestamp>>,
     pub tasks: Tasks,
 }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::ReclaimDependencies;
 use crate::host::clock;
 use crate::host::machine::free_disk;
-use crate::runtime::cri::api::Image;
+use crate::runtime::cri::api::{Container, Image};
 
 const IMAGE_PERIOD: Duration = Duration::from_secs(300);
 
@@ -34,7 +34,7 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
             }
             // Also without a maximum age, because this notes which images are in use.
             let age = deps.config.image_maximum_gc_age.unwrap_or(Duration::MAX);
-            remove_images(&deps, unused_images(&deps, age).await, u64::MAX).await;
+            remove_images(&deps, unused_images(&deps, Age::Unused(age)).await, u64::MAX).await;
         }
     }
 }
@@ -48,7 +48,7 @@ fn shortage(deps: &ReclaimDependencies) -> u64 {
 
 /// Removes images that no container uses, the longest unused first, until enough is free. Returns the bytes freed.
 pub async fn free_images(deps: &ReclaimDependencies, all: bool) -> u64 {
-    let unused = unused_images(deps, deps.config.image_minimum_gc_age).await;
+    let unused = unused_images(deps, Age::Requested(deps.config.image_minimum_gc_age)).await;
     remove_images(deps, unused, if all { u64::MAX } else { shortage(deps) }).await
 }
 
@@ -79,15 +79,33 @@ pub async fn free_dead_containers(deps: &ReclaimDependencies) -> u64 {
     freed
 }
 
-/// The images unused for at least `age`, least recently used first. No registry may have those that were imported, so
-/// only images that the kubelet pulled count.
-async fn unused_images(deps: &ReclaimDependencies, age: Duration) -> Vec<Image> {
+/// How old an unused image must be to be removed.
+#[derive(Clone, Copy)]
+pub(super) enum Age {
+    /// Since a pod last asked for it: that pod's container may not exist yet. The time of its last use must not count
+    /// here, or the image of an evicted pod would stay while further pods are evicted for its space.
+    Requested(Duration),
+    /// Since a container last had it.
+    Unused(Duration),
+}
+
+async fn unused_images(deps: &ReclaimDependencies, age: Age) -> Vec<Image> {
     let (Ok(images), Ok(containers)) = (deps.cri.list_images().await, deps.cri.list_containers(None).await)
     else {
         return Vec::new();
     };
-    let (now, mut used) = (clock::now(), deps.images.used.lock());
-    let age = SignedDuration::try_from(age).unwrap_or(SignedDuration::MAX);
+    removable(deps, images, &containers, age)
+}
+
+/// The unused images of that `age`, least recently used first. No registry may have those that were imported, so only
+/// images that the kubelet pulled count.
+pub(super) fn removable(
+    deps: &ReclaimDependencies,
+    images: Vec<Image>,
+    containers: &[Container],
+    age: Age,
+) -> Vec<Image> {
+    let (now, mut requested, mut used) = (clock::now(), deps.images.used.lock(), deps.images_in_use.lock());
     let sandbox = &deps.config.containerd.sandbox_image;
     let mut unused = Vec::new();
     for i in images {
@@ -96,13 +114,21 @@ async fn unused_images(deps: &ReclaimDependencies, age: Duration) -> Vec<Image> 
                 || c.image.as_ref().is_some_and(|s| s.image == i.id)
                 || i.repo_digests.contains(&c.image_ref)
         });
-        let at = used.entry(i.id.clone()).or_insert(deps.started_at);
+        let requested_at = requested.entry(i.id.clone()).or_insert(deps.started_at);
+        let used_at = used.entry(i.id.clone()).or_insert(deps.started_at);
         // The clock may have gone back.
-        *at = if in_use { now } else { now.min(*at) };
+        *requested_at = now.min(*requested_at);
+        *used_at = if in_use { now } else { now.min(*used_at).max(*requested_at) };
+        let (since, age) = match age {
+            Age::Requested(age) => (*requested_at, age),
+            Age::Unused(age) => (*used_at, age),
+        };
         let is_kept =
             in_use || i.pinned || !deps.images.access.was_pulled(&i.id) || i.repo_tags.contains(sandbox);
-        if !is_kept && now.duration_since(*at) > age {
-            unused.push((*at, i));
+        if !is_kept
+            && now.duration_since(since) > SignedDuration::try_from(age).unwrap_or(SignedDuration::MAX)
+        {
+            unused.push((*used_at, i));
         }
     }
     unused.sort_by_key(|(at, _)| *at);
@@ -120,6 +146,7 @@ async fn remove_images(deps: &ReclaimDependencies, unused: Vec<Image>, target: u
             Ok(()) => {
                 deps.images.access.forget(&image.id);
                 deps.images.used.lock().remove(&image.id);
+                deps.images_in_use.lock().remove(&image.id);
                 tracing::info!(image = image.repo_tags.join(","), bytes = image.size, "unused image removed");
                 freed += image.size;
             }

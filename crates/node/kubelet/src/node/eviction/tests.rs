@@ -5,8 +5,10 @@ use serde_json::json;
 
 use super::*;
 use crate::model::observed::{Observed, Sandbox};
+use crate::node::gc::{Age, removable};
 use crate::resources::cgroup::Cgroups;
 use crate::runtime::cri::Cri;
+use crate::runtime::cri::api::{Container, Image};
 use crate::runtime::images::{Images, access::ImageAccess};
 
 fn node(root: &Path, api: &std::net::TcpListener) -> Arc<ReclaimDependencies> {
@@ -25,6 +27,7 @@ fn node(root: &Path, api: &std::net::TcpListener) -> Arc<ReclaimDependencies> {
         pods: Arc::default(),
         runtime: Arc::default(),
         started_at: jiff::Timestamp::UNIX_EPOCH,
+        images_in_use: Default::default(),
         tasks: Default::default(),
         events,
         cri,
@@ -82,4 +85,23 @@ async fn no_other_pod_is_evicted_in_the_round_that_evicts_one_for_its_limit() {
     deps.tasks.shutdown.cancel();
     run(deps).await;
     assert_eq!(pods.map(|pod| pod.has_verdict()), [true, false]);
+}
+
+#[tokio::test]
+async fn the_image_of_an_evicted_pod_can_be_removed_at_once() {
+    let (root, api) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let deps = node(root.path(), &api);
+    deps.images.access.begin_pull("example.org/large:1");
+    deps.images.access.end_pull("example.org/large:1", Some(("id", None)));
+    let count = |containers: &[Container], age| {
+        removable(&deps, vec![Image { id: "id".into(), ..Image::default() }], containers, age).len()
+    };
+    let day = Duration::from_secs(86_400);
+    assert_eq!(
+        count(&[Container { image_ref: "id".into(), ..Container::default() }], Age::Requested(day)),
+        0
+    );
+    assert_eq!((count(&[], Age::Requested(day)), count(&[], Age::Unused(day))), (1, 0));
+    deps.images.used.lock().insert("id".into(), jiff::Timestamp::now());
+    assert_eq!(count(&[], Age::Requested(day)), 0, "another pod is about to use it");
 }

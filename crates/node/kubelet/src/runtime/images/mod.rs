@@ -42,7 +42,7 @@ pub struct Images {
     failed: Mutex<HashMap<String, Failed>>,
     /// Limits the number of parallel pulls.
     serial: tokio::sync::Semaphore,
-    /// When an image was last used, which decides what is collected first.
+    /// When a pod last asked for an image, which protects it from garbage collection for a while.
     pub used: Mutex<HashMap<String, Timestamp>>,
 }
 
