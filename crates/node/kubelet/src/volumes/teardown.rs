@@ -5,8 +5,8 @@ use std::io;
 use std::path::Path;
 
 use super::mounter::Mounter;
-use super::{Dependencies, block, iscsi, local, pod_dir};
-use crate::host::files::{blocking, remove_tree};
+use super::{Dependencies, block, iscsi, local, pod_dir, volume_dir};
+use crate::host::files::{blocking, entries, remove_tree};
 
 /// Unpublishes and unmounts a pod's volumes, and removes its directory.
 pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error> {
@@ -42,9 +42,26 @@ pub fn remove_pod_dir(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<(
         return Ok(());
     }
     unmount_below(mounter, &dir)?;
+    remove_mount_points(root, uid)?;
     block::unlink(root, uid)?;
     // A cancelled mount may still complete; this stops at it.
     remove_tree(&dir)
+}
+
+/// Fails at files in the mount point of a volume that outlives the pod. A container wrote them while the mount was
+/// missing, and they may be the only copy.
+fn remove_mount_points(root: &Path, uid: &str) -> io::Result<()> {
+    for plugin in ["csi", "iscsi", "local-volume", "nfs"] {
+        for volume in entries(&volume_dir(root, uid, plugin, ""))? {
+            let point = if plugin == "csi" { volume.join(super::csi::volumes::TARGET) } else { volume };
+            if std::fs::remove_dir(&point).is_err_and(|e| e.kind() == io::ErrorKind::DirectoryNotEmpty) {
+                let text =
+                    format!("{} has files that are not on its volume; move or delete them", point.display());
+                return Err(io::Error::other(text));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn unmount_below(mounter: &Mounter, dir: &Path) -> io::Result<()> {
@@ -122,5 +139,20 @@ mod tests {
         let kept = host.join("sub/disk/kept").exists();
         unmount_below(&mounter, dir.path()).unwrap();
         assert!(removed.is_ok() && kept, "{removed:?}");
+    }
+
+    #[test]
+    fn files_that_missed_their_persistent_volume_are_not_deleted() {
+        for point in ["csi/pv/mount", "iscsi/pv", "local-volume/pv", "nfs/pv"] {
+            let (mounter, root) = (Mounter::default(), tempfile::tempdir().unwrap());
+            let pod = pod_dir(root.path(), "u");
+            let file = pod.join(format!("volumes/kubernetes.io~{point}/file"));
+            fs::create_dir_all(file.parent().unwrap()).unwrap();
+            fs::write(&file, "kept").unwrap();
+            assert!(remove_pod_dir(&mounter, root.path(), "u").is_err() && file.exists(), "{point}");
+            fs::remove_file(&file).unwrap();
+            remove_pod_dir(&mounter, root.path(), "u").unwrap();
+            assert!(!pod.exists(), "{point}");
+        }
     }
 }

@@ -26,7 +26,7 @@ use crate::volumes::usage::Usage;
 
 pub(super) const DATA: &str = "vol_data.json";
 /// The names of the publish targets of file system and block volumes.
-const TARGET: &str = "mount";
+pub(crate) const TARGET: &str = "mount";
 const BLOCK_TARGET: &str = "device";
 /// Marks volumes that are published again from time to time.
 const REPUBLISHED: &str = "requiresRepublish";
