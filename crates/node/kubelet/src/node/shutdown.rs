@@ -92,6 +92,8 @@ async fn stop(deps: Arc<Dependencies>, handle: Arc<PodHandle>, pod: Pod, limit: 
     if let Err(error) = context.terminate(&seen, grace).await {
         tracing::warn!(pod = name, %error, "stopping a pod for the shutdown");
     }
+    let volumes = context.handle.volumes();
+    crate::volumes::teardown::flush(&context.deps.volumes.mounter, &volumes).await;
 }
 
 #[cfg(test)]

@@ -370,3 +370,15 @@ async fn the_downward_api_is_in_memory_and_shows_a_pods_limit_for_a_container_wi
     assert_eq!(node.file_systems(), ["tmpfs"]);
     assert_eq!(std::fs::read_to_string(state.mounted()["v"].path.join("limit")).unwrap(), "1024");
 }
+
+#[tokio::test]
+async fn volumes_that_outlive_their_pod_are_flushed() {
+    let (node, mut state) = (Node::new(), PodVolumes::default());
+    node.sync(&mut state, &volumes()).await.unwrap();
+    node.mounts.commands.lock().clear();
+    teardown::flush(&node.deps.mounter, state.mounted()).await;
+    assert_eq!(
+        *node.mounts.commands.lock(),
+        [format!("sync -f {}", state.mounted()["share"].path.display())]
+    );
+}

@@ -1,12 +1,14 @@
 //! Unmounts and removes a pod's volumes. Works from the disk and the mount table alone, so it also handles pods that
 //! were deleted while the kubelet was down.
 
+use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 
 use super::mounter::Mounter;
 use super::{Dependencies, block, iscsi, local, pod_dir, volume_dir};
 use crate::host::files::{blocking, entries, remove_tree};
+use crate::model::mounted::{Measure, Mounted};
 
 /// Unpublishes and unmounts a pod's volumes, and removes its directory.
 pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error> {
@@ -20,6 +22,22 @@ pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error
     super::csi::volumes::tear_down(&deps.csi, uid).await?;
     let uid = uid.to_owned();
     Ok(blocking(move || remove_pod_dir(&mounter, &root, &uid)).await?)
+}
+
+/// Writes out what is cached for volumes that stay mounted: their drivers and the network may stop before they are
+/// unmounted.
+pub async fn flush(mounter: &Mounter, volumes: &HashMap<String, Mounted>) {
+    for (name, volume) in volumes {
+        let is_persistent = matches!(volume.measure, Measure::FileSystem | Measure::Driver { .. });
+        if !is_persistent || volume.block {
+            continue;
+        }
+        let path = volume.path.display().to_string();
+        // A program, because that can be given up if the storage does not answer.
+        if let Err(error) = super::disk::succeed(mounter, Path::new("sync"), &["-f", &path], &[]).await {
+            tracing::warn!(volume = name.as_str(), %error, "failed to flush a volume");
+        }
+    }
 }
 
 /// Releases the iSCSI and local disks that no pod uses. Returns whether all were released.
