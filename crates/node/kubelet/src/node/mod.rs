@@ -114,6 +114,7 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
     let mut cidr_reported = String::new();
     let (mut announced, mut unschedulable) = (false, false);
     let mut unready_checks = 0u32;
+    let mut known_uid: Option<String> = None;
     loop {
         let old = match deps.node_informer.get_typed("", &deps.config.node_name) {
             Some(node) => node,
@@ -121,6 +122,12 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
                 answered(deps, nodes.get_opt(&deps.config.node_name)).await.ok().flatten().unwrap_or_default()
             }
         };
+        if let Some(uid) = &old.metadata.uid
+            && known_uid.replace(uid.clone()).is_some_and(|was| was != *uid)
+        {
+            let enter = crate::volumes::csi::registration::enter_again(deps.csi.clone());
+            deps.tasks.spawn(deps.tasks.shutdown.clone().run_until_cancelled_owned(enter));
+        }
         let spec = old.spec.clone().unwrap_or_default();
         let cidrs = spec.pod_cidrs.map(|all| all.join(",")).or(spec.pod_cidr).unwrap_or_default();
         // Runtimes that write their own network configuration need the pod CIDRs; others ignore them.

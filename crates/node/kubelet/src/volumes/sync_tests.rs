@@ -22,7 +22,7 @@ use super::{Dependencies, PodVolumes, pod_dir, teardown};
 use crate::host::mount_table::MountTable;
 use crate::model::node::NodeState;
 use crate::model::pods::PodHandle;
-use crate::plugins::PluginPaths;
+use crate::plugins::{Handler as _, PluginInfo, PluginPaths, grpc};
 use crate::runtime::cri::Cri;
 use crate::runtime::images::Images;
 use crate::runtime::images::access::ImageAccess;
@@ -104,11 +104,19 @@ fn serve(objects: Arc<Mutex<HashMap<String, Value>>>) -> String {
     let url = format!("http://{}", listener.local_addr().unwrap());
     let listener = tokio::net::TcpListener::from_std(listener).unwrap();
     let answer = move |request: http::Request<hyper::body::Incoming>| {
-        let missing = json!({"kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404});
-        let found = objects.lock().get(request.uri().path()).cloned();
-        let (code, body) = found.map_or((404, missing), |object| (200, object));
-        let response = http::Response::builder().status(code).header("content-type", "application/json");
-        std::future::ready(response.body(body.to_string()))
+        let objects = objects.clone();
+        async move {
+            let (head, body) = request.into_parts();
+            if head.method == http::Method::PUT {
+                let body = http_body_util::BodyExt::collect(body).await.unwrap().to_bytes();
+                objects.lock().insert(head.uri.path().to_owned(), serde_json::from_slice(&body).unwrap());
+            }
+            let missing = json!({"kind": "Status", "status": "Failure", "reason": "NotFound", "code": 404});
+            let found = objects.lock().get(head.uri.path()).cloned();
+            let (code, body) = found.map_or((404, missing), |object| (200, object));
+            let response = http::Response::builder().status(code).header("content-type", "application/json");
+            response.body(body.to_string())
+        }
     };
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
@@ -381,4 +389,43 @@ async fn volumes_that_outlive_their_pod_are_flushed() {
         *node.mounts.commands.lock(),
         [format!("sync -f {}", state.mounted()["share"].path.display())]
     );
+}
+
+#[tokio::test]
+async fn a_driver_registers_once_and_is_entered_in_a_node_that_was_created_again() {
+    const CSI_NODE: &str = "/apis/storage.k8s.io/v1/csinodes/node";
+    let node = Node::new();
+    let socket = node.deps.paths.root.join("driver/csi.sock");
+    let answer = |request| grpc::unary(request, |empty: super::csi::api::Empty| async move { Ok(empty) });
+    let driver = grpc::serve(grpc::listen(&socket).unwrap(), Default::default(), answer);
+    let create_node = |uid: &str| {
+        node.put("/api/v1/nodes/node", json!({"metadata": {"name": "node", "uid": uid}}));
+        let owner = json!({"apiVersion": "v1", "kind": "Node", "name": "node", "uid": "earlier"});
+        let metadata = json!({"name": "node", "ownerReferences": [owner]});
+        node.put(CSI_NODE, json!({"metadata": metadata, "spec": {"drivers": []}}));
+    };
+    let assert_entered = |uid: &str| {
+        let written = node.objects.lock()[CSI_NODE].clone();
+        assert_eq!(written["metadata"]["ownerReferences"][0]["uid"], uid);
+        assert_eq!(written["spec"]["drivers"][0]["name"], "d");
+    };
+    let info = PluginInfo {
+        name: "d".into(),
+        endpoint: socket.display().to_string(),
+        supported_versions: vec!["1.0.0".into()],
+        ..PluginInfo::default()
+    };
+    let kubelet = async {
+        create_node("first");
+        node.deps.csi.clone().register(&info).await.unwrap();
+        assert_entered("first");
+        assert!(node.deps.csi.clone().register(&info).await.is_err());
+        create_node("second");
+        super::csi::registration::enter_again(node.deps.csi.clone()).await;
+        assert_entered("second");
+    };
+    tokio::select! {
+        () = driver => unreachable!("nothing stops the server"),
+        () = kubelet => {}
+    }
 }

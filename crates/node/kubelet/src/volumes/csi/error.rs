@@ -11,6 +11,8 @@ use crate::plugins::grpc::RpcError;
 pub enum Error {
     #[error("kubernetes.io/csi: driver name {0} not found in the list of registered CSI drivers")]
     NotRegistered(String),
+    #[error("another driver with the name {0} is already registered")]
+    AlreadyRegistered(String),
     #[error("none of the CSI versions of {driver} is supported: [{}]", versions.join(" "))]
     UnsupportedVersions { driver: String, versions: Vec<String> },
     #[error(

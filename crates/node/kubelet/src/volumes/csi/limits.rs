@@ -10,7 +10,6 @@ use k8s_openapi::api::storage::v1::{CSIDriver, CSIDriverSpec, VolumeAttachmentSt
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::api::{Empty, NodeGetInfoResponse};
 use super::{Csi, Error, registration};
 use crate::model::events::pod_reference;
 use crate::model::spec;
@@ -50,15 +49,9 @@ async fn update_if_due(
     let driver: Option<CSIDriver> = csi.client.all().get_opt(name).await?;
     if driver.and_then(|d| period(&d.spec)).is_some_and(|period| last.elapsed() >= period) {
         updated.insert(name.to_owned(), Instant::now());
-        update(csi, name).await?;
+        registration::refresh(csi, name).await?;
     }
     Ok(())
-}
-
-async fn update(csi: &Csi, name: &str) -> Result<(), Error> {
-    let driver = csi.driver(name)?;
-    let node: NodeGetInfoResponse = driver.plugin.call("/csi.v1.Node/NodeGetInfo", Empty {}).await?;
-    registration::enter(csi, name, Some(&node)).await
 }
 
 /// Whether a volume is not attached because the node has as many as it can have.
@@ -79,7 +72,7 @@ pub async fn check(csi: &Csi, pod: &Pod, driver: (&str, &CSIDriverSpec), status:
     if let Some(handle) = csi.pods.get(spec::uid(pod)) {
         handle.set_verdict(Verdict { reason: EXCEEDED.into(), message, disruption: false }, None);
     }
-    if let Err(error) = update(csi, driver.0).await {
+    if let Err(error) = registration::refresh(csi, driver.0).await {
         tracing::warn!(driver = driver.0, %error, "the node's limit of volumes was not updated");
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::Node;
@@ -15,6 +16,7 @@ use super::{Capabilities, Csi, Driver, Error, Plugin};
 use crate::plugins::{Handler, PluginInfo, Refusal};
 
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
+const RETRY: Duration = Duration::from_secs(5);
 
 #[async_trait]
 impl Handler for Csi {
@@ -32,6 +34,10 @@ async fn connect(csi: &Csi, info: &PluginInfo) -> Result<(), Error> {
     if !info.supported_versions.iter().any(|v| v.trim_start_matches('v').starts_with("1.")) {
         let (driver, versions) = (info.name.clone(), info.supported_versions.clone());
         return Err(Error::UnsupportedVersions { driver, versions });
+    }
+    // Otherwise the end of the first would deregister the second. It is tried again until the first has gone.
+    if csi.driver(&info.name).is_ok() {
+        return Err(Error::AlreadyRegistered(info.name.clone()));
     }
     let socket = csi.paths.host_path(Path::new(&info.endpoint));
     let plugin = Plugin::new(&socket).with_metrics(csi.metrics.csi_calls(&info.name));
@@ -52,6 +58,30 @@ async fn disconnect(csi: &Csi, name: &str) {
     tracing::info!(driver = name, "a CSI driver has deregistered");
     if let Err(error) = enter(csi, name, None).await {
         tracing::warn!(driver = name, %error, "failed to remove the driver from the CSINode");
+    }
+}
+
+/// Asks a registered driver about this node again, and enters the answer.
+pub(super) async fn refresh(csi: &Csi, name: &str) -> Result<(), Error> {
+    let driver = csi.driver(name)?;
+    let node: NodeGetInfoResponse = driver.plugin.call("/csi.v1.Node/NodeGetInfo", Empty {}).await?;
+    enter(csi, name, Some(&node)).await
+}
+
+/// Enters all drivers in a Node that was deleted and created again. Its CSINode and its topology labels went with it,
+/// and without them no volume is attached.
+pub async fn enter_again(csi: Arc<Csi>) {
+    let names: Vec<String> = csi.drivers.lock().keys().cloned().collect();
+    futures::future::join_all(names.into_iter().map(|name| refresh_until_done(csi.clone(), name))).await;
+}
+
+async fn refresh_until_done(csi: Arc<Csi>, name: String) {
+    loop {
+        match refresh(&csi, &name).await {
+            Ok(()) | Err(Error::NotRegistered(_)) => return,
+            Err(error) => tracing::warn!(driver = name, %error, "failed to enter the driver in the CSINode"),
+        }
+        tokio::time::sleep(RETRY).await;
     }
 }
 
@@ -101,7 +131,7 @@ fn check_topology(
 }
 
 /// Writes a driver into the node's annotation, its labels and its CSINode; `None` takes it out again.
-pub(super) async fn enter(csi: &Csi, name: &str, info: Option<&NodeGetInfoResponse>) -> Result<(), Error> {
+async fn enter(csi: &Csi, name: &str, info: Option<&NodeGetInfoResponse>) -> Result<(), Error> {
     let _guard = csi.entering.lock().await;
     let own = &csi.node.name;
     let nodes = csi.client.all::<Node>();
@@ -124,12 +154,11 @@ pub(super) async fn enter(csi: &Csi, name: &str, info: Option<&NodeGetInfoRespon
     let old = all.get_opt(own).await?;
     let (known, mut value) = match old {
         Some(old) => (true, serde_json::to_value(old)?),
-        None => (
-            false,
-            json!({"metadata": {"name": own, "ownerReferences": [
-                {"apiVersion": "v1", "kind": "Node", "name": own, "uid": node.metadata.uid}]}}),
-        ),
+        None => (false, json!({"metadata": {"name": own}})),
     };
+    // One that an earlier Node of this name owns would be garbage collected.
+    value["metadata"]["ownerReferences"] =
+        json!([{"apiVersion": "v1", "kind": "Node", "name": own, "uid": node.metadata.uid}]);
     for drivers in updates(&value["spec"]["drivers"], name, info) {
         value["spec"]["drivers"] = json!(drivers);
         let wanted: CSINode = apimachinery::object::typed(&value)?;
