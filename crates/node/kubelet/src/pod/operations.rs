@@ -519,7 +519,8 @@ impl PodContext {
         }
         let env = self.environment(container, &pod_ips).await?;
         let mounts = self.mounts(container, restarts, &pod_ips, &env).await?;
-        let devices = deps.resources.devices.prepare(spec::uid(&self.pod), container).await?;
+        let unclaimed = crate::resources::devices::without_claimed(&self.pod, container);
+        let devices = deps.resources.devices.prepare(spec::uid(&self.pod), &unclaimed).await?;
         let mut edits = ContainerEdits::of(devices, |path| deps.volumes.paths.host_path(path));
         edits.devices.extend(self.volume_devices(container).await?);
         edits.add_cdi(deps.resources.dra.devices(&self.pod, container)?);

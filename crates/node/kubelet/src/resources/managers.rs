@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::alignment::machine::CpuSet;
 use super::alignment::{Alignment, unexpected};
 use super::cgroup::Cgroups;
-use super::devices::{Devices, Named};
+use super::devices::{Devices, Named, without_claimed};
 use super::dra::Dra;
 use crate::model::admission::Refusal;
 use crate::model::observed::Observed;
@@ -66,19 +66,20 @@ impl Managers {
         };
         let init = spec::init_containers(pod).iter().map(|c| (c, !spec::is_sidecar(c)));
         for (container, ends) in init.chain(spec::spec(pod).containers.iter().map(|c| (c, false))) {
+            let own = without_claimed(pod, container);
             let runs = observed.newest(&container.name).is_some_and(|i| i.running());
             let affinity = match whole {
                 _ if runs => None,
                 Some(affinity) => affinity,
                 None => {
-                    let hints = devices.hints(uid, container, &reusable, &nodes);
+                    let hints = devices.hints(uid, &own, &reusable, &nodes);
                     alignment.affinity(pod, Some(container), &reusable_cpus, hints)?
                 }
             };
             // After a kubelet restart no device is healthy until its plugin has registered again. That must not fail a
             // running pod for the sake of an init container that is done.
             let served = runs || ends && has_completed(observed, &container.name);
-            devices.allocate(uid, container, &reusable, affinity, served).await.map_err(unexpected)?;
+            devices.allocate(uid, &own, &reusable, affinity, served).await.map_err(unexpected)?;
             alignment.allocate(pod, container, &mut reusable_cpus, affinity, ends)?;
             for (resource, devices) in devices.held(uid, &container.name) {
                 let devices: BTreeSet<String> = devices.into_keys().collect();

@@ -7,6 +7,7 @@ mod error;
 pub mod registration;
 pub mod state;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -86,6 +87,21 @@ pub struct Count {
     pub allocatable: usize,
 }
 
+/// A container without the limits that the scheduler has met with a ResourceClaim. A device plugin may have, or have
+/// had, a resource of the same name.
+pub fn without_claimed<'a>(pod: &Pod, container: &'a Container) -> Cow<'a, Container> {
+    let claim = pod.status.as_ref().and_then(|status| status.extended_resource_claim_status.as_ref());
+    let mut own = Cow::Borrowed(container);
+    for mapping in claim.iter().flat_map(|claim| &claim.request_mappings) {
+        if mapping.container_name == container.name
+            && let Some(limits) = own.to_mut().resources.as_mut().and_then(|r| r.limits.as_mut())
+        {
+            limits.remove(&mapping.resource_name);
+        }
+    }
+    own
+}
+
 pub struct Devices {
     directory: PathBuf,
     state: Mutex<State>,
@@ -141,7 +157,7 @@ impl Devices {
     /// Whether a pod requests a device plugin's resource.
     pub fn are_wanted(&self, pod: &Pod) -> bool {
         let mut containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
-        containers.any(|container| !self.wanted(container).is_empty())
+        containers.any(|container| !self.wanted(&without_claimed(pod, container)).is_empty())
     }
 
     /// Allocates the devices in a container's limits. `reusable` holds those of the pod's init containers; `runs` is
@@ -199,9 +215,13 @@ impl Devices {
     /// As [`Self::hints`], for all containers of a pod together.
     pub fn hints_for_pod(&self, pod: &Pod, nodes: &[usize]) -> Vec<Hints> {
         let containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
-        let names: BTreeSet<String> = containers.flat_map(|c| self.wanted(c)).map(|(name, _)| name).collect();
+        let names: BTreeSet<String> =
+            containers.flat_map(|c| self.wanted(&without_claimed(pod, c))).map(|(name, _)| name).collect();
         let of = |c: &Container, name: &String| {
-            self.wanted(c).iter().find(|(known, _)| known == name).map_or(0, |(_, count)| *count as u64)
+            self.wanted(&without_claimed(pod, c))
+                .iter()
+                .find(|(known, _)| known == name)
+                .map_or(0, |(_, count)| *count as u64)
         };
         let hints = names.iter().map(|name| {
             let wanted = alignment::peak(pod, |c| of(c, name)) as usize;
@@ -428,5 +448,19 @@ mod tests {
         let after = Devices::new(root.path());
         assert_eq!(after.prepare("u", &container).await.unwrap().len(), 1);
         assert!(after.prepare("new", &container).await.is_err(), "new devices need the plugin");
+    }
+
+    #[test]
+    fn a_resource_that_a_claim_provides_needs_no_device_plugin() {
+        let root = tempfile::tempdir().unwrap();
+        let devices = Devices::new(root.path());
+        devices.state.lock().resources.insert("example.com/gpu".into(), Resource::default());
+        for (claimed_for, want) in [("c", false), ("other", true)] {
+            let pod = serde_json::json!({
+                "spec": {"containers": [{"name": "c", "resources": {"limits": {"example.com/gpu": "1"}}}]},
+                "status": {"extendedResourceClaimStatus": {"resourceClaimName": "claim", "requestMappings": [
+                    {"containerName": claimed_for, "resourceName": "example.com/gpu", "requestName": "r"}]}}});
+            assert_eq!(devices.are_wanted(&serde_json::from_value(pod).unwrap()), want, "{claimed_for}");
+        }
     }
 }
