@@ -3,14 +3,13 @@
 use anyhow::{Context as _, Result, ensure};
 
 use super::Config;
-use crate::host::machine::{memory_info, pids};
+use crate::host::machine::{cpus, memory_info, pids};
 use crate::model::quantity;
 
 /// Fails at a reservation that would reserve nothing, or more than there is.
 pub(super) fn check(config: &Config) -> Result<()> {
-    let cpus = std::thread::available_parallelism().ok().map(|cpus| cpus.get() as u64);
     let mut left = [
-        ("cpu", cpus.map(|cpus| cpus * 1000)),
+        ("cpu", Some(cpus() as u64 * 1000)),
         ("memory", memory_info("MemTotal")),
         ("pid", pids().map(|(_, max)| max)),
         ("ephemeral-storage", None),

@@ -20,6 +20,25 @@ fn pids_in(proc: &Path) -> Option<(u64, u64)> {
     Some((used, max))
 }
 
+/// The number of CPUs that are online. This process may be confined to fewer, but pods are not confined with it.
+pub fn cpus() -> usize {
+    cpus_in(&fs::read_to_string("/proc/stat").unwrap_or_default())
+}
+
+fn cpus_in(stat: &str) -> usize {
+    let lines = stat.lines().filter_map(|line| line.strip_prefix("cpu"));
+    lines.filter(|rest| rest.starts_with(|c: char| c.is_ascii_digit())).count().max(1)
+}
+
+/// The name of the resource for huge pages of this size.
+pub fn hugepages_resource(kilobytes: u64) -> String {
+    match kilobytes {
+        _ if kilobytes >= 1 << 20 => format!("hugepages-{}Gi", kilobytes >> 20),
+        _ if kilobytes >= 1 << 10 => format!("hugepages-{}Mi", kilobytes >> 10),
+        _ => format!("hugepages-{kilobytes}Ki"),
+    }
+}
+
 /// The processor architecture, as images and nodes' labels name it.
 pub fn architecture() -> &'static str {
     match std::env::consts::ARCH {
@@ -103,5 +122,16 @@ mod tests {
             fs::write(proc.path().join(file), text).unwrap();
         }
         assert_eq!(pids_in(proc.path()), Some((250, 7000)));
+    }
+
+    #[test]
+    fn every_online_cpu_counts() {
+        assert_eq!(cpus_in("cpu  9 0 9\ncpu0 3 0 3\ncpu2 3 0 3\ncpu10 3 0 3\nintr 5\n"), 3);
+    }
+
+    #[test]
+    fn huge_pages_of_every_size_have_a_name() {
+        let names = [64, 2048, 1 << 20].map(hugepages_resource);
+        assert_eq!(names, ["hugepages-64Ki", "hugepages-2Mi", "hugepages-1Gi"]);
     }
 }

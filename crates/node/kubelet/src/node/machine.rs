@@ -8,7 +8,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use nix::sys::statvfs::statvfs;
 
 use crate::config::Config;
-use crate::host::machine::memory_info;
+use crate::host::machine::{cpus, hugepages_resource, memory_info};
 use crate::model::quantity;
 
 #[derive(Clone, Debug, Default)]
@@ -52,7 +52,7 @@ impl Machine {
             .collect();
         let uname = nix::sys::utsname::uname()?;
         Ok(Machine {
-            cpus: std::thread::available_parallelism().map_or(1, usize::from),
+            cpus: cpus(),
             memory_bytes: memory_info("MemTotal").unwrap_or(0),
             swap_bytes: memory_info("SwapTotal").unwrap_or(0),
             disk_bytes: disk.blocks() * disk.fragment_size(),
@@ -80,13 +80,8 @@ impl Machine {
             ("pods".to_owned(), Quantity(self.pods_max(config).to_string())),
         ]);
         for (kb, bytes) in &self.hugepages {
-            let name = if *kb >= 1 << 20 {
-                format!("hugepages-{}Gi", kb >> 20)
-            } else {
-                format!("hugepages-{}Mi", kb >> 10)
-            };
             let value = if *bytes == 0 { "0".into() } else { format!("{}Ki", bytes / 1024) };
-            out.insert(name, Quantity(value));
+            out.insert(hugepages_resource(*kb), Quantity(value));
         }
         out
     }

@@ -96,12 +96,7 @@ impl Machine {
             for kb in numbered_pages(&directory.join("hugepages")) {
                 let pages = directory.join(format!("hugepages/hugepages-{kb}kB/nr_hugepages"));
                 let count: u64 = text(&pages).trim().parse().unwrap_or(0);
-                let name = if kb >= 1 << 20 {
-                    format!("hugepages-{}Gi", kb >> 20)
-                } else {
-                    format!("hugepages-{}Mi", kb >> 10)
-                };
-                memory.insert(name, count * kb * 1024);
+                memory.insert(crate::host::machine::hugepages_resource(kb), count * kb * 1024);
             }
             machine.memory.insert(node, memory);
         }

@@ -120,7 +120,8 @@ impl Memory {
             let now = memory.nodes.get(node);
             let same = |(name, table): (&String, &Table)| {
                 let now = now.and_then(|n| n.memory_map.get(name));
-                now.is_some_and(|t| (t.total, t.system_reserved) == (table.total, table.system_reserved))
+                // A kind of memory that the machine never had may be named otherwise in a checkpoint.
+                now.map_or((0, 0), |t| (t.total, t.system_reserved)) == (table.total, table.system_reserved)
             };
             if !known.memory_map.iter().all(same) {
                 return Err(invalid("the expected machine state is different from the real one"));
@@ -342,6 +343,18 @@ mod tests {
         assert_eq!(free(&memory), 5);
         memory.write(root.path()).unwrap();
         assert_eq!(free(&start(root.path()).unwrap()), 5);
+    }
+
+    #[test]
+    fn a_checkpoint_may_name_memory_that_is_gone_only_if_there_was_none() {
+        for (total, opens) in [(0, true), (GIB, false)] {
+            let root = tempfile::tempdir().unwrap();
+            let mut memory = start(root.path()).unwrap();
+            let tables = &mut memory.nodes.get_mut(&0).unwrap().memory_map;
+            tables.insert("hugepages-0Mi".into(), Table { total, ..Table::default() });
+            memory.write(root.path()).unwrap();
+            assert_eq!(start(root.path()).is_ok(), opens, "{total}");
+        }
     }
 
     #[test]
