@@ -61,7 +61,8 @@ fn replace_data(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result
     let dir_mode = 0o755;
     set(&fresh, dir_mode, None, group, true)?;
     for (path, file) in payload {
-        let target = fresh.join(path);
+        // Without a trailing slash.
+        let target: PathBuf = fresh.join(path).components().collect();
         if let Some(parent) = Path::new(path).parent() {
             let mut at = fresh.clone();
             for part in parent.components() {
@@ -210,5 +211,13 @@ mod tests {
         let payload = Payload::from([("./a".into(), file.clone()), ("./d/./b".into(), file)]);
         assert!(write(tmp.path(), &payload, None).unwrap());
         assert!(!write(tmp.path(), &payload, None).unwrap());
+    }
+
+    #[test]
+    fn a_path_with_a_trailing_slash_names_a_file() {
+        let tmp = tempfile::tempdir().unwrap();
+        let payload = Payload::from([("d/a/".into(), File { data: "1".into(), mode: 0o644, owner: None })]);
+        assert!(write(tmp.path(), &payload, None).unwrap() && !write(tmp.path(), &payload, None).unwrap());
+        assert_eq!(fs::read_to_string(tmp.path().join("d/a")).unwrap(), "1");
     }
 }

@@ -101,6 +101,10 @@ impl PodVolumes {
             let next_resync = &mut self.resync_at;
             let mut setup = Setup { deps, handle, pod, pod_ips, tokens: &mut self.tokens, next_resync };
             let mounted = self.mounted.contains_key(&volume.name);
+            // Checking again would put a directory in the place of a socket whose server is restarting.
+            if mounted && volume.host_path.is_some() {
+                continue;
+            }
             let mut fail = |step, message| {
                 failures.push(Failure { volume: volume.name.clone(), step, mounted, message })
             };

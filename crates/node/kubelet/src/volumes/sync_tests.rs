@@ -429,3 +429,15 @@ async fn a_driver_registers_once_and_is_entered_in_a_node_that_was_created_again
         () = kubelet => {}
     }
 }
+
+#[tokio::test]
+async fn a_refresh_does_not_put_a_directory_where_a_hosts_file_was() {
+    let (node, mut state) = (Node::new(), PodVolumes::default());
+    let file = node.deps.paths.root.join("file");
+    std::fs::write(&file, "").unwrap();
+    let volume = [json!({"name": "v", "hostPath": {"path": file}})];
+    node.sync(&mut state, &volume).await.unwrap();
+    std::fs::remove_file(&file).unwrap();
+    node.sync(&mut state, &volume).await.unwrap();
+    assert!(!file.exists());
+}
