@@ -1,7 +1,7 @@
 //! Authenticates clients by their certificates. The handshake only collects them: the rule decides, with each request,
 //! so that neither another name in the handshake nor an open connection gets around it.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::fmt::Write;
 use std::sync::{Arc, Weak};
 
@@ -10,6 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::{HeaderMap, HeaderValue};
 use parking_lot::Mutex;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use rustls::DistinguishedName;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use x509::{Authorities, Purpose};
@@ -19,6 +20,11 @@ use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate, 
 use crate::pattern::Pattern;
 
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-');
+/// Clients end a handshake whose messages are too long, whichever path they were going to ask for.
+const HINTS_BYTES_MAX: usize = 16 << 10;
+
+/// The CAs that a handshake names, for the client to choose its certificate by.
+pub type Hints = Arc<[DistinguishedName]>;
 
 /// Issuers' names and serial numbers.
 pub type Revoked = HashSet<(Vec<u8>, Vec<u8>)>;
@@ -71,6 +77,18 @@ pub enum Rejection {
     Revoked,
     #[error("the certificate's subject is not allowed")]
     Subject,
+}
+
+/// Those of all checks of a host; `None` if it has none. Too many are left out altogether, which invites any certificate.
+pub fn hints<'a>(checks: impl Iterator<Item = &'a Arc<ClientCheck>>) -> Option<Hints> {
+    let mut checks = checks.peekable();
+    checks.peek()?;
+    let subjects = checks.flat_map(|check| check.authorities.subjects());
+    let mut names: BTreeSet<Vec<u8>> = subjects.map(|name| name.as_ref().to_vec()).collect();
+    if names.iter().map(Vec::len).sum::<usize>() > HINTS_BYTES_MAX {
+        names.clear();
+    }
+    Some(names.into_iter().map(DistinguishedName::from).collect())
 }
 
 /// Reads revocation lists. They come with the CAs, so their signatures need no check.

@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use x509::ClientVerifier;
 
 use crate::backend::Backend;
-use crate::client_certificates::ClientCheck;
+use crate::client_certificates::Hints;
 use crate::entry::Entry;
 use crate::gateway::rules::{Layer, Rule};
 use crate::proxy::Tables;
@@ -21,7 +21,7 @@ const HELLO_MAX: usize = 128 << 10;
 
 pub enum Plan {
     /// With the CAs to name, if the client is to be asked for a certificate.
-    Requests(Option<Arc<ClientCheck>>),
+    Requests(Option<Hints>),
     /// The bytes go to the backend as they are.
     Pass(Arc<Backend>, Option<Slot>),
     /// TLS ends here, and what it carries goes to the backend.
@@ -87,7 +87,7 @@ pub fn plan_tls(tables: &Tables, entry: &Entry, host: &str) -> Plan {
         return if rules.listens(Layer::Http, port) { Plan::Requests(None) } else { Plan::Close };
     }
     let Some(site) = routes.site(host) else { return Plan::Requests(None) };
-    let Some(rule) = &site.passthrough else { return Plan::Requests(site.clients.clone()) };
+    let Some(rule) = &site.passthrough else { return Plan::Requests(site.hints.clone()) };
     let is_allowed = rule.access.as_ref().is_none_or(|access| access.admits_address(entry.address));
     let limits = rule.options.as_ref().and_then(|options| options.limits.as_ref());
     match (rule.backend.clone().filter(|_| is_allowed), limits) {
@@ -101,11 +101,11 @@ pub fn plan_tls(tables: &Tables, entry: &Entry, host: &str) -> Plan {
 }
 
 /// `usual`, asking for a certificate.
-pub fn asking(usual: &ServerConfig, check: &ClientCheck) -> io::Result<Arc<ServerConfig>> {
+pub fn asking(usual: &ServerConfig, hints: &Hints) -> io::Result<Arc<ServerConfig>> {
     let mut config = ServerConfig::builder_with_provider(usual.crypto_provider().clone())
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?
-        .with_client_cert_verifier(Arc::new(ClientVerifier::deferring(check.authorities.subjects())))
+        .with_client_cert_verifier(Arc::new(ClientVerifier::deferring(hints.to_vec())))
         .with_cert_resolver(usual.cert_resolver.clone());
     config.alpn_protocols = usual.alpn_protocols.clone();
     config.session_storage = Arc::new(NoServerSessionStorage {});

@@ -1,12 +1,12 @@
 //! Matches a request to an Ingress rule. Pure.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use crate::access::Access;
 use crate::backend::Backend;
-use crate::client_certificates::ClientCheck;
+use crate::client_certificates::{ClientCheck, Hints, hints};
 use crate::meters::Meter;
 use crate::options::{Canary, Options};
 use crate::paths::normalized;
@@ -131,9 +131,10 @@ impl Rule {
 /// What an Ingress sets for a whole host.
 #[derive(Debug, Default)]
 pub struct Site {
-    pub clients: Option<Arc<ClientCheck>>,
-    /// Client certificates are asked for, and cannot be checked.
-    pub closed: bool,
+    /// Each namespace's demands for client certificates, oldest first. `None` is one that cannot be checked.
+    pub demands: BTreeMap<Arc<str>, Vec<Option<Arc<ClientCheck>>>>,
+    /// `None`: the handshake asks for no certificate.
+    pub hints: Option<Hints>,
     /// Where `/` is redirected to.
     pub app_root: Option<String>,
     /// The host that all requests are redirected to.
@@ -209,17 +210,20 @@ impl Routes {
         host.into_iter().flat_map(|host| host.rules.iter_mut().chain(&mut host.default))
     }
 
-    /// Gives each rule its host's demand for client certificates. To be called when all rules are there.
+    /// Gives each rule the demand for client certificates that its namespace has for the host. To be called when all rules
+    /// are there.
     pub fn spread_client_checks(&mut self) {
         for Host { rules, default, site, .. } in
             self.exact.values_mut().chain(self.wildcard.values_mut()).chain([&mut self.any])
         {
+            site.hints = hints(site.demands.values().flatten().flatten());
             let heirs = rules.iter_mut().chain(default).filter(|rule| !rule.written.starts_with(CHALLENGES));
             for rule in heirs.filter(|rule| rule.clients.is_none()) {
-                if site.closed {
+                let Some(demands) = site.demands.get(&rule.namespace) else { continue };
+                if demands.iter().any(Option::is_none) {
                     Arc::make_mut(rule).access = Some(Arc::new(Access::Closed));
-                } else if site.clients.is_some() {
-                    Arc::make_mut(rule).clients = site.clients.clone();
+                } else {
+                    Arc::make_mut(rule).clients = demands.first().cloned().flatten();
                 }
             }
         }
@@ -253,12 +257,26 @@ impl Routes {
         self.find_with_site(host, path).1
     }
 
+    /// Whether the rule that was found for a request takes it from the namespace `own`, or from one that had the host
+    /// earlier. Rules with `auth-url` do not count, as they cannot answer for one.
+    pub fn is_taken_by(&self, rule: &Rule, host: &str, path: &str, own: &str) -> bool {
+        let Some(host) = self.named(host).next() else { return false };
+        let earlier: Vec<&Arc<str>> = host.namespaces.iter().take_while(|n| **n != rule.namespace).collect();
+        *rule.namespace != *own
+            && host.rules.iter().any(|other| {
+                (*other.namespace == *own || earlier.contains(&&other.namespace))
+                    && other.path.matches(path)
+                    && other.access.as_ref().is_none_or(|access| access.external().is_none())
+            })
+    }
+
     pub fn find_with_site(&self, host: &str, path: &str) -> (&Site, Option<&Arc<Rule>>) {
         let hosts = self.named(host).chain([&self.any]);
         let own = hosts.clone().next().unwrap_or(&self.any);
-        // Broader hosts do not have its demand for client certificates.
-        let reach = if own.site.closed || own.site.clients.is_some() { 1 } else { usize::MAX };
-        let mut rules = hosts.take(reach).flat_map(|host| &host.rules);
+        // Broader hosts do not have a namespace's demand for client certificates.
+        let broader = hosts.skip(1).flat_map(|host| &host.rules);
+        let broader = broader.filter(|rule| !own.site.demands.contains_key(&rule.namespace));
+        let mut rules = own.rules.iter().chain(broader);
         let takes = |rule: &&Arc<Rule>| rule.path.matches(path) && own.namespaces.contains(&rule.namespace);
         (&own.site, rules.find(takes).or(own.default.as_ref()))
     }

@@ -147,12 +147,12 @@ pub async fn connection(
         )
     };
     match handshake::plan_tls(&proxy.tables, &entry, &host) {
-        Plan::Requests(check) => {
+        Plan::Requests(hints) => {
             drop(read);
-            let asking = check.as_ref().map(|check| handshake::asking(tls.config(), check)).transpose()?;
+            let asking = hints.as_ref().map(|hints| handshake::asking(tls.config(), hints)).transpose()?;
             let stream = finish(stream, asking.unwrap_or_else(|| tls.config().clone())).await??;
             let chain = || stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
-            entry.presented = check.map(|_| Arc::new(Presented::new(host, chain())));
+            entry.presented = hints.map(|_| Arc::new(Presented::new(host, chain())));
             requests(stream, Arc::new(entry), proxy, activity, shutdown).await;
         }
         Plan::Pass(backend, _slot) => {

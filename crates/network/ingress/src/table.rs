@@ -157,6 +157,7 @@ pub fn make(
     maker.table.routes.spread_client_checks();
     for (ingress, passthrough, from_to_www) in of_whole_hosts {
         for host in hosts(ingress) {
+            maker.report_foreign_demand(ingress, host);
             if passthrough {
                 maker.pass_through(ingress, host);
             }
@@ -266,11 +267,13 @@ impl<O: Objects> Maker<'_, O> {
             if !self.may_serve(ingress, &namespace, host) {
                 continue;
             }
-            // What holds for a whole host is not up to a namespace that only shares it.
-            if self.claims.other_owner(host, &[&namespace]).is_none() || wants_clients {
+            if wants_clients {
                 let site = self.table.routes.site_mut(host, &namespace);
-                site.closed |= wants_clients && base.clients.is_none();
-                site.clients = site.clients.take().or_else(|| base.clients.clone());
+                site.demands.entry(namespace.clone()).or_default().push(base.clients.clone());
+            }
+            // What holds for a whole host is not up to a namespace that only shares it.
+            if self.claims.other_owner(host, &[&namespace]).is_none() {
+                let site = self.table.routes.site_mut(host, &namespace);
                 site.app_root = site.app_root.take().or_else(|| app_root.clone());
             }
             let is_restricted = base.access.is_some() || base.clients.is_some();
@@ -369,6 +372,20 @@ impl<O: Objects> Maker<'_, O> {
         }
     }
 
+    /// ingress-nginx extends a demand to the whole host, so an Ingress may count on that of another namespace.
+    fn report_foreign_demand(&mut self, ingress: &Ingress, host: &str) {
+        let Some(site) = self.table.routes.site(host) else { return };
+        if !self.settings.exclusive_hosts
+            && !site.demands.contains_key(namespace(ingress))
+            && let Some(other) = site.demands.keys().next()
+        {
+            let message = format!(
+                "This Ingress needs no client certificate for host {host}: the demand of namespace {other} holds only for its own paths"
+            );
+            self.warn(ingress, "HostConflict", message);
+        }
+    }
+
     /// Passes a host's TLS connections on, unless that would get around a restriction or take another namespace's requests.
     fn pass_through(&mut self, ingress: &Ingress, host: &str) {
         let rules: Vec<Arc<Rule>> = self.table.routes.rules_mut(host).map(|rule| rule.clone()).collect();
@@ -381,7 +398,9 @@ impl<O: Objects> Maker<'_, O> {
             Some(root)
                 if root.clients.is_some()
                     || root.access.as_ref().is_some_and(|access| !access.is_by_address())
-                    || rules.iter().any(|other| other.restricts_more_than(root)) =>
+                    || rules.iter().any(|other| {
+                        other.namespace == root.namespace && other.restricts_more_than(root)
+                    }) =>
             {
                 "its restrictions need the requests"
             }

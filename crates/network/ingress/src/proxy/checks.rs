@@ -200,6 +200,10 @@ impl Proxy {
         let is_named = self.tables.routes.load().names(seen.host_name());
         let rule = rule
             .filter(|rule| is_named || rule.namespace == guarded.namespace)
+            // Nor one that shares the host, with a longer path.
+            .filter(|rule| {
+                !self.tables.routes.load().is_taken_by(rule, seen.host_name(), &path, &guarded.namespace)
+            })
             .filter(|_| !paths::escapes(&path) && path == request.uri().path())
             .ok_or(Problem::NoEndpoints)?;
         if let Err(refusal) = self.check_connection(&seen, &rule) {

@@ -196,8 +196,11 @@ async fn ssl_passthrough_leaves_tls_to_the_backend_unless_that_gets_around_a_res
     let far = ("whitelist-source-range", "192.0.2.1");
     let mut stranger = root(&[through]);
     stranger.metadata.namespace = Some("other".into());
+    let mut guest = annotated("b", json!([path("/admin", "one")]), &[far]);
+    guest.metadata.namespace = Some("other".into());
     for (ingresses, want) in [
         (vec![root(&[through])], "200 tls:a.test / "),
+        (vec![root(&[through]), guest], "200 tls:a.test / HostConflict HostConflict InvalidBackend"),
         (vec![root(&[through, ("whitelist-source-range", "127.0.0.1")])], "200 tls:a.test / "),
         (vec![root(&[through, far])], "no TLS "),
         (vec![root(&[through, ("auth-secret", "users")])], "no TLS PassthroughRefused"),

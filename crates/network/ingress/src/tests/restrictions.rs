@@ -183,6 +183,33 @@ async fn another_namespaces_rule_for_all_hosts_does_not_answer_for_an_authentica
     }
 }
 
+/// The Ingress in another namespace, which gets a copy of the service `one`.
+fn moved(mut ingress: Ingress, namespace: &str, api: &mut Api) -> Ingress {
+    api.services.insert(format!("{namespace}/one"), api.services["ns/one"].clone());
+    api.slices.insert(format!("{namespace}/one"), api.slices["ns/one"].clone());
+    ingress.metadata.namespace = Some(namespace.into());
+    ingress
+}
+
+#[tokio::test]
+async fn a_namespace_that_takes_the_path_of_an_authentication_url_admits_nobody() {
+    let (running, mut api, _heads) = with_login().await;
+    let guarded = annotated("a", json!([path("/", "one")]), &[("auth-url", "http://$host/oauth2/auth")]);
+    let own = annotated("b", json!([path("/oauth2", "login")]), &[]);
+    let shared = moved(own.clone(), "auth", &mut api);
+    let longer = annotated("c", json!([path("/oauth2/auth", "one")]), &[]);
+    let (earlier, later) = (moved(longer.clone(), "early", &mut api), moved(longer, "other", &mut api));
+    for (others, want) in [
+        (vec![shared.clone()], "401"),
+        (vec![shared, later.clone()], "500"),
+        (vec![own.clone(), later], "500"),
+        (vec![own, earlier], "500"),
+    ] {
+        running.apply([vec![guarded.clone()], others].concat(), &api);
+        assert_eq!(status(&running.get("a.test", "/", "").await), want);
+    }
+}
+
 #[test]
 fn a_public_name_is_not_taken_for_a_service() {
     let service = crate::objects::service_of_host;
@@ -345,6 +372,46 @@ async fn no_other_ingress_name_or_open_connection_gets_around_client_certificate
     api.secrets.remove("ns/ca");
     running.apply(ingresses, &api);
     assert_eq!(ask().await, "503");
+}
+
+#[tokio::test]
+async fn a_demand_for_client_certificates_holds_only_for_the_paths_of_its_namespace() {
+    let (running, mut api, ca, secure) = with_authority().await;
+    let theirs = Holder::new("their CA", &[], None);
+    let (ann, eve) = (Holder::new("ann", &["c"], Some(&ca)), Holder::new("eve", &["c"], Some(&theirs)));
+    // More names than a handshake can carry.
+    let long = ["a", "b", "c"].map(|letter| Holder::new(&letter.repeat(30_000), &[], None).chain).concat();
+    api.secrets.insert("early/ca".into(), secret(&[("ca.crt", &theirs.chain)]));
+    api.secrets.insert("early/long".into(), secret(&[("ca.crt", &format!("{}{long}", theirs.chain))]));
+    let on = [("auth-tls-secret", "ca")];
+    // Without a certificate, for ann and for eve: at a path without annotations, then at the other namespace's.
+    for (own, their_secret, want) in [
+        (&[][..], "ca", "200 200 200 400 400 200"),
+        (&[], "long", "200 200 200 400 400 200"),
+        (&[], "absent", "200 200 200 503 503 503"),
+        (&on, "ca", "400 200 400 400 400 200"),
+        (&on, "absent", "400 200 400 503 503 503"),
+        (&on, "", "400 200 400 200 200 200"),
+    ] {
+        let other = annotated("c", json!([path("/c", "one")]), &[("auth-tls-secret", their_secret)]);
+        let ingresses = vec![
+            secure(annotated("a", json!([path("/a", "one")]), own)),
+            annotated("b", json!([path("/b", "one")]), &[]),
+            moved(other, "early", &mut api),
+        ];
+        let warnings = make(&ingresses, &api, false).warnings;
+        let is_told = warnings.iter().any(|w| w.message.contains("needs no client certificate"));
+        assert_eq!(is_told, own.is_empty() || their_secret.is_empty(), "{own:?} {their_secret}");
+        running.apply(ingresses, &api);
+        let mut have = vec![];
+        for path in ["/b", "/c"] {
+            for client in [None, Some(&ann), Some(&eve)] {
+                let response = running.send_securely(&ca, "a.test", client, &get("a.test", path, "")).await;
+                have.push(status(&response).to_owned());
+            }
+        }
+        assert_eq!(have.join(" "), want, "{own:?} {their_secret}");
+    }
 }
 
 #[tokio::test]
