@@ -20,7 +20,7 @@ pub struct Settings {
     pub metrics_clients: Vec<IpNet>,
     /// Addresses that are not public, and yet may be reached by name.
     pub external_ranges: Vec<IpNet>,
-    /// A service of type ExternalName may name one of another namespace.
+    /// A service of type ExternalName may name one of another namespace, and `auth-url` may send it any method.
     pub cross_namespace_names: bool,
     /// The nodes' addresses and their pods' ranges.
     pub cluster: Vec<IpNet>,

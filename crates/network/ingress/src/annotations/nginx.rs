@@ -446,7 +446,7 @@ impl<'a> Reader<'a> {
 
     fn external_auth(&mut self, objects: &impl Objects, settings: &Settings) -> Option<ExternalAuth> {
         self.all.get("auth-url")?;
-        let method = self
+        let method: Option<Method> = self
             .essential("auth-method", |name| name.parse().ok().filter(|method| method != Method::CONNECT));
         let response_headers =
             self.essential("auth-response-headers", |names| list(names).map(header_name).collect());
@@ -475,6 +475,17 @@ impl<'a> Reader<'a> {
                     return self.refuse("auth-url", "has no valid host");
                 };
                 let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+                let is_foreign =
+                    service_of_host(host).is_some_and(|key| key.split('/').next() != Some(self.namespace));
+                let only_reads =
+                    method.as_ref().is_none_or(|method| [Method::GET, Method::HEAD].contains(method));
+                // The request comes from the node, which network policies that keep this namespace out let through.
+                if is_foreign && !only_reads && !settings.cross_namespace_names {
+                    return self.refuse(
+                        "auth-method",
+                        "has to be GET or HEAD for a service of another namespace, unless the IngressClass has cross-namespace-names",
+                    );
+                }
                 let port = Port::Tcp(uri.port_u16().unwrap_or(if secure { 443 } else { 80 }).into());
                 let mut backend = match backend_of_host(objects, settings, self.namespace, host, port) {
                     Ok(backend) => backend,

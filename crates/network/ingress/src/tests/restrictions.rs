@@ -79,6 +79,7 @@ async fn the_authentication_service_learns_of_the_request_and_the_backend_of_its
     let (running, mut api, mut heads) = with_login().await;
     let map = json!({"data": {"X-Forwarded-Uri": "$request_uri"}});
     api.config_maps.insert("ns/more".into(), serde_json::from_value(map).unwrap());
+    api.settings.cross_namespace_names = true;
     let copied = ("auth-response-headers", "X-User, X-Groups");
     let annotations = [
         URL,
@@ -238,6 +239,42 @@ async fn an_authentication_url_reaches_the_node_only_if_the_administrator_allows
         }
     }
     assert!(heads.recv().await.is_some());
+}
+
+#[test]
+fn an_authentication_url_names_no_special_address_and_only_reads_in_other_namespaces() {
+    let mut api = Api::default();
+    api.serve("auth/login", Value::Null, &[]);
+    api.serve("login", Value::Null, &[]);
+    let alias = json!({"spec": {"type": "ExternalName", "externalName": "login.auth.svc"}});
+    api.services.insert("ns/alias".into(), serde_json::from_value(alias).unwrap());
+    // Whether the Ingress is served, by default and with cross-namespace-names.
+    for (host, method, want) in [
+        ("login.auth.svc", "", [true, true]),
+        ("login.auth.svc", "GET", [true, true]),
+        ("login.auth.svc", "HEAD", [true, true]),
+        ("login.auth.svc", "POST", [false, true]),
+        ("login.auth.svc.cluster.local", "DELETE", [false, true]),
+        ("login.ns.svc", "POST", [true, true]),
+        ("alias.ns.svc", "POST", [false, false]),
+        ("203.0.113.9", "POST", [true, true]),
+        ("127.0.0.1", "", [false, false]),
+        ("0.0.0.0", "", [false, false]),
+        ("169.254.7.7", "", [false, false]),
+        ("10.96.0.1", "", [false, false]),
+        ("[::1]", "", [false, false]),
+        ("[::ffff:127.0.0.1]", "", [false, false]),
+        ("[fe80::1]", "", [false, false]),
+    ] {
+        let url = format!("http://{host}/check");
+        let ingresses =
+            [annotated("a", json!([path("/", "login")]), &[("auth-url", &url), ("auth-method", method)])];
+        let have = [false, true].map(|is_allowed| {
+            api.settings.cross_namespace_names = is_allowed;
+            make(&ingresses, &api, false).warnings.is_empty()
+        });
+        assert_eq!(have, want, "{method} {host}");
+    }
 }
 
 fn revocation_list(ca: &Holder, of: &Holder) -> String {
