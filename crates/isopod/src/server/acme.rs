@@ -1,5 +1,6 @@
 //! Starts automatic HTTPS, on one at a time of the servers that have `--acme-email`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::{Context, Result, anyhow, ensure};
@@ -13,6 +14,7 @@ use kube::client::ConfigExt;
 use kube_apiserver::server_certificates::checked_by;
 use rustls::ClientConfig;
 
+use super::servers::claims::{Claims, Subject};
 use crate::host::outbound::{Connector, proxy_of_environment};
 use crate::settings::{Part, ServerFlags};
 
@@ -64,21 +66,35 @@ async fn send(request: Request<Bytes>, tls: ClientConfig) -> Result<Response<Byt
     Ok(Response::from_parts(head, body.to_bytes()))
 }
 
+/// This server's names and those of the others, stopped ones too.
+pub fn server_names(own: BTreeSet<String>, claims: Claims) -> acme::ServerNames {
+    Arc::new(move || -> acme::Naming { Box::pin(with_others(own.clone(), claims.clone())) })
+}
+
+async fn with_others(mut names: BTreeSet<String>, claims: Claims) -> Result<BTreeSet<String>> {
+    for (server, claimed) in claims.of_others(Subject::Names).await? {
+        names.extend(claimed.into_iter().flatten().chain([server]));
+    }
+    Ok(names)
+}
+
 pub fn start(
     components: &mut Supervisor,
     config: acme::Config,
+    names: acme::ServerNames,
     election: Option<LeaderElection>,
     admin: Client,
 ) {
     components.keep_running("acme", move |shutdown| {
         let (config, election, admin) = (config.clone(), election.clone(), admin.clone());
+        let names = names.clone();
         async move {
             let Some(election) = election else {
-                acme::run(config, admin, shutdown).await;
+                acme::run(config, names, admin, shutdown).await;
                 return Ok(());
             };
             let elector = LeaderElector::new(&admin, election);
-            let lost = elector.run(shutdown, |leading| acme::run(config, admin, leading)).await;
+            let lost = elector.run(shutdown, |leading| acme::run(config, names, admin, leading)).await;
             ensure!(!lost, "lost the lease kube-system/{LEASE}");
             Ok(())
         }

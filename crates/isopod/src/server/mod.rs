@@ -280,7 +280,8 @@ async fn serve(
     }
     history.follow_servers(&mut components, flags, &handle, advertised);
     if let Some(config) = acme::config(flags)? {
-        acme::start(&mut components, config, election(flags, acme::LEASE)?, admin.clone());
+        let names = acme::server_names(approver::server_names(flags, advertised), claims.clone());
+        acme::start(&mut components, config, names, election(flags, acme::LEASE)?, admin.clone());
     }
     let data_dir = flags.data_dir.clone();
     components.keep_running("manifests", move |shutdown| {

@@ -67,7 +67,8 @@ pub fn three_servers_share_and_renew_certificates(cluster: &Cluster) {
         let place =
             if name == "a" { "--cluster-init" } else { "--server $A --token-file ../a/data/server-token" };
         let acme = "--acme-email ann@example.test --acme-directory https://$D:14000/dir --acme-ca-file $PWD/../d/api.crt";
-        m.run(name, &format!("unset ISOPOD_DISABLE_AGENT; isopod up {place} --cgroup-root {cgroup} {acme}"));
+        let own = format!("--cgroup-root {cgroup} --tls-san api-{name}.test");
+        m.run(name, &format!("unset ISOPOD_DISABLE_AGENT; isopod up {place} {own} {acme}"));
     }
     let create = |name: &str, hosts: &[&str]| {
         let rules: String =
@@ -90,10 +91,14 @@ pub fn three_servers_share_and_renew_certificates(cluster: &Cluster) {
     create("own", &["own"]);
     create("all", &SERVERS);
     create("elsewhere", &["elsewhere"]);
+    create("api", &["api-c"]);
     (0..SERVERS.len()).for_each(|server| is_served("c", server));
     until("the report", || events("all").contains("CertificateIssued").then_some(()));
     until("the CA's reason", || events("elsewhere").contains("connection refused").then_some(()));
     until("the delay", || events("elsewhere").contains("CertificateDelayed").then_some(()));
+    until("the refusal", || events("api").contains("a name of the API server").then_some(()));
+    let holders = m.run("b", "kubectl -n kube-system get configmap isopod-acme-hosts -o jsonpath='{.data}'");
+    assert!(holders.contains(r#""c.test":"default""#) && !holders.contains("elsewhere"), "{holders}");
     assert_eq!(certificate("own"), r#"{"a":"Yg=="}"#);
     assert!(!events("own").contains("CertificateOrdered"));
 

@@ -56,6 +56,11 @@ impl Claims {
         self.0.get(host)?.iter().min().map(|claim| claim.namespace.as_str())
     }
 
+    /// Whether a namespace has a claim to this very name.
+    pub fn has(&self, host: &str, namespace: &str) -> bool {
+        self.0.get(host).is_some_and(|claims| claims.iter().any(|claim| claim.namespace == namespace))
+    }
+
     pub fn hosts(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str).filter(|host| !host.is_empty())
     }

@@ -1,5 +1,6 @@
 //! What the administrator sets for the whole proxy, by annotations of its IngressClass. Pure.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -22,6 +23,8 @@ pub struct Settings {
     pub external_ranges: Vec<IpNet>,
     /// A service of type ExternalName may name one of another namespace, and `auth-url` may send it any method.
     pub cross_namespace_names: bool,
+    /// The namespace that gets a host's certificate by ACME, whoever else names the host.
+    pub acme_hosts: BTreeMap<String, String>,
     /// The nodes' addresses and their pods' ranges.
     pub cluster: Vec<IpNet>,
     /// The annotations that have no effect.
@@ -44,6 +47,7 @@ impl Settings {
                 "metrics-clients" => list(&mut out.metrics_clients),
                 "external-ranges" => list(&mut out.external_ranges),
                 "cross-namespace-names" => switch(&mut out.cross_namespace_names),
+                "acme-hosts" => pairs(value).map(|more| out.acme_hosts.extend(more)),
                 _ => None,
             };
             if taken.is_none() {
@@ -69,11 +73,24 @@ pub fn ranges_of_node(node: &Node) -> Vec<IpNet> {
     addresses.chain(pods).filter_map(|text| ranges(text)).flatten().collect()
 }
 
+fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split([',', ' ', '\n', '\t']).filter(|text| !text.is_empty())
+}
+
+/// Reads a list of `HOST=NAMESPACE`.
+fn pairs(list: &str) -> Option<Vec<(String, String)>> {
+    let pair = |text: &str| {
+        let (host, namespace) = text.split_once('=').filter(|(host, _)| !host.starts_with('*'))?;
+        Some((host.to_ascii_lowercase(), namespace.to_owned()))
+    };
+    items(list).map(pair).collect()
+}
+
 /// Reads a list of addresses and ranges.
 pub fn ranges(list: &str) -> Option<Vec<IpNet>> {
     let range =
         |text: &str| text.parse::<IpNet>().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
-    list.split([',', ' ', '\n', '\t']).filter(|text| !text.is_empty()).map(range).collect()
+    items(list).map(range).collect()
 }
 
 pub fn within(ranges: &[IpNet], address: IpAddr) -> bool {

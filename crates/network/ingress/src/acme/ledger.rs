@@ -10,6 +10,9 @@ const DELAY_MAX: i64 = 12 * HOUR;
 const FAILURES_OF_A_HOST: Limit = Limit { orders: 4, within: HOUR };
 const DUPLICATES: Limit = Limit { orders: 5, within: WEEK };
 const ALL: Limit = Limit { orders: 90, within: HOUR };
+const ORDERS_OF_A_NAMESPACE: Limit = Limit { orders: 15, within: HOUR };
+/// Half of what Let's Encrypt issues for one registered domain, which namespaces may share.
+const CERTIFICATES_OF_A_NAMESPACE: Limit = Limit { orders: 25, within: WEEK };
 /// Of all orders together, so that they fit into a ConfigMap.
 const HOSTS_MAX: usize = 8000;
 
@@ -31,6 +34,9 @@ struct Order {
     at: i64,
     /// Hashes.
     hosts: Vec<u32>,
+    /// A hash too.
+    #[serde(default)]
+    namespace: u32,
     issued: bool,
     /// What the CA asked for.
     not_before: i64,
@@ -40,15 +46,19 @@ struct Order {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Ledger(Vec<Order>);
 
+fn hash(name: &str) -> u32 {
+    Sha256::digest(name).first_chunk().copied().map_or(0, u32::from_be_bytes)
+}
+
 fn hashes(hosts: &[String]) -> Vec<u32> {
-    let hash = |host: &String| Sha256::digest(host).first_chunk().copied().map_or(0, u32::from_be_bytes);
-    hosts.iter().map(hash).collect()
+    hosts.iter().map(String::as_str).map(hash).collect()
 }
 
 impl Ledger {
     /// The earliest time for an order of `hosts`, which are sorted.
-    pub fn next(&self, hosts: &[String]) -> i64 {
-        let hosts = hashes(hosts);
+    pub fn next(&self, namespace: &str, hosts: &[String]) -> i64 {
+        let (namespace, hosts) = (hash(namespace), hashes(hosts));
+        let of_namespace = || self.0.iter().filter(|order| order.namespace == namespace);
         let same = || self.0.iter().filter(|order| order.hosts == hosts);
         let failures = same().rev().take_while(|order| !order.issued).count() as u32;
         let after_failure = same().next_back().filter(|last| !last.issued).map(|last| {
@@ -58,17 +68,30 @@ impl Ledger {
         let of_hosts = hosts.iter().map(|host| {
             FAILURES_OF_A_HOST.next(self.0.iter().filter(|order| !order.issued && order.hosts.contains(host)))
         });
-        let others =
-            [after_failure, DUPLICATES.next(same().filter(|order| order.issued)), ALL.next(self.0.iter())];
+        let others = [
+            after_failure,
+            DUPLICATES.next(same().filter(|order| order.issued)),
+            ORDERS_OF_A_NAMESPACE.next(of_namespace()),
+            CERTIFICATES_OF_A_NAMESPACE.next(of_namespace().filter(|order| order.issued)),
+            ALL.next(self.0.iter()),
+        ];
         of_hosts.chain(others).flatten().max().unwrap_or_default()
     }
 
     /// Adds an order as a failed one, which it stays if this server does not see it through.
-    pub fn begin(&mut self, hosts: &[String], now: i64) {
+    pub fn begin(&mut self, namespace: &str, hosts: &[String], now: i64) {
         self.0.retain(|order| order.at + WEEK > now);
-        self.0.push(Order { at: now, hosts: hashes(hosts), issued: false, not_before: 0 });
+        self.0.push(Order {
+            at: now,
+            hosts: hashes(hosts),
+            namespace: hash(namespace),
+            issued: false,
+            not_before: 0,
+        });
         while self.0.iter().map(|order| order.hosts.len()).sum::<usize>() > HOSTS_MAX {
-            self.0.remove(0);
+            // Failures cost nothing, and must not push out the certificates that count for a week.
+            let failure = self.0.iter().position(|order| !order.issued && order.at + HOUR <= now);
+            self.0.remove(failure.unwrap_or(0));
         }
     }
 
@@ -82,14 +105,17 @@ impl Ledger {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
-    /// The minutes at which orders are placed, each as early as allowed.
+    /// The minutes at which orders are placed, each by another namespace and as early as allowed.
     fn minutes(count: usize, hosts: impl Fn(usize) -> Vec<String>, issued: bool, wait: i64) -> Vec<i64> {
         let (mut ledger, mut now) = (Ledger::default(), 0);
-        let place = |number| {
-            now = ledger.next(&hosts(number)).max(now);
-            ledger.begin(&hosts(number), now);
+        let place = |number: usize| {
+            let namespace = number.to_string();
+            now = ledger.next(&namespace, &hosts(number)).max(now);
+            ledger.begin(&namespace, &hosts(number), now);
             ledger.end(issued, wait, now);
             // As after a restart.
             ledger = serde_json::from_str(&serde_json::to_string(&ledger).unwrap()).unwrap();
@@ -111,7 +137,30 @@ mod tests {
     #[test]
     fn an_interrupted_order_counts_as_a_failure_of_its_own_hosts() {
         let mut ledger = Ledger::default();
-        ledger.begin(&["a".to_owned()], 1000);
-        assert_eq!(["a", "b"].map(|host| ledger.next(&[host.to_owned()])), [1000 + MINUTE, 0]);
+        ledger.begin("ns", &["a".to_owned()], 1000);
+        assert_eq!(["a", "b"].map(|host| ledger.next("ns", &[host.to_owned()])), [1000 + MINUTE, 0]);
+    }
+
+    #[test]
+    fn a_namespace_that_has_used_its_share_waits_and_others_do_not() {
+        let (mut ledger, mut now, new) = (Ledger::default(), 0, ["new".to_owned()]);
+        for number in 0..25 {
+            let hosts = [number.to_string()];
+            now = ledger.next("ns", &hosts).max(now);
+            assert_eq!(now, if number < 15 { 0 } else { HOUR }, "{number}");
+            ledger.begin("ns", &hosts, now);
+            ledger.end(true, 0, now);
+        }
+        // More failures than the ledger has room for.
+        let many: Vec<String> = (100..200).map(|number: u32| number.to_string()).collect();
+        (2..100).for_each(|hour| ledger.begin("failing", &many, hour * HOUR));
+        assert_eq!(["ns", "other"].map(|namespace| ledger.next(namespace, &new) == WEEK), [true, false]);
+    }
+
+    #[test]
+    fn orders_without_a_namespace_are_read() {
+        let text = json!([{"at": 1000, "hosts": [hash("a")], "issued": false, "notBefore": 0}]);
+        let ledger: Ledger = serde_json::from_value(text).unwrap();
+        assert_eq!(ledger.next("ns", &["a".to_owned()]), 1000 + MINUTE);
     }
 }

@@ -1,14 +1,17 @@
 //! Automatic HTTPS: orders certificates for the hosts of Ingresses by ACME, and renews them.
 //!
-//! [`wanted`] says which are due and [`ledger`] when the CA may be asked (both pure); [`order`] asks it, and
-//! `challenges` is the proxies' part. All state is in the API, so any server can go on where another stopped.
+//! [`owners`] says whose a host is, [`wanted`] which certificates are due and [`ledger`] when the CA may be asked (all
+//! pure); [`order`] asks it, and `challenges` is the proxies' part.
+//! All state is in the API, so any server can go on where another stopped.
 
 mod ledger;
 mod order;
+mod owners;
 mod wanted;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,14 +28,15 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::certificates::Certificate;
-use crate::gateway::attach::Input;
 use crate::gateway::watch::Watched;
-use crate::{NAMESPACE, PROXY_LABEL, gateway, table};
+use crate::{NAMESPACE, PROXY_LABEL, table};
 use ledger::Ledger;
 pub use order::{Config, Sending};
+use owners::{Holders, Owners};
 use wanted::Wanted;
 
 const LEDGER: &str = "isopod-acme";
+const HOLDERS: &str = "isopod-acme-hosts";
 /// Lets a secret arrive that is applied together with its Ingress.
 const GATHER: Duration = Duration::from_secs(2);
 const LOOK_EVERY_SECONDS: i64 = 60;
@@ -40,8 +44,13 @@ const LOOK_EVERY_SECONDS: i64 = 60;
 const REPEAT: Duration = Duration::from_secs(30 * 60);
 const STORE_ATTEMPTS: u32 = 10;
 
+pub type Naming = Pin<Box<dyn Future<Output = Result<BTreeSet<String>>> + Send>>;
+/// Gets the names in the certificates of all API servers.
+pub type ServerNames = Arc<dyn Fn() -> Naming + Send + Sync>;
+
 struct Issuer {
     config: Config,
+    server_names: ServerNames,
     client: Client,
     events: EventRecorder,
     ingresses: Informer<Ingress>,
@@ -54,10 +63,11 @@ struct Issuer {
 }
 
 /// Runs until `shutdown`, once for a cluster.
-pub async fn run(config: Config, client: Client, shutdown: CancellationToken) {
+pub async fn run(config: Config, server_names: ServerNames, client: Client, shutdown: CancellationToken) {
     let changed = Arc::new(Notify::new());
     let mut issuer = Issuer {
         config,
+        server_names,
         events: client.recorder("acme", ""),
         ingresses: client.informer(),
         classes: client.informer(),
@@ -106,11 +116,16 @@ impl Issuer {
         self.gateways.synced().await;
         self.told.retain(|_, at| at.elapsed() < REPEAT);
         let (classes, mut ours) = (self.classes.list_typed(None), self.ingresses.list_typed(None));
+        let owners = match self.owners(&ours, &classes).await {
+            Ok(owners) => owners,
+            Err(error) => {
+                tracing::warn!("no certificate is ordered for now: {error:#}");
+                return i64::MAX;
+            }
+        };
         ours.retain(|ingress| table::is_ours(ingress, &classes));
-        let ingress_claims = table::claims(&ours);
-        let claims = gateway::claims(&Input { ingress_claims, ..self.gateways.read().unwrap_or_default() });
         let mut next = i64::MAX;
-        let mut all = wanted::by(&ours, &claims);
+        let mut all = wanted::by(&ours, &owners);
         // Renewals first, so that new hosts cannot use up the limits that they need.
         all.sort_by_cached_key(|wanted| self.secrets.get(wanted.namespace, wanted.secret).is_none());
         for wanted in all {
@@ -136,10 +151,35 @@ impl Issuer {
         next
     }
 
+    async fn owners(&self, ingresses: &[Ingress], classes: &[IngressClass]) -> Result<Owners> {
+        let named = owners::named(ingresses, &self.gateways.read().unwrap_or_default());
+        let servers = (self.server_names)().await.context("read the servers' names")?;
+        let holders = self.holders().await?;
+        let mut owners = Owners { granted: table::settings(classes).acme_hosts, servers, holders, named };
+        if owners.release() {
+            self.apply(HOLDERS, json!(owners.holders))
+                .await
+                .context("free hosts that are no longer named")?;
+        }
+        Ok(owners)
+    }
+
+    async fn holders(&self) -> Result<Holders> {
+        let map = self.client.namespaced::<ConfigMap>(NAMESPACE).get_opt(HOLDERS).await;
+        Ok(map.context("read who has which host")?.and_then(|map| map.data).unwrap_or_default())
+    }
+
+    /// From now on, another namespace cannot stop the renewal by naming a host.
+    async fn hold(&self, wanted: &Wanted<'_>) -> Result<()> {
+        let mut holders = self.holders().await?;
+        holders.extend(wanted.hosts.iter().map(|host| (host.clone(), wanted.namespace.to_owned())));
+        self.apply(HOLDERS, json!(holders)).await
+    }
+
     async fn attempt(&mut self, wanted: &Wanted<'_>) -> Result<Outcome> {
         let (mut ledger, hosts) =
             (self.ledger().await.context("read the earlier orders")?, wanted.hosts.join(", "));
-        let allowed = ledger.next(&wanted.hosts);
+        let allowed = ledger.next(wanted.namespace, &wanted.hosts);
         if allowed > now() {
             let message = format!("The next order for {hosts} is at {}", time(allowed));
             self.tell_once(wanted, EventType::Normal, "CertificateDelayed", &message);
@@ -160,7 +200,7 @@ impl Issuer {
         let trial = wanted.secret(earlier, &self.config.directory, "", "");
         self.write(wanted, &trial, true).await.context("it cannot be written")?;
 
-        ledger.begin(&wanted.hosts, now());
+        ledger.begin(wanted.namespace, &wanted.hosts, now());
         self.save(&ledger).await.context("record the order")?;
         self.tell(
             wanted,
@@ -178,6 +218,9 @@ impl Issuer {
             Ok(()) => {
                 let message = format!("Secret {} has a new certificate for {hosts}", wanted.secret);
                 self.tell(wanted, EventType::Normal, "CertificateIssued", &message);
+                if let Err(error) = self.hold(wanted).await {
+                    tracing::warn!("the namespace of {hosts} was not recorded: {error:#}");
+                }
             }
             Err(error) => {
                 self.tell(
@@ -257,10 +300,14 @@ impl Issuer {
     }
 
     async fn save(&self, ledger: &Ledger) -> Result<()> {
-        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": LEDGER},
-            "data": {self.config.key(): serde_json::to_string(ledger)?}});
+        let data = json!({self.config.key(): serde_json::to_string(ledger)?});
+        self.apply(LEDGER, data).await
+    }
+
+    async fn apply(&self, name: &str, data: Value) -> Result<()> {
+        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data});
         let params = PatchParams::apply("isopod").force();
-        self.client.namespaced::<ConfigMap>(NAMESPACE).patch(LEDGER, &params, &Patch::Apply(map)).await?;
+        self.client.namespaced::<ConfigMap>(NAMESPACE).patch(name, &params, &Patch::Apply(map)).await?;
         Ok(())
     }
 

@@ -8,7 +8,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 use sha2::{Digest, Sha256};
 use x509_parser::extensions::GeneralName;
 
-use crate::claims::Claims;
+use super::owners::Owners;
 
 const DIRECTORY: &str = "ingress.isopod.local/acme-directory";
 /// The hash of `tls.crt` as it was issued. With another certificate the secret is its user's.
@@ -35,7 +35,7 @@ fn annotation<'a>(ingress: &'a Ingress, key: &str) -> Option<&'a str> {
     ingress.metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 
-pub fn by<'a>(ingresses: &'a [Ingress], claims: &Claims) -> Vec<Wanted<'a>> {
+pub fn by<'a>(ingresses: &'a [Ingress], owners: &Owners) -> Vec<Wanted<'a>> {
     let mut all: BTreeMap<(&str, &str), Wanted<'a>> = BTreeMap::new();
     for ingress in ingresses {
         let namespace = ingress.metadata.namespace.as_deref().unwrap_or_default();
@@ -49,10 +49,9 @@ pub fn by<'a>(ingresses: &'a [Ingress], claims: &Claims) -> Vec<Wanted<'a>> {
             for host in
                 tls.hosts.iter().flatten().filter(|host| !wanted.hosts.contains(host)).collect::<Vec<_>>()
             {
-                let why = match claims.other_owner(host, &[namespace]) {
-                    // Its key would let this namespace pass for the other.
-                    Some(owner) => format!("it belongs to namespace {owner}"),
-                    None if host.starts_with('*') => "a wildcard cannot be validated over HTTP".to_owned(),
+                let why = match owners.refusal(host, namespace) {
+                    _ if host.starts_with('*') => "a wildcard cannot be validated over HTTP".to_owned(),
+                    Some(why) => why,
                     None if wanted.hosts.len() >= HOSTS_MAX => format!("the secret has {HOSTS_MAX} hosts"),
                     None => {
                         wanted.hosts.push(host.clone());
@@ -133,10 +132,9 @@ mod tests {
 
     #[test]
     fn only_hosts_of_the_namespace_that_no_other_issuer_is_asked_for_are_ordered() {
-        let mut claims = Claims::default();
-        claims.add("*.theirs.test", "other", "2020");
-        claims.add("a.test", "ns", "2020");
-        claims.add("a.test", "other", "2021");
+        let mut owners = Owners::default();
+        owners.named.add("*.theirs.test", "other", "");
+        owners.named.add("a.test", "ns", "");
         let plain = |hosts: &[&str], secret| ingress(hosts, secret, json!({}));
         let asks = |key: &str, value: &str| ingress(&["a.test"], "s", json!({key: value}));
         for (ingresses, want) in [
@@ -153,7 +151,7 @@ mod tests {
             (vec![asks(TLS_ACME, "true")], "a.test 0;"),
         ] {
             let show = |wanted: Wanted<'_>| format!("{} {};", wanted.hosts.join(","), wanted.refusals.len());
-            assert_eq!(by(&ingresses, &claims).into_iter().map(show).collect::<String>(), want);
+            assert_eq!(by(&ingresses, &owners).into_iter().map(show).collect::<String>(), want);
         }
     }
 

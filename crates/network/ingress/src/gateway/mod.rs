@@ -18,5 +18,3 @@ pub mod status;
 #[cfg(test)]
 mod tests;
 pub mod watch;
-
-pub use hosts::claims;
