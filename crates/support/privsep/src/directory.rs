@@ -2,6 +2,7 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -144,11 +145,20 @@ pub async fn reach(path: &Path) -> io::Result<Option<(UnixStream, Pid)>> {
     }
 }
 
+/// Signals the process that [`reach`] found at `path`, if it is a child of that name. A socket tells the ID of the process
+/// that began to listen. If that has passed the socket on and exited, the ID may be anybody's by now.
+pub fn send(signal: Signal, path: &Path, pid: Pid) {
+    let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    if command.split(|byte| *byte == 0).next() == path.file_stem().map(OsStrExt::as_bytes) {
+        let _ = kill(pid, signal);
+    }
+}
+
 /// Sends one signal after the other, until the child at `path` has exited.
 pub async fn end(path: &Path, signals: &[Signal]) -> io::Result<()> {
     for signal in signals {
         let Some((_, pid)) = reach(path).await? else { return Ok(()) };
-        let _ = kill(pid, *signal);
+        send(*signal, path, pid);
         let exited = async {
             while is_alive(pid) {
                 tokio::time::sleep(Duration::from_millis(10)).await;
@@ -157,7 +167,10 @@ pub async fn end(path: &Path, signals: &[Signal]) -> io::Result<()> {
         let _ = tokio::time::timeout(EXIT_WITHIN, exited).await;
     }
     match reach(path).await? {
-        Some((_, pid)) => Err(io::Error::other(format!("process {pid} did not exit"))),
+        Some((_, pid)) => Err(io::Error::other(format!(
+            "process {pid} did not exit, or another has its socket {}",
+            path.display()
+        ))),
         None => Ok(()),
     }
 }
@@ -167,4 +180,42 @@ fn is_alive(pid: Pid) -> bool {
     // A zombie keeps its descriptors until its last thread has ended.
     let has_ended = status.contains("\nState:\tZ") && status.contains("\nThreads:\t1\n");
     !status.is_empty() && !has_ended
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::OwnedFd;
+    use std::os::unix::net::UnixListener;
+
+    use nix::errno::Errno;
+    use tokio::process::Command;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_process_that_only_has_the_id_of_a_child_gets_no_signal() {
+        let path = std::env::temp_dir().join(format!("privsep-child.{}", std::process::id()));
+        for (name, is_child) in [("privsep-child", true), ("unrelated", false)] {
+            let _ = fs::remove_file(&path);
+            let mut command = Command::new("sleep");
+            command.arg0(name).arg("600").kill_on_drop(true);
+            command.stdin(OwnedFd::from(UnixListener::bind(&path).unwrap()));
+            let listen = || -> io::Result<()> {
+                // SAFETY: takes integers only.
+                Errno::result(unsafe { libc::listen(libc::STDIN_FILENO, libc::SOMAXCONN) })?;
+                Ok(())
+            };
+            // SAFETY: a system call that touches no memory.
+            let mut process = unsafe { command.pre_exec(listen) }.spawn().unwrap();
+            drop(command);
+            // Empty until the kernel has loaded the program.
+            while fs::read(format!("/proc/{}/cmdline", process.id().unwrap())).unwrap().is_empty() {
+                assert!(process.try_wait().unwrap().is_none());
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            let outcome = end(&path, &[Signal::SIGKILL]).await;
+            let _ = fs::remove_file(&path);
+            assert_eq!([outcome.is_ok(), process.try_wait().unwrap().is_some()], [is_child; 2], "{name}");
+        }
+    }
 }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client::{EventRecorder, WatchSource};
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use parking_lot::Mutex;
 use tokio::process::Command;
@@ -146,7 +146,7 @@ impl Keeper {
                 for path in earlier.drain(..) {
                     if let Some((_, pid)) = directory::reach(&path).await? {
                         tracing::info!(pid = pid.as_raw(), "an earlier {} drains", self.role.name);
-                        let _ = kill(pid, Signal::SIGTERM);
+                        directory::send(Signal::SIGTERM, &path, pid);
                     }
                 }
             }
