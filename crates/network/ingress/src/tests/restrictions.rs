@@ -459,6 +459,7 @@ async fn a_client_beyond_its_rate_gets_503_also_after_the_table_changed() {
         (&[rpm][..], 6),
         (&[rpm, once], 2),
         (&[rpm, ("limit-whitelist", "127.0.0.0/8")], 10),
+        (&[rpm, ("limit-allowlist", "127.0.0.1")], 10),
         (&[("limit-rpm", "x")], 0),
     ] {
         let (running, mut admitted) = (start().await, 0);
