@@ -69,7 +69,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
                 };
                 let name = format!("{}-{}", owner.name, volume.name);
                 if let Some(present) = claims.get(&owner.namespace, &name) {
-                    let ours = present.attributes.owners.iter().any(|o| *o.uid == *owner.uid);
+                    let ours = present.attributes.controller().is_some_and(|o| *o.uid == *owner.uid);
                     if !ours {
                         let (namespace, pod_name) = (&owner.namespace, &owner.name);
                         let text = format!(
@@ -157,5 +157,12 @@ mod tests {
         let want = "Warning FailedBinding ephemeral volume my-data: \
             PVC default/web-0-my-data was not created for pod default/web-0 (pod is not owner)";
         assert_eq!(start(claim("other")).await.event().await, want);
+    }
+
+    #[tokio::test]
+    async fn a_claim_that_the_pod_owns_but_does_not_control_is_reported() {
+        let mut claim = claim("own");
+        claim["metadata"]["ownerReferences"][0]["controller"] = json!(false);
+        assert!(start(claim).await.event().await.ends_with("(pod is not owner)"));
     }
 }
