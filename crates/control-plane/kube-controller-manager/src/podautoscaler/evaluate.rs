@@ -22,6 +22,7 @@ use super::monitor::{Monitor, action};
 use super::replicas::{self, PodState, Proposal, Samples, Starting, Target, Tolerance};
 use super::{metrics, signed, target};
 use crate::AutoscalingSettings;
+use crate::support::pods;
 
 /// The reason for a failure caused by the autoscaler's spec.
 const INVALID_TYPE: &str = "InvalidMetricSourceType";
@@ -288,7 +289,7 @@ impl Evaluator<'_> {
         let value = |milli: i64| Some(quantity(milli, Format::DecimalSi));
         if let Some(target) = wanted.value.as_ref().filter(|_| by_value) {
             let ready =
-                || (!self.pods.is_empty()).then(|| self.pods.iter().map(state).filter(is_ready).count());
+                || (!self.pods.is_empty()).then(|| self.pods.iter().filter(|pod| is_ready(pod)).count());
             let current = self.scale.spec.as_ref().and_then(|s| s.replicas).unwrap_or(0);
             let replicas = replicas::for_total(usage, milli(target), current, ready, self.tolerance())
                 .map_err(|e| e.to_string())?;
@@ -332,12 +333,12 @@ fn state(pod: &Pod) -> PodState {
         phase: status.phase.unwrap_or_default(),
         deleting: pod.metadata.deletion_timestamp.is_some(),
         started: status.start_time.map(|t| t.0),
-        ready: ready.map(|c| (c.status == "True", c.last_transition_time.as_ref().map(|t| t.0))),
+        ready: ready.map(|c| (c.status != "False", c.last_transition_time.as_ref().map(|t| t.0))),
     }
 }
 
-fn is_ready(pod: &PodState) -> bool {
-    pod.phase == "Running" && pod.ready.is_some_and(|(ready, _)| ready)
+fn is_ready(pod: &Pod) -> bool {
+    pods::phase(pod) == "Running" && pods::is_ready(pod)
 }
 
 /// The request of each pod (or of one of its containers), in milli-units.
@@ -439,5 +440,22 @@ mod tests {
     fn averages_are_written_as_upstream_writes_them() {
         assert_eq!(quantity(1500, Format::DecimalSi).0, "1500m");
         assert_eq!(quantity(20_971_520_000, Format::BinarySi).0, "20Mi");
+    }
+
+    #[test]
+    fn cpu_usage_counts_unless_the_pod_is_known_to_be_unready() {
+        let (start, now) = ("2026-01-01T00:00:00Z", "2026-01-01T01:00:00Z".parse::<Timestamp>().unwrap());
+        let window = jiff::SignedDuration::from_secs(30);
+        let starting = Some(Starting { initialization: window, readiness_delay: window });
+        let tolerance = Tolerance { down: 0.1, up: 0.1 };
+        for (status, want) in [("True", Some(3)), ("Unknown", Some(3)), ("False", None)] {
+            let ready = json!({"type": "Ready", "status": status, "lastTransitionTime": start});
+            let pod = json!({"metadata": {"name": "p"},
+                "status": {"phase": "Running", "startTime": start, "conditions": [ready]}});
+            let pods = [state(&serde_json::from_value(pod).unwrap())];
+            let samples = Samples::from([("p".to_owned(), replicas::Sample { value: 300, at: now, window })]);
+            let found = replicas::per_pod(&pods, samples, &Target::Average(100), 1, tolerance, starting, now);
+            assert_eq!(found.ok().map(|found| found.replicas), want, "{status}");
+        }
     }
 }

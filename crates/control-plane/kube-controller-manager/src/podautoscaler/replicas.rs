@@ -22,7 +22,7 @@ pub struct PodState {
     pub phase: String,
     pub deleting: bool,
     pub started: Option<Timestamp>,
-    /// Whether the pod is ready, and the last transition time.
+    /// Whether the Ready condition is true or unknown, and its last transition time.
     pub ready: Option<(bool, Option<Timestamp>)>,
 }
 
