@@ -27,18 +27,6 @@ fn plan(finalizers: &[String], ours: &str, deleting: bool, in_use: bool) -> Opti
     }
 }
 
-/// Claims a pod uses, those of its generic ephemeral volumes included.
-fn claims_of(pod: &Pod) -> Vec<String> {
-    let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
-    volumes
-        .filter_map(|v| match (&v.persistent_volume_claim, &v.ephemeral) {
-            (Some(claim), _) => Some(claim.claim_name.clone()),
-            (None, Some(_)) => Some(format!("{}-{}", pods::name(pod), v.name)),
-            _ => None,
-        })
-        .collect()
-}
-
 /// Whether a pod keeps a deleted claim. One without a node does not: the scheduler gives it none while the claim is
 /// being deleted. A finished one does, because its node may not have unmounted the volume yet.
 pub fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
@@ -85,7 +73,7 @@ pub(crate) async fn run_claims(ctx: Context) -> anyhow::Result<()> {
         if !ended || known.is_empty() || !pods::has_claims(pod) {
             return;
         }
-        for claim in decoder.decode(pod).iter().flat_map(claims_of) {
+        for claim in decoder.decode(pod).iter().flat_map(pods::claims_of) {
             q.add(format!("{}/{claim}", pod.namespace()));
         }
     });

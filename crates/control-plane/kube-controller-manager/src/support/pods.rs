@@ -87,6 +87,18 @@ pub(crate) fn has_claims(pod: &Encoded) -> bool {
     FIELDS.iter().any(|field| field.find(&pod.body).is_some())
 }
 
+/// Claims a pod uses, those of its generic ephemeral volumes included.
+pub(crate) fn claims_of(pod: &Pod) -> Vec<String> {
+    let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
+    volumes
+        .filter_map(|v| match (&v.persistent_volume_claim, &v.ephemeral) {
+            (Some(claim), _) => Some(claim.claim_name.clone()),
+            (None, Some(_)) => Some(format!("{}-{}", name(pod), v.name)),
+            _ => None,
+        })
+        .collect()
+}
+
 /// The pods that mention a claim, or whose ephemeral volume it may be. Few do, and only those are worth decoding.
 pub(crate) fn that_may_claim(pods: &Informer<Pod>, namespace: &str, claim: &str) -> Vec<Pod> {
     let name = Finder::new(claim);

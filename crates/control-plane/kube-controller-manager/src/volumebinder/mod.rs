@@ -15,6 +15,7 @@ mod volumes;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use client::{Delta, EventRecorder, Informer, WorkQueue, run_workers};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
@@ -25,12 +26,14 @@ use crate::Context;
 use crate::support::pods;
 use crate::volume_metrics::{self, Operations};
 pub(crate) use fields::claim_class;
-use fields::{claim_key, volume_name};
+use fields::{claim_key, claim_phase, volume_name};
 pub(crate) use recycler_pod::Templates;
 
 /// Indexes volumes by their claim's key, and claims by their volume's name, which is empty for unbound ones.
 const BINDING_INDEX: &str = "volume-binding";
 const MAX_RECYCLER_PODS: usize = 64;
+/// Events expire, by default after an hour, and only they say what a pending claim waits for.
+const EVENT_RENEWAL: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Key {
@@ -55,6 +58,10 @@ struct Controller {
 }
 
 pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
+    run_with(ctx, EVENT_RENEWAL).await
+}
+
+async fn run_with(ctx: Context, event_renewal: Duration) -> anyhow::Result<()> {
     let controller = Arc::new(Controller {
         claims: ctx.client.informer(),
         volumes: ctx.client.informer(),
@@ -87,7 +94,18 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let c = controller.clone();
     ctx.subscribe(&controller.claims, move |delta| c.claim_changed(delta));
     controller.claims.synced().await;
+    let c = controller.clone();
+    ctx.subscribe(&controller.pods, move |delta| c.pod_changed(delta));
     controller.pods.synced().await;
+    let c = controller.clone();
+    let renewing = ctx.shutdown.run_until_cancelled(async move {
+        loop {
+            tokio::time::sleep(event_renewal).await;
+            for claim in c.claims.list(None) {
+                c.enqueue_if_pending(claim.key());
+            }
+        }
+    });
     let c = controller.clone();
     let recycling = run_workers(
         controller.recycle_queue.clone(),
@@ -111,7 +129,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
             result.map(|()| None)
         }
     });
-    tokio::join!(binding, recycling);
+    tokio::join!(binding, recycling, renewing);
     Ok(())
 }
 
@@ -119,6 +137,22 @@ impl Controller {
     fn enqueue_claims_of(&self, volume: &str) {
         for claim in self.claims.by_index(BINDING_INDEX, volume) {
             self.queue.add(Key::Claim(claim.key()));
+        }
+    }
+
+    fn enqueue_if_pending(&self, key: String) {
+        if self.claims.get_key_typed(&key).is_some_and(|claim| claim_phase(&claim) == "Pending") {
+            self.queue.add(Key::Claim(key));
+        }
+    }
+
+    /// A claim that waits for its first consumer reports which pod that is.
+    fn pod_changed(&self, delta: &Delta) {
+        let Delta::Added(pod) = delta else { return };
+        if pod.attributes.field("spec.nodeName").is_none_or(str::is_empty) && pods::has_claims(pod) {
+            for claim in self.pods.decode(pod).iter().flat_map(pods::claims_of) {
+                self.enqueue_if_pending(format!("{}/{claim}", pod.namespace()));
+            }
         }
     }
 
@@ -158,13 +192,7 @@ impl Controller {
 
     /// The unfinished pods that use a claim.
     fn pods_using(&self, namespace: &str, claim: &str) -> Vec<Pod> {
-        let uses = |pod: &Pod| {
-            let mut sources = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-            sources.any(|v| match &v.persistent_volume_claim {
-                Some(source) => source.claim_name == claim,
-                None => v.ephemeral.is_some() && format!("{}-{}", pods::name(pod), v.name) == claim,
-            })
-        };
+        let uses = |pod: &Pod| pods::claims_of(pod).iter().any(|name| name == claim);
         let decoded = pods::that_may_claim(&self.pods, namespace, claim).into_iter();
         decoded.filter(|pod| uses(pod) && !pods::is_terminal(pod)).collect()
     }

@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde_json::{Value, json};
@@ -6,6 +8,7 @@ use super::fields::BIND_COMPLETED;
 use super::plan::*;
 use super::recycler_pod::{Templates, has_succeeded};
 use crate::VolumeSettings;
+use crate::support::fake_api::FakeApi;
 
 fn volume_with(annotations: Value, more: Value) -> PersistentVolume {
     let mut volume = json!({"metadata": {"name": "v", "annotations": annotations},
@@ -173,5 +176,43 @@ fn only_the_created_recycler_pod_can_succeed() {
         let pod: Pod =
             serde_json::from_value(json!({"metadata": metadata, "status": {"phase": phase}})).unwrap();
         assert_eq!(has_succeeded(Some(&pod), "own").ok(), want, "{metadata} {phase}");
+    }
+}
+
+/// Runs the binder until it has reported that a claim waits for its first consumer.
+async fn with_waiting_claim(event_renewal: Duration) -> FakeApi {
+    let class = json!({"metadata": {"name": "late"}, "provisioner": "p", "volumeBindingMode": "WaitForFirstConsumer"});
+    let claim = json!({"metadata": {"namespace": "default", "name": "data", "uid": "u"},
+        "spec": {"storageClassName": "late"}, "status": {"phase": "Pending"}});
+    let api = FakeApi::with(vec![("storageclasses", class), ("persistentvolumeclaims", claim)]).await;
+    tokio::spawn(super::run_with(api.ctx.clone(), event_renewal));
+    assert!(api.event().await.starts_with("Normal WaitForFirstConsumer"));
+    api
+}
+
+#[tokio::test]
+async fn a_waiting_claim_names_a_pod_that_is_created_later() {
+    let api = with_waiting_claim(super::EVENT_RENEWAL).await;
+    let volume = json!({"name": "v", "persistentVolumeClaim": {"claimName": "data"}});
+    let pod = json!({"metadata": {"namespace": "default", "name": "web"},
+        "spec": {"containers": [], "volumes": [volume]}});
+    api.apply("pods", &pod);
+    let mut request = api.request().await;
+    // Repeats of the first event.
+    while request.line.starts_with("PATCH") {
+        request.accept().await;
+        request = api.request().await;
+    }
+    assert_eq!(
+        request.accept_event().await,
+        "Normal WaitForPodScheduled waiting for pod web to be scheduled"
+    );
+}
+
+#[tokio::test]
+async fn a_pending_claim_renews_its_event() {
+    let api = with_waiting_claim(Duration::from_millis(20)).await;
+    for count in 2..5 {
+        assert_eq!(api.request().await.accept().await["count"], count);
     }
 }
