@@ -27,6 +27,8 @@ use crate::support::status::update_status_with_retry;
 use plan::{Revision, Step};
 
 const REVISION_HASH: &str = "controller.kubernetes.io/hash";
+/// A sync gives up creating pods after this many. Under a full quota each further attempt would only leave a claim.
+const FAILED_CREATIONS_MAX: usize = 10;
 
 struct Controller {
     ctx: Context,
@@ -157,9 +159,20 @@ impl Controller {
             }
         }
         let mut undone = Vec::new();
+        let mut failed_creations = 0;
         for step in plan.steps {
             let result = match &step {
-                Step::Create(pod) => self.create(key, &set, &owner, pod).await,
+                Step::Create(pod) => {
+                    let created = match failed_creations < FAILED_CREATIONS_MAX {
+                        true => self.create(key, &set, &owner, pod).await,
+                        false => Ok(false),
+                    };
+                    failed_creations += usize::from(created.is_err());
+                    if !matches!(created, Ok(true)) {
+                        undone.push(pod.clone());
+                    }
+                    created.map(|_| ())
+                }
                 // A surplus pod must own its claims before it goes, and one that is wanted again must not.
                 Step::Delete(pod)
                     if unprepared.contains(&pods::name(pod))
@@ -180,9 +193,6 @@ impl Controller {
                 Step::Claims(pod) => self.make_claims(&set, pod).await,
             };
             if let Err(error) = result {
-                if let Step::Create(pod) = step {
-                    undone.push(pod);
-                }
                 failure = failure.or(Some(error));
             }
         }
@@ -212,7 +222,8 @@ impl Controller {
         Ok(waits.filter(|d| !d.is_zero()).min().map(|d| d + Duration::from_millis(10)))
     }
 
-    async fn create(&self, key: &str, set: &StatefulSet, owner: &Owner, pod: &Pod) -> anyhow::Result<()> {
+    /// Returns whether the pod was created.
+    async fn create(&self, key: &str, set: &StatefulSet, owner: &Owner, pod: &Pod) -> anyhow::Result<bool> {
         let name = pods::name(pod);
         for claim in self.claims_of(set, pod) {
             let owners = claim.metadata.owner_references.unwrap_or_default();
@@ -227,10 +238,10 @@ impl Controller {
                 self.expectations.created(key, &created.metadata);
                 let text = format!("Create Pod {name} in StatefulSet {} successful", owner.name);
                 self.recorder.normal(&reference(set), "SuccessfulCreate", text);
-                Ok(())
+                Ok(true)
             }
-            // The informer will observe it shortly.
-            Err(error) if error.is_already_exists() || error.is_namespace_terminating() => Ok(()),
+            // The pod of that name may be another owner's. Its next change queues the set.
+            Err(error) if error.is_already_exists() || error.is_namespace_terminating() => Ok(false),
             Err(error) => {
                 let text = format!(
                     "Create Pod {name} in StatefulSet {} failed error: {}",

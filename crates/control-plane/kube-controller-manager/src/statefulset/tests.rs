@@ -171,3 +171,32 @@ async fn a_set_waits_until_the_cache_shows_the_new_owner_of_a_claim() {
     api.next("POST /apis/apps/v1/namespaces/other/controllerrevisions").await.accept().await;
     api.next("PUT /apis/apps/v1/namespaces/other/statefulsets/k/status").await;
 }
+
+#[tokio::test]
+async fn a_parallel_set_does_not_try_all_of_its_pods_while_they_are_refused() {
+    let mut set = set();
+    set["spec"]["replicas"] = json!(100);
+    set["spec"]["podManagementPolicy"] = json!("Parallel");
+    set["spec"]["volumeClaimTemplates"] = json!([]);
+    let api = FakeApi::with(vec![("statefulsets", set)]).await;
+    tokio::spawn(super::run(api.ctx.clone()));
+    api.next(REVISE).await.accept().await;
+    for _ in 0..10 {
+        api.next("POST /api/v1/namespaces/default/pods").await.fail(403, "Forbidden").await;
+    }
+    assert_eq!(api.next(&format!("PUT {SET}/status")).await.body["status"]["replicas"], 0);
+}
+
+#[tokio::test]
+async fn a_foreign_pod_that_holds_a_name_is_no_replica() {
+    let mut set = set();
+    set["spec"]["replicas"] = json!(1);
+    set["spec"]["volumeClaimTemplates"] = json!([]);
+    let (_, mut foreign) = pod("db-0", false);
+    foreign["metadata"]["labels"]["app"] = json!("other");
+    let api = FakeApi::with(vec![("statefulsets", set), ("pods", foreign)]).await;
+    tokio::spawn(super::run(api.ctx.clone()));
+    api.next(REVISE).await.accept().await;
+    api.next("POST /api/v1/namespaces/default/pods").await.fail(409, "AlreadyExists").await;
+    assert_eq!(api.next(&format!("PUT {SET}/status")).await.body["status"]["replicas"], 0);
+}
