@@ -211,7 +211,7 @@ impl Controller {
         let Some(job) = self.jobs.get_key_typed(key) else { return Ok(None) };
         let uid = job.metadata.uid.as_deref().unwrap_or_default();
         // An old status lacks pods whose finalizer is gone by now, and their work would be done again.
-        if self.statuses.is_stale(uid, &job.metadata) {
+        if self.statuses.lags(&self.ctx, uid, &job).await? {
             return Ok(Some(RECHECK));
         }
         if external_controller(&job).is_some() {

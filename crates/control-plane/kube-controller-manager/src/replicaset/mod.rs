@@ -115,7 +115,7 @@ impl<K: Replicated> Controller<K> {
             return Ok(None);
         };
         // Its status would be refused. The informer's event queues the set again.
-        if self.statuses.is_stale(key, set.meta()) {
+        if self.statuses.lags(&self.ctx, key, &set).await? {
             return Ok(Some(RECHECK));
         }
         let owner = Owner::of(&set);

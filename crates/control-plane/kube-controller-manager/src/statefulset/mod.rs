@@ -112,7 +112,7 @@ impl Controller {
         // Without the last pod, an ordered set would go on beside it; an old status names an old current revision.
         // An old claim hides that it is about to be deleted with its pod.
         if !self.expectations.satisfied(key, self.pods.revision())
-            || self.statuses.is_stale(key, &set.metadata)
+            || self.statuses.lags(&self.ctx, key, &set).await?
             || self.claim_writes.is_after(key, self.claims.revision())
         {
             return Ok(Some(RECHECK));

@@ -2,12 +2,17 @@
 //! repeat them, or miss that they are out of date.
 
 use std::collections::{HashMap, HashSet};
+use std::fmt::Debug;
 use std::time::Duration;
 
 use client::Delta;
+use k8s_openapi::NamespaceResourceScope;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use tokio::time::Instant;
+
+use crate::Context;
 
 /// After this long an expectation counts as met: the informer may have missed an add and its delete.
 const TIMEOUT: Duration = Duration::from_secs(300);
@@ -136,6 +141,29 @@ impl OwnWrites {
         self.is_after(key, revision(cached))
     }
 
+    /// As [`OwnWrites::is_stale`], for an object whose old copy would create or delete pods. At the timeout the API
+    /// server decides: either the cache still lags, or a restore has undone the write.
+    pub(crate) async fn lags<K>(&self, ctx: &Context, key: &str, cached: &K) -> kube::Result<bool>
+    where
+        K: kube::Resource<DynamicType = (), Scope = NamespaceResourceScope>
+            + Clone
+            + Debug
+            + DeserializeOwned,
+    {
+        let meta = cached.meta();
+        let written = self.0.lock().get(key).copied();
+        let Some((_, at)) = written.filter(|(wrote, _)| revision(meta) < *wrote) else { return Ok(false) };
+        if at.elapsed() < TIMEOUT {
+            return Ok(true);
+        }
+        let api = ctx.client.namespaced::<K>(meta.namespace.as_deref().unwrap_or_default());
+        let Some(live) = api.get_opt(meta.name.as_deref().unwrap_or_default()).await? else {
+            return Ok(true);
+        };
+        self.record(key, live.meta());
+        Ok(revision(meta) < revision(live.meta()))
+    }
+
     /// Whether the last write came after this revision.
     pub(crate) fn is_after(&self, key: &str, observed: u64) -> bool {
         let mut writes = self.0.lock();
@@ -209,6 +237,27 @@ mod tests {
                 let now = start + Duration::from_secs(second);
                 assert_eq!(written.is_reached(observed, now), want, "{checks:?} {second}");
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn an_old_copy_is_used_after_the_timeout_only_if_the_server_has_no_newer_one() {
+        use k8s_openapi::api::batch::v1::Job;
+        use serde_json::json;
+
+        let job =
+            |version: &str| json!({"metadata": {"namespace": "n", "name": "j", "resourceVersion": version}});
+        let cached: Job = serde_json::from_value(job("5")).unwrap();
+        let api = crate::support::fake_api::FakeApi::with(Vec::new()).await;
+        for (live, want) in [("9", true), ("5", false)] {
+            let writes = OwnWrites::default();
+            writes.0.lock().insert("j".to_owned(), (9, Instant::now() - TIMEOUT));
+            let serve = async {
+                api.next("GET /apis/batch/v1/namespaces/n/jobs/j").await.answer(200, &job(live)).await;
+            };
+            let (lags, ()) = tokio::join!(writes.lags(&api.ctx, "j", &cached), serve);
+            assert_eq!(lags.unwrap(), want, "{live}");
+            assert_eq!(writes.lags(&api.ctx, "j", &cached).await.unwrap(), want, "{live}");
         }
     }
 }
