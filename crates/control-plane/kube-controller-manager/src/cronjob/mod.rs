@@ -47,8 +47,12 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     ownership::index_by_controller(&controller.jobs);
     let queue = ctx.queue("cronjob");
-    let q = queue.clone();
-    ctx.subscribe(&controller.crons, move |delta| q.add(delta.key()));
+    let (q, c) = (queue.clone(), controller.clone());
+    ctx.subscribe(&controller.crons, move |delta| {
+        let edit = delta.old().and_then(|old| c.crons.decode(old).zip(c.crons.decode(delta.object())));
+        let wait = edit.and_then(|(old, new)| wait_after_edit(&old, &new, c.ctx.clock.now()));
+        q.add_after(delta.key(), wait.unwrap_or_default());
+    });
     controller.crons.synced().await;
     let q = queue.clone();
     ctx.subscribe(&controller.jobs, move |delta| {
@@ -133,6 +137,19 @@ fn latest(schedule: &Schedule, zone: &TimeZone, mut known: Timestamp, now: Times
         }
     }
     known
+}
+
+fn until_just_after(at: Timestamp, now: Timestamp) -> Duration {
+    Duration::try_from(at.duration_since(now)).unwrap_or_default() + Duration::from_millis(100)
+}
+
+/// The time to the first run of a changed schedule. A sync at the edit would start a job for one of its past times.
+fn wait_after_edit(old: &CronJob, new: &CronJob, now: Timestamp) -> Option<Duration> {
+    if old.spec.schedule == new.spec.schedule && old.spec.time_zone == new.spec.time_zone {
+        return None;
+    }
+    let (schedule, zone) = (Schedule::parse(&new.spec.schedule).ok()?, zone(&new.spec).ok()?);
+    due(new, &schedule, &zone, now).next.map(|next| until_just_after(next, now))
 }
 
 impl Controller {
@@ -284,9 +301,6 @@ impl Controller {
         };
         let now = self.ctx.clock.now();
         let due = due(cron, &schedule, &zone, now);
-        let wait = |at: Timestamp| {
-            Duration::try_from(at.duration_since(now)).unwrap_or_default() + Duration::from_millis(100)
-        };
         let Some(next) = due.next else {
             let text = format!(
                 "invalid schedule: {} : time difference between two schedules is less than 1 second",
@@ -295,7 +309,7 @@ impl Controller {
             self.recorder.warning(&regarding, "InvalidSchedule", text);
             return Ok(None);
         };
-        let again = Some(wait(next));
+        let again = Some(until_just_after(next, now));
         let Some(at) = due.at else { return Ok(again) };
         if due.missed > MISSED_MAX {
             self.recorder.warning(
@@ -523,5 +537,21 @@ mod tests {
         api.next("GET /apis/batch/v1/namespaces/n/cronjobs/c").await.answer(200, &cron).await;
         let write = api.next("PUT /apis/batch/v1/namespaces/n/cronjobs/c/status").await;
         assert_eq!(write.body["status"]["active"], cron["status"]["active"]);
+    }
+
+    #[test]
+    fn an_edit_of_the_schedule_waits_for_its_next_time() {
+        let cron = |schedule: &str| -> CronJob {
+            serde_json::from_value(
+                json!({"metadata": {}, "status": {"lastScheduleTime": "2026-01-01T03:00:00Z"},
+                "spec": {"schedule": schedule, "timeZone": "UTC", "jobTemplate": {}}}),
+            )
+            .unwrap()
+        };
+        let now: Timestamp = "2026-01-01T14:00:00Z".parse().unwrap();
+        for (schedule, hours) in [("0 5 * * *", Some(15)), ("0 3 * * *", None), ("never", None)] {
+            let wait = wait_after_edit(&cron("0 3 * * *"), &cron(schedule), now);
+            assert_eq!(wait.map(|wait| wait.as_secs() / 3600), hours, "{schedule}");
+        }
     }
 }
