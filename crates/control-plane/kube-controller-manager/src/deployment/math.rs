@@ -158,7 +158,10 @@ fn share(t: Targets, deployment_replicas: i32, set: &ReplicaSet, to_add: i32, ad
         -current
     } else {
         // Fall back to the status for ReplicaSets without the annotation.
-        let before = max_annotation(set).unwrap_or(deployment_replicas).max(1);
+        let before = max_annotation(set).filter(|max| *max > 0).unwrap_or(deployment_replicas);
+        if before <= 0 {
+            return 0;
+        }
         (f64::from(current) * f64::from(t.max_total()) / f64::from(before)).round() as i32 - current
     };
     let left = to_add - added;
@@ -254,6 +257,8 @@ mod tests {
         // 10 -> 5.
         assert_eq!(sizes(t(5, 0, 0), &[set("a", 8, 10, 1), set("b", 2, 10, 2)]), [4, 1]);
         assert_eq!(sizes(t(0, 0, 0), &[set("a", 8, 10, 1), set("b", 2, 10, 2)]), [0, 0]);
+        // Without the earlier scale there are no proportions, and the largest takes the difference.
+        assert_eq!(sizes(t(5, 0, 0), &[set("a", 8, 0, 1), set("b", 2, 0, 2)]), [3, 2]);
         // The rounding remainder goes to the largest ReplicaSet.
         assert_eq!(
             sizes(t(7, 0, 0), &[set("a", 3, 6, 1), set("b", 2, 6, 2), set("c", 1, 6, 3)]).iter().sum::<i32>(),
