@@ -28,7 +28,7 @@ struct Range {
     /// How many use each used subnet. After a change of the mask's size, nodes share subnets or have several.
     used: BTreeMap<u128, u32>,
     by_node: HashMap<String, RangeInclusive<u128>>,
-    /// All subnets below this index are used.
+    /// Goes round the range: the pods of a deleted node may still run, and other nodes still route to them.
     search_from: u128,
 }
 
@@ -76,8 +76,9 @@ impl Range {
         IpNet::new(address, self.mask).ok()
     }
 
-    /// The indexes of the subnets that overlap `other`, if it is within the range.
+    /// The indexes of the subnets that overlap `other`, if any do.
     fn overlap(&self, other: &IpNet) -> Option<RangeInclusive<u128>> {
+        let other = if other.contains(&self.range) { &self.range } else { other };
         let (first, last) = (self.index(other.network())?, self.index(other.broadcast())?);
         Some(first..=last.min(first.saturating_add(65_536)))
     }
@@ -111,13 +112,9 @@ impl Range {
         {
             return self.part(*index);
         }
-        while self.used.contains_key(&self.search_from) {
-            self.search_from += 1;
-        }
-        let next = self.search_from;
-        if next >= self.capacity() {
-            return None;
-        }
+        let mut indexes = (self.search_from..self.capacity()).chain(0..self.search_from);
+        let next = indexes.find(|index| !self.used.contains_key(index))?;
+        self.search_from = next + 1;
         self.assign(next..=next, node);
         self.part(next)
     }
@@ -128,7 +125,6 @@ impl Range {
                 Some(users) if *users > 1 => *users -= 1,
                 _ => {
                     self.used.remove(&index);
-                    self.search_from = self.search_from.min(index);
                 }
             }
         }
@@ -227,14 +223,36 @@ mod tests {
     #[test]
     fn a_second_attempt_keeps_the_subnet_of_the_first() {
         let mut range = Range::new("10.244.0.0/22".parse().unwrap(), 24).unwrap();
-        let (lower, first) = (range.allocate("gone"), range.allocate("a"));
+        range.allocate("gone");
+        let first = range.allocate("a");
         range.release("gone");
         assert_eq!(range.allocate("a"), first);
-        assert_eq!(range.allocate("b"), lower);
     }
 
     #[test]
-    fn allocates_the_lowest_free_subnet() {
+    fn the_subnet_of_a_deleted_node_is_used_again_last() {
+        let mut range = Range::new("10.244.0.0/22".parse().unwrap(), 24).unwrap();
+        range.allocate("gone");
+        range.release("gone");
+        let got = ["a", "b", "c", "d"].map(|node| range.allocate(node).unwrap().to_string());
+        assert_eq!(got, ["10.244.1.0/24", "10.244.2.0/24", "10.244.3.0/24", "10.244.0.0/24"]);
+        assert_eq!(range.allocate("e"), None);
+    }
+
+    #[test]
+    fn a_range_around_the_cluster_cidr_leaves_no_subnet() {
+        let mut range = Range::new("10.244.0.0/22".parse().unwrap(), 24).unwrap();
+        range.occupy(&"10.244.0.0/16".parse().unwrap(), "large");
+        assert_eq!(range.allocate("a"), None);
+        range.release("large");
+        range.exclude(&"::/0".parse().unwrap());
+        assert!(range.allocate("a").is_some());
+        range.exclude(&"10.0.0.0/8".parse().unwrap());
+        assert_eq!(range.allocate("b"), None);
+    }
+
+    #[test]
+    fn allocates_only_free_subnets() {
         let mut range = Range::new("10.244.0.0/22".parse().unwrap(), 24).unwrap();
         range.exclude(&"10.244.1.0/25".parse().unwrap());
         range.occupy(&"10.244.2.0/24".parse().unwrap(), "c");
