@@ -25,6 +25,8 @@ use crate::support::status::update_status;
 
 /// The full resync period, in case a deletion raced with a charge.
 const RECOUNT: Duration = Duration::from_secs(300);
+/// How often a resource is looked for that a quota counts and discovery lacks.
+const REDISCOVER: Duration = Duration::from_secs(10);
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Resources that quotas count under names of their own.
 const NAMED: [&str; 7] = [
@@ -81,7 +83,15 @@ impl Controller {
         let quota = object.to_value()?;
         let hard = amounts(&quota["spec"]["hard"]);
         let (mut used, mut visited, mut unlisted) = (Amounts::new(), 0, Vec::new());
-        for resource in self.counted(&hard).await? {
+        let counted = self.counted(&hard).await?;
+        // Discovery lacks a resource also while its server is down, and its objects remain.
+        let undiscovered: Vec<&str> = hard
+            .keys()
+            .map(String::as_str)
+            .filter(|name| name.starts_with("count/"))
+            .filter(|name| !counted.iter().any(|r| count_name(&r.group, &r.plural) == *name))
+            .collect();
+        for resource in counted {
             let informer = self.watch(&resource);
             // A custom resource that cannot be listed must not hold a worker for good.
             if tokio::time::timeout(LIST_TIMEOUT, informer.synced()).await.is_err() {
@@ -102,7 +112,7 @@ impl Controller {
                 tracks(&r.group, &r.plural, name) || count_name(&r.group, &r.plural) == name
             })
         };
-        let amount = |name: &String| match is_unknown(name) {
+        let amount = |name: &String| match is_unknown(name) || undiscovered.contains(&name.as_str()) {
             true => quota["status"]["used"].get(name).cloned(),
             false => Some(json!(
                 used.get(name).copied().unwrap_or(Quantity::new(0, Format::DecimalSi)).to_string()
@@ -120,7 +130,7 @@ impl Controller {
         }
         match unlisted.first() {
             Some(resource) => anyhow::bail!("{resource} cannot be listed"),
-            None => Ok(Some(RECOUNT)),
+            None => Ok(Some(if undiscovered.is_empty() { RECOUNT } else { REDISCOVER })),
         }
     }
 
@@ -313,5 +323,19 @@ mod tests {
         tokio::spawn(run(api.ctx.clone()));
         let write = api.next("PUT /api/v1/namespaces/n/resourcequotas/q/status").await;
         assert_eq!(write.body["status"]["used"], json!({"pods": "0", "count/jobs.batch": "1"}));
+    }
+
+    #[tokio::test]
+    async fn a_resource_that_discovery_lacks_keeps_its_usage() {
+        let limits = json!({"pods": "1", "count/widgets.example.com": "1"});
+        let quota = json!({"metadata": {"namespace": "n", "name": "q"}, "spec": {"hard": limits}, "status": {"hard": limits, "used": limits}});
+        let api = crate::support::fake_api::FakeApi::with(vec![("resourcequotas", quota)]).await;
+        api.ctx.client.informer::<k8s_openapi::api::core::v1::Pod>().synced().await;
+        tokio::spawn(run(api.ctx.clone()));
+        for line in ["GET /api", "GET /apis"] {
+            api.next(line).await.answer(200, &json!({})).await;
+        }
+        let write = api.next("PUT /api/v1/namespaces/n/resourcequotas/q/status").await;
+        assert_eq!(write.body["status"]["used"], json!({"pods": "0", "count/widgets.example.com": "1"}));
     }
 }
