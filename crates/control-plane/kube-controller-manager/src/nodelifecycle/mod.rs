@@ -8,6 +8,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use apimachinery::object::Encoded;
 use client::{Delta, EventRecorder, Informer, Selection, WorkQueue, run_workers};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -64,8 +65,8 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let c = controller.clone();
     ctx.subscribe(&leases, move |delta| {
         // Only record the heartbeat: the node's timer checks it.
-        if let Delta::Added(new) | Delta::Updated { new, .. } = delta
-            && let Some(health) = c.health.lock().get_mut(new.name())
+        if is_renewal(delta)
+            && let Some(health) = c.health.lock().get_mut(delta.object().name())
         {
             health.last_heartbeat = Instant::now();
         }
@@ -89,6 +90,16 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     })
     .await;
     Ok(())
+}
+
+/// Others write leases too, as when they label them or store them anew. An earlier time counts: clocks are set back.
+fn is_renewal(delta: &Delta) -> bool {
+    let renewed = |lease: &Encoded| lease.decode::<Lease>().ok()?.spec?.renew_time;
+    match delta {
+        Delta::Added(_) => true,
+        Delta::Updated { old, new } => renewed(old) != renewed(new),
+        Delta::Deleted(_) => false,
+    }
 }
 
 /// The reference that events about nodes carry: the name stands in for the UID, as kubelets do it.
@@ -261,7 +272,7 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
-    use crate::support::fake_api::FakeApi;
+    use crate::support::fake_api::{FakeApi, encoded};
 
     fn node(taints: Value) -> (&'static str, Value) {
         let status = json!({"conditions": [{"type": "Ready", "status": "False"}]});
@@ -316,5 +327,17 @@ mod tests {
         };
         let taints = patch["spec"]["taints"].as_array().unwrap();
         assert_eq!(taints.iter().map(|t| t["effect"].as_str().unwrap()).collect::<Vec<_>>(), ["NoSchedule"]);
+    }
+
+    #[test]
+    fn only_a_new_renewal_time_is_a_heartbeat() {
+        let lease = |second: &str, label: &str| {
+            encoded(&json!({"metadata": {"name": "a", "labels": {"l": label}},
+                "spec": {"renewTime": format!("2026-01-01T00:00:{second}.000000Z")}}))
+        };
+        for (second, label, want) in [("20", "old", true), ("00", "old", true), ("10", "new", false)] {
+            let delta = Delta::Updated { old: lease("10", "old"), new: lease(second, label) };
+            assert_eq!(is_renewal(&delta), want, "{second} {label}");
+        }
     }
 }
