@@ -17,6 +17,8 @@ use crate::Context;
 use crate::support::errors::IgnoreNotFound;
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
+/// The label of the addresses that the API server allocates. Others do not come from a ServiceCIDR.
+const MANAGED_BY: (&str, &str) = ("ipaddress.kubernetes.io/managed-by", "ipallocator.k8s.io");
 /// Allocators may not know of a deletion yet for this long.
 const GRACE: Duration = Duration::from_secs(10);
 const BLOCKED: &str =
@@ -37,7 +39,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         woken();
     });
     ctx.subscribe(&addresses, move |delta| {
-        if matches!(delta, Delta::Deleted(_)) {
+        if !matches!(delta, Delta::Added(_)) {
             wake();
         }
     });
@@ -56,12 +58,19 @@ fn prefixes(range: &ServiceCIDR) -> Vec<IpNet> {
     range.spec.iter().flat_map(|s| s.cidrs.iter().flatten()).filter_map(|c| c.parse().ok()).collect()
 }
 
+/// Whether a Service can get the address from this range.
+fn offers(range: &IpNet, address: &IpAddr) -> bool {
+    range.contains(address)
+        && *address != range.network()
+        && (address.is_ipv6() || *address != range.broadcast())
+}
+
 /// Whether every address stays within some other range. `others` are the ranges that stay.
 fn can_delete(going: &[IpNet], others: &[IpNet], addresses: &[IpAddr]) -> bool {
     going.iter().all(|g| others.iter().any(|o| o.contains(g)))
         || !addresses
             .iter()
-            .any(|a| going.iter().any(|g| g.contains(a)) && !others.iter().any(|o| o.contains(a)))
+            .any(|a| going.iter().any(|g| offers(g, a)) && !others.iter().any(|o| offers(o, a)))
 }
 
 async fn sync(
@@ -91,7 +100,12 @@ async fn sync(
         .filter(|r| r.metadata.deletion_timestamp.is_none())
         .flat_map(prefixes)
         .collect();
-    let used: Vec<IpAddr> = addresses.list(None).iter().filter_map(|a| a.name().parse().ok()).collect();
+    let used: Vec<IpAddr> = addresses
+        .list(None)
+        .iter()
+        .filter(|a| a.attributes.label(MANAGED_BY.0) == Some(MANAGED_BY.1))
+        .filter_map(|a| a.name().parse().ok())
+        .collect();
     if !can_delete(&prefixes(&range), &others, &used) {
         set_ready(ctx, range, "False", "Terminating", BLOCKED, now).await?;
         return Ok(None);
@@ -164,6 +178,8 @@ mod tests {
             (vec!["10.0.0.0/8"], vec!["10.1.0.1"], true),
             (vec!["10.1.0.0/24"], vec!["10.1.0.1"], true),
             (vec!["10.1.0.0/24"], vec!["10.1.1.1"], false),
+            (vec!["10.1.0.0/24"], vec!["10.1.0.255"], false),
+            (vec!["10.1.1.0/24"], vec!["10.1.1.0"], false),
         ] {
             let used: Vec<IpAddr> = addresses.iter().map(|a| a.parse().unwrap()).collect();
             assert_eq!(
@@ -181,7 +197,7 @@ mod tests {
                 json!({"name": name, "finalizers": [FINALIZER], "deletionTimestamp": "2020-01-01T00:00:00Z"});
             ("servicecidrs", json!({"metadata": metadata, "spec": {"cidrs": ["10.0.0.0/24"]}}))
         };
-        let address = json!({"metadata": {"name": "10.0.0.1"}});
+        let address = json!({"metadata": {"name": "10.0.0.1", "labels": {(MANAGED_BY.0): MANAGED_BY.1}}});
         let api = crate::support::fake_api::FakeApi::with(vec![
             range("a"),
             range("b"),
@@ -197,5 +213,19 @@ mod tests {
         api.delete("ipaddresses", &address);
         let release = api.next("PATCH /apis/networking.k8s.io/v1/servicecidrs/a").await;
         assert_eq!(release.body["metadata"], json!({"resourceVersion": "1", "finalizers": []}));
+    }
+
+    #[tokio::test]
+    async fn an_address_of_another_allocator_does_not_keep_a_range() {
+        let metadata =
+            json!({"name": "a", "finalizers": [FINALIZER], "deletionTimestamp": "2020-01-01T00:00:00Z"});
+        let range = json!({"metadata": metadata, "spec": {"cidrs": ["10.0.0.0/24"]}});
+        let address = json!({"metadata": {"name": "10.0.0.1"}});
+        let api =
+            crate::support::fake_api::FakeApi::with(vec![("servicecidrs", range), ("ipaddresses", address)])
+                .await;
+        tokio::spawn(run(api.ctx.clone()));
+        let release = api.next("PATCH /apis/networking.k8s.io/v1/servicecidrs/a").await;
+        assert_eq!(release.body["metadata"]["finalizers"], json!([]));
     }
 }
