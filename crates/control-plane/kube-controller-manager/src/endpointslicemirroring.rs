@@ -1,6 +1,7 @@
 //! endpointslice-mirroring-controller: mirrors user-managed Endpoints to EndpointSlices.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,7 +20,6 @@ use crate::support::errors::{ApiError, IgnoreNotFound};
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
-const HEADLESS: &str = "service.kubernetes.io/headless";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 const TRIGGER_TIME: &str = "endpoints.kubernetes.io/last-change-trigger-time";
@@ -46,9 +46,11 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     services.synced().await;
     let q = queue.clone();
     ctx.subscribe(&slices, move |delta| {
-        let a = &delta.object().attributes;
-        if let (Some(MANAGER), Some(service)) = (a.label(MANAGED_BY), a.label(SERVICE_NAME)) {
-            q.add(format!("{}/{service}", a.namespace));
+        for slice in [Some(delta.object()), delta.old()].into_iter().flatten() {
+            let a = &slice.attributes;
+            if let (Some(MANAGER), Some(service)) = (a.label(MANAGED_BY), a.label(SERVICE_NAME)) {
+                q.add(format!("{}/{service}", a.namespace));
+            }
         }
     });
     slices.synced().await;
@@ -108,7 +110,6 @@ fn wanted(endpoints: &Endpoints, max: usize) -> Vec<EndpointSlice> {
     let meta = &endpoints.metadata;
     let name = meta.name.clone().unwrap_or_default();
     let mut labels = meta.labels.clone().unwrap_or_default();
-    labels.remove(HEADLESS);
     labels.insert(SERVICE_NAME.to_owned(), name.clone());
     labels.insert(MANAGED_BY.to_owned(), MANAGER.to_owned());
     let mut annotations = meta.annotations.clone().unwrap_or_default();
@@ -139,8 +140,13 @@ fn wanted(endpoints: &Endpoints, max: usize) -> Vec<EndpointSlice> {
         let unready = subset.not_ready_addresses.iter().flatten().map(|a| (a, false));
         let mut families: BTreeMap<&str, Vec<Endpoint>> = BTreeMap::new();
         for (address, ready) in ready.chain(unready).take(max) {
-            let family = if address.ip.contains(':') { "IPv6" } else { "IPv4" };
-            families.entry(family).or_default().push(endpoint(address, ready));
+            // Endpoints take any spelling of an IPv6 address; those of slices must be canonical.
+            let ip = address
+                .ip
+                .parse::<IpAddr>()
+                .map_or_else(|_| address.ip.clone(), |ip| ip.to_canonical().to_string());
+            let family = if ip.contains(':') { "IPv6" } else { "IPv4" };
+            families.entry(family).or_default().push(endpoint(address, ip, ready));
         }
         for (family, list) in families {
             slices.push(EndpointSlice {
@@ -161,9 +167,9 @@ fn wanted(endpoints: &Endpoints, max: usize) -> Vec<EndpointSlice> {
     slices
 }
 
-fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
+fn endpoint(address: &EndpointAddress, ip: String, ready: bool) -> Endpoint {
     Endpoint {
-        addresses: vec![address.ip.clone()],
+        addresses: vec![ip],
         conditions: Some(EndpointConditions { ready: Some(ready), serving: None, terminating: None }),
         hostname: address.hostname.clone().filter(|h| !h.is_empty()),
         node_name: address.node_name.clone(),
@@ -286,5 +292,46 @@ mod tests {
         tokio::spawn(run(api.ctx.clone()));
         let write = api.next("PUT /apis/discovery.k8s.io/v1/namespaces/n/endpointslices/s").await;
         assert_eq!(write.body["endpoints"][0]["addresses"], json!(["1.1.1.2"]));
+    }
+
+    #[test]
+    fn addresses_are_mirrored_in_their_canonical_form() {
+        for (ip, family, want) in
+            [("2001:0DB8:0:0::1", "IPv6", "2001:db8::1"), ("::ffff:1.2.3.4", "IPv4", "1.2.3.4")]
+        {
+            let slice = json!(wanted(&without_ports("u", ip), 1000)[0]);
+            assert_eq!([&slice["addressType"], &slice["endpoints"][0]["addresses"][0]], [family, want]);
+        }
+    }
+
+    #[test]
+    fn the_headless_label_is_mirrored() {
+        const HEADLESS: &str = "service.kubernetes.io/headless";
+        let mut endpoints = without_ports("u", "1.1.1.1");
+        endpoints.metadata.labels = Some(BTreeMap::from([(HEADLESS.to_owned(), String::new())]));
+        assert_eq!(json!(wanted(&endpoints, 1000)[0])["metadata"]["labels"][HEADLESS], "");
+    }
+
+    #[tokio::test]
+    async fn a_slice_that_loses_its_labels_is_replaced() {
+        const SLICES: &str = "/apis/discovery.k8s.io/v1/namespaces/n/endpointslices";
+        let mut slice = json!(wanted(&without_ports("u", "1.1.1.1"), 1000)[0]);
+        slice["metadata"]["name"] = json!("s");
+        let service = json!({"metadata": {"name": "e", "namespace": "n"}});
+        let endpoints = json!(without_ports("u", "1.1.1.2"));
+        let objects =
+            vec![("services", service), ("endpoints", endpoints), ("endpointslices", slice.clone())];
+        let api = crate::support::fake_api::FakeApi::with(objects).await;
+        tokio::spawn(run(api.ctx.clone()));
+        api.next(&format!("PUT {SLICES}/s")).await.accept().await;
+        slice["metadata"]["labels"] = json!({});
+        api.apply("endpointslices", &slice);
+        let mut request = api.request().await;
+        // The first events may have caused another sync.
+        while request.line.starts_with("PUT ") {
+            request.accept().await;
+            request = api.request().await;
+        }
+        assert_eq!(request.line, format!("POST {SLICES}"));
     }
 }
