@@ -80,8 +80,7 @@ fn replace_data(dir: &Path, payload: &Payload, group: Option<u32>) -> io::Result
             .mode(0o600)
             .open(&target)?
             .write_all(&file.data)?;
-        let mode =
-            if group.is_some() { file.mode | (file.mode & 0o700) >> 3 & 0o050 | 0o040 } else { file.mode };
+        let mode = if group.is_some() { file.mode | 0o440 } else { file.mode };
         set(&target, mode, file.owner, group, false)?;
     }
     let staged = dir.join("..data_tmp");
@@ -190,6 +189,17 @@ mod tests {
             symlink(target, volume.join(DATA)).unwrap();
             write(&volume, &payload, None).unwrap();
             assert!(other.join("file").exists() && volume.join("a").exists(), "{target:?}");
+        }
+    }
+
+    #[test]
+    fn a_group_only_makes_files_readable() {
+        use std::os::unix::fs::MetadataExt;
+        for (mode, want) in [(0o700, 0o740), (0o600, 0o640), (0o755, 0o755), (0o004, 0o444)] {
+            let tmp = tempfile::tempdir().unwrap();
+            let payload = Payload::from([("a".into(), File { data: "1".into(), mode, owner: None })]);
+            write(tmp.path(), &payload, Some(fs::metadata(&tmp).unwrap().gid())).unwrap();
+            assert_eq!(fs::metadata(tmp.path().join("a")).unwrap().mode() & 0o7777, want, "{mode:o}");
         }
     }
 
