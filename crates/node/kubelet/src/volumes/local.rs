@@ -62,6 +62,12 @@ impl VolumeType for Persistent<'_, LocalVolumeSource> {
         let path = PathBuf::from(&self.source.path);
         host_path::check(&path, "BlockDevice").await?;
         setup.link_device(&block::LOCAL, name, &path)?;
+        setup.resync_later();
+        // There is no file system to grow, but the claim waits for its new size.
+        if let Err(error) = expand(setup.deps, setup.pod, self.claim.clone(), self.volume, self.source).await
+        {
+            setup.report_failed_expansion(name, &error);
+        }
         Ok(Mounted::device(path))
     }
 }

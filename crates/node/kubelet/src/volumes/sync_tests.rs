@@ -198,6 +198,12 @@ impl Node {
     }
 }
 
+fn pod_handle(uid: &str, spec: Value) -> Arc<PodHandle> {
+    let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": uid}, "spec": spec});
+    let encoded = Encoded::new(pod.to_string().into(), 1, |_| vec![]).unwrap();
+    Arc::new(PodHandle::new(Arc::new(encoded), false))
+}
+
 fn volumes() -> [Value; 4] {
     let name = json!({"items": [{"path": "name", "fieldRef": {"fieldPath": "metadata.name"}}]});
     [
@@ -440,4 +446,27 @@ async fn a_refresh_does_not_put_a_directory_where_a_hosts_file_was() {
     std::fs::remove_file(&file).unwrap();
     node.sync(&mut state, &volume).await.unwrap();
     assert!(!file.exists());
+}
+
+#[tokio::test]
+async fn the_claim_of_a_local_block_volume_gets_the_size_of_its_volume() {
+    use std::os::unix::fs::FileTypeExt as _;
+    // It is only linked to, never opened.
+    let mut files = std::fs::read_dir("/dev").unwrap().flatten();
+    let Some(device) = files.find(|file| file.file_type().is_ok_and(|kind| kind.is_block_device())) else {
+        return prerequisites::missing("a block device in /dev");
+    };
+    let node = Node::new();
+    let spec =
+        json!({"local": {"path": device.path()}, "volumeMode": "Block", "capacity": {"storage": "2Gi"}});
+    let volumes = node.claim(spec);
+    let path = "/api/v1/namespaces/n/persistentvolumeclaims/c";
+    let mut claim = node.objects.lock()[path].clone();
+    claim["metadata"]["namespace"] = json!("n");
+    claim["status"]["capacity"] = json!({"storage": "1Gi"});
+    node.put(path, claim);
+    let container = json!({"name": "c", "volumeDevices": [{"name": "data", "devicePath": "/d"}]});
+    let handle = pod_handle("u", json!({"volumes": volumes, "containers": [container]}));
+    PodVolumes::default().sync(&node.deps, &handle, &handle.decode().unwrap(), &[]).await.unwrap();
+    assert_eq!(node.objects.lock()[&format!("{path}/status")]["status"]["capacity"]["storage"], "2Gi");
 }
