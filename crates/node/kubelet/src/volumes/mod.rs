@@ -59,6 +59,7 @@ pub struct PodVolumes {
 }
 
 const TMPFS: &str = "tmpfs";
+const HOST_PATH: &str = "kubernetes.io/host-path";
 
 pub fn pod_dir(root: &Path, uid: &str) -> PathBuf {
     root.join("pods").join(uid)
@@ -102,7 +103,7 @@ impl PodVolumes {
             let mut setup = Setup { deps, handle, pod, pod_ips, tokens: &mut self.tokens, next_resync };
             let mounted = self.mounted.contains_key(&volume.name);
             // Checking again would put a directory in the place of a socket whose server is restarting.
-            if mounted && volume.host_path.is_some() {
+            if self.mounted.get(&volume.name).is_some_and(|known| known.plugin == HOST_PATH) {
                 continue;
             }
             let mut fail = |step, message| {

@@ -438,14 +438,17 @@ async fn a_driver_registers_once_and_is_entered_in_a_node_that_was_created_again
 
 #[tokio::test]
 async fn a_refresh_does_not_put_a_directory_where_a_hosts_file_was() {
-    let (node, mut state) = (Node::new(), PodVolumes::default());
+    let node = Node::new();
     let file = node.deps.paths.root.join("file");
-    std::fs::write(&file, "").unwrap();
-    let volume = [json!({"name": "v", "hostPath": {"path": file}})];
-    node.sync(&mut state, &volume).await.unwrap();
-    std::fs::remove_file(&file).unwrap();
-    node.sync(&mut state, &volume).await.unwrap();
-    assert!(!file.exists());
+    let inline = [json!({"name": "v", "hostPath": {"path": file}})];
+    for volume in [inline, node.claim(json!({"hostPath": {"path": file}}))] {
+        let mut state = PodVolumes::default();
+        std::fs::write(&file, "").unwrap();
+        node.sync(&mut state, &volume).await.unwrap();
+        std::fs::remove_file(&file).unwrap();
+        node.sync(&mut state, &volume).await.unwrap();
+        assert!(!file.exists(), "{volume:?}");
+    }
 }
 
 #[tokio::test]
