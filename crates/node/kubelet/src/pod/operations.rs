@@ -162,7 +162,12 @@ impl PodContext {
             self.warn("FailedPrepareDynamicResources", text.clone());
             SandboxError::Other(text)
         })?;
-        self.sync_volumes(observed).await?;
+        // A volume that cannot be refreshed, as after its ConfigMap was deleted, serves with what it has.
+        if let Err(error) = self.sync_volumes(observed).await
+            && !self.volumes.lock().await.are_usable(&self.deps.volumes, &self.pod)
+        {
+            return Err(error);
+        }
         let fail = |text: String| {
             let text = format!("Failed to create pod sandbox: {text}");
             self.warn("FailedCreatePodSandBox", text.clone());

@@ -40,9 +40,9 @@ use k8s_openapi::api::core::v1::{Pod, Volume};
 use self::claims::BoundClaim;
 pub use self::dependencies::Dependencies;
 use self::failure::{Failure, SetupError, Step};
-use self::setup::{Outcome, Setup, Token};
+use self::setup::{Outcome, RESYNC_INTERVAL, Setup, Token};
 pub use self::types::plugin;
-use crate::model::mounted::Mounted;
+use crate::model::mounted::{Measure, Mounted};
 use crate::model::pods::PodHandle;
 use crate::model::spec;
 
@@ -86,6 +86,15 @@ impl PodVolumes {
     /// When the next token renewal or volume resync is due.
     pub fn refresh_at(&self) -> Option<Timestamp> {
         self.tokens.values().map(|t| t.due(Timestamp::now())).chain(self.resync_at).min()
+    }
+
+    /// Whether the pod has all its volumes, be they up to date or not.
+    pub fn are_usable(&self, deps: &Dependencies, pod: &Pod) -> bool {
+        let is_there = |volume: &Mounted| {
+            !matches!(volume.measure, Measure::FileSystem | Measure::Driver { .. })
+                || deps.mounter.is_mount_point(&volume.path).unwrap_or(false)
+        };
+        spec::used_volumes(pod).iter().all(|volume| self.mounted.get(&volume.name).is_some_and(is_there))
     }
 
     /// Sets up what is missing and brings the rest up to date.
@@ -133,6 +142,9 @@ impl PodVolumes {
                 }
                 Err(error) => fail(step, error.to_string()),
             }
+        }
+        if failures.iter().any(|failure| failure.mounted) {
+            self.resync_at = Some(Timestamp::now() + RESYNC_INTERVAL);
         }
         handle.set_volumes(&self.mounted);
         if failures.is_empty() { Ok(()) } else { Err(failures) }

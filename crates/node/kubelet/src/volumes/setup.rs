@@ -17,7 +17,7 @@ use crate::model::pods::PodHandle;
 use crate::model::spec;
 
 /// Nodes may not watch claims.
-const RESYNC_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
+pub(super) const RESYNC_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
 
 pub type Outcome = Result<Mounted, SetupError>;
 

@@ -473,3 +473,22 @@ async fn the_claim_of_a_local_block_volume_gets_the_size_of_its_volume() {
     PodVolumes::default().sync(&node.deps, &handle, &handle.decode().unwrap(), &[]).await.unwrap();
     assert_eq!(node.objects.lock()[&format!("{path}/status")]["status"]["capacity"]["storage"], "2Gi");
 }
+
+fn user_of(uid: &str, volumes: &[Value]) -> Arc<PodHandle> {
+    let container = json!({"name": "c", "volumeMounts": [{"name": "data", "mountPath": "/data"}]});
+    pod_handle(uid, json!({"volumes": volumes, "containers": [container]}))
+}
+
+#[tokio::test]
+async fn a_volume_that_cannot_be_refreshed_is_usable_while_it_is_mounted() {
+    let (node, mut state) = (Node::new(), PodVolumes::default());
+    let handle = user_of("u", &node.claim(json!({"nfs": {"server": "files.invalid", "path": "/"}})));
+    let pod = handle.decode().unwrap();
+    assert!(!state.are_usable(&node.deps, &pod));
+    state.sync(&node.deps, &handle, &pod, &[]).await.unwrap();
+    node.objects.lock().clear();
+    assert!(state.sync(&node.deps, &handle, &pod, &[]).await.is_err());
+    assert!(state.are_usable(&node.deps, &pod) && state.refresh_at().is_some());
+    node.mounts.mounted.lock().clear();
+    assert!(!state.are_usable(&node.deps, &pod));
+}
