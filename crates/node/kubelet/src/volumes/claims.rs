@@ -1,12 +1,16 @@
 //! Finds the persistent volume behind a pod's claim, and checks that the pod may use it.
 
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
 use client::Client;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod, Volume};
+use parking_lot::Mutex;
 use pod_rules::placement::{NodeView, term_matches};
 
 use super::failure::{ClaimError, SetupError};
 use super::setup::Setup;
-use crate::model::pods::Pods;
+use crate::model::pods::PodHandle;
 use crate::model::spec;
 
 const GID_ANNOTATION: &str = "pv.beta.kubernetes.io/gid";
@@ -40,22 +44,37 @@ impl BoundClaim {
         }
     }
 
-    /// Whether the volume is for one pod only, and another pod of this node has been set up with it: one with a sandbox
-    /// has its volumes.
-    pub fn is_taken(&self, pods: &Pods, pod: &Pod) -> bool {
+    /// Refuses a volume for one pod only that another pod of this node has, and otherwise reserves it.
+    pub(super) fn reserve(&self, setup: &Setup<'_>) -> Result<(), SetupError> {
         let modes = self.volume.spec.as_ref().and_then(|spec| spec.access_modes.as_deref());
         if !matches!(modes, Some([only]) if only == "ReadWriteOncePod") {
-            return false;
+            return Ok(());
         }
-        let (namespace, uid) = (spec::namespace(pod), spec::uid(pod));
+        let (namespace, uid) = (spec::namespace(setup.pod), spec::uid(setup.pod));
         let claim = self.claim.metadata.name.as_deref().unwrap_or_default();
-        let mut others =
-            pods.list().into_iter().filter(|other| other.namespace == namespace && other.uid != uid);
-        others.any(|other| {
-            other.observed().current().is_some() && other.decode().is_some_and(|pod| uses_claim(&pod, claim))
-        })
+        let has_sandbox = |handle: &PodHandle| handle.observed().current().is_some();
+        // A pod with a sandbox has its volumes, perhaps from an earlier kubelet.
+        let is_in_use = setup.deps.pods.list().iter().any(|other| {
+            other.namespace == namespace
+                && other.uid != uid
+                && has_sandbox(other)
+                && other.decode().is_some_and(|pod| uses_claim(&pod, claim))
+        });
+        let name = self.volume.metadata.name.clone().unwrap_or_default();
+        let mut users = setup.deps.sole_users.0.lock();
+        users.retain(|_, user| user.upgrade().is_some_and(|user| !user.cleaned.is_cancelled()));
+        let is_reserved = users.get(&name).and_then(Weak::upgrade).is_some_and(|user| user.uid != uid);
+        if is_in_use || is_reserved && !has_sandbox(setup.handle) {
+            return Err(SetupError::InUse);
+        }
+        users.insert(name, Arc::downgrade(setup.handle));
+        Ok(())
     }
 }
+
+/// The pod of each ReadWriteOncePod volume, by the volume's name, from its first setup until the pod is cleaned up.
+#[derive(Default)]
+pub struct SoleUsers(Mutex<HashMap<String, Weak<PodHandle>>>);
 
 pub fn is_block(volume: &PersistentVolume) -> bool {
     volume.spec.as_ref().and_then(|spec| spec.volume_mode.as_deref()) == Some("Block")

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use client::{Client, EventRecorder};
 
+use super::claims::SoleUsers;
 use super::csi::Csi;
 use super::mounter::Mounter;
 use super::objects::Objects;
@@ -31,4 +32,5 @@ pub struct Dependencies {
     pub csi: Arc<Csi>,
     pub objects: Objects,
     pub usages: Usages,
+    pub sole_users: SoleUsers,
 }

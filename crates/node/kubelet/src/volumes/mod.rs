@@ -160,9 +160,7 @@ async fn set_up(setup: &mut Setup<'_>, volume: &Volume, claim: Option<&BoundClai
     };
     // The scheduler sees to both, but not for pods that name their node themselves.
     bound.check_node(setup).await?;
-    if bound.is_taken(&setup.deps.pods, setup.pod) {
-        return Err(SetupError::InUse);
-    }
+    bound.reserve(setup)?;
     let name = bound.volume.metadata.name.as_deref().unwrap_or_default();
     let mut mounted = match (types::persistent(bound), claims::is_block(&bound.volume)) {
         (Some(persistent), false) => persistent.set_up(setup, name).await?,

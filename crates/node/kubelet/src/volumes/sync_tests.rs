@@ -172,6 +172,7 @@ impl Node {
             pods: Arc::default(),
             runtime: Arc::default(),
             usages: Default::default(),
+            sole_users: Default::default(),
             paths,
             mounter,
             client,
@@ -491,4 +492,21 @@ async fn a_volume_that_cannot_be_refreshed_is_usable_while_it_is_mounted() {
     assert!(state.are_usable(&node.deps, &pod) && state.refresh_at().is_some());
     node.mounts.mounted.lock().clear();
     assert!(!state.are_usable(&node.deps, &pod));
+}
+
+#[tokio::test]
+async fn a_volume_for_one_pod_is_taken_from_its_setup_until_its_cleanup() {
+    let node = Node::new();
+    let source = json!({"server": "files.invalid", "path": "/"});
+    let volume = node.claim(json!({"nfs": source, "accessModes": ["ReadWriteOncePod"]}));
+    let [first, second] = ["first", "second"].map(|uid| user_of(uid, &volume));
+    for (handle, is_cleaned, want) in
+        [(&first, false, true), (&second, false, false), (&first, false, true), (&second, true, true)]
+    {
+        if is_cleaned {
+            first.cleaned.cancel();
+        }
+        let outcome = PodVolumes::default().sync(&node.deps, handle, &handle.decode().unwrap(), &[]).await;
+        assert_eq!(outcome.is_ok(), want, "{} {outcome:?}", handle.uid);
+    }
 }
