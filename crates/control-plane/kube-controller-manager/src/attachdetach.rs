@@ -3,6 +3,8 @@
 //!
 //! persistentvolume-expander-controller: reports that resizing a claim is left to an external controller.
 
+mod iscsi;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +33,8 @@ const FORCE_DETACH_TIMEOUT: SignedDuration = SignedDuration::from_mins(6);
 const ATTACH_TIMEOUT: SignedDuration = SignedDuration::from_mins(2);
 /// How often timeouts are checked, and refused operations are tried again at least.
 const RECHECK: Duration = Duration::from_secs(30);
+/// Only the persistent volumes of CSI and of iSCSI have one of these.
+const SOURCE_KEYS: [&str; 2] = ["\"volumeHandle\"", "\"targetPortal\""];
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
 /// A volume of a driver, as an attachment names it.
@@ -46,12 +50,18 @@ struct Volume {
 impl Volume {
     fn of(volume: &PersistentVolume) -> Option<Volume> {
         let spec = volume.spec.as_ref()?;
-        let csi = spec.csi.as_ref()?;
+        let (driver, handle) = match (&spec.csi, &spec.iscsi) {
+            (Some(csi), _) => (csi.driver.clone(), csi.volume_handle.clone()),
+            (None, Some(disk)) => {
+                (iscsi::PLUGIN.to_owned(), format!("{}:{}:{}", disk.target_portal, disk.iqn, disk.lun))
+            }
+            (None, None) => return None,
+        };
         let modes = spec.access_modes.as_deref().unwrap_or_default();
         Some(Volume {
             name: volume.metadata.name.clone()?,
-            driver: csi.driver.clone(),
-            handle: csi.volume_handle.clone(),
+            driver,
+            handle,
             shared: modes.is_empty() || modes.iter().any(|m| m == "ReadWriteMany" || m == "ReadOnlyMany"),
         })
     }
@@ -85,7 +95,10 @@ impl Volume {
     }
 
     fn unique(&self) -> String {
-        format!("kubernetes.io/csi/{}^{}", self.driver, self.handle)
+        match self.driver.as_str() {
+            iscsi::PLUGIN => format!("{}/{}", self.driver, self.handle),
+            _ => format!("kubernetes.io/csi/{}^{}", self.driver, self.handle),
+        }
     }
 }
 
@@ -213,6 +226,7 @@ struct Controller {
     queue: WorkQueue<()>,
     recorder: EventRecorder,
     operations: Operations,
+    disks: iscsi::Disks,
     unwanted: Mutex<HashMap<String, Timestamp>>,
     /// The nodes of the last sync, including deleted ones that still had attachments.
     known_nodes: Mutex<HashMap<String, NodeState>>,
@@ -233,6 +247,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         queue: ctx.queue("pvcs"),
         recorder: ctx.client.recorder("attachdetach-controller", ""),
         operations: Operations::new(ctx.families()),
+        disks: iscsi::Disks::default(),
         unwanted: Mutex::default(),
         known_nodes: Mutex::default(),
         reported: Mutex::default(),
@@ -252,7 +267,8 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     ctx.subscribe(&controller.nodes, move |delta| {
         // Nodes update their status constantly, usually with nothing attached.
         let is_same = |old, new| c.nodes.view::<NodeState>(old) == c.nodes.view(new);
-        if !c.attachments.is_empty() && !matches!(delta, Delta::Updated { old, new } if is_same(old, new)) {
+        let is_idle = c.attachments.is_empty() && c.disks.is_empty();
+        if !is_idle && !matches!(delta, Delta::Updated { old, new } if is_same(old, new)) {
             c.queue.add_after((), PAUSE);
         }
     });
@@ -291,17 +307,19 @@ impl Controller {
             .volumes
             .list(None)
             .iter()
-            .filter(|v| memchr::memmem::find(&v.body, b"\"volumeHandle\"").is_some())
+            .filter(|v| SOURCE_KEYS.iter().any(|key| memchr::memmem::find(&v.body, key.as_bytes()).is_some()))
             .filter_map(|v| Volume::of(&self.volumes.decode(v)?))
             .filter(|v| attaches(&v.driver))
             .map(|v| (v.name.clone(), v))
             .collect();
         self.record_finished_operations();
-        if volumes.is_empty() && self.attachments.is_empty() {
+        if volumes.is_empty() && self.attachments.is_empty() && self.disks.is_empty() {
             volume_metrics::set_attachments(self.ctx.families(), &[], &[]);
             return Ok(None);
         }
         let (wanted, users) = self.wanted(&volumes);
+        let (wanted_disks, wanted): (BTreeSet<_>, BTreeSet<_>) =
+            wanted.into_iter().partition(|(_, volume)| volume.driver == iscsi::PLUGIN);
         self.queue.rest((), pacing::pause(volumes.len()));
         let state =
             |node: Arc<Encoded>| Some((node.name().to_owned(), NodeState::clone(&*self.nodes.view(&node)?)));
@@ -334,7 +352,9 @@ impl Controller {
         };
         let api = self.ctx.client.all::<VolumeAttachment>();
         let live = async { Ok(api.list(&ListParams::default()).await?.iter().filter_map(resolve).collect()) };
-        let actions = confirmed_plan(plan_for, &present, live).await?;
+        let mut actions = confirmed_plan(plan_for, &present, live).await?;
+        let (disks, disk_actions) = self.plan_disks(&wanted_disks, &nodes, now).await?;
+        actions.extend(disk_actions);
         let event = |node: &str, volume: &str, warning: bool, text: &str| {
             for pod in users.get(&(node.to_owned(), volume.to_owned())).into_iter().flatten() {
                 match warning {
@@ -347,7 +367,7 @@ impl Controller {
         let is_leaving = |p: &Present| {
             actions.iter().any(|action| matches!(action, Action::Detach { name, .. } if *name == p.name))
         };
-        let staying: Vec<&Present> = present.iter().filter(|p| !is_leaving(p)).collect();
+        let staying: Vec<&Present> = present.iter().chain(&disks).filter(|p| !is_leaving(p)).collect();
         let unreported = self.report_attached(&staying, &nodes).await;
         // One refusal must not hold up the other volumes.
         let mut refusal = None;
@@ -375,6 +395,9 @@ impl Controller {
                     }
                 }
                 Action::Detach { name, forced } => {
+                    if let Some(disk) = disks.iter().find(|disk| disk.name == name) {
+                        refusal = self.release_disk(disk, forced).await.err().or(refusal);
+                    }
                     let attachment = attachments.iter().find(|a| a.metadata.name.as_ref() == Some(&name));
                     if let Some(attachment) =
                         attachment.filter(|a| !unreported.contains_key(&a.spec.node_name))
@@ -384,7 +407,8 @@ impl Controller {
                     }
                 }
                 Action::Refuse { volume, node } => {
-                    let elsewhere = present.iter().filter(|p| p.volume == volume && p.node != node);
+                    let elsewhere =
+                        present.iter().chain(&disks).filter(|p| p.volume == volume && p.node != node);
                     let others: Vec<&Pod> = elsewhere
                         .filter_map(|p| users.get(&(p.node.clone(), volume.clone())))
                         .flatten()
@@ -422,7 +446,7 @@ impl Controller {
         }
         // Sync again when the timeout for an unresponsive node or a missing attacher expires.
         let waits = !self.unwanted.lock().is_empty() || present.iter().any(|p| !p.attached && !p.deleting);
-        Ok(waits.then_some(RECHECK))
+        Ok((waits || self.disks.has_unwanted()).then_some(RECHECK))
     }
 
     async fn detach(

@@ -84,7 +84,8 @@ pub enum ClaimError {
 impl SetupError {
     pub fn step(&self) -> Step {
         match self {
-            SetupError::Csi(csi::Error::NotAttached) => Step::Attach,
+            SetupError::Csi(csi::Error::NotAttached)
+            | SetupError::Iscsi(iscsi::Error::Attachment(csi::Error::NotAttached)) => Step::Attach,
             _ => Step::SetUp,
         }
     }

@@ -510,3 +510,29 @@ async fn a_volume_for_one_pod_is_taken_from_its_setup_until_its_cleanup() {
         assert_eq!(outcome.is_ok(), want, "{} {outcome:?}", handle.uid);
     }
 }
+
+#[tokio::test]
+async fn a_node_logs_in_only_to_an_iscsi_volume_that_is_attached_to_it_and_reported_in_use() {
+    const NAME: &str = "kubernetes.io/iscsi/192.0.2.1:iqn.2026-01.example:disk:3";
+    let (node, mut state) = (Node::new(), PodVolumes::default());
+    let source = json!({"targetPortal": "192.0.2.1", "iqn": "iqn.2026-01.example:disk", "lun": 3});
+    let volume = node.claim(json!({"iscsi": source}));
+    let attach = |list: Value| {
+        node.put("/api/v1/nodes/node", json!({"metadata": {}, "status": {"volumesAttached": list}}));
+    };
+    attach(json!([]));
+    assert_eq!(node.sync(&mut state, &volume).await.unwrap_err()[0].step, super::failure::Step::Attach);
+    assert!(node.deps.csi.in_use().is_empty());
+
+    attach(json!([{"name": NAME, "devicePath": ""}]));
+    // The controller takes it back just before the node's status arrives.
+    let controller = async {
+        node.deps.node.changed.notified().await;
+        attach(json!([]));
+        assert_eq!(node.deps.csi.in_use(), [NAME]);
+        node.deps.csi.set_reported(node.deps.csi.in_use());
+    };
+    let (outcome, ()) = tokio::join!(node.sync(&mut state, &volume), controller);
+    assert_eq!(outcome.unwrap_err()[0].step, super::failure::Step::Attach);
+    assert!(node.mounts.commands.lock().is_empty());
+}

@@ -159,8 +159,8 @@ impl Csi {
         self.drivers.lock().get(name).cloned().ok_or_else(|| Error::NotRegistered(name.to_owned()))
     }
 
-    /// The CSI volumes that pods on this node have or that are staged for them, as a node's status names them: none of these may be
-    /// detached.
+    /// The CSI and iSCSI volumes that pods on this node have or that are staged for them, as a node's status names them: none of
+    /// these may be detached.
     pub fn in_use(&self) -> Vec<String> {
         let mut names = Vec::new();
         // Under the channel's lock: a volume that is recorded meanwhile must not pass for reported.
@@ -177,8 +177,8 @@ impl Csi {
     }
 
     /// Waits until the node's status names a recorded volume. Until then it may be detached at any time.
-    async fn wait_until_reported(&self, volume: &staging::Volume) -> Result<(), Error> {
-        let (name, mut reported) = (volume.unique_name(), self.reported.subscribe());
+    pub(super) async fn wait_until_reported(&self, name: String) -> Result<(), Error> {
+        let mut reported = self.reported.subscribe();
         let named = async { reported.wait_for(|names| names.contains(&name)).await.is_ok() };
         match tokio::time::timeout(REPORT_TIMEOUT, named).await {
             Ok(true) => Ok(()),
@@ -193,6 +193,7 @@ impl Csi {
             .map(|(_, data)| staging::Volume::of(&data));
         let mut names: Vec<String> =
             of_pods.chain(staging::volumes(&self.paths.root)).map(|volume| volume.unique_name()).collect();
+        names.extend(super::iscsi::in_use(&self.paths.root));
         names.sort();
         names.dedup();
         names

@@ -309,7 +309,7 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     csi.node.changed.notify_one();
     let volume = Volume { driver: wanted.driver.clone(), handle: wanted.handle.clone() };
     if is_attached && !is_published {
-        csi.wait_until_reported(&volume).await?;
+        csi.wait_until_reported(volume.unique_name()).await?;
         // A detach may have begun before the controller saw that.
         publish_context = attachment_context(csi, pod, &wanted, &known).await?;
     }

@@ -27,6 +27,9 @@ pub enum Error {
     NoDevice { lun: i32, iqn: String },
     #[error("listing the block devices of pods: {0}")]
     Listing(io::Error),
+    /// The node may not use the disk yet.
+    #[error(transparent)]
+    Attachment(#[from] crate::volumes::csi::Error),
     #[error(transparent)]
     Secret(#[from] SecretError),
     #[error(transparent)]

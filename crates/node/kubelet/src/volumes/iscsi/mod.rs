@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{
-    ISCSIPersistentVolumeSource, ISCSIVolumeSource, PersistentVolume, Pod, SecretReference,
+    ISCSIPersistentVolumeSource, ISCSIVolumeSource, Node, PersistentVolume, Pod, SecretReference,
 };
 use serde::{Deserialize, Serialize};
 
@@ -23,7 +23,7 @@ use super::csi::volumes::{is_claimed_read_only, secrets};
 use super::mounter::Mounter;
 use super::ownership::Ownership;
 use super::setup::{Outcome, Persistent, Setup, VolumeType};
-use super::{Dependencies, disk, pod_dir};
+use super::{Dependencies, csi, disk, pod_dir};
 use crate::host::files::entries;
 use crate::host::mount_table::MountTable;
 use crate::model::mounted::{Measure, Mounted};
@@ -73,6 +73,12 @@ impl Disk {
         };
         let portals = std::iter::once(&source.target_portal).chain(&source.portals).cloned().collect();
         Disk { portals, iqn: source.iqn.clone(), lun: source.lun, interface, initiator, block }
+    }
+
+    /// Its name in a node's status.
+    fn unique_name(&self) -> String {
+        let portal = self.portals.first().map(String::as_str).unwrap_or_default();
+        format!("kubernetes.io/iscsi/{portal}:{}:{}", self.iqn, self.lun)
     }
 
     /// The distinct portals, each with its port.
@@ -126,7 +132,7 @@ impl VolumeType for ISCSIVolumeSource {
     }
 
     async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
-        set_up_file_system(setup, name, self, Vec::new()).await
+        set_up_file_system(setup, name, self, Mode::Inline).await
     }
 }
 
@@ -138,7 +144,8 @@ impl VolumeType for Persistent<'_, ISCSIPersistentVolumeSource> {
 
     async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
         let source = as_claimed(self.source, setup.pod, self.volume);
-        set_up_file_system(setup, name, &source, mount_options(self.volume)).await
+        let mode = Mode::Filesystem { mount_options: mount_options(self.volume) };
+        set_up_file_system(setup, name, &source, mode).await
     }
 
     async fn set_up_device(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
@@ -165,11 +172,10 @@ async fn set_up_file_system(
     setup: &Setup<'_>,
     name: &str,
     source: &(impl Serialize + Sync),
-    mount_options: Vec<String>,
+    mode: Mode,
 ) -> Outcome {
     let (path, mounter) = (setup.dir("iscsi", name), &setup.deps.mounter);
     let is_new = !mounter.is_mount_point(&path)?;
-    let mode = Mode::Filesystem { mount_options };
     let read_only = set_up(setup.deps, spec::namespace(setup.pod), name, source, mode, &path).await?;
     if let Some(ownership) = Ownership::of(setup.pod).filter(|_| is_new && !read_only) {
         ownership.apply_or_unmount(mounter, &path).await?;
@@ -181,7 +187,11 @@ async fn set_up_file_system(
 
 /// How a pod accesses a disk.
 enum Mode {
-    Filesystem { mount_options: Vec<String> },
+    /// A file system that the pod's spec names. Without access modes, any node may use it.
+    Inline,
+    Filesystem {
+        mount_options: Vec<String>,
+    },
     Block,
 }
 
@@ -195,13 +205,18 @@ async fn set_up(
     path: &Path,
 ) -> Result<bool, Error> {
     let source: Source = serde_json::from_value(serde_json::to_value(source)?)?;
+    let is_persistent = !matches!(mode, Mode::Inline);
     let (block, options) = match mode {
+        Mode::Inline => (false, Vec::new()),
         Mode::Filesystem { mount_options } => (false, mount_options),
         Mode::Block => (true, Vec::new()),
     };
     let (host, disk) = (Host::new(&deps.mounter), Disk::new(&source, volume_name, block));
     if is_set_up(&host, &disk, path)? {
         return Ok(source.read_only);
+    }
+    if is_persistent {
+        check_attached(deps, &disk).await?;
     }
     let named = source.secret_ref.map(|secret| {
         (secret.namespace.unwrap_or_else(|| namespace.to_owned()), secret.name.unwrap_or_default())
@@ -221,8 +236,32 @@ async fn set_up(
         discovery_secret: part(source.chap_auth_discovery, "discovery.sendtargets.auth."),
         session_secret: part(source.chap_auth_session, "node.session.auth."),
     };
-    publish(&host, &deps.paths.root, &disk, &usage, path).await?;
+    let confirm = async { if is_persistent { confirm_attached(deps, &disk).await } else { Ok(()) } };
+    publish(&host, &deps.paths.root, &disk, &usage, path, confirm).await?;
     Ok(source.read_only)
+}
+
+/// A target lets several nodes write to a disk, which corrupts it. The controller manager gives a persistent volume to
+/// a node by listing it in the node's status.
+async fn check_attached(deps: &Dependencies, disk: &Disk) -> Result<(), Error> {
+    let node = deps.client.all::<Node>().get(&deps.node.name).await.map_err(csi::Error::from)?;
+    let attached = node.status.and_then(|status| status.volumes_attached).unwrap_or_default();
+    match attached.iter().any(|volume| volume.name == disk.unique_name()) {
+        true => Ok(()),
+        false => Err(csi::Error::NotAttached.into()),
+    }
+}
+
+/// Until the node's status lists a recorded disk as in use, it may be given to another node.
+async fn confirm_attached(deps: &Dependencies, disk: &Disk) -> Result<(), Error> {
+    deps.node.changed.notify_one();
+    deps.csi.wait_until_reported(disk.unique_name()).await?;
+    check_attached(deps, disk).await
+}
+
+/// The disks that this node may be logged in to, as its status names them.
+pub(super) fn in_use(root: &Path) -> Vec<String> {
+    recorded(root).iter().map(|(_, disk)| disk.unique_name()).collect()
 }
 
 /// A portal with its port.
@@ -270,8 +309,16 @@ fn replace_link(target: &Path, link: &Path) -> io::Result<()> {
     created.and_then(|()| std::os::unix::fs::symlink(target, link)).map_err(crate::host::files::at(link))
 }
 
-/// Attaches a disk unless it is attached, and makes it available at `path`.
-async fn publish(host: &Host, root: &Path, wanted: &Disk, usage: &Usage, path: &Path) -> Result<(), Error> {
+/// Attaches a disk unless it is attached, and makes it available at `path`. `confirm` runs between recording the disk
+/// and logging in.
+async fn publish(
+    host: &Host,
+    root: &Path,
+    wanted: &Disk,
+    usage: &Usage,
+    path: &Path,
+    confirm: impl Future<Output = Result<(), Error>>,
+) -> Result<(), Error> {
     // Both become parts of file names.
     if let Some(name) = wanted.portals.iter().chain([&wanted.interface]).find(|name| name.contains('/')) {
         return Err(Error::InvalidName(name.clone()));
@@ -289,6 +336,7 @@ async fn publish(host: &Host, root: &Path, wanted: &Disk, usage: &Usage, path: &
         // Recorded first, so that a partial attachment is cleaned up too.
         let content = serde_json::to_vec(wanted)?;
         crate::host::files::replace(&record(&place), &content)?;
+        confirm.await?;
         let device = host.attach(wanted, usage).await?;
         if wanted.block {
             replace_link(&device, &place)?;

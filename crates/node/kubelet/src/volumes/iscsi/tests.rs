@@ -179,12 +179,12 @@ async fn initiator_name_gets_an_interface_of_its_own() {
     let temporary = tempfile::tempdir().unwrap();
     let root = temporary.path();
     let (host, usage, link) = (fake_host(root), Usage::default(), root.join("link"));
-    publish(&host, root, &block_disk("iqn.a"), &usage, &link).await.unwrap();
+    publish(&host, root, &block_disk("iqn.a"), &usage, &link, async { Ok(()) }).await.unwrap();
     for (rejected, reason) in [
         (block_disk("iqn.b"), "another initiator"),
         (Disk { interface: "a/b".into(), ..block_disk("") }, "not a valid"),
     ] {
-        let error = publish(&host, root, &rejected, &usage, &link).await.unwrap_err();
+        let error = publish(&host, root, &rejected, &usage, &link, async { Ok(()) }).await.unwrap_err();
         assert!(error.to_string().contains(reason), "{error}");
     }
     detach_unused(&host, root).await.unwrap();
@@ -208,7 +208,7 @@ async fn a_block_volume_stays_attached_until_its_last_pod_is_gone() {
     replace_link(&host.dev.join("sd7"), &global_path(root, &wanted)).unwrap();
     for pod in ["pods/a", "pods/b"] {
         let link = root.join(pod).join(POD_DEVICES).join("data");
-        publish(&host, root, &wanted, &Usage::default(), &link).await.unwrap();
+        publish(&host, root, &wanted, &Usage::default(), &link, async { Ok(()) }).await.unwrap();
         assert!(link.canonicalize().unwrap().ends_with("dev/sd1"));
     }
     assert_eq!(count(root, "--login"), 1);
