@@ -193,6 +193,18 @@ impl PodContext {
         Observer::default().observe(&self.deps.cri, &self.deps.node.host_ips, &self.handle.uid).await
     }
 
+    /// Caches the config maps and secrets of the pod's variables, so that containers restart while the API server is down.
+    pub(super) fn keep_environment_sources(&self) {
+        for container in spec::init_containers(&self.pod).iter().chain(&spec::spec(&self.pod).containers) {
+            let (maps, secrets) = env::needed(container);
+            for (kind, names) in [(ObjectKind::ConfigMap, maps), (ObjectKind::Secret, secrets)] {
+                for name in names.keys().filter(|name| !name.is_empty()) {
+                    self.deps.volumes.objects.keep(&self.handle, kind, spec::namespace(&self.pod), name);
+                }
+            }
+        }
+    }
+
     async fn environment(
         &self,
         container: &Container,

@@ -276,6 +276,9 @@ impl Worker {
         state.crash_loop_max = self.context.deps.config.crash_loop_max;
         if state.stage == Stage::Running && update.verdict.is_none() {
             state.verdict = self.admit(&pod, old, observed).await;
+            if state.verdict.is_none() {
+                self.context.keep_environment_sources();
+            }
         }
         self.context.deps.pods.admission_ended(self.handle());
         self.context.deps.resources.balance_cpu();

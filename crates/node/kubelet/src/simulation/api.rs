@@ -214,6 +214,7 @@ impl WatchSource for Source {
         let items = match resource.plural.as_str() {
             "pods" => api.records.values().filter(|r| !r.is_gone).map(|r| encoded(&r.pod)).collect(),
             "nodes" if !api.node.is_null() => vec![encoded(&api.node)],
+            "secrets" if !api.secret.is_null() => vec![encoded(&api.secret)],
             _ => Vec::new(),
         };
         let (sender, receiver) = mpsc::unbounded();

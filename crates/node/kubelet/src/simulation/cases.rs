@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::calls::Fault;
 use super::rules::status;
-use super::runtime::Program;
+use super::runtime::{Program, Run};
 use super::{Simulation, container, exec, with};
 
 const POD: &str = "alpha";
@@ -535,5 +535,27 @@ fn a_critical_pod_preempts_lower_priorities_for_room_but_not_for_a_port() {
         sim.world().create("beta", spec(of_main, json!({"priority": CRITICAL + 1000})));
         sim.run(10_000);
         assert_eq!(sim.phase(), phase, "{priority}");
+    }
+}
+
+#[test]
+fn a_container_with_variables_from_objects_restarts_while_the_api_is_down() {
+    for kubelet_restarts in [false, true] {
+        let from =
+            json!([{"secretRef": {"name": "s"}}, {"configMapRef": {"name": "none", "optional": true}}]);
+        let mut sim = created(spec(json!({"envFrom": from}), json!({})));
+        sim.world().api.secret = json!({"apiVersion": "v1", "kind": "Secret", "data": {"A": "eA=="},
+            "metadata": {"name": "s", "namespace": "default", "uid": "s", "resourceVersion": "1"}});
+        sim.run(3000);
+        if kubelet_restarts {
+            sim.kill(1);
+            sim.run(3000);
+        }
+        sim.world().api.down_until = 60_000;
+        sim.crash("main", 1);
+        sim.run(20_000);
+        let has_it = |run: &&Run| run.config.envs.iter().any(|v| v.key == "A" && v.value == b"x");
+        assert_eq!(sim.world().runs_of(POD, "main").filter(has_it).count(), 2);
+        sim.end();
     }
 }

@@ -1,5 +1,5 @@
-//! Config maps and secrets that pods refer to. Those in volumes are watched one by one for as long as some pod uses
-//! them, since a node may see no others; a change wakes the pods.
+//! Config maps and secrets that pods refer to. Those in volumes and variables are watched one by one for as long as some
+//! pod uses them, since a node may see no others; a change wakes the pods.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -75,6 +75,25 @@ impl Objects {
         Selection::namespace(namespace).with_name(name)
     }
 
+    /// Keeps the object in the cache until `pod` is released, and wakes the pod when it changes.
+    pub fn keep(&self, pod: &Arc<PodHandle>, kind: Kind, namespace: &str, name: &str) -> RawInformer {
+        let mut watched = self.watched.lock();
+        let key = (kind, namespace.to_owned(), name.to_owned());
+        let entry = watched.entry(key).or_insert_with(|| {
+            let informer = self.client.raw_informer(kind.resource(), Self::selection(namespace, name));
+            let users: Users = Arc::default();
+            let subscribers = users.clone();
+            informer.subscribe(move |_| {
+                for user in subscribers.lock().values().filter_map(Weak::upgrade) {
+                    user.objects_changed();
+                }
+            });
+            Watched { informer, users }
+        });
+        entry.users.lock().insert(pod.uid.clone(), Arc::downgrade(pod));
+        entry.informer.clone()
+    }
+
     /// The object's current data; `None` if it does not exist. From now on `pod` is woken when it changes.
     pub async fn watch(
         &self,
@@ -83,33 +102,17 @@ impl Objects {
         namespace: &str,
         name: &str,
     ) -> Result<Option<Data>, Error> {
-        let informer = {
-            let mut watched = self.watched.lock();
-            let key = (kind, namespace.to_owned(), name.to_owned());
-            let entry = watched.entry(key).or_insert_with(|| {
-                let informer = self.client.raw_informer(kind.resource(), Self::selection(namespace, name));
-                let users: Users = Arc::default();
-                let subscribers = users.clone();
-                informer.subscribe(move |_| {
-                    for user in subscribers.lock().values().filter_map(Weak::upgrade) {
-                        user.objects_changed();
-                    }
-                });
-                Watched { informer, users }
-            });
-            entry.users.lock().insert(pod.uid.clone(), Arc::downgrade(pod));
-            entry.informer.clone()
-        };
+        let informer = self.keep(pod, kind, namespace, name);
         if tokio::time::timeout(SYNC_TIMEOUT, informer.synced()).await.is_err() {
             return Err(Error::NotSynced { kind, namespace: namespace.to_owned(), name: name.to_owned() });
         }
         match informer.get(namespace, name) {
-            Some(object) => decode(&object.body).map(Some),
+            Some(object) => decode(&object.body, true).map(Some),
             None => Ok(None),
         }
     }
 
-    /// The object's current data, without a watch.
+    /// The object's data for variables, which a config map's `binaryData` is not. Waits for no watch.
     pub async fn get(&self, kind: Kind, namespace: &str, name: &str) -> Result<Option<Data>, Error> {
         let known = self
             .watched
@@ -117,16 +120,18 @@ impl Objects {
             .get(&(kind, namespace.to_owned(), name.to_owned()))
             .map(|w| w.informer.clone())
             .filter(RawInformer::has_synced);
-        if let Some(informer) = known
+        if let Some(informer) = &known
             && let Some(object) = informer.get(namespace, name)
         {
-            return decode(&object.body).map(Some);
+            return decode(&object.body, false).map(Some);
         }
         let path = kind.resource().object_path(Some(namespace), name).map_err(|e| Error::Api(Box::new(e)))?;
         let request = http::Request::get(path).body(vec![])?;
         match self.client.kube().request_text(request).await {
-            Ok(text) => decode(text.as_bytes()).map(Some),
+            Ok(text) => decode(text.as_bytes(), false).map(Some),
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(None),
+            // The watch knows of none, so an optional one holds up no container during an outage.
+            Err(_) if known.is_some() => Ok(None),
             Err(error) => Err(Error::Api(Box::new(error))),
         }
     }
@@ -152,7 +157,7 @@ struct Wire {
     binary_data: Option<BTreeMap<String, String>>,
 }
 
-fn decode(body: &[u8]) -> Result<Data, Error> {
+fn decode(body: &[u8], with_binary_data: bool) -> Result<Data, Error> {
     let wire: Wire = apimachinery::object::read(body)?;
     let secret = wire.kind.as_deref() == Some("Secret");
     let bytes = |text: String| BASE64.decode(text);
@@ -160,8 +165,21 @@ fn decode(body: &[u8]) -> Result<Data, Error> {
     for (key, value) in wire.data.into_iter().flatten() {
         data.insert(key, if secret { bytes(value)? } else { value.into_bytes() });
     }
-    for (key, value) in wire.binary_data.into_iter().flatten() {
+    for (key, value) in wire.binary_data.filter(|_| with_binary_data).into_iter().flatten() {
         data.insert(key, bytes(value)?);
     }
     Ok(data)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn binary_data_is_for_volumes_only() {
+        let body = br#"{"kind": "ConfigMap", "data": {"a": "1"}, "binaryData": {"b": "AA=="}}"#;
+        let keys = |binary| decode(body, binary).unwrap().into_keys().collect::<Vec<_>>();
+        assert_eq!(keys(true), ["a", "b"]);
+        assert_eq!(keys(false), ["a"]);
+    }
 }
