@@ -329,14 +329,17 @@ impl Context<'_> {
         for (n, container) in init.iter().enumerate() {
             let sidecar = spec::is_sidecar(container);
             // Exited containers may be removed from the runtime; a later one shows that this one has succeeded.
-            let was_removed = !is_seen(container) && init[n..].iter().any(is_seen);
+            let later_seen = init[n + 1..].iter().any(is_seen);
+            let was_removed = !is_seen(container) && later_seen;
+            // A sidecar holds up the others only until it has started once.
+            let is_passed = main_seen || sidecar && later_seen;
             if (main_seen || was_removed) && !sidecar {
                 continue;
             }
             let newest = self.observed.newest(&container.name);
             let Some(instance) = newest.filter(|i| i.sandbox == self.sandbox && !self.is_past(i)) else {
                 self.start(Kind::Init, &container.name, plan);
-                if main_seen {
+                if is_passed {
                     continue;
                 }
                 return Init::Pending;
@@ -362,7 +365,7 @@ impl Context<'_> {
                     false
                 }
             };
-            if !ready && !main_seen {
+            if !ready && !is_passed {
                 return Init::Pending;
             }
         }

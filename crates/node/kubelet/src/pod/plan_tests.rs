@@ -318,3 +318,17 @@ fn an_init_container_that_was_removed_does_not_run_again_beside_a_later_one() {
         assert_eq!(actions(pod, observed(&[instance("j", state, 0)])), want);
     }
 }
+
+#[test]
+fn a_sidecar_that_has_started_once_holds_up_nobody() {
+    let again = || start(Kind::Init, "s", 1);
+    for (state, code, want) in [
+        (Running, 0, vec![again()]),
+        (Exited, 0, vec![again(), start(Kind::Main, "a", 0)]),
+        (Exited, 1, vec![Action::Finish]),
+    ] {
+        let init = json!([{"name": "s", "restartPolicy": "Always"}, {"name": "i"}]);
+        let seen = observed(&[instance("i", state, code), instance("s", Exited, 1)]);
+        assert_eq!(actions(pod("Never", init, json!([{"name": "a"}])), seen), want);
+    }
+}
