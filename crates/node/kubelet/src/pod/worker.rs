@@ -252,7 +252,15 @@ impl Worker {
     /// The pod's current status in the API.
     fn old_status(&self, update: &Update, pod: &Pod) -> PodStatus {
         let source = if self.handle().is_static {
-            update.mirror.as_ref().and_then(|m| m.decode::<Pod>().ok()).and_then(|p| p.status)
+            let mirror = update.mirror.as_ref().and_then(|m| m.decode::<Pod>().ok());
+            let goes_on =
+                self.state.as_ref().is_none_or(|s| s.stage == Stage::Running && s.verdict.is_none())
+                    && spec::spec(pod).restart_policy.as_deref() == Some("Always");
+            mirror.and_then(|p| p.status).map(|mut status| {
+                // Others mark a mirror as failed, as when its node is deleted. That does not end the static pod.
+                status.phase.take_if(|phase| goes_on && matches!(phase.as_str(), "Failed" | "Succeeded"));
+                status
+            })
         } else {
             pod.status.clone()
         };

@@ -559,3 +559,16 @@ fn a_container_with_variables_from_objects_restarts_while_the_api_is_down() {
         sim.end();
     }
 }
+
+#[test]
+fn a_static_pod_outlives_the_failure_of_its_mirror() {
+    let mut sim = Simulation::new(0);
+    sim.config.manifest_path = Some(sim.directory.path().join("manifests"));
+    sim.run(3000);
+    sim.write_manifest("static");
+    sim.run(60_000);
+    sim.world().change("static-node", json!({"status": {"phase": "Failed"}}));
+    sim.run(10_000);
+    assert_eq!(sim.count("told to stop"), 0);
+    assert_eq!(sim.world().pod("static-node")["status"]["phase"], "Running");
+}

@@ -48,6 +48,7 @@ pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: Cancell
     // Manifests are reread periodically; each error is logged only once.
     let mut reported: BTreeSet<String> = BTreeSet::new();
     let mut remote = Remote::default();
+    let mut refusals = Refusals::default();
     loop {
         let node = &deps.config.node_name;
         let texts = path.as_deref().map(read_all).unwrap_or_default();
@@ -101,8 +102,9 @@ pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: Cancell
         let waiting = wanted > known.len();
         let mut incomplete = !pods.raw().has_synced();
         if !incomplete {
+            refusals.0.retain(|uid, _| known.contains_key(uid));
             for (uid, handle) in &known {
-                incomplete |= !mirror(&deps, handle, &found[uid], &pods).await;
+                incomplete |= !mirror(&deps, handle, &found[uid], &pods, &mut refusals).await;
             }
             sweep(&deps, &found, &pods).await;
         }
@@ -244,8 +246,25 @@ async fn fetch(url: &str, headers: &[(String, String)]) -> Result<Vec<u8>, Strin
     tokio::time::timeout(FETCH_TIMEOUT, exchange).await.unwrap_or_else(|_| late())
 }
 
+/// The status code with which the API server last refused each static pod's mirror, by the pod's UID.
+#[derive(Default)]
+struct Refusals(BTreeMap<String, u16>);
+
+impl Refusals {
+    /// Whether a refusal is worth a warning. A conflict only shows that the cache is behind.
+    fn is_news(&mut self, uid: &str, code: u16) -> bool {
+        code != 409 && self.0.insert(uid.to_owned(), code) != Some(code)
+    }
+}
+
 /// Reconciles a static pod's mirror pod. Returns true if it is up to date.
-async fn mirror(deps: &Dependencies, handle: &Arc<PodHandle>, pod: &Pod, pods: &Informer<Pod>) -> bool {
+async fn mirror(
+    deps: &Dependencies,
+    handle: &Arc<PodHandle>,
+    pod: &Pod,
+    pods: &Informer<Pod>,
+    refusals: &mut Refusals,
+) -> bool {
     let api = deps.client.namespaced::<Pod>(&handle.namespace);
     if let Some(existing) = pods.raw().get(&handle.namespace, &handle.name) {
         if super::mirrored(&existing).as_deref() == Some(&handle.uid) && !existing.attributes.deleting {
@@ -276,7 +295,15 @@ async fn mirror(deps: &Dependencies, handle: &Arc<PodHandle>, pod: &Pod, pods: &
         }]);
     }
     match api.create(&PostParams::default(), &mirror).await {
-        Ok(_) => true,
+        Ok(_) => {
+            refusals.0.remove(&handle.uid);
+            true
+        }
+        Err(kube::Error::Api(status)) if refusals.is_news(&handle.uid, status.code) => {
+            let (pod, namespace, error) = (&handle.name, &handle.namespace, &status.message);
+            tracing::warn!(pod, namespace, error, "a static pod runs, but its mirror pod was refused");
+            false
+        }
         Err(error) => {
             let text = crate::model::api_error::api_message(&error);
             tracing::debug!(pod = handle.name, error = text, "failed to create a mirror pod");
@@ -374,5 +401,12 @@ mod tests {
             let pod = Encoded::new(pod.to_string().into(), 1, |_| vec![]).unwrap();
             assert_eq!(is_replaceable(&pod), want);
         }
+    }
+
+    #[test]
+    fn a_refused_mirror_is_reported_once() {
+        let mut refusals = Refusals::default();
+        let answers = [("a", 409), ("a", 403), ("a", 403), ("b", 403), ("a", 404)];
+        assert_eq!(answers.map(|(uid, code)| refusals.is_news(uid, code)), [false, true, false, true, true]);
     }
 }
