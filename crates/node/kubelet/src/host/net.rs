@@ -6,12 +6,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 /// How much of a response body a probe reads.
 const BODY_BYTES_MAX: usize = 10 << 10;
 const REDIRECTS_MAX: usize = 10;
+/// What a request line cannot carry.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
 
 /// Why a request or connection failed, in the words of Go's client, which users know from events.
 #[derive(Debug, thiserror::Error)]
@@ -36,6 +39,7 @@ pub enum Error {
     Http(#[from] hyper::Error),
 }
 
+#[derive(Clone)]
 pub struct Target {
     pub https: bool,
     pub host: String,
@@ -55,14 +59,14 @@ pub struct Answer {
 /// GETs `target`, following redirections within the same host.
 pub async fn get(target: &Target, timeout: Duration) -> Result<Answer, Error> {
     let work = async {
-        let mut path = target.path.clone();
+        let mut target = Target { path: first_path(&target.path), ..target.clone() };
         for _ in 0..=REDIRECTS_MAX {
-            let (status, location, body) = once(target, &path).await?;
-            let Some(location) = location.filter(|_| (300..400).contains(&status)) else {
+            let (status, location, body) = once(&target).await?;
+            let Some(location) = location.filter(|_| matches!(status, 301..=303 | 307 | 308)) else {
                 return Ok(Answer { status, body, redirected_away: false });
             };
-            match next_path(target, &path, &location) {
-                Some(next) => path = next,
+            match redirected(&target, &location) {
+                Some(next) => target = next,
                 None => return Ok(Answer { status, body, redirected_away: true }),
             }
         }
@@ -74,40 +78,72 @@ pub async fn get(target: &Target, timeout: Duration) -> Result<Answer, Error> {
     }
 }
 
-fn next_path(target: &Target, path: &str, location: &str) -> Option<String> {
-    if location.starts_with("//") {
-        return None;
-    }
-    if location.starts_with('/') {
-        return Some(location.to_owned());
-    }
-    let Ok(uri) = location.parse::<http::Uri>() else { return None };
-    match uri.host() {
-        None => {
-            let base = path.rsplit_once('/').map_or("", |(b, _)| b);
-            Some(format!("{base}/{location}"))
+/// The scheme with its colon, the authority and the rest of a URL; `None` if it has no authority.
+fn split_url(url: &str) -> Option<(&str, &str, &str)> {
+    let (scheme, rest) = url.split_once("//")?;
+    let is_scheme =
+        scheme.strip_suffix(':').is_some_and(|name| name.bytes().all(|b| b.is_ascii_alphabetic()));
+    let (authority, rest) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
+    (is_scheme || scheme.is_empty()).then_some((scheme, authority, rest))
+}
+
+/// Of a whole URL in a probe's `path`, only the path and query count.
+fn first_path(given: &str) -> String {
+    let path = split_url(given).map_or(given, |(.., rest)| rest);
+    format!("/{}", path.strip_prefix('/').unwrap_or(path))
+}
+
+/// The path and query that `reference` means on the page `base`.
+fn resolve(base: &str, reference: &str) -> String {
+    let (path, query) = reference.split_at(reference.find(['?', '#']).unwrap_or(reference.len()));
+    let base = base.split_once('?').map_or(base, |(path, _)| path);
+    let whole = match path {
+        "" => base.to_owned(),
+        _ if path.starts_with('/') => path.to_owned(),
+        _ => format!("{}/{path}", base.rsplit_once('/').map_or("", |(directory, _)| directory)),
+    };
+    let mut parts = Vec::new();
+    for part in whole.split('/').skip(1) {
+        if part == ".." {
+            parts.pop();
+        } else if part != "." {
+            parts.push(part);
         }
-        Some(host) => {
-            let own = target.headers.iter().find(|(n, _)| n.eq_ignore_ascii_case("host"));
-            let same = host == target.host || own.is_some_and(|(_, h)| h.split(':').next() == Some(host));
-            let same_port = uri.port_u16().is_none_or(|p| p == target.port);
-            let same_scheme = uri.scheme_str().is_none_or(|s| (s == "https") == target.https);
-            (same && same_port && same_scheme)
-                .then(|| uri.path_and_query().map_or("/".into(), |p| p.as_str().to_owned()))
-        }
     }
+    if whole.ends_with("/.") || whole.ends_with("/..") {
+        parts.push("");
+    }
+    format!("/{}{query}", parts.join("/"))
+}
+
+/// Where a redirection leads; `None` if that is another host. A `Host` header does not make its name the same host.
+fn redirected(from: &Target, location: &str) -> Option<Target> {
+    let Some((scheme, authority, rest)) = split_url(location) else {
+        return Some(Target { path: resolve(&from.path, location), ..from.clone() });
+    };
+    let https = match scheme.to_ascii_lowercase().as_str() {
+        "" => from.https,
+        "http:" => false,
+        "https:" => true,
+        _ => return None,
+    };
+    let authority: http::uri::Authority = authority.parse().ok()?;
+    let port = authority.port_u16().unwrap_or(if https { 443 } else { 80 });
+    let mut to = Target { https, port, path: resolve("/", rest), ..from.clone() };
+    to.headers.retain(|(name, _)| scheme.is_empty() || !name.eq_ignore_ascii_case("host"));
+    (authority.host().trim_matches(['[', ']']) == from.host).then_some(to)
 }
 
 pub fn host_port(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-async fn once(target: &Target, path: &str) -> Result<(u16, Option<String>, String), Error> {
+async fn once(target: &Target) -> Result<(u16, Option<String>, String), Error> {
     let address = host_port(&target.host, target.port);
     let tcp = TcpStream::connect((target.host.as_str(), target.port))
         .await
         .map_err(|error| Error::Connect { address: address.clone(), error })?;
-    let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
+    let path = utf8_percent_encode(&target.path, ESCAPED).to_string();
     let mut request = http::Request::get(&path)
         .header(http::header::HOST, &address)
         .header(http::header::CONNECTION, "close");
@@ -130,6 +166,12 @@ async fn once(target: &Target, path: &str) -> Result<(u16, Option<String>, Strin
         }
         if !headers.contains_key(http::header::ACCEPT) {
             headers.insert(http::header::ACCEPT, http::HeaderValue::from_static("*/*"));
+        }
+        // An empty value is how a probe asks to leave these out.
+        for name in ["accept", "user-agent"] {
+            if headers.get(name).is_some_and(http::HeaderValue::is_empty) {
+                headers.remove(name);
+            }
         }
     }
     let request = request.body(Empty::<Bytes>::new())?;
@@ -261,27 +303,69 @@ impl rustls::client::danger::ServerCertVerifier for Unchecked {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+    use tokio::net::TcpListener;
+
     use super::*;
 
-    #[test]
-    fn redirects_are_followed_only_within_the_probed_server() {
-        let target = Target {
+    fn target(host: &str, port: u16, path: &str, header: (&str, &str)) -> Target {
+        let headers = vec![(header.0.into(), header.1.into())];
+        Target {
             https: false,
-            host: "pod.test".into(),
-            port: 80,
-            path: "/".into(),
-            headers: vec![],
-            user_agent: String::new(),
-        };
-        for (location, want) in [
-            ("/next", Some("/next")),
-            ("http://pod.test/next", Some("/next")),
-            ("http://other.test/next", None),
-            ("//other.test/next", None),
-            ("http://pod.test@other.test/", None),
-            ("http://pod.test:10250/", None),
-        ] {
-            assert_eq!(next_path(&target, "/", location).as_deref(), want, "{location}");
+            host: host.into(),
+            port,
+            path: path.into(),
+            headers,
+            user_agent: "test".into(),
         }
+    }
+
+    #[test]
+    fn redirects_are_followed_only_within_the_probed_host() {
+        for (host, location, want) in [
+            ("pod.test", "/next", Some((false, 81, "/next"))),
+            ("pod.test", "next", Some((false, 81, "/a/next"))),
+            ("pod.test", "../c/./d?to=http://e/..", Some((false, 81, "/c/d?to=http://e/.."))),
+            ("pod.test", "?next", Some((false, 81, "/a/b?next"))),
+            ("pod.test", "http://pod.test/next", Some((false, 80, "/next"))),
+            ("pod.test", "https://pod.test", Some((true, 443, "/"))),
+            ("pod.test", "//pod.test:82/next", Some((false, 82, "/next"))),
+            ("2001:db8::1", "http://[2001:db8::1]:81/next", Some((false, 81, "/next"))),
+            ("pod.test", "http://other.test/next", None),
+            ("pod.test", "//other.test/next", None),
+            ("pod.test", "http://pod.test@other.test/", None),
+            ("pod.test", "http://site.test/", None),
+            ("pod.test", "ftp://pod.test/", None),
+        ] {
+            let to = redirected(&target(host, 81, "/a/b?c/d", ("Host", "site.test")), location);
+            assert_eq!(to.as_ref().map(|to| (to.https, to.port, to.path.as_str())), want, "{location}");
+        }
+    }
+
+    /// Answers one request, and returns its head.
+    async fn answer(listener: &TcpListener, head: &str) -> Result<String, Error> {
+        let (mut stream, mut request) = (BufReader::new(listener.accept().await.unwrap().0), String::new());
+        while !request.ends_with("\r\n\r\n") {
+            assert_ne!(stream.read_line(&mut request).await.unwrap(), 0);
+        }
+        stream.write_all(format!("HTTP/1.1 {head}\r\ncontent-length: 0\r\n\r\n").as_bytes()).await.unwrap();
+        Ok(request)
+    }
+
+    #[tokio::test]
+    async fn a_probe_sends_a_valid_path_and_gets_the_answer_of_the_port_it_is_sent_to() {
+        let first = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let second = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = first.local_addr().unwrap().port();
+        let probe = target("127.0.0.1", port, "http://pod.test/is up?a=b", ("Accept", ""));
+        let moved = format!("302 Found\r\nlocation: http://{}/", second.local_addr().unwrap());
+        let asked = async {
+            let last = get(&probe, Duration::from_secs(60)).await?;
+            assert_eq!(last.status, 503);
+            Ok::<_, Error>(())
+        };
+        let ((), request, _) =
+            tokio::try_join!(asked, answer(&first, &moved), answer(&second, "503 No")).unwrap();
+        assert!(request.starts_with("GET /is%20up?a=b ") && !request.contains("accept"), "{request}");
     }
 }
