@@ -572,3 +572,12 @@ fn a_static_pod_outlives_the_failure_of_its_mirror() {
     assert_eq!(sim.count("told to stop"), 0);
     assert_eq!(sim.world().pod("static-node")["status"]["phase"], "Running");
 }
+
+#[test]
+fn an_imported_image_is_found_by_its_id() {
+    let id = format!("sha256:{}", "ab".repeat(32));
+    let mut sim = created(spec(json!({"image": id, "imagePullPolicy": "Never"}), json!({})));
+    sim.world().runtime.images.insert(id);
+    sim.run(3000);
+    assert_eq!(sim.phase(), "Running");
+}

@@ -83,8 +83,9 @@ fn in_secret(data: &Data, image: &str) -> Vec<AuthConfig> {
 fn login(entry: &Value) -> AuthConfig {
     let text = |k: &str| entry[k].as_str().unwrap_or_default().to_owned();
     let (mut username, mut password) = (text("username"), text("password"));
-    if username.is_empty()
-        && let Ok(plain) = base64::engine::general_purpose::STANDARD.decode(text("auth"))
+    // `base64` wraps long lines, and some tools leave out the padding.
+    let auth = text("auth").replace(['\r', '\n', '='], "");
+    if let Ok(plain) = base64::engine::general_purpose::STANDARD_NO_PAD.decode(auth)
         && let Some((u, p)) = String::from_utf8_lossy(&plain).split_once(':')
     {
         (username, password) = (u.to_owned(), p.to_owned());
@@ -406,5 +407,13 @@ mod tests {
             "args": [r#"{"apiVersion": "v1", "auth": "hunter2"}"#]});
         let answer = run(Path::new("/bin"), &serde_json::from_value(plugin).unwrap(), "r.io/a:1").await;
         assert_eq!(format!("{:#}", answer.err().unwrap()), "its answer is not a CredentialProviderResponse");
+    }
+
+    #[test]
+    fn the_auth_field_counts_however_it_is_padded_or_wrapped() {
+        for auth in ["YTpiYw==", "YTpiYw", "YTpi\nYw==\n"] {
+            let found = login(&json!({"username": "old", "auth": auth}));
+            assert_eq!((found.username.as_str(), found.password.as_str()), ("a", "bc"), "{auth}");
+        }
     }
 }

@@ -93,7 +93,8 @@ impl Images {
             .image_pull_policy
             .as_deref()
             .unwrap_or_else(|| if name.ends_with(":latest") { "Always" } else { "IfNotPresent" });
-        let present = match self.cri.image_status(&name).await {
+        let is_id = wanted.strip_prefix("sha256:").is_some_and(|id| id.len() == 64);
+        let present = match self.cri.image_status(if is_id { wanted } else { name.as_str() }).await {
             Ok(image) => image,
             Err(e) => {
                 let message = format!("Failed to inspect image \"{name}\": {e}");
