@@ -186,6 +186,10 @@ fn compose_dns(
     // Truncate to the resolvers' limits.
     dns.servers.truncate(3);
     dns.searches.truncate(32);
+    dns.searches.retain(|search| search.trim_end_matches('.').len() <= 253);
+    while dns.searches.join(" ").len() > 2048 {
+        dns.searches.pop();
+    }
     dns
 }
 
@@ -260,5 +264,13 @@ mod tests {
         }
         assert_eq!(with("", ""), ("p".into(), String::new()));
         assert_eq!(with("h", "s"), ("h".into(), "s.ns.svc.c.local".into()));
+    }
+
+    #[test]
+    fn searches_stay_within_the_limits_of_resolvers() {
+        let long = (0..10).map(|n| n.to_string().repeat(250));
+        let searches: Vec<String> = std::iter::once("x".repeat(254)).chain(long).collect();
+        let host = || DnsConfig { searches: searches.clone(), ..DnsConfig::default() };
+        assert_eq!(compose_dns(&pod(PodSpec::default()), host, &[], "c.local").searches, searches[1..9]);
     }
 }

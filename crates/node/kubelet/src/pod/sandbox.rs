@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Pod, SeccompProfile};
 use super::network;
 use super::user_namespace::Users;
 use crate::config::Config;
-use crate::model::{security_context, spec};
+use crate::model::{quantity, security_context, spec};
 use crate::resources::cgroup::Cgroups;
 use crate::runtime::cri;
 use crate::runtime::cri::api::*;
@@ -124,6 +124,16 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
         })
         .collect();
     let totals = crate::model::totals::pod_totals(pod);
+    // Runtimes that size a virtual machine get the overhead apart from what the containers need.
+    let extra_cpu = quantity::milli_of(s.overhead.as_ref(), "cpu").unwrap_or(0);
+    let extra_memory = quantity::of(s.overhead.as_ref(), "memory").unwrap_or(0);
+    let resources = |cpu_request: i64, cpu_limit: i64, memory_limit: i64| LinuxContainerResources {
+        cpu_period: 100_000,
+        cpu_quota: cpu_limit * 100,
+        cpu_shares: crate::resources::cgroup::milli_to_shares(cpu_request),
+        memory_limit_in_bytes: memory_limit,
+        ..LinuxContainerResources::default()
+    };
     PodSandboxConfig {
         metadata: Some(PodSandboxMetadata {
             name: spec::name(pod).into(),
@@ -156,14 +166,12 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
                 apparmor: None,
             }),
             sysctls,
-            overhead: None,
-            resources: Some(LinuxContainerResources {
-                cpu_period: 100_000,
-                cpu_quota: totals.cpu_limit.filter(|_| cgroups.has_cpu_quota(pod)).map_or(0, |l| l * 100),
-                cpu_shares: crate::resources::cgroup::milli_to_shares(totals.cpu_request),
-                memory_limit_in_bytes: totals.memory_limit.unwrap_or(0),
-                ..LinuxContainerResources::default()
-            }),
+            overhead: s.overhead.as_ref().map(|_| resources(extra_cpu, extra_cpu, extra_memory)),
+            resources: Some(resources(
+                totals.cpu_request - extra_cpu,
+                totals.cpu_limit.filter(|_| cgroups.has_cpu_quota(pod)).map_or(0, |l| l - extra_cpu),
+                totals.memory_limit.map_or(0, |l| l - extra_memory),
+            )),
         }),
     }
 }

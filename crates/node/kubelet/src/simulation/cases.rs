@@ -581,3 +581,11 @@ fn an_imported_image_is_found_by_its_id() {
     sim.run(3000);
     assert_eq!(sim.phase(), "Running");
 }
+
+#[test]
+fn a_sandbox_gets_its_overhead_apart_from_its_resources() {
+    let sim = running(spec(memory("10Mi"), json!({"overhead": {"memory": "3Mi"}})));
+    let linux = sim.world().runtime.sandboxes[0].config.linux.clone().unwrap();
+    let limits = [linux.resources, linux.overhead].map(|r| r.map(|r| r.memory_limit_in_bytes >> 20));
+    assert_eq!(limits, [Some(10), Some(3)]);
+}
