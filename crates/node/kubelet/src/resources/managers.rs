@@ -1,7 +1,7 @@
 //! Allocation of exclusive devices, CPUs and memory at pod admission, from the NUMA nodes that the topology manager
 //! chooses.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::alignment::machine::CpuSet;
 use super::alignment::{Alignment, unexpected};
 use super::cgroup::Cgroups;
+use super::devices::state::{NumaMask, mask};
 use super::devices::{Devices, Named, without_claimed};
 use super::dra::Dra;
 use crate::model::admission::Refusal;
@@ -59,9 +60,11 @@ impl Managers {
         // Resources of init containers that will have completed when later containers start.
         let (mut reusable, mut reusable_cpus) = (Named::new(), CpuSet::new());
         let whole = match alignment.is_for_pods() {
-            true => {
-                Some(alignment.affinity(pod, None, &reusable_cpus, devices.hints_for_pod(pod, &nodes))?)
-            }
+            true => Some(match self.held_nodes(pod) {
+                0 => alignment.affinity(pod, None, &reusable_cpus, devices.hints_for_pod(pod, &nodes))?,
+                // It was admitted before the kubelet restarted, and need not fit a second time beside itself.
+                held => Some(held),
+            }),
             false => None,
         };
         let init = spec::init_containers(pod).iter().map(|c| (c, !spec::is_sidecar(c)));
@@ -91,6 +94,18 @@ impl Managers {
             }
         }
         Ok(())
+    }
+
+    /// The NUMA nodes of the devices, CPUs and memory that a pod holds.
+    fn held_nodes(&self, pod: &Pod) -> NumaMask {
+        let (uid, mut held) = (spec::uid(pod), 0);
+        for container in spec::init_containers(pod).iter().chain(&spec::spec(pod).containers) {
+            held |= self.alignment.nodes_of(uid, &container.name);
+            for nodes in self.devices.held(uid, &container.name).values().flat_map(BTreeMap::values) {
+                held |= mask(nodes);
+            }
+        }
+        held
     }
 
     /// Releases a pod's devices, CPUs and memory.

@@ -336,6 +336,13 @@ impl Alignment {
         self.memory.lock().as_ref().map(|memory| memory.of(uid, container).to_vec()).unwrap_or_default()
     }
 
+    /// The NUMA nodes of a container's exclusive CPUs and memory.
+    pub(super) fn nodes_of(&self, uid: &str, container: &str) -> Mask {
+        let (cpus, blocks) = (self.cpus_of(uid, container), self.memory_of(uid, container));
+        let of_cpus = cpus.iter().filter_map(|cpu| self.machine.cpus.get(cpu)).map(|place| place.node);
+        hints::mask(of_cpus.chain(blocks.into_iter().flat_map(|block| block.nodes)))
+    }
+
     /// The CPUs and memory that can be allocated exclusively.
     pub fn allocatable(&self) -> (CpuSet, Vec<Block>) {
         let cpus = self.cpus.lock().as_ref().map(Cpus::allocatable).unwrap_or_default();
@@ -433,6 +440,37 @@ mod tests {
             let mut resources = LinuxContainerResources { cpu_quota: 200_000, ..Default::default() };
             alignment.confine("u", container, &mut resources);
             assert_eq!(resources.cpu_quota, want, "{container}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_is_aligned_as_a_whole_is_admitted_again_after_a_restart() {
+        let root = tempfile::tempdir().unwrap();
+        let place = |core| (core, machine::Place { core, ..Default::default() });
+        let machine = Machine { cpus: (0..4).map(place).collect(), memory: [(0, Amounts::new())].into() };
+        let size = serde_json::json!({"cpu": "2", "memory": "1Gi"});
+        for (start, uid, is_admitted) in [(1, "a", true), (2, "a", true), (3, "b", false)] {
+            let cpus = Cpus::start(root.path(), machine.clone(), CpuOptions::default(), Ok(1)).unwrap();
+            let alignment = Alignment {
+                root: root.path().into(),
+                settings: Settings {
+                    topology: Policy::SingleNumaNode,
+                    whole_pods: true,
+                    ..Settings::default()
+                },
+                machine: machine.clone(),
+                cpus: Mutex::new(Some(cpus)),
+                memory: Mutex::default(),
+                moved: Notify::new(),
+            };
+            let cgroups = crate::resources::cgroup::Cgroups::detect(false, "", 1);
+            let managers =
+                crate::resources::Managers::new(root.path(), cgroups, alignment, Default::default());
+            let pod = serde_json::json!({"metadata": {"uid": uid},
+                "spec": {"containers": [{"name": "c", "resources": {"requests": size, "limits": size}}]}});
+            let pod: Pod = serde_json::from_value(pod).unwrap();
+            let outcome = managers.allocate(&pod, &Default::default()).await;
+            assert_eq!(outcome.is_ok(), is_admitted, "start {start}");
         }
     }
 }
