@@ -11,6 +11,7 @@ use super::ReclaimDependencies;
 use crate::host::clock;
 use crate::host::machine::free_disk;
 use crate::runtime::cri::api::{Container, Image};
+use crate::runtime::images::normalize;
 
 const IMAGE_PERIOD: Duration = Duration::from_secs(300);
 
@@ -105,15 +106,18 @@ pub(super) fn removable(
     containers: &[Container],
     age: Age,
 ) -> Vec<Image> {
+    let mounted = volume_images(deps);
     let (now, mut requested, mut used) = (clock::now(), deps.images.used.lock(), deps.images_in_use.lock());
     let sandbox = &deps.config.containerd.sandbox_image;
     let mut unused = Vec::new();
     for i in images {
-        let in_use = containers.iter().any(|c| {
-            c.image_ref == i.id
-                || c.image.as_ref().is_some_and(|s| s.image == i.id)
-                || i.repo_digests.contains(&c.image_ref)
-        });
+        let is_mounted = i.repo_tags.iter().chain(&i.repo_digests).any(|name| mounted.contains(name));
+        let in_use = is_mounted
+            || containers.iter().any(|c| {
+                c.image_ref == i.id
+                    || c.image.as_ref().is_some_and(|s| s.image == i.id)
+                    || i.repo_digests.contains(&c.image_ref)
+            });
         let requested_at = requested.entry(i.id.clone()).or_insert(deps.started_at);
         let used_at = used.entry(i.id.clone()).or_insert(deps.started_at);
         // The clock may have gone back.
@@ -133,6 +137,13 @@ pub(super) fn removable(
     }
     unused.sort_by_key(|(at, _)| *at);
     unused.into_iter().map(|(_, image)| image).collect()
+}
+
+/// The full names of the images that active pods have as volumes. The runtime knows them only as mounts.
+fn volume_images(deps: &ReclaimDependencies) -> Vec<String> {
+    let active = deps.pods.list().into_iter().filter(|handle| !handle.is_inactive());
+    let volumes = active.filter_map(|handle| handle.decode()?.spec?.volumes).flatten();
+    volumes.filter_map(|volume| normalize(&volume.image?.reference?)).collect()
 }
 
 /// Removes images until `target` bytes are freed. Returns the bytes freed.

@@ -105,3 +105,24 @@ async fn the_image_of_an_evicted_pod_can_be_removed_at_once() {
     deps.images.used.lock().insert("id".into(), jiff::Timestamp::now());
     assert_eq!(count(&[], Age::Requested(day)), 0, "another pod is about to use it");
 }
+
+#[tokio::test]
+async fn the_image_of_a_volume_is_kept_until_its_pod_is_gone() {
+    let (root, api) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let deps = node(root.path(), &api);
+    let name = "docker.io/library/model:1";
+    deps.images.access.begin_pull(name);
+    deps.images.access.end_pull(name, Some(("id", None)));
+    let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "p"},
+        "spec": {"containers": [{"name": "c"}], "volumes": [{"name": "v", "image": {"reference": "model:1"}}]}});
+    let encoded = Encoded::new(pod.to_string().into(), 1, |_| vec![]).unwrap();
+    let handle = Arc::new(PodHandle::new(Arc::new(encoded), false));
+    deps.pods.insert(handle.clone());
+    let count = || {
+        let image = Image { id: "id".into(), repo_tags: vec![name.into()], ..Image::default() };
+        removable(&deps, vec![image], &[], Age::Requested(Duration::ZERO)).len()
+    };
+    assert_eq!(count(), 0);
+    handle.set_gone();
+    assert_eq!(count(), 1);
+}
