@@ -55,7 +55,8 @@ async fn register(deps: &Arc<StatusDependencies>) -> bool {
     loop {
         let attempt = async {
             match nodes.create(&PostParams::default(), &node).await {
-                Err(kube::Error::Api(status)) if status.code == 409 => {
+                // Credentials may allow updating a Node that someone else has created, and no more.
+                Err(kube::Error::Api(status)) if matches!(status.code, 403 | 409) => {
                     let mut patch = json!({"metadata": {"labels": node.metadata.labels, "annotations": node.metadata.annotations}});
                     // A runtime may have been uninstalled.
                     for label in RUNTIMES
@@ -66,7 +67,15 @@ async fn register(deps: &Arc<StatusDependencies>) -> bool {
                         patch["metadata"]["labels"][&label] = json!(deps.config.labels.get(&label));
                     }
                     let params = kube::api::PatchParams::default();
-                    nodes.patch(&deps.config.node_name, &params, &kube::api::Patch::Strategic(patch)).await
+                    match nodes
+                        .patch(&deps.config.node_name, &params, &kube::api::Patch::Strategic(patch))
+                        .await
+                    {
+                        // The refusal to create it is the cause.
+                        Err(kube::Error::Api(absent)) if absent.code == 404 => Err(kube::Error::Api(status)),
+                        Ok(existing) if deps.devices.is_first_start => reset_extended(deps, existing).await,
+                        result => result,
+                    }
                 }
                 result => result,
             }
@@ -80,6 +89,19 @@ async fn register(deps: &Arc<StatusDependencies>) -> bool {
             return false;
         }
     }
+}
+
+/// Zeroes the extended resources that a Node has from a machine that this one replaces. Pods would be scheduled for them,
+/// and start without their devices.
+async fn reset_extended(deps: &StatusDependencies, node: Node) -> kube::Result<Node> {
+    let names = node.status.iter().flat_map(|status| &status.capacity).flat_map(|capacity| capacity.keys());
+    let names = names.filter(|name| api::core_v1::resources::is_extended(name));
+    let zeros: serde_json::Map<String, Value> = names.map(|name| (name.clone(), json!("0"))).collect();
+    if zeros.is_empty() {
+        return Ok(node);
+    }
+    let patch = kube::api::Patch::Strategic(json!({"status": {"capacity": zeros, "allocatable": zeros}}));
+    deps.client.all::<Node>().patch_status(&deps.config.node_name, &Default::default(), &patch).await
 }
 
 /// Awaits a request with a timeout.
@@ -232,6 +254,10 @@ async fn send(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus) -> 
     let mut patch = crate::model::status_patch::difference(&old, &new).unwrap_or_else(|| json!({}));
     // Always: `old` may be behind the API, and a volume that the API does not list may be detached.
     patch["volumesInUse"] = new["volumesInUse"].take();
+    let of_plugins = deps.devices.counts();
+    for field in ["capacity", "allocatable"] {
+        patch[field] = amounts_patch(&old[field], &new[field], |name| of_plugins.contains_key(name));
+    }
     // Every condition gets a new heartbeat time; fields of other writers are left alone.
     let body = json!({"status": patch});
     let request = http::Request::patch(format!("/api/v1/nodes/{}/status", deps.config.node_name))
@@ -253,6 +279,19 @@ async fn send(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus) -> 
         true => Ok(()),
         false => Err(RequestError::NodeRegisteredAgain),
     }
+}
+
+/// The patch for the capacity or the allocatable resources. As `old` may be behind the API, it has all of the kubelet's
+/// own amounts, and of other writers' only those that change.
+fn amounts_patch(old: &Value, new: &Value, has_plugin: impl Fn(&str) -> bool) -> Value {
+    let mut patch = new.as_object().cloned().unwrap_or_default();
+    patch.retain(|name, amount| !name.contains('/') || has_plugin(name) || old.get(name) != Some(&*amount));
+    for name in old.as_object().into_iter().flat_map(|old| old.keys()) {
+        if new.get(name).is_none() && (name.contains('/') || name.starts_with("hugepages-")) {
+            patch.insert(name.clone(), Value::Null);
+        }
+    }
+    Value::Object(patch)
 }
 
 fn announce(deps: &StatusDependencies, old: &NodeStatus, new: &NodeStatus, announced: &mut bool) {

@@ -30,6 +30,8 @@ pub struct Api {
     pub node: Value,
     /// Changes of the node are not reported.
     pub node_watch_hangs: bool,
+    /// The kubelet may not create its node.
+    pub forbids_registration: bool,
     /// The answer for any secret.
     pub secret: Value,
     pub down_until: u64,
@@ -175,6 +177,7 @@ impl World {
         let exists = |name: &str| self.api.records.get(name).is_some_and(|record| !record.is_gone);
         match (method, &path.split('/').skip(3).collect::<Vec<_>>()[..]) {
             _ if self.now < self.api.down_until => refusal(503),
+            ("POST", ["nodes"]) if self.api.forbids_registration => refusal(403),
             ("POST", ["nodes"]) if self.api.node.is_null() => self.store_node(object()),
             ("POST", ["nodes"]) => refusal(409),
             ("GET", ["nodes", _]) if !self.api.node.is_null() => (200, self.api.node.clone()),

@@ -328,6 +328,38 @@ fn a_pod_that_ends_before_it_ran_has_no_containers_that_wait() {
 }
 
 #[test]
+fn a_kubelet_that_may_not_create_its_node_reports_to_the_existing_one() {
+    let mut sim = Simulation::new(0);
+    sim.run(1000);
+    sim.kill(1);
+    sim.world().api.forbids_registration = true;
+    sim.config.max_pods = 1;
+    sim.run(3000);
+    assert_eq!(sim.world().api.node["status"]["capacity"]["pods"], "1");
+}
+
+#[test]
+fn resources_that_the_node_no_longer_has_are_not_allocatable() {
+    let mut sim = Simulation::new(0);
+    let names = ["x.test/dongle", "x.test/removed", "hugepages-7Mi"];
+    let allocatable = |sim: &Simulation| {
+        json!(names.map(|name| sim.world().api.node["status"]["allocatable"][name].clone()))
+    };
+    sim.run(1000);
+    sim.kill(1);
+    for (field, name) in [("capacity", names[0]), ("allocatable", names[1]), ("allocatable", names[2])] {
+        sim.world().api.node["status"][field][name] = json!("4");
+    }
+    sim.run(3000);
+    assert_eq!(allocatable(&sim), json!(["4", null, null]));
+    // Another machine takes the name.
+    sim.kill(1);
+    std::fs::remove_dir_all(sim.config.root_dir.join("device-plugins")).unwrap();
+    sim.run(3000);
+    assert_eq!(allocatable(&sim), json!(["0", null, null]));
+}
+
+#[test]
 fn a_pod_is_not_rejected_for_a_label_that_the_cache_lacks() {
     let mut sim = Simulation::new(0);
     sim.run(1000);

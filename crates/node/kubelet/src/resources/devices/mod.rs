@@ -103,6 +103,8 @@ pub fn without_claimed<'a>(pod: &Pod, container: &'a Container) -> Cow<'a, Conta
 }
 
 pub struct Devices {
+    /// Whether no kubelet has run here before: it would have left its socket, if no checkpoint.
+    pub is_first_start: bool,
     directory: PathBuf,
     state: Mutex<State>,
 }
@@ -121,7 +123,8 @@ impl Devices {
             Ok(None) => {}
             Err(error) => tracing::error!(%error, "failed to read the device checkpoint"),
         }
-        Devices { directory, state: Mutex::new(state) }
+        let is_first_start = std::fs::read_dir(&directory).is_ok_and(|mut files| files.next().is_none());
+        Devices { is_first_start, directory, state: Mutex::new(state) }
     }
 
     fn save(&self) {
