@@ -228,6 +228,14 @@ async fn follow_health(registrar: Arc<Registrar>, driver: String, plugin: Plugin
     registrar.dra.health.lock().retain(|(owner, ..), _| *owner != driver);
 }
 
+/// The API refuses a pod's whole status if a message has too many bytes, and a timeout may be beyond any clock.
+fn bounded_health(state: &'static str, message: &str, timeout_seconds: i64) -> Health {
+    let fitting = message.char_indices().take_while(|(at, c)| at + c.len_utf8() <= MESSAGE_MAX);
+    let known_for = u64::try_from(timeout_seconds.min(i64::from(u32::MAX))).ok().filter(|s| *s > 0);
+    let known_for = known_for.map_or(HEALTH_TIMEOUT, Duration::from_secs);
+    Health { state, message: fitting.map(|(_, c)| c).collect(), until: Instant::now() + known_for }
+}
+
 fn update_health(registrar: &Registrar, driver: &str, report: HealthResponse) {
     {
         let mut health = registrar.dra.health.lock();
@@ -239,10 +247,7 @@ fn update_health(registrar: &Registrar, driver: &str, report: HealthResponse) {
                 HealthStatus::Unhealthy => "Unhealthy",
                 HealthStatus::Unknown => "Unknown",
             };
-            let known_for = u64::try_from(device.health_check_timeout_seconds).ok().filter(|s| *s > 0);
-            let known_for = known_for.map_or(HEALTH_TIMEOUT, Duration::from_secs);
-            let message = device.message.chars().take(MESSAGE_MAX).collect();
-            let now = Health { state, message, until: Instant::now() + known_for };
+            let now = bounded_health(state, &device.message, device.health_check_timeout_seconds);
             health.insert((driver.to_owned(), id.pool_name, id.device_name), now);
         }
     }
@@ -329,5 +334,12 @@ mod tests {
         let left: Vec<_> =
             dra.claims.lock().values().map(|claim| (claim.name.clone(), claim.prepared)).collect();
         assert_eq!(left, [("a".to_owned(), false)]);
+    }
+
+    #[test]
+    fn a_health_report_of_any_size_and_duration_is_usable() {
+        let health = bounded_health("Unhealthy", &"€".repeat(MESSAGE_MAX), i64::MAX);
+        assert_eq!(health.message.len(), 1023);
+        assert!(health.until > Instant::now() + HEALTH_TIMEOUT);
     }
 }
