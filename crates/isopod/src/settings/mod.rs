@@ -454,6 +454,12 @@ mod tests {
     }
 
     #[test]
+    fn external_addresses_of_the_node_are_names_of_the_api_server() {
+        let flags = flags_of("--tls-san api.example --node-external-ip 203.0.113.1,2001:db8::1");
+        assert_eq!(flags.extra_names(), ["api.example", "203.0.113.1", "2001:db8::1"]);
+    }
+
+    #[test]
     fn an_interface_that_cannot_give_the_node_an_address_is_named() {
         for (interface, why) in
             [("lo", "lo has no IPv4 address"), ("no-such0", "no interface is called no-such0")]

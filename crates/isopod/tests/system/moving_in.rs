@@ -68,4 +68,8 @@ fn images_are_removed_and_loaded(cluster: &Cluster, several: &Several) {
     let printed =
         output(several.isopod("images").args(["load", NGINX]).env("PATH", path).env_remove("SUDO_UID"));
     assert!(printed.contains(NGINX), "{printed}");
+
+    let archive = std::fs::File::open(cluster.image("busybox.tar")).unwrap();
+    let printed = output(several.isopod("images").args(["import", "-"]).stdin(archive));
+    assert!(printed.contains("busybox"), "{printed}");
 }
