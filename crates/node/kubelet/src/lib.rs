@@ -178,7 +178,8 @@ async fn run_with(
     });
     let workers = give!(pod::Dependencies {
         config, client, outage, events, metrics, node_informer, node, pods, cri, runtime, images, resources, volumes, tasks;
-        services: client.informer::<Service>(), mirror_lost: tokio::sync::watch::Sender::new(())
+        services: client.informer::<Service>(), mirror_lost: tokio::sync::watch::Sender::new(()),
+        leftovers: Arc::default()
     });
     let status = give!(node::StatusDependencies {
         config,

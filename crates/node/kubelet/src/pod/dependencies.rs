@@ -41,6 +41,8 @@ pub struct Dependencies {
     pub volumes: Arc<volumes::Dependencies>,
     /// Signalled when a mirror pod is terminating or deleted.
     pub mirror_lost: tokio::sync::watch::Sender<()>,
+    /// Notified when something is left that no pod's worker will clean up.
+    pub leftovers: Arc<tokio::sync::Notify>,
     pub tasks: Tasks,
 }
 

@@ -644,8 +644,10 @@ impl PodContext {
         }
         result?;
         self.handle.set_volumes(&Default::default());
-        // A failure may concern another pod's disk. It is retried when the next pod terminates.
-        volumes::teardown::unused_disks(&self.deps.volumes).await;
+        // A failure may concern another pod's disk, so this pod does not wait for the retries.
+        if !volumes::teardown::unused_disks(&self.deps.volumes).await {
+            self.deps.leftovers.notify_one();
+        }
         for volume in spec::spec(&self.pod).volumes.iter().flatten().filter(|v| v.image.is_some()) {
             volumes::image::release(&self.deps.volumes, &self.handle.uid, &volume.name).await;
         }

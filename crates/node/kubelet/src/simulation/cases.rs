@@ -519,6 +519,24 @@ fn the_containers_of_a_pod_that_is_gone_are_removed_although_a_volume_stays_moun
 }
 
 #[test]
+fn a_disk_that_is_busy_when_the_last_pod_ends_is_released_later() {
+    let mut sim = running(spec(json!({}), json!({})));
+    // The cleanup at the kubelet's start would release it too.
+    sim.run(10_000);
+    let disk = sim.config.root_dir.join("plugins/kubernetes.io/local-volume/mounts/pv");
+    std::fs::create_dir_all(&disk).unwrap();
+    sim.mounts.mounted.lock().push((disk.canonicalize().unwrap(), "ext4".into()));
+    *sim.mounts.is_busy.lock() = true;
+    sim.world().delete(POD, Some(0));
+    sim.run(10_000);
+    assert!(!sim.mounts.mounted.lock().is_empty());
+    *sim.mounts.is_busy.lock() = false;
+    sim.run(70_000);
+    assert!(sim.mounts.mounted.lock().is_empty());
+    sim.end();
+}
+
+#[test]
 fn only_a_pod_in_the_hosts_network_gets_a_sandbox_before_the_network_is_ready() {
     for (host, sandboxes) in [(false, 0), (true, 1)] {
         let mut sim = created(spec(json!({}), json!({"hostNetwork": host})));

@@ -173,6 +173,7 @@ pub async fn release(mounter: &Mounter, root: &Path) -> Result<(), Error> {
     if !mounts.exists() {
         return Ok(());
     }
+    let mut outcome = Ok(());
     for entry in std::fs::read_dir(mounts)?.flatten() {
         let place = entry.path();
         // A pod is about to use it, and formatting may take long.
@@ -180,10 +181,13 @@ pub async fn release(mounter: &Mounter, root: &Path) -> Result<(), Error> {
         if is_used(mounter, root, &entry.file_name().to_string_lossy())? {
             continue;
         }
-        if mounter.is_mount_point(&place)? {
-            disk::unmount(mounter, &place).await?;
+        if mounter.is_mount_point(&place)?
+            && let Err(error) = disk::unmount(mounter, &place).await
+        {
+            outcome = Err(error.into());
+            continue;
         }
         let _ = std::fs::remove_dir(&place);
     }
-    Ok(())
+    outcome
 }

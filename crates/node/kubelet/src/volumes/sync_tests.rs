@@ -536,3 +536,24 @@ async fn a_node_logs_in_only_to_an_iscsi_volume_that_is_attached_to_it_and_repor
     assert_eq!(outcome.unwrap_err()[0].step, super::failure::Step::Attach);
     assert!(node.mounts.commands.lock().is_empty());
 }
+
+#[tokio::test]
+async fn an_iscsi_disk_that_cannot_be_released_keeps_no_other_in_use() {
+    // Either may be listed first.
+    for busy in [1, 2] {
+        let node = Node::new();
+        let directory = node.deps.paths.root.join("plugins/kubernetes.io/iscsi/iface-default");
+        std::fs::create_dir_all(&directory).unwrap();
+        for lun in [1, 2] {
+            let record =
+                json!({"portals": ["192.0.2.1"], "iqn": "iqn.a", "lun": lun, "interface": "default"});
+            std::fs::write(directory.join(format!("{lun}.json")), record.to_string()).unwrap();
+        }
+        node.mounts.mounted.lock().push((directory.join(busy.to_string()), "ext4".into()));
+        *node.mounts.is_busy.lock() = true;
+        assert!(!teardown::unused_disks(&node.deps).await);
+        assert_eq!(node.deps.csi.in_use(), [format!("kubernetes.io/iscsi/192.0.2.1:iqn.a:{busy}")]);
+        assert!(node.mounts.commands.lock().is_empty(), "the busy disk needs the session");
+        assert!(futures::FutureExt::now_or_never(node.deps.node.changed.notified()).is_some());
+    }
+}

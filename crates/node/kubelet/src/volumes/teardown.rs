@@ -50,6 +50,8 @@ pub async fn unused_disks(deps: &Dependencies) -> bool {
     for error in results.iter().filter_map(|result| result.as_ref().err()) {
         tracing::warn!(%error, "failed to release an unused disk");
     }
+    // Another node gets an iSCSI disk once this one no longer reports it as in use.
+    deps.node.changed.notify_one();
     results.iter().all(Result::is_ok)
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use apimachinery::object::Encoded;
 use client::{Delta, Selection};
 use k8s_openapi::api::core::v1::Pod;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 use super::Dependencies;
@@ -47,7 +47,7 @@ pub async fn run(deps: Arc<Dependencies>) {
         // Informers outlive a kubelet that is restarted within the process.
         let _ = queue.send(item);
     });
-    let found = Arc::new(Notify::new());
+    let found = deps.leftovers.clone();
     let orphans = deps.tasks.spawn(orphans::run(deps.clone(), pods.clone(), statics_read, found.clone()));
     deps.tasks.spawn(relist::run(deps.clone(), found));
     loop {

@@ -368,21 +368,28 @@ async fn detach_unused(host: &Host, root: &Path) -> Result<(), Error> {
     let _guard = LOCK.lock().await;
     let mounts = host.mounter.table()?;
     let linked = linked_by_pods(root).map_err(Error::Listing)?;
-    let mut attached = recorded(root);
-    while let Some(index) =
-        attached.iter().position(|(place, _)| !linked.contains(place) && !is_shared(&mounts, place))
-    {
-        let (place, disk) = attached.remove(index);
-        if host.mounter.is_mount_point(&place)? {
-            disk::unmount(&host.mounter, &place).await?;
+    // One disk that fails must not keep the others on this node.
+    let mut outcome = Ok(());
+    for (place, disk) in recorded(root) {
+        if !linked.contains(&place) && !is_shared(&mounts, &place) {
+            let detached = detach(host, root, &place, &disk).await;
+            outcome = outcome.and(detached);
         }
-        let others: Vec<Disk> = attached.iter().map(|(_, other)| other.clone()).collect();
-        host.detach(&disk, &others).await?;
-        let _ = if disk.block { std::fs::remove_file(&place) } else { std::fs::remove_dir(&place) };
-        let _ = std::fs::remove_file(record(&place));
-        // Succeeds for the interface's last disk only.
-        let _ = place.parent().map(std::fs::remove_dir);
     }
+    outcome
+}
+
+async fn detach(host: &Host, root: &Path, place: &Path, disk: &Disk) -> Result<(), Error> {
+    if host.mounter.is_mount_point(place)? {
+        disk::unmount(&host.mounter, place).await?;
+    }
+    let others: Vec<Disk> =
+        recorded(root).into_iter().filter(|(at, _)| at.as_path() != place).map(|(_, other)| other).collect();
+    host.detach(disk, &others).await?;
+    let _ = if disk.block { std::fs::remove_file(place) } else { std::fs::remove_dir(place) };
+    let _ = std::fs::remove_file(record(place));
+    // Succeeds for the interface's last disk only.
+    let _ = place.parent().map(std::fs::remove_dir);
     Ok(())
 }
 
