@@ -29,6 +29,8 @@ use crate::host::mount_table::MountTable;
 use crate::model::mounted::{Measure, Mounted};
 use crate::model::spec;
 
+/// The plugin's directory, relative to the kubelet's.
+const DIRECTORY: &str = "plugins/kubernetes.io/iscsi";
 /// The directory of a pod's links to raw block devices, relative to the pod's directory.
 const POD_DEVICES: &str = "volumeDevices/kubernetes.io~iscsi";
 /// The subdirectory of the plugin's directory for raw block volumes.
@@ -278,7 +280,7 @@ fn portal(text: &str) -> String {
 }
 
 fn directory(root: &Path) -> PathBuf {
-    root.join("plugins/kubernetes.io/iscsi")
+    root.join(DIRECTORY)
 }
 
 /// The disk's mount point for the whole node; for a raw block volume, a link to its device.
@@ -414,9 +416,10 @@ fn recorded(root: &Path) -> Vec<(PathBuf, Disk)> {
     disks.collect()
 }
 
-/// Whether the file system at the global path `place` is also mounted outside the plugin's directory.
+/// Whether the file system at the global path `place` is also mounted outside the plugin's directory. That directory
+/// has several paths, each with all of its mounts, if the kubelet's is a bind mount.
 fn is_shared(table: &MountTable, place: &Path) -> bool {
     let Some(own) = table.mounts().find(|mount| mount.point == place) else { return false };
-    let plugin = place.ancestors().nth(2).unwrap_or(place);
-    table.mounts().any(|mount| mount.device == own.device && !mount.point.starts_with(plugin))
+    let is_global = |point: &Path| point.ancestors().any(|above| above.ends_with(DIRECTORY));
+    table.mounts().any(|mount| mount.device == own.device && !is_global(&mount.point))
 }

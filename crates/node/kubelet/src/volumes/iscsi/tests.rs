@@ -218,3 +218,14 @@ async fn a_block_volume_stays_attached_until_its_last_pod_is_gone() {
         assert_eq!((count(root, "--logout"), recorded(root).len()), (logouts, records), "{pod}");
     }
 }
+
+#[test]
+fn a_second_path_to_the_kubelets_directory_is_no_use_of_a_disk() {
+    let global = "plugins/kubernetes.io/iscsi/iface-default/a";
+    let lines = |path: &str| {
+        ["/k", "/mnt/data"].map(|root| format!("36 25 8:16 / {root}/{path} rw - ext4 /dev/sdb rw\n")).concat()
+    };
+    let is_shared = |table: &str| is_shared(&MountTable(table.into()), &Path::new("/k").join(global));
+    assert!(!is_shared(&lines(global)));
+    assert!(is_shared(&[lines(global), lines("pods/u/volumes/kubernetes.io~iscsi/v")].concat()));
+}
