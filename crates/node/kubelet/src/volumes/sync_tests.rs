@@ -557,3 +557,39 @@ async fn an_iscsi_disk_that_cannot_be_released_keeps_no_other_in_use() {
         assert!(futures::FutureExt::now_or_never(node.deps.node.changed.notified()).is_some());
     }
 }
+
+#[tokio::test]
+async fn a_csi_volume_that_is_mounted_is_published_again_until_its_driver_succeeds() {
+    let (node, mut state) = (Node::new(), PodVolumes::default());
+    let volume = node.claim(json!({"csi": {"driver": "d", "volumeHandle": "h"}}));
+    node.put(
+        "/apis/storage.k8s.io/v1/csidrivers/d",
+        json!({"metadata": {}, "spec": {"attachRequired": false}}),
+    );
+    let socket = node.deps.paths.root.join("driver/csi.sock");
+    let plugin = super::csi::Plugin::new(&socket);
+    node.deps.csi.add_driver("d", super::csi::Driver { plugin, capabilities: Default::default() });
+    let results = Arc::new(Mutex::new(vec![true, false, false]));
+    let remaining = results.clone();
+    let answer = move |request| {
+        let succeeds = remaining.lock().pop() == Some(true);
+        grpc::unary(request, move |empty: super::csi::api::Empty| async move {
+            if succeeds { Ok(empty) } else { Err(tonic::Status::aborted("in progress")) }
+        })
+    };
+    let driver = grpc::serve(grpc::listen(&socket).unwrap(), Default::default(), answer);
+    let kubelet = async {
+        assert!(node.sync(&mut state, &volume).await.is_err());
+        // The driver has mounted a file system, and has yet to fill it.
+        let target = pod_dir(&node.deps.paths.root, "u").join("volumes/kubernetes.io~csi/pv/mount");
+        node.mounts.mounted.lock().push((target, "tmpfs".into()));
+        for is_ready in [false, true, true] {
+            assert_eq!(node.sync(&mut state, &volume).await.is_ok(), is_ready);
+        }
+        assert!(results.lock().is_empty());
+    };
+    tokio::select! {
+        () = driver => unreachable!("nothing stops the server"),
+        () = kubelet => {}
+    }
+}

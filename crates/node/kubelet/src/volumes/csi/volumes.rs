@@ -30,8 +30,9 @@ pub(crate) const TARGET: &str = "mount";
 const BLOCK_TARGET: &str = "device";
 /// Marks volumes that are published again from time to time.
 const REPUBLISHED: &str = "requiresRepublish";
-/// Marks volumes whose fsGroup walk has not completed. They may be mounted, but are not ready.
-const FS_GROUP_PENDING: &str = "fsGroupPending";
+/// Marks volumes that the driver has not reported as published, or whose fsGroup walk has not completed. They may be
+/// mounted, but are not ready.
+const PENDING: &str = "fsGroupPending";
 type Strings = BTreeMap<String, String>;
 
 fn hash(parts: &[&str]) -> String {
@@ -301,8 +302,8 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     let ownership = Ownership::of(pod)
         .filter(|_| by_driver.is_none() && !wanted.block && !is_published)
         .filter(|_| gives_to_group(policy, &wanted.fs_type, wanted.modes.as_deref(), wanted.read_only));
-    if ownership.is_some() {
-        record.insert(FS_GROUP_PENDING.into(), "true".into());
+    if !is_published {
+        record.insert(PENDING.into(), "true".into());
     }
     // Written first: whatever the driver does from here on can be undone.
     write_record(&own, &record)?;
@@ -366,7 +367,8 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     if let Some(ownership) = ownership {
         let applied = ownership.apply(&target).await;
         applied.map_err(|error| Error::FsGroup { volume: wanted.handle.clone(), error })?;
-        record.remove(FS_GROUP_PENDING);
+    }
+    if record.remove(PENDING).is_some() {
         write_record(&own, &record)?;
     }
     Ok(target)
@@ -398,7 +400,7 @@ fn write_record(directory: &Path, record: &Strings) -> io::Result<()> {
 
 /// The record of a mounted volume, unless its setup must be repeated.
 fn completed_record(directory: &Path) -> Option<Strings> {
-    read_record(directory).ok()?.filter(|record| !record.contains_key(FS_GROUP_PENDING))
+    read_record(directory).ok()?.filter(|record| !record.contains_key(PENDING))
 }
 
 /// The records of a pod's volumes. Fails rather than omit a volume that its driver must unpublish.
@@ -533,7 +535,7 @@ mod tests {
     #[test]
     fn setup_is_repeated_until_fs_group_is_applied() {
         let dir = tempfile::tempdir().unwrap();
-        for (key, completed) in [(FS_GROUP_PENDING, false), (REPUBLISHED, true)] {
+        for (key, completed) in [(PENDING, false), (REPUBLISHED, true)] {
             write_record(dir.path(), &[(key.to_owned(), "true".to_owned())].into()).unwrap();
             assert_eq!(completed_record(dir.path()).is_some(), completed, "{key}");
         }
