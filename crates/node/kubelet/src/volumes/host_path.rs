@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::HostPathVolumeSource;
 
+use super::claims::mount_options;
 use super::setup::{Outcome, Persistent, Setup, VolumeType};
 use crate::model::mounted::{Measure, Mounted};
 
@@ -16,6 +17,8 @@ pub enum Error {
     WrongType { path: PathBuf, wanted: &'static str },
     #[error("{0} is an invalid volume type")]
     UnknownType(String),
+    #[error("mount options are not supported for this volume type")]
+    MountOptions,
     #[error(transparent)]
     Io(#[from] std::io::Error),
 }
@@ -38,7 +41,11 @@ impl VolumeType for Persistent<'_, HostPathVolumeSource> {
         self.source.plugin()
     }
 
-    async fn set_up(&self, _: &mut Setup<'_>, _: &str) -> Outcome {
+    async fn set_up(&self, setup: &mut Setup<'_>, _: &str) -> Outcome {
+        // A pod that an earlier release started with them keeps its volume.
+        if !mount_options(self.volume).is_empty() && setup.handle.observed().current().is_none() {
+            return Err(Error::MountOptions.into());
+        }
         set_up(PathBuf::from(&self.source.path), self.source.type_.as_deref().unwrap_or_default()).await
     }
 }

@@ -593,3 +593,17 @@ async fn a_csi_volume_that_is_mounted_is_published_again_until_its_driver_succee
         () = kubelet => {}
     }
 }
+
+#[tokio::test]
+async fn a_host_path_with_mount_options_is_refused_unless_its_pod_runs() {
+    use crate::model::observed::{Observed, Sandbox};
+    let node = Node::new();
+    let volume = node.claim(json!({"hostPath": {"path": node.deps.paths.root}, "mountOptions": ["ro"]}));
+    for ready in [false, true] {
+        let handle = user_of("u", &volume);
+        let sandbox = Sandbox { id: "s".into(), ready, attempt: 0, created_at: 0, ips: Vec::new() };
+        handle.set_observed(Arc::new(Observed { sandboxes: vec![sandbox], instances: Vec::new() }));
+        let outcome = PodVolumes::default().sync(&node.deps, &handle, &handle.decode().unwrap(), &[]).await;
+        assert_eq!(outcome.is_ok(), ready, "{outcome:?}");
+    }
+}
