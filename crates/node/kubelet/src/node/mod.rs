@@ -145,7 +145,7 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
             }
         };
         if let Some(uid) = &old.metadata.uid
-            && known_uid.replace(uid.clone()).is_some_and(|was| was != *uid)
+            && known_uid.replace(uid.clone()).is_none_or(|was| was != *uid)
         {
             let enter = crate::volumes::csi::registration::enter_again(deps.csi.clone());
             deps.tasks.spawn(deps.tasks.shutdown.clone().run_until_cancelled_owned(enter));

@@ -107,7 +107,7 @@ fn serve(objects: Arc<Mutex<HashMap<String, Value>>>) -> String {
         let objects = objects.clone();
         async move {
             let (head, body) = request.into_parts();
-            if head.method == http::Method::PUT {
+            if head.method == http::Method::PUT || head.uri.path().ends_with("/csinodes") {
                 let body = http_body_util::BodyExt::collect(body).await.unwrap().to_bytes();
                 objects.lock().insert(head.uri.path().to_owned(), serde_json::from_slice(&body).unwrap());
             }
@@ -606,4 +606,14 @@ async fn a_host_path_with_mount_options_is_refused_unless_its_pod_runs() {
         let outcome = PodVolumes::default().sync(&node.deps, &handle, &handle.decode().unwrap(), &[]).await;
         assert_eq!(outcome.is_ok(), ready, "{outcome:?}");
     }
+}
+
+#[tokio::test]
+async fn a_node_without_drivers_gets_a_csinode() {
+    let node = Node::new();
+    node.put("/api/v1/nodes/node", json!({"metadata": {"name": "node", "uid": "1"}}));
+    super::csi::registration::enter_again(node.deps.csi.clone()).await;
+    let created = node.objects.lock()["/apis/storage.k8s.io/v1/csinodes"].clone();
+    assert_eq!(created["metadata"]["name"], "node");
+    assert_eq!(created["metadata"]["ownerReferences"][0]["uid"], "1");
 }

@@ -68,9 +68,13 @@ pub(super) async fn refresh(csi: &Csi, name: &str) -> Result<(), Error> {
     enter(csi, name, Some(&node)).await
 }
 
-/// Enters all drivers in a Node that was deleted and created again. Its CSINode and its topology labels went with it,
-/// and without them no volume is attached.
+/// Gives a Node its CSINode, and enters all drivers. If it was deleted and created again, that and its topology labels
+/// went with it, and without them no volume is attached.
 pub async fn enter_again(csi: Arc<Csi>) {
+    while let Err(error) = ensure_csinode(&csi).await {
+        tracing::warn!(%error, "failed to write the CSINode");
+        tokio::time::sleep(RETRY).await;
+    }
     let names: Vec<String> = csi.drivers.lock().keys().cloned().collect();
     futures::future::join_all(names.into_iter().map(|name| refresh_until_done(csi.clone(), name))).await;
 }
@@ -149,7 +153,22 @@ async fn enter(csi: &Csi, name: &str, info: Option<&NodeGetInfoResponse>) -> Res
     check_topology(&labels, &node.metadata.labels.clone().unwrap_or_default())?;
     let patch = json!({"metadata": {"annotations": {NODE_IDS: ids}, "labels": labels}});
     nodes.patch(own, &PatchParams::default(), &Patch::Merge(patch)).await?;
+    write_csinode(csi, &node, |old| updates(old, name, info)).await
+}
 
+async fn ensure_csinode(csi: &Csi) -> Result<(), Error> {
+    let _guard = csi.entering.lock().await;
+    let node = csi.client.all::<Node>().get(&csi.node.name).await?;
+    write_csinode(csi, &node, |old| vec![old.as_array().cloned().unwrap_or_default()]).await
+}
+
+/// Creates or updates the CSINode. `lists` gets its drivers, and returns those to write one after the other.
+async fn write_csinode(
+    csi: &Csi,
+    node: &Node,
+    lists: impl FnOnce(&Value) -> Vec<Vec<Value>>,
+) -> Result<(), Error> {
+    let own = &csi.node.name;
     let all = csi.client.all::<CSINode>();
     let old = all.get_opt(own).await?;
     let (known, mut value) = match old {
@@ -159,7 +178,7 @@ async fn enter(csi: &Csi, name: &str, info: Option<&NodeGetInfoResponse>) -> Res
     // One that an earlier Node of this name owns would be garbage collected.
     value["metadata"]["ownerReferences"] =
         json!([{"apiVersion": "v1", "kind": "Node", "name": own, "uid": node.metadata.uid}]);
-    for drivers in updates(&value["spec"]["drivers"], name, info) {
+    for drivers in lists(&value["spec"]["drivers"]) {
         value["spec"]["drivers"] = json!(drivers);
         let wanted: CSINode = apimachinery::object::typed(&value)?;
         let written = match known {
