@@ -228,6 +228,8 @@ struct Controller {
     operations: Operations,
     disks: iscsi::Disks,
     unwanted: Mutex<HashMap<String, Timestamp>>,
+    /// The volumes that pods had at the last sync, by the pod's uid and its name for the volume.
+    of_pods: Mutex<HashMap<(String, String), Volume>>,
     /// The nodes of the last sync, including deleted ones that still had attachments.
     known_nodes: Mutex<HashMap<String, NodeState>>,
     /// Attachments whose success has been reported.
@@ -249,6 +251,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
         operations: Operations::new(ctx.families()),
         disks: iscsi::Disks::default(),
         unwanted: Mutex::default(),
+        of_pods: Mutex::default(),
         known_nodes: Mutex::default(),
         reported: Mutex::default(),
         failures: Mutex::default(),
@@ -505,6 +508,8 @@ impl Controller {
         volumes: &HashMap<String, Volume>,
     ) -> (BTreeSet<(String, Volume)>, BTreeMap<(String, String), Vec<Pod>>) {
         let (mut wanted, mut users) = (BTreeSet::new(), BTreeMap::<_, Vec<Pod>>::new());
+        let mut of_pods = self.of_pods.lock();
+        let earlier = std::mem::take(&mut *of_pods);
         for pod in
             self.pods.list(None).iter().filter(|p| pods::has_claims(p)).filter_map(|p| self.pods.decode(p))
         {
@@ -521,20 +526,32 @@ impl Controller {
                 let claim = self.claims.get_typed(namespace, &claim);
                 let owner = volume.ephemeral.as_ref().map(|_| &pod);
                 let uid = claim.as_ref().and_then(|claim| claim.metadata.uid.clone());
-                let Some(name) = claim.and_then(|claim| bound_volume(claim, owner)) else { continue };
                 // The volume may have been given to another claim, which this one's status does not show yet.
-                let is_its_own = || {
+                let is_its_own = |name: &String| {
                     self.volumes
-                        .get_typed("", &name)
+                        .get_typed("", name)
                         .and_then(|v| v.spec?.claim_ref)
                         .is_some_and(|r| r.uid == uid)
                 };
-                let Some(volume) = volumes.get(&name).filter(|_| is_its_own()) else { continue };
+                let key = (pods::uid(&pod).to_owned(), volume.name.clone());
+                let volume = match claim.and_then(|claim| bound_volume(claim, owner)).filter(is_its_own) {
+                    Some(name) => volumes.get(&name),
+                    // The claim or its volume was deleted by force. An unwanted volume may be detached under the pod.
+                    None => earlier.get(&key).filter(|volume| self.is_mounted(&node, volume)),
+                };
+                let Some(volume) = volume else { continue };
+                of_pods.insert(key, volume.clone());
                 wanted.insert((node.clone(), volume.clone()));
-                users.entry((node.clone(), name)).or_default().push(pod.clone());
+                users.entry((node.clone(), volume.name.clone())).or_default().push(pod.clone());
             }
         }
         (wanted, users)
+    }
+
+    fn is_mounted(&self, node: &str, volume: &Volume) -> bool {
+        let state = self.nodes.get("", node).and_then(|node| self.nodes.view::<NodeState>(&node));
+        let name = volume.unique();
+        state.is_some_and(|state| state.attached.contains(&name) && state.in_use.contains(&name))
     }
 
     /// Other kubelets wait for their node's status to name a volume before they mount it. Returns the nodes that
@@ -954,6 +971,42 @@ mod tests {
             tokio::task::yield_now().await;
         }
         report.answer(200, &node).await;
+        for _ in 0..2 {
+            api.next("PATCH /api/v1/nodes/b/status").await.fail(500, "InternalError").await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_running_pod_needs_its_volume_after_its_persistent_volume_is_deleted() {
+        const UNIQUE: &str = "kubernetes.io/csi/d^h";
+        let mut objects = without_persistent_volume(UNIQUE);
+        objects[0].1["status"]["volumesAttached"] = json!([{"name": UNIQUE, "devicePath": ""}]);
+        // This node loses an unwanted volume at once, as an unresponsive one does after the timeout.
+        objects[0].1["spec"] = json!({"taints": [{"key": OUT_OF_SERVICE, "effect": "NoSchedule"}]});
+        let metadata = json!({"namespace": "n", "name": "c", "uid": "c"});
+        let source = json!({"name": "v", "persistentVolumeClaim": {"claimName": "c"}});
+        let pod =
+            json!({"metadata": metadata, "spec": {"nodeName": "a", "containers": [], "volumes": [source]}});
+        let claim = json!({"metadata": metadata, "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
+        let persistent = json!({"metadata": {"name": "pv"},
+            "spec": {"claimRef": {"uid": "c"}, "csi": {"driver": "d", "volumeHandle": "h"}}});
+        // The outdated status of this node gives every sync a report.
+        let outdated = json!({"volumesAttached": [{"name": "old", "devicePath": ""}]});
+        objects.extend([
+            ("pods", pod),
+            ("persistentvolumeclaims", claim),
+            ("persistentvolumes", persistent.clone()),
+            ("nodes", json!({"metadata": {"name": "b"}, "status": outdated})),
+        ]);
+        let api = FakeApi::with(objects).await;
+        tokio::spawn(super::run(api.ctx.clone()));
+        let report = api.next("PATCH /api/v1/nodes/b/status").await;
+        api.delete("persistentvolumes", &persistent);
+        let volumes: Informer<PersistentVolume> = api.ctx.client.informer();
+        while volumes.get("", "pv").is_some() {
+            tokio::task::yield_now().await;
+        }
+        report.fail(500, "InternalError").await;
         for _ in 0..2 {
             api.next("PATCH /api/v1/nodes/b/status").await.fail(500, "InternalError").await;
         }
