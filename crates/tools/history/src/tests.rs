@@ -466,3 +466,39 @@ async fn a_start_erases_encrypted_events_and_still_tells_of_damage() {
     let found = page(&open(directory.path()), ADMIN, &Query::default()).await.unwrap();
     assert_eq!((found.entries.len(), &*found.entries[0].name, found.warnings.len()), (1, "plain", 1));
 }
+
+/// The files are as a server wrote them in two runs. They are never written anew: a new format gets a new directory.
+#[tokio::test]
+async fn the_files_of_a_released_version_are_read_and_continued() {
+    let directory = tempfile::tempdir().unwrap();
+    for file in files(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/format-1")) {
+        std::fs::copy(&file, directory.path().join(file.file_name().unwrap())).unwrap();
+    }
+    // Their entries never expire.
+    let limits = Limits { age: Duration::MAX, ..LIMITS };
+    let history = History::new(directory.path().to_owned(), limits, Encrypted::default());
+    let found = page(&history, ADMIN, &Query::default()).await.unwrap();
+    let line = |e: &Entry| {
+        format!("{} {:?} {} {}/{} by {}", e.revision, e.action, e.kind, e.namespace, e.name, e.author())
+    };
+    let want = [
+        "275 Created ConfigMap shop/menu by isopod-admin (kubectl-create)",
+        "276 Changed ConfigMap shop/menu by isopod-admin as alice (kubectl-patch)",
+        "277 Created Secret shop/login by isopod-admin (kubectl-create)",
+        "278 Changed Secret shop/login by isopod-admin (kubectl-patch)",
+        "279 Event ConfigMap shop/menu by isopod-admin (kubectl-create)",
+        "282 Deleted ConfigMap shop/menu by isopod-admin (kubectl)",
+    ];
+    assert_eq!(found.entries.iter().rev().map(line).collect::<Vec<_>>(), want);
+    assert_eq!((found.entries[0].time, found.warnings.len()), (timestamp(1_798_376_446_602), 0));
+
+    // These go by the stored keys of names and namespaces.
+    let menu = ["menu", "menu data.soup: leek -> pea", "menu Cold: the soup is cold", "menu"];
+    assert_eq!(lines(&history, ADMIN, &Query::object("ConfigMap", "shop", "menu")).await, menu);
+    let shop = Query { namespace: "shop".into(), ..Query::default() };
+    let login = ["login", "login data.password: (hidden) -> (hidden, changed)"];
+    assert_eq!(lines(&history, User(&["list secrets  "]), &shop).await, login);
+
+    history.record(creation("a/new", 0));
+    assert_eq!(all(&history).await.len(), want.len() + 1);
+}
