@@ -71,8 +71,10 @@ impl Objects {
         Objects { client, watched: Mutex::new(HashMap::new()) }
     }
 
+    /// The components of a process share the informer of a selection. The empty label selector matches everything, and
+    /// makes this one the kubelet's own to stop.
     fn selection(namespace: &str, name: &str) -> Selection {
-        Selection::namespace(namespace).with_name(name)
+        Selection::namespace(namespace).with_name(name).with_labels("")
     }
 
     /// Keeps the object in the cache until `pod` is released, and wakes the pod when it changes.
@@ -175,11 +177,43 @@ fn decode(body: &[u8], with_binary_data: bool) -> Result<Data, Error> {
 mod tests {
     use super::*;
 
+    use apimachinery::object::Encoded;
+    use client::{Informers, SourceEvent, WatchSource};
+    use futures::stream::BoxStream;
+    use kube::client::Body;
+    use tokio_util::sync::CancellationToken;
+
+    struct Silent;
+
+    impl WatchSource for Silent {
+        fn list_watch(&self, _: &Resource, _: &Selection) -> BoxStream<'static, SourceEvent> {
+            Box::pin(futures::stream::pending())
+        }
+    }
+
     #[test]
     fn binary_data_is_for_volumes_only() {
         let body = br#"{"kind": "ConfigMap", "data": {"a": "1"}, "binaryData": {"b": "AA=="}}"#;
         let keys = |binary| decode(body, binary).unwrap().into_keys().collect::<Vec<_>>();
         assert_eq!(keys(true), ["a", "b"]);
         assert_eq!(keys(false), ["a"]);
+    }
+
+    #[tokio::test]
+    async fn a_pod_that_ends_does_not_stop_the_watch_of_another_component() {
+        let service = tower::service_fn(|_: http::Request<Body>| {
+            std::future::pending::<Result<http::Response<Body>, kube::Error>>()
+        });
+        let informers = Informers::new(CancellationToken::new());
+        let client =
+            Client::new(kube::Client::new(service, "default"), Arc::new(Silent), informers.clone(), "test");
+        let _other =
+            client.raw_informer(Kind::ConfigMap.resource(), Selection::namespace("ns").with_name("shared"));
+        let pod = serde_json::json!({"metadata": {"name": "p", "namespace": "ns", "uid": "u"}});
+        let pod = Arc::new(Encoded::with_value(pod.to_string().into(), 1, &pod, vec![]));
+        let (pod, objects) = (Arc::new(PodHandle::new(pod, false)), Objects::new(client));
+        let _own = objects.keep(&pod, Kind::ConfigMap, "ns", "shared");
+        objects.release(&pod.uid);
+        assert_eq!(informers.len(), 1);
     }
 }
