@@ -99,7 +99,8 @@ pub fn parse_resolv_conf(text: &str) -> DnsConfig {
 /// Where systemd-resolved writes the resolvers that it forwards to.
 const RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
 
-pub fn dns_config(pod: &Pod, config: &Config) -> DnsConfig {
+/// The resolver's configuration, and a warning for each of its limits that was exceeded.
+pub fn dns_config(pod: &Pod, config: &Config) -> (DnsConfig, Vec<String>) {
     let read = |path: &Path| {
         // Comments may be in any encoding.
         parse_resolv_conf(&String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()))
@@ -112,7 +113,7 @@ pub fn dns_config(pod: &Pod, config: &Config) -> DnsConfig {
             false => reachable_from_pods(own, || read(Path::new(RESOLVED)), &cluster_dns),
         }
     };
-    compose_dns(pod, host, &cluster_dns, &config.cluster_domain)
+    within_limits(compose_dns(pod, host, &cluster_dns, &config.cluster_domain))
 }
 
 /// A resolver on the host's loopback is unreachable from pods. It is replaced with systemd-resolved's upstream servers,
@@ -183,14 +184,32 @@ fn compose_dns(
             });
         }
     }
-    // Truncate to the resolvers' limits.
+    dns
+}
+
+/// Truncates to the resolvers' limits.
+fn within_limits(mut dns: DnsConfig) -> (DnsConfig, Vec<String>) {
+    let (servers, searches) = (dns.servers.len(), dns.searches.len());
     dns.servers.truncate(3);
     dns.searches.truncate(32);
     dns.searches.retain(|search| search.trim_end_matches('.').len() <= 253);
     while dns.searches.join(" ").len() > 2048 {
         dns.searches.pop();
     }
-    dns
+    let mut warnings = Vec::new();
+    if dns.servers.len() < servers {
+        warnings.push(format!(
+            "Nameserver limits were exceeded, some nameservers have been omitted, the applied nameserver line is: {}",
+            dns.servers.join(" ")
+        ));
+    }
+    if dns.searches.len() < searches {
+        warnings.push(format!(
+            "Search Line limits were exceeded, some search paths have been omitted, the applied search line is: {}",
+            dns.searches.join(" ")
+        ));
+    }
+    (dns, warnings)
 }
 
 #[cfg(test)]
@@ -271,6 +290,18 @@ mod tests {
         let long = (0..10).map(|n| n.to_string().repeat(250));
         let searches: Vec<String> = std::iter::once("x".repeat(254)).chain(long).collect();
         let host = || DnsConfig { searches: searches.clone(), ..DnsConfig::default() };
-        assert_eq!(compose_dns(&pod(PodSpec::default()), host, &[], "c.local").searches, searches[1..9]);
+        let (dns, warnings) = within_limits(compose_dns(&pod(PodSpec::default()), host, &[], "c.local"));
+        assert_eq!(dns.searches, searches[1..9]);
+        assert_eq!(warnings.len(), 1);
+    }
+
+    #[test]
+    fn only_omitted_nameservers_cause_a_warning() {
+        for (count, want) in [(3, 0), (4, 1)] {
+            let servers = (1..=count).map(|n| format!("192.0.2.{n}")).collect();
+            let (dns, warnings) = within_limits(DnsConfig { servers, ..DnsConfig::default() });
+            assert_eq!((dns.servers.len(), warnings.len()), (3, want));
+            assert!(warnings.iter().all(|text| text.ends_with(": 192.0.2.1 192.0.2.2 192.0.2.3")));
+        }
     }
 }

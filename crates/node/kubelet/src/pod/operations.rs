@@ -182,6 +182,9 @@ impl PodContext {
         let own = &self.deps;
         let users =
             user_namespace::allocate(&self.pod, &own.config.root_dir).map_err(|e| fail(e.to_string()))?;
+        for warning in network::dns_config(&self.pod, &own.config).1 {
+            self.warn("DNSConfigForming", warning);
+        }
         let config = sandbox::config(&self.pod, attempt, users, &own.config, &own.resources.cgroups);
         let cri = own.cri.clone();
         let created = self.starts.run(async move { cri.run_sandbox(config, handler).await }).await;

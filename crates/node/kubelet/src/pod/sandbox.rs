@@ -143,7 +143,7 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
         }),
         hostname: if spec::host_network(pod) { String::new() } else { hostname },
         log_directory: log_dir(config, pod).to_string_lossy().into_owned(),
-        dns_config: Some(network::dns_config(pod, config)),
+        dns_config: Some(network::dns_config(pod, config).0),
         port_mappings: if spec::host_network(pod) { vec![] } else { port_mappings },
         labels,
         annotations: pod.metadata.annotations.clone().unwrap_or_default(),
