@@ -63,6 +63,22 @@ pub fn pinned(
     })
 }
 
+/// Why swap rules out a container's resize: its share follows its memory request, and only a restart frees what it uses.
+pub fn swapped(
+    old: &Container,
+    new: &Container,
+    has_swap: impl Fn(&Container) -> bool,
+) -> Option<Infeasible> {
+    let request = |c: &Container| quantity::of(c.resources.as_ref()?.requests.as_ref(), "memory");
+    let mut policies = old.resize_policy.iter().flatten();
+    let is_restarted =
+        policies.any(|p| p.resource_name == "memory" && p.restart_policy == "RestartContainer");
+    (request(old) != request(new) && !is_restarted && (has_swap(old) || has_swap(new))).then(|| Infeasible {
+        cause: "swap_limitation",
+        message: "In-place resize of containers with swap is not supported.".to_owned(),
+    })
+}
+
 /// Why the pod would never fit this node.
 pub fn infeasible(pod: &Pod, allocatable: &Resources) -> Option<Infeasible> {
     let totals = crate::model::totals::pod_totals(pod);
@@ -104,5 +120,27 @@ mod tests {
         let container = Container { resize_policy: Some(vec![policy]), ..Container::default() };
         assert!(!restarts(&container, &limits("1", "1Gi"), &limits("2", "1Gi")));
         assert!(restarts(&container, &limits("1", "1Gi"), &limits("1", "2Gi")));
+    }
+
+    #[test]
+    fn the_memory_request_of_a_container_with_swap_changes_only_with_a_restart() {
+        let container = |memory: &str, policy: &str| -> Container {
+            serde_json::from_value(
+                serde_json::json!({"name": memory, "resources": {"requests": {"memory": memory}},
+                "resizePolicy": [{"resourceName": "memory", "restartPolicy": policy}]}),
+            )
+            .unwrap()
+        };
+        for (memory, policy, with_swap, is_refused) in [
+            ("2Gi", "NotRequired", "1Gi", true),
+            ("2Gi", "NotRequired", "2Gi", true),
+            ("2Gi", "NotRequired", "neither", false),
+            ("2Gi", "RestartContainer", "1Gi", false),
+            ("1024Mi", "NotRequired", "1Gi", false),
+        ] {
+            let (old, new) = (container("1Gi", policy), container(memory, policy));
+            let refusal = swapped(&old, &new, |c| c.name == with_swap);
+            assert_eq!(refusal.is_some(), is_refused, "{memory} {policy} {with_swap}");
+        }
     }
 }

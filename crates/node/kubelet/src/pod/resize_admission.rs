@@ -67,22 +67,27 @@ impl Resize {
         let allocatable = &deps.node.allocatable;
         let mut deferred_since = before.as_ref().and_then(|before| before.deferred_since);
         let reason_before = before.as_ref().map(|before| before.condition.0);
-        let pending = match infeasible(allocated, &desired, &deps.config.alignment, allocatable) {
-            Some(Infeasible { cause, message }) => {
-                deps.pods.withdraw_resize(handle);
-                if is_new || reason_before != Some(INFEASIBLE) {
-                    metrics.infeasible(cause);
+        // A resize changes neither the pod's class nor its priority, so one version of it serves for both.
+        let swapped = containers(allocated).zip(containers(&desired)).find_map(|(old, new)| {
+            resize::swapped(old, new, |container| deps.resources.cgroups.has_swap(allocated, container))
+        });
+        let pending =
+            match swapped.or_else(|| infeasible(allocated, &desired, &deps.config.alignment, allocatable)) {
+                Some(Infeasible { cause, message }) => {
+                    deps.pods.withdraw_resize(handle);
+                    if is_new || reason_before != Some(INFEASIBLE) {
+                        metrics.infeasible(cause);
+                    }
+                    Some((INFEASIBLE, message))
                 }
-                Some((INFEASIBLE, message))
-            }
-            None => {
-                let request = Request::new(&desired, *deferred_since.get_or_insert_with(Instant::now));
-                deps.pods
-                    .resize(handle, request, allocatable)
-                    .err()
-                    .map(|error| (DEFERRED, error.to_string()))
-            }
-        };
+                None => {
+                    let request = Request::new(&desired, *deferred_since.get_or_insert_with(Instant::now));
+                    deps.pods
+                        .resize(handle, request, allocatable)
+                        .err()
+                        .map(|error| (DEFERRED, error.to_string()))
+                }
+            };
         let trigger = handle.take_resize_trigger();
         let Some((reason, message)) = pending else {
             if reason_before == Some(DEFERRED) {

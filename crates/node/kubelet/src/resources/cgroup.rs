@@ -410,6 +410,12 @@ impl Cgroups {
         names.into_iter().map(|name| parent.join(name)).find(|d| d.exists())
     }
 
+    /// Whether a container may use swap space.
+    pub fn has_swap(&self, pod: &Pod, container: &Container) -> bool {
+        let limit = |(behavior, total)| swap::limit(behavior, pod, container, self.memory_capacity, total);
+        self.v2 && self.swap.map_or(0, limit) > 0
+    }
+
     /// CRI's form of a container's limits.
     pub fn container_resources(&self, pod: &Pod, container: &Container) -> LinuxContainerResources {
         let own = container.resources.clone().unwrap_or_default();
