@@ -180,8 +180,8 @@ impl PodContext {
                 .map_err(|e| fail(e.to_string()))?;
         }
         let own = &self.deps;
-        let users =
-            user_namespace::allocate(&self.pod, &own.config.root_dir).map_err(|e| fail(e.to_string()))?;
+        let users = user_namespace::allocate(&self.pod, &own.config.root_dir, "/etc".as_ref())
+            .map_err(|e| fail(e.to_string()))?;
         for warning in network::dns_config(&self.pod, &own.config).1 {
             self.warn("DNSConfigForming", warning);
         }

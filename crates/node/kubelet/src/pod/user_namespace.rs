@@ -3,6 +3,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -34,6 +35,10 @@ pub enum Error {
     Write(std::io::Error),
     #[error("user namespace: {}: {why}", path.display())]
     InvalidRecord { path: std::path::PathBuf, why: String },
+    #[error(
+        "the user kubelet needs the same single range in subuid and subgid, in multiples of 65536 and not from 0"
+    )]
+    InvalidSubordinateIds,
 }
 
 fn unsupported(handler: &str) -> String {
@@ -108,8 +113,34 @@ pub fn of(pod: &Pod, root: &Path) -> Result<Users, Error> {
     first.map(|first| Users::Own { first }).ok_or(Error::NotAllocated)
 }
 
-/// Allocates an ID range for a new sandbox: the pod's previous range, or else an unused one.
-pub fn allocate(pod: &Pod, root: &Path) -> Result<Users, Error> {
+/// The `first:count` of each line for the user `kubelet` in a file like `/etc/subuid`.
+fn subordinate_ids(path: &Path) -> Result<Vec<String>, Error> {
+    let bytes = match fs::read(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        bytes => bytes.map_err(|e| Error::InvalidRecord { path: path.to_owned(), why: e.to_string() })?,
+    };
+    let text = String::from_utf8_lossy(&bytes);
+    Ok(text.lines().filter_map(|line| line.trim().strip_prefix("kubelet:")).map(str::to_owned).collect())
+}
+
+/// The numbers of the ranges that pods may get: those set aside for the user `kubelet`, or else all.
+fn ranges(etc: &Path) -> Result<Range<u32>, Error> {
+    let (uids, gids) = (subordinate_ids(&etc.join("subuid"))?, subordinate_ids(&etc.join("subgid"))?);
+    let line = match uids.as_slice() {
+        [] if gids.is_empty() => return Ok(1..RANGES + 1),
+        [line] if uids == gids => line,
+        _ => return Err(Error::InvalidSubordinateIds),
+    };
+    let whole =
+        |text: &str| text.parse::<u32>().ok().filter(|n| *n > 0 && n.is_multiple_of(IDS)).map(|n| n / IDS);
+    let numbers = line.split_once(':').and_then(|(first, count)| whole(first).zip(whole(count)));
+    let (first, count) = numbers.ok_or(Error::InvalidSubordinateIds)?;
+    Ok(first..(first + count).min(RANGES + 1))
+}
+
+/// Allocates an ID range for a new sandbox: the pod's previous range, or else an unused one. `etc` has the host's
+/// `subuid` and `subgid`.
+pub fn allocate(pod: &Pod, root: &Path, etc: &Path) -> Result<Users, Error> {
     static LOCK: Mutex<()> = Mutex::new(());
     if !wanted(pod) {
         return Ok(Users::Host);
@@ -123,7 +154,7 @@ pub fn allocate(pod: &Pod, root: &Path) -> Result<Users, Error> {
     for entry in fs::read_dir(root.join("pods")).into_iter().flatten().flatten() {
         taken.extend(read(root, &entry.file_name().to_string_lossy())?);
     }
-    let first = (1..=RANGES).map(|n| n * IDS).find(|first| !taken.contains(first));
+    let first = ranges(etc)?.map(|n| n * IDS).find(|first| !taken.contains(first));
     let first = first.ok_or(Error::NoRangeLeft)?;
     let mapping = vec![Mapping { host_id: first, container_id: 0, length: IDS }];
     let record = Record { uid_mappings: mapping.clone(), gid_mappings: mapping };
@@ -170,7 +201,7 @@ mod tests {
     fn pods_get_disjoint_id_ranges() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
-        let allocate = |pod: &Pod, root| allocate(pod, root).map_err(|e| e.to_string());
+        let allocate = |pod: &Pod, root| allocate(pod, root, dir.path()).map_err(|e| e.to_string());
         let of = |pod: &Pod, root| of(pod, root).map_err(|e| e.to_string());
         assert_eq!(allocate(&pod("a", None), root), Ok(Users::Host));
         assert_eq!(allocate(&pod("a", Some(true)), root), Ok(Users::Host));
@@ -211,5 +242,24 @@ mod tests {
         let class = "can't set `spec.hostUsers: false`, RuntimeClass handler \"kata\" does not support user namespaces";
         assert_eq!(check(&own, "kata", &[handler("kata", false)]), Err(class.into()));
         assert!(check(&own, "kata", &[handler("", true)]).unwrap_err().ends_with("is not known"));
+    }
+
+    #[test]
+    fn pods_get_ids_only_from_the_range_of_the_user_kubelet() {
+        const ONE: &str = "other:100000:65536\nkubelet:655360:65536\n";
+        for (uids, gids, want) in [
+            (ONE, ONE, [Some(655_360), None]),
+            ("other:100000:65536", "", [Some(65_536), Some(131_072)]),
+            (ONE, "", [None; 2]),
+            ("", ONE, [None; 2]),
+            ("kubelet:0:131072", "kubelet:0:131072", [None; 2]),
+            ("kubelet:100000:131072", "kubelet:100000:131072", [None; 2]),
+        ] {
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(dir.path().join("subuid"), uids).unwrap();
+            fs::write(dir.path().join("subgid"), gids).unwrap();
+            let got = ["a", "b"].map(|uid| allocate(&pod(uid, Some(false)), dir.path(), dir.path()).ok());
+            assert_eq!(got, want.map(|first| first.map(|first| Users::Own { first })), "{uids:?} {gids:?}");
+        }
     }
 }
