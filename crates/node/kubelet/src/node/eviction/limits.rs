@@ -8,7 +8,7 @@ use apimachinery::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Pod, Volume};
 use pod_rules::Asks;
 
-use super::{Cause, empty_dirs, evict, hosts_file, may_evict, runs_on};
+use super::{Cause, empty_dirs, evict, hosts_file, may_evict, runs_on, same_disk};
 use crate::model::pods::PodHandle;
 use crate::model::{quantity, spec};
 use crate::node::ReclaimDependencies;
@@ -33,7 +33,7 @@ pub async fn enforce(deps: &ReclaimDependencies) -> Vec<Arc<PodHandle>> {
             continue;
         }
         let Some(pod) = handle.decode().filter(|pod| may_evict(&handle, pod)) else { continue };
-        let mut containers = Used::new();
+        let (mut containers, mut layers) = (Used::new(), Used::new());
         if containers_limited {
             if usage.is_none() {
                 usage = stats::usage(&deps.cri, &deps.pods).await.ok();
@@ -41,14 +41,17 @@ pub async fn enforce(deps: &ReclaimDependencies) -> Vec<Arc<PodHandle>> {
             let logs = crate::pod::sandbox::log_dir(&deps.config, &pod);
             for instance in handle.observed().running() {
                 let layer = usage.iter().flatten().find(|u| u.id == instance.id).map_or(0, |u| u.layer);
-                containers.insert(instance.name.clone(), layer + files(&logs.join(&instance.name)).0);
+                layers.insert(instance.name.clone(), layer);
+                containers.insert(instance.name.clone(), files(&logs.join(&instance.name)).0);
             }
         }
         let (root, measured) = (deps.config.root_dir.clone(), pod.clone());
-        let volumes =
+        let mut volumes =
             crate::host::files::blocking(move || std::io::Result::Ok(volume_usage(&root, &measured)))
                 .await
                 .unwrap_or_default();
+        let one_disk = same_disk(&deps.config.root_dir, &deps.runtime.image_dir);
+        charge_layers(layers, one_disk, &mut volumes, &mut containers);
         if let Some((signal, message)) = over_limits(&pod, &volumes, &containers) {
             deps.metrics.evicted(signal);
             evict(deps, &handle, Cause::OwnLimit, message, 1);
@@ -56,6 +59,17 @@ pub async fn enforce(deps: &ReclaimDependencies) -> Vec<Arc<PodHandle>> {
         }
     }
     evicted
+}
+
+/// Adds the writable layers to the usage. On a separate imagefs they count only towards the pod's total, as volumes do.
+fn charge_layers(layers: Used, one_disk: bool, volumes: &mut Used, containers: &mut Used) {
+    for (name, bytes) in layers {
+        if one_disk {
+            *containers.entry(name).or_default() += bytes;
+        } else {
+            volumes.insert(format!("layers/{name}"), bytes);
+        }
+    }
 }
 
 /// The pod's volumes on the node's disk, and its hosts file under a name that no volume can have.
@@ -176,6 +190,25 @@ mod tests {
                 let running = Used::from([("init".to_owned(), mebibytes << 20)]);
                 assert_eq!(over_limits(&pod, &Used::new(), &running).map(|over| over.0), want, "{policy:?}");
             }
+        }
+    }
+
+    #[test]
+    fn a_layer_on_a_separate_imagefs_counts_only_towards_the_total() {
+        let limited =
+            |name: &str| json!({"name": name, "resources": {"limits": {"ephemeral-storage": "4Mi"}}});
+        let pod = json!({"spec": {"containers": [limited("a"), limited("b")]}});
+        let pod: Pod = serde_json::from_value(pod).unwrap();
+        for (one_disk, mebibytes, want) in [
+            (true, 4_u64, Some("ephemeralcontainerfs.limit")),
+            (false, 4, None),
+            (false, 8, Some("ephemeralpodfs.limit")),
+        ] {
+            let used = |mebibytes: u64| Used::from([("a".to_owned(), mebibytes << 20)]);
+            let (mut volumes, mut containers) = (Used::new(), used(1));
+            charge_layers(used(mebibytes), one_disk, &mut volumes, &mut containers);
+            let exceeded = over_limits(&pod, &volumes, &containers).map(|over| over.0);
+            assert_eq!(exceeded, want, "{one_disk} {mebibytes}");
         }
     }
 
