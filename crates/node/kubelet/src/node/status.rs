@@ -30,6 +30,9 @@ const DECLARED_FEATURES: [&str; 4] = [
     "RestartAllContainersOnContainerExits",
 ];
 
+/// The annotation that tells a cloud controller manager which addresses the node uses.
+pub const PROVIDED_IP: &str = "alpha.kubernetes.io/provided-node-ip";
+
 /// Resources by name.
 type Amounts = BTreeMap<String, Quantity>;
 
@@ -55,7 +58,7 @@ pub fn new_node(deps: &StatusDependencies) -> Node {
     )]);
     let mut taints = config.taints.clone();
     if config.external_cloud_provider {
-        annotations.insert("alpha.kubernetes.io/provided-node-ip".into(), deps.node.host_ips.join(","));
+        annotations.insert(PROVIDED_IP.into(), deps.node.host_ips.join(","));
         let key = "node.cloudprovider.kubernetes.io/uninitialized".to_owned();
         taints.push(Taint {
             key,

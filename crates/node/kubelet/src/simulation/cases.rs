@@ -339,6 +339,18 @@ fn a_kubelet_that_may_not_create_its_node_reports_to_the_existing_one() {
 }
 
 #[test]
+fn a_node_without_a_cloud_provider_loses_the_address_that_it_gave_to_one() {
+    let mut sim = Simulation::new(0);
+    for (is_external, want) in [(true, json!("192.0.2.1")), (false, Value::Null)] {
+        sim.config.external_cloud_provider = is_external;
+        sim.run(3000);
+        let annotations = sim.world().api.node["metadata"]["annotations"].clone();
+        assert_eq!(annotations["alpha.kubernetes.io/provided-node-ip"], want);
+        sim.kill(1);
+    }
+}
+
+#[test]
 fn resources_that_the_node_no_longer_has_are_not_allocatable() {
     let mut sim = Simulation::new(0);
     let names = ["x.test/dongle", "x.test/removed", "hugepages-7Mi"];
