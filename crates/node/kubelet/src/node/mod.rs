@@ -370,30 +370,50 @@ async fn renew(
         Some(lease) => Some(lease),
         None => answered(deps, leases.get_opt(name)).await?,
     };
-    let fresh = LeaseSpec {
-        holder_identity: Some(name.to_owned()),
-        lease_duration_seconds: i32::try_from(deps.config.node_lease_duration_seconds).ok(),
-        renew_time: Some(MicroTime(Timestamp::now())),
-        ..LeaseSpec::default()
-    };
-    match lease {
-        Some(mut lease) => {
-            lease.spec = Some(LeaseSpec { ..fresh });
-            answered(deps, leases.replace(name, &PostParams::default(), &lease)).await
-        }
-        None => {
-            let owner = deps.node_informer.get("", name).map(|node| OwnerReference {
+    let exists = lease.is_some();
+    let node_uid = deps.node_informer.get("", name).map(|node| node.uid().to_owned());
+    let lease = renewed(lease.unwrap_or_default(), name, node_uid, deps.config.node_lease_duration_seconds);
+    match exists {
+        true => answered(deps, leases.replace(name, &PostParams::default(), &lease)).await,
+        false => answered(deps, leases.create(&PostParams::default(), &lease)).await,
+    }
+}
+
+/// The lease as of now. The Node may be unknown at the first renewal, and a lease without an owner would outlive it.
+fn renewed(mut lease: Lease, name: &str, node_uid: Option<String>, seconds: u32) -> Lease {
+    lease.metadata.name = Some(name.to_owned());
+    lease.metadata.namespace = Some("kube-node-lease".into());
+    if lease.metadata.owner_references.as_ref().is_none_or(Vec::is_empty) {
+        lease.metadata.owner_references = node_uid.map(|uid| {
+            vec![OwnerReference {
                 api_version: "v1".into(),
                 kind: "Node".into(),
                 name: name.to_owned(),
-                uid: node.uid().to_owned(),
+                uid,
                 ..OwnerReference::default()
-            });
-            let mut lease = Lease { spec: Some(fresh), ..Lease::default() };
-            lease.metadata.name = Some(name.to_owned());
-            lease.metadata.namespace = Some("kube-node-lease".into());
-            lease.metadata.owner_references = owner.map(|o| vec![o]);
-            answered(deps, leases.create(&PostParams::default(), &lease)).await
+            }]
+        });
+    }
+    lease.spec = Some(LeaseSpec {
+        holder_identity: Some(name.to_owned()),
+        lease_duration_seconds: i32::try_from(seconds).ok(),
+        renew_time: Some(MicroTime(Timestamp::now())),
+        ..LeaseSpec::default()
+    });
+    lease
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lease_gets_its_owner_once_the_node_is_known() {
+        let mut lease = Lease::default();
+        for (node_uid, want) in [(None, None), (Some("u"), Some("u")), (None, Some("u"))] {
+            lease = renewed(lease, "n", node_uid.map(str::to_owned), 40);
+            let owner = lease.metadata.owner_references.iter().flatten().next();
+            assert_eq!(owner.map(|owner| owner.uid.as_str()), want);
         }
     }
 }
