@@ -24,7 +24,7 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
             crate::runtime::log_links::sweep(&deps.config.pod_logs_dir);
             let used = free_disk(&deps.runtime.image_dir)
                 .map_or(0, |(free, total, ..)| 100 - free * 100 / total.max(1));
-            if used >= u64::from(deps.config.image_gc_high_percent) {
+            if is_too_full(used, deps.config.image_gc_high_percent, deps.config.image_maximum_gc_age) {
                 let (wanted, freed) = (shortage(&deps), free_images(&deps, false).await);
                 if freed < wanted {
                     let message = format!(
@@ -38,6 +38,12 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
             remove_images(&deps, unused_images(&deps, Age::Unused(age)).await, u64::MAX).await;
         }
     }
+}
+
+/// Whether images are collected at `used` percent. A threshold of 100 without a maximum age turns that off, although a
+/// nearly full disk is rounded up to it.
+fn is_too_full(used: u64, high_percent: u8, maximum_age: Option<Duration>) -> bool {
+    used >= u64::from(high_percent) && (high_percent < 100 || maximum_age.is_some())
 }
 
 /// The bytes that must be freed to reach the low threshold.
@@ -211,4 +217,19 @@ async fn rotate(deps: &ReclaimDependencies, path: &Path, id: &str) -> anyhow::Re
         let _ = std::fs::remove_file(path);
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_high_threshold_of_100_turns_image_collection_off() {
+        let age = Some(Duration::from_secs(3600));
+        for (used, high, age, want) in
+            [(84, 85, None, false), (85, 85, None, true), (100, 100, None, false), (100, 100, age, true)]
+        {
+            assert_eq!(is_too_full(used, high, age), want, "{used} {high} {age:?}");
+        }
+    }
 }
