@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use client::EventRecorder;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::logind::Logind;
+use crate::model::node::NodeState;
 use crate::model::pods::PodHandle;
 use crate::model::spec;
 use crate::pod::Dependencies;
@@ -45,8 +47,7 @@ pub async fn run(deps: Arc<Dependencies>) {
 async fn follow(deps: &Arc<Dependencies>, mut logind: Logind) {
     while logind.shutdown.changed().await.is_ok() {
         let begins = *logind.shutdown.borrow_and_update();
-        deps.node.going_down.store(begins, Ordering::Release);
-        deps.node.changed.notify_one();
+        announce(&deps.node, &deps.events, begins);
         if begins {
             tracing::info!("the machine is being shut down; stopping pods");
             stop_all(deps).await;
@@ -57,6 +58,14 @@ async fn follow(deps: &Arc<Dependencies>, mut logind: Logind) {
             deps.pods.list().iter().for_each(|pod| pod.observe_again());
         }
     }
+}
+
+/// Tells the rest of the kubelet and the cluster that a shutdown begins, or was called off.
+fn announce(node: &NodeState, events: &EventRecorder, begins: bool) {
+    node.going_down.store(begins, Ordering::Release);
+    node.changed.notify_one();
+    let what = if begins { "event" } else { "cancellation" };
+    events.normal(&node.reference(), "NodeShutdown", format!("Shutdown manager detected shutdown {what}"));
 }
 
 async fn stop_all(deps: &Arc<Dependencies>) {
@@ -98,7 +107,34 @@ async fn stop(deps: Arc<Dependencies>, handle: Arc<PodHandle>, pod: Pod, limit: 
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncReadExt;
+
     use super::*;
+
+    #[tokio::test]
+    async fn a_shutdown_and_its_cancellation_are_events_of_the_node() {
+        for (begins, want) in [(true, "detected shutdown event"), (false, "detected shutdown cancellation")] {
+            let api = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let url = format!("http://{}", api.local_addr().unwrap());
+            let client =
+                client::Client::from_config(kube::Config::new(url.parse().unwrap()), "kubelet").unwrap();
+            let node = NodeState { name: "node".into(), ..NodeState::default() };
+            let events = client.recorder("kubelet", "node");
+            announce(&node, &events, begins);
+            assert_eq!(node.going_down.load(Ordering::Acquire), begins);
+            let received = async {
+                let (mut connection, _) = api.accept().await.unwrap();
+                let mut request: Vec<u8> = Vec::new();
+                while !["NodeShutdown", want]
+                    .iter()
+                    .all(|text| String::from_utf8_lossy(&request).contains(*text))
+                {
+                    assert_ne!(connection.read_buf(&mut request).await.unwrap(), 0, "{want}");
+                }
+            };
+            tokio::time::timeout(Duration::from_secs(60), received).await.unwrap();
+        }
+    }
 
     #[test]
     fn pods_are_grouped_by_shutdown_priority() {
