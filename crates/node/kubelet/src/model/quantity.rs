@@ -45,9 +45,9 @@ pub fn divided(text: &str, divisor: &str) -> Option<i64> {
     Some(amount / divisor + i64::from(amount % divisor > 0))
 }
 
-/// A threshold such as `10%` or `100Mi` of a capacity.
+/// A threshold such as `10%` or `100Mi` of a capacity. `None` if it is invalid or turned off.
 pub fn threshold(text: &str, capacity: u64) -> Option<u64> {
-    Amount::parse("", text).ok().map(|amount| amount.of(capacity))
+    Amount::parse("", text).ok().filter(|amount| !amount.is_off()).map(|amount| amount.of(capacity))
 }
 
 #[cfg(test)]

@@ -112,7 +112,7 @@ impl Amount {
     }
 
     /// Zero and 100% disable a threshold.
-    fn is_off(self) -> bool {
+    pub(super) fn is_off(self) -> bool {
         matches!(self, Amount::Exact(0))
             || matches!(self, Amount::Percent(percent) if percent == 0.0 || percent == 100.0)
     }

@@ -134,3 +134,22 @@ fn reserved(config: &Config, name: &str) -> i64 {
         .filter_map(|q| if name == "cpu" { quantity::milli_value(q) } else { quantity::value(q) })
         .sum()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_threshold_that_is_turned_off_takes_nothing_from_pods() {
+        let machine = Machine { memory_bytes: 100 << 10, disk_bytes: 1000, ..Machine::default() };
+        for (threshold, want) in
+            [("10%", ["90Ki", "900"]), ("0%", ["100Ki", "1000"]), ("100%", ["100Ki", "1000"])]
+        {
+            let signals = ["memory.available", "nodefs.available"];
+            let eviction_hard = signals.map(|signal| (signal.to_owned(), threshold.to_owned())).into();
+            let allocatable = machine.allocatable(&Config { eviction_hard, ..Config::new("n", "/d", "/r") });
+            let amounts = ["memory", "ephemeral-storage"].map(|name| allocatable[name].0.as_str());
+            assert_eq!(amounts, want, "{threshold}");
+        }
+    }
+}
