@@ -65,9 +65,28 @@ pub fn pod_totals(pod: &Pod) -> Totals {
         memory_request: level(|r| r.requests.as_ref(), "memory")
             .unwrap_or_else(|| fold(&|c| requests(c, "memory")))
             + extra_memory,
-        cpu_limit: level(|r| r.limits.as_ref(), "cpu").or_else(|| whole("cpu")).map(|l| l + extra_cpu),
+        cpu_limit: level(|r| r.limits.as_ref(), "cpu")
+            .or_else(|| whole("cpu"))
+            .filter(|l| *l > 0)
+            .map(|l| l + extra_cpu),
         memory_limit: level(|r| r.limits.as_ref(), "memory")
             .or_else(|| whole("memory"))
+            .filter(|l| *l > 0)
             .map(|l| l + extra_memory),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pod_level_limit_of_zero_is_no_limit() {
+        for (limit, want) in [("0", (None, None)), ("2", (Some(2000), Some(2)))] {
+            let pod = serde_json::json!({"spec": {"containers": [{"name": "c"}],
+                "resources": {"limits": {"cpu": limit, "memory": limit}}}});
+            let totals = pod_totals(&serde_json::from_value(pod).unwrap());
+            assert_eq!((totals.cpu_limit, totals.memory_limit), want, "{limit}");
+        }
     }
 }
