@@ -169,7 +169,7 @@ pub fn mount_options(volume: &PersistentVolume) -> Vec<String> {
     }
 }
 
-fn annotation<'a>(volume: &'a PersistentVolume, key: &str) -> Option<&'a str> {
+pub(super) fn annotation<'a>(volume: &'a PersistentVolume, key: &str) -> Option<&'a str> {
     volume.metadata.annotations.as_ref()?.get(key).map(String::as_str)
 }
 

@@ -7,9 +7,13 @@ use std::path::{Path, PathBuf};
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::HostPathVolumeSource;
 
-use super::claims::mount_options;
+use super::claims::{annotation, mount_options};
 use super::setup::{Outcome, Persistent, Setup, VolumeType};
+use crate::model::events::pod_reference;
 use crate::model::mounted::{Measure, Mounted};
+
+const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
+const LOCAL_PATH: &str = "rancher.io/local-path";
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -41,10 +45,17 @@ impl VolumeType for Persistent<'_, HostPathVolumeSource> {
         self.source.plugin()
     }
 
-    async fn set_up(&self, setup: &mut Setup<'_>, _: &str) -> Outcome {
-        // A pod that an earlier release started with them keeps its volume.
-        if !mount_options(self.volume).is_empty() && setup.handle.observed().current().is_none() {
-            return Err(Error::MountOptions.into());
+    async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
+        if !mount_options(self.volume).is_empty() {
+            // The provisioner copies them from the class, whatever the type of the volume.
+            let is_local_path = annotation(self.volume, PROVISIONED_BY) == Some(LOCAL_PATH);
+            // A pod that an earlier release started keeps its volume, also when a reboot has stopped its sandbox.
+            if !is_local_path && setup.handle.observed().sandboxes.is_empty() {
+                return Err(Error::MountOptions.into());
+            }
+            let text =
+                format!("The mountOptions of volume {name} have no effect: its type is hostPath, not local");
+            setup.deps.events.warning(&pod_reference(setup.pod), "MountOptionsIgnored", text);
         }
         set_up(PathBuf::from(&self.source.path), self.source.type_.as_deref().unwrap_or_default()).await
     }

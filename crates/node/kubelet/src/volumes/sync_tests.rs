@@ -595,16 +595,29 @@ async fn a_csi_volume_that_is_mounted_is_published_again_until_its_driver_succee
 }
 
 #[tokio::test]
-async fn a_host_path_with_mount_options_is_refused_unless_its_pod_runs() {
+async fn a_host_path_with_mount_options_is_refused_unless_it_is_provisioned_or_its_pod_has_run() {
     use crate::model::observed::{Observed, Sandbox};
     let node = Node::new();
     let volume = node.claim(json!({"hostPath": {"path": node.deps.paths.root}, "mountOptions": ["ro"]}));
-    for ready in [false, true] {
+    for (provisioner, ready, want) in [
+        ("other", None, false),
+        ("other", Some(false), true),
+        ("other", Some(true), true),
+        ("rancher.io/local-path", None, true),
+    ] {
+        let path = "/api/v1/persistentvolumes/pv";
+        let mut persistent = node.objects.lock()[path].clone();
+        persistent["metadata"]["annotations"] = json!({"pv.kubernetes.io/provisioned-by": provisioner});
+        node.put(path, persistent);
         let handle = user_of("u", &volume);
-        let sandbox = Sandbox { id: "s".into(), ready, attempt: 0, created_at: 0, ips: Vec::new() };
-        handle.set_observed(Arc::new(Observed { sandboxes: vec![sandbox], instances: Vec::new() }));
+        let sandbox =
+            ready.map(|ready| Sandbox { id: "s".into(), ready, attempt: 0, created_at: 0, ips: Vec::new() });
+        handle.set_observed(Arc::new(Observed {
+            sandboxes: sandbox.into_iter().collect(),
+            instances: Vec::new(),
+        }));
         let outcome = PodVolumes::default().sync(&node.deps, &handle, &handle.decode().unwrap(), &[]).await;
-        assert_eq!(outcome.is_ok(), ready, "{outcome:?}");
+        assert_eq!(outcome.is_ok(), want, "{provisioner} {ready:?} {outcome:?}");
     }
 }
 
