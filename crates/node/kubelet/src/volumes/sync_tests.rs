@@ -630,3 +630,45 @@ async fn a_node_without_drivers_gets_a_csinode() {
     assert_eq!(created["metadata"]["name"], "node");
     assert_eq!(created["metadata"]["ownerReferences"][0]["uid"], "1");
 }
+
+#[tokio::test]
+async fn a_csi_volume_that_was_never_published_does_not_keep_its_pod() {
+    use tonic::Code;
+    for (publishes, is_mounted, refusal, is_removed) in [
+        (false, false, Code::NotFound, true),
+        (false, false, Code::Aborted, false),
+        (false, true, Code::NotFound, false),
+        (true, false, Code::NotFound, false),
+    ] {
+        let node = Node::new();
+        let volume = node.claim(json!({"csi": {"driver": "d", "volumeHandle": "h"}}));
+        node.put(
+            "/apis/storage.k8s.io/v1/csidrivers/d",
+            json!({"metadata": {}, "spec": {"attachRequired": false}}),
+        );
+        let socket = node.deps.paths.root.join("driver/csi.sock");
+        let plugin = super::csi::Plugin::new(&socket);
+        node.deps.csi.add_driver("d", super::csi::Driver { plugin, capabilities: Default::default() });
+        let answer = move |request: http::Request<hyper::body::Incoming>| {
+            let succeeds = publishes && request.uri().path().ends_with("/NodePublishVolume");
+            grpc::unary(request, move |empty: super::csi::api::Empty| async move {
+                if succeeds { Ok(empty) } else { Err(tonic::Status::new(refusal, "refused")) }
+            })
+        };
+        let driver = grpc::serve(grpc::listen(&socket).unwrap(), Default::default(), answer);
+        let kubelet = async {
+            assert_eq!(node.sync(&mut PodVolumes::default(), &volume).await.is_ok(), publishes);
+            let directory = pod_dir(&node.deps.paths.root, "u");
+            if is_mounted {
+                let target = directory.join("volumes/kubernetes.io~csi/pv/mount");
+                node.mounts.mounted.lock().push((target, "tmpfs".into()));
+            }
+            let outcome = teardown::pod(&node.deps, "u").await;
+            assert_eq!((outcome.is_ok(), directory.exists()), (is_removed, !is_removed), "{outcome:?}");
+        };
+        tokio::select! {
+            () = driver => unreachable!("nothing stops the server"),
+            () = kubelet => {}
+        }
+    }
+}

@@ -454,7 +454,15 @@ pub async fn tear_down(csi: &Arc<Csi>, uid: &str) -> Result<(), Error> {
                 volume_id: volume.handle.clone(),
                 target_path: csi.paths.as_seen(&target),
             };
-            driver.plugin.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request).await?;
+            let answer = driver.plugin.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request).await;
+            if let Err(error) = answer {
+                // A driver that refused to publish a volume may not know it, and refuse this for ever too.
+                let is_unpublished = record.contains_key(PENDING) && !csi.mounter.is_mount_point(&target)?;
+                if !is_unpublished || !staging::is_final(&error.0) {
+                    return Err(error.into());
+                }
+                tracing::warn!(volume = volume.handle, %error, "failed to unpublish a volume whose setup had failed");
+            }
         }
         if csi.mounter.is_mount_point(&target)? {
             return Err(Error::LeftMounted { driver: volume.driver, target });
