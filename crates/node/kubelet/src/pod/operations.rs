@@ -648,7 +648,7 @@ impl PodContext {
         result?;
         self.handle.set_volumes(&Default::default());
         // A failure may concern another pod's disk, so this pod does not wait for the retries.
-        if !volumes::teardown::unused_disks(&self.deps.volumes).await {
+        if !volumes::teardown::unused_local_disks(&self.deps.volumes).await {
             self.deps.leftovers.notify_one();
         }
         for volume in spec::spec(&self.pod).volumes.iter().flatten().filter(|v| v.image.is_some()) {

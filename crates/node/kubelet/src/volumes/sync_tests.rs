@@ -672,3 +672,16 @@ async fn a_csi_volume_that_was_never_published_does_not_keep_its_pod() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_pods_cleanup_leaves_iscsi_disks_to_the_background() {
+    let node = Node::new();
+    assert!(teardown::unused_local_disks(&node.deps).await);
+    let directory = node.deps.paths.root.join("plugins/kubernetes.io/iscsi/iface-default");
+    std::fs::create_dir_all(&directory).unwrap();
+    let record = json!({"portals": ["192.0.2.1"], "iqn": "iqn.a", "lun": 1, "interface": "default"});
+    std::fs::write(directory.join("1.json"), record.to_string()).unwrap();
+    assert!(!teardown::unused_local_disks(&node.deps).await);
+    assert!(node.mounts.commands.lock().is_empty());
+    assert!(teardown::unused_disks(&node.deps).await && node.deps.csi.in_use().is_empty());
+}

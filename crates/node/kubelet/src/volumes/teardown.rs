@@ -40,6 +40,16 @@ pub async fn flush(mounter: &Mounter, volumes: &HashMap<String, Mounted>) {
     }
 }
 
+/// Releases the local disks that no pod uses. Returns whether that leaves nothing for [`unused_disks`], which a pod must
+/// not wait for: any iSCSI target of the node may hang.
+pub async fn unused_local_disks(deps: &Dependencies) -> bool {
+    let released = local::release(&deps.mounter, &deps.paths.root).await;
+    if let Err(error) = &released {
+        tracing::warn!(%error, "failed to release an unused disk");
+    }
+    released.is_ok() && iscsi::in_use(&deps.paths.root).is_empty()
+}
+
 /// Releases the iSCSI and local disks that no pod uses. Returns whether all were released.
 pub async fn unused_disks(deps: &Dependencies) -> bool {
     let (mounter, root) = (&deps.mounter, &deps.paths.root);
