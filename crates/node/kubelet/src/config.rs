@@ -114,6 +114,8 @@ pub struct Config {
     pub pods_per_core: u32,
     /// The PID limit per pod.
     pub pod_pids_limit: Option<i64>,
+    /// The `oom_score_adj` of the process that the kubelet runs in.
+    pub oom_score_adj: i32,
     /// Fail to start if kernel parameters differ from those a node needs.
     pub protect_kernel_defaults: bool,
     pub fail_swap_on: bool,
@@ -232,6 +234,7 @@ impl Config {
             http_check_frequency: Duration::from_secs(20),
             pods_per_core: 0,
             pod_pids_limit: None,
+            oom_score_adj: crate::resources::oom_score::KUBELET,
             protect_kernel_defaults: false,
             fail_swap_on: false,
             allowed_unsafe_sysctls: vec![],

@@ -61,6 +61,7 @@ use crate::volumes::csi::{self, Csi};
 
 /// Runs a kubelet until `shutdown`. Pods keep running, and the next kubelet adopts them.
 pub async fn run(config: Config, client: Client, shutdown: CancellationToken) -> Result<()> {
+    resources::oom_score::set_own(config.oom_score_adj);
     run_with(Handles::default(), config, client, shutdown).await
 }
 

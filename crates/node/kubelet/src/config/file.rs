@@ -78,6 +78,7 @@ struct FileConfig {
     max_pods: Option<u32>,
     pods_per_core: Option<u32>,
     pod_pids_limit: Option<i64>,
+    oom_score_adj: Option<i32>,
     cgroup_driver: Option<String>,
     cgroup_root: Option<String>,
     #[serde(rename = "cpuCFSQuota")]
@@ -232,7 +233,6 @@ const UNSUPPORTED: &[(&str, Kind, &str)] = &[
     ("eventRecordQPS", Number, ""),
     ("eventBurst", Number, ""),
     ("enableContentionProfiling", Switch, ""),
-    ("oomScoreAdj", Number, ""),
     ("nodeStatusUpdateFrequency", Time, "10s"),
     ("volumeStatsAggPeriod", Time, "1m"),
     ("kubeletCgroups", Text, ""),
@@ -404,6 +404,12 @@ fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
         server_tls_bootstrap => server_tls_bootstrap,
         cpu_cfs_quota => cpu_cfs_quota,
         seccomp_default => seccomp_default,
+        oom_score_adj => oom_score_adj,
+    );
+    let score = config.oom_score_adj;
+    ensure!(
+        (-1000..=1000).contains(&score),
+        "oomScoreAdj: {score} must be between -1000 and 1000, inclusive"
     );
     macro_rules! set_unless_zero {
         ($($from:ident => $to:ident),* $(,)?) => {
@@ -661,6 +667,16 @@ mod tests {
             [(0, 60), (100, 5)]
         );
         assert_eq!(read("").unwrap().0.healthz, Some("127.0.0.1:10248".parse().unwrap()));
+    }
+
+    #[test]
+    fn the_kubelet_is_killed_last_for_memory_unless_its_file_says_otherwise() {
+        for (text, want) in [("", -999), ("oomScoreAdj: 0\n", 0), ("oomScoreAdj: -500\n", -500)] {
+            let (config, warnings) = read(text).unwrap();
+            assert_eq!((config.oom_score_adj, warnings.len()), (want, 0), "{text}");
+        }
+        let refusal = read("oomScoreAdj: -1001\n").err().map(|e| e.to_string());
+        assert_eq!(refusal.as_deref(), Some("oomScoreAdj: -1001 must be between -1000 and 1000, inclusive"));
     }
 
     /// The configuration that kubeadm v1.36 writes, with zeros for the kubelet to default.

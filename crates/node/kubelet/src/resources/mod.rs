@@ -6,7 +6,7 @@ pub(crate) mod cgroup_stats;
 pub mod devices;
 pub mod dra;
 mod managers;
-mod oom_score;
+pub(crate) mod oom_score;
 pub mod pod_resources;
 mod slices;
 pub mod swap;

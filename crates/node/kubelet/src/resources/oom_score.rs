@@ -1,12 +1,22 @@
-//! Which containers the kernel kills first when memory runs out: those with the highest `oom_score_adj`.
+//! Which processes the kernel kills first when memory runs out: those with the highest `oom_score_adj`.
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 
 use crate::model::quantity;
 use crate::model::spec::{self, Qos};
 
+/// The default for the kubelet's own process: it outlives every container.
+pub const KUBELET: i32 = -999;
 const GUARANTEED: i64 = -997;
 const BEST_EFFORT: i64 = 1000;
+
+/// Sets the score of this process. The containerd that it starts inherits it; containers get their own.
+pub fn set_own(score: i32) {
+    // Lowering it takes CAP_SYS_RESOURCE, which a node in a container may lack.
+    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", score.to_string()) {
+        tracing::info!(score, %error, "oomScoreAdj is not applied: the kernel may kill this process before pods");
+    }
+}
 
 /// `capacity` is the machine's memory, in bytes.
 pub fn adjustment(pod: &Pod, container: &Container, capacity: i64) -> i64 {
