@@ -4,9 +4,11 @@
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use super::{cgroup_stats, oom_score, slices, swap};
 use crate::host::machine::{disk_of, memory_info};
@@ -20,6 +22,8 @@ const ROOT: &str = "/sys/fs/cgroup";
 const CPU_PERIOD: i64 = 100_000;
 const CPU_SHARES_MIN: i64 = 2;
 const CPU_SHARES_MAX: i64 = 262_144;
+const KILL_ROUNDS: usize = 5;
+const KILL_PAUSE: Duration = Duration::from_millis(10);
 
 /// Why a resize has to wait: the kernel would kill processes to meet the limit.
 #[derive(Debug, thiserror::Error)]
@@ -349,7 +353,7 @@ impl Cgroups {
         }
     }
 
-    /// Removes a pod's cgroup; its processes have already exited.
+    /// Removes a pod's cgroup, and kills the processes that have outlived its containers.
     pub fn remove_pod(&self, pod: &Pod) {
         self.timed("destroy", || self.remove(self.parent(pod)));
     }
@@ -484,8 +488,29 @@ fn remove_tree(dir: &Path) {
                 remove_tree(&entry.path());
             }
         }
+        // A group cannot be removed until its processes have exited, and they may fork meanwhile.
+        for _ in 0..KILL_ROUNDS {
+            let left = processes(&fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default());
+            if left.is_empty() {
+                break;
+            }
+            for pid in left {
+                let _ = kill(pid, Signal::SIGKILL);
+            }
+            std::thread::sleep(KILL_PAUSE);
+        }
         let _ = fs::remove_dir(dir);
     }
+}
+
+/// The processes in a `cgroup.procs` file. Those of another PID namespace are listed as 0, which to `kill` means the
+/// caller's own process group.
+fn processes(list: &str) -> Vec<Pid> {
+    list.lines()
+        .filter_map(|line| line.parse::<i32>().ok())
+        .filter(|pid| *pid > 0)
+        .map(Pid::from_raw)
+        .collect()
 }
 
 pub fn milli_to_shares(milli: i64) -> i64 {
@@ -674,6 +699,25 @@ mod tests {
         let groups = Cgroups { hierarchies: vec![root.path().to_owned()], ..Cgroups::detect(false, "", 1) };
         groups.remove_orphan("1");
         assert_eq!(dirs.map(|dir| dir.exists()), [false, false, false, true]);
+    }
+
+    #[test]
+    fn processes_left_in_a_pods_cgroup_are_killed() {
+        use std::os::unix::process::ExitStatusExt as _;
+        let root = tempfile::tempdir().unwrap();
+        let dir = root.path().join("kubepods/besteffort/pod1/container");
+        fs::create_dir_all(&dir).unwrap();
+        // It runs until `wait` closes its input.
+        let mut left = std::process::Command::new("cat").stdin(std::process::Stdio::piped()).spawn().unwrap();
+        fs::write(dir.join("cgroup.procs"), format!("{}\n", left.id())).unwrap();
+        let groups = Cgroups { hierarchies: vec![root.path().to_owned()], ..Cgroups::detect(false, "", 1) };
+        groups.remove_orphan("1");
+        assert_eq!(left.wait().unwrap().signal(), Some(libc::SIGKILL));
+    }
+
+    #[test]
+    fn processes_of_other_pid_namespaces_are_not_signalled() {
+        assert_eq!(processes("0\n12\n"), [Pid::from_raw(12)]);
     }
 
     #[test]
