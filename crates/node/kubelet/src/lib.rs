@@ -149,7 +149,7 @@ async fn run_with(
     };
     let alignment = Alignment::start(config.root_dir.clone(), config.alignment.clone(), &reserved)?;
     let resources =
-        Arc::new(resources::Managers::new(&config.root_dir, cgroups.clone(), alignment, pods.clone()));
+        Arc::new(resources::Managers::new(&config.root_dir, cgroups.clone(), alignment, pods.clone())?);
     let (devices, dra) = (resources.devices.clone(), resources.dra.clone());
     let mounter = handles.mounter;
     let csi = Arc::new(Csi::new(

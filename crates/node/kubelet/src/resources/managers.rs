@@ -11,7 +11,7 @@ use super::alignment::{Alignment, unexpected};
 use super::cgroup::Cgroups;
 use super::devices::state::{NumaMask, mask};
 use super::devices::{Devices, Named, without_claimed};
-use super::dra::Dra;
+use super::dra::{self, Dra};
 use crate::model::admission::Refusal;
 use crate::model::observed::Observed;
 use crate::model::pods::Pods;
@@ -32,16 +32,21 @@ pub struct Managers {
 
 impl Managers {
     /// Restores the devices and claims that are checkpointed in `root`.
-    pub fn new(root: &std::path::Path, cgroups: Cgroups, alignment: Alignment, pods: Arc<Pods>) -> Managers {
-        Managers {
+    pub fn new(
+        root: &std::path::Path,
+        cgroups: Cgroups,
+        alignment: Alignment,
+        pods: Arc<Pods>,
+    ) -> Result<Managers, dra::Error> {
+        Ok(Managers {
             cgroups,
             alignment,
             devices: Arc::new(Devices::new(root)),
-            dra: Arc::new(Dra::new(root)),
+            dra: Arc::new(Dra::new(root)?),
             pods,
             allocation: Default::default(),
             burstable_milli_cpu: Default::default(),
-        }
+        })
     }
 
     /// Allocates resources to a pod's containers in start order. Running containers keep their allocation from before the

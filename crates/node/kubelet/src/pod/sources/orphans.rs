@@ -151,7 +151,7 @@ mod tests {
         claim.pods.entry("orphan".into()).or_default();
         claim.drivers.entry("missing.example".into()).or_default();
         checkpoint::write(root.path(), vec![claim]).unwrap();
-        let dra = Dra::new(root.path());
+        let dra = Dra::new(root.path()).unwrap();
         assert!(unprepare_claims(&dra, |uid| uid != "orphan").await);
         assert!(!unprepare_claims(&dra, |uid| uid == "orphan").await);
         assert!(dra.holds("orphan"));

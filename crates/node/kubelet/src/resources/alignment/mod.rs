@@ -465,7 +465,7 @@ mod tests {
             };
             let cgroups = crate::resources::cgroup::Cgroups::detect(false, "", 1);
             let managers =
-                crate::resources::Managers::new(root.path(), cgroups, alignment, Default::default());
+                crate::resources::Managers::new(root.path(), cgroups, alignment, Default::default()).unwrap();
             let pod = serde_json::json!({"metadata": {"uid": uid},
                 "spec": {"containers": [{"name": "c", "resources": {"requests": size, "limits": size}}]}});
             let pod: Pod = serde_json::from_value(pod).unwrap();

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-const FILE: &str = "dra_manager_state";
+pub(super) const FILE: &str = "dra_manager_state";
 
 /// A claim that drivers have prepared, or were requested to.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

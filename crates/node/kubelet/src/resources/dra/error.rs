@@ -35,4 +35,6 @@ pub enum Error {
     Refused { method: &'static str, claim: String, message: String },
     #[error("checkpoint ResourceClaim state: {0}")]
     Checkpoint(std::io::Error),
+    #[error("cannot read the prepared ResourceClaims: {error}; drain the node and remove {}", file.display())]
+    Restore { file: std::path::PathBuf, error: std::io::Error },
 }

@@ -82,19 +82,18 @@ fn uses<'a>(pod: &'a Pod, container: &'a Container) -> Vec<(&'a str, &'a str, &'
 }
 
 impl Dra {
-    pub fn new(root: &Path) -> Dra {
-        let known = checkpoint::read(root).unwrap_or_else(|error| {
-            tracing::error!(%error, "failed to read the DRA checkpoint");
-            Vec::new()
-        });
+    /// Fails at a checkpoint that cannot be read: its claims would never be unprepared, and their devices given out again.
+    pub fn new(root: &Path) -> Result<Dra, Error> {
+        let known = checkpoint::read(root)
+            .map_err(|error| Error::Restore { file: root.join(checkpoint::FILE), error })?;
         let known = known.into_iter().map(|c| ((c.namespace.clone(), c.name.clone()), c)).collect();
-        Dra {
+        Ok(Dra {
             root: root.to_owned(),
             plugins: Mutex::default(),
             claims: Mutex::new(known),
             health: Mutex::default(),
             locks: Locks::new(),
-        }
+        })
     }
 
     fn save(&self) -> Result<(), Error> {
@@ -351,4 +350,22 @@ pub struct Held {
     pub device: String,
     pub share_id: Option<String>,
     pub cdi_ids: Vec<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_checkpoint_is_refused_by_name() {
+        let root = tempfile::tempdir().unwrap();
+        let file = root.path().join(checkpoint::FILE);
+        for text in ["", r#"{"Data": "{}", "Checksum": 1}"#] {
+            std::fs::write(&file, text).unwrap();
+            let refusal = Dra::new(root.path()).err().map(|e| e.to_string()).unwrap_or_default();
+            assert!(refusal.ends_with(&format!("remove {}", file.display())), "{text}: {refusal}");
+        }
+        std::fs::remove_file(&file).unwrap();
+        assert!(Dra::new(root.path()).unwrap().pods().is_empty());
+    }
 }

@@ -315,7 +315,7 @@ mod tests {
     async fn a_driver_that_hangs_holds_up_only_its_own_claims() {
         use crate::resources::dra::checkpoint::{Claim, Nothing};
         let root = tempfile::tempdir().unwrap();
-        let (dra, endpoint) = (Dra::new(root.path()), root.path().join("silent.sock"));
+        let (dra, endpoint) = (Dra::new(root.path()).unwrap(), root.path().join("silent.sock"));
         let _silent = std::os::unix::net::UnixListener::bind(&endpoint).unwrap();
         let (plugin, stop) = (Plugin::new(&endpoint), CancellationToken::new());
         let instance = Instance { endpoint, plugin, service: SERVICES[0], stop, is_connected: true };
