@@ -105,6 +105,7 @@ fn a_route_is_served_and_says_so() {
         features.contains(&json!({"name": "HTTPRouteCORS"}))
             && !features.contains(&json!({"name": "HTTPRouteRetry"}))
     );
+    assert!(features.contains(&json!({"name": "GRPCRouteRequestHeaderModifier"})));
     assert!(features.is_sorted_by_key(|feature| feature["name"].as_str()));
     let gateway = status(&attached, "gateways");
     assert_eq!(shown(&gateway["conditions"]), "Accepted=Accepted Programmed=Programmed");
