@@ -17,6 +17,9 @@ const EMPTY: i32 = 2;
 const DAMAGED: i32 = 4;
 const DEFAULT_TYPE: &str = "ext4";
 
+/// By device, held while it is formatted or checked.
+static PREPARING: Locks = Locks::new();
+
 /// Why a program of the host, or a mount, failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -78,7 +81,6 @@ async fn is_empty(mounter: &Mounter, device: &str) -> Result<bool, Error> {
 /// Formats a blank disk, and checks any other. Either may take long and must not be cut short, so it goes on if the
 /// pod ends meanwhile; the next pod waits for it.
 async fn prepare(mounter: &Mounter, device: &Path, fs_type: &str) -> Result<(), Error> {
-    static PREPARING: Locks = Locks::new();
     let (mounter, device, fs_type) = (mounter.clone(), device.display().to_string(), fs_type.to_owned());
     let guard = PREPARING.lock(&device).await;
     let task = tokio::spawn(async move {
@@ -89,6 +91,11 @@ async fn prepare(mounter: &Mounter, device: &Path, fs_type: &str) -> Result<(), 
         }
     });
     task.await.map_err(io::Error::other)?
+}
+
+/// Whether a disk is being formatted or checked, perhaps for a pod that has ended.
+pub fn is_being_prepared(device: &Path) -> bool {
+    PREPARING.try_lock(&device.display().to_string()).is_none()
 }
 
 async fn format(mounter: &Mounter, device: &str, fs_type: &str) -> Result<(), Error> {

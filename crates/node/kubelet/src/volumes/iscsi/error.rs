@@ -25,6 +25,8 @@ pub enum Error {
     NoScsiHost,
     #[error("LUN {lun} of {iqn} did not appear")]
     NoDevice { lun: i32, iqn: String },
+    #[error("LUN {lun} of {iqn} is still being formatted or checked")]
+    BeingPrepared { lun: i32, iqn: String },
     #[error("listing the block devices of pods: {0}")]
     Listing(io::Error),
     /// The node may not use the disk yet.

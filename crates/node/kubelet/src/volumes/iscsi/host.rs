@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Disk, Error, Initiator, Usage};
 use crate::host::files::entries;
-use crate::volumes::disk::{run, succeed};
+use crate::volumes::disk::{is_being_prepared, run, succeed};
 use crate::volumes::mounter::Mounter;
 
 const DEVICE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -174,6 +174,11 @@ impl Host {
 
     /// Removes the disk's devices, sessions and interface, except those that the `others` still need.
     pub async fn detach(&self, disk: &Disk, others: &[Disk]) -> Result<(), Error> {
+        let paths = self.paths(disk);
+        let multipath = self.multipath_device(&paths);
+        if paths.iter().chain(&multipath).any(|name| is_being_prepared(&self.dev.join(name))) {
+            return Err(Error::BeingPrepared { lun: disk.lun, iqn: disk.iqn.clone() });
+        }
         // One multipath device spans all paths to a LUN, whichever volume attached them.
         let shares_lun = others.iter().any(|other| other.iqn == disk.iqn && other.lun == disk.lun);
         if !shares_lun {

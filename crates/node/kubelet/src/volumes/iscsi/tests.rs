@@ -1,8 +1,14 @@
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{ExitStatus, Output};
+use std::sync::Arc;
 use std::time::Duration;
 
+use nix::mount::{MntFlags, MsFlags};
 use serde_json::json;
+use tokio::sync::Notify;
 
 use super::*;
+use crate::volumes::mounter::Mounts;
 
 /// Replaces `iscsiadm` and `multipath`. A login to 192.0.2.N creates session N with LUN 3 as `sdN`; 192.0.2.9 is down.
 const FAKE_PROGRAM: &str = r#"#!/bin/sh
@@ -228,4 +234,71 @@ fn a_second_path_to_the_kubelets_directory_is_no_use_of_a_disk() {
     let is_shared = |table: &str| is_shared(&MountTable(table.into()), &Path::new("/k").join(global));
     assert!(!is_shared(&lines(global)));
     assert!(is_shared(&[lines(global), lines("pods/u/volumes/kubernetes.io~iscsi/v")].concat()));
+}
+
+/// Runs the fake host's program and no other. `fsck` lasts until it is told to finish.
+#[derive(Default)]
+struct SlowCheck {
+    started: Notify,
+    finish: Notify,
+}
+
+#[async_trait]
+impl Mounts for SlowCheck {
+    fn table(&self) -> io::Result<MountTable> {
+        Ok(MountTable(Vec::new()))
+    }
+
+    fn mount(
+        &self,
+        _: Option<&Path>,
+        _: &Path,
+        _: Option<&str>,
+        _: MsFlags,
+        _: Option<&str>,
+    ) -> nix::Result<()> {
+        Ok(())
+    }
+
+    fn unmount(&self, _: &Path, _: MntFlags) -> nix::Result<()> {
+        Ok(())
+    }
+
+    async fn run(&self, program: &Path, arguments: &[&str]) -> io::Result<Output> {
+        if program.is_absolute() {
+            let real = Mounter::default();
+            return real.run(program, arguments).await;
+        }
+        if program == Path::new("fsck") {
+            self.started.notify_one();
+            self.finish.notified().await;
+        }
+        Ok(Output { status: ExitStatus::from_raw(0), stdout: Vec::new(), stderr: Vec::new() })
+    }
+}
+
+#[tokio::test]
+async fn a_disk_stays_attached_until_the_check_for_a_deleted_pod_has_ended() {
+    let (temporary, check) = (tempfile::tempdir().unwrap(), Arc::new(SlowCheck::default()));
+    let root = temporary.path();
+    let host = Host { mounter: Mounter(check.clone()), ..fake_host(root) };
+    let wanted = Disk { block: false, ..block_disk("") };
+    let (usage, path) = (Usage::default(), root.join("pod"));
+    let setup = publish(&host, root, &wanted, &usage, &path, async { Ok(()) });
+    tokio::select! {
+        outcome = setup => panic!("the disk was not checked: {outcome:?}"),
+        () = check.started.notified() => {}
+    }
+    assert!(detach_unused(&host, root).await.is_err());
+    assert!(!host.sys.join("block/sd1/device/delete").exists());
+    assert_eq!((count(root, "--logout"), in_use(root).len()), (0, 1));
+
+    check.finish.notify_one();
+    let detached = async {
+        while detach_unused(&host, root).await.is_err() {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), detached).await.unwrap();
+    assert_eq!((count(root, "--logout"), in_use(root).len()), (1, 0));
 }
