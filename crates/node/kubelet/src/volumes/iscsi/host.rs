@@ -161,7 +161,9 @@ impl Host {
             return Ok(());
         }
         let chap = [(method.to_owned(), "CHAP".to_owned())];
-        for (name, value) in chap.iter().map(|(name, value)| (name, value)).chain(secret) {
+        // Secrets often list the keys of mutual CHAP without a value.
+        let given = secret.iter().filter(|(_, value)| !value.is_empty());
+        for (name, value) in chap.iter().map(|(name, value)| (name, value)).chain(given) {
             let update = [of, &["-o", "update", "-n", name, "-v", value]].concat();
             let (code, _) = run(&self.mounter, &self.iscsiadm, &update).await?;
             // The output is left out of the error: it repeats the secret.

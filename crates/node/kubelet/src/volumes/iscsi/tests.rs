@@ -89,7 +89,10 @@ async fn attach_logs_in_with_chap_and_detach_logs_out() {
     let root = tempfile::tempdir().unwrap();
     let host = fake_host(root.path());
     let single = Disk { portals: vec!["192.0.2.1".into(), "192.0.2.1:3260".into()], ..disk() };
-    let secret = BTreeMap::from([("node.session.auth.username".to_owned(), "me".to_owned())]);
+    let secret = BTreeMap::from([
+        ("node.session.auth.username".to_owned(), "me".to_owned()),
+        ("node.session.auth.username_in".to_owned(), String::new()),
+    ]);
     let usage = Usage { session_secret: secret, ..Usage::default() };
     assert_eq!(host.attach(&single, &usage).await.unwrap(), host.dev.join("sd1"));
     assert_eq!(std::fs::read_to_string(host.sys.join("class/scsi_host/host1/scan")).unwrap(), "- - 3");
