@@ -11,6 +11,7 @@ use nix::mount::MsFlags;
 use super::mounter::Mounter;
 use super::setup::{Outcome, Setup, VolumeType};
 use super::{Dependencies, TMPFS};
+use crate::host::files::entries;
 use crate::model::mounted::Mounted;
 use crate::model::totals::pod_totals;
 use crate::model::{quantity, spec};
@@ -38,7 +39,8 @@ impl VolumeType for EmptyDirVolumeSource {
 
     async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
         let path = setup.dir(&self.plugin(), name);
-        set_up(setup.deps, setup.pod, self, &path, setup.fs_group())?;
+        let has_run = !setup.handle.observed().sandboxes.is_empty();
+        set_up(setup.deps, setup.pod, self, &path, setup.fs_group(), has_run)?;
         Ok(Mounted::new(path, false))
     }
 }
@@ -49,12 +51,16 @@ fn set_up(
     source: &EmptyDirVolumeSource,
     path: &Path,
     group: Option<u32>,
+    has_run: bool,
 ) -> Result<(), Error> {
     let on_disk = source.medium.as_deref().is_none_or(str::is_empty);
-    let backing = match on_disk {
-        true if path.exists() => return Ok(()),
+    let is_there = if on_disk { path.exists() } else { deps.mounter.is_mount_point(path)? };
+    // A container may have chosen the mode. One that none has used may be from a setup that was interrupted.
+    if is_there && (has_run || !entries(path)?.is_empty()) {
+        return Ok(());
+    }
+    let backing = match on_disk || is_there {
         true => None,
-        false if deps.mounter.is_mount_point(path)? => return Ok(()),
         false => Some(file_system(pod, source, quantity::of(Some(&deps.node.allocatable), "memory"))?),
     };
     Ok(create(&deps.mounter, path, backing, group)?)

@@ -685,3 +685,21 @@ async fn a_pods_cleanup_leaves_iscsi_disks_to_the_background() {
     assert!(node.mounts.commands.lock().is_empty());
     assert!(teardown::unused_disks(&node.deps).await && node.deps.csi.in_use().is_empty());
 }
+
+#[tokio::test]
+async fn an_empty_dir_whose_setup_was_interrupted_gets_its_mode_but_a_used_one_keeps_its_own() {
+    use std::os::unix::fs::PermissionsExt as _;
+    for (medium, is_used, want) in [("", false, 0o777), ("Memory", false, 0o777), ("", true, 0o700)] {
+        let node = Node::new();
+        let volume = [json!({"name": "v", "emptyDir": {"medium": medium}})];
+        node.sync(&mut PodVolumes::default(), &volume).await.unwrap();
+        let path = super::volume_dir(&node.deps.paths.root, "u", "empty-dir", "v");
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700)).unwrap();
+        if is_used {
+            std::fs::write(path.join("file"), "").unwrap();
+        }
+        node.sync(&mut PodVolumes::default(), &volume).await.unwrap();
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, want, "{medium} {is_used}");
+        assert_eq!(node.file_systems().len(), usize::from(!medium.is_empty()), "mounted once");
+    }
+}
