@@ -31,9 +31,13 @@ pub fn create(root: &Path, name: &str, size: Option<u64>) -> io::Result<PathBuf>
     // Otherwise every user of the machine could, too.
     crate::host::files::make_private(root)?;
     match fs::create_dir(&path) {
-        Ok(()) => fs::set_permissions(&path, fs::Permissions::from_mode(0o777))?,
+        Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
         Err(error) => return Err(error),
+    }
+    // Also for one that was there: the last attempt may have been interrupted here.
+    if fs::read_dir(&path)?.next().is_none() {
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o777))?;
     }
     // The device may be out of reach, as in a container: better a volume without a limit than none.
     if let Some(size) = size.filter(|size| *size > 0)
@@ -76,6 +80,17 @@ mod tests {
         delete(&root, "pvc-1_default_data").unwrap();
         delete(&root, "pvc-1_default_data").unwrap();
         assert!(!path.exists() && root.exists());
+    }
+
+    #[test]
+    fn an_interrupted_creation_is_completed_but_a_used_directory_keeps_its_mode() {
+        for (inner, want) in [("v", 0o777), ("v/data", 0o700)] {
+            let root = tempfile::tempdir().unwrap();
+            fs::create_dir_all(root.path().join(inner)).unwrap();
+            fs::set_permissions(root.path().join("v"), fs::Permissions::from_mode(0o700)).unwrap();
+            let path = create(root.path(), "v", None).unwrap();
+            assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, want, "{inner}");
+        }
     }
 
     #[test]
