@@ -1,5 +1,7 @@
 //! Which processes the kernel kills first when memory runs out: those with the highest `oom_score_adj`.
 
+use std::path::Path;
+
 use k8s_openapi::api::core::v1::{Container, Pod, ResourceRequirements};
 
 use crate::model::quantity;
@@ -12,9 +14,20 @@ const BEST_EFFORT: i64 = 1000;
 
 /// Sets the score of this process. The containerd that it starts inherits it; containers get their own.
 pub fn set_own(score: i32) {
-    // Lowering it takes CAP_SYS_RESOURCE, which a node in a container may lack.
-    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", score.to_string()) {
-        tracing::info!(score, %error, "oomScoreAdj is not applied: the kernel may kill this process before pods");
+    if let Err(error) = write_score(Path::new("/proc/self/oom_score_adj"), score) {
+        tracing::warn!(score, %error, "oomScoreAdj is not applied: the kernel may kill this process before pods");
+    }
+}
+
+/// Fails only for a score other than the default. Lowering it takes CAP_SYS_RESOURCE, which a node in a container may
+/// lack, and its user would be told at every start about a setting that they never made.
+fn write_score(file: &Path, score: i32) -> std::io::Result<()> {
+    match std::fs::write(file, score.to_string()) {
+        Err(error) if score == KUBELET => {
+            tracing::debug!(%error, "the default oomScoreAdj is not applied");
+            Ok(())
+        }
+        written => written,
     }
 }
 
@@ -53,6 +66,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_refused_score_is_reported_only_if_it_is_not_the_default() {
+        let directory = tempfile::tempdir().unwrap();
+        let (file, unwritable) = (directory.path().join("score"), directory.path());
+        write_score(&file, KUBELET).unwrap();
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "-999");
+        assert!(write_score(unwritable, KUBELET).is_ok());
+        assert!(write_score(unwritable, -500).is_err());
+    }
 
     #[test]
     fn requests_and_the_node_critical_class_protect_a_container() {
