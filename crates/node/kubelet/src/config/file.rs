@@ -369,7 +369,33 @@ pub(super) fn apply(bytes: &[u8], flags: &Map<String, Value>, config: &mut Confi
     let gates = FeatureGates::of_field(&decoded.value.feature_gates);
     apply_to(decoded.value, config)?;
     warnings.extend(super::feature_gates::apply(gates, &file.value, config)?);
+    warnings.extend(surprises(&file.value));
     Ok(warnings)
+}
+
+/// Warnings for values that upstream refuses or reads differently, and that existing configurations may have.
+fn surprises(file: &Value) -> Vec<Problem> {
+    let mut found = Vec::new();
+    let mut warn = |field: &str, message: &str| {
+        found.push(Problem { field: field.to_owned(), message: message.to_owned(), ..Problem::default() });
+    };
+    if file["containerLogMaxFiles"].as_u64().is_some_and(|files| files < 2) {
+        warn("containerLogMaxFiles", "must be greater than 1, and is taken as 2");
+    }
+    for field in [
+        "staticPodPath",
+        "podLogsDir",
+        "resolvConf",
+        "tlsCertFile",
+        "tlsPrivateKeyFile",
+        "authentication.x509.clientCAFile",
+    ] {
+        let path = field.split('.').fold(file, |value, name| &value[name]).as_str();
+        if path.is_some_and(|path| !path.is_empty() && !path.starts_with('/')) {
+            warn(field, "a relative path starts at the working directory, not at this file's");
+        }
+    }
+    found
 }
 
 fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
@@ -707,6 +733,24 @@ mod tests {
                 format!("line 5: registryBurst: {no_effect}"),
             ]
         );
+    }
+
+    #[test]
+    fn too_few_log_files_and_relative_paths_cause_warnings() {
+        let few = "containerLogMaxFiles: must be greater than 1, and is taken as 2";
+        let relative = "a relative path starts at the working directory, not at this file's";
+        for (text, want) in [
+            ("containerLogMaxFiles: 0\n", few.to_owned()),
+            ("containerLogMaxFiles: 1\n", few.to_owned()),
+            ("staticPodPath: manifests\n", format!("staticPodPath: {relative}")),
+            (
+                "authentication: {x509: {clientCAFile: ca.crt}}\n",
+                format!("authentication.x509.clientCAFile: {relative}"),
+            ),
+            ("containerLogMaxFiles: 2\nstaticPodPath: /manifests\nresolvConf: \"\"\n", String::new()),
+        ] {
+            assert_eq!(read(text).unwrap().1.concat(), want, "{text}");
+        }
     }
 
     #[test]
