@@ -100,6 +100,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_write_that_a_power_cut_interrupted_leaves_the_checkpoint_readable() {
+        let root = tempfile::tempdir().unwrap();
+        let mut claims = Vec::new();
+        for uid in ["first", "second"] {
+            std::fs::write(root.path().join(format!(".{FILE}.tmp")), "{".repeat(4096)).unwrap();
+            assert_eq!(read(root.path()).unwrap(), claims);
+            claims.push(Claim { uid: uid.into(), ..Claim::default() });
+            write(root.path(), claims.clone()).unwrap();
+            assert_eq!(read(root.path()).unwrap(), claims);
+        }
+    }
+
+    #[test]
     fn claims_are_restored_from_the_checkpoint() {
         let root = tempfile::tempdir().unwrap();
         assert_eq!(read(root.path()).unwrap(), []);
