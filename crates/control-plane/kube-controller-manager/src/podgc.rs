@@ -245,13 +245,14 @@ impl Controller {
     }
 
     async fn delete_at_once(&self, pod: &Encoded, reason: Reason) -> anyhow::Result<()> {
+        let failed = || json!({"phase": "Failed", "observedGeneration": pods::generation(pod)});
         if let Some(message) = reason.disruption()
             && !is_finished(pod)
         {
             let condition = ("DisruptionTarget", "True", "DeletionByPodGC", message);
-            pods::patch_condition(&self.ctx, pod, json!({"phase": "Failed"}), condition).await?;
+            pods::patch_condition(&self.ctx, pod, failed(), condition).await?;
         } else if !is_finished(pod) {
-            let patch = json!({"metadata": {"uid": pod.uid()}, "status": {"phase": "Failed"}});
+            let patch = json!({"metadata": {"uid": pod.uid()}, "status": failed()});
             let api = self.ctx.client.namespaced::<Pod>(pod.namespace());
             let patch = kube::api::Patch::Strategic(patch);
             api.patch_status(pod.name(), &Default::default(), &patch).await.ignore_not_found()?;
@@ -270,7 +271,7 @@ impl Controller {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::support::fake_api::FakeApi;
+    use crate::support::fake_api::{FakeApi, encoded};
 
     #[tokio::test]
     async fn a_refused_deletion_does_not_keep_the_other_pods_of_a_node() {
@@ -284,6 +285,25 @@ mod tests {
         api.next("GET /api/v1/nodes/n").await.answer(200, &node).await;
         api.next("DELETE /api/v1/namespaces/default/pods/a").await.fail(403, "Forbidden").await;
         api.next("DELETE /api/v1/namespaces/default/pods/b").await;
+    }
+
+    #[tokio::test]
+    async fn a_failed_orphan_and_its_condition_name_the_pods_generation() {
+        let api = FakeApi::with(vec![]).await;
+        let counter = |name| api.ctx.families().counter(name, "", &["namespace", "reason"]);
+        let controller = Controller {
+            ctx: api.ctx.clone(),
+            pods: api.ctx.client.informer(),
+            nodes: api.ctx.client.informer(),
+            queue: api.ctx.queue("orphans"),
+            deletions: counter("deletions"),
+            errors: counter("errors"),
+        };
+        let pod = encoded(&json!({"metadata": {"namespace": "default", "name": "p", "generation": 3}}));
+        tokio::spawn(async move { controller.delete(&pod, Reason::NodeGone).await });
+        let patch = api.next("PATCH /api/v1/namespaces/default/pods/p/status").await.body;
+        assert_eq!(patch["status"]["observedGeneration"], 3);
+        assert_eq!(patch["status"]["conditions"][0]["observedGeneration"], 3);
     }
 
     #[tokio::test]

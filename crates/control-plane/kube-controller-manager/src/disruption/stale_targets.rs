@@ -49,7 +49,7 @@ async fn sync(ctx: Context, pod: Option<Pod>) -> kube::Result<Option<Duration>> 
         return Ok(left);
     }
     let condition = json!({"type": TARGET, "status": "False", "reason": null, "message": null,
-        "lastTransitionTime": ctx.clock.now_rfc3339()});
+        "lastTransitionTime": ctx.clock.now_rfc3339(), "observedGeneration": pod.metadata.generation});
     let patch = json!({"metadata": {"resourceVersion": pod.metadata.resource_version}, "status": {"conditions": [condition]}});
     let api = ctx.client.namespaced::<Pod>(pod.metadata.namespace.as_deref().unwrap_or_default());
     api.patch_status(pods::name(&pod), &PatchParams::default(), &Patch::Strategic(patch))
@@ -61,6 +61,18 @@ async fn sync(ctx: Context, pod: Option<Pod>) -> kube::Result<Option<Duration>> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::support::fake_api::FakeApi;
+
+    #[tokio::test]
+    async fn a_reset_condition_names_the_pods_generation() {
+        let pod = json!({"metadata": {"namespace": "default", "name": "p", "generation": 3},
+            "status": {"phase": "Running", "conditions": [{"type": TARGET, "status": "True"}]}});
+        let api = FakeApi::with(vec![]).await;
+        tokio::spawn(sync(api.ctx.clone(), Some(serde_json::from_value(pod).unwrap())));
+        let patch = api.next("PATCH /api/v1/namespaces/default/pods/p/status").await.body;
+        assert_eq!(patch["status"]["conditions"][0]["status"], "False");
+        assert_eq!(patch["status"]["conditions"][0]["observedGeneration"], 3);
+    }
 
     #[test]
     fn the_condition_of_a_pod_that_runs_on_expires() {

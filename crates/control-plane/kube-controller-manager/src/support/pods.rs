@@ -118,6 +118,10 @@ pub(crate) fn index_by_node(pods: &client::RawInformer) {
     });
 }
 
+pub(crate) fn generation(pod: &Encoded) -> Option<i64> {
+    pod.to_value().ok()?["metadata"]["generation"].as_i64()
+}
+
 /// Adds or changes one condition of a pod by patch.
 pub(crate) async fn patch_condition(
     ctx: &crate::Context,
@@ -130,6 +134,10 @@ pub(crate) async fn patch_condition(
     let (kind, value, reason, message) = condition;
     status["conditions"] = serde_json::json!([{"type": kind, "status": value, "reason": reason, "message": message,
         "lastTransitionTime": ctx.clock.now_rfc3339()}]);
+    // The other conditions are the kubelet's, which may not have seen this generation.
+    if kind == "DisruptionTarget" {
+        status["conditions"][0]["observedGeneration"] = generation(pod).into();
+    }
     let patch = serde_json::json!({"metadata": {"uid": pod.uid()}, "status": status});
     let api = ctx.client.namespaced::<Pod>(pod.namespace());
     api.patch_status(pod.name(), &PatchParams::default(), &Patch::Strategic(patch))
