@@ -210,16 +210,17 @@ impl Routes {
         host.into_iter().flat_map(|host| host.rules.iter_mut().chain(&mut host.default))
     }
 
-    /// Gives each rule the demand for client certificates that its namespace has for the host. To be called when all rules
-    /// are there.
+    /// Gives each rule the demand for client certificates that its namespace has for the host, or else the earliest
+    /// namespace's: with ingress-nginx, a rule may count on another's. To be called when all rules are there.
     pub fn spread_client_checks(&mut self) {
-        for Host { rules, default, site, .. } in
+        for Host { rules, default, site, namespaces, .. } in
             self.exact.values_mut().chain(self.wildcard.values_mut()).chain([&mut self.any])
         {
+            let earliest = namespaces.iter().find_map(|namespace| site.demands.get(namespace));
             site.hints = hints(site.demands.values().flatten().flatten());
             let heirs = rules.iter_mut().chain(default).filter(|rule| !rule.written.starts_with(CHALLENGES));
             for rule in heirs.filter(|rule| rule.clients.is_none()) {
-                let Some(demands) = site.demands.get(&rule.namespace) else { continue };
+                let Some(demands) = site.demands.get(&rule.namespace).or(earliest) else { continue };
                 if demands.iter().any(Option::is_none) {
                     Arc::make_mut(rule).access = Some(Arc::new(Access::Closed));
                 } else {
@@ -273,10 +274,9 @@ impl Routes {
     pub fn find_with_site(&self, host: &str, path: &str) -> (&Site, Option<&Arc<Rule>>) {
         let hosts = self.named(host).chain([&self.any]);
         let own = hosts.clone().next().unwrap_or(&self.any);
-        // Broader hosts do not have a namespace's demand for client certificates.
-        let broader = hosts.skip(1).flat_map(|host| &host.rules);
-        let broader = broader.filter(|rule| !own.site.demands.contains_key(&rule.namespace));
-        let mut rules = own.rules.iter().chain(broader);
+        // Broader hosts do not have its demand for client certificates.
+        let reach = if own.site.demands.is_empty() { usize::MAX } else { 1 };
+        let mut rules = hosts.take(reach).flat_map(|host| &host.rules);
         let takes = |rule: &&Arc<Rule>| rule.path.matches(path) && own.namespaces.contains(&rule.namespace);
         (&own.site, rules.find(takes).or(own.default.as_ref()))
     }

@@ -372,15 +372,14 @@ impl<O: Objects> Maker<'_, O> {
         }
     }
 
-    /// ingress-nginx extends a demand to the whole host, so an Ingress may count on that of another namespace.
     fn report_foreign_demand(&mut self, ingress: &Ingress, host: &str) {
         let Some(site) = self.table.routes.site(host) else { return };
         if !self.settings.exclusive_hosts
             && !site.demands.contains_key(namespace(ingress))
-            && let Some(other) = site.demands.keys().next()
+            && !site.demands.is_empty()
         {
             let message = format!(
-                "This Ingress needs no client certificate for host {host}: the demand of namespace {other} holds only for its own paths"
+                "Host {host} needs a client certificate, also for this Ingress: another namespace demands one"
             );
             self.warn(ingress, "HostConflict", message);
         }

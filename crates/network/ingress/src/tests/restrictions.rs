@@ -412,7 +412,7 @@ async fn no_other_ingress_name_or_open_connection_gets_around_client_certificate
 }
 
 #[tokio::test]
-async fn a_demand_for_client_certificates_holds_only_for_the_paths_of_its_namespace() {
+async fn another_namespaces_demand_for_client_certificates_holds_where_a_namespace_has_none() {
     let (running, mut api, ca, secure) = with_authority().await;
     let theirs = Holder::new("their CA", &[], None);
     let (ann, eve) = (Holder::new("ann", &["c"], Some(&ca)), Holder::new("eve", &["c"], Some(&theirs)));
@@ -423,12 +423,12 @@ async fn a_demand_for_client_certificates_holds_only_for_the_paths_of_its_namesp
     let on = [("auth-tls-secret", "ca")];
     // Without a certificate, for ann and for eve: at a path without annotations, then at the other namespace's.
     for (own, their_secret, want) in [
-        (&[][..], "ca", "200 200 200 400 400 200"),
-        (&[], "long", "200 200 200 400 400 200"),
-        (&[], "absent", "200 200 200 503 503 503"),
+        (&[][..], "ca", "400 400 200 400 400 200"),
+        (&[], "long", "400 400 200 400 400 200"),
+        (&[], "absent", "503 503 503 503 503 503"),
         (&on, "ca", "400 200 400 400 400 200"),
         (&on, "absent", "400 200 400 503 503 503"),
-        (&on, "", "400 200 400 200 200 200"),
+        (&on, "", "400 200 400 400 200 400"),
     ] {
         let other = annotated("c", json!([path("/c", "one")]), &[("auth-tls-secret", their_secret)]);
         let ingresses = vec![
@@ -437,8 +437,8 @@ async fn a_demand_for_client_certificates_holds_only_for_the_paths_of_its_namesp
             moved(other, "early", &mut api),
         ];
         let warnings = make(&ingresses, &api, false).warnings;
-        let is_told = warnings.iter().any(|w| w.message.contains("needs no client certificate"));
-        assert_eq!(is_told, own.is_empty() || their_secret.is_empty(), "{own:?} {their_secret}");
+        let is_warned = warnings.iter().any(|w| w.message.contains("needs a client certificate"));
+        assert_eq!(is_warned, own.is_empty() || their_secret.is_empty(), "{own:?} {their_secret}");
         running.apply(ingresses, &api);
         let mut have = vec![];
         for path in ["/b", "/c"] {
