@@ -217,7 +217,7 @@ impl Controller {
 
     /// Returns when to retry if the node is rate-limited.
     async fn taint(&self, name: &str, node: &Node, now: Timestamp) -> kube::Result<Option<Duration>> {
-        let (mut evict, mut again) = (self.zones.lock().any_ready(), None);
+        let (mut evict, mut again) = (self.zones.lock().may_evict(), None);
         let begins = evict && plan::begins_eviction(node);
         if begins {
             match self.zones.lock().take_turn(name, Instant::now()) {

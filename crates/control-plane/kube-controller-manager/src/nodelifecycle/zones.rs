@@ -96,9 +96,10 @@ impl Zones {
         self.zones.iter().map(|(name, zone)| (name.as_str(), zone))
     }
 
-    /// With no node left there is nowhere to evict pods to, and the fault may be the control plane's own.
-    pub(super) fn any_ready(&self) -> bool {
-        self.zones.values().any(|zone| zone.ready > 0)
+    /// With no node left there is nowhere to evict pods to, and the fault may be the control plane's own. Where
+    /// every node is excluded, nothing suggests that.
+    pub(super) fn may_evict(&self) -> bool {
+        self.zones.values().any(|zone| zone.ready > 0) || self.zones.values().all(|zone| zone.not_ready == 0)
     }
 
     /// The interval between node evictions in a zone; `None` if evictions are halted.
@@ -114,7 +115,7 @@ impl Zones {
             (true, true) => self.unhealthy.secondary_node_eviction_rate,
             (true, false) => 0.0,
         };
-        (rate > 0.0 && self.any_ready()).then(|| Duration::try_from_secs_f32(1.0 / rate).ok())?
+        (rate > 0.0 && self.may_evict()).then(|| Duration::try_from_secs_f32(1.0 / rate).ok())?
     }
 
     fn intervals(&self) -> Vec<Option<Duration>> {
@@ -135,7 +136,7 @@ impl Zones {
         if self.nodes.get(node) == state.as_ref() {
             return Change::Nothing;
         }
-        let before = (self.any_ready(), self.intervals());
+        let before = (self.may_evict(), self.intervals());
         let old = match state.clone() {
             Some(state) => self.nodes.insert(node.to_owned(), state),
             None => self.nodes.remove(node),
@@ -147,7 +148,7 @@ impl Zones {
         if let Some((zone, standing)) = state {
             self.count(&zone, standing, 1);
         }
-        if before == (self.any_ready(), self.intervals()) { Change::Counts } else { Change::Rates }
+        if before == (self.may_evict(), self.intervals()) { Change::Counts } else { Change::Rates }
     }
 
     /// Takes the next eviction slot of a node's zone, if it is due.
@@ -264,6 +265,15 @@ mod tests {
         let mut zones = zones(&[("a", 0, 2)]);
         zones.set("server", Some(("a".to_owned(), Standing::of(&serde_json::from_value(node).unwrap()))));
         assert_eq!(zones.take_turn("a-0", Instant::now()), Turn::Halted);
+    }
+
+    #[test]
+    fn evictions_go_on_where_every_node_is_excluded() {
+        let mut zones = zones(&[]);
+        for node in ["a-0", "a-1"] {
+            zones.set(node, Some(("a".to_owned(), Standing::Excluded)));
+        }
+        assert_eq!(zones.take_turn("a-0", Instant::now()), Turn::Now);
     }
 
     #[test]
