@@ -17,6 +17,7 @@ use kube::api::PostParams;
 use sha2::Digest as _;
 
 use crate::Context;
+use crate::certificates::authority::key_pair;
 use crate::support::deletion;
 use crate::support::errors::ApiError;
 
@@ -35,8 +36,11 @@ struct Signer {
 }
 
 impl Signer {
-    /// Takes a P-256 key in PKCS#8, or an RSA key in PKCS#1 or PKCS#8.
+    /// Takes a P-256 key in SEC 1 or PKCS#8, or an RSA key in PKCS#1 or PKCS#8.
     fn from_pem(pem: &str) -> anyhow::Result<Signer> {
+        if pem.contains("BEGIN EC PRIVATE KEY") {
+            return Signer::from_pem(&key_pair(pem.as_bytes())?.serialize_pem());
+        }
         let (algorithm, key) = match EncodingKey::from_ec_pem(pem.as_bytes()) {
             Ok(key) => (Algorithm::ES256, key),
             Err(_) => (Algorithm::RS256, EncodingKey::from_rsa_pem(pem.as_bytes())?),
@@ -259,6 +263,18 @@ mod tests {
             },
             ..ServiceAccount::default()
         }
+    }
+
+    #[test]
+    fn a_key_in_sec1_signs_as_it_does_in_pkcs8() {
+        /// Of a P-256 key, up to the SEC 1 key that it wraps.
+        const PKCS8_HEAD: usize = 29;
+        let key = rcgen::KeyPair::generate().unwrap();
+        let sec1 = base64::engine::general_purpose::STANDARD.encode(&key.serialize_der()[PKCS8_HEAD..]);
+        let pem = format!("-----BEGIN EC PRIVATE KEY-----\n{sec1}\n-----END EC PRIVATE KEY-----\n");
+        let signer = Signer::from_pem(&pem).unwrap();
+        assert_eq!(signer.header, Signer::from_pem(&key.serialize_pem()).unwrap().header);
+        assert_eq!(signer.token("n", "s", "robot", "u").unwrap().split('.').count(), 3);
     }
 
     #[test]

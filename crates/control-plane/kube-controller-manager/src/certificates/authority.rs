@@ -135,7 +135,7 @@ const EC_PUBLIC_KEY: &[u64] = &[1, 2, 840, 10045, 2, 1];
 const RSA_ENCRYPTION: &[u64] = &[1, 2, 840, 113549, 1, 1, 1];
 
 /// Parses a key in any of the usual encodings (PKCS #8, PKCS #1, SEC 1).
-fn key_pair(pem: &[u8]) -> anyhow::Result<KeyPair> {
+pub(crate) fn key_pair(pem: &[u8]) -> anyhow::Result<KeyPair> {
     let key = PrivateKeyDer::from_pem_slice(pem).context("the signing key is not PEM")?;
     let wrapped = |algorithm: Vec<u8>, der: &[u8]| {
         sequence(&[&tlv(der::INTEGER, &[0]), &algorithm, &tlv(der::OCTET_STRING, der)])

@@ -1,7 +1,7 @@
 //! CertificateSigningRequests: automatic approval, signing and cleanup.
 
 pub(crate) mod approving;
-mod authority;
+pub(crate) mod authority;
 pub(crate) mod cleaner;
 mod request;
 pub(crate) mod signers;
