@@ -527,6 +527,10 @@ impl Controller {
         // Unfinished pods would change the counters afterwards.
         let mut event = None;
         if let Some(condition) = finished.filter(|_| plan.terminating <= 0 && all_counted) {
+            // A suspension removes it, and the API server requires it of a finished job that had work to do.
+            if spec.completions != Some(0) {
+                status.start_time.get_or_insert(Time(now));
+            }
             if condition.type_ == "Complete" {
                 status.completion_time = Some(Time(now));
             }

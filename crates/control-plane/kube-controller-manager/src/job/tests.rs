@@ -79,6 +79,18 @@ async fn a_status_that_the_cache_lacks_does_not_run_a_completed_pod_again() {
 }
 
 #[tokio::test]
+async fn a_job_that_finishes_while_it_is_suspended_has_a_start_time() {
+    let (mut job, mut pod) = (job(), pod("Succeeded"));
+    job["spec"]["suspend"] = json!(true);
+    job["status"] = json!({"succeeded": 1});
+    pod["metadata"]["finalizers"] = json!([]);
+    let api = start(&job, pod).await;
+    let status = api.next(STATUS).await.body["status"].clone();
+    assert!(status["completionTime"].is_string(), "{status}");
+    assert_eq!(status["startTime"], status["completionTime"]);
+}
+
+#[tokio::test]
 async fn a_failed_index_does_not_hold_up_the_deletion_of_its_namespace() {
     let (mut job, mut pod) = (job(), pod("Failed"));
     job["spec"]["completionMode"] = json!("Indexed");
