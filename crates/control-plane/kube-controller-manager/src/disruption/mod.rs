@@ -151,7 +151,7 @@ fn disrupted(
     for (name, at) in status.disrupted_pods.iter().flatten() {
         let waits = pods_all.iter().any(|p| p.metadata.name == *name && !p.is_deleting());
         let due = at.0 + DELETION_TIMEOUT;
-        if waits && due >= now {
+        if waits && due > now {
             let left = Duration::try_from(due.duration_since(now)).unwrap_or_default();
             next = Some(next.map_or(left, |n| n.min(left)));
             kept.insert(name.clone(), at.clone());
@@ -346,7 +346,7 @@ mod tests {
         let now: Timestamp = "2026-01-01T00:03:00Z".parse().unwrap();
         let status: PodDisruptionBudgetStatus = serde_json::from_value(json!({
             "currentHealthy": 0, "desiredHealthy": 0, "disruptionsAllowed": 0, "expectedPods": 0,
-            "disruptedPods": {"a": "2026-01-01T00:02:00Z", "late": "2026-01-01T00:00:00Z", "gone": "2026-01-01T00:02:00Z"}}))
+            "disruptedPods": {"a": "2026-01-01T00:02:00Z", "late": "2026-01-01T00:01:00Z", "gone": "2026-01-01T00:02:00Z"}}))
         .unwrap();
         let pod =
             |n: &str| -> Arc<PodView> { serde_json::from_value(json!({"metadata": {"name": n}})).unwrap() };
