@@ -19,7 +19,21 @@ pub fn check(state: &State) -> Result<()> {
         .try_for_each(|object| check_object(state, object).with_context(|| object.to_string()))
 }
 
+/// With a limit for each index, a failed pod is the record of its index's failures until it is replaced, which a
+/// suspended Job does not do.
+fn awaits_its_replacement(state: &State, pod: &Object) -> bool {
+    let Some(job) = pod.controller().and_then(|owner| state.owner(pod, owner)) else { return false };
+    pod.phase() == "Failed"
+        && pod.has_finalizer(TRACKING)
+        && !job.spec["backoffLimitPerIndex"].is_null()
+        && job.spec["suspend"] == true
+        && !job.is_finished()
+}
+
 fn check_object(state: &State, object: &Object) -> Result<()> {
+    if awaits_its_replacement(state, object) {
+        return Ok(());
+    }
     if object.is_deleting() {
         let is_in_use = object.kind == "PersistentVolumeClaim"
             && state.all("Pod").any(|pod| pod.uses_claim(object.name()) && !pod.node().is_empty());
