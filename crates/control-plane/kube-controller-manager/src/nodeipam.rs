@@ -20,6 +20,8 @@ use crate::support::nodes::patch_node;
 const WORKERS: usize = 64;
 const MASK_IPV4: u8 = 24;
 const MASK_IPV6: u8 = 64;
+/// How many deleted nodes are remembered. An autoscaler never uses a name again.
+const DELETED_MAX: usize = 65_536;
 
 /// The subnets of one CIDR, by index. Memory grows with the allocations, not with the size of the CIDR.
 struct Range {
@@ -30,6 +32,8 @@ struct Range {
     by_node: HashMap<String, RangeInclusive<u128>>,
     /// Goes round the range: the pods of a deleted node may still run, and other nodes still route to them.
     search_from: u128,
+    /// The subnets that deleted nodes had. A node that registers again needs the same, which its running pods are in.
+    of_deleted: HashMap<String, u128>,
 }
 
 fn bits(address: IpAddr) -> u128 {
@@ -51,6 +55,7 @@ impl Range {
             used: BTreeMap::new(),
             by_node: HashMap::new(),
             search_from: 0,
+            of_deleted: HashMap::new(),
         })
     }
 
@@ -112,11 +117,27 @@ impl Range {
         {
             return self.part(*index);
         }
+        let earlier = self.of_deleted.remove(node).filter(|index| !self.used.contains_key(index));
+        let index = earlier.or_else(|| self.next_free())?;
+        self.assign(index..=index, node);
+        self.part(index)
+    }
+
+    fn next_free(&mut self) -> Option<u128> {
         let mut indexes = (self.search_from..self.capacity()).chain(0..self.search_from);
         let next = indexes.find(|index| !self.used.contains_key(index))?;
         self.search_from = next + 1;
-        self.assign(next..=next, node);
-        self.part(next)
+        Some(next)
+    }
+
+    fn node_deleted(&mut self, node: &str) {
+        if self.of_deleted.len() >= DELETED_MAX {
+            self.of_deleted.clear();
+        }
+        if let Some(indexes) = self.by_node.get(node) {
+            self.of_deleted.insert(node.to_owned(), *indexes.start());
+        }
+        self.release(node);
     }
 
     fn release(&mut self, node: &str) {
@@ -163,7 +184,7 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     let (c, q) = (controller.clone(), queue.clone());
     ctx.subscribe(&controller.nodes, move |delta| match delta {
         Delta::Deleted(node) => {
-            c.ranges.lock().iter_mut().for_each(|r| r.release(node.name()));
+            c.ranges.lock().iter_mut().for_each(|r| r.node_deleted(node.name()));
         }
         _ => {
             let Some(node) = c.nodes.decode_shared(delta.object()) else { return };
@@ -237,6 +258,18 @@ mod tests {
         let got = ["a", "b", "c", "d"].map(|node| range.allocate(node).unwrap().to_string());
         assert_eq!(got, ["10.244.1.0/24", "10.244.2.0/24", "10.244.3.0/24", "10.244.0.0/24"]);
         assert_eq!(range.allocate("e"), None);
+    }
+
+    #[test]
+    fn a_node_that_registers_again_gets_its_subnet_back_unless_another_has_it() {
+        let mut range = Range::new("10.244.0.0/22".parse().unwrap(), 24).unwrap();
+        let first = range.allocate("a");
+        range.node_deleted("a");
+        assert_ne!(range.allocate("b"), first);
+        assert_eq!(range.allocate("a"), first);
+        range.node_deleted("a");
+        range.occupy(&first.unwrap(), "c");
+        assert_eq!(range.allocate("a").unwrap().to_string(), "10.244.2.0/24");
     }
 
     #[test]

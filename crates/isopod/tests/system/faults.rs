@@ -248,8 +248,11 @@ pub fn nodes_recover_from_faults(cluster: &Cluster) {
     kill(Pid::from_raw(runtime), Signal::SIGKILL).expect("kill the runtime");
     f.starts_pods("runtime killed");
 
+    let subnet = || cluster.kubectl("get node node-2 -o=jsonpath={.spec.podCIDR}");
+    let before = subnet();
     cluster.kubectl("delete node node-2");
     f.recovers("node deleted", "it is Ready again", || f.is_ready());
+    f.recovers("node deleted", "it has the subnet of its running pods", || subnet() == before);
     f.recovers("node deleted", "a service of its pod answers", || f.in_pod(&by_name("near")).is_ok());
 
     let long = std::env::var_os(LONG).is_some();
