@@ -140,6 +140,8 @@ struct Work<'a> {
     key: String,
     ranges: &'a [Range],
     ports: NumberRange,
+    /// The node ports that the service names. None of them may be picked for another of its ports.
+    named_ports: Vec<u16>,
     state: &'a mut State,
     reservation: Reservation,
 }
@@ -206,7 +208,8 @@ impl Work<'_> {
     }
 
     fn any_port(&mut self, protocol: &str) -> Result<u16, Status> {
-        let picked = self.ports.pick(|n| self.state.ports.has(n as u16));
+        let picked =
+            self.ports.pick(|n| self.state.ports.has(n as u16) || self.named_ports.contains(&(n as u16)));
         let port = picked.ok_or_else(|| failure::internal("failed to allocate a nodePort: range is full"))?;
         let port = port as u16;
         self.state.ports.take(port, &self.key);
@@ -336,7 +339,8 @@ pub(super) fn reserve(
     let meta = &service["metadata"];
     let text = |field: &str| meta[field].as_str().unwrap_or_default();
     let key = apimachinery::object::object_key(text("namespace"), text("name"));
-    let mut work = Work { key, ranges, ports, state, reservation: Reservation::default() };
+    let named_ports = values(service).node_ports;
+    let mut work = Work { key, ranges, ports, named_ports, state, reservation: Reservation::default() };
     let result = work
         .addresses(service, old)
         .and_then(|()| work.node_ports(service, old))
@@ -380,6 +384,16 @@ mod tests {
         reserve(&mut service, old.map(object).as_ref(), &ranges, 1, ports, &mut state)
             .map(|_| service["spec"].clone())
             .map_err(|e| e.message)
+    }
+
+    #[test]
+    fn a_port_that_the_service_names_is_not_picked_for_another_of_its_ports() {
+        // They name all ports but one of those that are picked first.
+        let named = (30017..30099).map(|port| json!({"port": port, "nodePort": port}));
+        let ports: Vec<Value> = [json!({"port": 80})].into_iter().chain(named).collect();
+        let spec = json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "ports": ports,
+            "healthCheckNodePort": 30099});
+        assert_eq!(run(spec, None).unwrap()["ports"][0]["nodePort"], 30016);
     }
 
     #[test]
