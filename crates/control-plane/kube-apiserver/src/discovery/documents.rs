@@ -1,7 +1,9 @@
 //! Caches the documents that describe the served resources, until those change.
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::io::{self, Write};
+use std::sync::{Arc, Weak};
 
 use apimachinery::status::Status;
 use bytes::Bytes;
@@ -12,8 +14,28 @@ use crate::http::compression;
 /// Documents generated from the resource table, cached until it changes.
 #[derive(Default)]
 pub struct Documents {
-    pub aggregated: Mutex<Option<([usize; 2], [Aggregated; 2])>>,
+    aggregated: Mutex<Option<(Inputs, [Aggregated; 2])>>,
     pub open_api: OpenApi,
+}
+
+type Input = dyn Any + Send + Sync;
+/// Compared by address. While a weak reference exists, no later input can get the same.
+type Inputs = [Weak<Input>; 2];
+
+impl Documents {
+    /// The documents of aggregated discovery; `make` generates them unless the inputs are those of the last call.
+    pub fn aggregated(
+        &self,
+        inputs: [Arc<Input>; 2],
+        make: impl FnOnce() -> [Aggregated; 2],
+    ) -> [Aggregated; 2] {
+        let inputs = inputs.each_ref().map(Arc::downgrade);
+        let mut kept = self.aggregated.lock();
+        match &*kept {
+            Some((of, documents)) if of.iter().zip(&inputs).all(|(a, b)| a.ptr_eq(b)) => documents.clone(),
+            _ => kept.insert((inputs, make())).1.clone(),
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -82,9 +104,22 @@ pub fn hex(bytes: &[u8]) -> String {
 mod tests {
     use super::*;
 
+    #[test]
+    fn discovery_follows_each_new_input_although_the_last_one_was_freed() {
+        let (documents, unchanged) = (Documents::default(), Arc::new(()));
+        for generation in 0..100 {
+            let made = Aggregated { body: Bytes::new(), etag: generation.to_string() };
+            let table = Arc::new(generation);
+            let [got, _] =
+                documents.aggregated([table.clone(), unchanged.clone()], || [made.clone(), made.clone()]);
+            assert_eq!(got.etag, made.etag);
+            documents.aggregated([table, unchanged.clone()], || panic!("nothing has changed"));
+        }
+    }
+
     #[tokio::test]
     async fn small_documents_do_not_wait_for_large_ones() {
-        let documents = std::sync::Arc::new(OpenApi::default());
+        let documents = Arc::new(OpenApi::default());
         let (finish, finished) = std::sync::mpsc::channel::<()>();
         let (begin, begun) = tokio::sync::oneshot::channel();
         let large = documents.clone();

@@ -265,23 +265,14 @@ fn aggregated_version(call: &Call) -> Option<&'static str> {
 fn aggregated(server: &Server, call: &Call, named_groups: bool, version: &'static str) -> Response<Body> {
     let table = server.registry.table.load_full();
     let remote = server.aggregator.known();
-    let identity = [Arc::as_ptr(&table) as usize, Arc::as_ptr(&remote) as usize];
-    let document = {
-        let mut kept = server.documents.aggregated.lock();
-        match &*kept {
-            Some((of, documents)) if *of == identity => documents[usize::from(named_groups)].clone(),
-            _ => {
-                let documents = [false, true].map(|named| {
-                    let body = serde_json::to_vec(&aggregate(&table, &remote, named)).unwrap_or_default();
-                    let etag = format!("\"{}\"", hex(&Sha256::digest(&body)).to_uppercase());
-                    Aggregated { body: body.into(), etag }
-                });
-                let document = documents[usize::from(named_groups)].clone();
-                *kept = Some((identity, documents));
-                document
-            }
-        }
-    };
+    let [core, named] = server.documents.aggregated([table.clone(), remote.clone()], || {
+        [false, true].map(|named| {
+            let body = serde_json::to_vec(&aggregate(&table, &remote, named)).unwrap_or_default();
+            let etag = format!("\"{}\"", hex(&Sha256::digest(&body)).to_uppercase());
+            Aggregated { body: body.into(), etag }
+        })
+    });
+    let document = if named_groups { named } else { core };
     let matches =
         call.headers.get(header::IF_NONE_MATCH).is_some_and(|v| v.as_bytes() == document.etag.as_bytes());
     let mut response = if matches {
