@@ -106,6 +106,12 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     });
     controller.jobs.synced().await;
     let c = controller.clone();
+    ctx.subscribe(&controller.namespaces, move |delta| {
+        if delta.object().attributes.deleting {
+            c.jobs.list(Some(delta.object().name())).iter().for_each(|job| c.queue.add(job.key()));
+        }
+    });
+    let c = controller.clone();
     ctx.subscribe(&controller.pods, move |delta| c.pod_changed(delta));
     controller.pods.synced().await;
     let (c, s) = (controller.clone(), controller.clone());
@@ -288,14 +294,15 @@ impl Controller {
         }
         self.record_suspension(&mut job, &plan, now);
         let status = job.status.get_or_insert_default();
-        status.active = Some(plan.active.len() as i32);
+        // The API omits a zero here, and a status that differs from the stored one is written.
+        status.active = Some(plan.active.len() as i32).filter(|n| *n > 0);
         status.ready = Some(plan.ready);
         status.terminating = Some(plan.terminating);
         self.track(&mut job, &owner, &all, &counted, &plan, before, now).await?;
         self.backoffs.lock().insert(owner.uid.clone(), plan.backoff);
         failure?;
-        let waits =
-            !self.expectations.satisfied(key, self.pods.revision()) || !plan.awaiting_retry.is_empty();
+        let waits = !self.expectations.satisfied(key, self.pods.revision())
+            || (!suspended && !plan.awaiting_retry.is_empty());
         Ok(waits.then_some(RECHECK))
     }
 
@@ -489,7 +496,7 @@ impl Controller {
             release.push(pod);
         }
         if let Some(done) = &plan.succeeded_indexes {
-            status.succeeded = Some(done.len() as i32);
+            status.succeeded = Some(done.len() as i32).filter(|n| *n > 0);
             status.completed_indexes = Some(indexes::format(done)).filter(|t| !t.is_empty());
             status.failed_indexes = plan.failed_indexes.as_ref().map(indexes::format);
         }

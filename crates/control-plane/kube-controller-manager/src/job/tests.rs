@@ -104,6 +104,23 @@ async fn a_failed_index_does_not_hold_up_the_deletion_of_its_namespace() {
     expect_release(&api).await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_suspended_job_with_a_failed_index_rests_until_its_namespace_is_deleted() {
+    let (mut job, mut pod) = (job(), pod("Failed"));
+    job["spec"]["completionMode"] = json!("Indexed");
+    (job["spec"]["backoffLimitPerIndex"], job["spec"]["suspend"]) = (json!(1), json!(true));
+    job["status"] = json!({"ready": 0, "terminating": 0, "failedIndexes": "",
+        "conditions": [{"type": "Suspended", "status": "True"}]});
+    pod["metadata"]["annotations"] = json!({INDEX: "0"});
+    let api = start(&job, pod).await;
+    let request = tokio::time::timeout(std::time::Duration::from_secs(1), api.request());
+    assert!(request.await.is_err(), "nothing has changed");
+    let namespace = json!({"metadata": {"name": "default", "deletionTimestamp": "2026-01-01T00:00:00Z"}});
+    api.apply("namespaces", &namespace);
+    api.next(STATUS).await.accept().await;
+    expect_release(&api).await;
+}
+
 #[test]
 fn the_failure_of_an_index_that_was_scaled_away_does_not_fail_the_job() {
     for (index, fails) in [("0", true), ("1", false)] {
