@@ -162,7 +162,9 @@ impl Controller {
             .all()
             .iter()
             .any(|s| replicas(s) > 0 && desired_annotation(s).is_some_and(|d| d != targets.replicas));
-        if paused || scaling {
+        // Only a rolling update shares pods among several ReplicaSets. Recreating ends the old ones, whatever their size.
+        let scales = targets.rolling || sets.all().iter().filter(|s| replicas(s) > 0).count() <= 1;
+        if paused || (scaling && scales) {
             self.take_new(&mut deployment, &mut sets, false).await?;
             self.scale(&deployment, &mut sets).await?;
             if paused {
@@ -594,5 +596,22 @@ mod tests {
         api.next("POST /apis/apps/v1/namespaces/n/replicasets").await.accept().await;
         let write = api.next("PUT /apis/apps/v1/namespaces/n/deployments/d/status").await;
         assert_eq!(write.body["metadata"]["annotations"][REVISION], "1");
+    }
+
+    #[tokio::test]
+    async fn a_rollout_that_is_scaled_and_switched_to_recreate_goes_on() {
+        let deployment = json!({"metadata": {"namespace": "n", "name": "d", "uid": "d"}, "spec": {"replicas": 3,
+            "strategy": {"type": "Recreate"}, "selector": {"matchLabels": {"a": "b"}}, "template": {}}});
+        let set = |name: &str| {
+            let owner = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "d", "uid": "d", "controller": true});
+            json!({"metadata": {"namespace": "n", "name": name, "uid": name, "labels": {"a": "b"}, "ownerReferences": [owner],
+                    "annotations": {"deployment.kubernetes.io/desired-replicas": "2"}},
+                "spec": {"replicas": 1, "selector": {}, "template": {"metadata": {"labels": {"old": name}}}}})
+        };
+        let objects = vec![("deployments", deployment), ("replicasets", set("a")), ("replicasets", set("b"))];
+        let api = FakeApi::with(objects).await;
+        tokio::spawn(run(api.ctx.clone()));
+        let write = api.next("PUT /apis/apps/v1/namespaces/n/replicasets/a").await;
+        assert_eq!(write.body["spec"]["replicas"], 0);
     }
 }
