@@ -305,7 +305,7 @@ impl Controller {
                         self.expectations.creation_observed(key);
                         Ok(())
                     }
-                    made => made.map(|pod| self.expectations.created(key, &pod.metadata)),
+                    made => made.map(|pod| self.expectations.wrote(key, &pod.metadata)),
                 }
             }
         })

@@ -201,16 +201,14 @@ impl Controller {
         Ok(None)
     }
 
-    async fn remove_finalizer(&self, pod: &Pod) -> kube::Result<()> {
+    /// Returns the changed pod, unless it is gone.
+    async fn remove_finalizer(&self, pod: &Pod) -> kube::Result<Option<Pod>> {
         // Not by replacing the list: the cached pod may lack a finalizer that another controller has just added.
         let patch =
             json!({"metadata": {"uid": pods::uid(pod), "$deleteFromPrimitiveList/finalizers": [FINALIZER]}});
         let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
         let api = self.ctx.client.namespaced::<Pod>(namespace);
-        api.patch(pods::name(pod), &PatchParams::default(), &Patch::Strategic(patch))
-            .await
-            .ignore_not_found()?;
-        Ok(())
+        api.patch(pods::name(pod), &PatchParams::default(), &Patch::Strategic(patch)).await.ignore_not_found()
     }
 
     async fn sync(&self, key: &str) -> anyhow::Result<Option<Duration>> {
@@ -345,8 +343,12 @@ impl Controller {
                 async move {
                     let result = async {
                         // A pod that a running job no longer needs has not failed, so it must not be counted.
-                        if !finishing && has_finalizer(pod) {
-                            self.remove_finalizer(pod).await?;
+                        if !finishing
+                            && has_finalizer(pod)
+                            && let Some(untracked) = self.remove_finalizer(pod).await?
+                        {
+                            // A job that fails counts every pod that its cache shows with the finalizer.
+                            self.expectations.wrote(key, &untracked.metadata);
                         }
                         delete_pod(&self.ctx, &self.recorder, regarding, pods::name(pod), pods::uid(pod))
                             .await
@@ -397,7 +399,7 @@ impl Controller {
                     }
                     Err(error) => Err(error),
                     Ok(pod) => {
-                        self.expectations.created(key, &pod.metadata);
+                        self.expectations.wrote(key, &pod.metadata);
                         made.lock().push(pod);
                         Ok(())
                     }
@@ -576,7 +578,7 @@ impl Controller {
         let mut failure = None;
         while let Some((pod, result)) = removals.next().await {
             match result {
-                Ok(()) => {
+                Ok(_) => {
                     let mut counted = self.counted.lock();
                     counted.entry(owner.uid.clone()).or_default().insert(pods::uid(pod).to_owned());
                 }

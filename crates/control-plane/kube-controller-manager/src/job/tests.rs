@@ -151,3 +151,20 @@ async fn a_refused_release_does_not_cancel_the_backoff_of_a_failed_pod() {
     api.next(&format!("PATCH {POD}")).await.fail(500, "InternalError").await;
     expect_release(&api).await;
 }
+
+#[tokio::test]
+async fn a_failing_job_does_not_count_an_untracked_pod_that_its_cache_still_shows() {
+    let mut job = job();
+    job["spec"]["suspend"] = json!(true);
+    let api = start(&job, pod("Running")).await;
+    let untracked = json!({"metadata": {"resourceVersion": "999"}});
+    api.next(&format!("PATCH {POD}")).await.answer(200, &untracked).await;
+    api.next(&format!("DELETE {POD}")).await.fail(404, "NotFound").await;
+    let write = api.next(STATUS).await;
+    (job["spec"]["backoffLimit"], job["status"]) = (json!(0), json!({"failed": 1}));
+    api.apply("jobs", &job);
+    write.accept().await;
+    api.next(&format!("DELETE {POD}")).await.fail(404, "NotFound").await;
+    let status = api.next(STATUS).await.body["status"].clone();
+    assert_eq!(status["uncountedTerminatedPods"]["failed"], json!([]), "{status}");
+}

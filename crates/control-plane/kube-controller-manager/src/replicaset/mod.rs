@@ -166,7 +166,7 @@ impl<K: Replicated> Controller<K> {
                                 self.expectations.creation_observed(key);
                                 Ok(())
                             }
-                            made => made.map(|pod| self.expectations.created(key, &pod.metadata)),
+                            made => made.map(|pod| self.expectations.wrote(key, &pod.metadata)),
                         }
                     }
                 })

@@ -235,7 +235,7 @@ impl Controller {
         let api = self.ctx.client.namespaced::<Pod>(&owner.namespace);
         match api.create(&PostParams::default(), pod).await {
             Ok(created) => {
-                self.expectations.created(key, &created.metadata);
+                self.expectations.wrote(key, &created.metadata);
                 let text = format!("Create Pod {name} in StatefulSet {} successful", owner.name);
                 self.recorder.normal(&reference(set), "SuccessfulCreate", text);
                 Ok(true)

@@ -34,7 +34,7 @@ struct Expected {
 
 #[derive(Clone, Copy, Default)]
 struct Written {
-    /// Of the last pod that was created. An informer that has not reached it is behind, however long ago that was.
+    /// Of the last pod that was written. An informer that has not reached it is behind, however long ago that was.
     revision: u64,
     /// The informer's revision at the last check.
     observed: u64,
@@ -79,8 +79,8 @@ impl Expectations {
         by_key.insert(key.to_owned(), Expected { creations, deletions, since: Instant::now(), written });
     }
 
-    /// Records a pod that the API server has created.
-    pub(crate) fn created(&self, key: &str, pod: &ObjectMeta) {
+    /// Records a pod that the API server has created or changed.
+    pub(crate) fn wrote(&self, key: &str, pod: &ObjectMeta) {
         let none = || Expected {
             creations: 0,
             deletions: HashSet::new(),
@@ -218,7 +218,7 @@ mod tests {
     fn an_informer_that_is_behind_a_created_pod_satisfies_nothing() {
         let e = Expectations::default();
         e.expect_creations("a", 1);
-        e.created("a", &ObjectMeta { resource_version: Some("7".into()), ..ObjectMeta::default() });
+        e.wrote("a", &ObjectMeta { resource_version: Some("7".into()), ..ObjectMeta::default() });
         // As when a Job fails before its new pod is seen.
         e.expect_deletions("a", []);
         assert!(!e.satisfied("a", 6));
