@@ -36,11 +36,17 @@ fn free_range() -> [u8; 3] {
     RANGES.into_iter().find(is_free).expect("a range in which this host has no address")
 }
 
+/// The same for every interface that gets the address of this number. The neighbours remember an earlier machine's, and
+/// would send to it for up to a minute; and a bridge without one of its own changes it with its ports.
+fn hardware_address(number: u8) -> String {
+    format!("02:00:00:00:00:{number:02x}")
+}
+
 impl Network {
     pub fn new() -> Network {
         let network = Network { run: std::process::id(), range: free_range() };
         let bridge = network.bridge();
-        ip(&["link", "add", &bridge, "type", "bridge"]);
+        ip(&["link", "add", &bridge, "address", &hardware_address(1), "type", "bridge"]);
         ip(&["address", "add", &format!("{}/29", network.address(1)), "dev", &bridge]);
         ip(&["link", "set", &bridge, "up"]);
         network
@@ -76,7 +82,7 @@ impl Network {
         ip(&["link", "set", &link, "master", &self.bridge(), "up"]);
         ip(&["-n", &name, "link", "set", "lo", "up"]);
         ip(&["-n", &name, "address", "add", &format!("{address}/29"), "dev", "eth0"]);
-        ip(&["-n", &name, "link", "set", "eth0", "up"]);
+        ip(&["-n", &name, "link", "set", "eth0", "address", &hardware_address(number + 1), "up"]);
         ip(&["-n", &name, "route", "add", "default", "via", &self.address(1).to_string()]);
         self.find(number).expect("open the namespace")
     }
