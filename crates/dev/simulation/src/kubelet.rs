@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
 use crate::network::Link;
-use crate::object::Object;
+use crate::object::{Object, items};
 use crate::{chance, trace};
 
 /// Both are longer than in a cluster, where heartbeats would be most of a run's writes.
@@ -192,7 +192,21 @@ impl Kubelet {
         true
     }
 
+    /// The scheduler can bind a pod whose claim has just gone. It stays pending, and its StatefulSet makes another.
+    fn waits_for_claim(&self, pod: &Object) -> bool {
+        let state = self.link.world.state.lock();
+        let mut claims = items(&pod.spec["volumes"])
+            .iter()
+            .filter_map(|volume| volume["persistentVolumeClaim"]["claimName"].as_str());
+        pod.is_active()
+            && !self.containers.contains_key(pod.uid())
+            && claims.any(|claim| state.named("PersistentVolumeClaim", claim).is_none())
+    }
+
     async fn sync_pod(&mut self, pod: &Object) -> bool {
+        if self.waits_for_claim(pod) {
+            return true;
+        }
         let path = format!("/api/v1/namespaces/{}/pods/{}", pod.metadata.namespace, pod.name());
         let (phase, is_ready, address) = self.run_container(pod);
         if pod.has_ended() {

@@ -17,6 +17,7 @@ pub use jobs::TRACKING;
 #[derive(Default)]
 pub struct Invariants {
     budgets: budgets::Budgets,
+    data: data::Data,
     jobs: jobs::Jobs,
     rollouts: rollouts::Rollouts,
     pub ordinals: ordinals::Ordinals,
@@ -37,7 +38,7 @@ impl Invariants {
     /// `state` includes the change.
     pub fn check(&mut self, state: &State, change: &Change<'_>) -> anyhow::Result<()> {
         let judged = &mut self.judged;
-        data::check(state, change, judged)?;
+        self.data.check(state, change, judged)?;
         nodes::check(state, change, judged)?;
         ordinals::check_members(change)?;
         self.budgets.check(state, change, judged)?;
