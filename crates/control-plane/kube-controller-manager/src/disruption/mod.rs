@@ -80,13 +80,17 @@ pub(crate) async fn run(ctx: Context) -> anyhow::Result<()> {
     controller.pods.synced().await;
     for informer in controller.scaled.values() {
         let (c, workloads) = (controller.clone(), informer.clone());
-        // Scaling changes the result of percentages before any pod changes.
+        // Scaling, adoption and release change the expected number of pods, though no pod may change.
         ctx.subscribe(informer, move |delta| {
-            if let Delta::Updated { old, new } = delta
-                && !c.budgets.is_empty()
-                && scale(&workloads, old) != scale(&workloads, new)
-            {
-                c.enqueue_for(new.uid());
+            let matters = || match delta {
+                Delta::Updated { old, new } => {
+                    old.attributes.controller() != new.attributes.controller()
+                        || scale(&workloads, old) != scale(&workloads, new)
+                }
+                Delta::Added(_) | Delta::Deleted(_) => true,
+            };
+            if !c.budgets.is_empty() && matters() {
+                c.enqueue_for(delta.object().uid());
             }
         });
         informer.synced().await;
@@ -374,6 +378,36 @@ mod tests {
     async fn a_number_of_available_pods_needs_no_scale() {
         let status = start("minAvailable").await.next(STATUS).await.body["status"].clone();
         assert_eq!([&status["expectedPods"], &status["disruptionsAllowed"]], [1, 1]);
+    }
+
+    #[tokio::test]
+    async fn a_budget_follows_the_deployment_that_adopts_its_replica_set() {
+        let owner = |kind, name| json!([{"apiVersion": "apps/v1", "kind": kind, "name": name, "uid": name, "controller": true}]);
+        let workload = |name, replicas| json!({"metadata": {"namespace": "n", "name": name, "uid": name}, "spec": {"replicas": replicas}});
+        let pod = json!({"metadata": {"namespace": "n", "name": "p", "ownerReferences": owner("ReplicaSet", "set")}});
+        let budget = json!({"metadata": {"namespace": "n", "name": "b"}, "spec": {"selector": {}, "maxUnavailable": 1}});
+        let (mut set, deployment) = (workload("set", 4), workload("web", 3));
+        let api = FakeApi::with(vec![
+            ("pods", pod),
+            ("poddisruptionbudgets", budget),
+            ("replicasets", set.clone()),
+            ("deployments", deployment.clone()),
+        ])
+        .await;
+        tokio::spawn(run(api.ctx.clone()));
+        // A sync that was queued twice writes the same status again.
+        let expects = async |pods: i32| {
+            while api.next(STATUS).await.accept().await["status"]["expectedPods"] != pods {}
+        };
+        expects(4).await;
+        set["metadata"]["ownerReferences"] = owner("Deployment", "web");
+        set["metadata"]["resourceVersion"] = json!("2");
+        api.apply("replicasets", &set);
+        expects(3).await;
+        api.delete("deployments", &deployment);
+        expects(4).await;
+        api.apply("deployments", &deployment);
+        expects(3).await;
     }
 
     #[tokio::test]
