@@ -11,6 +11,8 @@ mod health;
 mod limits;
 #[path = "api/pod_creation.rs"]
 mod pod_creation;
+#[path = "api/pod_deletion.rs"]
+mod pod_deletion;
 #[path = "api/pod_status.rs"]
 mod pod_status;
 

@@ -101,6 +101,8 @@ pub enum Plan {
     Remove,
     /// Store this state; the object is removed once finalizers and grace period no longer block it.
     Mark(Value),
+    /// Store this state, and remove it. A kubelet learns only from it that a running pod's grace period is cancelled.
+    MarkAndRemove(Value),
     /// It is going already, at least as fast.
     Wait,
 }
@@ -126,13 +128,15 @@ pub fn plan(entry: &Entry, old: &Value, options: &DeleteOptions, now: Timestamp)
     }
     let present_grace = old["metadata"]["deletionGracePeriodSeconds"].as_i64();
     if let Some(grace) = entry.rules.graceful_deletion(old, options.grace_period_seconds) {
+        let may_run = entry.rules.graceful_deletion(old, Some(1)) == Some(1);
         if deleting {
             match present_grace {
                 Some(present) if present > 0 => {
                     // Only a shorter period than the one that runs changes anything.
                     let asked = options.grace_period_seconds.map(|asked| if asked < 0 { 1 } else { asked });
                     let Some(grace) = asked.filter(|asked| *asked < present) else { return Plan::Wait };
-                    if grace == 0 && wanted.is_empty() {
+                    let goes = grace == 0 && wanted.is_empty();
+                    if goes && !may_run {
                         return Plan::Remove;
                     }
                     let end = meta::text(old, "deletionTimestamp").parse::<Timestamp>().ok();
@@ -147,7 +151,7 @@ pub fn plan(entry: &Entry, old: &Value, options: &DeleteOptions, now: Timestamp)
                     } else {
                         mark(&mut new, began, grace);
                     }
-                    return Plan::Mark(new);
+                    return if goes { Plan::MarkAndRemove(new) } else { Plan::Mark(new) };
                 }
                 _ => {}
             }
@@ -155,10 +159,10 @@ pub fn plan(entry: &Entry, old: &Value, options: &DeleteOptions, now: Timestamp)
             mark(&mut new, now, grace);
             bump_generation(&mut new);
             return Plan::Mark(new);
-        } else if !wanted.is_empty() {
+        } else if may_run || !wanted.is_empty() {
             mark(&mut new, now, 0);
             bump_generation(&mut new);
-            return Plan::Mark(new);
+            return if wanted.is_empty() { Plan::MarkAndRemove(new) } else { Plan::Mark(new) };
         }
     }
     if wanted.is_empty() {
@@ -261,20 +265,25 @@ impl Write<'_> {
             let old = output::working(entry, &stored)?;
             options.check_preconditions(entry, &old)?;
             self.admit_deletion(namespace, name, &old).await?;
-            let outcome = match plan(entry, &old, options, registry.clock.now()) {
+            let plan = plan(entry, &old, options, registry.clock.now());
+            let gone = matches!(plan, Plan::MarkAndRemove(_));
+            let outcome = match plan {
                 Plan::Wait => return Ok(Deleted { object: stored, gone: false }),
-                Plan::Mark(mut new) => {
+                Plan::Mark(mut new) | Plan::MarkAndRemove(mut new) => {
                     entry.strategy.to_stored(&mut new)?;
                     let encoded = encode(entry, &mut new);
                     if self.dry_run {
                         let object = Encoded { resource_version: stored.resource_version, ..encoded };
-                        return Ok(Deleted { object: Arc::new(object), gone: false });
+                        return Ok(Deleted { object: Arc::new(object), gone });
                     }
                     let put = self.put(&key, Some(&stored), &encoded, 0).await?;
                     match put {
                         Stored::Done { revision } => {
                             let object = Arc::new(Encoded { resource_version: revision, ..encoded });
-                            return Ok(Deleted { object, gone: false });
+                            if gone {
+                                self.remove_marked(&key, &object).await?;
+                            }
+                            return Ok(Deleted { object, gone });
                         }
                         changed => changed,
                     }
@@ -302,6 +311,19 @@ impl Write<'_> {
         }
         Err(Status::conflict(&entry.resource, &entry.group, name, apimachinery::status::MODIFIED))
     }
+
+    /// Its kubelet may write or remove the object meanwhile, but nobody can give it a finalizer any more.
+    async fn remove_marked(&mut self, key: &str, marked: &Arc<Encoded>) -> Result<(), Status> {
+        let mut stored = marked.clone();
+        for _ in 0..ATTEMPTS_MAX {
+            match self.remove(key, &stored).await? {
+                Stored::Changed(Some(newer)) if newer.uid() == marked.uid() => stored = newer,
+                Stored::Changed(_) | Stored::Done { .. } => return Ok(()),
+            }
+        }
+        let entry = self.entry;
+        Err(Status::conflict(&entry.resource, &entry.group, marked.name(), apimachinery::status::MODIFIED))
+    }
 }
 
 #[cfg(test)]
@@ -321,15 +343,16 @@ mod tests {
                 let mut pod = pod.clone();
                 meta::set(&mut pod, "deletionTimestamp", rfc3339_seconds(at(end)));
                 meta::set(&mut pod, "deletionGracePeriodSeconds", period);
-                Plan::Mark(pod)
+                pod
             };
+            let forced = if phase == "Running" { Plan::MarkAndRemove(marked(120, 0)) } else { Plan::Remove };
             for (asked, want) in [
                 (None, Plan::Wait),
                 (Some(90), Plan::Wait),
-                (Some(30), marked(130, 30)),
-                (Some(10), marked(120, 1)),
-                (Some(-5), marked(120, 1)),
-                (Some(0), Plan::Remove),
+                (Some(30), Plan::Mark(marked(130, 30))),
+                (Some(10), Plan::Mark(marked(120, 1))),
+                (Some(-5), Plan::Mark(marked(120, 1))),
+                (Some(0), forced),
             ] {
                 let options = DeleteOptions { grace_period_seconds: asked, ..DeleteOptions::default() };
                 assert_eq!(plan(&pods, &pod, &options, at(120)), want, "{phase} {asked:?}");
