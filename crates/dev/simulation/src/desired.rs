@@ -30,6 +30,17 @@ fn awaits_its_replacement(state: &State, pod: &Object) -> bool {
         && !job.is_finished()
 }
 
+/// A user who turns from orphaning to deleting in the foreground may come when a set has let go of a pod, but not yet of
+/// its claim. The set then waits for the claim, and the claim for a pod that nobody deletes.
+fn awaits_an_orphans_claim(state: &State, set: &Object) -> bool {
+    let has_orphan = |claim: &Object| {
+        state.all("Pod").any(|pod| pod.uses_claim(claim.name()) && pod.controller().is_none())
+    };
+    let claims = state.controlled_by("PersistentVolumeClaim", set);
+    set.has_finalizer("foregroundDeletion")
+        && claims.iter().any(|claim| claim.is_deleting() && has_orphan(claim))
+}
+
 fn check_object(state: &State, object: &Object) -> Result<()> {
     if awaits_its_replacement(state, object) {
         return Ok(());
@@ -37,7 +48,11 @@ fn check_object(state: &State, object: &Object) -> Result<()> {
     if object.is_deleting() {
         let is_in_use = object.kind == "PersistentVolumeClaim"
             && state.all("Pod").any(|pod| pod.uses_claim(object.name()) && !pod.node().is_empty());
-        ensure!(is_in_use, "its deletion does not end; finalizers: {:?}", object.metadata.finalizers);
+        ensure!(
+            is_in_use || awaits_an_orphans_claim(state, object),
+            "its deletion does not end; finalizers: {:?}",
+            object.metadata.finalizers
+        );
         return Ok(());
     }
     for reference in &object.metadata.owner_references {
