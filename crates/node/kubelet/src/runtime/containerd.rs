@@ -19,6 +19,10 @@ pub use self::config::Additions;
 use super::cri::Cri;
 use super::snapshotter;
 
+const USUAL_START: Duration = Duration::from_secs(30);
+/// A start that is given up begins anew, so with too little time a slow machine would never get a runtime.
+const LONGEST_START: Duration = Duration::from_secs(300);
+
 /// Paths and settings of Isopod's own containerd.
 #[derive(Clone)]
 pub struct Containerd {
@@ -120,8 +124,8 @@ impl Containerd {
             .arg("--config")
             .arg(self.config_file())
             .env("PATH", search_path())
-            // containerd is small and mostly idle, so trade more frequent garbage collection for less memory.
-            .env("GOGC", "50")
+            // runc inherits this. With less, each of its short runs collects garbage; with more, containerd grows.
+            .env("GOGC", "200")
             .current_dir("/")
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -141,10 +145,22 @@ impl Containerd {
                 tracing::warn!(%status, "containerd ended");
             }
         })?;
-        if !self.wait_for_answer(Duration::from_secs(30)).await {
-            bail!("containerd does not answer; see {}", self.root.join("containerd.log").display());
-        }
+        self.wait_for_start().await?;
         tracing::info!(pid, socket = %self.socket().display(), "containerd started");
+        Ok(())
+    }
+
+    async fn wait_for_start(&self) -> Result<()> {
+        let log = self.root.join("containerd.log");
+        if self.wait_for_answer(USUAL_START).await {
+            return Ok(());
+        }
+        if self.running_pid().is_some() {
+            tracing::warn!("containerd is slow to start; see {}", log.display());
+        }
+        if !self.wait_for_answer(LONGEST_START - USUAL_START).await {
+            bail!("containerd does not answer; see {}", log.display());
+        }
         Ok(())
     }
 
@@ -335,6 +351,29 @@ mod tests {
         for path in [containerd.root, containerd.state.join("state/io.containerd.grpc.v1.cri")] {
             assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o007, 0);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_start_is_awaited_until_the_process_ends() {
+        let directory = tempfile::tempdir().unwrap();
+        let containerd = crate::Config::new("n", directory.path(), directory.path().join("run")).containerd;
+        containerd.make_private().unwrap();
+        // It never answers, and ends with its input.
+        let program = containerd.state.join("containerd");
+        std::os::unix::fs::symlink(find_program("sh").unwrap(), &program).unwrap();
+        let mut child = std::process::Command::new(program).stdin(Stdio::piped()).spawn().unwrap();
+        fs::write(containerd.pid_file(), child.id().to_string()).unwrap();
+        while containerd.running_pid().is_none() {
+            assert!(child.try_wait().unwrap().is_none());
+            std::thread::yield_now();
+        }
+
+        let mut start = std::pin::pin!(containerd.wait_for_start());
+        let outcome = tokio::time::timeout(Duration::from_secs(240), &mut start).await;
+        child.wait().unwrap();
+        assert!(outcome.is_err(), "it was given up");
+        let outcome = tokio::time::timeout(Duration::from_secs(1), start).await.expect("its end is noticed");
+        assert!(outcome.unwrap_err().to_string().contains("containerd.log"));
     }
 
     #[test]
