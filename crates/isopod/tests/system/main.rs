@@ -72,6 +72,7 @@ const SCENARIOS: &[Scenario] = &[
     ("pods_run_init_containers_and_restart", pods::run_init_containers_and_restart),
     ("pods_are_probed", pods::are_probed),
     ("pods_end_gracefully", pods::end_gracefully),
+    ("pods_deleted_by_force_end_at_once", pods::deleted_by_force_end_at_once),
     ("static_pods_have_mirrors", pods::static_pods_have_mirrors),
     ("pods_are_limited_by_cgroups", pods::are_limited_by_cgroups),
     ("resizes_wait_for_room_and_free_it", resizing::resizes_wait_for_room_and_free_it),

@@ -221,6 +221,35 @@ spec:
     assert_eq!(std::fs::read_to_string(host.join("f")).expect("the traces"), "post\npre\nterm\n");
 }
 
+pub fn deleted_by_force_end_at_once(cluster: &Cluster) {
+    let n = cluster.namespace("forced");
+    let seconds = format!("3600{}", std::process::id());
+    let runs = || {
+        let processes = std::fs::read_dir("/proc").expect("the processes").flatten();
+        let mut commands = processes.filter_map(|p| std::fs::read_to_string(p.path().join("cmdline")).ok());
+        commands.any(|command| command == format!("sleep\0{seconds}\0"))
+    };
+    for is_terminating in [false, true] {
+        // As a container's first process, `sleep` ignores SIGTERM.
+        n.apply(&format!(
+            "
+apiVersion: v1
+kind: Pod
+metadata: {{name: deaf}}
+spec:
+  terminationGracePeriodSeconds: 3600
+  containers: [{{name: c, image: '{BUSYBOX}', command: [sleep, '{seconds}']}}]
+"
+        ));
+        until("its process", || runs().then_some(()));
+        if is_terminating {
+            n.kubectl("delete pod deaf --wait=false");
+        }
+        n.kubectl("delete pod deaf --force");
+        until("the end of its process", || (!runs()).then_some(()));
+    }
+}
+
 pub fn static_pods_have_mirrors(cluster: &Cluster) {
     let file = cluster.directory.join("manifests/fixed.yaml");
     std::fs::write(
