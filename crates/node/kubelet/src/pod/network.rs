@@ -156,6 +156,9 @@ fn compose_dns(
             format!("svc.{cluster_domain}"),
             cluster_domain.to_owned(),
         ];
+        if cluster_domain.is_empty() {
+            searches.clear();
+        }
         for search in host().searches {
             if !searches.contains(&search) {
                 searches.push(search);
@@ -303,5 +306,12 @@ mod tests {
             assert_eq!((dns.servers.len(), warnings.len()), (3, want));
             assert!(warnings.iter().all(|text| text.ends_with(": 192.0.2.1 192.0.2.2 192.0.2.3")));
         }
+    }
+
+    #[test]
+    fn without_a_cluster_domain_only_the_hosts_domains_are_searched() {
+        let host = || parse_resolv_conf("search home.test");
+        let dns = compose_dns(&pod(PodSpec::default()), host, &["192.0.2.10".into()], "");
+        assert_eq!(dns.searches, ["home.test"]);
     }
 }
