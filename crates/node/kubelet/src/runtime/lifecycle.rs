@@ -8,8 +8,8 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use super::cri::{Cri, CriError};
 use crate::host::net;
 
-/// Hooks have no timeout field; a hung one is stopped by its container's grace period or by this limit.
-const HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Hooks have no timeout field; a hung one ends with its pod or its grace period, which may last days.
+const HOOK_TIMEOUT: Duration = Duration::MAX;
 
 /// Why a hook failed, or a probe has nothing to connect to.
 #[derive(Debug, thiserror::Error)]
@@ -143,5 +143,14 @@ mod tests {
         };
         let ((), request) = tokio::try_join!(call(target), server).unwrap();
         assert!(request.starts_with("GET /stop") && !request.contains("secret"), "{request}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_http_hook_may_take_days() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = IntOrString::Int(listener.local_addr().unwrap().port().into());
+        let action = HTTPGetAction { port, ..HTTPGetAction::default() };
+        let target = http_target(&action, &Container::default(), Some("127.0.0.1"), "test").unwrap();
+        assert!(tokio::time::timeout(Duration::from_secs(500_000), call(target)).await.is_err());
     }
 }
