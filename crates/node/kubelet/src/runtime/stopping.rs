@@ -35,7 +35,8 @@ pub async fn in_order<H: Future<Output = ()>, S: Future<Output = ()>>(
             let _ = timeout_at(deadline, turn).await;
         }
         let left = deadline.saturating_duration_since(Instant::now()).as_secs_f64().ceil() as i64;
-        stop(n, left.max(LAST_SECONDS.min(grace))).await;
+        // With zero, the runtime kills without sending the stop signal.
+        stop(n, left.max(grace.clamp(1, LAST_SECONDS))).await;
         ended[n].cancel();
     });
     futures::future::join_all(each).await;
@@ -64,5 +65,11 @@ mod tests {
         let stop = |_, seconds| async move { periods.lock().push(seconds) };
         in_order(&[Some(0), None], 1, |_| std::future::pending(), stop).await;
         assert_eq!(*periods.lock(), [1, 1]);
+    }
+
+    #[tokio::test]
+    async fn a_container_without_a_grace_period_gets_its_signal_but_no_hook() {
+        let hook = |_| async { panic!("the hook runs") };
+        in_order(&[None], 0, hook, |_, seconds| async move { assert_eq!(seconds, 1) }).await;
     }
 }
