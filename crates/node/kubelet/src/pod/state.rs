@@ -224,7 +224,28 @@ enum Record {
     Deleted,
 }
 
-type Metadata = (Option<BTreeMap<String, String>>, Option<BTreeMap<String, String>>);
+/// What a downward API volume can show of a pod, and what may change.
+#[derive(PartialEq)]
+struct Shown {
+    labels: Option<BTreeMap<String, String>>,
+    annotations: Option<BTreeMap<String, String>>,
+    resources: Vec<Option<ResourceRequirements>>,
+}
+
+impl Shown {
+    fn of(pod: &Pod) -> Shown {
+        let containers = spec::init_containers(pod).iter().chain(&spec::spec(pod).containers);
+        Shown {
+            labels: pod.metadata.labels.clone(),
+            annotations: pod.metadata.annotations.clone(),
+            resources: containers
+                .map(|c| &c.resources)
+                .chain([&spec::spec(pod).resources])
+                .cloned()
+                .collect(),
+        }
+    }
+}
 
 pub struct State {
     pub stage: Stage,
@@ -251,8 +272,8 @@ pub struct State {
     generation: Option<i64>,
     /// When to retry a failed pod-level operation.
     retry_at: Option<Timestamp>,
-    /// The labels and annotations last projected into volumes.
-    shown: Option<Metadata>,
+    /// What was last projected into volumes.
+    shown: Option<Shown>,
     /// When volumes may be synced again after a failure.
     volumes_not_before: Option<Timestamp>,
     /// Projected data has changed since the volumes were last synced.
@@ -564,9 +585,9 @@ impl State {
         }
         let volumes = spec::spec(view.pod).volumes.as_deref().unwrap_or_default();
         // Downward API volumes may be stale after a pod update.
-        let metadata = (view.pod.metadata.labels.clone(), view.pod.metadata.annotations.clone());
-        if self.shown.as_ref() != Some(&metadata) {
-            self.shown = Some(metadata);
+        let shown = Shown::of(view.pod);
+        if self.shown.as_ref() != Some(&shown) {
+            self.shown = Some(shown);
             self.volumes_outdated |= volumes.iter().any(|volume| {
                 let mut projections = volume.projected.iter().flat_map(|p| p.sources.iter().flatten());
                 volume.downward_api.is_some() || projections.any(|s| s.downward_api.is_some())
