@@ -217,7 +217,7 @@ impl Task {
             self.kind == Kind::Readiness && !self.results.lock().contains_key(&(self.id.clone(), self.kind));
         let mut retry = is_new.then_some(FIRST_RETRY);
         // The first tick is immediate; later probes follow at the configured period.
-        loop {
+        for round in 0u64.. {
             timer.tick().await;
             let started_at = Instant::now();
             let outcome = self.probe().await;
@@ -232,6 +232,8 @@ impl Task {
                     );
                     (true, String::new())
                 }
+                // A container has a whole period for each failure that leads to its kill.
+                Outcome::Failure(_) if round == 0 && self.kind != Kind::Readiness => continue,
                 Outcome::Failure(text) => {
                     // Early retries would use up the pod's allowance of events.
                     if retry.is_none_or(|retry| retry == FIRST_RETRY || retry >= period) {
