@@ -1,5 +1,6 @@
 //! Computes a pod's next actions: a pure function of its spec, the runtime's state and the worker's state.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 use jiff::{SignedDuration, Timestamp};
@@ -98,9 +99,12 @@ pub fn last_reset(pod: &Pod, observed: &Observed) -> i64 {
     let with_rules = containers.filter(|c| c.restart_policy_rules.is_some());
     let ends = with_rules.flat_map(|container| {
         let runs = observed.instances.iter().filter(|i| i.name == container.name && i.exited());
-        runs.filter(|run| spec::restarts_all(container, run.exit_code)).map(|run| reset_by(run))
+        runs.filter(|run| spec::restarts_all(container, run.exit_code))
     });
-    ends.max().unwrap_or(0)
+    // Only the first exit of a round counts. The restart causes the others, and would otherwise trigger itself.
+    // An instance of an earlier release is a round of its own.
+    let round = |run: &Instance| run.reset.unwrap_or(run.finished_at - 1);
+    ends.max_by_key(|run| (round(run), Reverse(reset_by(run)))).map_or(0, |run| reset_by(run))
 }
 
 fn reset_by(run: &Instance) -> i64 {

@@ -651,3 +651,45 @@ fn a_sandbox_gets_its_overhead_apart_from_its_resources() {
     let limits = [linux.resources, linux.overhead].map(|r| r.map(|r| r.memory_limit_in_bytes >> 20));
     assert_eq!(limits, [Some(10), Some(3)]);
 }
+
+#[test]
+fn a_restart_of_all_containers_ends_although_one_was_still_starting() {
+    let rule = json!({"action": "RestartAllContainers", "exitCodes": {"operator": "NotIn", "values": [0]}});
+    let ruled = json!({"restartPolicy": "Never", "restartPolicyRules": [rule]});
+    let both = ["a", "b"].map(|name| with(container(name, Program { stops: None, ..SERVER }), ruled.clone()));
+    let mut sim = created(json!({"containers": both}));
+    sim.fault("CreateContainer", Fault::IsLate(1), 1);
+    sim.fault("CreateContainer", Fault::IsLate(10_000), 100);
+    sim.run(5000);
+    sim.world().exit(0, 42);
+    sim.run(120_000);
+    assert_eq!(["a", "b"].map(|name| sim.status(name)["restartCount"].clone()), [1, 1]);
+    sim.end();
+}
+
+#[test]
+fn a_new_container_has_a_whole_period_for_each_failure_that_its_probe_allows() {
+    for (purpose, failures) in [("startup", 3), ("liveness", 3), ("liveness", 1)] {
+        let probe = with(exec(purpose, 10, 1), json!({"failureThreshold": failures, "periodSeconds": 10}));
+        let mut sim = created(spec(json!({format!("{purpose}Probe"): probe}), json!({})));
+        sim.run(failures * 10_000);
+        assert_eq!(sim.count("told to stop"), 0, "{purpose} {failures}");
+        sim.run(3000);
+        assert_eq!(sim.count("told to stop"), 1, "{purpose} {failures}");
+        sim.end();
+    }
+}
+
+#[test]
+fn a_downward_api_volume_follows_a_resize() {
+    let field = json!({"containerName": "main", "resource": "limits.memory", "divisor": "1Mi"});
+    let volume =
+        json!({"name": "v", "downwardAPI": {"items": [{"path": "limit", "resourceFieldRef": field}]}});
+    let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+    let mut sim = running(spec(with(memory("10Mi"), mounts), json!({"volumes": [volume]})));
+    sim.world().change(POD, of_main(memory("20Mi")));
+    sim.run(120_000);
+    let directory = sim.world().runtime.runs[0].config.mounts[0].host_path.clone();
+    assert_eq!(std::fs::read_to_string(directory + "/limit").unwrap(), "20");
+    sim.end();
+}
