@@ -1,6 +1,6 @@
 //! Image garbage collection and container log rotation.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,9 +9,13 @@ use tokio::time::Instant;
 
 use super::ReclaimDependencies;
 use crate::host::clock;
+use crate::host::files::blocking;
 use crate::host::machine::free_disk;
+use crate::model::observed::Instance;
+use crate::model::pods::PodHandle;
 use crate::runtime::cri::api::{Container, Image};
 use crate::runtime::images::normalize;
+use crate::runtime::pod_logs;
 
 const IMAGE_PERIOD: Duration = Duration::from_secs(300);
 
@@ -68,22 +72,48 @@ pub async fn free_dead_containers(deps: &ReclaimDependencies) -> u64 {
         let Some(handle) = deps.pods.get(&usage.uid) else { continue };
         let observed = handle.observed();
         let is_replaced = observed.newest(&usage.container).is_some_and(|newest| newest.id != usage.id);
-        let phase = || handle.decode()?.status?.phase;
-        let is_dead = observed.by_id(&usage.id).is_some_and(|instance| instance.exited())
-            && (is_replaced || matches!(phase().as_deref(), Some("Succeeded" | "Failed")));
+        let Some(instance) = observed.by_id(&usage.id).filter(|instance| instance.exited()) else { continue };
         let is_large = usage.layer > WORTHWHILE.0 || usage.inodes > WORTHWHILE.1;
-        if is_dead && is_large && deps.cri.remove_container(&usage.id).await.is_ok() {
-            tracing::info!(
-                pod = handle.name,
-                container = usage.container,
-                bytes = usage.layer,
-                "exited container removed"
-            );
+        if is_large && (is_replaced || has_finished(&handle)) && remove_exited(deps, &handle, instance).await
+        {
             freed += usage.layer;
-            handle.observe_again();
         }
     }
     freed
+}
+
+/// Removes all containers of finished pods: however small, each holds its image and its logs. Returns whether it
+/// removed any.
+pub async fn free_finished_pods(deps: &ReclaimDependencies) -> bool {
+    let mut has_removed = false;
+    for handle in deps.pods.list().into_iter().filter(|handle| has_finished(handle)) {
+        let observed = handle.observed();
+        // Oldest first, or an earlier run would pass for the last one.
+        for instance in observed.instances.iter().rev() {
+            has_removed |= instance.exited() && remove_exited(deps, &handle, instance).await;
+        }
+    }
+    has_removed
+}
+
+/// By the phase in the API, which then has the exit codes too.
+fn has_finished(handle: &PodHandle) -> bool {
+    matches!(handle.decode().and_then(|pod| pod.status?.phase).as_deref(), Some("Succeeded" | "Failed"))
+}
+
+/// Removes a container, and its logs, which are not served without it. Returns whether it is gone.
+async fn remove_exited(deps: &ReclaimDependencies, handle: &PodHandle, instance: &Instance) -> bool {
+    if let Err(error) = deps.cri.remove_container(&instance.id).await {
+        tracing::warn!(pod = handle.name, container = instance.name, %error, "removing an exited container");
+        return false;
+    }
+    tracing::info!(pod = handle.name, container = instance.name, "exited container removed");
+    let log = PathBuf::from(&instance.log_path);
+    if let Err(error) = blocking(move || pod_logs::remove_of_instance(&log)).await {
+        tracing::warn!(log = instance.log_path, %error, "removing an old log");
+    }
+    handle.observe_again();
+    true
 }
 
 /// How old an unused image must be to be removed.

@@ -26,7 +26,7 @@ mod ranking;
 mod reserve;
 
 const PERIOD: Duration = Duration::from_secs(10);
-/// How long to wait for an evicted pod to terminate before evicting the next.
+/// How long to wait for an evicted pod to terminate, beyond its grace period, before evicting the next.
 const TERMINATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// If a pod has not terminated after this long on a full disk, it may need the reserve file's space.
 const NEEDS_ROOM_AFTER: Duration = Duration::from_secs(3);
@@ -95,7 +95,8 @@ pub async fn run(deps: Arc<ReclaimDependencies>) {
         let evicted = match due.iter().find(|threshold| is_measured || !is_of_disk(threshold.signal)) {
             // These pods may be the cause, and are no candidates any more.
             Some(threshold) if !over_limits.is_empty() => {
-                futures::future::join_all(over_limits.iter().map(|victim| wait_for_end(&deps, victim))).await;
+                futures::future::join_all(over_limits.iter().map(|victim| wait_for_end(&deps, victim, 0)))
+                    .await;
                 resolves(&deps, &watch, is_of_disk(threshold.signal)).await;
                 true
             }
@@ -131,6 +132,12 @@ async fn reclaim(
         if resolves(deps, watch, freed > 0).await {
             return false;
         }
+        if super::gc::free_finished_pods(deps).await {
+            super::gc::free_images(deps, true).await;
+            if resolves(deps, watch, true).await {
+                return false;
+            }
+        }
     }
     let measure = Measure { signal: threshold.signal, one_disk };
     let mut candidates = match measure.candidates(deps).await {
@@ -150,7 +157,7 @@ async fn reclaim(
     deps.metrics.evicted(threshold.signal.name());
     let message = ranking::message(resource, due, seen, &victim.containers);
     evict(deps, &victim.pod.handle, Cause::Pressure, message, grace);
-    wait_for_end(deps, &victim.pod.handle).await;
+    wait_for_end(deps, &victim.pod.handle, grace).await;
     resolves(deps, watch, is_of_disk(threshold.signal)).await;
     true
 }
@@ -178,9 +185,10 @@ fn same_disk(a: &Path, b: &Path) -> bool {
     device(a) == device(b)
 }
 
-async fn wait_for_end(deps: &ReclaimDependencies, victim: &PodHandle) {
-    let (started_at, root) = (Instant::now(), &deps.config.root_dir);
-    while started_at.elapsed() < TERMINATION_TIMEOUT && !victim.cleaned.is_cancelled() {
+async fn wait_for_end(deps: &ReclaimDependencies, victim: &PodHandle, grace: i64) {
+    let limit = Duration::from_secs(grace.unsigned_abs()) + TERMINATION_TIMEOUT;
+    let (started_at, root) = (tokio::time::Instant::now(), &deps.config.root_dir);
+    while started_at.elapsed() < limit && !victim.cleaned.is_cancelled() {
         if !deps.tasks.pause(Duration::from_secs(1)).await {
             return;
         }

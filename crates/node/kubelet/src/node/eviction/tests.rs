@@ -1,14 +1,15 @@
-//! Evictions on a node whose runtime does not answer.
+//! Evictions on a node whose runtime does not answer, or has nothing to say.
 
 use apimachinery::object::Encoded;
+use http_body_util::{BodyExt, Full};
 use serde_json::json;
 
 use super::*;
-use crate::model::observed::{Observed, Sandbox};
+use crate::model::observed::{Instance, Observed, Sandbox};
 use crate::node::gc::{Age, removable};
 use crate::resources::cgroup::Cgroups;
-use crate::runtime::cri::Cri;
-use crate::runtime::cri::api::{Container, Image};
+use crate::runtime::cri::api::{Container, ContainerState, Image};
+use crate::runtime::cri::{Channel, Cri};
 use crate::runtime::images::{Images, access::ImageAccess};
 
 fn node(root: &Path, api: &std::net::TcpListener) -> Arc<ReclaimDependencies> {
@@ -37,6 +38,7 @@ fn node(root: &Path, api: &std::net::TcpListener) -> Arc<ReclaimDependencies> {
 /// A pod that has overfilled its volume, and whose container waits for its restart.
 fn add_pod(deps: &ReclaimDependencies, uid: &str, priority: i32, is_static: bool) -> Arc<PodHandle> {
     let pod = json!({"metadata": {"name": uid, "namespace": "n", "uid": uid}, "spec": {"priority": priority,
+        "terminationGracePeriodSeconds": 120,
         "containers": [{"name": "c"}], "volumes": [{"name": "v", "emptyDir": {"sizeLimit": "1Ki"}}]}});
     let encoded = Encoded::new(pod.to_string().into(), 1, |_| vec![]).unwrap();
     let handle = Arc::new(PodHandle::new(Arc::new(encoded), is_static));
@@ -125,4 +127,71 @@ async fn the_image_of_a_volume_is_kept_until_its_pod_is_gone() {
     assert_eq!(count(), 0);
     handle.set_gone();
     assert_eq!(count(), 1);
+}
+
+/// Gives the node a runtime whose answers are all empty. Returns the methods that were called.
+fn record_calls(deps: &mut Arc<ReclaimDependencies>) -> Arc<parking_lot::Mutex<Vec<String>>> {
+    let calls = Arc::new(parking_lot::Mutex::new(Vec::new()));
+    let recorded = calls.clone();
+    let service = tower::service_fn(move |request: http::Request<tonic::body::Body>| {
+        recorded.lock().push(request.uri().path().rsplit('/').next().unwrap().to_owned());
+        let mut trailers = http::HeaderMap::new();
+        trailers.insert("grpc-status", http::HeaderValue::from(0));
+        let body = Full::new(bytes::Bytes::from_static(&[0; 5]))
+            .with_trailers(std::future::ready(Some(Ok(trailers))));
+        let response = http::Response::new(tonic::body::Body::new(body));
+        std::future::ready(Ok::<_, tonic::transport::Error>(response))
+    });
+    Arc::get_mut(deps).unwrap().cri = Cri::over(Channel::new(service), "recorded".into());
+    calls
+}
+
+/// One attempt to meet a soft threshold that no machine can meet.
+async fn reclaim_in_vain(deps: &Arc<ReclaimDependencies>, signal: Signal) -> bool {
+    let all = crate::model::thresholds::Amount::Exact(u64::MAX);
+    let due = [Threshold { signal, value: all, grace: PERIOD, reclaim: all }];
+    reclaim(deps, &Watch::new(due.to_vec(), PERIOD), &due[0], &due, &observe(deps)).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_eviction_waits_out_the_grace_period_of_the_last() {
+    let (root, api) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let mut deps = node(root.path(), &api);
+    record_calls(&mut deps);
+    Arc::get_mut(&mut Arc::get_mut(&mut deps).unwrap().config).unwrap().eviction.pod_grace_max = 100;
+    add_pod(&deps, "slow", 0, false);
+    let started_at = tokio::time::Instant::now();
+    assert!(reclaim_in_vain(&deps, Signal::Pids).await);
+    assert!(started_at.elapsed() > Duration::from_secs(100), "{:?}", started_at.elapsed());
+}
+
+#[tokio::test]
+async fn finished_pods_give_up_their_images_and_logs_before_an_eviction() {
+    for (phase, is_removed) in [("Succeeded", true), ("Failed", true), ("Running", false)] {
+        let (root, api) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let mut deps = node(root.path(), &api);
+        let calls = record_calls(&mut deps);
+        Arc::get_mut(&mut Arc::get_mut(&mut deps).unwrap().runtime).unwrap().image_dir = root.path().into();
+        let pod =
+            json!({"metadata": {"name": "p", "namespace": "n", "uid": "p"}, "status": {"phase": phase}});
+        let encoded = Encoded::new(pod.to_string().into(), 1, |_| vec![]).unwrap();
+        let (handle, log) = (Arc::new(PodHandle::new(Arc::new(encoded), false)), root.path().join("0.log"));
+        fs::write(&log, "line").unwrap();
+        let instance = Instance {
+            state: ContainerState::Exited,
+            log_path: log.display().to_string(),
+            ..Instance::default()
+        };
+        handle
+            .set_observed(Arc::new(Observed { instances: vec![Arc::new(instance)], ..Observed::default() }));
+        deps.pods.insert(handle);
+        deps.tasks.shutdown.cancel();
+        reclaim_in_vain(&deps, Signal::ImageFs).await;
+        let calls = calls.lock().join(" ");
+        assert_eq!(
+            (calls.contains("RemoveContainer ListImages"), !log.exists()),
+            (is_removed, is_removed),
+            "{phase}: {calls}"
+        );
+    }
 }
