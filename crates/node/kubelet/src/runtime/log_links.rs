@@ -36,10 +36,23 @@ pub fn add(pod_logs: &Path, pod: &Pod, container: &str, id: &str, log: &Path) ->
 pub fn sweep(pod_logs: &Path) {
     for entry in std::fs::read_dir(directory(pod_logs)).into_iter().flatten().flatten() {
         let link = entry.path();
-        if std::fs::read_link(&link).is_ok_and(|log| log.starts_with(pod_logs) && !log.exists()) {
+        if std::fs::read_link(&link)
+            .is_ok_and(|log| log.starts_with(pod_logs) && !log.exists() && !is_rotating(&log))
+        {
             let _ = std::fs::remove_file(link);
         }
     }
+}
+
+/// Until the runtime has reopened a log, there is only its renamed file.
+fn is_rotating(log: &Path) -> bool {
+    let files = log.parent().and_then(|directory| std::fs::read_dir(directory).ok());
+    files
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|file| file.path())
+        .any(|file| file == log || file.with_extension("") == log)
 }
 
 #[cfg(test)]
@@ -67,5 +80,19 @@ mod tests {
         sweep(&logs);
         assert!(!link.is_symlink() && foreign.is_symlink());
         assert_eq!(name(&pod, &"c".repeat(300), "1").len(), NAME_MAX);
+    }
+
+    #[test]
+    fn a_link_survives_the_rotation_of_its_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let logs = dir.path().join("pods");
+        std::fs::create_dir(&logs).unwrap();
+        std::fs::write(logs.join("1.log.20260101-000000"), "line").unwrap();
+        for number in ["0", "1"] {
+            add(&logs, &Pod::default(), "c", number, &logs.join(format!("{number}.log"))).unwrap();
+        }
+        sweep(&logs);
+        let is_linked = |id| directory(&logs).join(name(&Pod::default(), "c", id)).is_symlink();
+        assert_eq!(["0", "1"].map(is_linked), [false, true]);
     }
 }
