@@ -71,7 +71,7 @@ pub async fn of(images: &Images, pod: &Pod, image: &str) -> Candidates {
 /// `.dockercfg`).
 fn in_secret(data: &Data, image: &str) -> Vec<AuthConfig> {
     let parse = |key: &str| data.get(key).and_then(|d| serde_json::from_slice::<Value>(d).ok());
-    let map = parse(".dockerconfigjson").map(|v| v["auths"].clone()).or_else(|| parse(".dockercfg"));
+    let map = parse(".dockerconfigjson").map(|v| field(&v, "auths").clone()).or_else(|| parse(".dockercfg"));
     let Some(Value::Object(map)) = map else { return vec![] };
     let fitting =
         map.iter().map(|(server, entry)| (location(server), entry)).filter(|(l, _)| matches(l, image));
@@ -80,8 +80,14 @@ fn in_secret(data: &Data, image: &str) -> Vec<AuthConfig> {
     found.into_iter().map(|(_, login)| login).collect()
 }
 
+/// Some tools write `Username` and `Password`, which programs in Go read like the usual names.
+fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
+    let in_any_case = || Some(object.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?.1);
+    object.get(name).or_else(in_any_case).unwrap_or(&Value::Null)
+}
+
 fn login(entry: &Value) -> AuthConfig {
-    let text = |k: &str| entry[k].as_str().unwrap_or_default().to_owned();
+    let text = |k: &str| field(entry, k).as_str().unwrap_or_default().to_owned();
     let (mut username, mut password) = (text("username"), text("password"));
     // `base64` wraps long lines, and some tools leave out the padding.
     let auth = text("auth").replace(['\r', '\n', '='], "");
@@ -234,7 +240,8 @@ impl Plugins {
         for plugin in self.plugins.iter().filter(|p| p.match_images.iter().any(|m| matches(m, image))) {
             match self.answer(plugin, image).await {
                 Ok(answer) => {
-                    found.extend(answer.into_iter().filter(|(l, _)| matches(l, image)).map(|(l, login)| {
+                    let logins = answer.into_iter().map(|(server, login)| (location(&server), login));
+                    found.extend(logins.filter(|(l, _)| matches(l, image)).map(|(l, login)| {
                         let Login { username, password } = login;
                         (l.len(), AuthConfig { username, password, ..AuthConfig::default() })
                     }))
@@ -414,6 +421,28 @@ mod tests {
         for auth in ["YTpiYw==", "YTpiYw", "YTpi\nYw==\n"] {
             let found = login(&json!({"username": "old", "auth": auth}));
             assert_eq!((found.username.as_str(), found.password.as_str()), ("a", "bc"), "{auth}");
+        }
+    }
+
+    #[test]
+    fn the_fields_of_a_secret_count_in_any_case() {
+        for entry in [json!({"Username": "a", "Password": "b"}), json!({"Auth": "YTpi"})] {
+            let text = json!({"Auths": {"r.io": entry}}).to_string();
+            let found = in_secret(&[(".dockerconfigjson".to_owned(), text.into_bytes())].into(), "r.io/a:1");
+            assert_eq!(found.iter().map(|a| (&*a.username, &*a.password)).collect::<Vec<_>>(), [("a", "b")]);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_plugin_may_name_a_registry_as_a_secret_does() {
+        for server in ["https://index.docker.io/v1/", "index.docker.io", "https://docker.io"] {
+            let answer =
+                json!({"apiVersion": "v1", "cacheKeyType": "Image", "auth": {server: {"username": "u"}}});
+            let plugin = json!({"name": "echo", "matchImages": ["docker.io"], "defaultCacheDuration": "0s",
+                "apiVersion": "v1", "args": [answer.to_string()]});
+            let plugins = vec![serde_json::from_value(plugin).unwrap()];
+            let plugins = Plugins { directory: "/bin".into(), plugins, ..Plugins::default() };
+            assert_eq!(plugins.ask("docker.io/team/app:1").await.len(), 1, "{server}");
         }
     }
 }
