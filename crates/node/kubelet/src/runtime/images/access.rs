@@ -159,7 +159,7 @@ struct Records {
     pulled: HashMap<String, Pulled>,
     /// How many pulls of an image are under way.
     pulling: HashMap<String, usize>,
-    /// Images whose pull was interrupted by a kubelet restart.
+    /// Images whose pull was interrupted by a kubelet restart, or could not be recorded.
     interrupted: HashSet<String>,
 }
 
@@ -228,7 +228,10 @@ impl ImageAccess {
                 let record = records.pulled.entry(image.id.clone()).or_default();
                 record.credential_mapping.entry(repository(&name).to_owned()).or_default();
                 record.describe(&image.id);
-                self.write("pulled", &image.id, record);
+                if !self.write("pulled", &image.id, record) {
+                    records.interrupted.insert(name);
+                    continue;
+                }
             }
             self.remove("pulling", &name);
         }
@@ -238,13 +241,16 @@ impl ImageAccess {
         self.directory.join(kind).join(format!("sha256-{}", hash(name)))
     }
 
-    fn write(&self, kind: &str, name: &str, record: &impl Serialize) {
+    /// Returns whether the record is on the disk.
+    fn write(&self, kind: &str, name: &str, record: &impl Serialize) -> bool {
         let written = serde_json::to_vec(record).map_err(std::io::Error::from);
         if let Err(error) =
             written.and_then(|text| crate::host::files::replace(&self.path(kind, name), &text))
         {
             tracing::warn!(image = name, %error, "recording the pull of an image");
+            return false;
         }
+        true
     }
 
     fn remove(&self, kind: &str, name: &str) {
@@ -294,18 +300,15 @@ impl ImageAccess {
         self.records.lock().pulled.contains_key(reference)
     }
 
-    pub fn begin_pull(&self, image: &str) {
+    /// Returns whether the pull may go ahead: one that leaves no trace on the disk would open its image to all pods.
+    pub fn begin_pull(&self, image: &str) -> bool {
         let mut records = self.records.lock();
-        let under_way = records.pulling.entry(image.to_owned()).or_default();
-        *under_way += 1;
-        if *under_way == 1 {
-            let intent = Intent {
-                kind: "ImagePullIntent".into(),
-                api_version: API_VERSION.into(),
-                image: image.into(),
-            };
-            self.write("pulling", image, &intent);
-        }
+        *records.pulling.entry(image.to_owned()).or_default() += 1;
+        let intent =
+            Intent { kind: "ImagePullIntent".into(), api_version: API_VERSION.into(), image: image.into() };
+        self.path("pulling", image).exists()
+            || self.write("pulling", image, &intent)
+            || self.policy == Policy::NeverVerify
     }
 
     /// Records a pull's result: the image ID and the accepted credential, or `None` on failure.
@@ -324,8 +327,12 @@ impl ImageAccess {
                 Some(_) => {}
             }
             record.describe(reference);
-            self.write("pulled", reference, record);
-            records.interrupted.remove(image);
+            if self.write("pulled", reference, record) {
+                records.interrupted.remove(image);
+            } else {
+                // The intent stays, or the next kubelet would take the image for a preloaded one.
+                records.interrupted.insert(image.to_owned());
+            }
         }
         let under_way = records.pulling.get(image).copied().unwrap_or_default();
         if under_way > 1 {
@@ -349,12 +356,13 @@ impl ImageAccess {
 pub struct Pull<'a> {
     access: &'a ImageAccess,
     image: &'a str,
+    /// See [`ImageAccess::begin_pull`].
+    pub may_go_ahead: bool,
 }
 
 impl<'a> Pull<'a> {
     pub fn begin(access: &'a ImageAccess, image: &'a str) -> Pull<'a> {
-        access.begin_pull(image);
-        Pull { access, image }
+        Pull { access, image, may_go_ahead: access.begin_pull(image) }
     }
 
     /// See [`ImageAccess::end_pull`].
@@ -519,5 +527,35 @@ mod tests {
                 "{pattern}"
             );
         }
+    }
+
+    #[test]
+    fn an_image_whose_record_cannot_be_written_is_not_taken_for_preloaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || ImageAccess::open(dir.path(), Policy::default()).unwrap();
+        let access = open();
+        let pulled = access.directory.join("pulled");
+        let while_unwritable = |work: &dyn Fn()| {
+            fs::remove_dir(&pulled).unwrap();
+            fs::write(&pulled, "").unwrap();
+            work();
+            fs::remove_file(&pulled).unwrap();
+        };
+        while_unwritable(&|| Pull::begin(&access, IMAGE).end(Some(("id", Some(&secret("1", "p")[0])))));
+        let access = open();
+        assert!(!access.may_use(IMAGE, "id", &[]));
+        let present = [Image { id: "id".into(), repo_tags: vec![IMAGE.into()], ..Image::default() }];
+        while_unwritable(&|| access.settle_interrupted_pulls(&present));
+        assert!(!open().may_use(IMAGE, "id", &[]));
+    }
+
+    #[test]
+    fn a_pull_that_cannot_be_recorded_does_not_begin() {
+        let dir = tempfile::tempdir().unwrap();
+        let access = ImageAccess::open(dir.path(), Policy::default()).unwrap();
+        assert!(Pull::begin(&access, IMAGE).may_go_ahead);
+        fs::remove_dir(access.directory.join("pulling")).unwrap();
+        fs::write(access.directory.join("pulling"), "").unwrap();
+        assert!(!Pull::begin(&access, IMAGE).may_go_ahead);
     }
 }

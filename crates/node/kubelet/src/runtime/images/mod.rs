@@ -136,7 +136,10 @@ impl Images {
             let started_at = Instant::now();
             let pull = Pull::begin(&self.access, &name);
             let attempt = |login| self.cri.pull_image(&name, login, Some(sandbox.clone()));
-            let result = first_accepted(&credentials, attempt).await;
+            let result = match pull.may_go_ahead {
+                true => first_accepted(&credentials, attempt).await.map_err(|e| e.to_string()),
+                false => Err("the pull cannot be recorded in the kubelet's directory".to_owned()),
+            };
             (pull, result.map(|(pulled, credential)| (pulled, credential, started_at.elapsed())))
         };
         // Recorded even if its status cannot be read: an image without a record is open to all pods.
@@ -147,7 +150,7 @@ impl Images {
         pull.end(result.as_ref().ok().map(|(pulled, credential, _)| {
             (image.as_ref().map_or(pulled, |image| &image.id).as_str(), *credential)
         }));
-        let pulled = result.map_err(|e| e.to_string()).and_then(|(pulled, _, took)| {
+        let pulled = result.and_then(|(pulled, _, took)| {
             Ok((image.ok_or_else(|| format!("image {pulled} is not there after it was pulled"))?, took))
         });
         let span = |d: std::time::Duration| {
