@@ -171,7 +171,7 @@ pub(super) fn merge(file: &mut Value, flags: &Map<String, Value>) {
         match (members.get_mut(name), value.as_object()) {
             (Some(there), Some(inner))
                 if there.is_object()
-                    && matches!(&**name, "authentication" | "authorization" | "featureGates") =>
+                    && matches!(&**name, "authentication" | "authorization" | "webhook" | "featureGates") =>
             {
                 merge(there, inner);
             }
@@ -258,5 +258,12 @@ mod tests {
         let want = json!({"maxPods": 5, "evictionSoft": {"b": "2"},
             "authentication": {"x509": {"clientCAFile": "/a"}, "anonymous": {"enabled": false}}});
         assert_eq!(file, want);
+    }
+
+    #[test]
+    fn a_flag_for_the_cache_leaves_tokens_turned_off() {
+        let mut file = json!({"authentication": {"webhook": {"enabled": false}}});
+        merge(&mut file, parse("--authentication-token-webhook-cache-ttl=1m").unwrap().as_object().unwrap());
+        assert_eq!(file["authentication"]["webhook"], json!({"enabled": false, "cacheTTL": "1m"}));
     }
 }
