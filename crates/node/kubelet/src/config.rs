@@ -53,7 +53,7 @@ const AUTHORIZATION_TTLS: (Duration, Duration) = (Duration::from_secs(300), Dura
 #[derive(Clone)]
 pub struct Config {
     pub node_name: String,
-    /// If empty, detected from the default route.
+    /// If empty, detected from the default route; `0.0.0.0` and `::` stand for the detected address of their family.
     pub node_ips: Vec<IpAddr>,
     /// Reported as the node's addresses of type `ExternalIP`.
     pub external_ips: Vec<IpAddr>,
@@ -486,7 +486,10 @@ impl Flags {
         macro_rules! set {
             ($($from:ident => $to:ident),*) => { $(if let Some(v) = &self.$from { config.$to = v.clone().into(); })* };
         }
-        set!(hostname_override => node_name, cluster_domain => cluster_domain, resolv_conf => resolv_conf,
+        if let Some(name) = self.hostname_override.as_deref().map(str::trim).filter(|name| !name.is_empty()) {
+            config.node_name = name.to_lowercase();
+        }
+        set!(cluster_domain => cluster_domain, resolv_conf => resolv_conf,
             max_pods => max_pods, root_dir => root_dir, port => port, address => address,
             register_node => register_node, pod_manifest_path => manifest_path, manifest_url => manifest_url,
             provider_id => provider_id, client_ca_file => client_ca_file,
@@ -525,10 +528,10 @@ impl Flags {
         if let Some(driver) = &self.cgroup_driver {
             config.systemd_cgroup = parse_driver(driver)?;
         }
-        for taint in &self.register_with_taints {
+        for taint in listed(&self.register_with_taints) {
             config.taints.push(parse_taint(taint)?);
         }
-        for pair in &self.node_labels {
+        for pair in listed(&self.node_labels) {
             let (key, value) =
                 pair.split_once('=').with_context(|| format!("--node-labels: {pair:?} is not key=value"))?;
             config.labels.insert(key.into(), value.into());
@@ -568,9 +571,13 @@ fn set_tls(certificate: Option<PathBuf>, key: Option<PathBuf>, config: &mut Conf
     Ok(())
 }
 
+/// The items of a flag. Provisioning tools write `--node-labels=` for none.
+fn listed(items: &[String]) -> impl Iterator<Item = &str> {
+    items.iter().map(|item| item.trim()).filter(|item| !item.is_empty())
+}
+
 fn pairs(items: &[String], separator: char) -> Result<BTreeMap<String, String>> {
-    items
-        .iter()
+    listed(items)
         .map(|i| {
             let (k, v) = i.split_once(separator).with_context(|| format!("{i:?} has no {separator:?}"))?;
             Ok((k.trim().to_owned(), v.trim().to_owned()))
@@ -653,6 +660,28 @@ mod tests {
         ] {
             let error = configured(file, Flags::default()).err().map(|error| format!("{error:#}"));
             assert!(error.as_ref().is_some_and(|error| error.contains(name)), "{file}: {error:?}");
+        }
+    }
+
+    #[test]
+    fn a_flag_may_be_an_empty_list() {
+        let empty = || vec![String::new()];
+        let flags = Flags {
+            node_labels: empty(),
+            register_with_taints: empty(),
+            eviction_hard: empty(),
+            kube_reserved: empty(),
+            ..Flags::default()
+        };
+        let config = configured("kubeReserved: {cpu: 1m}", flags).unwrap();
+        assert!(config.eviction_hard.is_empty() && config.kube_reserved.is_empty());
+    }
+
+    #[test]
+    fn the_name_of_the_node_is_in_lower_case_and_never_empty() {
+        for (given, want) in [(" Worker-1 ", "worker-1"), ("", "n")] {
+            let flags = Flags { hostname_override: Some(given.into()), ..Flags::default() };
+            assert_eq!(configured("", flags).unwrap().node_name, want);
         }
     }
 }
