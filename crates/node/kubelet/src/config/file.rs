@@ -460,6 +460,13 @@ fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
         file.shutdown_grace_period => shutdown_grace_period,
         file.shutdown_grace_period_critical_pods => shutdown_grace_period_critical_pods,
     );
+    if let (Some(total), None) =
+        (file.shutdown_grace_period.set(), file.shutdown_grace_period_critical_pods.set())
+    {
+        // The default must not take all of a short period from the other pods.
+        let share = Duration::from_secs(total.as_secs() / 3);
+        config.shutdown_grace_period_critical_pods = config.shutdown_grace_period_critical_pods.min(share);
+    }
     let by_priority = file.shutdown_grace_period_by_pod_priority;
     ensure!(
         by_priority.is_empty()
@@ -801,5 +808,18 @@ mod tests {
         }
         let mut config = Config::new("n", "/d", "/r");
         assert!(apply(b"kind: Pod\n", &Map::new(), &mut config).is_err());
+    }
+
+    #[test]
+    fn a_short_shutdown_leaves_ordinary_pods_most_of_it() {
+        for (total, want) in [(10, [7, 3]), (5, [4, 1]), (30, [20, 10]), (120, [110, 10])] {
+            let mut config = Config::new("n", "/d", "/r");
+            let text = format!("kind: KubeletConfiguration\nshutdownGracePeriod: {total}s");
+            super::apply(text.as_bytes(), &Map::new(), &mut config).unwrap();
+            assert_eq!(
+                config.shutdown_periods().iter().map(|(_, time)| time.as_secs()).collect::<Vec<_>>(),
+                want
+            );
+        }
     }
 }
