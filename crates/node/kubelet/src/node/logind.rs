@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustbus::connection::Timeout;
+use rustbus::message_builder::MarshalledMessage;
 use rustbus::wire::UnixFd;
 use rustbus::wire::unmarshal::traits::Variant;
 use rustbus::{RpcConn, standard_messages};
@@ -37,7 +38,8 @@ impl Logind {
         let socket = unsafe { BorrowedFd::borrow_raw(bus.conn().as_raw_fd()) };
         let socket = socket.try_clone_to_owned().map_err(rustbus::connection::Error::from)?;
         allow(&mut bus, delay)?;
-        let rule = format!("type='signal',interface='{}',member='PrepareForShutdown'", LOGIN.2);
+        let rule =
+            format!("type='signal',sender='{}',interface='{}',member='PrepareForShutdown'", LOGIN.0, LOGIN.2);
         request(&mut bus, standard_messages::add_match(&rule))?;
         let lock: Lock = Arc::new(Mutex::new(Some(inhibit(&mut bus)?)));
         let (sender, shutdown) = watch::channel(false);
@@ -63,10 +65,7 @@ impl Drop for Logind {
 
 fn follow(mut bus: RpcConn, lock: &Lock, shutdown: &watch::Sender<bool>) {
     while let Ok(signal) = bus.wait_signal(Timeout::Infinite) {
-        if signal.dynheader.member.as_deref() != Some("PrepareForShutdown") {
-            continue;
-        }
-        let Ok(begins) = signal.body.parser().get::<bool>() else { continue };
+        let Some(begins) = announced(&signal) else { continue };
         if !begins {
             match inhibit(&mut bus) {
                 Ok(new) => *lock.lock() = Some(new),
@@ -75,6 +74,18 @@ fn follow(mut bus: RpcConn, lock: &Lock, shutdown: &watch::Sender<bool>) {
         }
         shutdown.send_replace(begins);
     }
+}
+
+/// Whether a shutdown begins or is called off, if the signal is logind's word on that.
+fn announced(signal: &MarshalledMessage) -> Option<bool> {
+    // Any user of the machine may send signals. The bus checks a broadcast's sender against the match rule, but
+    // delivers a signal with a destination regardless.
+    if signal.dynheader.destination.is_some()
+        || signal.dynheader.member.as_deref() != Some("PrepareForShutdown")
+    {
+        return None;
+    }
+    signal.body.parser().get::<bool>().ok()
 }
 
 fn inhibit(bus: &mut RpcConn) -> Result<UnixFd, Error> {
@@ -111,4 +122,19 @@ fn allow(bus: &mut RpcConn, delay: Duration) -> Result<(), Error> {
     }
     tracing::warn!("a shutdown waits for pods no longer than InhibitDelayMaxSec of logind.conf says");
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_broadcast_announces_a_shutdown() {
+        let mut signal =
+            rustbus::MessageBuilder::new().signal(LOGIN.2, "PrepareForShutdown", LOGIN.1).build();
+        signal.body.push_param(true).unwrap();
+        assert_eq!(announced(&signal), Some(true));
+        signal.dynheader.destination = Some(":1.7".into());
+        assert_eq!(announced(&signal), None);
+    }
 }
