@@ -112,9 +112,6 @@ async fn run_with(
         }
     }
     let machine = Machine::detect(&config)?;
-    if config.node_ips.is_empty() {
-        config.node_ips = host::machine::default_addresses();
-    }
     // Paths below it are compared with the mount table, in which symbolic links are resolved.
     config.root_dir = config.root_dir.canonicalize().context("resolving the root directory")?;
     let cgroups = handles.cgroups.unwrap_or_else(|| prepare_cgroups(&config, &machine));
@@ -134,7 +131,7 @@ async fn run_with(
     let tasks = Tasks::new(shutdown);
     let node = Arc::new(NodeState {
         name: config.node_name.clone(),
-        host_ips: config.node_ips.iter().map(ToString::to_string).collect(),
+        host_ips: host::machine::node_addresses(&config.node_ips).iter().map(ToString::to_string).collect(),
         allocatable: machine.allocatable(&config),
         ..NodeState::default()
     });

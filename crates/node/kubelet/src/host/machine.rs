@@ -79,8 +79,30 @@ pub fn free_disk(path: &Path) -> Option<(u64, u64, u64, u64)> {
     Some((s.blocks_available() * size, (s.blocks() - set_aside) * size, s.files_available(), s.files()))
 }
 
-/// The source addresses of the default routes. No packet is sent.
+/// The address of a node that was given none.
 pub fn default_addresses() -> Vec<IpAddr> {
+    node_addresses(&[])
+}
+
+/// The `given` addresses, in which an unspecified one stands for the machine's own, if possible of its family.
+pub fn node_addresses(given: &[IpAddr]) -> Vec<IpAddr> {
+    completed(given, default_address)
+}
+
+fn completed(given: &[IpAddr], detect: impl Fn(bool) -> Option<IpAddr>) -> Vec<IpAddr> {
+    if given.is_empty() {
+        return detect(false).into_iter().collect();
+    }
+    let mut all: Vec<IpAddr> = given
+        .iter()
+        .filter_map(|ip| if ip.is_unspecified() { detect(ip.is_ipv6()) } else { Some(*ip) })
+        .collect();
+    all.dedup();
+    all
+}
+
+/// The source address of a default route. No packet is sent.
+fn default_address(prefers_ipv6: bool) -> Option<IpAddr> {
     let from = |bind: IpAddr, to: IpAddr| -> Option<IpAddr> {
         let socket = UdpSocket::bind((bind, 0)).ok()?;
         socket.connect((to, 53)).ok()?;
@@ -89,10 +111,7 @@ pub fn default_addresses() -> Vec<IpAddr> {
     };
     let v4 = from(Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(198, 51, 100, 1).into());
     let v6 = from(Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into());
-    match v4.or(v6) {
-        Some(ip) => vec![ip],
-        None => interface_address().into_iter().collect(),
-    }
+    v6.filter(|_| prefers_ipv6).or(v4).or(v6).or_else(interface_address)
 }
 
 /// The fallback without a default route: the first address of an interface that is up.
@@ -133,5 +152,16 @@ mod tests {
     fn huge_pages_of_every_size_have_a_name() {
         let names = [64, 2048, 1 << 20].map(hugepages_resource);
         assert_eq!(names, ["hugepages-64Ki", "hugepages-2Mi", "hugepages-1Gi"]);
+    }
+
+    #[test]
+    fn an_unspecified_address_stands_for_the_machines_own() {
+        let ips = |text: &str| text.split_whitespace().map(|ip| ip.parse().unwrap()).collect::<Vec<IpAddr>>();
+        let own = ips("192.0.2.1 2001:db8::1");
+        for (given, want) in
+            [("", "192.0.2.1"), ("0.0.0.0", "192.0.2.1"), ("::", "2001:db8::1"), ("192.0.2.9", "192.0.2.9")]
+        {
+            assert_eq!(completed(&ips(given), |ipv6| Some(own[usize::from(ipv6)])), ips(want));
+        }
     }
 }

@@ -58,7 +58,7 @@ async fn register(deps: &Arc<StatusDependencies>) -> bool {
                 // Credentials may allow updating a Node that someone else has created, and no more.
                 Err(kube::Error::Api(status)) if matches!(status.code, 403 | 409) => {
                     let mut patch = json!({"metadata": {"labels": node.metadata.labels, "annotations": node.metadata.annotations}});
-                    if !deps.config.external_cloud_provider {
+                    if self::status::provided_ip(&deps.config).is_none() {
                         patch["metadata"]["annotations"][self::status::PROVIDED_IP] = Value::Null;
                     }
                     // A runtime may have been uninstalled.

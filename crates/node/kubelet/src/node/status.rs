@@ -41,6 +41,13 @@ pub fn platform_labels() -> [(&'static str, &'static str); 2] {
     [("kubernetes.io/os", "linux"), ("kubernetes.io/arch", architecture())]
 }
 
+/// The value of [`PROVIDED_IP`]. Never a detected address: a provider that does not list it would not initialize the node.
+pub fn provided_ip(config: &Config) -> Option<String> {
+    let given: Vec<String> =
+        config.node_ips.iter().filter(|ip| !ip.is_unspecified()).map(ToString::to_string).collect();
+    (config.external_cloud_provider && !given.is_empty()).then(|| given.join(","))
+}
+
 pub fn new_node(deps: &StatusDependencies) -> Node {
     let config = &deps.config;
     let mut labels = config.labels.clone();
@@ -57,8 +64,8 @@ pub fn new_node(deps: &StatusDependencies) -> Node {
         "true".to_owned(),
     )]);
     let mut taints = config.taints.clone();
+    annotations.extend(provided_ip(config).map(|ips| (PROVIDED_IP.to_owned(), ips)));
     if config.external_cloud_provider {
-        annotations.insert(PROVIDED_IP.into(), deps.node.host_ips.join(","));
         let key = "node.cloudprovider.kubernetes.io/uninitialized".to_owned();
         taints.push(Taint {
             key,
@@ -391,6 +398,15 @@ mod tests {
             let condition = |status| RuntimeCondition { r#type: kind.into(), status, ..Default::default() };
             assert_eq!(runtime_problem(&condition(false)).is_some(), is_problem, "{kind}");
             assert_eq!(runtime_problem(&condition(true)), None);
+        }
+    }
+
+    #[test]
+    fn a_cloud_provider_is_held_only_to_addresses_that_were_given() {
+        for (given, want) in [(None, None), (Some("::"), None), (Some("192.0.2.1"), Some("192.0.2.1"))] {
+            let node_ips = given.iter().map(|ip| ip.parse().unwrap()).collect();
+            let config = Config { external_cloud_provider: true, node_ips, ..Config::new("n", "/d", "/r") };
+            assert_eq!(provided_ip(&config).as_deref(), want);
         }
     }
 }
