@@ -2,6 +2,7 @@
 //! is mounted.
 
 use std::fs;
+use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use async_trait::async_trait;
@@ -9,9 +10,14 @@ use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, Pod};
 use nix::mount::MsFlags;
 
 use super::Dependencies;
+use super::mounter::Mounter;
 use super::setup::{Outcome, Setup, VolumeType};
+use crate::host::files::{at, path_of};
 use crate::model::mounted::{Measure, Mounted};
 use crate::runtime::cri::api;
+
+/// Leaves room in a page for the other mount options.
+const LAYER_LIST_BYTES_MAX: usize = 3800;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -74,6 +80,10 @@ async fn set_up(
     let chain = deps.cri.image_chain(&image.id).await?;
     let key = key(crate::model::spec::uid(pod), volume);
     let mounts = deps.cri.view_snapshot(&key, &chain).await?;
+    mount(&deps.mounter, &mounts, path)
+}
+
+fn mount(mounter: &Mounter, mounts: &[api::SnapshotMount], path: &Path) -> Result<(), Error> {
     fs::create_dir_all(path)?;
     for m in mounts {
         let bind = m.options.iter().any(|o| o == "bind" || o == "rbind");
@@ -82,21 +92,40 @@ async fn set_up(
         } else {
             (Some(m.r#type.as_str()), MsFlags::MS_RDONLY)
         };
-        let options: Vec<&str> = m
+        let mut layers = Vec::new();
+        let options: Vec<String> = m
             .options
             .iter()
             .map(String::as_str)
             .filter(|o| !matches!(*o, "ro" | "rw" | "bind" | "rbind"))
-            .collect();
+            .map(|option| shorten(option, &mut layers))
+            .collect::<std::io::Result<_>>()?;
         let options = options.join(",");
         let data = (!options.is_empty()).then_some(options.as_str());
-        deps.mounter.mount(Some(Path::new(&m.source)), path, kind, flags, data).map_err(Error::Mount)?;
+        mounter.mount(Some(Path::new(&m.source)), path, kind, flags, data).map_err(Error::Mount)?;
         if bind {
             let again = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
-            deps.mounter.mount(None, path, None, again, None).map_err(Error::Mount)?;
+            mounter.mount(None, path, None, again, None).map_err(Error::Mount)?;
         }
     }
     Ok(())
+}
+
+/// The kernel cuts mount options off after one page. A long list of layers names them by descriptors instead, which
+/// must stay `open` until they are mounted.
+fn shorten(option: &str, open: &mut Vec<OwnedFd>) -> std::io::Result<String> {
+    let Some(layers) = option.strip_prefix("lowerdir=").filter(|list| list.len() > LAYER_LIST_BYTES_MAX)
+    else {
+        return Ok(option.to_owned());
+    };
+    for layer in layers.split(':').map(Path::new) {
+        open.push(fs::File::open(layer).map_err(at(layer))?.into());
+    }
+    let list = open.iter().map(|layer| path_of(layer).display().to_string()).collect::<Vec<_>>().join(":");
+    if list.len() > LAYER_LIST_BYTES_MAX {
+        return Err(std::io::Error::other(format!("an image with {} layers cannot be mounted", open.len())));
+    }
+    Ok(format!("lowerdir={list}"))
 }
 
 /// Gives the view back, once it is unmounted.
@@ -105,5 +134,38 @@ pub async fn release(deps: &Dependencies, uid: &str, volume: &str) {
         && !error.is_not_found()
     {
         tracing::warn!(volume, %error, "failed to release an image volume");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_image_with_many_layers_is_mounted_whole() {
+        const LAYERS: usize = 127;
+        if !nix::unistd::geteuid().is_root() {
+            return crate::host::files::tests::report_skipped();
+        }
+        let (mounter, directory) = (Mounter::default(), tempfile::tempdir().unwrap());
+        let layer = |n: usize| {
+            let path =
+                directory.path().join(format!("io.containerd.snapshotter.v1.overlayfs/snapshots/{n}/fs"));
+            fs::create_dir_all(&path).unwrap();
+            fs::write(path.join(n.to_string()), "").unwrap();
+            path.display().to_string()
+        };
+        let options = vec![format!("lowerdir={}", (0..LAYERS).map(layer).collect::<Vec<_>>().join(":"))];
+        let view = api::SnapshotMount {
+            r#type: "overlay".into(),
+            source: "overlay".into(),
+            options,
+            ..Default::default()
+        };
+        let path = directory.path().join("volume");
+        mount(&mounter, &[view], &path).unwrap();
+        let files = crate::host::files::entries(&path);
+        mounter.detach(&path, false).unwrap();
+        assert_eq!(files.unwrap().len(), LAYERS);
     }
 }
