@@ -36,7 +36,7 @@ pub fn bind(mounter: &Mounter, volume: &Path, part: &str, place: &Path) -> Resul
 }
 
 fn open(volume: &Path, part: &Path) -> std::io::Result<OwnedFd> {
-    let root = nix::fcntl::open(volume, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())?;
+    let root = automounting(|flags| nix::fcntl::open(volume, flags, Mode::empty()))?;
     Ok(match beneath(&root, part) {
         Err(Errno::ENOENT) => make(&root, part).and_then(|()| beneath(&root, part))?,
         opened => opened?,
@@ -60,13 +60,21 @@ fn attach(mounter: &Mounter, opened: &OwnedFd, place: &Path) -> std::io::Result<
     Ok(mounter.mount(Some(source.as_path()), place, None, MsFlags::MS_BIND | MsFlags::MS_REC, None)?)
 }
 
+/// Opens a path of any type. An automount point is mounted only for those who ask for a directory.
+fn automounting(open: impl Fn(OFlag) -> nix::Result<OwnedFd>) -> nix::Result<OwnedFd> {
+    let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
+    match open(flags | OFlag::O_DIRECTORY) {
+        Err(Errno::ENOTDIR) => open(flags),
+        opened => opened,
+    }
+}
+
 fn beneath(root: &OwnedFd, part: &Path) -> nix::Result<OwnedFd> {
-    let how = OpenHow::new()
-        .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
-        .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    match openat2(root, part, how) {
+    let how = OpenHow::new().resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS);
+    let open = |part: &Path| automounting(|flags| openat2(root, part, how.flags(flags)));
+    match open(part) {
         // The kernel refuses absolute links even if they end in the volume, and `..` while anything is renamed or mounted.
-        Err(Errno::EXDEV | Errno::EAGAIN) => openat2(root, &without_links(root, part)?, how),
+        Err(Errno::EXDEV | Errno::EAGAIN) => open(&without_links(root, part)?),
         opened => opened,
     }
 }
@@ -183,5 +191,24 @@ mod tests {
         let seen = (place.join("own").exists(), place.join("foreign").exists());
         Mounter::default().detach(&place, false).unwrap();
         assert_eq!(seen, (true, false));
+    }
+
+    /// Unlike autofs, the automount point `tracing` of debugfs needs no daemon.
+    #[test]
+    fn an_automount_point_is_mounted_before_it_is_opened() {
+        for (volume, part) in [("", "tracing"), ("tracing", ".")] {
+            let (mounter, directory) = (Mounter::default(), tempfile::tempdir().unwrap());
+            let (top, point) = (directory.path(), directory.path().join("tracing"));
+            if mounter.mount(Some("none".as_ref()), top, Some("debugfs"), MsFlags::empty(), None).is_err() {
+                return prerequisites::missing("root, to mount debugfs");
+            }
+            let device = |path: &Path| fs::metadata(path).map(|meta| meta.dev());
+            let opened =
+                is_listed(&point).then(|| device(&path_of(&open(&top.join(volume), part.as_ref())?)));
+            let outer = device(top);
+            mounter.detach(top, true).unwrap();
+            let Some(opened) = opened else { return prerequisites::missing("`tracing` in debugfs") };
+            assert_ne!(opened.unwrap(), outer.unwrap(), "{volume:?} {part:?}");
+        }
     }
 }
