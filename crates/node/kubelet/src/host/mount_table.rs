@@ -15,6 +15,8 @@ pub(crate) struct MountTable(pub Vec<u8>);
 pub(crate) struct Mount<'a> {
     /// `major:minor`.
     pub device: &'a [u8],
+    /// The directory of the file system that is shown.
+    root: &'a [u8],
     pub point: PathBuf,
     source: &'a [u8],
     super_options: &'a [u8],
@@ -39,6 +41,16 @@ impl MountTable {
         self.mounts().any(|mount| mount.point == path)
     }
 
+    /// The mount points that show the same directory as the mount at `path`; none if there is no such mount.
+    pub fn points_like(&self, path: &Path) -> Vec<PathBuf> {
+        let path = as_mounted(path);
+        let Some(own) = self.mounts().filter(|mount| mount.point == path).last() else { return Vec::new() };
+        self.mounts()
+            .filter(|mount| (mount.device, mount.root) == (own.device, own.root))
+            .map(|mount| mount.point)
+            .collect()
+    }
+
     pub fn points_below(&self, dir: &Path) -> Vec<PathBuf> {
         let dir = &dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
         self.mounts().map(|mount| mount.point).filter(|point| point.starts_with(dir)).collect()
@@ -48,11 +60,11 @@ impl MountTable {
 impl Mount<'_> {
     fn parse(line: &[u8]) -> Option<Mount<'_>> {
         let mut fields = line.split(|b| *b == b' ');
-        let (device, point) = (fields.nth(2)?, unescape(fields.nth(1)?).into());
+        let (device, root, point) = (fields.nth(2)?, fields.next()?, unescape(fields.next()?).into());
         // A dash ends the optional fields, and the file system type follows it.
         let mut rest = fields.skip_while(|field| *field != b"-").skip(2);
         let (source, super_options) = (rest.next().unwrap_or_default(), rest.next().unwrap_or_default());
-        Some(Mount { device, point, source, super_options })
+        Some(Mount { device, root, point, source, super_options })
     }
 
     pub fn source(&self) -> OsString {
@@ -118,5 +130,13 @@ mod tests {
         std::fs::write(&table, b"1 2 0:3 / /a\xff rw - tmpfs t rw\n4 2 0:5 / /b rw - tmpfs t rw\n").unwrap();
         assert!(is_mounted(b"/a\xff").unwrap() && is_mounted(b"/b").unwrap());
         assert!(!is_mounted(b"/c").unwrap());
+    }
+
+    #[test]
+    fn mounts_are_alike_if_they_show_one_directory_of_one_device() {
+        let table =
+            MountTable("1 0 8:1 / / rw\n2 1 8:1 /v /a rw\n3 1 8:1 /v /b rw\n4 1 8:2 /v /c rw\n".into());
+        assert_eq!(table.points_like(Path::new("/a")), ["/a", "/b"].map(PathBuf::from));
+        assert!(table.points_like(Path::new("/d")).is_empty());
     }
 }

@@ -193,7 +193,7 @@ async fn register(paths: &PluginPaths, handlers: &Handlers, socket: &Path) -> Re
 async fn get_info(paths: &PluginPaths, registrar: &Plugin, socket: &Path) -> Result<PluginInfo, Error> {
     let mut info: PluginInfo = registrar.call("/pluginregistration.Registration/GetInfo", Empty {}).await?;
     if info.endpoint.is_empty() {
-        info.endpoint = paths.as_seen(socket);
+        info.endpoint = paths.as_seen(None, socket);
     }
     Ok(info)
 }

@@ -21,10 +21,17 @@ impl PluginPaths {
         }
     }
 
-    /// How a plugin sees a path of this kubelet's.
-    pub fn as_seen(&self, path: &Path) -> String {
-        let seen =
-            path.strip_prefix(&self.root).map_or_else(|_| path.to_owned(), |p| Path::new(USUAL_ROOT).join(p));
+    /// The name that a plugin has for the kubelet's directory, if its manifest was adapted to this kubelet. Its
+    /// container then lacks the usual one.
+    pub fn root_named_by(&self, endpoint: &Path) -> Option<PathBuf> {
+        let is_root = |above: &&Path| above.canonicalize().is_ok_and(|real| real == self.root);
+        endpoint.ancestors().find(is_root).map(Path::to_owned)
+    }
+
+    /// How a plugin sees a path of this kubelet's. `root` is from [`Self::root_named_by`].
+    pub fn as_seen(&self, root: Option<&Path>, path: &Path) -> String {
+        let root = root.unwrap_or(Path::new(USUAL_ROOT));
+        let seen = path.strip_prefix(&self.root).map_or_else(|_| path.to_owned(), |rest| root.join(rest));
         seen.display().to_string()
     }
 }
@@ -44,6 +51,6 @@ mod tests {
         ] {
             assert_eq!(paths.host_path(Path::new(named)), Path::new(host));
         }
-        assert_eq!(paths.as_seen(Path::new("/data/kubelet/pods/u")), "/var/lib/kubelet/pods/u");
+        assert_eq!(paths.as_seen(None, Path::new("/data/kubelet/pods/u")), "/var/lib/kubelet/pods/u");
     }
 }

@@ -307,6 +307,7 @@ impl PodContext {
                 _ => String::new(),
             };
             if !part.is_empty() {
+                volumes::host_path::create_if_missing(volume).await?;
                 let place = volumes::pod_dir(&config.root_dir, uid)
                     .join("volume-subpaths")
                     .join(&mount.name)
@@ -645,12 +646,12 @@ impl PodContext {
             self.remove().await?;
             self.handle.observe_again();
         }
-        result?;
-        self.handle.set_volumes(&Default::default());
         // A failure may concern another pod's disk, so this pod does not wait for the retries.
         if !volumes::teardown::unused_local_disks(&self.deps.volumes).await {
             self.deps.leftovers.notify_one();
         }
+        result?;
+        self.handle.set_volumes(&Default::default());
         for volume in spec::spec(&self.pod).volumes.iter().flatten().filter(|v| v.image.is_some()) {
             volumes::image::release(&self.deps.volumes, &self.handle.uid, &volume.name).await;
         }

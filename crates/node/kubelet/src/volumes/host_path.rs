@@ -62,8 +62,20 @@ impl VolumeType for Persistent<'_, HostPathVolumeSource> {
 }
 
 async fn set_up(path: PathBuf, kind: &str) -> Outcome {
-    check(&path, kind).await?;
+    // An init container may yet create a path without a type, perhaps as a file. If it is still missing when a container
+    // mounts it, the runtime makes a directory.
+    if !kind.is_empty() {
+        check(&path, kind).await?;
+    }
     Ok(Mounted::new(path, false).measured(Measure::Nothing).keeping_labels())
+}
+
+/// Makes a missing host path a directory, for a `subPath` mount: the runtime gets only the subpath.
+pub async fn create_if_missing(volume: &Mounted) -> Result<(), Error> {
+    if volume.plugin == super::HOST_PATH && !tokio::fs::try_exists(&volume.path).await? {
+        check(&volume.path, "DirectoryOrCreate").await?;
+    }
+    Ok(())
 }
 
 /// Checks that `path` has the type `kind`, creating it for the `OrCreate` types.
@@ -77,13 +89,6 @@ fn check_blocking(path: &Path, kind: &str) -> Result<(), Error> {
     let wrong = |wanted| Err(Error::WrongType { path: path.to_owned(), wanted });
     let meta = fs::metadata(path);
     match kind {
-        "" => {
-            // As runtimes do with a missing source of a bind mount.
-            if meta.is_err() {
-                fs::DirBuilder::new().recursive(true).mode(0o755).create(path).map_err(failed)?;
-            }
-            Ok(())
-        }
         "DirectoryOrCreate" => match meta {
             Ok(m) if m.is_dir() => Ok(()),
             Ok(_) => wrong("directory"),

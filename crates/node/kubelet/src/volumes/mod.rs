@@ -4,6 +4,8 @@ pub mod atomic;
 mod block;
 mod claims;
 pub mod csi;
+#[cfg(test)]
+mod csi_tests;
 mod dependencies;
 mod disk;
 mod empty_dir;
@@ -111,7 +113,7 @@ impl PodVolumes {
             let next_resync = &mut self.resync_at;
             let mut setup = Setup { deps, handle, pod, pod_ips, tokens: &mut self.tokens, next_resync };
             let mounted = self.mounted.contains_key(&volume.name);
-            // Checking again would put a directory in the place of a socket whose server is restarting.
+            // Checking again would fail, or create the path, while a program of the host replaces it.
             if self.mounted.get(&volume.name).is_some_and(|known| known.plugin == HOST_PATH) {
                 continue;
             }

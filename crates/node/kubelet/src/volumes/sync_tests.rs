@@ -90,9 +90,9 @@ impl Mounts for FakeMounts {
     }
 }
 
-struct Node {
-    mounts: Arc<FakeMounts>,
-    deps: Dependencies,
+pub(super) struct Node {
+    pub mounts: Arc<FakeMounts>,
+    pub deps: Dependencies,
     _root: tempfile::TempDir,
     /// What the API server answers, by path.
     objects: Arc<Mutex<HashMap<String, Value>>>,
@@ -129,7 +129,7 @@ fn serve(objects: Arc<Mutex<HashMap<String, Value>>>) -> String {
 }
 
 impl Node {
-    fn put(&self, path: &str, object: Value) {
+    pub fn put(&self, path: &str, object: Value) {
         self.objects.lock().insert(path.to_owned(), object);
     }
 
@@ -142,7 +142,7 @@ impl Node {
         [json!({"name": "data", "persistentVolumeClaim": {"claimName": "c"}})]
     }
 
-    fn new() -> Node {
+    pub fn new() -> Node {
         let (root, objects) = (tempfile::tempdir().unwrap(), Arc::default());
         let url = serve(Arc::clone(&objects));
         let client = Client::from_config(kube::Config::new(url.parse().unwrap()), "kubelet").unwrap();
@@ -183,7 +183,7 @@ impl Node {
     }
 
     /// Syncs the volumes of a pod whose container mounts all of them.
-    async fn sync(&self, state: &mut PodVolumes, volumes: &[Value]) -> Result<(), Vec<Failure>> {
+    pub async fn sync(&self, state: &mut PodVolumes, volumes: &[Value]) -> Result<(), Vec<Failure>> {
         let mount =
             |(n, volume): (usize, &Value)| json!({"name": volume["name"], "mountPath": format!("/{n}")});
         let mounts: Vec<Value> = volumes.iter().enumerate().map(mount).collect();
@@ -194,12 +194,12 @@ impl Node {
         state.sync(&self.deps, &handle, &handle.decode().unwrap(), &[]).await
     }
 
-    fn file_systems(&self) -> Vec<String> {
+    pub fn file_systems(&self) -> Vec<String> {
         self.mounts.mounted.lock().iter().map(|(_, kind)| kind.clone()).collect()
     }
 }
 
-fn pod_handle(uid: &str, spec: Value) -> Arc<PodHandle> {
+pub(super) fn pod_handle(uid: &str, spec: Value) -> Arc<PodHandle> {
     let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": uid}, "spec": spec});
     let encoded = Encoded::new(pod.to_string().into(), 1, |_| vec![]).unwrap();
     Arc::new(PodHandle::new(Arc::new(encoded), false))
@@ -284,7 +284,7 @@ async fn a_persistent_host_path_without_a_type_may_be_a_file() {
         let outcome = super::set_up(&mut setup, &Default::default(), Some(&bound)).await;
         assert_eq!(outcome.is_ok(), mounts, "{path:?} {kind:?}");
     }
-    assert!(file.is_file() && missing.is_dir());
+    assert!(file.is_file());
 }
 
 #[tokio::test]
@@ -338,7 +338,9 @@ async fn a_csi_volume_is_not_mounted_before_the_node_has_reported_it_in_use() {
     let node = Node::new();
     let volume = node.claim(json!({"csi": {"driver": "d", "volumeHandle": "h"}}));
     let plugin = super::csi::Plugin::new(&node.deps.paths.root.join("absent.sock"));
-    node.deps.csi.add_driver("d", super::csi::Driver { plugin, capabilities: Default::default() });
+    node.deps
+        .csi
+        .add_driver("d", super::csi::Driver { plugin, capabilities: Default::default(), root: None });
     let name = super::csi::volumes::attachment_name("h", "d", "node");
     let path = format!("/apis/storage.k8s.io/v1/volumeattachments/{name}");
     let spec = json!({"attacher": "d", "nodeName": "node", "source": {}});
@@ -568,7 +570,9 @@ async fn a_csi_volume_that_is_mounted_is_published_again_until_its_driver_succee
     );
     let socket = node.deps.paths.root.join("driver/csi.sock");
     let plugin = super::csi::Plugin::new(&socket);
-    node.deps.csi.add_driver("d", super::csi::Driver { plugin, capabilities: Default::default() });
+    node.deps
+        .csi
+        .add_driver("d", super::csi::Driver { plugin, capabilities: Default::default(), root: None });
     let results = Arc::new(Mutex::new(vec![true, false, false]));
     let remaining = results.clone();
     let answer = move |request| {
@@ -648,7 +652,9 @@ async fn a_csi_volume_that_was_never_published_does_not_keep_its_pod() {
         );
         let socket = node.deps.paths.root.join("driver/csi.sock");
         let plugin = super::csi::Plugin::new(&socket);
-        node.deps.csi.add_driver("d", super::csi::Driver { plugin, capabilities: Default::default() });
+        node.deps
+            .csi
+            .add_driver("d", super::csi::Driver { plugin, capabilities: Default::default(), root: None });
         let answer = move |request: http::Request<hyper::body::Incoming>| {
             let succeeds = publishes && request.uri().path().ends_with("/NodePublishVolume");
             grpc::unary(request, move |empty: super::csi::api::Empty| async move {
@@ -701,5 +707,19 @@ async fn an_empty_dir_whose_setup_was_interrupted_gets_its_mode_but_a_used_one_k
         node.sync(&mut PodVolumes::default(), &volume).await.unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, want, "{medium} {is_used}");
         assert_eq!(node.file_systems().len(), usize::from(!medium.is_empty()), "mounted once");
+    }
+}
+
+#[tokio::test]
+async fn a_missing_host_path_without_a_type_is_left_for_an_init_container_to_create() {
+    let node = Node::new();
+    let file = node.deps.paths.root.join("file");
+    let inline = [json!({"name": "v", "hostPath": {"path": file}})];
+    for volume in [inline, node.claim(json!({"hostPath": {"path": file}}))] {
+        let mut state = PodVolumes::default();
+        node.sync(&mut state, &volume).await.unwrap();
+        assert!(!file.exists(), "{volume:?}");
+        super::host_path::create_if_missing(state.mounted().values().next().unwrap()).await.unwrap();
+        std::fs::remove_dir(&file).expect("a subPath needs a directory");
     }
 }

@@ -5,6 +5,8 @@ use std::collections::HashMap;
 use std::io;
 use std::path::Path;
 
+use nix::mount::MntFlags;
+
 use super::mounter::Mounter;
 use super::{Dependencies, block, iscsi, local, pod_dir, volume_dir};
 use crate::host::files::{blocking, entries, remove_tree};
@@ -19,8 +21,13 @@ pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error
         let mounter = mounter.clone();
         blocking(move || unmount_below(&mounter, &subpaths)).await?;
     }
-    super::csi::volumes::tear_down(&deps.csi, uid).await?;
+    let unpublished = super::csi::volumes::tear_down(&deps.csi, uid).await;
     let uid = uid.to_owned();
+    if unpublished.is_err() {
+        // Another node may be waiting for them.
+        blocking(move || unmount_iscsi_disks(&mounter, &root, &uid)).await?;
+        return unpublished;
+    }
     Ok(blocking(move || remove_pod_dir(&mounter, &root, &uid)).await?)
 }
 
@@ -71,11 +78,27 @@ pub fn remove_pod_dir(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<(
     if !dir.exists() {
         return Ok(());
     }
+    unmount_iscsi_disks(mounter, root, uid)?;
     unmount_below(mounter, &dir)?;
     remove_mount_points(root, uid)?;
     block::unlink(root, uid)?;
     // A cancelled mount may still complete; this stops at it.
     remove_tree(&dir)
+}
+
+/// Fails while a file is open. A detached mount would live on unseen, and the logout would lose what it has not written.
+fn unmount_iscsi_disks(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<()> {
+    for volume in entries(&volume_dir(root, uid, "iscsi", ""))? {
+        // One with submounts can only be detached.
+        if let [point] = &mounter.points_below(&volume)?[..] {
+            mounter.unmount(point, MntFlags::empty()).map_err(unmounting(point))?;
+        }
+    }
+    Ok(())
+}
+
+fn unmounting(point: &Path) -> impl Fn(nix::Error) -> io::Error {
+    move |error| io::Error::other(format!("unmounting {}: {error}", point.display()))
 }
 
 /// Fails at files in the mount point of a volume that outlives the pod. A container wrote them while the mount was
@@ -105,7 +128,7 @@ fn unmount_below(mounter: &Mounter, dir: &Path) -> io::Result<()> {
         for target in mounts.iter().filter(|inner| !mounts.iter().any(|outer| contains(outer, inner))) {
             mounter
                 .detach(target, mounts.iter().any(|inner| contains(target, inner)))
-                .map_err(|error| io::Error::other(format!("unmounting {}: {error}", target.display())))?;
+                .map_err(unmounting(target))?;
         }
     }
 }
@@ -184,5 +207,20 @@ mod tests {
             remove_pod_dir(&mounter, root.path(), "u").unwrap();
             assert!(!pod.exists(), "{point}");
         }
+    }
+
+    #[test]
+    fn an_iscsi_disk_stays_mounted_while_a_file_on_it_is_open() {
+        let (mounter, dir) = (Mounter::default(), tempfile::tempdir().unwrap());
+        let [data, root] = ["data", "root"].map(|name| dir.path().join(name));
+        fs::create_dir(&data).unwrap();
+        let volume = volume_dir(&root, "u", "iscsi", "pv");
+        if disk::bind(&mounter, &data, &volume).is_err() {
+            return report_skipped();
+        }
+        let _open = fs::File::create(volume.join("file"));
+        let removed = remove_pod_dir(&mounter, &root, "u");
+        let was_mounted = mounter.detach(&volume, false).is_ok();
+        assert!(removed.is_err() && was_mounted);
     }
 }

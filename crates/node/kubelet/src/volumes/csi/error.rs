@@ -35,6 +35,8 @@ pub enum Error {
     RecordLost(PathBuf),
     #[error("driver {driver} has left {} mounted", target.display())]
     LeftMounted { driver: String, target: PathBuf },
+    #[error("the staged volume is still mounted at {}", .0.display())]
+    MountedElsewhere(PathBuf),
     #[error("the kubelet is shutting down")]
     ShuttingDown,
     #[error(transparent)]

@@ -167,10 +167,10 @@ pub async fn expand(
         let _guard = csi.locks.lock(&source.volume_handle).await;
         let request = NodeExpandVolumeRequest {
             volume_id: source.volume_handle,
-            volume_path: csi.paths.as_seen(path),
+            volume_path: csi.path_for(&driver, path),
             capacity_range: Some(CapacityRange { required_bytes: quantity::value(&size.0).unwrap_or(0) }),
             staging_target_path: if is_listed(&staging) {
-                csi.paths.as_seen(&staging)
+                csi.path_for(&driver, &staging)
             } else {
                 String::new()
             },

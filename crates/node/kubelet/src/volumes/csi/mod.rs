@@ -10,7 +10,8 @@ pub mod tokens;
 mod types;
 pub mod volumes;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,6 +65,8 @@ impl Capabilities {
 pub struct Driver {
     pub plugin: Plugin,
     pub capabilities: Capabilities,
+    /// Its name for the kubelet's directory; `None` for the usual one.
+    pub root: Option<PathBuf>,
 }
 
 /// The exclusive right to call the driver about one volume.
@@ -112,6 +115,8 @@ pub struct Csi {
     drivers: Mutex<HashMap<String, Driver>>,
     locks: VolumeLocks,
     staging: staging::Staging,
+    /// The targets that drivers have published as a link, a device file or a plain directory.
+    without_mount: Mutex<HashSet<PathBuf>>,
     sizes: expansion::Sizes,
     tokens: tokens::Cache,
     /// Held while a driver is entered in the Node and the CSINode, which list all drivers in one field.
@@ -143,6 +148,7 @@ impl Csi {
             drivers: Mutex::default(),
             locks: VolumeLocks::default(),
             staging: staging::Staging::default(),
+            without_mount: Mutex::default(),
             sizes: expansion::Sizes::default(),
             tokens: tokens::Cache::default(),
             entering: tokio::sync::Mutex::default(),
@@ -157,6 +163,10 @@ impl Csi {
 
     pub fn driver(&self, name: &str) -> Result<Driver, Error> {
         self.drivers.lock().get(name).cloned().ok_or_else(|| Error::NotRegistered(name.to_owned()))
+    }
+
+    fn path_for(&self, driver: &Driver, path: &Path) -> String {
+        self.paths.as_seen(driver.root.as_deref(), path)
     }
 
     /// The CSI and iSCSI volumes that pods on this node have or that are staged for them, as a node's status names them: none of

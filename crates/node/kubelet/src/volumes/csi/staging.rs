@@ -72,14 +72,16 @@ impl Volume {
 
 /// Whether an error is final: no operation is still in progress in the driver, and the volume is unchanged.
 pub fn is_final(status: &Status) -> bool {
-    !matches!(
-        status.code(),
-        Code::Cancelled
-            | Code::DeadlineExceeded
-            | Code::Unavailable
-            | Code::ResourceExhausted
-            | Code::Aborted
-    )
+    // One with a source is not the driver's answer: the connection broke.
+    std::error::Error::source(status).is_none()
+        && !matches!(
+            status.code(),
+            Code::Cancelled
+                | Code::DeadlineExceeded
+                | Code::Unavailable
+                | Code::ResourceExhausted
+                | Code::Aborted
+        )
 }
 
 impl Staging {
@@ -183,10 +185,16 @@ async fn unstage(csi: &Csi, volume: &Volume, directory: &Path, attempt: u64) -> 
     {
         return Ok(());
     }
+    // The disk would be detached under that mount. Other staging directories do not count: volumes may share an export,
+    // and the kubelet's directory may have several paths.
+    let is_foreign = |point: &PathBuf| !point.ancestors().any(|above| above.ends_with(STAGED));
+    if let Some(point) = csi.mounter.table()?.points_like(directory).into_iter().find(is_foreign) {
+        return Err(Error::MountedElsewhere(point));
+    }
     let driver = csi.driver(&volume.driver)?;
     let request = NodeUnstageVolumeRequest {
         volume_id: volume.handle.clone(),
-        staging_target_path: csi.paths.as_seen(directory),
+        staging_target_path: csi.path_for(&driver, directory),
     };
     if let Err(status) = driver.plugin.try_call::<_, Empty>("/csi.v1.Node/NodeUnstageVolume", request).await {
         csi.staging.certain.lock().remove(directory);
@@ -252,5 +260,24 @@ mod tests {
         assert_eq!(mounted_and_not(), (None, Some(false)), "missing");
         std::fs::create_dir(pod.join(DATA)).unwrap();
         assert_eq!(mounted_and_not(), (None, None), "read error");
+    }
+
+    #[tokio::test]
+    async fn a_volume_stays_staged_while_it_is_mounted_elsewhere_on_the_host() {
+        for (other, is_kept) in
+            [("/mnt/backup", true), ("/mnt/kubelet/plugins/kubernetes.io/csi/d/1/globalmount", false)]
+        {
+            let node = crate::volumes::sync_tests::Node::new();
+            let (csi, volume) = (&node.deps.csi, Volume { driver: "d".into(), handle: "h".into() });
+            let directory = volume.directory(&csi.paths.root);
+            record(&directory, &volume).unwrap();
+            node.mounts
+                .mounted
+                .lock()
+                .extend([directory.clone(), other.into()].map(|point| (point, "ext4".into())));
+            let error =
+                unstage(csi, &volume, &directory, csi.staging.begin_attempt(&directory)).await.unwrap_err();
+            assert_eq!(matches!(error, Error::NotRegistered(_)), !is_kept, "{error}");
+        }
     }
 }

@@ -145,8 +145,12 @@ pub async fn usage(csi: &Csi, driver: &str, handle: &str, path: &Path) -> Option
     let staging = staging_directory(&csi.paths.root, driver, handle);
     let request = NodeGetVolumeStatsRequest {
         volume_id: handle.to_owned(),
-        volume_path: csi.paths.as_seen(path),
-        staging_target_path: if is_listed(&staging) { csi.paths.as_seen(&staging) } else { String::new() },
+        volume_path: csi.path_for(&service, path),
+        staging_target_path: if is_listed(&staging) {
+            csi.path_for(&service, &staging)
+        } else {
+            String::new()
+        },
     };
     let answer = service.plugin.call("/csi.v1.Node/NodeGetVolumeStats", request).await;
     match answer {
@@ -252,7 +256,9 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     let root = &csi.paths.root;
     let own = directory(root, spec::uid(pod), &wanted.name);
     let target = own.join(if wanted.block { BLOCK_TARGET } else { TARGET });
-    let known = if csi.mounter.is_mount_point(&target)? { completed_record(&own) } else { None };
+    let is_there = csi.mounter.is_mount_point(&target)?
+        || is_listed(&target) && csi.without_mount.lock().contains(&target);
+    let known = if is_there { completed_record(&own) } else { None };
     let is_published = known.is_some();
     if known.is_some_and(|record| !record.contains_key(REPUBLISHED)) {
         return Ok(target);
@@ -300,7 +306,9 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     }
     let policy = known.fs_group_policy.as_deref().unwrap_or("ReadWriteOnceWithFSType");
     let ownership = Ownership::of(pod)
-        .filter(|_| by_driver.is_none() && !wanted.block && !is_published)
+        .filter(|_| by_driver.is_none() && !wanted.block)
+        // Republishing renews the files of an inline volume. A persistent one may be too large to walk each time.
+        .filter(|_| !is_published || wanted.ephemeral)
         .filter(|_| gives_to_group(policy, &wanted.fs_type, wanted.modes.as_deref(), wanted.read_only));
     if !is_published {
         record.insert(PENDING.into(), "true".into());
@@ -317,7 +325,7 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     let mut staging = String::new();
     if driver.capabilities.stages && !wanted.ephemeral {
         let directory = volume.directory(root);
-        staging = csi.paths.as_seen(&directory);
+        staging = csi.path_for(&driver, &directory);
         if !is_published && !csi.staging.is_certain(&directory) {
             let request = NodeStageVolumeRequest {
                 volume_id: wanted.handle.clone(),
@@ -355,7 +363,7 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
         volume_id: wanted.handle.clone(),
         publish_context,
         staging_target_path: staging,
-        target_path: csi.paths.as_seen(&target),
+        target_path: csi.path_for(&driver, &target),
         volume_capability: Some(capability),
         readonly: wanted.read_only,
         secrets: publish_secrets,
@@ -370,6 +378,9 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     }
     if record.remove(PENDING).is_some() {
         write_record(&own, &record)?;
+    }
+    if !csi.mounter.is_mount_point(&target)? {
+        csi.without_mount.lock().insert(target.clone());
     }
     Ok(target)
 }
@@ -434,50 +445,54 @@ pub fn recorded(root: &Path) -> Vec<(PathBuf, Strings)> {
     volumes.filter_map(read).collect()
 }
 
-/// Has drivers take back the volumes of a pod, before anything else of it is removed.
+/// Has drivers take back the volumes of a pod. One that fails or hangs must not keep the others on this node.
 pub async fn tear_down(csi: &Arc<Csi>, uid: &str) -> Result<(), Error> {
     csi.tokens.forget(uid);
-    for (directory, record) in
-        records_to_unpublish(&csi.paths.root, uid, |path| csi.mounter.is_mount_point(path))?
-    {
-        let volume = Volume::of(&record);
-        let driver = csi.driver(&volume.driver)?;
-        let _guard = csi.locks.lock(&volume.handle).await;
-        let block = directory.join(BLOCK_TARGET);
-        let target = if is_listed(&block) { block } else { directory.join(TARGET) };
-        let staging = volume.directory(&csi.paths.root);
-        let is_staged = driver.capabilities.stages && is_listed(&staging);
-        let is_inline = record.get("volumeLifecycleMode").is_some_and(|mode| mode == "Ephemeral");
-        // A driver that could not stage a volume has not published it either.
-        if is_staged || is_inline || !driver.capabilities.stages || csi.mounter.is_mount_point(&target)? {
-            let request = NodeUnpublishVolumeRequest {
-                volume_id: volume.handle.clone(),
-                target_path: csi.paths.as_seen(&target),
-            };
-            let answer = driver.plugin.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request).await;
-            if let Err(error) = answer {
-                // A driver that refused to publish a volume may not know it, and refuse this for ever too.
-                let is_unpublished = record.contains_key(PENDING) && !csi.mounter.is_mount_point(&target)?;
-                if !is_unpublished || !staging::is_final(&error.0) {
-                    return Err(error.into());
-                }
-                tracing::warn!(volume = volume.handle, %error, "failed to unpublish a volume whose setup had failed");
+    let records = records_to_unpublish(&csi.paths.root, uid, |path| csi.mounter.is_mount_point(path))?;
+    let calls = records.into_iter().map(|(directory, record)| unpublish(csi, directory, record));
+    futures::future::join_all(calls).await.into_iter().collect()
+}
+
+async fn unpublish(csi: &Arc<Csi>, directory: PathBuf, record: Strings) -> Result<(), Error> {
+    let volume = Volume::of(&record);
+    let driver = csi.driver(&volume.driver)?;
+    let _guard = csi.locks.lock(&volume.handle).await;
+    let block = directory.join(BLOCK_TARGET);
+    let target = if is_listed(&block) { block } else { directory.join(TARGET) };
+    let staging = volume.directory(&csi.paths.root);
+    let is_staged = driver.capabilities.stages && is_listed(&staging);
+    let is_inline = record.get("volumeLifecycleMode").is_some_and(|mode| mode == "Ephemeral");
+    // A driver that could not stage a volume has not published it either.
+    if is_staged || is_inline || !driver.capabilities.stages || csi.mounter.is_mount_point(&target)? {
+        let request = NodeUnpublishVolumeRequest {
+            volume_id: volume.handle.clone(),
+            target_path: csi.path_for(&driver, &target),
+        };
+        let answer = driver.plugin.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request).await;
+        if let Err(error) = answer {
+            // A driver that refused to publish a volume may not know it, and refuse this for ever too.
+            let is_unpublished = record.contains_key(PENDING) && !csi.mounter.is_mount_point(&target)?;
+            if !is_unpublished || !staging::is_final(&error.0) {
+                return Err(error.into());
             }
-        }
-        if csi.mounter.is_mount_point(&target)? {
-            return Err(Error::LeftMounted { driver: volume.driver, target });
-        }
-        let _ = std::fs::remove_dir(&target).or_else(|_| std::fs::remove_file(&target));
-        if is_staged {
-            // Releases that unstaged a volume with its last pod wrote no record of it.
-            staging::record(&staging, &volume)?;
-        }
-        std::fs::remove_file(directory.join(DATA))?;
-        csi.sizes.release(&csi.paths.root, &volume);
-        if is_staged {
-            staging::release(csi, volume);
+            tracing::warn!(volume = volume.handle, %error, "failed to unpublish a volume whose setup had failed");
         }
     }
+    if csi.mounter.is_mount_point(&target)? {
+        return Err(Error::LeftMounted { driver: volume.driver, target });
+    }
+    let _ = std::fs::remove_dir(&target).or_else(|_| std::fs::remove_file(&target));
+    if is_staged {
+        // Releases that unstaged a volume with its last pod wrote no record of it.
+        staging::record(&staging, &volume)?;
+    }
+    std::fs::remove_file(directory.join(DATA))?;
+    csi.without_mount.lock().remove(&target);
+    csi.sizes.release(&csi.paths.root, &volume);
+    if is_staged {
+        staging::release(csi, volume);
+    }
+    csi.node.changed.notify_one();
     Ok(())
 }
 
