@@ -1,6 +1,8 @@
 //! gRPC over unix sockets: a client for plugins ([`Plugin`]), and a server for calls from plugins and exporters
 //! ([`listen`] and [`serve`]).
 
+mod authority;
+
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
@@ -212,6 +214,8 @@ where
                 let answer = answer(request);
                 async move { Ok::<_, std::convert::Infallible>(answer.await) }
             });
+            let (received, sent) = stream.into_split();
+            let stream = tokio::io::join(authority::Reader::new(received), sent);
             let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
                 .serve_connection(TokioIo::new(stream), service)
                 .await;
@@ -233,5 +237,36 @@ mod tests {
         let _listener = UnixListener::bind(&short).unwrap();
         std::fs::rename(short, &long).unwrap();
         reachable(&long, Duration::ZERO).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn clients_that_give_the_sockets_path_as_authority_are_served() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        const HEADERS: u8 = 1;
+        const RESET: u8 = 3;
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("kubelet.sock");
+        let answer = |_| async { unimplemented("any") };
+        tokio::spawn(serve(listen(&socket).unwrap(), CancellationToken::new(), answer));
+        for (case, authority) in [
+            ("a host", &b"\x41\x09localhost"[..]),
+            ("an escaped path in Huffman code", b"\x41\x83\x54\x58\x47"),
+            ("a path", b"\x41\x09/a/b.sock"),
+            ("a name that is spelled out", b"\x40\x0a:authority\x04%2Fa"),
+        ] {
+            let mut client = UnixStream::connect(&socket).await.unwrap();
+            client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+            // The second call refers to the table entry that the first has made.
+            for (stream, field) in [(1, authority), (3, &b"\xbe"[..])] {
+                let head = [0, 0, 3 + field.len() as u8, HEADERS, 5, 0, 0, 0, stream, 0x83, 0x86, 0x84];
+                client.write_all(&[&head[..], field].concat()).await.unwrap();
+                let mut head = [0; 9];
+                while head[8] != stream || ![HEADERS, RESET].contains(&head[3]) {
+                    client.read_exact(&mut head).await.unwrap();
+                    client.read_exact(&mut vec![0; usize::from(head[2])]).await.unwrap();
+                }
+                assert_eq!(head[3], HEADERS, "{case}, stream {stream}");
+            }
+        }
     }
 }
