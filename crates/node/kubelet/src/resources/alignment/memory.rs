@@ -84,9 +84,11 @@ pub struct Memory {
 
 fn unused(machine: &Machine, reserved: &BTreeMap<usize, Amounts>) -> BTreeMap<usize, Node> {
     let node = |(id, memory): (&usize, &Amounts)| {
+        let huge: u64 = memory.iter().filter(|(name, _)| *name != "memory").map(|(_, size)| size).sum();
         let table = |(name, total): (&String, &u64)| {
             let kept = reserved.get(id).and_then(|r| r.get(name)).copied().unwrap_or(0);
-            let free = total.saturating_sub(kept);
+            // The kernel's total includes the huge pages.
+            let free = total.saturating_sub(kept + if name == "memory" { huge } else { 0 });
             let table = Table { total: *total, system_reserved: kept, allocatable: free, reserved: 0, free };
             (name.clone(), table)
         };
@@ -365,5 +367,17 @@ mod tests {
         memory.allocate("a", "main", &ask, Some(1), false).unwrap();
         assert_eq!(memory.nodes[&0].memory_map["memory"].free, 0);
         assert!(Memory::start(Path::new("/nowhere"), &Machine::default(), &BTreeMap::new()).is_err());
+    }
+
+    #[test]
+    fn huge_pages_are_not_given_out_as_ordinary_memory() {
+        let amounts = |gib: u64| Amounts::from([("memory".to_owned(), gib * GIB)]);
+        let mut with_pages = amounts(10);
+        with_pages.insert("hugepages-1Gi".into(), 6 * GIB);
+        let machine = Machine { memory: [(0, with_pages), (1, amounts(10))].into(), ..Machine::default() };
+        let mut memory = Memory::start(Path::new("/nowhere"), &machine, &[(0, amounts(1))].into()).unwrap();
+        memory.allocate("a", "c", &amounts(4), None, false).unwrap();
+        assert_eq!(memory.of("a", "c")[0].nodes, [1]);
+        assert_eq!(memory.allocatable().iter().map(|block| block.size / GIB).collect::<Vec<_>>(), [6, 3, 10]);
     }
 }
