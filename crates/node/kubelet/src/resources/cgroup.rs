@@ -32,6 +32,7 @@ pub struct BelowUsage {
     what: String,
     limit: u64,
     usage: u64,
+    old_limit: Option<u64>,
 }
 
 #[derive(Clone)]
@@ -260,7 +261,7 @@ impl Cgroups {
         self.cpu_quota && !(self.static_cpus && containers.any(|c| super::alignment::whole_cpus(pod, c) > 0))
     }
 
-    /// Creates the pod cgroup with the pod's total limits.
+    /// Creates the pod cgroup with the pod's total limits. Its memory limit is never lowered below its usage.
     pub fn make_pod(&self, pod: &Pod) -> io::Result<()> {
         let is_there = self.pod_dir("memory", pod).is_some_and(|dir| dir.exists());
         self.timed(if is_there { "update" } else { "create" }, || self.write_pod(pod))
@@ -283,11 +284,7 @@ impl Cgroups {
             (format!("container {:?}", container.name), self.container_dir("memory", pod, id), Some(own)),
             ("pod".to_owned(), self.pod_dir("memory", pod), pod_totals(pod).memory_limit),
         ] {
-            let Some(limit) = limit.filter(|limit| *limit > 0).map(|limit| limit as u64) else { continue };
-            let Some(memory) = dir.as_deref().and_then(cgroup_stats::memory) else { continue };
-            if memory.limit.is_none_or(|old| limit < old) && memory.usage >= limit {
-                return Err(BelowUsage { what, limit, usage: memory.usage });
-            }
+            check_memory_limit(what, dir.as_deref(), limit)?;
         }
         Ok(())
     }
@@ -296,6 +293,11 @@ impl Cgroups {
         let path = self.parent(pod);
         let mut totals = pod_totals(pod);
         totals.cpu_limit = totals.cpu_limit.filter(|_| self.has_cpu_quota(pod));
+        let dir = self.pod_dir("memory", pod);
+        if let Err(error) = check_memory_limit("pod".to_owned(), dir.as_deref(), totals.memory_limit) {
+            tracing::warn!(pod = spec::name(pod), %error, "the pod keeps its memory limit");
+            totals.memory_limit = error.old_limit.map(|limit| limit as i64);
+        }
         if self.systemd {
             slices::make(&path, &slice_properties(&totals, self.pids_max)).map_err(io::Error::other)?;
             return self.limit_hugepages(&slice_path(&path), pod);
@@ -446,13 +448,24 @@ impl Cgroups {
     }
 }
 
+fn check_memory_limit(what: String, dir: Option<&Path>, limit: Option<i64>) -> Result<(), BelowUsage> {
+    let Some(limit) = limit.filter(|limit| *limit > 0).map(|limit| limit as u64) else { return Ok(()) };
+    let Some(memory) = dir.and_then(cgroup_stats::memory) else { return Ok(()) };
+    if memory.limit.is_none_or(|old| limit < old) && memory.usage >= limit {
+        return Err(BelowUsage { what, limit, usage: memory.usage, old_limit: memory.limit });
+    }
+    Ok(())
+}
+
 /// A pod's limits as systemd names them; its infinity is the largest number.
 fn slice_properties(totals: &Totals, pids_max: Option<i64>) -> [(&'static str, u64); 4] {
     let weight = shares_to_weight(milli_to_shares(totals.cpu_request));
+    // Microseconds per second. systemd keeps whole percents, so runc rounds a container's quota up, and version 1
+    // refuses a quota above the parent's.
+    let quota = |milli: i64| (milli as u64).div_ceil(10).saturating_mul(10_000);
     [
         ("CPUWeight", weight as u64),
-        // Microseconds per second.
-        ("CPUQuotaPerSecUSec", totals.cpu_limit.map_or(u64::MAX, |milli| (milli * 1000).max(10_000) as u64)),
+        ("CPUQuotaPerSecUSec", totals.cpu_limit.map_or(u64::MAX, quota)),
         ("MemoryMax", totals.memory_limit.map_or(u64::MAX, |bytes| bytes as u64)),
         ("TasksMax", pids_max.map_or(u64::MAX, |limit| limit as u64)),
     ]
@@ -775,6 +788,15 @@ mod tests {
             let pod: Pod = serde_json::from_value(pod).unwrap();
             let refusal = groups.check_resize(&pod, &spec::spec(&pod).containers[0], "id").err();
             assert_eq!(refusal.map(|r| r.to_string()), want.map(|text| format!("attempting to {text}")));
+        }
+    }
+
+    #[test]
+    fn a_slices_quota_is_rounded_up_to_whole_percents() {
+        for (milli, want) in [(1, 10_000), (125, 130_000), (500, 500_000)] {
+            let totals =
+                Totals { cpu_request: 0, memory_request: 0, cpu_limit: Some(milli), memory_limit: None };
+            assert!(slice_properties(&totals, None).contains(&("CPUQuotaPerSecUSec", want)), "{milli}");
         }
     }
 }
