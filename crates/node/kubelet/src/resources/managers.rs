@@ -3,8 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
+use tokio_util::sync::CancellationToken;
 
 use super::alignment::machine::CpuSet;
 use super::alignment::{Alignment, unexpected};
@@ -17,6 +19,9 @@ use crate::model::observed::Observed;
 use crate::model::pods::Pods;
 use crate::model::spec;
 
+/// Orphans are known only once every source of pods has answered, and the API server may be the pod that waits.
+const ORPHANS_WAIT: Duration = Duration::from_secs(15);
+
 /// The managers of all kinds of resources.
 pub struct Managers {
     pub cgroups: Cgroups,
@@ -26,6 +31,7 @@ pub struct Managers {
     pub(super) pods: Arc<Pods>,
     /// Held while a pod's exclusive devices, CPUs and memory are allocated.
     allocation: tokio::sync::Mutex<()>,
+    orphans_released: CancellationToken,
     /// The requests that the cgroup of Burstable pods is weighed by.
     burstable_milli_cpu: parking_lot::Mutex<i64>,
 }
@@ -45,6 +51,7 @@ impl Managers {
             dra: Arc::new(Dra::new(root)?),
             pods,
             allocation: Default::default(),
+            orphans_released: CancellationToken::new(),
             burstable_milli_cpu: Default::default(),
         })
     }
@@ -55,12 +62,33 @@ impl Managers {
         if !self.alignment.is_active() && !self.devices.are_wanted(pod) {
             return Ok(());
         }
+        let may_wait =
+            observed.sandboxes.is_empty() && self.orphans().iter().any(|uid| uid != spec::uid(pod));
+        let outcome = self.try_allocate(pod, observed).await;
+        if outcome.is_ok() || !may_wait {
+            return outcome;
+        }
+        // A rejection is final, and the scheduler counts what deleted pods hold as free.
+        let _ = tokio::time::timeout(ORPHANS_WAIT, self.orphans_released.cancelled()).await;
+        self.try_allocate(pod, observed).await
+    }
+
+    async fn try_allocate(&self, pod: &Pod, observed: &Observed) -> Result<(), Refusal> {
         // Serialized, so that two pods cannot get the same device.
         let _guard = self.allocation.lock().await;
-        let (uid, alignment, devices) = (spec::uid(pod), &self.alignment, &self.devices);
         for other in self.pods.list().iter().filter(|other| other.is_inactive()) {
             self.release(&other.uid);
         }
+        let outcome = self.allocate_containers(pod, observed).await;
+        // The next pod may be waiting for the lock already.
+        if outcome.is_err() && !observed.instances.iter().any(|instance| instance.may_run()) {
+            self.release(spec::uid(pod));
+        }
+        outcome
+    }
+
+    async fn allocate_containers(&self, pod: &Pod, observed: &Observed) -> Result<(), Refusal> {
+        let (uid, alignment, devices) = (spec::uid(pod), &self.alignment, &self.devices);
         let nodes = alignment.nodes();
         // Resources of init containers that will have completed when later containers start.
         let (mut reusable, mut reusable_cpus) = (Named::new(), CpuSet::new());
@@ -117,6 +145,18 @@ impl Managers {
     pub fn release(&self, uid: &str) {
         self.devices.release(uid);
         self.alignment.release(uid);
+    }
+
+    /// UIDs of unknown pods that hold devices, CPUs or memory.
+    fn orphans(&self) -> Vec<String> {
+        let holders = self.devices.pods().into_iter().chain(self.alignment.pods());
+        holders.filter(|uid| self.pods.get(uid).is_none()).collect()
+    }
+
+    /// Releases what pods hold that were deleted while the kubelet was down. All other pods must be known by now.
+    pub fn release_orphans(&self) {
+        self.orphans().iter().for_each(|uid| self.release(uid));
+        self.orphans_released.cancel();
     }
 
     /// Weighs the cgroup of Burstable pods by their CPU requests, against Guaranteed and BestEffort pods.

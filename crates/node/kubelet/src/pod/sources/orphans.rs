@@ -31,8 +31,7 @@ pub async fn run(
         pods.synced().await;
         statics_read.cancelled().await;
         tokio::time::sleep(START_DELAY).await;
-        deps.resources.devices.retain(|uid| deps.pods.get(uid).is_some());
-        deps.resources.alignment.retain(|uid| deps.pods.get(uid).is_some());
+        deps.resources.release_orphans();
         loop {
             // CSI and DRA drivers may register long after the kubelet has started.
             retry(|| clean_up(&deps)).await;
@@ -112,7 +111,8 @@ async fn clean_up(deps: &Arc<Dependencies>) -> bool {
         tracing::warn!(%error, "failed to remove the logs of orphaned pods");
         done = false;
     }
-    done &= unprepare_claims(&deps.resources.dra, is_stopped).await;
+    let is_cleaned = |uid: &String| deps.pods.get(uid).is_some_and(|pod| pod.cleaned.is_cancelled());
+    done &= unprepare_claims(&deps.resources.dra, |uid| is_stopped(uid) || is_cleaned(uid)).await;
     for uid in &uids {
         if !is_stopped(uid) {
             continue;

@@ -284,11 +284,11 @@ impl Alignment {
         }
     }
 
-    /// Releases the allocations of pods that no longer exist.
-    pub fn retain(&self, is_there: impl Fn(&str) -> bool) {
+    /// UIDs of the pods that hold CPUs or memory.
+    pub(super) fn pods(&self) -> Vec<String> {
         let mut pods = self.cpus.lock().as_ref().map(Cpus::pods).unwrap_or_default();
         pods.extend(self.memory.lock().as_ref().map(Memory::pods).unwrap_or_default());
-        pods.iter().filter(|uid| !is_there(uid)).for_each(|uid| self.release(uid));
+        pods
     }
 
     /// A container's cpuset; `None` if CPUs are not managed.
@@ -390,7 +390,6 @@ pub async fn run(alignment: &Alignment, pods: &Pods, cri: &Cri, shutdown: &Cance
     let mut applied: BTreeMap<String, String> = BTreeMap::new();
     loop {
         let mut now: BTreeMap<String, String> = BTreeMap::new();
-        let mut failed = false;
         for pod in pods.list() {
             for instance in pod.observed().running() {
                 let Some(allowed) = alignment.allowed(&pod.uid, &instance.name) else { continue };
@@ -401,7 +400,6 @@ pub async fn run(alignment: &Alignment, pods: &Pods, cri: &Cri, shutdown: &Cance
                     };
                     if let Err(error) = cri.update_resources(&instance.id, resources).await {
                         tracing::debug!(container = instance.id, %error, "failed to update the container's cpuset");
-                        failed = true;
                         continue;
                     }
                 }
@@ -412,7 +410,8 @@ pub async fn run(alignment: &Alignment, pods: &Pods, cri: &Cri, shutdown: &Cance
         tokio::select! {
             () = shutdown.cancelled() => return,
             () = alignment.moved.notified() => {}
-            () = tokio::time::sleep(period), if failed => {}
+            // For updates that failed, and containers that their workers had not observed yet.
+            () = tokio::time::sleep(period) => {}
         }
     }
 }
@@ -443,34 +442,57 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn a_pod_that_is_aligned_as_a_whole_is_admitted_again_after_a_restart() {
-        let root = tempfile::tempdir().unwrap();
+    /// Starts the managers of a machine that has three CPUs for pods.
+    fn managers(root: &std::path::Path, whole_pods: bool) -> crate::resources::Managers {
         let place = |core| (core, machine::Place { core, ..Default::default() });
         let machine = Machine { cpus: (0..4).map(place).collect(), memory: [(0, Amounts::new())].into() };
+        let cpus = Cpus::start(root, machine.clone(), CpuOptions::default(), Ok(1)).unwrap();
+        let alignment = Alignment {
+            root: root.into(),
+            settings: Settings { topology: Policy::SingleNumaNode, whole_pods, ..Settings::default() },
+            machine,
+            cpus: Mutex::new(Some(cpus)),
+            memory: Mutex::default(),
+            moved: Notify::new(),
+        };
+        let cgroups = crate::resources::cgroup::Cgroups::detect(false, "", 1);
+        crate::resources::Managers::new(root, cgroups, alignment, Default::default()).unwrap()
+    }
+
+    /// Whether a pod gets two CPUs for each of its containers.
+    async fn admits(managers: &crate::resources::Managers, uid: &str, containers: &[&str]) -> bool {
         let size = serde_json::json!({"cpu": "2", "memory": "1Gi"});
+        let container =
+            |name| serde_json::json!({"name": name, "resources": {"requests": size, "limits": size}});
+        let containers: Vec<_> = containers.iter().map(container).collect();
+        let pod = serde_json::json!({"metadata": {"uid": uid}, "spec": {"containers": containers}});
+        managers.allocate(&serde_json::from_value(pod).unwrap(), &Default::default()).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_that_is_aligned_as_a_whole_is_admitted_again_after_a_restart() {
+        let root = tempfile::tempdir().unwrap();
         for (start, uid, is_admitted) in [(1, "a", true), (2, "a", true), (3, "b", false)] {
-            let cpus = Cpus::start(root.path(), machine.clone(), CpuOptions::default(), Ok(1)).unwrap();
-            let alignment = Alignment {
-                root: root.path().into(),
-                settings: Settings {
-                    topology: Policy::SingleNumaNode,
-                    whole_pods: true,
-                    ..Settings::default()
-                },
-                machine: machine.clone(),
-                cpus: Mutex::new(Some(cpus)),
-                memory: Mutex::default(),
-                moved: Notify::new(),
-            };
-            let cgroups = crate::resources::cgroup::Cgroups::detect(false, "", 1);
-            let managers =
-                crate::resources::Managers::new(root.path(), cgroups, alignment, Default::default()).unwrap();
-            let pod = serde_json::json!({"metadata": {"uid": uid},
-                "spec": {"containers": [{"name": "c", "resources": {"requests": size, "limits": size}}]}});
-            let pod: Pod = serde_json::from_value(pod).unwrap();
-            let outcome = managers.allocate(&pod, &Default::default()).await;
-            assert_eq!(outcome.is_ok(), is_admitted, "start {start}");
+            assert_eq!(admits(&managers(root.path(), true), uid, &["c"]).await, is_admitted, "start {start}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_rejected_pod_leaves_the_cpus_of_its_first_container_to_the_next_pod() {
+        let root = tempfile::tempdir().unwrap();
+        let managers = managers(root.path(), false);
+        assert!(!admits(&managers, "a", &["first", "second"]).await);
+        assert!(admits(&managers, "b", &["c"]).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_pod_waits_for_the_cpus_of_one_that_was_deleted_while_the_kubelet_was_down() {
+        let root = tempfile::tempdir().unwrap();
+        assert!(admits(&managers(root.path(), false), "a", &["c"]).await);
+        let managers = managers(root.path(), false);
+        let mut admission = std::pin::pin!(admits(&managers, "b", &["c"]));
+        assert!(futures::FutureExt::now_or_never(&mut admission).is_none());
+        managers.release_orphans();
+        assert!(admission.await);
     }
 }

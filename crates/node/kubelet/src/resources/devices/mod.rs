@@ -424,11 +424,9 @@ impl Devices {
         }
     }
 
-    /// Releases the devices of pods that no longer exist.
-    pub fn retain(&self, is_there: impl Fn(&str) -> bool) {
-        let gone: Vec<String> =
-            self.state.lock().allocations.keys().filter(|uid| !is_there(uid)).cloned().collect();
-        gone.iter().for_each(|uid| self.release(uid));
+    /// UIDs of the pods that hold devices.
+    pub(super) fn pods(&self) -> Vec<String> {
+        self.state.lock().allocations.keys().cloned().collect()
     }
 }
 
