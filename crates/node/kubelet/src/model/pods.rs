@@ -57,6 +57,7 @@ struct State {
     /// The worker has not yet decided whether the pod holds resources.
     awaits_admission: bool,
     deferred_resize: Option<Request>,
+    resized: Option<Arc<Pod>>,
     /// Why the worker was woken to retry its deferred resize, as the label `retry_trigger`.
     resize_trigger: Option<&'static str>,
     /// Mounted volumes, by name in the pod's spec.
@@ -106,6 +107,7 @@ impl PodHandle {
                 claims: None,
                 awaits_admission: true,
                 deferred_resize: None,
+                resized: None,
                 resize_trigger: None,
                 volumes: Arc::default(),
             }),
@@ -191,6 +193,15 @@ impl PodHandle {
             (!matches!(phase, Some("Failed" | "Succeeded"))).then(|| admission::claims(&pod))
         };
         Some((state.active_claims().or_else(expected)?, state.deferred_resize.clone()))
+    }
+
+    /// The pod as of the last resize that this kubelet accepted. Operations under way may have an older one.
+    pub fn resized(&self) -> Option<Arc<Pod>> {
+        self.state.lock().resized.clone()
+    }
+
+    pub fn set_resized(&self, pod: Arc<Pod>) {
+        self.state.lock().resized = Some(pod);
     }
 
     pub fn take_resize_trigger(&self) -> Option<&'static str> {

@@ -469,7 +469,8 @@ impl PodContext {
         };
         // The container may be restarting for a resize, and its limits cannot exceed the pod cgroup's. If the pod
         // shrinks, its cgroup is updated afterwards.
-        let resized = if restarts > 0 { deps.resources.cgroups.make_pod(&self.pod) } else { Ok(()) };
+        let may_differ = restarts > 0 || self.handle.resized().is_some();
+        let resized = if may_differ { self.update_cgroup(container) } else { Ok(()) };
         let (own, started) = (deps.clone(), id.clone());
         let start = async move { own.cri.start_container(&started).await };
         if let Err(text) = self.starts.run(start).await.map_err(|failure| failure.to_string()) {
@@ -477,7 +478,7 @@ impl PodContext {
             return Err(error("RunContainerError", text));
         }
         if resized.is_err()
-            && let Err(error) = deps.resources.cgroups.make_pod(&self.pod)
+            && let Err(error) = self.update_cgroup(container)
         {
             tracing::warn!(pod = self.handle.name, %error, "setting the pod's resources");
         }
@@ -584,18 +585,29 @@ impl PodContext {
         Ok(config)
     }
 
+    /// Gives the pod cgroup its limits, with the resizes of other containers that were accepted during this operation.
+    /// If `container` itself is outdated, it has to fit as it is, and its own resize follows.
+    fn update_cgroup(&self, container: &Container) -> std::io::Result<()> {
+        let latest = self.handle.resized().filter(|latest| {
+            spec::spec(latest).resources == spec::spec(&self.pod).resources
+                && spec::find(latest, &container.name)
+                    .is_none_or(|(_, own)| own.resources == container.resources)
+        });
+        self.deps.resources.cgroups.make_pod(latest.as_ref().unwrap_or(&self.pod))
+    }
+
     /// Applies the spec's resources to a running container, and resizes the pod cgroup to match.
     pub async fn resize(&self, id: &str, container: &Container) -> Result<(), Error> {
         self.deps.resources.cgroups.check_resize(&self.pod, container, id)?;
         self.deps.resources.balance_cpu();
         // The pod cgroup must be updated first when growing and last when shrinking; doing both covers either case.
-        let grown = self.deps.resources.cgroups.make_pod(&self.pod);
+        let grown = self.update_cgroup(container);
         let mut resources = self.deps.resources.cgroups.container_resources(&self.pod, container);
         self.deps.resources.alignment.lift_quota(spec::uid(&self.pod), &container.name, &mut resources);
         self.deps.cri.update_resources(id, resources).await?;
         match grown {
             Ok(()) => Ok(()),
-            Err(_) => Ok(self.deps.resources.cgroups.make_pod(&self.pod)?),
+            Err(_) => Ok(self.update_cgroup(container)?),
         }
     }
 
@@ -663,6 +675,10 @@ impl PodContext {
             self.remove().await?;
         }
         self.handle.cleaned.cancel();
+        // A pod that had ended before the kubelet started was not terminated here.
+        if self.deps.resources.dra.holds(&self.handle.uid) {
+            self.deps.leftovers.notify_one();
+        }
         Ok(())
     }
 }

@@ -95,7 +95,9 @@ impl Resize {
             }
             self.in_progress.get_or_insert_with(|| metrics.in_progress());
             deps.events.normal(&pod_reference(&desired), "ResizeStarted", summary("started", &desired, ""));
-            return Arc::new(desired);
+            let accepted = Arc::new(desired);
+            handle.set_resized(accepted.clone());
+            return accepted;
         };
         if reason_before != Some(reason) {
             let text = summary(reason, &desired, &message);

@@ -5,6 +5,7 @@
 mod api;
 mod calls;
 mod cases;
+mod resources;
 mod rules;
 mod runtime;
 mod seeds;
@@ -35,6 +36,8 @@ struct Simulation {
     /// Has all tasks of the kubelet, so that dropping it is a kill.
     process: tokio::runtime::Runtime,
     is_running: bool,
+    /// The one controller of the machine's cgroups.
+    controller: &'static str,
     directory: tempfile::TempDir,
 }
 
@@ -64,7 +67,8 @@ impl Simulation {
         std::fs::create_dir_all(&config.root_dir).unwrap();
         std::fs::File::create(config.root_dir.join("disk-reserve")).unwrap().set_len(16 << 20).unwrap();
         let (process, world) = (process(), Arc::new(Mutex::new(World::new(seed))));
-        Simulation { config, mounts: Arc::default(), world, process, is_running: false, directory }
+        let mounts = Arc::default();
+        Simulation { config, mounts, world, process, is_running: false, controller: "pids", directory }
     }
 
     fn world(&self) -> MutexGuard<'_, World> {
@@ -72,7 +76,7 @@ impl Simulation {
     }
 
     fn cgroups(&self) -> PathBuf {
-        self.directory.path().join("pids")
+        self.directory.path().join(self.controller)
     }
 
     /// Lets time pass, with a kubelet.

@@ -1,0 +1,106 @@
+//! Cases about pods' cgroups, CPUs and claims.
+
+use serde_json::{Value, json};
+
+use super::calls::Fault;
+use super::runtime::Program;
+use super::{Simulation, container, with};
+use crate::resources::alignment::machine::Machine;
+use crate::resources::dra::checkpoint::{self, Claim, Nothing};
+
+const POD: &str = "alpha";
+const SERVER: Program = Program { works: None, failures: 0, is_missing: false, stops: Some(1500) };
+
+fn limited(name: &str, program: Program, memory: &str) -> Value {
+    let resources = json!({"requests": {"memory": "1M"}, "limits": {"memory": memory}});
+    with(container(name, program), json!({"resources": resources}))
+}
+
+fn with_memory_cgroup(spec: Value) -> Simulation {
+    let mut sim = Simulation::new(0);
+    sim.controller = "memory";
+    sim.world().create(POD, spec);
+    sim.run(3000);
+    sim
+}
+
+fn pod_file(sim: &Simulation, name: &str) -> std::path::PathBuf {
+    sim.cgroups().join(format!("kubepods/burstable/pod{POD}/{name}"))
+}
+
+fn pod_limit(sim: &Simulation) -> String {
+    std::fs::read_to_string(pod_file(sim, "memory.limit_in_bytes")).unwrap()
+}
+
+fn resize_main(sim: &mut Simulation, memory: &str) {
+    sim.world().change(POD, json!({"spec": {"containers": [limited("main", SERVER, memory)]}}));
+    sim.run(30_000);
+}
+
+fn with_two_containers() -> Simulation {
+    with_memory_cgroup(
+        json!({"containers": [limited("main", SERVER, "50M"), limited("other", SERVER, "10M")]}),
+    )
+}
+
+fn crash_other(sim: &mut Simulation) {
+    let run = sim.world().runtime.select(|run| run.name == "other").pop().unwrap();
+    sim.world().exit(run, 1);
+    sim.run(3000);
+}
+
+#[test]
+fn a_restart_does_not_lower_the_pods_memory_limit_below_its_usage() {
+    let mut sim = with_two_containers();
+    std::fs::write(pod_file(&sim, "memory.usage_in_bytes"), "40000000").unwrap();
+    resize_main(&mut sim, "10M");
+    crash_other(&mut sim);
+    assert_eq!(pod_limit(&sim), "60000000");
+    std::fs::write(pod_file(&sim, "memory.usage_in_bytes"), "5000000").unwrap();
+    sim.run(10_000);
+    assert_eq!(pod_limit(&sim), "20000000");
+}
+
+#[test]
+fn a_slow_restart_does_not_undo_the_resize_of_another_container() {
+    let mut sim = with_two_containers();
+    sim.world().next_faults.extend([("CreateContainer", Fault::IsLate(15_000))]);
+    crash_other(&mut sim);
+    resize_main(&mut sim, "80M");
+    assert_eq!(pod_limit(&sim), "90000000");
+}
+
+#[test]
+fn a_resize_before_a_containers_first_start_reaches_the_pods_cgroup() {
+    let init = limited("init", Program { works: Some(15_000), ..SERVER }, "10M");
+    let mut sim =
+        with_memory_cgroup(json!({"initContainers": [init], "containers": [limited("main", SERVER, "50M")]}));
+    resize_main(&mut sim, "80M");
+    assert_eq!(pod_limit(&sim), "80000000");
+}
+
+#[test]
+fn the_cpuset_of_an_adopted_container_is_brought_up_to_date() {
+    let mut sim = Simulation::new(0);
+    sim.world().create(POD, json!({"containers": [container("main", SERVER)]}));
+    sim.run(3000);
+    sim.kill(1);
+    sim.config.alignment.static_cpus = true;
+    sim.config.alignment.reserved_cpus = Machine::detect().all();
+    sim.run(15_000);
+    let resources = sim.world().runtime.runs[0].config.linux.clone().unwrap().resources.unwrap();
+    assert_ne!(resources.cpuset_cpus, "");
+}
+
+#[test]
+fn claims_of_a_pod_that_was_marked_as_failed_while_the_node_was_down_are_unprepared() {
+    let mut sim = Simulation::new(0);
+    sim.world().create(POD, json!({"containers": [container("main", SERVER)]}));
+    sim.run(3000);
+    sim.reboot(0);
+    let claim = Claim { pods: [(POD.to_owned(), Nothing {})].into(), ..Claim::default() };
+    checkpoint::write(&sim.config.root_dir, vec![claim]).unwrap();
+    sim.world().change(POD, json!({"status": {"phase": "Failed"}}));
+    sim.run(120_000);
+    assert_eq!(checkpoint::read(&sim.config.root_dir).unwrap(), []);
+}
