@@ -1,6 +1,7 @@
 //! Plugins run in pods whose manifests name `/var/lib/kubelet`, wherever this kubelet keeps its files. A host path below
 //! that means the kubelet's own directory, and plugins get paths as they see them.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 const USUAL_ROOT: &str = "/var/lib/kubelet";
@@ -21,11 +22,20 @@ impl PluginPaths {
         }
     }
 
-    /// The name that a plugin has for the kubelet's directory, if its manifest was adapted to this kubelet. Its
-    /// container then lacks the usual one.
-    pub fn root_named_by(&self, endpoint: &Path) -> Option<PathBuf> {
+    /// The name that a plugin has for the kubelet's directory, if its manifest was adapted to this kubelet and its
+    /// container lacks the usual one.
+    pub async fn root_named_by(&self, endpoint: &Path) -> Option<PathBuf> {
         let is_root = |above: &&Path| above.canonicalize().is_ok_and(|real| real == self.root);
-        endpoint.ancestors().find(is_root).map(Path::to_owned)
+        let named = endpoint.ancestors().find(is_root)?;
+        let keeps_usual = file_system_of(endpoint).await.is_some_and(|top| self.has_usual_name_in(&top));
+        (!keeps_usual).then(|| named.to_owned())
+    }
+
+    /// Whether the pods' directories are at their usual path in the file system `top`.
+    fn has_usual_name_in(&self, top: &Path) -> bool {
+        let identity = |root: &Path| root.join("pods").metadata().ok().map(|meta| (meta.dev(), meta.ino()));
+        let usual = identity(&top.join(USUAL_ROOT.trim_start_matches('/')));
+        usual.is_some() && usual == identity(&self.root)
     }
 
     /// How a plugin sees a path of this kubelet's. `root` is from [`Self::root_named_by`].
@@ -34,6 +44,12 @@ impl PluginPaths {
         let seen = path.strip_prefix(&self.root).map_or_else(|_| path.to_owned(), |rest| root.join(rest));
         seen.display().to_string()
     }
+}
+
+/// The root directory of the process that listens on a socket.
+async fn file_system_of(socket: &Path) -> Option<PathBuf> {
+    let pid = tokio::net::UnixStream::connect(socket).await.ok()?.peer_cred().ok()?.pid()?;
+    Some(format!("/proc/{pid}/root").into())
 }
 
 #[cfg(test)]
@@ -52,5 +68,20 @@ mod tests {
             assert_eq!(paths.host_path(Path::new(named)), Path::new(host));
         }
         assert_eq!(paths.as_seen(None, Path::new("/data/kubelet/pods/u")), "/var/lib/kubelet/pods/u");
+    }
+
+    #[test]
+    fn only_this_kubelets_pods_count_as_mounted_at_the_usual_path() {
+        let [root, container] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let paths = PluginPaths { root: root.path().into() };
+        let (own, usual) = (root.path().join("pods"), container.path().join("var/lib/kubelet/pods"));
+        assert!(!paths.has_usual_name_in(container.path()));
+        for directory in [&own, &usual] {
+            std::fs::create_dir_all(directory).unwrap();
+        }
+        assert!(!paths.has_usual_name_in(container.path()));
+        std::fs::remove_dir(&usual).unwrap();
+        std::os::unix::fs::symlink(&own, &usual).unwrap();
+        assert!(paths.has_usual_name_in(container.path()));
     }
 }

@@ -47,7 +47,7 @@ async fn connect(csi: &Csi, info: &PluginInfo) -> Result<(), Error> {
     let types = capabilities.capabilities.iter().filter_map(|c| c.rpc.as_ref()).map(|rpc| rpc.r#type());
     let capabilities = Capabilities::of(types);
     enter(csi, &info.name, Some(&node)).await?;
-    let root = csi.paths.root_named_by(Path::new(&info.endpoint));
+    let root = csi.paths.root_named_by(Path::new(&info.endpoint)).await;
     csi.drivers.lock().insert(info.name.clone(), Driver { plugin, capabilities, root });
     tracing::info!(driver = info.name, "a CSI driver has registered");
     Ok(())
