@@ -197,17 +197,20 @@ mod tests {
     #[test]
     fn an_automount_point_is_mounted_before_it_is_opened() {
         for (volume, part) in [("", "tracing"), ("tracing", ".")] {
+            if !prerequisites::root() {
+                return;
+            }
             let (mounter, directory) = (Mounter::default(), tempfile::tempdir().unwrap());
             let (top, point) = (directory.path(), directory.path().join("tracing"));
             if mounter.mount(Some("none".as_ref()), top, Some("debugfs"), MsFlags::empty(), None).is_err() {
-                return prerequisites::missing("root, to mount debugfs");
+                return prerequisites::kernel_lacks("debugfs");
             }
             let device = |path: &Path| fs::metadata(path).map(|meta| meta.dev());
             let opened =
                 is_listed(&point).then(|| device(&path_of(&open(&top.join(volume), part.as_ref())?)));
             let outer = device(top);
             mounter.detach(top, true).unwrap();
-            let Some(opened) = opened else { return prerequisites::missing("`tracing` in debugfs") };
+            let Some(opened) = opened else { return prerequisites::kernel_lacks("`tracing` in debugfs") };
             assert_ne!(opened.unwrap(), outer.unwrap(), "{volume:?} {part:?}");
         }
     }
