@@ -48,6 +48,8 @@ async fn follow(deps: &Arc<Dependencies>, mut logind: Logind) {
     while logind.shutdown.changed().await.is_ok() {
         let begins = *logind.shutdown.borrow_and_update();
         announce(&deps.node, &deps.events, begins);
+        // Workers report a disruption at once: after the last exit there may be no time left.
+        deps.pods.list().iter().for_each(|pod| pod.observe_again());
         if begins {
             tracing::info!("the machine is being shut down; stopping pods");
             stop_all(deps).await;
@@ -55,7 +57,6 @@ async fn follow(deps: &Arc<Dependencies>, mut logind: Logind) {
             logind.release();
         } else {
             tracing::info!("the shutdown was called off; starting pods again");
-            deps.pods.list().iter().for_each(|pod| pod.observe_again());
         }
     }
 }

@@ -44,6 +44,8 @@ pub struct Inputs<'a> {
     pub runtime: &'a str,
     /// Containers are not started any more.
     pub terminating: bool,
+    /// The machine is being shut down.
+    pub shutting_down: bool,
     pub verdict: Option<&'a Verdict>,
 }
 
@@ -131,6 +133,13 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
     if i.verdict.is_some_and(|v| v.disruption) {
         let text = i.verdict.map(|v| v.message.clone()).unwrap_or_default();
         conditions.put("DisruptionTarget", true, "TerminationByKubelet", text);
+    } else if i.shutting_down
+        && !matches!(old_phase, "Failed" | "Succeeded")
+        && spec::spec(pod).restart_policy.as_deref() == Some("Never")
+        && i.observed.instances.iter().any(|run| run.running() || run.interrupted)
+    {
+        // This pod does not restart after the boot, and its Job need not count that as a failure.
+        conditions.put("DisruptionTarget", true, "TerminationByKubelet", "The node is shutting down.".into());
     }
     if let Some((reason, message)) = i.resize_pending {
         conditions.put("PodResizePending", true, reason, message.clone());

@@ -23,6 +23,7 @@ struct Case {
     ready: bool,
     started: bool,
     terminating: bool,
+    shutting_down: bool,
     holds_resources: bool,
     verdict: Option<Verdict>,
 }
@@ -38,6 +39,7 @@ impl Default for Case {
             ready: true,
             started: true,
             terminating: false,
+            shutting_down: false,
             holds_resources: false,
             verdict: None,
         }
@@ -78,6 +80,7 @@ impl Case {
             resize_pending: None,
             runtime: "containerd",
             terminating: self.terminating,
+            shutting_down: self.shutting_down,
             verdict: self.verdict.as_ref(),
         })
     }
@@ -300,4 +303,22 @@ fn a_container_that_is_not_restarted_is_terminated_even_if_its_start_failed() {
         ..Case::default()
     };
     assert!(case.status().container_statuses.unwrap().remove(0).state.unwrap().terminated.is_some());
+}
+
+#[test]
+fn a_shutdown_is_a_disruption_of_the_pods_that_it_ends_for_good() {
+    let stopped = Arc::new(Instance { interrupted: true, ..Instance::clone(&instance("a", Exited, 143)) });
+    for (policy, phase, run, shutting_down, want) in [
+        ("Never", "Running", instance("a", Running, 0), true, true),
+        ("Never", "Running", stopped.clone(), true, true),
+        ("Never", "Running", stopped.clone(), false, false),
+        ("Never", "Running", instance("a", Exited, 1), true, false),
+        ("Never", "Failed", stopped.clone(), true, false),
+        ("OnFailure", "Running", stopped, true, false),
+    ] {
+        let (pod, old) = (spec(policy, json!([]), json!([{"name": "a"}])), json!({"phase": phase}));
+        let status = Case { pod, old, instances: vec![run], shutting_down, ..Case::default() }.status();
+        let is_disrupted = status.conditions.iter().flatten().any(|c| c.type_ == "DisruptionTarget");
+        assert_eq!(is_disrupted, want, "{policy} {phase} {shutting_down}");
+    }
 }

@@ -434,9 +434,10 @@ impl Worker {
             health
         };
         // The machine's shutdown stops pods without their workers.
-        let is_stopped = !matches!(state.stage, Stage::Running | Stage::Terminating { .. })
-            || deps.node.going_down.load(Ordering::Acquire);
+        let shutting_down = deps.node.going_down.load(Ordering::Acquire);
+        let is_stopped = !matches!(state.stage, Stage::Running | Stage::Terminating { .. }) || shutting_down;
         let new = status::generate(&status::Inputs {
+            shutting_down,
             devices: &devices,
             holds_resources: !is_stopped || deps.resources.dra.holds(uid),
             resources: &resources,
