@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail};
+use clap::builder::{OsStringValueParser, TypedValueParser as _};
 use component::{accepted_flags, ignored_flags};
 use futures::future::BoxFuture;
 use jiff::SignedDuration;
@@ -352,7 +353,7 @@ pub struct Flags {
     #[arg(long, value_name = "DOMAIN")]
     pub cluster_domain: Option<String>,
     /// The resolver configuration that pods inherit.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = OsStringValueParser::new().map(PathBuf::from))]
     pub resolv_conf: Option<PathBuf>,
     /// Maximum number of pods on this node.
     #[arg(long, value_name = "N")]
@@ -454,7 +455,7 @@ ignored_flags! {
 
 impl Flags {
     /// The merged configuration files, and their location.
-    fn file(&self) -> Result<(Vec<u8>, String)> {
+    fn file(&self, defaults: &Config) -> Result<(Vec<u8>, String)> {
         let (text, place) = match &self.config {
             Some(path) => (
                 std::fs::read(path).with_context(|| format!("reading {}", path.display()))?,
@@ -462,10 +463,11 @@ impl Flags {
             ),
             None => (br#"{"kind": "KubeletConfiguration"}"#.to_vec(), "flags".to_owned()),
         };
+        let hard = self.config.is_some().then_some(&defaults.eviction_hard);
         match &self.config_dir {
             None => Ok((text, place)),
             Some(directory) => Ok((
-                drop_in::merge(&text, directory).with_context(|| format!("in {place}"))?,
+                drop_in::merge(&text, hard, directory).with_context(|| format!("in {place}"))?,
                 format!("{place} with {}", directory.display()),
             )),
         }
@@ -474,8 +476,13 @@ impl Flags {
     /// Applies the configuration file and then the flags to `config`.
     pub fn apply(&self, config: &mut Config) -> Result<()> {
         if self.config.is_some() || self.config_dir.is_some() || !self.file_settings.0.is_empty() {
-            let (text, place) = self.file()?;
-            let warnings = file::apply(&text, &self.file_settings.0, config);
+            let (text, place) = self.file(config)?;
+            let mut settings = self.file_settings.0.clone();
+            if let Some(endpoint) = &self.container_runtime_endpoint {
+                // `imageServiceEndpoint` is checked against it.
+                settings.insert("containerRuntimeEndpoint".into(), endpoint.as_str().into());
+            }
+            let warnings = file::apply(&text, &settings, config);
             for warning in warnings.with_context(|| format!("in {place}"))? {
                 tracing::warn!("{place}: {warning}");
             }
@@ -529,7 +536,10 @@ impl Flags {
             config.systemd_cgroup = parse_driver(driver)?;
         }
         for taint in listed(&self.register_with_taints) {
-            config.taints.push(parse_taint(taint)?);
+            let taint = parse_taint(taint)?;
+            // The API refuses a Node that has a taint twice.
+            config.taints.retain(|other| (&other.key, &other.effect) != (&taint.key, &taint.effect));
+            config.taints.push(taint);
         }
         for pair in listed(&self.node_labels) {
             let (key, value) =
@@ -555,6 +565,7 @@ impl Flags {
         if !self.kube_reserved.is_empty() {
             config.kube_reserved = pairs(&self.kube_reserved, '=')?;
         }
+        alignment::reserve_listed_cpus(config);
         config.containerd.systemd_cgroup = config.systemd_cgroup;
         Ok(())
     }
@@ -683,5 +694,53 @@ mod tests {
             let flags = Flags { hostname_override: Some(given.into()), ..Flags::default() };
             assert_eq!(configured("", flags).unwrap().node_name, want);
         }
+    }
+
+    #[test]
+    fn a_drop_in_with_one_hard_threshold_keeps_the_others() {
+        let directory = tempfile::tempdir().unwrap();
+        let text = "kind: KubeletConfiguration\nevictionHard: {memory.available: 1Gi}";
+        std::fs::write(directory.path().join("memory.conf"), text).unwrap();
+        for (file, count) in [("", 5), ("evictionHard: {pid.available: '9'}", 2), ("evictionHard: {}", 1)] {
+            let flags = Flags { config_dir: Some(directory.path().into()), ..Flags::default() };
+            let hard = configured(file, flags).unwrap().eviction_hard;
+            assert_eq!((hard["memory.available"].as_str(), hard.len()), ("1Gi", count), "{file}");
+        }
+    }
+
+    #[test]
+    fn a_taint_in_both_the_file_and_the_flag_is_registered_once() {
+        let flags = Flags { register_with_taints: vec!["a=new:NoSchedule".into()], ..Flags::default() };
+        let config = configured("registerWithTaints: [{key: a, effect: NoSchedule}]", flags).unwrap();
+        assert_eq!(config.taints, [parse_taint("a=new:NoSchedule").unwrap()]);
+    }
+
+    #[test]
+    fn a_list_of_reserved_cpus_overrides_the_quantities_of_flags() {
+        let (system_reserved, kube_reserved) = (vec!["memory=1Mi".into()], vec!["cpu=100m".into()]);
+        let flags = Flags { system_reserved, kube_reserved, ..Flags::default() };
+        let config = configured("reservedSystemCPUs: '0'", flags).unwrap();
+        let cpu =
+            [&config.system_reserved, &config.kube_reserved].map(|all| all.get("cpu").map(String::as_str));
+        assert_eq!(cpu, [Some("1"), None]);
+    }
+
+    #[test]
+    fn the_image_service_may_be_the_runtime_itself() {
+        for (in_file, flag, is_valid) in
+            [("/a", None, true), ("/b", Some("/a"), true), ("/a", Some("/b"), false)]
+        {
+            let file = format!("imageServiceEndpoint: /a\ncontainerRuntimeEndpoint: {in_file}");
+            let flags = Flags { container_runtime_endpoint: flag.map(Into::into), ..Flags::default() };
+            assert_eq!(configured(&file, flags).is_ok(), is_valid, "{in_file} {flag:?}");
+        }
+    }
+
+    #[test]
+    fn the_flag_for_the_resolver_file_may_be_empty() {
+        let command = <Flags as clap::Args>::augment_args(clap::Command::new("kubelet"));
+        let matches = command.try_get_matches_from(["kubelet", "--resolv-conf="]).unwrap();
+        let flags = clap::FromArgMatches::from_arg_matches(&matches).unwrap();
+        assert_eq!(configured("", flags).unwrap().resolv_conf, PathBuf::new());
     }
 }

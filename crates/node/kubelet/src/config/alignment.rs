@@ -112,12 +112,19 @@ impl FileAlignment {
             let cpus = machine::parse(&text).filter(|cpus| !cpus.is_empty());
             let cpus =
                 cpus.ok_or_else(|| anyhow!("reservedSystemCPUs: {text:?} is no list such as 0-1,8"))?;
-            // An explicit CPU list overrides the reserved quantities.
-            config.kube_reserved.remove("cpu");
-            config.system_reserved.insert("cpu".into(), cpus.len().to_string());
             settings.reserved_cpus = cpus;
         }
+        reserve_listed_cpus(config);
         Ok(())
+    }
+}
+
+/// An explicit CPU list overrides the reserved quantities.
+pub(super) fn reserve_listed_cpus(config: &mut Config) {
+    let cpus = &config.alignment.reserved_cpus;
+    if !cpus.is_empty() {
+        config.kube_reserved.remove("cpu");
+        config.system_reserved.insert("cpu".into(), cpus.len().to_string());
     }
 }
 

@@ -6,10 +6,15 @@ use anyhow::{Context as _, Result, anyhow};
 use apimachinery::patch::merge_patch;
 
 use super::file;
+use crate::model::thresholds::Texts;
 
-/// Merges the directory's files into the configuration, in order. Returns JSON.
-pub(super) fn merge(configuration: &[u8], directory: &Path) -> Result<Vec<u8>> {
+/// Merges the directory's files into the configuration, in order. Returns JSON. If the configuration has no hard
+/// thresholds, the files change those of `default_hard` one by one.
+pub(super) fn merge(configuration: &[u8], default_hard: Option<&Texts>, directory: &Path) -> Result<Vec<u8>> {
     let mut merged = file::settings(configuration)?;
+    if let Some(hard) = default_hard.filter(|_| merged["evictionHard"].is_null()) {
+        merged["evictionHard"] = serde_json::json!(hard);
+    }
     for path in files(directory).with_context(|| format!("reading {}", directory.display()))? {
         let place = || path.display().to_string();
         let text = std::fs::read(&path).with_context(place)?;
@@ -56,12 +61,12 @@ mod tests {
         let base =
             format!("{HEAD}maxPods: 1\nsystemReserved: {{memory: 1Gi}}\nclusterDNS: [10.0.0.1]\nport: 7\n");
         let merged: Value =
-            serde_json::from_slice(&merge(base.as_bytes(), directory.path()).unwrap()).unwrap();
+            serde_json::from_slice(&merge(base.as_bytes(), None, directory.path()).unwrap()).unwrap();
         let want = json!({"apiVersion": "kubelet.config.k8s.io/v1beta1", "kind": "KubeletConfiguration", "maxPods": 3, "port": 7,
             "systemReserved": {"memory": "1Gi", "cpu": "1"}, "clusterDNS": ["10.0.0.2"]});
         assert_eq!(merged, want);
         write("30-c.conf", "maxPods: many\n");
-        let error = format!("{:#}", merge(base.as_bytes(), directory.path()).unwrap_err());
+        let error = format!("{:#}", merge(base.as_bytes(), None, directory.path()).unwrap_err());
         assert!(error.contains("30-c.conf: line 3: maxPods: expected an integer"), "{error}");
     }
 }

@@ -356,7 +356,10 @@ pub(super) fn apply(bytes: &[u8], flags: &Map<String, Value>, config: &mut Confi
                 problem.message = format!("expected {}", kind.name());
                 return Err(problem.into());
             }
-            if is_met(*kind, value, anyway) {
+            let runtime = file.value["containerRuntimeEndpoint"]
+                .as_str()
+                .or(config.container_runtime_endpoint.as_deref());
+            if is_met(*kind, value, anyway) || *name == "imageServiceEndpoint" && value.as_str() == runtime {
                 continue;
             }
             problem.message = "this setting has no effect: this kubelet does not support it".to_owned();
