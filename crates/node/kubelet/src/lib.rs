@@ -85,7 +85,9 @@ async fn run_with(
         Some(endpoint) => endpoint.clone(),
         None => {
             config.containerd.systemd_cgroup = config.systemd_cgroup;
-            config.containerd.ensure().await?;
+            if handles.cri.is_none() {
+                config.containerd.ensure().await?;
+            }
             config.containerd.endpoint()
         }
     };
@@ -115,13 +117,10 @@ async fn run_with(
     // Paths below it are compared with the mount table, in which symbolic links are resolved.
     config.root_dir = config.root_dir.canonicalize().context("resolving the root directory")?;
     let cgroups = handles.cgroups.unwrap_or_else(|| prepare_cgroups(&config, &machine));
-    let image_dir =
-        cri.image_fs_info().await.ok().and_then(|i| i.image_filesystems.into_iter().next()?.fs_id);
-    let image_dir = image_dir.map(|f| f.mountpoint).filter(|path| std::path::Path::new(path).exists());
     let runtime = RuntimeInfo {
         name: version.runtime_name,
         version: version.runtime_version,
-        image_dir: image_dir.map_or_else(|| config.containerd.root.clone(), Into::into),
+        image_dir: image_dir(&cri, &config).await,
     };
     let cgroups = cgroups.counted(metrics.cgroup_calls());
     let events = client.recorder("kubelet", config.node_name.clone());
@@ -236,6 +235,27 @@ async fn run_with(
         tracing::warn!("some of the kubelet's tasks did not end in time");
     }
     Ok(())
+}
+
+/// A directory on the disk that has the images. With one that does not exist, pods would be evicted before any image is
+/// removed, and regardless of their layers.
+async fn image_dir(cri: &cri::Cri, config: &Config) -> std::path::PathBuf {
+    let mut answer = cri.image_fs_info().await;
+    for _ in 0..4 {
+        if matches!(answer, Err(cri::CriError::Unavailable(_) | cri::CriError::Failed(_))) {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            answer = cri.image_fs_info().await;
+        }
+    }
+    let named = answer.ok().and_then(|info| info.image_filesystems.into_iter().next()?.fs_id);
+    match named.map(|id| std::path::PathBuf::from(id.mountpoint)).filter(|path| path.exists()) {
+        Some(path) => path,
+        None if config.container_runtime_endpoint.is_none() => config.containerd.root.clone(),
+        None => {
+            tracing::warn!("the container runtime's disk for images is not known; assuming the kubelet's");
+            config.root_dir.clone()
+        }
+    }
 }
 
 fn prepare_cgroups(config: &Config, machine: &Machine) -> Cgroups {

@@ -19,6 +19,8 @@ pub struct NodeState {
     pub going_down: AtomicBool,
     /// The last observed node pressure conditions.
     pub pressure: Mutex<Pressure>,
+    /// Set while the runtime has not listed its pods for minutes.
+    pub listing_problem: Mutex<Option<String>>,
     /// Notified when the node's status may have changed.
     pub changed: Notify,
 }

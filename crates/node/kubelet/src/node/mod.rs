@@ -33,8 +33,8 @@ const RECHECK: Duration = Duration::from_millis(250);
 const RECHECK_LATER: Duration = Duration::from_secs(2);
 /// Every start has a few checks that find the node not ready.
 const CHECKS_BEFORE_WARNING: u32 = 40;
-/// A runtime that hangs sends no event, so it is asked this often.
-const RUNTIME_CHECK: Duration = Duration::from_secs(30);
+/// A runtime that hangs or loses its network sends no event, so it is asked this often.
+const RUNTIME_CHECK: Duration = Duration::from_secs(10);
 /// The timeout of node requests: a connection can die silently.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -87,6 +87,10 @@ async fn register(deps: &Arc<StatusDependencies>) -> bool {
             Ok(_) => return true,
             Err(RequestError::Unreachable) => {}
             Err(error) => tracing::warn!(%error, "registering the node"),
+        }
+        // Static pods run meanwhile, and the API server may be one of them.
+        if deps.cri.status(false).await.is_err() {
+            revive_runtime(deps).await;
         }
         if !deps.tasks.pause(Duration::from_millis(500)).await {
             return false;
@@ -189,11 +193,8 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
                 }
             }
         }
-        if !ready && deps.config.container_runtime_endpoint.is_none() && deps.cri.version().await.is_err() {
-            // The managed containerd has exited: start a new one, which adopts its shims.
-            if let Err(error) = deps.config.containerd.ensure().await {
-                tracing::warn!(error = format!("{error:#}"), "starting containerd again");
-            }
+        if !ready {
+            revive_runtime(deps).await;
         }
         let settled = sent.is_some() && ready;
         unready_checks = if settled { 0 } else { unready_checks + 1 };
@@ -236,10 +237,20 @@ async fn restore_labels(deps: &StatusDependencies, node: &Node) {
     }
 }
 
+/// If the managed containerd has exited, starts a new one, which adopts its shims.
+async fn revive_runtime(deps: &StatusDependencies) {
+    if deps.config.container_runtime_endpoint.is_none()
+        && deps.cri.version().await.is_err()
+        && let Err(error) = deps.config.containerd.ensure().await
+    {
+        tracing::warn!(error = format!("{error:#}"), "starting containerd again");
+    }
+}
+
 async fn runtime_fails(deps: &StatusDependencies) {
     loop {
         tokio::time::sleep(RUNTIME_CHECK).await;
-        if deps.cri.version().await.is_err() {
+        if !status::runtime_problems(&deps.cri.status(false).await).is_empty() {
             return;
         }
     }

@@ -17,7 +17,8 @@ use serde_json::Value;
 use super::StatusDependencies;
 use crate::config::Config;
 use crate::host::machine::architecture;
-use crate::runtime::cri::api::RuntimeCondition;
+use crate::runtime::cri;
+use crate::runtime::cri::api::{RuntimeCondition, StatusResponse};
 
 pub const VERSION: &str = concat!("v1.36.2+isopod.", env!("CARGO_PKG_VERSION"));
 
@@ -165,32 +166,36 @@ fn runtime_problem(condition: &RuntimeCondition) -> Option<String> {
     Some(format!("{what}: {kind}=false reason:{reason} message:{message}"))
 }
 
+pub fn runtime_problems(answer: &cri::Result<StatusResponse>) -> Vec<String> {
+    match answer {
+        Ok(answer) => answer.status.iter().flat_map(|s| &s.conditions).filter_map(runtime_problem).collect(),
+        Err(error) => vec![format!("container runtime is down: {error}")],
+    }
+}
+
 /// The status, and whether the node can run pods.
 pub async fn compute(deps: &Arc<StatusDependencies>, old: &NodeStatus) -> (NodeStatus, bool) {
     let runtime = deps.cri.status(false).await;
-    let (mut problems, mut handlers, mut features) = (Vec::new(), Vec::new(), None);
-    match &runtime {
-        Err(error) => problems.push(format!("container runtime is down: {error}")),
-        Ok(answer) => {
-            problems.extend(answer.status.iter().flat_map(|s| &s.conditions).filter_map(runtime_problem));
-            handlers = answer
-                .runtime_handlers
-                .iter()
-                .map(|h| NodeRuntimeHandler {
-                    name: Some(h.name.clone()),
-                    features: h.features.as_ref().map(|f| NodeRuntimeHandlerFeatures {
-                        recursive_read_only_mounts: Some(f.recursive_read_only_mounts),
-                        user_namespaces: Some(f.user_namespaces),
-                    }),
-                })
-                .collect();
-            // containerd lists them in another order each time.
-            handlers.sort_by(|a: &NodeRuntimeHandler, b| a.name.cmp(&b.name));
-            features = answer
-                .features
-                .as_ref()
-                .map(|f| NodeFeatures { supplemental_groups_policy: Some(f.supplemental_groups_policy) });
-        }
+    let (mut problems, mut handlers, mut features) = (runtime_problems(&runtime), Vec::new(), None);
+    problems.extend(deps.node.listing_problem.lock().clone());
+    if let Ok(answer) = &runtime {
+        handlers = answer
+            .runtime_handlers
+            .iter()
+            .map(|h| NodeRuntimeHandler {
+                name: Some(h.name.clone()),
+                features: h.features.as_ref().map(|f| NodeRuntimeHandlerFeatures {
+                    recursive_read_only_mounts: Some(f.recursive_read_only_mounts),
+                    user_namespaces: Some(f.user_namespaces),
+                }),
+            })
+            .collect();
+        // containerd lists them in another order each time.
+        handlers.sort_by(|a: &NodeRuntimeHandler, b| a.name.cmp(&b.name));
+        features = answer
+            .features
+            .as_ref()
+            .map(|f| NodeFeatures { supplemental_groups_policy: Some(f.supplemental_groups_policy) });
     }
     if deps.node.going_down.load(Ordering::Acquire) {
         problems.push("node is shutting down".to_owned());

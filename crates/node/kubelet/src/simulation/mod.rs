@@ -5,6 +5,7 @@
 mod api;
 mod calls;
 mod cases;
+mod node;
 mod resources;
 mod rules;
 mod runtime;

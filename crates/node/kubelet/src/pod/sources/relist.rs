@@ -6,20 +6,40 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::pod::Dependencies;
 use crate::runtime::cri::api::{ContainerState, PodSandboxState};
 use crate::runtime::cri::{self, POD_UID_LABEL};
 
 const PERIOD: Duration = Duration::from_secs(60);
+/// No worker can act without the lists. After this long the node is not ready, so that its pods go elsewhere.
+const UNLISTED_MAX: Duration = Duration::from_secs(180);
+/// The period from then on, so that the node is soon ready again.
+const RETRY: Duration = Duration::from_secs(2);
 
 /// Notifies `orphans` when the runtime has something of an unknown pod.
 pub async fn run(deps: Arc<Dependencies>, orphans: Arc<Notify>) {
-    while deps.tasks.pause(PERIOD).await {
-        match deps.tasks.shutdown.run_until_cancelled(compare(&deps)).await {
-            Some(Ok(true)) => orphans.notify_one(),
-            Some(Err(error)) => tracing::debug!(%error, "listing the runtime's containers"),
-            _ => {}
+    let (mut listed_at, mut period) = (Instant::now(), PERIOD);
+    while deps.tasks.pause(period).await {
+        let problem = match deps.tasks.shutdown.run_until_cancelled(compare(&deps)).await {
+            None => return,
+            Some(Ok(has_orphans)) => {
+                if has_orphans {
+                    orphans.notify_one();
+                }
+                listed_at = Instant::now();
+                None
+            }
+            Some(Err(error)) => {
+                tracing::debug!(%error, "listing the runtime's containers");
+                (listed_at.elapsed() >= UNLISTED_MAX)
+                    .then(|| format!("container runtime does not list its pods: {error}"))
+            }
+        };
+        period = if problem.is_some() { RETRY } else { PERIOD };
+        if std::mem::replace(&mut *deps.node.listing_problem.lock(), problem.clone()) != problem {
+            deps.node.changed.notify_one();
         }
     }
 }

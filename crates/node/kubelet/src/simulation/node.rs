@@ -1,0 +1,57 @@
+//! The node while its runtime is in trouble.
+
+use super::calls::{self, Fault};
+use super::{Simulation, world};
+
+fn is_ready(sim: &Simulation) -> bool {
+    let conditions = sim.world().api.node["status"]["conditions"].clone();
+    conditions.as_array().unwrap().iter().any(|c| c["type"] == "Ready" && c["status"] == "True")
+}
+
+#[test]
+fn a_ready_node_soon_notices_that_its_network_is_down() {
+    let mut sim = Simulation::new(0);
+    for is_down in [false, true, false] {
+        sim.world().runtime.network_is_down = is_down;
+        sim.run(15_000);
+        assert_eq!(is_ready(&sim), !is_down);
+    }
+}
+
+#[test]
+fn a_node_is_not_ready_once_its_runtime_has_listed_no_pods_for_minutes() {
+    let mut sim = Simulation::new(0);
+    sim.run(3000);
+    sim.world().next_faults.extend(vec![("ListPodSandbox", Fault::Fails); 1000]);
+    sim.run(130_000);
+    assert!(is_ready(&sim));
+    sim.run(120_000);
+    assert!(!is_ready(&sim));
+    sim.world().end_faults();
+    sim.run(65_000);
+    assert!(is_ready(&sim));
+}
+
+#[test]
+fn the_own_containerd_is_started_again_while_the_node_cannot_register() {
+    let mut sim = Simulation::new(0);
+    sim.config.container_runtime_endpoint = None;
+    // A start makes the root directory, and fails at this one before it runs a program.
+    sim.config.containerd.cni_bin_dir = "/dev/null/bin".into();
+    sim.world().api.down_until = 1_000_000;
+    sim.run(3000);
+    assert!(!sim.config.containerd.root.exists());
+    sim.world().restart_runtime(100_000);
+    sim.run(15_000);
+    assert!(sim.config.containerd.root.exists());
+}
+
+#[test]
+fn the_disk_of_the_images_is_asked_for_again_and_else_taken_for_the_kubelets() {
+    let sim = Simulation::new(0);
+    sim.world().next_faults.extend([("ImageFsInfo", Fault::Fails); 2]);
+    let cri = calls::connect(sim.world.clone());
+    let both = futures::future::join(world::pass(&sim.world, 60_000), crate::image_dir(&cri, &sim.config));
+    let ((), directory) = sim.process.block_on(both);
+    assert_eq!((&directory, sim.world().next_faults.len()), (&sim.config.root_dir, 0));
+}
