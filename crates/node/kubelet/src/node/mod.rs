@@ -142,6 +142,7 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
     let mut sent_at: Option<tokio::time::Instant> = None;
     let mut cidr_reported = String::new();
     let (mut announced, mut unschedulable) = (false, false);
+    let mut runtime = status::RuntimeHealth::default();
     let mut unready_checks = 0u32;
     let mut known_uid: Option<String> = None;
     loop {
@@ -173,7 +174,7 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
             }
         }
         let old_status = old.status.clone().unwrap_or_default();
-        let (new, ready) = status::compute(deps, &old_status).await;
+        let (new, ready) = status::compute(deps, &old_status, runtime.ask(&deps.cri).await).await;
         let comparable = status::comparable(&new);
         let overdue = sent_at.is_none_or(|at| at.elapsed() >= deps.config.node_status_report_frequency);
         if overdue || sent.as_ref() != Some(&comparable) || status::contradicts(&old_status, &new) {
@@ -193,10 +194,10 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
                 }
             }
         }
-        if !ready {
+        if runtime.is_down() {
             revive_runtime(deps).await;
         }
-        let settled = sent.is_some() && ready;
+        let settled = sent.is_some() && ready && !runtime.is_down();
         unready_checks = if settled { 0 } else { unready_checks + 1 };
         if unready_checks == CHECKS_BEFORE_WARNING
             && let Some(condition) = new.conditions.iter().flatten().find(|c| c.type_ == "Ready" && !ready)

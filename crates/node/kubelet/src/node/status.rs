@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{
@@ -13,6 +14,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use serde_json::Value;
+use tokio::time::Instant;
 
 use super::StatusDependencies;
 use crate::config::Config;
@@ -33,6 +35,10 @@ const DECLARED_FEATURES: [&str; 4] = [
 
 /// The annotation that tells a cloud controller manager which addresses the node uses.
 pub const PROVIDED_IP: &str = "alpha.kubernetes.io/provided-node-ip";
+
+/// How long the runtime's last answer stands in for it. Containers outlast its restart, whereas the pods of a node that
+/// is not ready leave their Services and may be evicted.
+const RUNTIME_GRACE: Duration = Duration::from_secs(30);
 
 /// Resources by name.
 type Amounts = BTreeMap<String, Quantity>;
@@ -166,6 +172,33 @@ fn runtime_problem(condition: &RuntimeCondition) -> Option<String> {
     Some(format!("{what}: {kind}=false reason:{reason} message:{message}"))
 }
 
+/// Asks the runtime for its status, and bridges short outages.
+#[derive(Default)]
+pub struct RuntimeHealth {
+    last: Option<StatusResponse>,
+    down_since: Option<Instant>,
+}
+
+impl RuntimeHealth {
+    pub async fn ask(&mut self, runtime: &cri::Cri) -> cri::Result<StatusResponse> {
+        let asked_at = Instant::now();
+        match runtime.status(false).await {
+            Ok(answer) => {
+                (self.last, self.down_since) = (Some(answer.clone()), None);
+                Ok(answer)
+            }
+            Err(error) => {
+                let is_short = self.down_since.get_or_insert(asked_at).elapsed() < RUNTIME_GRACE;
+                self.last.clone().filter(|_| is_short).ok_or(error)
+            }
+        }
+    }
+
+    pub fn is_down(&self) -> bool {
+        self.down_since.is_some()
+    }
+}
+
 pub fn runtime_problems(answer: &cri::Result<StatusResponse>) -> Vec<String> {
     match answer {
         Ok(answer) => answer.status.iter().flat_map(|s| &s.conditions).filter_map(runtime_problem).collect(),
@@ -174,8 +207,11 @@ pub fn runtime_problems(answer: &cri::Result<StatusResponse>) -> Vec<String> {
 }
 
 /// The status, and whether the node can run pods.
-pub async fn compute(deps: &Arc<StatusDependencies>, old: &NodeStatus) -> (NodeStatus, bool) {
-    let runtime = deps.cri.status(false).await;
+pub async fn compute(
+    deps: &Arc<StatusDependencies>,
+    old: &NodeStatus,
+    runtime: cri::Result<StatusResponse>,
+) -> (NodeStatus, bool) {
     let (mut problems, mut handlers, mut features) = (runtime_problems(&runtime), Vec::new(), None);
     problems.extend(deps.node.listing_problem.lock().clone());
     if let Ok(answer) = &runtime {

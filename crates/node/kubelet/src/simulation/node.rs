@@ -55,3 +55,14 @@ fn the_disk_of_the_images_is_asked_for_again_and_else_taken_for_the_kubelets() {
     let ((), directory) = sim.process.block_on(both);
     assert_eq!((&directory, sim.world().next_faults.len()), (&sim.config.root_dir, 0));
 }
+
+#[test]
+fn a_node_stays_ready_through_a_short_restart_of_its_runtime() {
+    let mut sim = Simulation::new(0);
+    for (down_for, stays_ready) in [(20_000, true), (20_000, true), (40_000, false)] {
+        sim.run(5000);
+        sim.world().restart_runtime(down_for);
+        sim.run(down_for - 1000);
+        assert_eq!(is_ready(&sim), stays_ready, "{down_for}");
+    }
+}
