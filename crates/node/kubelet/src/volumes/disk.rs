@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, MsFlags};
+use nix::sys::statvfs::{FsFlags, statvfs};
 
 use super::mounter::Mounter;
 use crate::host::locks::Locks;
@@ -186,6 +187,20 @@ pub async fn bind_with(
     path: &Path,
     options: &[String],
 ) -> Result<(), Error> {
+    // `mount` replaces the flags of the source with those that it is given.
+    let source = place.to_owned();
+    let has = crate::host::files::blocking(move || {
+        statvfs(&source).map(|found| found.flags()).map_err(io::Error::from)
+    })
+    .await?;
+    let restrictions = [
+        (FsFlags::ST_RDONLY, "ro"),
+        (FsFlags::ST_NOSUID, "nosuid"),
+        (FsFlags::ST_NODEV, "nodev"),
+        (FsFlags::ST_NOEXEC, "noexec"),
+    ];
+    let kept = restrictions.into_iter().filter(|(flag, _)| has.contains(*flag)).map(|(_, name)| name);
+    let options: Vec<&str> = options.iter().map(String::as_str).chain(kept).collect();
     let (options, place, path) =
         (format!("bind,{}", options.join(",")), place.to_string_lossy(), path.to_string_lossy());
     succeed(mounter, Path::new("mount"), &["-t", "none", "-o", &options, &place, &path], &[]).await.map(drop)
@@ -222,6 +237,23 @@ mod tests {
             std::fs::write(&path, content).unwrap();
             assert_eq!(is_empty(&Mounter::default(), path.to_str().unwrap()).await.unwrap(), empty, "{name}");
         }
+    }
+
+    #[tokio::test]
+    async fn mount_options_do_not_lift_the_restrictions_of_a_directory() {
+        if !prerequisites::root() {
+            return;
+        }
+        let (mounter, [source, target]) =
+            (Mounter::default(), [(); 2].map(|()| tempfile::tempdir().unwrap()));
+        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+        crate::volumes::in_memory::mount_tmpfs(&mounter, source.path(), flags, "").unwrap();
+        let bound = bind_with(&mounter, source.path(), target.path(), &["noatime".into()]).await;
+        let has = statvfs(target.path()).map(|found| found.flags());
+        let detached = [&target, &source].map(|point| mounter.detach(point.path(), false));
+        assert!(bound.is_ok() && detached == [Ok(()); 2], "{bound:?} {detached:?}");
+        let want = FsFlags::ST_NOSUID | FsFlags::ST_NODEV | FsFlags::ST_NOEXEC | FsFlags::ST_NOATIME;
+        assert_eq!(has.unwrap() & want, want);
     }
 
     #[tokio::test]
