@@ -17,12 +17,13 @@ use super::setup::{Outcome, Persistent, Setup, VolumeType};
 use super::{Dependencies, block, disk, host_path};
 use crate::host::files::blocking;
 use crate::host::locks::Locks;
+use crate::host::mount_table::as_mounted;
 use crate::model::events::pod_reference;
 use crate::model::mounted::{Measure, Mounted};
 
 const PLUGIN: &str = "local-volume";
 
-/// By volume: two pods may use it first.
+/// By a volume's mount point and by its source: two pods may use either first.
 static LOCKS: Locks = Locks::new();
 
 #[derive(Debug, thiserror::Error)]
@@ -92,6 +93,12 @@ fn is_used(mounter: &Mounter, root: &Path, name: &str) -> io::Result<bool> {
     Ok(points.iter().any(|point| point.ends_with(&of_volume)))
 }
 
+/// Whether pods have the directory that is mounted at `path` elsewhere too, through whichever volume.
+fn is_shared(mounter: &Mounter, root: &Path, path: &Path) -> io::Result<bool> {
+    let (pods, own) = (root.join("pods").canonicalize()?, as_mounted(path));
+    Ok(mounter.table()?.points_like(path).iter().any(|point| *point != own && point.starts_with(&pods)))
+}
+
 /// A reader must not take the files from their group, or open them to its own.
 pub(super) fn ownership(pod: &Pod, volume: &PersistentVolume) -> Option<Ownership> {
     Ownership::of(pod).filter(|_| !is_claimed_read_only(pod, volume))
@@ -115,7 +122,8 @@ async fn set_up(
 
     let kind = metadata(&from).await?.file_type();
     let (place, options) = (mounts(root).join(name), mount_options(volume));
-    let _guard = LOCKS.lock(&place.to_string_lossy()).await;
+    let real = tokio::fs::canonicalize(&from).await?;
+    let _guards = LOCKS.lock_all([&place, &real].map(|path| path.display().to_string()).into()).await;
     if kind.is_block_device() {
         if !mounter.is_mount_point(&place)? {
             std::fs::create_dir_all(&place)?;
@@ -126,7 +134,6 @@ async fn set_up(
     } else if !kind.is_dir() {
         return Err(Error::UnsupportedFile(from));
     }
-    let is_shared = is_used(mounter, root, name)?;
     // Not on the thread: after a cancellation, that must not recreate a mount point that teardown has removed.
     std::fs::create_dir_all(path)?;
     // A disk has its options already.
@@ -137,7 +144,7 @@ async fn set_up(
         blocking(move || disk::bind_existing(&own, &from, &target)).await?;
     }
     let Some(ownership) = ownership(pod, volume) else { return Ok(()) };
-    if is_shared {
+    if is_shared(mounter, root, path)? {
         let (wanted, has) = (ownership.group, metadata(path).await?.gid());
         if wanted != has {
             let text = format!(

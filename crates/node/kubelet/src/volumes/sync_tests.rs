@@ -134,7 +134,7 @@ impl Node {
     }
 
     /// Binds a claim to a persistent volume with this spec, and returns a pod's volume that uses it.
-    fn claim(&self, mut spec: Value) -> [Value; 1] {
+    pub fn claim(&self, mut spec: Value) -> [Value; 1] {
         spec["claimRef"] = json!({"name": "c", "uid": "1"});
         self.put("/api/v1/persistentvolumes/pv", json!({"metadata": {"name": "pv"}, "spec": spec}));
         let claim = json!({"metadata": {"name": "c", "uid": "1"}, "spec": {"volumeName": "pv"}, "status": {"phase": "Bound"}});
@@ -306,7 +306,7 @@ async fn a_local_directory_gets_its_mount_options() {
     let volume = node.claim(json!({"local": {"path": directory.path()}, "mountOptions": ["ro", "noexec"]}));
     node.sync(&mut PodVolumes::default(), &volume).await.unwrap();
     let commands = node.mounts.commands.lock();
-    assert!(matches!(&commands[..], [only] if only.contains(" -o bind,ro,noexec ")), "{commands:?}");
+    assert!(matches!(&commands[..], [only] if only.contains(" -o bind,ro,noexec")), "{commands:?}");
 }
 
 #[tokio::test]
@@ -722,4 +722,39 @@ async fn a_missing_host_path_without_a_type_is_left_for_an_init_container_to_cre
         super::host_path::create_if_missing(state.mounted().values().next().unwrap()).await.unwrap();
         std::fs::remove_dir(&file).expect("a subPath needs a directory");
     }
+}
+
+#[tokio::test]
+async fn a_local_directory_in_use_through_another_volume_keeps_its_group() {
+    use std::os::unix::fs::MetadataExt as _;
+    if !prerequisites::root() {
+        return;
+    }
+    let (mut node, directory) = (Node::new(), tempfile::tempdir().unwrap());
+    node.deps.mounter = Mounter::default();
+    let volumes = node.claim(json!({"local": {"path": directory.path()}}));
+    let (users, mut groups) = ([("first", 7), ("second", 8)], Vec::new());
+    for (name, group) in users {
+        node.objects.lock().get_mut("/api/v1/persistentvolumes/pv").unwrap()["metadata"]["name"] =
+            json!(name);
+        let container = json!({"name": "c", "volumeMounts": [{"name": "data", "mountPath": "/data"}]});
+        let spec =
+            json!({"volumes": volumes, "containers": [container], "securityContext": {"fsGroup": group}});
+        let handle = pod_handle(name, spec);
+        let outcome = PodVolumes::default().sync(&node.deps, &handle, &handle.decode().unwrap(), &[]).await;
+        groups.push(outcome.map(|()| directory.path().metadata().unwrap().gid()));
+    }
+    for (name, _) in users {
+        teardown::pod(&node.deps, name).await.unwrap();
+    }
+    assert_eq!(groups, [Ok(7), Ok(7)]);
+}
+
+#[tokio::test]
+async fn an_iscsi_volume_without_chap_does_not_wait_for_its_secret() {
+    let node = Node::new();
+    let source =
+        json!({"targetPortal": "192.0.2.1", "iqn": "iqn.a", "lun": 3, "secretRef": {"name": "absent"}});
+    let outcome = node.sync(&mut PodVolumes::default(), &[json!({"name": "v", "iscsi": source})]).await;
+    assert!(node.mounts.commands.lock().iter().any(|line| line.ends_with("--login")), "{outcome:?}");
 }

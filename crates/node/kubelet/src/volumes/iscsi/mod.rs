@@ -220,9 +220,10 @@ async fn set_up(
     if is_persistent {
         check_attached(deps, &disk).await?;
     }
-    let named = source.secret_ref.map(|secret| {
-        (secret.namespace.unwrap_or_else(|| namespace.to_owned()), secret.name.unwrap_or_default())
-    });
+    let named =
+        source.secret_ref.filter(|_| source.chap_auth_discovery || source.chap_auth_session).map(|secret| {
+            (secret.namespace.unwrap_or_else(|| namespace.to_owned()), secret.name.unwrap_or_default())
+        });
     let secret = secrets(&deps.client, &named).await?;
     let part = |wanted: bool, prefix: &str| {
         secret
