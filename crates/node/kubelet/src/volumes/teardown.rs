@@ -8,7 +8,7 @@ use std::path::Path;
 use nix::mount::MntFlags;
 
 use super::mounter::Mounter;
-use super::{Dependencies, block, iscsi, local, pod_dir, volume_dir};
+use super::{Dependencies, block, in_memory, iscsi, local, pod_dir, volume_dir};
 use crate::host::files::{blocking, entries, remove_tree};
 use crate::model::mounted::{Measure, Mounted};
 
@@ -21,7 +21,15 @@ pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error
         let mounter = mounter.clone();
         blocking(move || unmount_below(&mounter, &subpaths)).await?;
     }
-    let unpublished = super::csi::volumes::tear_down(&deps.csi, uid).await;
+    let own = {
+        let (mounter, root, uid) = (mounter.clone(), root.clone(), uid.to_owned());
+        blocking(move || remove_own_volumes(&mounter, &root, &uid))
+    };
+    let (unpublished, removed) = futures::join!(super::csi::volumes::tear_down(&deps.csi, uid), own);
+    if let Err(error) = removed {
+        // Removing the pod's directory tries again.
+        tracing::warn!(uid, %error, "failed to remove a pod's own volumes");
+    }
     let uid = uid.to_owned();
     if unpublished.is_err() {
         // Another node may be waiting for them.
@@ -29,6 +37,18 @@ pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error
         return unpublished;
     }
     Ok(blocking(move || remove_pod_dir(&mounter, &root, &uid)).await?)
+}
+
+/// Frees the node's disk and memory without waiting for a driver, which may itself be down for lack of them.
+fn remove_own_volumes(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<()> {
+    for plugin in in_memory::PLUGINS.into_iter().chain(["empty-dir", "configmap"]) {
+        let directory = volume_dir(root, uid, plugin, "");
+        if directory.exists() {
+            unmount_below(mounter, &directory)?;
+            remove_tree(&directory)?;
+        }
+    }
+    Ok(())
 }
 
 /// Writes out what is cached for volumes that stay mounted: their drivers and the network may stop before they are
