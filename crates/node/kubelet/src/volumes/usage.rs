@@ -80,7 +80,7 @@ pub struct Usages(Arc<Mutex<HashMap<PathBuf, Known>>>);
 
 impl Usages {
     /// `None` where it is not known.
-    pub async fn of(&self, drivers: &Csi, mounted: &Mounted) -> Option<Usage> {
+    pub async fn of(&self, drivers: &Arc<Csi>, mounted: &Mounted) -> Option<Usage> {
         let path = mounted.path.clone();
         {
             let mut known = self.0.lock();
@@ -92,9 +92,9 @@ impl Usages {
         match &mounted.measure {
             Measure::Nothing => None,
             Measure::Driver { driver, handle } => {
-                let usage = csi::usage(drivers, driver, handle, &path).await;
-                self.keep(path, usage, false);
-                usage
+                let (drivers, driver, handle) = (drivers.clone(), driver.clone(), handle.clone());
+                self.measure(path.clone(), async move { csi::usage(&drivers, &driver, &handle, &path).await })
+                    .await
             }
             Measure::Device => self.read(path, Usage::of_device).await,
             Measure::Files => self.read(path, Usage::of_files).await,
@@ -106,12 +106,24 @@ impl Usages {
         self.0.lock().insert(path, Known { at: Instant::now(), usage, measuring });
     }
 
-    /// A measurement that outlasts its request is cached for a later one.
     async fn read(&self, path: PathBuf, measure: fn(&Path) -> Option<Usage>) -> Option<Usage> {
+        self.measure(
+            path.clone(),
+            async move { tokio::task::spawn_blocking(move || measure(&path)).await.ok()? },
+        )
+        .await
+    }
+
+    /// A measurement that outlasts its request is cached for a later one.
+    async fn measure(
+        &self,
+        path: PathBuf,
+        work: impl Future<Output = Option<Usage>> + Send + 'static,
+    ) -> Option<Usage> {
         self.keep(path.clone(), None, true);
         let usages = self.clone();
-        let task = tokio::task::spawn_blocking(move || {
-            let usage = measure(&path);
+        let task = tokio::spawn(async move {
+            let usage = work.await;
             usages.keep(path, usage, false);
             usage
         });
@@ -140,7 +152,7 @@ mod tests {
         assert!(usages.0.lock().get(&path).is_some_and(|known| known.measuring && known.usage.is_none()));
         let _ = reading.await;
         while usages.0.lock()[&path].measuring {
-            std::thread::sleep(Duration::from_millis(5));
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert_eq!(usages.0.lock()[&path].usage.map(|usage| usage.used), Some(1));
     }
