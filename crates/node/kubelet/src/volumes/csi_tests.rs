@@ -2,12 +2,14 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::csi::api::{Empty, NodePublishVolumeRequest};
+use super::csi::api::{Empty, NodePublishVolumeRequest, NodeUnpublishVolumeRequest};
+use super::csi::{Capabilities, staging};
 use super::sync_tests::{Node, pod_handle};
 use super::{PodVolumes, teardown, volume_dir};
 use crate::plugins::{Handler as _, PluginInfo, grpc};
@@ -57,6 +59,89 @@ impl Driver {
     }
 }
 
+/// A driver of one persistent volume, which it stages, measures and expands.
+#[derive(Default)]
+struct DiskDriver {
+    /// The method of each call, without `Node`.
+    calls: Mutex<Vec<String>>,
+    unpublished: Mutex<Vec<String>>,
+    hangs_at: Mutex<&'static str>,
+    refuses: Mutex<&'static str>,
+}
+
+impl DiskDriver {
+    fn start(node: &Node) -> Arc<DiskDriver> {
+        let (driver, socket) = (Arc::new(DiskDriver::default()), node.deps.paths.root.join("d/csi.sock"));
+        let own = driver.clone();
+        let answer = move |request| own.clone().answer(request);
+        tokio::spawn(grpc::serve(grpc::listen(&socket).unwrap(), CancellationToken::new(), answer));
+        let capabilities =
+            Capabilities { stages: true, measures: true, expands: true, ..Capabilities::default() };
+        node.deps.csi.add_driver(
+            "d",
+            super::csi::Driver { plugin: grpc::Plugin::new(&socket), capabilities, root: None },
+        );
+        require_republish(node, false);
+        driver
+    }
+
+    async fn answer(
+        self: Arc<Self>,
+        request: http::Request<hyper::body::Incoming>,
+    ) -> http::Response<tonic::body::Body> {
+        let method = request.uri().path().trim_start_matches("/csi.v1.Node/Node").to_owned();
+        self.calls.lock().push(method.clone());
+        if method == *self.hangs_at.lock() {
+            std::future::pending::<()>().await;
+        }
+        let result =
+            if method == *self.refuses.lock() { Err(tonic::Status::internal("no")) } else { Ok(Empty {}) };
+        if method != "UnpublishVolume" {
+            return grpc::unary(request, |_: Empty| async { result }).await;
+        }
+        grpc::unary(request, move |call: NodeUnpublishVolumeRequest| async move {
+            self.unpublished.lock().push(call.target_path);
+            result
+        })
+        .await
+    }
+
+    fn count(&self, method: &str) -> usize {
+        self.calls.lock().iter().filter(|call| *call == method).count()
+    }
+}
+
+fn require_republish(node: &Node, required: bool) {
+    let spec = json!({"attachRequired": false, "requiresRepublish": required});
+    node.put("/apis/storage.k8s.io/v1/csidrivers/d", json!({"metadata": {}, "spec": spec}));
+}
+
+/// The claim of a [`DiskDriver`]'s volume, which counts as mounted from now on.
+fn mounted_disk(node: &Node) -> [Value; 1] {
+    let target = volume_dir(&node.deps.paths.root, "u", "csi", "pv/mount");
+    node.mounts.mounted.lock().push((target, "ext4".into()));
+    node.claim(json!({"csi": {"driver": "d", "volumeHandle": "h"}, "capacity": {"storage": "2Gi"}}))
+}
+
+/// Well below the time that a driver has for a call.
+async fn soon<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(Duration::from_secs(15), work).await.expect("still waiting")
+}
+
+async fn until(condition: impl Fn() -> bool) {
+    soon(async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+}
+
+/// Every background task of a volume has a reference.
+async fn until_idle(node: &Node) {
+    until(|| Arc::strong_count(&node.deps.csi) == 1).await;
+}
+
 fn volume_of(driver: &str) -> Value {
     json!({"name": driver, "csi": {"driver": driver}})
 }
@@ -104,6 +189,7 @@ async fn a_volume_that_is_no_mount_is_published_once() {
     for _ in 0..2 {
         node.sync(&mut state, &[volume_of("d")]).await.unwrap();
     }
+    until_idle(&node).await;
     assert_eq!(driver.published.lock().len(), 1);
 }
 
@@ -122,7 +208,7 @@ async fn files_that_a_driver_renews_in_an_inline_volume_are_given_to_the_group()
     for file in ["first", "renewed"].map(|name| target.join(name)) {
         crate::host::files::replace(&file, b"key").unwrap();
         state.sync(&node.deps, &handle, &handle.decode().unwrap(), &[]).await.unwrap();
-        assert_eq!(file.metadata().unwrap().permissions().mode() & 0o777, 0o660, "{file:?}");
+        until(|| file.metadata().unwrap().permissions().mode() & 0o777 == 0o660).await;
     }
 }
 
@@ -139,4 +225,115 @@ async fn a_call_whose_driver_dies_has_no_final_result() {
         grpc::Plugin::new(&socket).try_call::<_, Empty>("/csi.v1.Node/NodeStageVolume", Empty {}).await;
     let status = answer.unwrap_err();
     assert!(!super::csi::staging::is_final(&status), "{status:?}");
+}
+
+#[tokio::test]
+async fn a_volume_of_an_earlier_kubelet_is_staged_and_published_again_and_usable_meanwhile() {
+    let (node, mut state) = (Node::new(), PodVolumes::default());
+    let (volume, root) = (mounted_disk(&node), &node.deps.paths.root);
+    let record = br#"{"driverName": "d", "volumeHandle": "h", "volumeLifecycleMode": "Persistent"}"#;
+    crate::host::files::replace(&volume_dir(root, "u", "csi", "pv/vol_data.json"), record).unwrap();
+    node.sync(&mut state, &volume).await.expect("usable before its driver has registered");
+    let driver = DiskDriver::start(&node);
+    for (refused, method, count) in [("StageVolume", "StageVolume", 2), ("", "PublishVolume", 1)] {
+        *driver.refuses.lock() = refused;
+        soon(async {
+            while driver.count(method) < count {
+                node.sync(&mut state, &volume).await.unwrap();
+                assert!(driver.count("StageVolume") == 0 || staging::volumes(root).len() == 1);
+            }
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn a_driver_that_begins_to_require_republishing_gets_it_for_running_pods() {
+    let (node, mut state) = (Node::new(), PodVolumes::default());
+    let (driver, volume) = (DiskDriver::start(&node), mounted_disk(&node));
+    node.sync(&mut state, &volume).await.unwrap();
+    require_republish(&node, true);
+    node.sync(&mut state, &volume).await.unwrap();
+    until(|| driver.count("PublishVolume") == 2).await;
+    assert_eq!(driver.count("StageVolume"), 1);
+}
+
+#[tokio::test]
+async fn a_driver_that_hangs_does_not_hold_up_the_refresh_of_a_pods_volumes() {
+    for (method, calls) in [("PublishVolume", 2), ("ExpandVolume", 1)] {
+        let (node, mut state) = (Node::new(), PodVolumes::default());
+        let (driver, volume) = (DiskDriver::start(&node), mounted_disk(&node));
+        require_republish(&node, true);
+        node.sync(&mut state, &volume).await.unwrap();
+        let claim = json!({"metadata": {"name": "c", "uid": "1"}, "spec": {"volumeName": "pv"},
+            "status": {"phase": "Bound", "capacity": {"storage": "1Gi"}}});
+        node.put("/api/v1/namespaces/n/persistentvolumeclaims/c", claim);
+        *driver.hangs_at.lock() = method;
+        for _ in 0..2 {
+            soon(node.sync(&mut state, &volume)).await.unwrap();
+            until(|| driver.count(method) == calls).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_refresh_publishes_a_volume_after_its_teardown() {
+    let (node, mut state) = (Node::new(), PodVolumes::default());
+    let (driver, volume) = (DiskDriver::start(&node), mounted_disk(&node));
+    require_republish(&node, true);
+    for _ in 0..2 {
+        node.sync(&mut state, &volume).await.unwrap();
+    }
+    node.mounts.mounted.lock().clear();
+    teardown::pod(&node.deps, "u").await.unwrap();
+    until_idle(&node).await;
+    assert_eq!(driver.calls.lock().last().unwrap(), "UnstageVolume");
+}
+
+#[tokio::test]
+async fn a_driver_that_hangs_does_not_hold_up_statistics() {
+    let (node, mut state) = (Node::new(), PodVolumes::default());
+    let (driver, volume) = (DiskDriver::start(&node), mounted_disk(&node));
+    node.sync(&mut state, &volume).await.unwrap();
+    *driver.hangs_at.lock() = "GetVolumeStats";
+    for _ in 0..2 {
+        assert_eq!(soon(node.deps.usages.of(&node.deps.csi, &state.mounted()["data"])).await, None);
+    }
+    until(|| driver.count("GetVolumeStats") == 1).await;
+}
+
+#[tokio::test]
+async fn a_block_volume_is_unpublished_from_its_own_target_after_that_is_gone() {
+    let node = Node::new();
+    let driver = DiskDriver::start(&node);
+    let volumes = node.claim(json!({"csi": {"driver": "d", "volumeHandle": "h"}, "volumeMode": "Block"}));
+    let container = json!({"name": "c", "volumeDevices": [{"name": "data", "devicePath": "/d"}]});
+    let handle = pod_handle("u", json!({"volumes": volumes, "containers": [container]}));
+    PodVolumes::default().sync(&node.deps, &handle, &handle.decode().unwrap(), &[]).await.unwrap();
+    teardown::pod(&node.deps, "u").await.unwrap();
+    assert!(driver.unpublished.lock()[0].ends_with("/pv/device"));
+}
+
+#[tokio::test]
+async fn a_staged_volume_is_torn_down_when_no_record_can_be_written() {
+    let node = Node::new();
+    let (_driver, volume) = (DiskDriver::start(&node), mounted_disk(&node));
+    node.sync(&mut PodVolumes::default(), &volume).await.unwrap();
+    let staged = staging::volumes(&node.deps.paths.root)[0].directory(&node.deps.paths.root);
+    // Fails a write as a full disk does.
+    std::fs::create_dir(staged.with_file_name(".vol_data.json.tmp")).unwrap();
+    node.mounts.mounted.lock().clear();
+    teardown::pod(&node.deps, "u").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_pods_disk_space_and_memory_are_freed_while_its_driver_fails() {
+    let (node, mut state) = (Node::new(), PodVolumes::default());
+    let (driver, [disk]) = (DiskDriver::start(&node), mounted_disk(&node));
+    let memory = json!({"name": "memory", "emptyDir": {"medium": "Memory"}});
+    node.sync(&mut state, &[disk, memory, json!({"name": "scratch", "emptyDir": {}})]).await.unwrap();
+    *driver.refuses.lock() = "UnpublishVolume";
+    assert!(teardown::pod(&node.deps, "u").await.is_err());
+    assert!(!state.mounted()["scratch"].path.exists());
+    assert_eq!(node.file_systems(), ["ext4"]);
 }

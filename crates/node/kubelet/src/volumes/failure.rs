@@ -101,6 +101,10 @@ pub struct Failure {
     pub message: String,
 }
 
+pub(super) fn setup_message(volume: &str, error: &dyn std::fmt::Display) -> String {
+    format!("MountVolume.SetUp failed for volume {volume:?} : {error}")
+}
+
 /// One message per failed setup, and one for all unresolved claims that keep the pod from starting.
 pub fn event_messages(failures: &[Failure]) -> Vec<String> {
     let (mut messages, mut unmounted, mut unresolved, mut causes) = (vec![], vec![], vec![], vec![]);
@@ -110,9 +114,7 @@ pub fn event_messages(failures: &[Failure]) -> Vec<String> {
             unmounted.push(volume.as_str());
         }
         match step {
-            Step::SetUp => {
-                messages.push(format!("MountVolume.SetUp failed for volume {volume:?} : {message}"))
-            }
+            Step::SetUp => messages.push(setup_message(volume, message)),
             Step::Attach => unattached.push(volume.as_str()),
             Step::Resolve if *mounted => {}
             Step::Resolve => {

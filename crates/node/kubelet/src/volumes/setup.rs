@@ -11,7 +11,6 @@ use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim, Pod};
 use super::failure::SetupError;
 use super::ownership::Ownership;
 use super::{Dependencies, block, volume_dir};
-use crate::model::events::pod_reference;
 use crate::model::mounted::Mounted;
 use crate::model::pods::PodHandle;
 use crate::model::spec;
@@ -92,8 +91,7 @@ impl Setup<'_> {
     }
 
     pub fn report_failed_expansion(&self, volume: &str, error: &dyn std::fmt::Display) {
-        let text = format!("NodeExpandVolume.NodeExpandVolume failed for volume {volume:?} : {error}");
-        self.deps.events.warning(&pod_reference(self.pod), "VolumeResizeFailed", text);
+        super::csi::expansion::report_failure(&self.deps.csi, self.pod, volume, error);
     }
 }
 

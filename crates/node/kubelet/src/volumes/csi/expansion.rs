@@ -221,6 +221,11 @@ pub async fn report(
     Ok(())
 }
 
+pub fn report_failure(csi: &Csi, pod: &Pod, volume: &str, error: &dyn std::fmt::Display) {
+    let text = format!("NodeExpandVolume.NodeExpandVolume failed for volume {volume:?} : {error}");
+    csi.events.warning(&pod_reference(pod), "VolumeResizeFailed", text);
+}
+
 fn report_success(csi: &Csi, pod: &Pod, volume: &PersistentVolume) {
     let volume = volume.metadata.name.as_deref().unwrap_or_default();
     let text = format!("MountVolume.NodeExpandVolume succeeded for volume {volume:?}");

@@ -4,13 +4,14 @@ pub mod api;
 mod error;
 pub mod expansion;
 pub mod limits;
+mod refresh;
 pub mod registration;
 pub mod staging;
 pub mod tokens;
 mod types;
 pub mod volumes;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -115,8 +116,10 @@ pub struct Csi {
     drivers: Mutex<HashMap<String, Driver>>,
     locks: VolumeLocks,
     staging: staging::Staging,
-    /// The targets that drivers have published as a link, a device file or a plain directory.
-    without_mount: Mutex<HashSet<PathBuf>>,
+    /// The targets that drivers have published since the kubelet started, and whether each was a mount, not a link, a
+    /// device file or a plain directory.
+    published: Mutex<HashMap<PathBuf, bool>>,
+    refreshes: refresh::Refreshes,
     sizes: expansion::Sizes,
     tokens: tokens::Cache,
     /// Held while a driver is entered in the Node and the CSINode, which list all drivers in one field.
@@ -148,7 +151,8 @@ impl Csi {
             drivers: Mutex::default(),
             locks: VolumeLocks::default(),
             staging: staging::Staging::default(),
-            without_mount: Mutex::default(),
+            published: Mutex::default(),
+            refreshes: refresh::Refreshes::default(),
             sizes: expansion::Sizes::default(),
             tokens: tokens::Cache::default(),
             entering: tokio::sync::Mutex::default(),

@@ -12,7 +12,7 @@ use sha2::{Digest, Sha256};
 use tonic::{Code, Status};
 
 use super::api::{Empty, NodeStageVolumeRequest, NodeUnstageVolumeRequest};
-use super::volumes::{DATA, records_to_unpublish};
+use super::volumes::{DATA, records_to_unpublish, write_record};
 use super::{Csi, Error, Plugin};
 use crate::host::files::{entries, is_listed};
 use crate::plugins::grpc::RpcError;
@@ -118,19 +118,24 @@ pub fn record(directory: &Path, volume: &Volume) -> std::io::Result<()> {
     if !is_listed(directory) {
         std::fs::create_dir_all(directory)?;
     }
-    let record = BTreeMap::from([("driverName", &volume.driver), ("volumeHandle", &volume.handle)]);
-    crate::host::files::replace(&directory.with_file_name(DATA), &serde_json::to_vec(&record)?)
+    let record = [("driverName", &volume.driver), ("volumeHandle", &volume.handle)];
+    write_record(
+        &directory.with_file_name(""),
+        &record.map(|(key, value)| (key.to_owned(), value.clone())).into(),
+    )
 }
 
-/// Has the driver stage a volume, and remembers what is certain afterwards.
+/// Has the driver stage a volume, and remembers what is certain afterwards. One that a pod has (`is_published`) must be
+/// unstaged later even if this fails.
 pub(super) async fn stage(
     csi: Arc<Csi>,
     plugin: Plugin,
     request: NodeStageVolumeRequest,
     directory: PathBuf,
+    is_published: bool,
 ) -> Result<(), Error> {
     if let Err(status) = plugin.try_call::<_, Empty>("/csi.v1.Node/NodeStageVolume", request).await {
-        if is_final(&status) {
+        if is_final(&status) && !is_published {
             csi.staging.forget(&directory);
         }
         return Err(RpcError(status).into());

@@ -28,7 +28,9 @@ pub(super) const DATA: &str = "vol_data.json";
 /// The names of the publish targets of file system and block volumes.
 pub(crate) const TARGET: &str = "mount";
 const BLOCK_TARGET: &str = "device";
-/// Marks volumes that are published again from time to time.
+/// Marks block volumes, whose target may be gone when they are unpublished.
+const BLOCK: &str = "block";
+/// Marks volumes that are published again from time to time. Only earlier releases read it.
 const REPUBLISHED: &str = "requiresRepublish";
 /// Marks volumes that the driver has not reported as published, or whose fsGroup walk has not completed. They may be
 /// mounted, but are not ready.
@@ -252,20 +254,31 @@ async fn attachment_context(
     Ok(status.attachment_metadata.unwrap_or_default())
 }
 
+fn target(directory: &Path, block: bool) -> PathBuf {
+    directory.join(if block { BLOCK_TARGET } else { TARGET })
+}
+
+/// Where a pod has a volume whose setup is complete, be it from an earlier kubelet.
+pub(super) fn published(csi: &Csi, pod: &Pod, name: &str, block: bool) -> io::Result<Option<PathBuf>> {
+    let own = directory(&csi.paths.root, spec::uid(pod), name);
+    let target = target(&own, block);
+    let is_there = csi.mounter.is_mount_point(&target)?
+        || is_listed(&target) && csi.published.lock().get(&target) == Some(&false);
+    Ok((is_there && completed_record(&own).is_some()).then_some(target))
+}
+
 async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -> Result<PathBuf, Error> {
     let root = &csi.paths.root;
     let own = directory(root, spec::uid(pod), &wanted.name);
-    let target = own.join(if wanted.block { BLOCK_TARGET } else { TARGET });
-    let is_there = csi.mounter.is_mount_point(&target)?
-        || is_listed(&target) && csi.without_mount.lock().contains(&target);
-    let known = if is_there { completed_record(&own) } else { None };
-    let is_published = known.is_some();
-    if known.is_some_and(|record| !record.contains_key(REPUBLISHED)) {
+    let target = target(&own, wanted.block);
+    let is_published = published(csi, pod, &wanted.name, wanted.block)?.is_some();
+    let known: Option<CSIDriver> = csi.client.all().get_opt(&wanted.driver).await?;
+    let known = known.map(|d| d.spec).unwrap_or_default();
+    // A volume of an earlier kubelet is published once more, which lets its driver repair a dead mount.
+    if is_published && known.requires_republish != Some(true) && csi.published.lock().contains_key(&target) {
         return Ok(target);
     }
     let driver = csi.driver(&wanted.driver)?;
-    let known: Option<CSIDriver> = csi.client.all().get_opt(&wanted.driver).await?;
-    let known = known.map(|d| d.spec).unwrap_or_default();
     let mode = if wanted.ephemeral { "Ephemeral" } else { "Persistent" };
     let modes = known.volume_lifecycle_modes.clone().unwrap_or_else(|| vec!["Persistent".into()]);
     if !modes.iter().any(|m| m == mode) {
@@ -304,6 +317,9 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     if known.requires_republish == Some(true) {
         record.insert(REPUBLISHED.into(), "true".into());
     }
+    if wanted.block {
+        record.insert(BLOCK.into(), "true".into());
+    }
     let policy = known.fs_group_policy.as_deref().unwrap_or("ReadWriteOnceWithFSType");
     let ownership = Ownership::of(pod)
         .filter(|_| by_driver.is_none() && !wanted.block)
@@ -326,7 +342,7 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     if driver.capabilities.stages && !wanted.ephemeral {
         let directory = volume.directory(root);
         staging = csi.path_for(&driver, &directory);
-        if !is_published && !csi.staging.is_certain(&directory) {
+        if !csi.staging.is_certain(&directory) {
             let request = NodeStageVolumeRequest {
                 volume_id: wanted.handle.clone(),
                 publish_context: publish_context.clone(),
@@ -336,7 +352,7 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
                 volume_context: wanted.context.clone(),
             };
             staging::record(&directory, &volume)?;
-            let stage = staging::stage(csi.clone(), driver.plugin.clone(), request, directory);
+            let stage = staging::stage(csi.clone(), driver.plugin.clone(), request, directory, is_published);
             lock.complete(&csi.tasks, stage).await?;
         }
     }
@@ -379,9 +395,8 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     if record.remove(PENDING).is_some() {
         write_record(&own, &record)?;
     }
-    if !csi.mounter.is_mount_point(&target)? {
-        csi.without_mount.lock().insert(target.clone());
-    }
+    let is_mount = csi.mounter.is_mount_point(&target)?;
+    csi.published.lock().insert(target.clone(), is_mount);
     Ok(target)
 }
 
@@ -401,8 +416,8 @@ fn read_record(directory: &Path) -> io::Result<Option<Strings>> {
     }
 }
 
-fn write_record(directory: &Path, record: &Strings) -> io::Result<()> {
-    // Spares retries and republishing an fsync.
+pub(super) fn write_record(directory: &Path, record: &Strings) -> io::Result<()> {
+    // Spares retries and republishing an fsync, and lets teardown work on a full disk.
     if read_record(directory).is_ok_and(|old| old.as_ref() == Some(record)) {
         return Ok(());
     }
@@ -447,6 +462,7 @@ pub fn recorded(root: &Path) -> Vec<(PathBuf, Strings)> {
 
 /// Has drivers take back the volumes of a pod. One that fails or hangs must not keep the others on this node.
 pub async fn tear_down(csi: &Arc<Csi>, uid: &str) -> Result<(), Error> {
+    super::refresh::stop(csi, uid).await;
     csi.tokens.forget(uid);
     let records = records_to_unpublish(&csi.paths.root, uid, |path| csi.mounter.is_mount_point(path))?;
     let calls = records.into_iter().map(|(directory, record)| unpublish(csi, directory, record));
@@ -457,8 +473,8 @@ async fn unpublish(csi: &Arc<Csi>, directory: PathBuf, record: Strings) -> Resul
     let volume = Volume::of(&record);
     let driver = csi.driver(&volume.driver)?;
     let _guard = csi.locks.lock(&volume.handle).await;
-    let block = directory.join(BLOCK_TARGET);
-    let target = if is_listed(&block) { block } else { directory.join(TARGET) };
+    // Records of earlier releases lack the mark.
+    let target = target(&directory, record.contains_key(BLOCK) || is_listed(&directory.join(BLOCK_TARGET)));
     let staging = volume.directory(&csi.paths.root);
     let is_staged = driver.capabilities.stages && is_listed(&staging);
     let is_inline = record.get("volumeLifecycleMode").is_some_and(|mode| mode == "Ephemeral");
@@ -487,7 +503,7 @@ async fn unpublish(csi: &Arc<Csi>, directory: PathBuf, record: Strings) -> Resul
         staging::record(&staging, &volume)?;
     }
     std::fs::remove_file(directory.join(DATA))?;
-    csi.without_mount.lock().remove(&target);
+    csi.published.lock().remove(&target);
     csi.sizes.release(&csi.paths.root, &volume);
     if is_staged {
         staging::release(csi, volume);
