@@ -572,6 +572,8 @@ fn hugepage_limits(
         Some((quantity::value(name.strip_prefix("hugepages-")?)?, quantity::value(&limit.0)?))
     });
     let mut limits: Vec<HugepageLimit> = Vec::new();
+    // A pod that asks for none of a size fits a node without that size, where the runtime would fail to write the limit.
+    let given = given.filter(|(size, limit)| *limit > 0 || sizes.contains(size));
     for (size, limit) in given.chain(sizes.iter().map(|size| (*size, 0))) {
         let page_size = match size {
             _ if size >= 1 << 30 => format!("{}GB", size >> 30),
@@ -797,6 +799,18 @@ mod tests {
             let totals =
                 Totals { cpu_request: 0, memory_request: 0, cpu_limit: Some(milli), memory_limit: None };
             assert!(slice_properties(&totals, None).contains(&("CPUQuotaPerSecUSec", want)), "{milli}");
+        }
+    }
+
+    #[test]
+    fn a_limit_of_zero_for_a_page_size_that_the_node_lacks_is_left_out() {
+        let limits = serde_json::json!({"limits": {"hugepages-1Gi": "0", "hugepages-2Mi": "0"}});
+        let (given, none) = (serde_json::from_value(limits).unwrap(), ResourceRequirements::default());
+        for (own, whole) in [(&given, &none), (&none, &given)] {
+            assert_eq!(
+                hugepage_limits(&[2 << 20], own, whole),
+                [HugepageLimit { page_size: "2MB".into(), limit: 0 }]
+            );
         }
     }
 }
