@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use tokio_util::sync::CancellationToken;
 
 use super::alignment::machine::CpuSet;
-use super::alignment::{Alignment, unexpected};
+use super::alignment::{Alignment, has_pod_level, unexpected};
 use super::cgroup::Cgroups;
 use super::devices::state::{NumaMask, mask};
 use super::devices::{Devices, Named, without_claimed};
@@ -80,6 +80,16 @@ impl Managers {
             self.release(&other.uid);
         }
         let outcome = self.allocate_containers(pod, observed).await;
+        // Earlier releases start a pod with an empty `spec.resources` on shared CPUs, and an upgrade must not end it.
+        if let Err(refusal) = &outcome
+            && spec::spec(pod).resources.is_some()
+            && !has_pod_level(pod)
+            && self.alignment.is_active()
+            && observed.running().next().is_some()
+        {
+            tracing::warn!(pod = spec::name(pod), refusal.message, "the running pod keeps what it has");
+            return Ok(());
+        }
         // The next pod may be waiting for the lock already.
         if outcome.is_err() && !observed.instances.iter().any(|instance| instance.may_run()) {
             self.release(spec::uid(pod));

@@ -81,9 +81,15 @@ pub struct Alignment {
     moved: Notify,
 }
 
+/// Whether a pod has pod-level requests or limits, which rule out exclusive CPUs and memory.
+pub(super) fn has_pod_level(pod: &Pod) -> bool {
+    let whole = spec::spec(pod).resources.iter();
+    whole.flat_map(|r| r.requests.iter().chain(&r.limits)).any(|list| !list.is_empty())
+}
+
 /// The number of exclusive CPUs for a container.
 pub(crate) fn whole_cpus(pod: &Pod, container: &Container) -> usize {
-    if spec::qos(pod) != spec::Qos::Guaranteed || spec::spec(pod).resources.is_some() {
+    if spec::qos(pod) != spec::Qos::Guaranteed || has_pod_level(pod) {
         return 0;
     }
     let requests = container.resources.as_ref().and_then(|r| r.requests.as_ref());
@@ -92,7 +98,7 @@ pub(crate) fn whole_cpus(pod: &Pod, container: &Container) -> usize {
 }
 
 fn own_memory(pod: &Pod, container: &Container) -> Amounts {
-    if spec::qos(pod) != spec::Qos::Guaranteed || spec::spec(pod).resources.is_some() {
+    if spec::qos(pod) != spec::Qos::Guaranteed || has_pod_level(pod) {
         return Amounts::new();
     }
     let requests = container.resources.as_ref().and_then(|r| r.requests.as_ref());
@@ -494,5 +500,35 @@ mod tests {
         assert!(futures::FutureExt::now_or_never(&mut admission).is_none());
         managers.release_orphans();
         assert!(admission.await);
+    }
+
+    fn with_pod_level(resources: serde_json::Value) -> Pod {
+        let size = serde_json::json!({"cpu": "4", "memory": "1Gi"});
+        let container = serde_json::json!({"name": "c", "resources": {"requests": size, "limits": size}});
+        let spec = serde_json::json!({"resources": resources, "containers": [container]});
+        serde_json::from_value(serde_json::json!({"spec": spec})).unwrap()
+    }
+
+    #[test]
+    fn empty_pod_level_resources_leave_cpus_and_memory_exclusive() {
+        let size = serde_json::json!({"cpu": "4", "memory": "1Gi"});
+        for (resources, want) in
+            [(serde_json::json!({}), (4, 1)), (serde_json::json!({"requests": size, "limits": size}), (0, 0))]
+        {
+            let pod = with_pod_level(resources);
+            let container = &spec::spec(&pod).containers[0];
+            assert_eq!((whole_cpus(&pod, container), own_memory(&pod, container).len()), want);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pod_with_empty_pod_level_resources_stays_on_shared_cpus_only_if_it_runs() {
+        use crate::model::observed::{Instance, Observed};
+        let root = tempfile::tempdir().unwrap();
+        let (managers, pod) = (managers(root.path(), false), with_pod_level(serde_json::json!({})));
+        let state = crate::runtime::cri::api::ContainerState::Running;
+        let instances = vec![Instance { name: "c".into(), state, ..Instance::default() }.into()];
+        assert!(managers.allocate(&pod, &Observed { instances, ..Observed::default() }).await.is_ok());
+        assert!(managers.allocate(&pod, &Observed::default()).await.is_err());
     }
 }
