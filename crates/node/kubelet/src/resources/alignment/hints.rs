@@ -123,10 +123,10 @@ fn is_better(a: Hint, b: Hint, needed: u32, closest: bool, distances: &dyn Fn(Ma
     if a.preferred || m.count_ones() == n.count_ones() {
         return narrower();
     }
-    // Neither hint is preferred: choose the one closest to the required number of NUMA nodes.
+    // Neither hint is preferred: choose the widest within the required number of NUMA nodes, else the narrowest.
     let rank = |mask: Mask| {
         let count = mask.count_ones();
-        if count >= needed { (0, count - needed) } else { (1, needed - count) }
+        (count > needed, count.abs_diff(needed))
     };
     rank(m) < rank(n)
 }
@@ -170,6 +170,18 @@ mod tests {
         ] {
             let merged = merge(policy, TopologyOptions::default(), &[0, 1], &|_| 0.0, hints.clone());
             assert_eq!(merged, (Hint { nodes: want.0, preferred: want.1 }, admitted), "{policy:?} {hints:?}");
+        }
+    }
+
+    #[test]
+    fn without_a_preferred_affinity_a_too_narrow_one_beats_a_too_wide_one() {
+        let list =
+            |masks: &[Mask]| Some(masks.iter().map(|m| Hint { nodes: Some(*m), preferred: false }).collect());
+        for (other, want) in [(&[0b1100, 0b0111], 0b0100), (&[0b1100, 0b0011], 0b0011)] {
+            let hints = vec![list(&[0b1_0000, 0b0111]), list(other)];
+            let merged =
+                merge(Policy::BestEffort, TopologyOptions::default(), &[0, 1, 2, 3, 4], &|_| 0.0, hints);
+            assert_eq!(merged.0.nodes, Some(want), "{other:?}");
         }
     }
 }
