@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileTypeExt as _;
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -84,12 +84,21 @@ async fn register(registrar: &Arc<Registrar>, request: RegisterRequest) -> Resul
             request.version
         )));
     }
-    if Path::new(&request.endpoint).components().count() != 1 {
-        return Err(Status::unknown(format!("the endpoint {:?} is not a file's name", request.endpoint)));
-    }
-    let socket = registrar.devices.directory.join(&request.endpoint);
+    let Some(socket) = socket_in(&registrar.devices.directory, &request.endpoint) else {
+        let endpoint = &request.endpoint;
+        return Err(Status::unknown(format!(
+            "the endpoint {endpoint:?} is not below the plugins' directory"
+        )));
+    };
     connect(registrar, &request.resource_name, &socket).await.map_err(|e| Status::unknown(e.to_string()))?;
     Ok(Empty {})
+}
+
+/// An endpoint is relative to `directory`, even with a leading slash, and must not leave it.
+fn socket_in(directory: &Path, endpoint: &str) -> Option<PathBuf> {
+    let path = Path::new(endpoint.trim_start_matches('/'));
+    let is_below = path.file_name().is_some() && path.components().all(|part| part != Component::ParentDir);
+    is_below.then(|| directory.join(path))
 }
 
 /// Connects to the device plugin of a resource.
@@ -188,4 +197,22 @@ fn update(registrar: &Registrar, name: &str, list: ListAndWatchResponse) {
     }
     registrar.devices.save();
     registrar.node.changed.notify_one();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_endpoint_may_be_anywhere_below_the_plugins_directory() {
+        for (endpoint, want) in [
+            ("a.sock", Some("/d/a.sock")),
+            ("/a.sock", Some("/d/a.sock")),
+            ("vendor/a.sock", Some("/d/vendor/a.sock")),
+            ("vendor/../../a.sock", None),
+            ("", None),
+        ] {
+            assert_eq!(socket_in(Path::new("/d"), endpoint), want.map(PathBuf::from), "{endpoint}");
+        }
+    }
 }
