@@ -102,7 +102,8 @@ async fn connect(registrar: &Arc<Registrar>, info: &PluginInfo) -> Result<(), Er
     tracing::info!(driver = info.name, "a DRA driver has registered");
     let connection = follow_connection(registrar.clone(), info.name.clone(), endpoint, plugin.clone());
     registrar.tasks.spawn(stop.clone().run_until_cancelled_owned(connection));
-    registrar.tasks.spawn(follow_health(registrar.clone(), info.name.clone(), plugin, stop));
+    let (dra, pods) = (registrar.dra.clone(), registrar.pods.clone());
+    registrar.tasks.spawn(follow_health(dra, pods, info.name.clone(), plugin, stop));
     Ok(())
 }
 
@@ -203,13 +204,25 @@ pub(crate) async fn delete_slices(registrar: &Registrar, driver: Option<&str>) {
 }
 
 /// Watches a driver's device health stream, if it has one.
-async fn follow_health(registrar: Arc<Registrar>, driver: String, plugin: Plugin, stop: CancellationToken) {
+async fn follow_health(
+    dra: Arc<Dra>,
+    pods: Arc<Pods>,
+    driver: String,
+    plugin: Plugin,
+    stop: CancellationToken,
+) {
+    let forget = || {
+        dra.health.lock().retain(|(owner, ..), _| *owner != driver);
+        wake_users(&dra, &pods);
+    };
     let follow = async {
         loop {
+            let mut has_reported = false;
             let reports = async {
                 let mut reports = plugin.follow::<_, HealthResponse>(WATCH_HEALTH, Empty {}).await?;
                 while let Some(report) = reports.message().await? {
-                    update_health(&registrar, &driver, report);
+                    update_health(&dra, &pods, &driver, report);
+                    has_reported = true;
                 }
                 Ok::<_, Status>(())
             };
@@ -218,6 +231,10 @@ async fn follow_health(registrar: Arc<Registrar>, driver: String, plugin: Plugin
                 Err(status) => tracing::debug!(driver, error = grpc::describe(&status), "devices' health"),
                 Ok(()) => {}
             }
+            // A dead instance must not keep erasing what its successor reports.
+            if has_reported {
+                forget();
+            }
             tokio::time::sleep(RETRY).await;
         }
     };
@@ -225,7 +242,7 @@ async fn follow_health(registrar: Arc<Registrar>, driver: String, plugin: Plugin
         () = stop.cancelled() => {}
         () = follow => {}
     }
-    registrar.dra.health.lock().retain(|(owner, ..), _| *owner != driver);
+    forget();
 }
 
 /// The API refuses a pod's whole status if a message has too many bytes, and a timeout may be beyond any clock.
@@ -236,9 +253,9 @@ fn bounded_health(state: &'static str, message: &str, timeout_seconds: i64) -> H
     Health { state, message: fitting.map(|(_, c)| c).collect(), until: Instant::now() + known_for }
 }
 
-fn update_health(registrar: &Registrar, driver: &str, report: HealthResponse) {
+fn update_health(dra: &Dra, pods: &Pods, driver: &str, report: HealthResponse) {
     {
-        let mut health = registrar.dra.health.lock();
+        let mut health = dra.health.lock();
         for device in report.devices {
             let status = device.health();
             let id = device.device.unwrap_or_default();
@@ -251,7 +268,12 @@ fn update_health(registrar: &Registrar, driver: &str, report: HealthResponse) {
             health.insert((driver.to_owned(), id.pool_name, id.device_name), now);
         }
     }
-    for pod in registrar.dra.pods().iter().filter_map(|uid| registrar.pods.get(uid)) {
+    wake_users(dra, pods);
+}
+
+/// Has the pods with claims report their devices' health.
+fn wake_users(dra: &Dra, pods: &Pods) {
+    for pod in dra.pods().iter().filter_map(|uid| pods.get(uid)) {
         pod.notify();
     }
 }
@@ -341,5 +363,29 @@ mod tests {
         let health = bounded_health("Unhealthy", &"€".repeat(MESSAGE_MAX), i64::MAX);
         assert_eq!(health.message.len(), 1023);
         assert!(health.until > Instant::now() + HEALTH_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn health_is_unknown_once_its_stream_has_ended() {
+        let root = tempfile::tempdir().unwrap();
+        let (dra, socket) = (Arc::new(Dra::new(root.path()).unwrap()), root.path().join("dra.sock"));
+        let calls = Arc::new(tokio::sync::Semaphore::new(0));
+        let counted = calls.clone();
+        // Each stream ends after one report.
+        let answer = move |request| {
+            let counted = counted.clone();
+            async move {
+                counted.add_permits(1);
+                let report = HealthResponse { devices: vec![Default::default()] };
+                grpc::unary(request, move |_: Empty| async move { Ok(report) }).await
+            }
+        };
+        let (listener, stop) = (grpc::listen(&socket).unwrap(), CancellationToken::new());
+        tokio::select! {
+            biased;
+            _ = calls.acquire_many(2) => assert!(dra.health.lock().is_empty()),
+            () = grpc::serve(listener, stop.clone(), answer) => unreachable!("nothing stops the server"),
+            () = follow_health(dra.clone(), Arc::default(), "gpu".into(), Plugin::new(&socket), stop.clone()) => unreachable!("nothing stops the watch"),
+        }
     }
 }
