@@ -12,8 +12,8 @@ use super::resize::{self, Infeasible};
 use crate::metrics::GaugeGuard;
 use crate::model::events::pod_reference;
 use crate::model::pods::PodHandle;
-use crate::model::quantity::Resources;
-use crate::model::resize_request::Request;
+use crate::model::quantity::{self, Resources};
+use crate::model::resize_request::{RESIZABLE, Request};
 use crate::model::spec;
 use crate::resources::alignment::Settings;
 
@@ -200,20 +200,33 @@ pub fn as_reported(desired: &Pod) -> Pod {
             (own.requests, own.limits) = (reported.requests.clone(), reported.limits.clone());
         }
     }
-    // The status has totals, which include the overhead, so the spec is better unless it is known to be ahead.
-    let is_pending = status.conditions.iter().flatten().any(|c| c.type_ == "PodResizePending");
+    // The status has only totals, so the spec is better unless it may be ahead.
+    let is_ahead = status.conditions.iter().flatten().any(|c| c.type_ == "PodResizePending")
+        || status.observed_generation.is_some_and(|seen| Some(seen) < desired.metadata.generation);
     if let Some(own) = pod.spec.as_mut().and_then(|spec| spec.resources.as_mut())
-        && let Some(totals) = status.resources.as_ref().filter(|_| is_pending)
+        && let Some(totals) = status.resources.as_ref().filter(|_| is_ahead)
     {
         for (own, totals) in [(&mut own.requests, &totals.requests), (&mut own.limits, &totals.limits)] {
-            for (name, amount) in own.iter_mut().flatten() {
-                if let Some(total) = totals.as_ref().and_then(|totals| totals.get(name)) {
-                    amount.clone_from(total);
-                }
+            if let Some(own) = own {
+                restore(own, totals.as_ref(), spec::spec(desired).overhead.as_ref());
             }
         }
     }
     pod
+}
+
+/// Sets pod-level amounts back to reported `totals`, which include the `overhead` and leave out zeros.
+fn restore(own: &mut Resources, totals: Option<&Resources>, overhead: Option<&Resources>) {
+    for name in RESIZABLE {
+        let read = if name == "cpu" { quantity::milli_of } else { quantity::of };
+        let reported = (read(totals, name).unwrap_or(0) - read(overhead, name).unwrap_or(0)).max(0);
+        if read(Some(own), name).is_none_or(|wanted| wanted == reported) {
+            continue;
+        }
+        let amounts = pod_rules::Resources { milli_cpu: reported, memory: reported, ..Default::default() };
+        own.remove(name);
+        own.extend(amounts.to_typed().remove_entry(name));
+    }
 }
 
 #[cfg(test)]
@@ -330,6 +343,26 @@ mod tests {
                 [&spec["containers"][0]["resources"], &spec["resources"]],
                 want.map(requests).each_ref()
             );
+        }
+    }
+
+    #[test]
+    fn a_pod_level_resize_made_while_the_kubelet_was_down_needs_admission() {
+        let wanted = json!({"requests": {"cpu": "3"}, "limits": {"memory": "2G"}});
+        for (totals, want) in [
+            (json!({"requests": {"cpu": "3100m"}, "limits": {"memory": "2100M"}}), wanted.clone()),
+            (
+                json!({"requests": {"cpu": "1100m"}, "limits": {"memory": "1100M"}}),
+                json!({"requests": {"cpu": "1"}, "limits": {"memory": "1G"}}),
+            ),
+            (json!({"requests": {"cpu": "3100m"}}), json!({"requests": {"cpu": "3"}})),
+        ] {
+            let desired = json!({"metadata": {"generation": 2},
+                "spec": {"resources": wanted, "overhead": {"cpu": "100m", "memory": "100M"}, "containers": []},
+                "status": {"observedGeneration": 1, "resources": totals}});
+            let allocated = as_reported(&serde_json::from_value(desired).unwrap());
+            let found = spec::spec(&allocated).resources.as_ref().unwrap();
+            assert!(!resize::differs(found, &serde_json::from_value(want).unwrap()), "{totals}: {found:?}");
         }
     }
 }
