@@ -322,14 +322,7 @@ impl Task {
                     exec.command.as_deref().unwrap_or_default().join(" "),
                     timeout.as_secs()
                 )),
-                Err(error) => {
-                    let text = error.to_string();
-                    if text.contains("timed out") || text.contains("timeout") {
-                        Outcome::Failure(text)
-                    } else {
-                        Outcome::Unknown(text)
-                    }
-                }
+                Err(error) => Outcome::Unknown(error.to_string()),
             };
         }
         let ip = self.pod_ip.as_deref();
