@@ -25,6 +25,8 @@ const MANIFEST_BYTES_MAX: u64 = 10 << 20;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The retry interval for creating a mirror pod.
 const MIRROR_RETRY: Duration = Duration::from_secs(2);
+/// How long the mirrors may hold up the next reading of the manifests. Admission webhooks take up to 30 seconds.
+const MIRROR_WAIT: Duration = Duration::from_secs(40);
 /// How long static pods wait for the services of their environment variables. The API server may itself be a static pod.
 const API_WAIT: Duration = Duration::from_secs(2);
 
@@ -100,21 +102,31 @@ pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: Cancell
             all_read.cancel();
         }
         let waiting = wanted > known.len();
-        let mut incomplete = !pods.raw().has_synced();
-        if !incomplete {
-            refusals.0.retain(|uid, _| known.contains_key(uid));
-            for (uid, handle) in &known {
-                incomplete |= !mirror(&deps, handle, &found[uid], &pods, &mut refusals).await;
+        let mirrors = async {
+            let mut is_complete = pods.raw().has_synced();
+            if is_complete {
+                refusals.0.retain(|uid, _| known.contains_key(uid));
+                for (uid, handle) in &known {
+                    is_complete &= mirror(&deps, handle, &found[uid], &pods, &mut refusals).await;
+                }
+                sweep(&deps, &found, &pods).await;
             }
-            sweep(&deps, &found, &pods).await;
-        }
-        // The watch misses new links, and ends if the directory is replaced.
-        let pause = if waiting || incomplete { MIRROR_RETRY } else { deps.config.http_check_frequency };
+            is_complete
+        };
+        let round = async {
+            // The API server may hang for want of the very pod that waits, such as its store.
+            let limit = if waiting { MIRROR_RETRY } else { MIRROR_WAIT };
+            let Ok(is_complete) = tokio::time::timeout(limit, mirrors).await else {
+                return tracing::debug!("the API server is slow to update mirror pods");
+            };
+            // The watch misses new links, and ends if the directory is replaced.
+            let pause = if waiting || !is_complete { MIRROR_RETRY } else { deps.config.http_check_frequency };
+            let _ = tokio::time::timeout(pause, mirror_lost.changed()).await;
+        };
         tokio::select! {
             _ = deps.tasks.shutdown.cancelled() => return,
-            _ = tokio::time::sleep(pause) => {}
             _ = changed(watch.as_ref()) => {}
-            _ = mirror_lost.changed() => {}
+            _ = round => {}
         }
     }
 }
