@@ -28,6 +28,8 @@ pub struct Instance {
     pub log_path: String,
     pub user: Option<(i64, i64, Vec<i64>)>,
     pub stop_signal: Signal,
+    /// The paths in the container that are read-only together with the mounts below them.
+    pub recursively_read_only: Vec<String>,
     pub message_path: String,
     pub message_policy: String,
     /// The kubelet stopped it before its work was done, so its exit code is no sign of success.

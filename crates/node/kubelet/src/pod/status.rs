@@ -429,7 +429,8 @@ fn container_statuses(
                     return old.clone();
                 }
             }
-            status.volume_mounts = volume_mounts(c);
+            let recursive = i.observed.newest(&c.name).map(|run| run.recursively_read_only.as_slice());
+            status.volume_mounts = volume_mounts(c, recursive.unwrap_or_default());
             if kind == Kind::Main {
                 status.allocated_resources_status =
                     Some((i.devices)(c)).filter(|d| !d.is_empty()).or(status.allocated_resources_status);
@@ -443,7 +444,7 @@ fn container_statuses(
     out
 }
 
-fn volume_mounts(container: &Container) -> Option<Vec<VolumeMountStatus>> {
+fn volume_mounts(container: &Container, recursive_paths: &[String]) -> Option<Vec<VolumeMountStatus>> {
     let mounts: Vec<_> = container
         .volume_mounts
         .iter()
@@ -456,7 +457,9 @@ fn volume_mounts(container: &Container) -> Option<Vec<VolumeMountStatus>> {
                 read_only: read_only.then_some(true),
                 // A container that requires a recursive read-only mount never runs without it.
                 recursive_read_only: read_only.then(|| {
-                    let recursive = m.recursive_read_only.as_deref() == Some("Enabled");
+                    let path = std::path::Path::new("/").join(&m.mount_path);
+                    let recursive = m.recursive_read_only.as_deref() == Some("Enabled")
+                        || recursive_paths.iter().any(|other| path == std::path::Path::new(other));
                     if recursive { "Enabled" } else { "Disabled" }.to_owned()
                 }),
                 volume_status: None,

@@ -123,6 +123,11 @@ fn instance(container: api::Container, status: api::ContainerStatus) -> Instance
         log_path: status.log_path,
         user: status.user.and_then(|u| u.linux).map(|l| (l.uid, l.gid, l.supplemental_groups)),
         stop_signal: api::Signal::try_from(status.stop_signal).unwrap_or_default(),
+        recursively_read_only: status
+            .mounts
+            .into_iter()
+            .filter_map(|mount| mount.recursive_read_only.then_some(mount.container_path))
+            .collect(),
         interrupted: false,
         id: status.id,
     }
