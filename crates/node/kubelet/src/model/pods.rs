@@ -375,6 +375,19 @@ impl Pods {
         Ok(())
     }
 
+    /// Gives a pod its resources if `find_room` returns something. No other pod is admitted or resized meanwhile.
+    pub fn reserve<T>(
+        &self,
+        handle: &PodHandle,
+        pod: &Pod,
+        find_room: impl FnOnce() -> Option<T>,
+    ) -> Option<T> {
+        let _guard = self.admission.lock();
+        let found = find_room()?;
+        handle.state.lock().claims = Some(admission::claims(pod));
+        Some(found)
+    }
+
     /// Whether pods from before the kubelet's start have yet to claim their resources again.
     pub fn are_being_adopted(&self) -> bool {
         self.list().iter().any(|pod| pod.ran_before && pod.state.lock().awaits_admission)

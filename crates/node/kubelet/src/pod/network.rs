@@ -100,20 +100,23 @@ pub fn parse_resolv_conf(text: &str) -> DnsConfig {
 const RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
 
 /// The resolver's configuration, and a warning for each of its limits that was exceeded.
-pub fn dns_config(pod: &Pod, config: &Config) -> (DnsConfig, Vec<String>) {
-    let read = |path: &Path| {
-        // Comments may be in any encoding.
-        parse_resolv_conf(&String::from_utf8_lossy(&std::fs::read(path).unwrap_or_default()))
-    };
+pub fn dns_config(pod: &Pod, config: &Config) -> std::io::Result<(DnsConfig, Vec<String>)> {
+    // Comments may be in any encoding.
+    let read =
+        |path: &Path| std::fs::read(path).map(|text| parse_resolv_conf(&String::from_utf8_lossy(&text)));
     let cluster_dns: Vec<String> = config.cluster_dns.iter().map(ToString::to_string).collect();
-    let host = || {
-        let own = read(&config.resolv_conf);
-        match spec::host_network(pod) {
-            true => own,
-            false => reachable_from_pods(own, || read(Path::new(RESOLVED)), &cluster_dns),
-        }
+    let file = &config.resolv_conf;
+    let host = if file.as_os_str().is_empty() {
+        // A resolver's own defaults. Given nothing, the runtime would copy the host's file.
+        let is_ipv6 = config.node_ips.first().is_some_and(|ip| ip.is_ipv6());
+        let server = if is_ipv6 { "::1" } else { "127.0.0.1" };
+        DnsConfig { servers: vec![server.into()], searches: vec![".".into()], options: vec![] }
+    } else {
+        let own = read(file).map_err(crate::host::files::at(file))?;
+        let resolved = || read(Path::new(RESOLVED)).unwrap_or_default();
+        if spec::host_network(pod) { own } else { reachable_from_pods(own, resolved, &cluster_dns) }
     };
-    within_limits(compose_dns(pod, host, &cluster_dns, &config.cluster_domain))
+    Ok(within_limits(compose_dns(pod, || host.clone(), &cluster_dns, &config.cluster_domain)))
 }
 
 /// A resolver on the host's loopback is unreachable from pods. It is replaced with systemd-resolved's upstream servers,
@@ -160,7 +163,7 @@ fn compose_dns(
             searches.clear();
         }
         for search in host().searches {
-            if !searches.contains(&search) {
+            if search != "." && !searches.contains(&search) {
                 searches.push(search);
             }
         }

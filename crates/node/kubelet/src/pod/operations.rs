@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, ObjectReference, Pod};
+use k8s_openapi::api::node::v1::RuntimeClass;
 use tokio::time::Instant;
 
 use super::container_edits::ContainerEdits;
@@ -52,6 +53,8 @@ pub enum SandboxError {
 pub enum Error {
     #[error("error killing pod: {0}")]
     Kill(CriError),
+    #[error("error killing pod: container {0} is still running")]
+    StillRuns(String),
     #[error(transparent)]
     Runtime(#[from] CriError),
     #[error(transparent)]
@@ -108,11 +111,23 @@ impl PodContext {
         else {
             return Ok(String::new());
         };
-        let class: k8s_openapi::api::node::v1::RuntimeClass =
-            self.deps.client.all().get(class).await.map_err(|e| {
-                anyhow::anyhow!("failed to get RuntimeClass: {}", crate::model::api_error::api_message(&e))
-            })?;
+        if let Some(cached) = self.deps.client.informer::<RuntimeClass>().get_typed("", class) {
+            return Ok(cached.handler);
+        }
+        let class: RuntimeClass = self.deps.client.all().get(class).await.map_err(|e| {
+            anyhow::anyhow!("failed to get RuntimeClass: {}", crate::model::api_error::api_message(&e))
+        })?;
         Ok(class.handler)
+    }
+
+    /// Why the runtime cannot give the pod its groups. An older one ignores the policy, and adds those of the image.
+    pub(super) async fn groups_refusal(&self) -> cri::Result<Option<String>> {
+        if sandbox::groups_policy(&self.pod) != cri::api::SupplementalGroupsPolicy::Strict {
+            return Ok(None);
+        }
+        let features = self.deps.cri.status(false).await?.features.unwrap_or_default();
+        let text = "SupplementalGroupsPolicy=Strict is not supported in this node";
+        Ok((!features.supplemental_groups_policy).then(|| text.to_owned()))
     }
 
     /// Without a network plugin containerd keeps the sandbox that it failed to create, and cannot stop it either.
@@ -173,6 +188,9 @@ impl PodContext {
             self.warn("FailedCreatePodSandBox", text.clone());
             SandboxError::Other(text)
         };
+        if let Some(refusal) = self.groups_refusal().await.map_err(|e| fail(e.to_string()))? {
+            return Err(fail(refusal));
+        }
         let handler = self.runtime_handler().await.map_err(|e| fail(e.to_string()))?;
         if spec::spec(&self.pod).host_users == Some(false) {
             let status = self.deps.cri.status(false).await.map_err(|e| fail(e.to_string()))?;
@@ -182,10 +200,12 @@ impl PodContext {
         let own = &self.deps;
         let users = user_namespace::allocate(&self.pod, &own.config.root_dir, "/etc".as_ref())
             .map_err(|e| fail(e.to_string()))?;
-        for warning in network::dns_config(&self.pod, &own.config).1 {
+        let (dns, warnings) = network::dns_config(&self.pod, &own.config).map_err(|e| fail(e.to_string()))?;
+        for warning in warnings {
             self.warn("DNSConfigForming", warning);
         }
-        let config = sandbox::config(&self.pod, attempt, users, &own.config, &own.resources.cgroups);
+        let config =
+            sandbox::config(&self.pod, attempt, users, Some(dns), &own.config, &own.resources.cgroups);
         let cri = own.cri.clone();
         let created = self.starts.run(async move { cri.run_sandbox(config, handler).await }).await;
         created.map(drop).map_err(|e| fail(e.to_string()))
@@ -196,8 +216,11 @@ impl PodContext {
         Observer::default().observe(&self.deps.cri, &self.deps.node.host_ips, &self.handle.uid).await
     }
 
-    /// Caches the config maps and secrets of the pod's variables, so that containers restart while the API server is down.
-    pub(super) fn keep_environment_sources(&self) {
+    /// Caches the pod's RuntimeClass and the sources of its variables, so that it restarts while the API server is down.
+    pub(super) fn keep_objects(&self) {
+        if spec::spec(&self.pod).runtime_class_name.is_some() {
+            self.deps.client.informer::<RuntimeClass>();
+        }
         for container in spec::init_containers(&self.pod).iter().chain(&spec::spec(&self.pod).containers) {
             let (maps, secrets) = env::needed(container);
             for (kind, names) in [(ObjectKind::ConfigMap, maps), (ObjectKind::Secret, secrets)] {
@@ -427,8 +450,10 @@ impl PodContext {
         }
         let users =
             user_namespace::of(&self.pod, &deps.config.root_dir).map_err(|e| config_error(e.into()))?;
+        // The sandbox has its resolver's file already, so a container starts without the host's.
+        let dns = network::dns_config(&self.pod, &deps.config).ok().map(|(dns, _)| dns);
         let sandbox_config: PodSandboxConfig =
-            sandbox::config(&self.pod, current.attempt, users, &deps.config, &deps.resources.cgroups);
+            sandbox::config(&self.pod, current.attempt, users, dns, &deps.config, &deps.resources.cgroups);
         let wanted = container.image.as_deref().unwrap_or_default();
         let credentials = crate::runtime::images::credentials::of(&deps.images, &self.pod, wanted).await;
         let image = deps

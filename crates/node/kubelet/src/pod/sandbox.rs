@@ -92,7 +92,14 @@ pub fn groups_policy(pod: &Pod) -> SupplementalGroupsPolicy {
     }
 }
 
-pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &Cgroups) -> PodSandboxConfig {
+pub fn config(
+    pod: &Pod,
+    attempt: u32,
+    users: Users,
+    dns_config: Option<DnsConfig>,
+    config: &Config,
+    cgroups: &Cgroups,
+) -> PodSandboxConfig {
     let s = spec::spec(pod);
     let (hostname, _) = network::hostname(pod, &config.cluster_domain);
     let mut labels = pod.metadata.labels.clone().unwrap_or_default();
@@ -143,7 +150,7 @@ pub fn config(pod: &Pod, attempt: u32, users: Users, config: &Config, cgroups: &
         }),
         hostname: if spec::host_network(pod) { String::new() } else { hostname },
         log_directory: log_dir(config, pod).to_string_lossy().into_owned(),
-        dns_config: Some(network::dns_config(pod, config).0),
+        dns_config,
         port_mappings: if spec::host_network(pod) { vec![] } else { port_mappings },
         labels,
         annotations: pod.metadata.annotations.clone().unwrap_or_default(),

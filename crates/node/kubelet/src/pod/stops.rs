@@ -41,6 +41,12 @@ impl PodContext {
     /// Terminates the pod: its containers, then the sandboxes.
     pub async fn terminate(&self, observed: &Observed, grace: i64) -> Result<(), Error> {
         self.stop_all(observed, grace).await?;
+        // Its devices and volumes are taken away next, and its replacement may start.
+        if let Some(instance) = self.observe().await?.running().next() {
+            let error = Error::StillRuns(instance.name.clone());
+            self.warn("FailedKillPod", error.to_string());
+            return Err(error);
+        }
         self.deps.resources.dra.unprepare(&self.handle.uid).await.map_err(|e| {
             tracing::warn!(pod = self.handle.name, error = %e, "failed to unprepare devices");
             e.into()
@@ -99,7 +105,8 @@ impl PodContext {
     /// Tries until the grace period is over: what follows, the stop of the sandbox, kills at once.
     pub async fn signal(&self, id: &str, grace: i64) {
         let (began, mut left) = (Instant::now(), grace);
-        while let Err(error) = self.deps.cri.stop_container(id, left).await.or_else(ignore_missing) {
+        let stop = |left: i64| self.deps.cri.stop_container(id, left.max(stopping::LAST_SECONDS));
+        while let Err(error) = stop(left).await.or_else(ignore_missing) {
             tracing::warn!(pod = self.handle.name, container = id, %error, "stopping a container");
             sleep(PAUSE).await;
             left = grace - began.elapsed().as_secs() as i64;

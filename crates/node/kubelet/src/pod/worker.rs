@@ -16,7 +16,7 @@ use super::probes::Probes;
 use super::resize_admission::{self, Resize};
 use super::starts::Starts;
 use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, View, Volumes, step};
-use super::{Dependencies, plan, sandbox, status, stops};
+use super::{Dependencies, plan, status, stops};
 use crate::host::clock;
 use crate::model::api_error::RequestError;
 use crate::model::observed::{Instance, Observed};
@@ -285,7 +285,7 @@ impl Worker {
         if state.stage == Stage::Running && update.verdict.is_none() {
             state.verdict = self.admit(&pod, old, observed).await;
             if state.verdict.is_none() {
-                self.context.keep_environment_sources();
+                self.context.keep_objects();
             }
         }
         self.context.deps.pods.admission_ended(self.handle());
@@ -306,22 +306,24 @@ impl Worker {
         let has_ended = is_deleted || matches!(old.phase.as_deref(), Some("Failed" | "Succeeded"));
         let taints =
             deps.node_informer.get_typed("", &deps.config.node_name).and_then(|node| node.spec?.taints);
-        let tolerated =
+        let mut allowed =
             if runs { Ok(()) } else { admission::admit_tainted(&taints.unwrap_or_default(), pod) };
-        let is_critical = self.handle().is_static || spec::is_critical(pod);
-        if tolerated.is_ok() && !has_ended && observed.sandboxes.is_empty() && is_critical {
-            Box::pin(super::preemption::make_room(deps, pod)).await;
+        if allowed.is_ok() && observed.sandboxes.is_empty() {
+            allowed = self.check_support(pod, runs).await;
         }
+        let is_critical = self.handle().is_static || spec::is_critical(pod);
+        let may_preempt = allowed.is_ok() && !has_ended && observed.sandboxes.is_empty() && is_critical;
+        let has_room = may_preempt && Box::pin(super::preemption::make_room(deps, self.handle(), pod)).await;
         let pressure = *deps.node.pressure.lock();
-        let allocated = match if runs { Ok(()) } else { admission::admit_under(pressure, pod).and(tolerated) }
-        {
+        let endured = if runs { Ok(()) } else { admission::admit_under(pressure, pod) };
+        let allocated = match endured.and(allowed) {
             Ok(()) if !has_ended => deps.resources.allocate(pod, observed).await,
             outcome => outcome,
         };
         let name = &deps.config.node_name;
         let labels = if runs { None } else { node_labels(deps, pod).await };
         let node = labels.as_ref().map(|labels| NodeView { name, labels });
-        let admit = |()| deps.pods.admit(self.handle(), pod, runs, &deps.node.allocatable, node);
+        let admit = |()| deps.pods.admit(self.handle(), pod, runs || has_room, &deps.node.allocatable, node);
         if let Err(refusal) = allocated.and_then(admit) {
             tracing::info!(
                 pod = self.handle().name,
@@ -332,26 +334,22 @@ impl Worker {
             deps.events.warning(&reference, &refusal.reason, refusal.message.clone());
             return Some(Verdict { reason: refusal.reason, message: refusal.message, disruption: false });
         }
-        if !observed.sandboxes.is_empty() {
-            return None;
-        }
-        let (reason, why) = match sysctls::refusal(pod, &deps.config.allowed_unsafe_sysctls) {
-            Some(why) => ("SysctlForbidden", why),
-            None if !runs
-                && sandbox::groups_policy(pod)
-                    == crate::runtime::cri::api::SupplementalGroupsPolicy::Strict
-                && !runtime_has_strict_groups(deps).await =>
-            {
-                (
-                    "SupplementalGroupsPolicyNotSupported",
-                    "SupplementalGroupsPolicy=Strict is not supported in this node".to_owned(),
-                )
-            }
-            None => return None,
+        None
+    }
+
+    /// Refuses a pod with settings that this node cannot honour.
+    async fn check_support(&self, pod: &Pod, runs: bool) -> Result<(), admission::Refusal> {
+        let refuse = |reason: &str, why: String| {
+            Err(admission::Refusal { reason: reason.into(), message: format!("Pod was rejected: {why}") })
         };
-        let message = format!("Pod was rejected: {why}");
-        deps.events.warning(&reference, reason, message.clone());
-        Some(Verdict { reason: reason.into(), message, disruption: false })
+        if let Some(why) = sysctls::refusal(pod, &self.context.deps.config.allowed_unsafe_sysctls) {
+            return refuse("SysctlForbidden", why);
+        }
+        // A rejection is final. A runtime that does not answer is asked again before each sandbox.
+        if !runs && let Ok(Some(why)) = self.context.groups_refusal().await {
+            return refuse("SupplementalGroupsPolicyNotSupported", why);
+        }
+        Ok(())
     }
 
     /// Returns when the next step is due.
@@ -483,12 +481,6 @@ async fn node_labels(deps: &Dependencies, pod: &Pod) -> Option<BTreeMap<String, 
     }
     let live = deps.client.all::<Node>().get(name).await;
     Some(live.ok().and_then(|node| node.metadata.labels).unwrap_or(labels))
-}
-
-/// An older runtime ignores the policy, and adds the groups that the image names.
-async fn runtime_has_strict_groups(deps: &Dependencies) -> bool {
-    let features = deps.cri.status(false).await.ok().and_then(|status| status.features);
-    features.is_some_and(|features| features.supplemental_groups_policy)
 }
 
 fn failed(error: impl std::fmt::Display) -> Failure {

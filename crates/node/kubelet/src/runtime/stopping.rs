@@ -6,7 +6,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 /// What a container has left after the stop signal, however long its hook and the other containers took.
-const LAST_SECONDS: i64 = 2;
+pub const LAST_SECONDS: i64 = 2;
 
 /// Stops containers within `grace` seconds. `sidecars` has an entry for each: a sidecar's position in the spec, or `None`.
 ///
@@ -35,8 +35,7 @@ pub async fn in_order<H: Future<Output = ()>, S: Future<Output = ()>>(
             let _ = timeout_at(deadline, turn).await;
         }
         let left = deadline.saturating_duration_since(Instant::now()).as_secs_f64().ceil() as i64;
-        // With zero, the runtime kills without sending the stop signal.
-        stop(n, left.max(grace.clamp(1, LAST_SECONDS))).await;
+        stop(n, left.max(LAST_SECONDS)).await;
         ended[n].cancel();
     });
     futures::future::join_all(each).await;
@@ -64,12 +63,12 @@ mod tests {
         let periods = &Mutex::new(Vec::new());
         let stop = |_, seconds| async move { periods.lock().push(seconds) };
         in_order(&[Some(0), None], 1, |_| std::future::pending(), stop).await;
-        assert_eq!(*periods.lock(), [1, 1]);
+        assert_eq!(*periods.lock(), [2, 2]);
     }
 
     #[tokio::test]
     async fn a_container_without_a_grace_period_gets_its_signal_but_no_hook() {
         let hook = |_| async { panic!("the hook runs") };
-        in_order(&[None], 0, hook, |_, seconds| async move { assert_eq!(seconds, 1) }).await;
+        in_order(&[None], 0, hook, |_, seconds| async move { assert_eq!(seconds, 2) }).await;
     }
 }
