@@ -34,6 +34,10 @@ pub struct Api {
     pub forbids_registration: bool,
     /// The answer for any secret.
     pub secret: Value,
+    /// The answer for any RuntimeClass.
+    pub runtime_class: Value,
+    /// New requests are never answered.
+    pub hangs: bool,
     pub down_until: u64,
     revision: u64,
     watches: Vec<Watch>,
@@ -182,6 +186,9 @@ impl World {
             ("POST", ["nodes"]) => refusal(409),
             ("GET", ["nodes", _]) if !self.api.node.is_null() => (200, self.api.node.clone()),
             ("GET", [.., "secrets", _]) if !self.api.secret.is_null() => (200, self.api.secret.clone()),
+            ("GET", [.., "runtimeclasses", _]) if !self.api.runtime_class.is_null() => {
+                (200, self.api.runtime_class.clone())
+            }
             ("PATCH", ["nodes", ..]) => self.store_node(patched("Node", &self.api.node, body)),
             ("PATCH", [.., "pods", name, "status"]) if exists(name) => self.write_status(name, body),
             ("DELETE", [.., "pods", name]) if exists(name) => {
@@ -218,6 +225,7 @@ impl WatchSource for Source {
             "pods" => api.records.values().filter(|r| !r.is_gone).map(|r| encoded(&r.pod)).collect(),
             "nodes" if !api.node.is_null() => vec![encoded(&api.node)],
             "secrets" if !api.secret.is_null() => vec![encoded(&api.secret)],
+            "runtimeclasses" if !api.runtime_class.is_null() => vec![encoded(&api.runtime_class)],
             _ => Vec::new(),
         };
         let (sender, receiver) = mpsc::unbounded();
@@ -234,6 +242,9 @@ pub fn connect(world: Shared) -> Client {
         async move {
             let (head, body) = request.into_parts();
             let body = body.collect().await?.to_bytes();
+            if world.lock().api.hangs {
+                std::future::pending::<()>().await;
+            }
             let mut world = world.lock();
             world.enter();
             let (code, object) = world.respond(head.method.as_str(), head.uri.path(), &body);

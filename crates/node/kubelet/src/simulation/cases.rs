@@ -693,3 +693,154 @@ fn a_downward_api_volume_follows_a_resize() {
     assert_eq!(std::fs::read_to_string(directory + "/limit").unwrap(), "20");
     sim.end();
 }
+
+#[test]
+fn a_shortened_grace_period_leaves_two_seconds() {
+    let mut sim = running(json!({"containers": [container("main", Program { stops: None, ..SERVER })]}));
+    for grace in [30, 1] {
+        sim.world().delete(POD, Some(grace));
+        sim.run(1000);
+    }
+    assert_eq!(sim.count("told to stop within 2 s"), 1);
+    sim.end();
+}
+
+#[test]
+fn a_probe_that_cannot_be_run_kills_nothing_whatever_the_error_says() {
+    let mut sim = running(spec(json!({"livenessProbe": {"exec": {"command": ["timeout"]}}}), json!({})));
+    sim.run(60_000);
+    assert_eq!(sim.count("told to stop"), 0);
+    sim.end();
+}
+
+#[test]
+fn a_mount_that_is_recursively_read_only_if_possible_is_reported_as_it_is() {
+    for (is_recent, mode) in [(false, "Disabled"), (true, "Enabled")] {
+        let mount =
+            json!({"name": "v", "mountPath": "v", "readOnly": true, "recursiveReadOnly": "IfPossible"});
+        let volumes = json!({"volumes": [{"name": "v", "emptyDir": {}}]});
+        let mut sim = created(spec(json!({"volumeMounts": [mount]}), volumes));
+        sim.world().runtime.is_recent = is_recent;
+        sim.run(3000);
+        assert_eq!(sim.status("main")["volumeMounts"][0]["recursiveReadOnly"], mode);
+        sim.end();
+    }
+}
+
+#[test]
+fn a_sandbox_waits_until_the_resolver_file_can_be_read() {
+    let mut sim = created(spec(json!({}), json!({})));
+    sim.config.resolv_conf = sim.directory.path().join("resolv.conf");
+    sim.run(3000);
+    assert!(sim.world().runtime.sandboxes.is_empty());
+    std::fs::write(&sim.config.resolv_conf, "").unwrap();
+    sim.end();
+}
+
+#[test]
+fn a_node_without_a_resolver_file_passes_on_nothing_of_its_own() {
+    let mut sim = created(spec(json!({}), json!({"dnsPolicy": "Default"})));
+    sim.config.resolv_conf = "".into();
+    sim.run(3000);
+    let dns = sim.world().runtime.sandboxes[0].config.dns_config.clone().unwrap();
+    assert_eq!([dns.servers, dns.searches], [["127.0.0.1"], ["."]]);
+}
+
+#[test]
+fn a_pod_with_a_runtime_class_gets_a_new_sandbox_while_the_api_is_down() {
+    let mut sim = created(spec(json!({}), json!({"runtimeClassName": "vm"})));
+    sim.world().api.runtime_class = json!({"apiVersion": "node.k8s.io/v1", "kind": "RuntimeClass",
+        "metadata": {"name": "vm", "uid": "vm", "resourceVersion": "1"}, "handler": "vm"});
+    sim.run(3000);
+    sim.kill(1);
+    sim.run(3000);
+    sim.world().api.down_until = 60_000;
+    sim.world().break_sandbox(POD);
+    sim.run(20_000);
+    assert_eq!(sim.world().runs_of(POD, "main").count(), 2);
+    sim.end();
+}
+
+#[test]
+fn critical_pods_that_arrive_together_each_get_room() {
+    let mut sim = created(spec(json!({}), json!({})));
+    sim.config.max_pods = 2;
+    sim.world().create("beta", spec(json!({}), json!({})));
+    sim.run(3000);
+    let names = ["gamma", "delta"];
+    for name in names {
+        sim.world().create(name, spec(json!({}), json!({"priority": 2_000_000_000})));
+    }
+    sim.run(20_000);
+    assert_eq!(names.map(|name| sim.world().pod(name)["status"]["phase"].clone()), ["Running"; 2]);
+}
+
+#[test]
+fn a_critical_pod_that_the_node_cannot_run_preempts_nobody() {
+    let sysctls = json!({"sysctls": [{"name": "net.core.somaxconn", "value": "9"}]});
+    for context in [sysctls, json!({"supplementalGroupsPolicy": "Strict"})] {
+        let mut sim = created(spec(json!({}), json!({})));
+        sim.config.max_pods = 1;
+        sim.run(3000);
+        let critical = json!({"priority": 2_000_000_000, "securityContext": context});
+        sim.world().create("beta", spec(json!({}), critical));
+        sim.run(10_000);
+        assert_eq!(sim.phase(), "Running");
+        assert_eq!(sim.world().pod("beta")["status"]["phase"], "Failed");
+    }
+}
+
+#[test]
+fn a_pod_with_strict_groups_waits_until_the_runtime_says_that_it_has_them() {
+    for (is_recent, phase) in [(true, "Running"), (false, "Pending")] {
+        let mut sim = Simulation::new(0);
+        sim.world().runtime.is_recent = is_recent;
+        sim.run(3000);
+        sim.fault("Status", Fault::Fails, 4);
+        let strict = json!({"securityContext": {"supplementalGroupsPolicy": "Strict"}});
+        sim.world().create(POD, spec(json!({}), strict));
+        sim.run(20_000);
+        assert_eq!(sim.phase(), phase);
+    }
+}
+
+#[test]
+fn a_pod_that_ran_before_gets_no_sandbox_from_a_runtime_without_its_strict_groups() {
+    let strict = json!({"securityContext": {"supplementalGroupsPolicy": "Strict"}});
+    let mut sim = created(spec(json!({}), strict));
+    sim.world().runtime.is_recent = true;
+    sim.run(3000);
+    sim.reboot(0);
+    sim.world().runtime.is_recent = false;
+    sim.run(10_000);
+    assert_eq!(sim.world().runtime.sandboxes.len(), 1);
+}
+
+#[test]
+fn a_container_that_outlives_its_stop_keeps_its_volumes_and_its_pod() {
+    let mounts = json!({"volumeMounts": [{"name": "v", "mountPath": "/v"}]});
+    let mut sim =
+        running(spec(mounts, json!({"volumes": [{"name": "v", "emptyDir": {"medium": "Memory"}}]})));
+    sim.world().runtime.sandboxes[0].is_removed = true;
+    sim.fault("StopContainer", Fault::Fails, 1000);
+    sim.world().delete(POD, Some(2));
+    sim.run(20_000);
+    assert!(!sim.mounts.mounted.lock().is_empty());
+    assert!(!sim.world().api.records[POD].is_gone);
+    sim.world().end_faults();
+    sim.run(20_000);
+    assert!(sim.world().api.records[POD].is_gone);
+}
+
+#[test]
+fn a_static_pod_is_replaced_while_the_api_hangs() {
+    let mut sim = Simulation::new(0);
+    sim.config.manifest_path = Some(sim.directory.path().join("manifests"));
+    sim.run(3000);
+    for (before, name) in ["one", "two", "three"].into_iter().enumerate() {
+        sim.write_manifest(name);
+        sim.run(60_000);
+        assert_eq!(sim.world().runtime.runs.len(), before + 1);
+        sim.world().api.hangs = true;
+    }
+}

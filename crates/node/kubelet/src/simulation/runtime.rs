@@ -105,6 +105,8 @@ pub struct Runtime {
     pub images: BTreeSet<String>,
     pub registry_is_down: bool,
     pub network_is_down: bool,
+    /// It has strict supplemental groups and recursively read-only mounts.
+    pub is_recent: bool,
     pub calls: Vec<Call>,
     pub events: Option<mpsc::UnboundedSender<Vec<u8>>>,
     pub down_until: u64,
@@ -263,6 +265,9 @@ impl World {
         if !run.is_running() || run.is_unknown {
             return Err(Status::unknown("the container is not running"));
         }
+        if let [program] = &command[..] {
+            return Err(Status::unknown(format!("the image has no program {program:?}")));
+        }
         if call.waits_for.is_none() {
             (call.waits_for, call.due) = (Some(call.id()), self.now + command[1].parse::<u64>().unwrap());
             return Ok(None);
@@ -337,6 +342,7 @@ impl World {
             image_ref: config.image.clone().unwrap().image,
             labels: config.labels.clone(),
             annotations: config.annotations.clone(),
+            mounts: config.mounts.clone(),
             log_path: format!("{}/{}", sandbox.log_directory, config.log_path),
             ..ContainerStatus::default()
         };
@@ -386,6 +392,13 @@ impl World {
                 let conditions =
                     vec![RuntimeCondition { r#type: "NetworkReady".into(), ..Default::default() }];
                 ok(StatusResponse { status: Some(RuntimeStatus { conditions }), ..Default::default() })
+            }
+            "Status" if runtime.is_recent => {
+                let (mut status, mut handler) = (StatusResponse::default(), RuntimeHandler::default());
+                status.features.get_or_insert_default().supplemental_groups_policy = true;
+                handler.features.get_or_insert_default().recursive_read_only_mounts = true;
+                status.runtime_handlers.push(handler);
+                ok(status)
             }
             "Status" | "UpdateRuntimeConfig" | "ImageFsInfo" => ok(Empty {}),
             "RunPodSandbox" => self.run_sandbox(call),
