@@ -33,6 +33,9 @@ pub enum Policy {
 
 /// An entry of the allowlist, spelled as the images of Docker Hub that it is compared with.
 fn with_full_hub_name(pattern: String) -> String {
+    let first = pattern.split('/').next().unwrap_or_default();
+    let is_short = !first.is_empty() && !first.contains(['.', ':', '*']) && first != "localhost";
+    let pattern = if is_short { format!("docker.io/{pattern}") } else { pattern };
     match pattern.split_once('/') {
         Some(("docker.io" | "index.docker.io", rest)) if rest.contains(['/', '*']) => {
             format!("docker.io/{rest}")
@@ -100,6 +103,12 @@ pub struct Secret {
     pub credential_hash: String,
 }
 
+impl Secret {
+    fn is_same_object(&self, other: &Secret) -> bool {
+        (&self.uid, &self.namespace, &self.name) == (&other.uid, &other.namespace, &other.name)
+    }
+}
+
 /// A registry credential. Without a Secret it belongs to the node, and all pods may use it.
 #[derive(Clone, Debug)]
 pub struct Credential {
@@ -123,6 +132,21 @@ struct Access {
     kubernetes_secrets: Vec<Secret>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     node_pods_accessible: bool,
+}
+
+impl Access {
+    /// Records what a Secret holds in place of what it held, which may have been revoked. An unknown Secret is added
+    /// only while there are fewer than `max`. Returns whether anything changed.
+    fn note(&mut self, secret: &Secret, max: usize) -> bool {
+        let known = &mut self.kubernetes_secrets;
+        let earlier: Vec<&Secret> = known.iter().filter(|s| s.is_same_object(secret)).collect();
+        if earlier == [secret] || earlier.is_empty() && known.len() >= max {
+            return false;
+        }
+        known.retain(|s| !s.is_same_object(secret));
+        known.push(secret.clone());
+        true
+    }
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -174,7 +198,7 @@ fn hash(text: &str) -> String {
 }
 
 /// The full name of an image without tag and digest.
-fn repository(image: &str) -> &str {
+pub(super) fn repository(image: &str) -> &str {
     let name = image.split('@').next().unwrap_or(image);
     match name.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => name,
@@ -278,18 +302,15 @@ impl ImageAccess {
         if access.node_pods_accessible {
             return true;
         }
-        let same_secret =
-            |a: &Secret, b: &Secret| (&a.uid, &a.namespace, &a.name) == (&b.uid, &b.namespace, &b.name);
         let matches = |own: &&Secret| {
             let known = &access.kubernetes_secrets;
-            known.iter().any(|s| s.credential_hash == own.credential_hash || same_secret(s, own))
+            known.iter().any(|s| s.credential_hash == own.credential_hash || s.is_same_object(own))
         };
         let Some(own) = credentials.iter().filter_map(|c| c.secret.as_ref()).find(matches) else {
             return false;
         };
-        if !access.kubernetes_secrets.contains(own) && access.kubernetes_secrets.len() < MATCHED_SECRETS_MAX {
-            // Record a rotated or copied Secret, so that it stays valid after the original is deleted.
-            access.kubernetes_secrets.push(own.clone());
+        // Record a rotated or copied Secret, so that it stays valid after the original is deleted.
+        if access.note(own, MATCHED_SECRETS_MAX) {
             self.write("pulled", reference, record);
         }
         true
@@ -319,10 +340,8 @@ impl ImageAccess {
             let access = record.credential_mapping.entry(repository(image).to_owned()).or_default();
             match credential.and_then(|c| c.secret.as_ref()) {
                 None => *access = Access { node_pods_accessible: true, ..Access::default() },
-                Some(secret)
-                    if !access.node_pods_accessible && !access.kubernetes_secrets.contains(secret) =>
-                {
-                    access.kubernetes_secrets.push(secret.clone());
+                Some(secret) if !access.node_pods_accessible => {
+                    access.note(secret, usize::MAX);
                 }
                 Some(_) => {}
             }
@@ -352,29 +371,30 @@ impl ImageAccess {
     }
 }
 
-/// A pull in progress. It counts as failed if it is cancelled, as when its pod is deleted.
+/// A pull in progress. Its outcome so far is recorded also if it is cancelled, as when its pod is deleted.
 pub struct Pull<'a> {
     access: &'a ImageAccess,
     image: &'a str,
     /// See [`ImageAccess::begin_pull`].
     pub may_go_ahead: bool,
+    pulled: Option<(String, Option<Credential>)>,
 }
 
 impl<'a> Pull<'a> {
     pub fn begin(access: &'a ImageAccess, image: &'a str) -> Pull<'a> {
-        Pull { access, image, may_go_ahead: access.begin_pull(image) }
+        Pull { access, image, may_go_ahead: access.begin_pull(image), pulled: None }
     }
 
-    /// See [`ImageAccess::end_pull`].
-    pub fn end(self, pulled: Option<(&str, Option<&Credential>)>) {
-        self.access.end_pull(self.image, pulled);
-        std::mem::forget(self);
+    /// Notes the image's ID and the accepted credential.
+    pub fn succeed(&mut self, reference: &str, credential: Option<&Credential>) {
+        self.pulled = Some((reference.to_owned(), credential.cloned()));
     }
 }
 
 impl Drop for Pull<'_> {
     fn drop(&mut self) {
-        self.access.end_pull(self.image, None);
+        let pulled = self.pulled.as_ref().map(|(id, credential)| (id.as_str(), credential.as_ref()));
+        self.access.end_pull(self.image, pulled);
     }
 }
 
@@ -428,7 +448,7 @@ mod tests {
         assert!(!access.may_use(IMAGE, "id", &[]));
         drop(pull);
         assert!(access.may_use(IMAGE, "id", &[]));
-        Pull::begin(&access, IMAGE).end(Some(("id", Some(&secret("1", "p")[0]))));
+        Pull::begin(&access, IMAGE).succeed("id", Some(&secret("1", "p")[0]));
         assert!(!access.may_use(IMAGE, "id", &[]));
         assert_eq!(fs::read_dir(directory.path().join("image_manager/pulling")).unwrap().count(), 0);
     }
@@ -518,6 +538,9 @@ mod tests {
     fn the_allowlist_may_spell_docker_hub_in_any_way() {
         for (pattern, repository) in [
             ("docker.io/nginx", "docker.io/library/nginx"),
+            ("nginx", "docker.io/library/nginx"),
+            ("team/app", "docker.io/team/app"),
+            ("team/*", "docker.io/team/app"),
             ("docker.io/team/*", "docker.io/team/app"),
             ("index.docker.io/*", "docker.io/team/app"),
         ] {
@@ -541,7 +564,7 @@ mod tests {
             work();
             fs::remove_file(&pulled).unwrap();
         };
-        while_unwritable(&|| Pull::begin(&access, IMAGE).end(Some(("id", Some(&secret("1", "p")[0])))));
+        while_unwritable(&|| Pull::begin(&access, IMAGE).succeed("id", Some(&secret("1", "p")[0])));
         let access = open();
         assert!(!access.may_use(IMAGE, "id", &[]));
         let present = [Image { id: "id".into(), repo_tags: vec![IMAGE.into()], ..Image::default() }];
@@ -557,5 +580,21 @@ mod tests {
         fs::remove_dir(access.directory.join("pulling")).unwrap();
         fs::write(access.directory.join("pulling"), "").unwrap();
         assert!(!Pull::begin(&access, IMAGE).may_go_ahead);
+    }
+
+    #[test]
+    fn the_former_password_of_a_secret_opens_no_image() {
+        for pulls_again in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let open = || ImageAccess::open(dir.path(), Policy::default()).unwrap();
+            open().end_pull(IMAGE, Some(("id", Some(&secret("1", "old")[0]))));
+            if pulls_again {
+                open().end_pull(IMAGE, Some(("id", Some(&secret("1", "new")[0]))));
+            } else {
+                assert!(open().may_use(IMAGE, "id", &secret("1", "new")));
+            }
+            assert!(!open().may_use(IMAGE, "id", &secret("2", "old")));
+            assert!(open().may_use(IMAGE, "id", &secret("2", "new")));
+        }
     }
 }

@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
-use super::access::Credential;
+use super::access::{Credential, repository};
 use super::{Images, normalize};
 use crate::model::events::pod_reference;
 use crate::model::spec;
@@ -24,8 +24,14 @@ use crate::runtime::cri::api::AuthConfig;
 type Data = BTreeMap<String, Vec<u8>>;
 
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// For all secrets of a pod together.
+const SECRETS_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A pod's candidate credentials for an image.
+/// The UID and values that a secret had when last read, by the pod's UID and the secret's name. They serve while the
+/// API server does not answer.
+pub(super) type LastSecrets = Mutex<HashMap<(String, String), (String, Data)>>;
+
+/// The credentials for an image in a pod's secrets.
 #[derive(Default)]
 pub struct Candidates {
     /// Most specific first.
@@ -37,19 +43,21 @@ pub struct Candidates {
 pub async fn of(images: &Images, pod: &Pod, image: &str) -> Candidates {
     let mut out = Candidates::default();
     let Some(name) = normalize(image) else { return out };
+    let deadline = tokio::time::Instant::now() + SECRETS_TIMEOUT;
     for reference in spec::spec(pod).image_pull_secrets.iter().flatten() {
         if reference.name.is_empty() {
             continue;
         }
         let secrets = images.client.namespaced::<Secret>(spec::namespace(pod));
-        match secrets.get_opt(&reference.name).await {
+        let key = (spec::uid(pod).to_owned(), reference.name.clone());
+        let answer = tokio::time::timeout_at(deadline, secrets.get_opt(&reference.name)).await;
+        match answer.map_err(anyhow::Error::from).and_then(|answer| Ok(answer?)) {
             Ok(Some(secret)) => {
                 let data = secret.data.unwrap_or_default().into_iter().map(|(k, v)| (k, v.0)).collect();
-                let (uid, namespace) = (secret.metadata.uid.unwrap_or_default(), spec::namespace(pod));
-                let credential = |login| Credential::of_secret(login, &uid, namespace, &reference.name);
-                out.list.extend(in_secret(&data, &name).into_iter().map(credential));
+                images.secrets.lock().insert(key.clone(), (secret.metadata.uid.unwrap_or_default(), data));
             }
             Ok(None) => {
+                images.secrets.lock().remove(&key);
                 let text = format!(
                     "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
                     reference.name
@@ -61,9 +69,11 @@ pub async fn of(images: &Images, pod: &Pod, image: &str) -> Candidates {
                 out.is_incomplete = true;
             }
         }
+        if let Some((uid, data)) = images.secrets.lock().get(&key) {
+            let credential = |login| Credential::of_secret(login, uid, spec::namespace(pod), &reference.name);
+            out.list.extend(in_secret(data, &name).into_iter().map(credential));
+        }
     }
-    let of_node = images.plugins.ask(&name).await;
-    out.list.extend(of_node.into_iter().map(|login| Credential { login, secret: None }));
     out
 }
 
@@ -111,7 +121,7 @@ fn location(server: &str) -> String {
         })
         .unwrap_or(path);
     let host = if host == "index.docker.io" { "docker.io" } else { host };
-    format!("{host}/{path}").trim_end_matches('/').to_owned()
+    format!("{host}/{path}")
 }
 
 /// Whether `pattern` matches `image`: the same port, a host matched label by label (`*.example.org`), and a path
@@ -204,23 +214,51 @@ struct Response {
     auth: Option<Answer>,
 }
 
+/// The file itself, or a directory's JSON and YAML files by name.
+fn config_files(config: &Path) -> Result<Vec<PathBuf>> {
+    if !config.is_dir() {
+        return Ok(vec![config.to_owned()]);
+    }
+    let mut files =
+        crate::host::files::entries(config).with_context(|| format!("reading {}", config.display()))?;
+    files.retain(|file| {
+        !file.is_dir() && file.extension().is_some_and(|e| e == "json" || e == "yaml" || e == "yml")
+    });
+    ensure!(!files.is_empty(), "{} has no .json, .yaml or .yml file", config.display());
+    files.sort();
+    Ok(files)
+}
+
+fn plugins_in(config: &Path) -> Result<Vec<Plugin>> {
+    let text = std::fs::read(config).with_context(|| format!("reading {}", config.display()))?;
+    let parsed = config_file::read(&text).and_then(|file| file.decode_whole::<PluginConfig>());
+    let parsed = parsed.with_context(|| format!("in {}", config.display()))?;
+    for field in parsed.unknown.iter().filter(|field| field.field != "apiVersion") {
+        tracing::warn!("{}: {field}", config.display());
+    }
+    let parsed = parsed.value;
+    ensure!(
+        parsed.kind == "CredentialProviderConfig",
+        "{}: kind is {:?}, not CredentialProviderConfig",
+        config.display(),
+        parsed.kind
+    );
+    Ok(parsed.providers)
+}
+
 impl Plugins {
     /// Reads the configuration, and checks that every plugin exists.
     pub fn read(config: &Path, directory: &Path) -> Result<Plugins> {
-        let text = std::fs::read(config).with_context(|| format!("reading {}", config.display()))?;
-        let parsed = config_file::read(&text).and_then(|file| file.decode_whole::<PluginConfig>());
-        let parsed = parsed.with_context(|| format!("in {}", config.display()))?;
-        for field in parsed.unknown.iter().filter(|field| field.field != "apiVersion") {
-            tracing::warn!("{}: {field}", config.display());
+        let mut plugins = Vec::new();
+        for file in config_files(config)? {
+            plugins.extend(plugins_in(&file)?);
         }
-        let parsed = parsed.value;
-        ensure!(
-            parsed.kind == "CredentialProviderConfig",
-            "{}: kind is {:?}, not CredentialProviderConfig",
-            config.display(),
-            parsed.kind
-        );
-        for plugin in &parsed.providers {
+        for (index, plugin) in plugins.iter().enumerate() {
+            ensure!(
+                plugins[..index].iter().all(|p| p.name != plugin.name),
+                "{}: the provider is configured twice",
+                plugin.name
+            );
             let program = directory.join(&plugin.name);
             ensure!(
                 !plugin.name.contains('/') && program.is_file(),
@@ -232,10 +270,11 @@ impl Plugins {
             duration(&plugin.default_cache_duration)
                 .with_context(|| format!("{}: defaultCacheDuration", plugin.name))?;
         }
-        Ok(Plugins { directory: directory.to_owned(), plugins: parsed.providers, answers: Mutex::default() })
+        Ok(Plugins { directory: directory.to_owned(), plugins, answers: Mutex::default() })
     }
 
-    async fn ask(&self, image: &str) -> Vec<AuthConfig> {
+    pub(super) async fn ask(&self, image: &str) -> Vec<AuthConfig> {
+        let image = repository(image);
         let mut found: Vec<(usize, AuthConfig)> = Vec::new();
         for plugin in self.plugins.iter().filter(|p| p.match_images.iter().any(|m| matches(m, image))) {
             match self.answer(plugin, image).await {
@@ -275,7 +314,9 @@ impl Plugins {
             "Global" => "",
             other => bail!("the plugin did not return a valid cacheKeyType: {other}"),
         };
-        let kept = duration(response.cache_duration.as_deref().unwrap_or(&plugin.default_cache_duration))?;
+        let kept = response.cache_duration.as_deref().unwrap_or(&plugin.default_cache_duration);
+        // A plugin that subtracts a margin from its token's lifetime may arrive below zero.
+        let kept = Duration::from_nanos(apimachinery::duration::read(kept)?.try_into().unwrap_or(0));
         let answer = response.auth.unwrap_or_default();
         if !kept.is_zero() {
             let key = (plugin.name.clone(), key.to_owned());
@@ -444,5 +485,41 @@ mod tests {
             let plugins = Plugins { directory: "/bin".into(), plugins, ..Plugins::default() };
             assert_eq!(plugins.ask("docker.io/team/app:1").await.len(), 1, "{server}");
         }
+    }
+
+    #[test]
+    fn a_path_that_ends_with_a_slash_does_not_cover_its_neighbours() {
+        let covers = |image| matches(&location("r.io/team/"), image);
+        assert_eq!(["r.io/team/app", "r.io/team-b/app"].map(covers), [true, false]);
+    }
+
+    #[test]
+    fn the_configuration_may_be_a_directory_of_files_with_distinct_plugins() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |file: &str, name: &str| {
+            let plugin = json!({"name": name, "matchImages": ["r.io"], "defaultCacheDuration": "0s", "apiVersion": "v1"});
+            let config = json!({"kind": "CredentialProviderConfig", "providers": [plugin]});
+            std::fs::write(dir.path().join(file), config.to_string()).unwrap();
+        };
+        let read = || Plugins::read(dir.path(), Path::new("/bin"));
+        write("notes.txt", "absent");
+        std::fs::create_dir(dir.path().join("nested.yaml")).unwrap();
+        assert!(read().is_err());
+        write("2.json", "cat");
+        write("1.yaml", "echo");
+        assert_eq!(read().unwrap().plugins.iter().map(|p| &p.name).collect::<Vec<_>>(), ["echo", "cat"]);
+        write("3.yml", "cat");
+        assert!(read().is_err());
+    }
+
+    #[tokio::test]
+    async fn an_answer_whose_cache_duration_is_over_serves_once() {
+        let answer = json!({"apiVersion": "v1", "cacheKeyType": "Image", "cacheDuration": "-5s", "auth": {"r.io": {}}});
+        let plugin = json!({"name": "echo", "matchImages": ["r.io"], "defaultCacheDuration": "1h",
+        "apiVersion": "v1", "args": [answer.to_string()]});
+        let plugins = vec![serde_json::from_value(plugin).unwrap()];
+        let plugins = Plugins { directory: "/bin".into(), plugins, ..Plugins::default() };
+        assert_eq!(plugins.ask("r.io/app:1").await.len(), 1);
+        assert!(plugins.answers.lock().is_empty());
     }
 }

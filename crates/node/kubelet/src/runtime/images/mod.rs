@@ -38,6 +38,7 @@ pub struct Images {
     client: client::Client,
     events: client::EventRecorder,
     plugins: credentials::Plugins,
+    secrets: credentials::LastSecrets,
     pub access: ImageAccess,
     failed: Mutex<HashMap<String, Failed>>,
     /// Limits the number of parallel pulls.
@@ -60,6 +61,7 @@ impl Images {
             client,
             events,
             plugins,
+            secrets: Mutex::default(),
             access,
             failed: Mutex::default(),
             serial: tokio::sync::Semaphore::new(pulls_max),
@@ -76,7 +78,7 @@ impl Images {
         sandbox: PodSandboxConfig,
     ) -> Result<Image, ImageError> {
         let wanted = container.image.as_deref().unwrap_or_default();
-        let (now, credentials) = (clock::now(), candidates.list);
+        let (now, mut credentials) = (clock::now(), candidates.list);
         // While the pod's secrets cannot be read, a container restarts with the image that it had.
         let last = crate::model::spec::reported(pod, &container.name).filter(|_| candidates.is_incomplete);
         let had =
@@ -129,9 +131,11 @@ impl Images {
             self.events.normal(reference, "BackOff", message.clone());
             return Err(error("ImagePullBackOff", format!("{message}: {}", failed.message), failed.until));
         }
+        let of_node = self.plugins.ask(&name).await;
+        credentials.extend(of_node.into_iter().map(|login| Credential { login, secret: None }));
         self.events.normal(reference, "Pulling", format!("Pulling image \"{wanted}\""));
         let requested = Instant::now();
-        let (pull, result) = {
+        let (mut pull, result) = {
             let _guard = self.serial.acquire().await;
             let started_at = Instant::now();
             let pull = Pull::begin(&self.access, &name);
@@ -142,14 +146,16 @@ impl Images {
             };
             (pull, result.map(|(pulled, credential)| (pulled, credential, started_at.elapsed())))
         };
-        // Recorded even if its status cannot be read: an image without a record is open to all pods.
-        let image = match &result {
-            Ok((pulled, ..)) => self.cri.image_status(pulled).await.ok().flatten(),
-            Err(_) => None,
-        };
-        pull.end(result.as_ref().ok().map(|(pulled, credential, _)| {
-            (image.as_ref().map_or(pulled, |image| &image.id).as_str(), *credential)
-        }));
+        let mut image = None;
+        if let Ok((pulled, credential, _)) = &result {
+            // Recorded even if its status is never read: an image without a record is open to all pods.
+            pull.succeed(pulled, *credential);
+            image = self.cri.image_status(pulled).await.ok().flatten();
+            if let Some(image) = &image {
+                pull.succeed(&image.id, *credential);
+            }
+        }
+        drop(pull);
         let pulled = result.and_then(|(pulled, _, took)| {
             Ok((image.ok_or_else(|| format!("image {pulled} is not there after it was pulled"))?, took))
         });
@@ -194,8 +200,9 @@ impl Images {
         }
     }
 
-    /// Clears a pod's pull failures.
+    /// Clears a pod's pull failures and secrets.
     pub fn forget(&self, uid: &str) {
+        self.secrets.lock().retain(|(pod, _), _| pod != uid);
         self.failed.lock().retain(|key, _| !key.starts_with(uid));
     }
 }
@@ -259,35 +266,4 @@ pub fn normalize(image: &str) -> Option<String> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn image_names_are_normalized() {
-        for (image, want) in [
-            ("nginx", Some("docker.io/library/nginx:latest")),
-            ("docker.io/nginx", Some("docker.io/library/nginx:latest")),
-            ("index.docker.io/nginx:1", Some("docker.io/library/nginx:1")),
-            ("index.docker.io/a/b:1", Some("docker.io/a/b:1")),
-            ("a/b:1", Some("docker.io/a/b:1")),
-            ("localhost:5000/x", Some("localhost:5000/x:latest")),
-            ("r.io/x@sha256:ab", Some("r.io/x@sha256:ab")),
-            ("Bad Image", None),
-            ("", None),
-            ("x:", None),
-            ("registry.k8s.io/e2e/A:1", None),
-        ] {
-            assert_eq!(normalize(image).as_deref(), want, "{image}");
-        }
-    }
-
-    #[tokio::test]
-    async fn the_anonymous_attempt_does_not_hide_why_a_pull_failed() {
-        let credentials = [Credential { login: AuthConfig::default(), secret: None }];
-        let pull = |login: Option<AuthConfig>| {
-            std::future::ready(Err::<(), _>(login.map_or("401", |_| "not found")))
-        };
-        assert_eq!(first_accepted(&credentials, pull).await.err(), Some("not found"));
-        assert_eq!(first_accepted(&[], pull).await.err(), Some("401"));
-    }
-}
+mod tests;

@@ -1,0 +1,178 @@
+use std::path::Path;
+use std::sync::Arc;
+
+use base64::Engine;
+use http_body_util::{BodyExt, Full};
+use prost::Message;
+use serde_json::json;
+
+use super::*;
+use crate::runtime::cri::Channel;
+use crate::runtime::cri::api::{ImageStatusResponse, PullImageRequest, PullImageResponse};
+
+const IMAGE: &str = "registry.test/app:1";
+
+/// An API server with one secret, and a runtime whose registry wants a login.
+#[derive(Default)]
+struct World {
+    api_error: Option<u16>,
+    api_hangs: bool,
+    is_present: bool,
+    inspection_hangs: bool,
+}
+
+type Shared = Arc<Mutex<World>>;
+
+struct Silent;
+
+impl client::WatchSource for Silent {
+    fn list_watch(
+        &self,
+        _: &client::Resource,
+        _: &client::Selection,
+    ) -> futures::stream::BoxStream<'static, client::SourceEvent> {
+        Box::pin(futures::stream::pending())
+    }
+}
+
+async fn api(world: Shared) -> Result<http::Response<kube::client::Body>, std::convert::Infallible> {
+    if world.lock().api_hangs {
+        std::future::pending::<()>().await;
+    }
+    let logins = base64::engine::general_purpose::STANDARD.encode(r#"{"registry.test": {"username": "u"}}"#);
+    let code = world.lock().api_error.unwrap_or(200);
+    let body = match code {
+        200 => json!({"apiVersion": "v1", "kind": "Secret", "metadata": {}, "data": {".dockercfg": logins}}),
+        404 => json!({"status": "Failure", "code": code, "reason": "NotFound"}),
+        _ => json!({"status": "Failure", "code": code}),
+    };
+    Ok(http::Response::builder().status(code).body(body.to_string().into_bytes().into()).unwrap())
+}
+
+async fn runtime(
+    world: Shared,
+    request: http::Request<tonic::body::Body>,
+) -> Result<http::Response<tonic::body::Body>, tonic::transport::Error> {
+    let message = if request.uri().path().ends_with("PullImage") {
+        let body = request.into_body().collect().await.unwrap().to_bytes();
+        if PullImageRequest::decode(&body[5..]).unwrap().auth.is_none() {
+            return Ok(tonic::Status::unknown("401").into_http());
+        }
+        world.lock().is_present = true;
+        PullImageResponse { image_ref: "id".into() }.encode_to_vec()
+    } else {
+        let image = world.lock().is_present.then(|| Image { id: "id".into(), ..Image::default() });
+        if image.is_some() && world.lock().inspection_hangs {
+            std::future::pending::<()>().await;
+        }
+        ImageStatusResponse { image, ..Default::default() }.encode_to_vec()
+    };
+    let mut trailers = http::HeaderMap::new();
+    trailers.insert("grpc-status", http::HeaderValue::from(0));
+    let frame = bytes::Bytes::from([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
+    let body = Full::new(frame).with_trailers(std::future::ready(Some(Ok(trailers))));
+    Ok(http::Response::new(tonic::body::Body::new(body)))
+}
+
+fn node(root: &Path) -> (Images, Shared) {
+    let world = Shared::default();
+    let (of_api, of_runtime) = (world.clone(), world.clone());
+    let service = tower::service_fn(move |_: http::Request<kube::client::Body>| api(of_api.clone()));
+    let informers = client::Informers::new(tokio_util::sync::CancellationToken::new());
+    let client = client::Client::new(kube::Client::new(service, "n"), Arc::new(Silent), informers, "test");
+    let channel = Channel::new(tower::service_fn(move |request| runtime(of_runtime.clone(), request)));
+    let (cri, events) = (Cri::over(channel, "fake".into()), client.recorder("kubelet", "node"));
+    let access = ImageAccess::open(root, Default::default()).unwrap();
+    (Images::new(cri, client, events, Default::default(), access, 1), world)
+}
+
+/// Whether a pod that names the secret gets its image within a minute.
+async fn gets_image(images: &Images, policy: &str) -> bool {
+    let pod = json!({"metadata": {"name": "p", "namespace": "n", "uid": "p"}, "spec": {
+        "imagePullSecrets": [{"name": "login"}],
+        "containers": [{"name": "c", "image": IMAGE, "imagePullPolicy": policy}]}});
+    let pod: Pod = serde_json::from_value(pod).unwrap();
+    let work = async {
+        let candidates = credentials::of(images, &pod, IMAGE).await;
+        let container = &crate::model::spec::spec(&pod).containers[0];
+        images.ensure(&pod, container, &Default::default(), candidates, Default::default()).await
+    };
+    matches!(tokio::time::timeout(Duration::from_secs(60), work).await, Ok(Ok(_)))
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_pod_pulls_with_its_last_secret_during_an_outage_unless_that_was_deleted() {
+    let root = tempfile::tempdir().unwrap();
+    let (images, world) = node(root.path());
+    for (error, pulls) in [(None, true), (Some(500), true), (Some(404), false), (Some(500), false)] {
+        world.lock().api_error = error;
+        images.failed.lock().clear();
+        assert_eq!(gets_image(&images, "Always").await, pulls, "{error:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_api_server_that_hangs_holds_up_no_restart() {
+    let root = tempfile::tempdir().unwrap();
+    let (images, world) = node(root.path());
+    for hangs in [false, true] {
+        world.lock().api_hangs = hangs;
+        assert!(gets_image(&images, "IfNotPresent").await, "{hangs}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_image_stays_private_if_its_pod_goes_right_after_the_pull() {
+    let root = tempfile::tempdir().unwrap();
+    let (images, world) = node(root.path());
+    world.lock().inspection_hangs = true;
+    assert!(!gets_image(&images, "IfNotPresent").await);
+    assert!(world.lock().is_present);
+    assert!(!images.access.may_use(IMAGE, "id", &[]));
+}
+
+#[tokio::test]
+async fn plugins_are_asked_only_for_a_pull_and_without_the_tag() {
+    let root = tempfile::tempdir().unwrap();
+    let (config, asked) = (root.path().join("config"), root.path().join("asked"));
+    let plugin = json!({"name": "tee", "matchImages": ["registry.test"], "defaultCacheDuration": "0s",
+        "apiVersion": "v1", "args": [asked]});
+    let text = json!({"kind": "CredentialProviderConfig", "providers": [plugin]}).to_string();
+    std::fs::write(&config, text).unwrap();
+    let (mut images, world) = node(root.path());
+    images.plugins = credentials::Plugins::read(&config, Path::new("/usr/bin")).unwrap();
+    world.lock().is_present = true;
+    assert!(gets_image(&images, "IfNotPresent").await);
+    let was_asked_early = asked.exists();
+    assert!(gets_image(&images, "Always").await);
+    let request: serde_json::Value = serde_json::from_slice(&std::fs::read(asked).unwrap()).unwrap();
+    assert_eq!((was_asked_early, request["image"].as_str()), (false, Some("registry.test/app")));
+}
+
+#[test]
+fn image_names_are_normalized() {
+    for (image, want) in [
+        ("nginx", Some("docker.io/library/nginx:latest")),
+        ("docker.io/nginx", Some("docker.io/library/nginx:latest")),
+        ("index.docker.io/nginx:1", Some("docker.io/library/nginx:1")),
+        ("index.docker.io/a/b:1", Some("docker.io/a/b:1")),
+        ("a/b:1", Some("docker.io/a/b:1")),
+        ("localhost:5000/x", Some("localhost:5000/x:latest")),
+        ("r.io/x@sha256:ab", Some("r.io/x@sha256:ab")),
+        ("Bad Image", None),
+        ("", None),
+        ("x:", None),
+        ("registry.k8s.io/e2e/A:1", None),
+    ] {
+        assert_eq!(normalize(image).as_deref(), want, "{image}");
+    }
+}
+
+#[tokio::test]
+async fn the_anonymous_attempt_does_not_hide_why_a_pull_failed() {
+    let credentials = [Credential { login: AuthConfig::default(), secret: None }];
+    let pull =
+        |login: Option<AuthConfig>| std::future::ready(Err::<(), _>(login.map_or("401", |_| "not found")));
+    assert_eq!(first_accepted(&credentials, pull).await.err(), Some("not found"));
+    assert_eq!(first_accepted(&[], pull).await.err(), Some("401"));
+}
