@@ -55,10 +55,19 @@ pub fn parse(line: &[u8]) -> Option<Line<'_>> {
     Some(Line { time, stream, partial, text })
 }
 
+/// Runtimes drop trailing zeros, but clients sort and cut times as text.
+fn with_nanoseconds(time: &str) -> String {
+    let (local, zone) = time.split_at(time.rfind(['Z', '+', '-']).unwrap_or(time.len()));
+    let (seconds, fraction) = local.split_once('.').unwrap_or((local, ""));
+    format!("{seconds}.{fraction:0<9}{zone}")
+}
+
 /// Filters and formats log lines.
 struct Printer {
     options: Options,
     left: u64,
+    /// Ends a tail, however fast the log grows.
+    lines_left: u64,
     /// The previous line was partial.
     within: bool,
 }
@@ -66,11 +75,16 @@ struct Printer {
 impl Printer {
     fn new(options: Options) -> Printer {
         let left = options.limit.unwrap_or(u64::MAX);
-        Printer { options, left, within: false }
+        let lines_left = options.tail.filter(|_| !options.follow).unwrap_or(u64::MAX);
+        Printer { options, left, lines_left, within: false }
     }
 
     /// Appends the formatted line; returns false once the limit is reached.
     fn print(&mut self, raw: &[u8], out: &mut BytesMut) -> bool {
+        if self.lines_left == 0 {
+            return false;
+        }
+        self.lines_left -= 1;
         let Some(line) = parse(raw) else { return true };
         if self.options.stream.is_some_and(|s| s != line.stream) {
             return true;
@@ -82,7 +96,7 @@ impl Printer {
         }
         let before = out.len();
         if self.options.timestamps && !self.within {
-            out.extend_from_slice(line.time.as_bytes());
+            out.extend_from_slice(with_nanoseconds(line.time).as_bytes());
             out.extend_from_slice(b" ");
         }
         out.extend_from_slice(line.text);
@@ -101,12 +115,9 @@ impl Printer {
     }
 }
 
-/// Where the last `lines` lines of a file begin.
+/// Where the last `lines` complete lines of a file begin.
 async fn tail_start(file: &mut File, lines: u64) -> std::io::Result<u64> {
     let size = file.seek(SeekFrom::End(0)).await?;
-    if lines == 0 {
-        return Ok(size);
-    }
     let mut found = 0u64;
     let mut end = size;
     let mut block = vec![0u8; CHUNK];
@@ -117,10 +128,9 @@ async fn tail_start(file: &mut File, lines: u64) -> std::io::Result<u64> {
         file.read_exact(&mut block[..n]).await?;
         for (i, byte) in block[..n].iter().enumerate().rev() {
             let at = start + i as u64;
-            // The newline that ends the file ends its last line; it does not begin another.
-            if *byte == b'\n' && at + 1 != size {
+            if *byte == b'\n' {
                 found += 1;
-                if found == lines {
+                if found > lines {
                     return Ok(at + 1);
                 }
             }
@@ -134,6 +144,7 @@ async fn tail_start(file: &mut File, lines: u64) -> std::io::Result<u64> {
 pub async fn tail_text(path: &str, lines: usize, bytes: usize) -> Option<Vec<u8>> {
     let mut file = File::open(path).await.ok()?;
     let start = tail_start(&mut file, lines as u64).await.ok()?;
+    let start = start.max(file.metadata().await.ok()?.len().saturating_sub(LINE_MAX as u64));
     file.seek(SeekFrom::Start(start)).await.ok()?;
     let mut raw = Vec::new();
     file.take(LINE_MAX as u64).read_to_end(&mut raw).await.ok()?;
@@ -303,7 +314,7 @@ mod tests {
             (Options { stream: Some("stderr"), ..Options::default() }, "err\n"),
             (
                 Options { timestamps: true, tail: Some(1), ..Options::default() },
-                "2026-01-01T00:00:02Z last\n",
+                "2026-01-01T00:00:02.000000000Z last\n",
             ),
             (
                 Options { since: Some("2026-01-01T00:00:01Z".parse().unwrap()), ..Options::default() },
@@ -312,5 +323,40 @@ mod tests {
         ] {
             assert_eq!(show(options.clone()).await, want, "{options:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_line_that_is_being_written_does_not_count_for_the_tail() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&log, "a\nb\nc").unwrap();
+        let mut file = File::open(&log).await.unwrap();
+        for (lines, start) in [(0, 4), (1, 2), (2, 0)] {
+            assert_eq!(tail_start(&mut file, lines).await.unwrap(), start);
+        }
+    }
+
+    fn long_lines(count: usize) -> String {
+        format!("2026-01-01T00:00:00Z stdout F {}\n", "x".repeat(16 << 10)).repeat(count)
+    }
+
+    #[tokio::test]
+    async fn the_tail_of_long_lines_ends_with_the_last_words() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&log, long_lines(80) + LOG).unwrap();
+        assert_eq!(tail_text(log.path().to_str().unwrap(), 80, 5).await.unwrap(), b"last\n");
+    }
+
+    #[tokio::test]
+    async fn a_tail_does_not_grow_while_it_is_sent() {
+        let mut log = tempfile::NamedTempFile::new().unwrap();
+        std::io::Write::write_all(&mut log, long_lines(50).as_bytes()).unwrap();
+        let (sink, mut source) = mpsc::channel(1);
+        tokio::spawn(send(log.path().into(), Options { tail: Some(40), ..Options::default() }, None, sink));
+        let mut all = source.recv().await.unwrap().unwrap().to_vec();
+        std::io::Write::write_all(&mut log, LOG.as_bytes()).unwrap();
+        while let Some(part) = source.recv().await {
+            all.extend(part.unwrap());
+        }
+        assert_eq!(String::from_utf8(all).unwrap().lines().count(), 40);
     }
 }
