@@ -27,6 +27,8 @@ pub enum Error {
     NoDevice { lun: i32, iqn: String },
     #[error("LUN {lun} of {iqn} is still being formatted or checked")]
     BeingPrepared { lun: i32, iqn: String },
+    #[error("LUN {lun} of {iqn} is still being set up or released")]
+    Busy { lun: i32, iqn: String },
     #[error("listing the block devices of pods: {0}")]
     Listing(io::Error),
     /// The node may not use the disk yet.

@@ -8,6 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{Disk, Error, Initiator, Usage};
 use crate::host::files::entries;
+use crate::host::locks::Locks;
 use crate::volumes::disk::{is_being_prepared, run, succeed};
 use crate::volumes::mounter::Mounter;
 
@@ -20,7 +21,11 @@ const RETRY_WINDOW: Duration = Duration::from_secs(30);
 const SESSION_EXISTS: i32 = 15;
 const NOTHING_FOUND: [i32; 2] = [2, 21];
 
+/// By portal: a discovery resets the credentials that were set for any of its targets.
+static LOGINS: Locks = Locks::new();
+
 /// The programs and directories of the host.
+#[derive(Clone)]
 pub(super) struct Host {
     pub mounter: Mounter,
     pub iscsiadm: PathBuf,
@@ -137,6 +142,7 @@ impl Host {
     }
 
     async fn log_in(&self, disk: &Disk, portal: &str, usage: &Usage) -> Result<(), Error> {
+        let _guard = LOGINS.lock(portal).await;
         let discovery = ["-m", "discoverydb", "-t", "sendtargets", "-p", portal, "-I", &disk.interface];
         let node = ["-m", "node", "-p", portal, "-T", &disk.iqn, "-I", &disk.interface];
         self.admin(&discovery, &["-o", "new"], &[]).await?;

@@ -9,6 +9,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use async_trait::async_trait;
 use k8s_openapi::api::core::v1::{
@@ -25,6 +26,7 @@ use super::ownership::Ownership;
 use super::setup::{Outcome, Persistent, Setup, VolumeType};
 use super::{Dependencies, csi, disk, pod_dir};
 use crate::host::files::entries;
+use crate::host::locks::Locks;
 use crate::host::mount_table::MountTable;
 use crate::model::mounted::{Measure, Mounted};
 use crate::model::spec;
@@ -36,8 +38,13 @@ const POD_DEVICES: &str = "volumeDevices/kubernetes.io~iscsi";
 /// The subdirectory of the plugin's directory for raw block volumes.
 const GLOBAL_DEVICES: &str = "volumeDevices";
 
-/// One login at a time: two volumes may share a target.
-static LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+/// How long a release is waited for. Unmounting a disk whose target is gone may never end.
+const RELEASE_WAIT: Duration = Duration::from_secs(60);
+
+/// By [`Disk::lock_name`], held for a whole setup or release, and taken before [`SESSIONS`].
+static DISKS: Locks = Locks::new();
+/// By target and by copied interface, which disks may share. Held while a disk is recorded and attached, or detached.
+static SESSIONS: Locks = Locks::new();
 
 /// Identifies a disk. Also the format of the records, so new fields need a default.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -81,6 +88,16 @@ impl Disk {
     fn unique_name(&self) -> String {
         let portal = self.portals.first().map(String::as_str).unwrap_or_default();
         format!("kubernetes.io/iscsi/{portal}:{}:{}", self.iqn, self.lun)
+    }
+
+    /// The same through whichever portal or interface.
+    fn lock_name(&self, root: &Path) -> String {
+        format!("{} {} {}", root.display(), self.iqn, self.lun)
+    }
+
+    async fn lock_sessions(&self) -> Vec<tokio::sync::OwnedMutexGuard<()>> {
+        let copied = self.initiator.as_ref().map(|_| self.interface.clone());
+        SESSIONS.lock_all(copied.into_iter().chain([self.iqn.clone()]).collect()).await
     }
 
     /// The distinct portals, each with its port.
@@ -326,7 +343,8 @@ async fn publish(
     if let Some(name) = wanted.portals.iter().chain([&wanted.interface]).find(|name| name.contains('/')) {
         return Err(Error::InvalidName(name.clone()));
     }
-    let _guard = LOCK.lock().await;
+    let _guard = DISKS.lock(&wanted.lock_name(root)).await;
+    let sessions = wanted.lock_sessions().await;
     // Inline volumes of different pods may have the same name, and so the same interface name.
     if recorded(root)
         .iter()
@@ -341,6 +359,7 @@ async fn publish(
         crate::host::files::replace(&record(&place), &content)?;
         confirm.await?;
         let device = host.attach(wanted, usage).await?;
+        drop(sessions);
         if wanted.block {
             replace_link(&device, &place)?;
         } else {
@@ -368,24 +387,41 @@ async fn detach_unused(host: &Host, root: &Path) -> Result<(), Error> {
     if !directory(root).exists() {
         return Ok(());
     }
-    let _guard = LOCK.lock().await;
-    let mounts = host.mounter.table()?;
-    let linked = linked_by_pods(root).map_err(Error::Listing)?;
-    // One disk that fails must not keep the others on this node.
-    let mut outcome = Ok(());
-    for (place, disk) in recorded(root) {
-        if !linked.contains(&place) && !is_shared(&mounts, &place) {
-            let detached = detach(host, root, &place, &disk).await;
-            outcome = outcome.and(detached);
+    // One disk that fails or hangs must not keep the others on this node.
+    let releases = recorded(root).into_iter().map(|(place, disk)| {
+        let (host, root) = (host.clone(), root.to_owned());
+        async move {
+            if is_used(&host, &root, &place)? {
+                return Ok(());
+            }
+            let busy = Error::Busy { lun: disk.lun, iqn: disk.iqn.clone() };
+            let Some(guard) = DISKS.try_lock(&disk.lock_name(&root)) else { return Err(busy) };
+            // It keeps the lock to its end: a disk leaves the mount table before its pages are written.
+            let task = tokio::spawn(async move {
+                let _guard = guard;
+                detach(&host, &root, &place, &disk).await
+            });
+            tokio::time::timeout(RELEASE_WAIT, task).await.map_err(|_| busy)?.map_err(io::Error::other)?
         }
-    }
-    outcome
+    });
+    futures::future::join_all(releases).await.into_iter().collect()
+}
+
+/// Whether a pod has the disk with this global path.
+fn is_used(host: &Host, root: &Path, place: &Path) -> Result<bool, Error> {
+    let linked = linked_by_pods(root).map_err(Error::Listing)?;
+    Ok(linked.iter().any(|target| target == place) || is_shared(&host.mounter.table()?, place))
 }
 
 async fn detach(host: &Host, root: &Path, place: &Path, disk: &Disk) -> Result<(), Error> {
+    // A setup may have ended just before the disk was locked.
+    if is_used(host, root, place)? {
+        return Ok(());
+    }
     if host.mounter.is_mount_point(place)? {
         disk::unmount(&host.mounter, place).await?;
     }
+    let _sessions = disk.lock_sessions().await;
     let others: Vec<Disk> =
         recorded(root).into_iter().filter(|(at, _)| at.as_path() != place).map(|(_, other)| other).collect();
     host.detach(disk, &others).await?;

@@ -305,3 +305,24 @@ async fn a_disk_stays_attached_until_the_check_for_a_deleted_pod_has_ended() {
     tokio::time::timeout(Duration::from_secs(60), detached).await.unwrap();
     assert_eq!((count(root, "--logout"), in_use(root).len()), (1, 0));
 }
+
+#[tokio::test]
+async fn a_disk_that_is_slow_holds_up_no_other() {
+    let temporary = tempfile::tempdir().unwrap();
+    let root = temporary.path();
+    let check = Arc::new(SlowCheck::default());
+    let host = Host { mounter: Mounter(check.clone()), ..fake_host(root) };
+    let slow = Disk { block: false, ..block_disk("") };
+    let other = Disk { iqn: "iqn.other".into(), portals: vec!["192.0.2.2".into()], ..block_disk("") };
+    let (usage, [path, link]) = (Usage::default(), ["pod", "link"].map(|name| root.join(name)));
+    let come_and_go = async {
+        check.started.notified().await;
+        publish(&host, root, &other, &usage, &link, async { Ok(()) }).await.unwrap();
+        assert!(detach_unused(&host, root).await.is_err(), "the slow disk is left for a retry");
+    };
+    tokio::select! {
+        outcome = publish(&host, root, &slow, &usage, &path, async { Ok(()) }) => panic!("{outcome:?}"),
+        outcome = tokio::time::timeout(Duration::from_secs(20), come_and_go) => outcome.unwrap(),
+    }
+    assert_eq!(in_use(root), [slow.unique_name()]);
+}
