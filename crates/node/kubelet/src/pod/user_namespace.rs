@@ -1,6 +1,7 @@
 //! `hostUsers: false`: root in the pod is unprivileged on the host. Pod Security relaxes its rules for such pods, so
 //! one that cannot get a user namespace must not run.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -8,6 +9,7 @@ use std::path::Path;
 
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
+use rand::seq::IteratorRandom;
 use serde::{Deserialize, Serialize};
 
 use crate::model::spec;
@@ -150,12 +152,13 @@ pub fn allocate(pod: &Pod, root: &Path, etc: &Path) -> Result<Users, Error> {
     if let Some(first) = read(root, uid)? {
         return Ok(Users::Own { first });
     }
-    let mut taken = vec![];
+    let mut taken = BTreeSet::new();
     for entry in fs::read_dir(root.join("pods")).into_iter().flatten().flatten() {
         taken.extend(read(root, &entry.file_name().to_string_lossy())?);
     }
-    let first = ranges(etc)?.map(|n| n * IDS).find(|first| !taken.contains(first));
-    let first = first.ok_or(Error::NoRangeLeft)?;
+    // At random, so that a pod rarely has the IDs of one that just ended, or of one on another node with the same storage.
+    let free = ranges(etc)?.map(|n| n * IDS).filter(|first| !taken.contains(first));
+    let first = free.choose(&mut rand::rng()).ok_or(Error::NoRangeLeft)?;
     let mapping = vec![Mapping { host_id: first, container_id: 0, length: IDS }];
     let record = Record { uid_mappings: mapping.clone(), gid_mappings: mapping };
     // Persist the range before any process can use its IDs.
@@ -201,14 +204,17 @@ mod tests {
     fn pods_get_disjoint_id_ranges() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
+        for file in ["subuid", "subgid"] {
+            fs::write(root.join(file), "kubelet:65536:131072").unwrap();
+        }
         let allocate = |pod: &Pod, root| allocate(pod, root, dir.path()).map_err(|e| e.to_string());
         let of = |pod: &Pod, root| of(pod, root).map_err(|e| e.to_string());
         assert_eq!(allocate(&pod("a", None), root), Ok(Users::Host));
         assert_eq!(allocate(&pod("a", Some(true)), root), Ok(Users::Host));
         assert!(of(&pod("b", Some(false)), root).is_err(), "a container without its pod's users");
         let b = allocate(&pod("b", Some(false)), root).unwrap();
-        assert_eq!(b, Users::Own { first: 65_536 });
-        assert_eq!(allocate(&pod("c", Some(false)), root), Ok(Users::Own { first: 131_072 }));
+        let both = [b, allocate(&pod("c", Some(false)), root).unwrap()];
+        assert!([65_536, 131_072].iter().all(|&first| both.contains(&Users::Own { first })), "{both:?}");
         assert_eq!(
             (allocate(&pod("b", Some(false)), root), of(&pod("b", Some(false)), root)),
             (Ok(b), Ok(b))
@@ -223,6 +229,16 @@ mod tests {
         crate::host::files::replace(&pod_dir(root, "e").join(FILE), record.replace("196608", "0").as_bytes())
             .unwrap();
         assert!(of(&pod("e", Some(false)), root).is_err(), "the machine's own users");
+    }
+
+    #[test]
+    fn the_first_pods_of_different_nodes_get_different_ids() {
+        let firsts = [(); 4].map(|()| {
+            let dir = tempfile::tempdir().unwrap();
+            fs::write(dir.path().join("subuid"), "other:100000:65536").unwrap();
+            allocate(&pod("a", Some(false)), dir.path(), dir.path()).unwrap()
+        });
+        assert_ne!(firsts, [firsts[0]; 4]);
     }
 
     #[test]
@@ -249,7 +265,6 @@ mod tests {
         const ONE: &str = "other:100000:65536\nkubelet:655360:65536\n";
         for (uids, gids, want) in [
             (ONE, ONE, [Some(655_360), None]),
-            ("other:100000:65536", "", [Some(65_536), Some(131_072)]),
             (ONE, "", [None; 2]),
             ("", ONE, [None; 2]),
             ("kubelet:0:131072", "kubelet:0:131072", [None; 2]),
