@@ -1,5 +1,6 @@
 //! Names inside a pod: hostname, `/etc/hosts`, and the resolver's configuration.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{HostAlias, Pod};
@@ -112,11 +113,19 @@ pub fn dns_config(pod: &Pod, config: &Config) -> std::io::Result<(DnsConfig, Vec
         let server = if is_ipv6 { "::1" } else { "127.0.0.1" };
         DnsConfig { servers: vec![server.into()], searches: vec![".".into()], options: vec![] }
     } else {
-        let own = read(file).map_err(crate::host::files::at(file))?;
+        let own = match read(file) {
+            Err(error) if has_no_resolver(file, error.kind()) => DnsConfig::default(),
+            own => own.map_err(crate::host::files::at(file))?,
+        };
         let resolved = || read(Path::new(RESOLVED)).unwrap_or_default();
         if spec::host_network(pod) { own } else { reachable_from_pods(own, resolved, &cluster_dns) }
     };
     Ok(within_limits(compose_dns(pod, || host.clone(), &cluster_dns, &config.cluster_domain)))
+}
+
+/// A machine without a network may lack the system's file. Any other was named by the user, and must be there.
+fn has_no_resolver(file: &Path, error: ErrorKind) -> bool {
+    error == ErrorKind::NotFound && file == Path::new("/etc/resolv.conf")
 }
 
 /// A resolver on the host's loopback is unreachable from pods. It is replaced with systemd-resolved's upstream servers,
@@ -309,6 +318,13 @@ mod tests {
             assert_eq!((dns.servers.len(), warnings.len()), (3, want));
             assert!(warnings.iter().all(|text| text.ends_with(": 192.0.2.1 192.0.2.2 192.0.2.3")));
         }
+    }
+
+    #[test]
+    fn only_the_systems_resolver_file_may_be_missing() {
+        assert!(has_no_resolver(&Config::new("n", "/d", "/r").resolv_conf, ErrorKind::NotFound));
+        assert!(!has_no_resolver(Path::new("/etc/resolv.conf"), ErrorKind::PermissionDenied));
+        assert!(!has_no_resolver(Path::new("/etc/pods.conf"), ErrorKind::NotFound));
     }
 
     #[test]
