@@ -124,7 +124,7 @@ async fn run_with(
     };
     let cgroups = cgroups.counted(metrics.cgroup_calls());
     let events = client.recorder("kubelet", config.node_name.clone());
-    let images = open_images(&config, &cri, &client, &events).await?;
+    let images = open_images(&config, &cri, &events).await?;
     remove_secrets_of_stopped_pods(&cri, &config.root_dir).await;
 
     let tasks = Tasks::new(shutdown);
@@ -278,12 +278,7 @@ fn prepare_cgroups(config: &Config, machine: &Machine) -> Cgroups {
     cgroups
 }
 
-async fn open_images(
-    config: &Config,
-    cri: &cri::Cri,
-    client: &Client,
-    events: &client::EventRecorder,
-) -> Result<Images> {
+async fn open_images(config: &Config, cri: &cri::Cri, events: &client::EventRecorder) -> Result<Images> {
     let plugins = match &config.image_credential_provider {
         Some((file, directory)) => credentials::Plugins::read(file, directory)?,
         None => Default::default(),
@@ -295,7 +290,7 @@ async fn open_images(
         access.settle_interrupted_pulls(&present);
     }
     let pulls_max = if config.serialize_image_pulls { 1 } else { config.max_parallel_image_pulls as usize };
-    Ok(Images::new(cri.clone(), client.clone(), events.clone(), plugins, access, pulls_max))
+    Ok(Images::new(cri.clone(), events.clone(), plugins, access, pulls_max))
 }
 
 async fn remove_secrets_of_stopped_pods(cri: &cri::Cri, root: &std::path::Path) {

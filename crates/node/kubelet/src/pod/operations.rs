@@ -24,6 +24,7 @@ use crate::runtime::cri::api::{
     ContainerConfig, ContainerState, Device, Image, Mount, MountPropagation, PodSandboxConfig,
 };
 use crate::runtime::cri::{self, CriError};
+use crate::runtime::images::credentials;
 use crate::runtime::observer::{Observer, message_host_path};
 use crate::runtime::{lifecycle, log_links, pod_logs};
 use crate::volumes::objects::Kind as ObjectKind;
@@ -216,8 +217,16 @@ impl PodContext {
         Observer::default().observe(&self.deps.cri, &self.deps.node.host_ips, &self.handle.uid).await
     }
 
-    /// Caches the pod's RuntimeClass and the sources of its variables, so that it restarts while the API server is down.
+    /// Caches the pod's RuntimeClass, pull secrets and sources of variables, so that it restarts while the API is down.
     pub(super) fn keep_objects(&self) {
+        for name in credentials::secret_names(&self.pod) {
+            self.deps.volumes.objects.keep(
+                &self.handle,
+                ObjectKind::Secret,
+                spec::namespace(&self.pod),
+                name,
+            );
+        }
         if spec::spec(&self.pod).runtime_class_name.is_some() {
             self.deps.client.informer::<RuntimeClass>();
         }
@@ -455,7 +464,8 @@ impl PodContext {
         let sandbox_config: PodSandboxConfig =
             sandbox::config(&self.pod, current.attempt, users, dns, &deps.config, &deps.resources.cgroups);
         let wanted = container.image.as_deref().unwrap_or_default();
-        let credentials = crate::runtime::images::credentials::of(&deps.images, &self.pod, wanted).await;
+        let read = |namespace, name| deps.volumes.objects.pull_secret(namespace, name);
+        let credentials = credentials::of(&deps.images, &self.pod, wanted, read).await;
         let image = deps
             .images
             .ensure(&self.pod, container, reference, credentials, sandbox_config.clone())

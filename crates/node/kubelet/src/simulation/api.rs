@@ -141,6 +141,19 @@ impl World {
         (200, node)
     }
 
+    /// Writes or deletes the one secret.
+    pub fn set_secret(&mut self, secret: Option<Value>) {
+        self.api.revision += 1;
+        let is_gone = secret.is_none();
+        let mut secret = secret.unwrap_or(self.api.secret.take());
+        secret["metadata"]["resourceVersion"] = json!(self.api.revision.to_string());
+        let event = if is_gone { SourceEvent::Deleted } else { SourceEvent::Applied };
+        self.announce("secrets", 0, event(encoded(&secret)));
+        if !is_gone {
+            self.api.secret = secret;
+        }
+    }
+
     fn announce(&mut self, plural: &str, lag: u64, event: SourceEvent) {
         for watch in self.api.watches.iter_mut().filter(|watch| watch.plural == plural) {
             watch.events.push_back((self.now + lag, event.clone()));

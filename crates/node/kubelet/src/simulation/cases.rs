@@ -489,15 +489,45 @@ fn a_container_waits_for_the_post_start_hook_of_an_earlier_one_that_can_start() 
     }
 }
 
+/// Changes the password at the registry and in the secret `login`.
+fn set_password(sim: &Simulation, password: &str) {
+    let logins = json!({"docker.io": {"username": "u", "password": password}}).to_string();
+    sim.world().runtime.registry_password = Some(password.into());
+    sim.world().set_secret(Some(json!({"apiVersion": "v1", "kind": "Secret",
+        "metadata": {"name": "login", "namespace": "default", "uid": "login"},
+        "data": {".dockercfg": base64::engine::general_purpose::STANDARD.encode(logins)}})));
+}
+
+#[test]
+fn a_pull_while_the_api_is_down_has_the_latest_state_of_the_secret() {
+    let runs = ["none", "restart", "rotation", "deletion"].map(|change| {
+        let secrets = json!({"imagePullSecrets": [{"name": "login"}]});
+        let mut sim = created(spec(json!({"imagePullPolicy": "Always"}), secrets));
+        set_password(&sim, "old");
+        sim.run(3000);
+        match change {
+            "restart" => sim.kill(1000),
+            "rotation" => set_password(&sim, "new"),
+            "deletion" => sim.world().set_secret(None),
+            _ => {}
+        }
+        sim.run(3000);
+        sim.world().api.down_until = 60_000;
+        sim.crash("main", 1);
+        sim.run(5000);
+        sim.world().runs_of(POD, "main").count()
+    });
+    assert_eq!(runs, [2, 2, 2, 1]);
+}
+
 #[test]
 fn a_private_image_serves_a_restart_while_the_api_is_down_but_not_without_its_secret() {
     for (outage, runs) in [(60_000, 2), (0, 1)] {
         let mut sim = created(spec(json!({}), json!({"imagePullSecrets": [{"name": "login"}]})));
-        let logins = base64::engine::general_purpose::STANDARD.encode(r#"{"docker.io": {"username": "u"}}"#);
-        sim.world().api.secret = json!({"apiVersion": "v1", "kind": "Secret",
-            "metadata": {"name": "login", "uid": "login"}, "data": {".dockercfg": logins}});
+        set_password(&sim, "p");
         sim.run(3000);
-        sim.world().api.secret = Value::Null;
+        sim.world().set_secret(None);
+        sim.world().runtime.registry_password = None;
         sim.world().api.down_until = outage;
         sim.world().runtime.registry_is_down = true;
         sim.crash("main", 1);

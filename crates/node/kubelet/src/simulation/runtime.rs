@@ -104,6 +104,8 @@ pub struct Runtime {
     pub runs: Vec<Run>,
     pub images: BTreeSet<String>,
     pub registry_is_down: bool,
+    /// What a private registry wants.
+    pub registry_password: Option<String>,
     pub network_is_down: bool,
     /// It has strict supplemental groups and recursively read-only mounts.
     pub is_recent: bool,
@@ -474,6 +476,10 @@ impl World {
             }
             "PullImage" if runtime.registry_is_down => Err(Status::unknown("no route to the registry")),
             "PullImage" => {
+                let password = call.decode::<PullImageRequest>().auth.map(|login| login.password);
+                if runtime.registry_password.is_some() && password != runtime.registry_password {
+                    return Err(Status::unknown("401"));
+                }
                 runtime.images.insert(named());
                 ok(PullImageResponse { image_ref: named() })
             }

@@ -1,5 +1,5 @@
-//! Config maps and secrets that pods refer to. Those in volumes and variables are watched one by one for as long as some
-//! pod uses them, since a node may see no others; a change wakes the pods.
+//! Config maps and secrets that pods refer to. They are watched one by one for as long as some pod uses them, since a
+//! node may see no others; a change wakes the pods.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -8,6 +8,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use client::{Client, RawInformer, Resource, Selection};
+use k8s_openapi::api::core::v1::Secret;
 use parking_lot::Mutex;
 
 use crate::model::pods::PodHandle;
@@ -116,6 +117,27 @@ impl Objects {
 
     /// The object's data for variables, which a config map's `binaryData` is not. Waits for no watch.
     pub async fn get(&self, kind: Kind, namespace: &str, name: &str) -> Result<Option<Data>, Error> {
+        self.read(kind, namespace, name, |body| decode(body, false)).await
+    }
+
+    /// The UID and data of a secret for pulling images. Waits for no watch.
+    pub async fn pull_secret(&self, namespace: &str, name: &str) -> Result<Option<(String, Data)>, Error> {
+        let decode = |body: &[u8]| {
+            let secret: Secret = apimachinery::object::read(body)?;
+            let data = secret.data.into_iter().flatten().map(|(key, value)| (key, value.0));
+            Ok((secret.metadata.uid.unwrap_or_default(), data.collect()))
+        };
+        self.read(Kind::Secret, namespace, name, decode).await
+    }
+
+    /// From the object's watch, or else from the API server.
+    async fn read<T>(
+        &self,
+        kind: Kind,
+        namespace: &str,
+        name: &str,
+        decode: fn(&[u8]) -> Result<T, Error>,
+    ) -> Result<Option<T>, Error> {
         let known = self
             .watched
             .lock()
@@ -125,12 +147,12 @@ impl Objects {
         if let Some(informer) = &known
             && let Some(object) = informer.get(namespace, name)
         {
-            return decode(&object.body, false).map(Some);
+            return decode(&object.body).map(Some);
         }
         let path = kind.resource().object_path(Some(namespace), name).map_err(|e| Error::Api(Box::new(e)))?;
         let request = http::Request::get(path).body(vec![])?;
         match self.client.kube().request_text(request).await {
-            Ok(text) => decode(text.as_bytes(), false).map(Some),
+            Ok(text) => decode(text.as_bytes()).map(Some),
             Err(kube::Error::Api(status)) if status.is_not_found() => Ok(None),
             // The watch knows of none, so an optional one holds up no container during an outage.
             Err(_) if known.is_some() => Ok(None),

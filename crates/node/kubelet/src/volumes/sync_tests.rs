@@ -151,7 +151,7 @@ impl Node {
             (PluginPaths { root: root.path().canonicalize().unwrap() }, Mounter(mounts.clone()));
         let cri = Cri::new(&root.path().join("cri.sock").to_string_lossy());
         let access = ImageAccess::open(root.path(), Default::default()).unwrap();
-        let images = Images::new(cri.clone(), client.clone(), events.clone(), Default::default(), access, 1);
+        let images = Images::new(cri.clone(), events.clone(), Default::default(), access, 1);
         let node = Arc::new(NodeState { name: "node".into(), ..NodeState::default() });
         let csi = Csi::new(
             paths.clone(),

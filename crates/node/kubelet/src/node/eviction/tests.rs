@@ -20,7 +20,7 @@ fn node(root: &Path, api: &std::net::TcpListener) -> Arc<ReclaimDependencies> {
     let access = ImageAccess::open(root, Default::default()).unwrap();
     Arc::new(ReclaimDependencies {
         config: Arc::new(Config::new("node", root, root)),
-        images: Arc::new(Images::new(cri.clone(), client, events.clone(), Default::default(), access, 1)),
+        images: Arc::new(Images::new(cri.clone(), events.clone(), Default::default(), access, 1)),
         cgroups: Cgroups::detect(false, "absent", 1),
         metrics: Arc::default(),
         node: Arc::default(),

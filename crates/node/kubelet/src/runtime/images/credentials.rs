@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use apimachinery::config_file;
 use base64::Engine;
-use k8s_openapi::api::core::v1::{Pod, Secret};
+use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -27,10 +27,6 @@ const PLUGIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// For all secrets of a pod together.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The UID and values that a secret had when last read, by the pod's UID and the secret's name. They serve while the
-/// API server does not answer.
-pub(super) type LastSecrets = Mutex<HashMap<(String, String), (String, Data)>>;
-
 /// The credentials for an image in a pod's secrets.
 #[derive(Default)]
 pub struct Candidates {
@@ -40,38 +36,39 @@ pub struct Candidates {
     pub is_incomplete: bool,
 }
 
-pub async fn of(images: &Images, pod: &Pod, image: &str) -> Candidates {
+/// The names of a pod's pull secrets.
+pub fn secret_names(pod: &Pod) -> Vec<&str> {
+    let names = spec::spec(pod).image_pull_secrets.iter().flatten().map(|secret| secret.name.as_str());
+    names.filter(|name| !name.is_empty()).collect()
+}
+
+/// `read` takes a secret's namespace and name, and gives its UID and values if it exists.
+pub async fn of<'a, E: std::fmt::Display, F: Future<Output = Result<Option<(String, Data)>, E>>>(
+    images: &Images,
+    pod: &'a Pod,
+    image: &str,
+    read: impl Fn(&'a str, &'a str) -> F,
+) -> Candidates {
     let mut out = Candidates::default();
-    let Some(name) = normalize(image) else { return out };
-    let deadline = tokio::time::Instant::now() + SECRETS_TIMEOUT;
-    for reference in spec::spec(pod).image_pull_secrets.iter().flatten() {
-        if reference.name.is_empty() {
-            continue;
-        }
-        let secrets = images.client.namespaced::<Secret>(spec::namespace(pod));
-        let key = (spec::uid(pod).to_owned(), reference.name.clone());
-        let answer = tokio::time::timeout_at(deadline, secrets.get_opt(&reference.name)).await;
-        match answer.map_err(anyhow::Error::from).and_then(|answer| Ok(answer?)) {
-            Ok(Some(secret)) => {
-                let data = secret.data.unwrap_or_default().into_iter().map(|(k, v)| (k, v.0)).collect();
-                images.secrets.lock().insert(key.clone(), (secret.metadata.uid.unwrap_or_default(), data));
+    let Some(image) = normalize(image) else { return out };
+    let (namespace, deadline) = (spec::namespace(pod), tokio::time::Instant::now() + SECRETS_TIMEOUT);
+    for name in secret_names(pod) {
+        let answer = tokio::time::timeout_at(deadline, read(namespace, name)).await;
+        match answer.map_err(|e| e.to_string()).and_then(|answer| answer.map_err(|e| e.to_string())) {
+            Ok(Some((uid, data))) => {
+                let credential = |login| Credential::of_secret(login, &uid, namespace, name);
+                out.list.extend(in_secret(&data, &image).into_iter().map(credential));
             }
             Ok(None) => {
-                images.secrets.lock().remove(&key);
                 let text = format!(
-                    "Unable to retrieve some image pull secrets ({}); attempting to pull the image may not succeed.",
-                    reference.name
+                    "Unable to retrieve some image pull secrets ({name}); attempting to pull the image may not succeed."
                 );
                 images.events.warning(&pod_reference(pod), "FailedToRetrieveImagePullSecret", text);
             }
             Err(error) => {
-                tracing::debug!(%error, secret = reference.name, "image pull secret");
+                tracing::debug!(%error, secret = name, "image pull secret");
                 out.is_incomplete = true;
             }
-        }
-        if let Some((uid, data)) = images.secrets.lock().get(&key) {
-            let credential = |login| Credential::of_secret(login, uid, spec::namespace(pod), &reference.name);
-            out.list.extend(in_secret(data, &name).into_iter().map(credential));
         }
     }
     out

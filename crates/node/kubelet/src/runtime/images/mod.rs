@@ -35,10 +35,8 @@ struct Failed {
 
 pub struct Images {
     cri: Cri,
-    client: client::Client,
     events: client::EventRecorder,
     plugins: credentials::Plugins,
-    secrets: credentials::LastSecrets,
     pub access: ImageAccess,
     failed: Mutex<HashMap<String, Failed>>,
     /// Limits the number of parallel pulls.
@@ -50,7 +48,6 @@ pub struct Images {
 impl Images {
     pub fn new(
         cri: Cri,
-        client: client::Client,
         events: client::EventRecorder,
         plugins: credentials::Plugins,
         access: ImageAccess,
@@ -58,10 +55,8 @@ impl Images {
     ) -> Images {
         Images {
             cri,
-            client,
             events,
             plugins,
-            secrets: Mutex::default(),
             access,
             failed: Mutex::default(),
             serial: tokio::sync::Semaphore::new(pulls_max),
@@ -200,9 +195,8 @@ impl Images {
         }
     }
 
-    /// Clears a pod's pull failures and secrets.
+    /// Clears a pod's pull failures.
     pub fn forget(&self, uid: &str) {
-        self.secrets.lock().retain(|(pod, _), _| pod != uid);
         self.failed.lock().retain(|key, _| !key.starts_with(uid));
     }
 }

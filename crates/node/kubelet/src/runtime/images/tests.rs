@@ -1,7 +1,7 @@
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use base64::Engine;
 use http_body_util::{BodyExt, Full};
 use prost::Message;
 use serde_json::json;
@@ -12,11 +12,9 @@ use crate::runtime::cri::api::{ImageStatusResponse, PullImageRequest, PullImageR
 
 const IMAGE: &str = "registry.test/app:1";
 
-/// An API server with one secret, and a runtime whose registry wants a login.
+/// A runtime whose registry wants a login.
 #[derive(Default)]
 struct World {
-    api_error: Option<u16>,
-    api_hangs: bool,
     is_present: bool,
     inspection_hangs: bool,
 }
@@ -35,18 +33,13 @@ impl client::WatchSource for Silent {
     }
 }
 
-async fn api(world: Shared) -> Result<http::Response<kube::client::Body>, std::convert::Infallible> {
-    if world.lock().api_hangs {
+/// The secret `login` is at hand. For any other, the API server never answers.
+async fn secret(_: &str, name: &str) -> Result<Option<(String, BTreeMap<String, Vec<u8>>)>, String> {
+    if name != "login" {
         std::future::pending::<()>().await;
     }
-    let logins = base64::engine::general_purpose::STANDARD.encode(r#"{"registry.test": {"username": "u"}}"#);
-    let code = world.lock().api_error.unwrap_or(200);
-    let body = match code {
-        200 => json!({"apiVersion": "v1", "kind": "Secret", "metadata": {}, "data": {".dockercfg": logins}}),
-        404 => json!({"status": "Failure", "code": code, "reason": "NotFound"}),
-        _ => json!({"status": "Failure", "code": code}),
-    };
-    Ok(http::Response::builder().status(code).body(body.to_string().into_bytes().into()).unwrap())
+    let logins = br#"{"registry.test": {"username": "u"}}"#.to_vec();
+    Ok(Some((name.into(), [(".dockercfg".into(), logins)].into())))
 }
 
 async fn runtime(
@@ -76,14 +69,16 @@ async fn runtime(
 
 fn node(root: &Path) -> (Images, Shared) {
     let world = Shared::default();
-    let (of_api, of_runtime) = (world.clone(), world.clone());
-    let service = tower::service_fn(move |_: http::Request<kube::client::Body>| api(of_api.clone()));
+    let of_runtime = world.clone();
+    let service = tower::service_fn(|_: http::Request<kube::client::Body>| {
+        std::future::pending::<Result<http::Response<kube::client::Body>, kube::Error>>()
+    });
     let informers = client::Informers::new(tokio_util::sync::CancellationToken::new());
     let client = client::Client::new(kube::Client::new(service, "n"), Arc::new(Silent), informers, "test");
     let channel = Channel::new(tower::service_fn(move |request| runtime(of_runtime.clone(), request)));
     let (cri, events) = (Cri::over(channel, "fake".into()), client.recorder("kubelet", "node"));
     let access = ImageAccess::open(root, Default::default()).unwrap();
-    (Images::new(cri, client, events, Default::default(), access, 1), world)
+    (Images::new(cri, events, Default::default(), access, 1), world)
 }
 
 /// Whether a pod that names the secret gets its image within a minute.
@@ -93,7 +88,7 @@ async fn gets_image(images: &Images, policy: &str) -> bool {
         "containers": [{"name": "c", "image": IMAGE, "imagePullPolicy": policy}]}});
     let pod: Pod = serde_json::from_value(pod).unwrap();
     let work = async {
-        let candidates = credentials::of(images, &pod, IMAGE).await;
+        let candidates = credentials::of(images, &pod, IMAGE, secret).await;
         let container = &crate::model::spec::spec(&pod).containers[0];
         images.ensure(&pod, container, &Default::default(), candidates, Default::default()).await
     };
@@ -101,24 +96,16 @@ async fn gets_image(images: &Images, policy: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_pulls_with_its_last_secret_during_an_outage_unless_that_was_deleted() {
-    let root = tempfile::tempdir().unwrap();
-    let (images, world) = node(root.path());
-    for (error, pulls) in [(None, true), (Some(500), true), (Some(404), false), (Some(500), false)] {
-        world.lock().api_error = error;
-        images.failed.lock().clear();
-        assert_eq!(gets_image(&images, "Always").await, pulls, "{error:?}");
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn an_api_server_that_hangs_holds_up_no_restart() {
     let root = tempfile::tempdir().unwrap();
-    let (images, world) = node(root.path());
-    for hangs in [false, true] {
-        world.lock().api_hangs = hangs;
-        assert!(gets_image(&images, "IfNotPresent").await, "{hangs}");
-    }
+    let (images, _) = node(root.path());
+    assert!(gets_image(&images, "IfNotPresent").await);
+    let pod = json!({"spec": {"imagePullSecrets": [{"name": "unread"}], "containers": [{"name": "c", "image": IMAGE}]},
+        "status": {"containerStatuses": [{"name": "c", "imageID": "id"}]}});
+    let pod: Pod = serde_json::from_value(pod).unwrap();
+    let candidates = credentials::of(&images, &pod, IMAGE, secret).await;
+    let container = &crate::model::spec::spec(&pod).containers[0];
+    images.ensure(&pod, container, &Default::default(), candidates, Default::default()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
