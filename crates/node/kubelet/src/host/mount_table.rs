@@ -51,6 +51,13 @@ impl MountTable {
             .collect()
     }
 
+    /// The `major:minor` of the file system that holds `path`.
+    pub fn device_of(&self, path: &Path) -> Option<&[u8]> {
+        let path = path.canonicalize().ok()?;
+        let above = self.mounts().filter(|mount| path.starts_with(&mount.point));
+        above.max_by_key(|mount| mount.point.as_os_str().len()).map(|mount| mount.device)
+    }
+
     pub fn points_below(&self, dir: &Path) -> Vec<PathBuf> {
         let dir = &dir.canonicalize().unwrap_or_else(|_| dir.to_owned());
         self.mounts().map(|mount| mount.point).filter(|point| point.starts_with(dir)).collect()

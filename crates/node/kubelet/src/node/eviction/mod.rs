@@ -12,6 +12,7 @@ use self::measure::Measure;
 use super::ReclaimDependencies;
 use crate::config::Config;
 use crate::host::machine::{free_disk, memory_info, pids};
+use crate::host::mount_table::MountTable;
 use crate::model::pods::PodHandle;
 use crate::model::pressure::Condition;
 use crate::model::spec;
@@ -181,8 +182,14 @@ async fn resolves(deps: &ReclaimDependencies, watch: &Watch, layers_were_removed
 }
 
 fn same_disk(a: &Path, b: &Path) -> bool {
+    same_disk_in(MountTable::read, a, b)
+}
+
+/// On btrfs the files of each subvolume have their own device number; only the mount table has the common one.
+fn same_disk_in(table: impl FnOnce() -> std::io::Result<MountTable>, a: &Path, b: &Path) -> bool {
     let device = |path: &Path| fs::metadata(path).map(|file| file.dev()).ok();
     device(a) == device(b)
+        || table().is_ok_and(|table| table.device_of(a).zip(table.device_of(b)).is_some_and(|(a, b)| a == b))
 }
 
 async fn wait_for_end(deps: &ReclaimDependencies, victim: &PodHandle, grace: i64) {
