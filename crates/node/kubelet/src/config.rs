@@ -134,6 +134,8 @@ pub struct Config {
     pub container_log_max_files: u32,
     pub eviction_hard: BTreeMap<String, String>,
     pub eviction: Eviction,
+    /// Whether the node offers `ephemeral-storage`, and evicts pods that exceed their storage limits.
+    pub local_storage_capacity_isolation: bool,
     pub system_reserved: BTreeMap<String, String>,
     pub kube_reserved: BTreeMap<String, String>,
     pub image_gc_high_percent: u8,
@@ -258,6 +260,7 @@ impl Config {
             .map(|(k, v)| (k.to_owned(), v.to_owned()))
             .into(),
             eviction: Eviction::default(),
+            local_storage_capacity_isolation: true,
             system_reserved: BTreeMap::new(),
             kube_reserved: BTreeMap::new(),
             image_gc_high_percent: 85,

@@ -76,9 +76,11 @@ impl Machine {
         let mut out = BTreeMap::from([
             ("cpu".to_owned(), Quantity(self.cpus.to_string())),
             ("memory".to_owned(), Quantity(format!("{}Ki", self.memory_bytes / 1024))),
-            ("ephemeral-storage".to_owned(), Quantity(format!("{}Ki", self.disk_bytes / 1024))),
             ("pods".to_owned(), Quantity(self.pods_max(config).to_string())),
         ]);
+        if config.local_storage_capacity_isolation {
+            out.insert("ephemeral-storage".to_owned(), Quantity(format!("{}Ki", self.disk_bytes / 1024)));
+        }
         for (kb, bytes) in &self.hugepages {
             let value = if *bytes == 0 { "0".into() } else { format!("{}Ki", bytes / 1024) };
             out.insert(hugepages_resource(*kb), Quantity(value));
@@ -114,7 +116,9 @@ impl Machine {
         let disk = self.disk_bytes as i64
             - reserved("ephemeral-storage")
             - threshold("nodefs.available", self.disk_bytes);
-        out.insert("ephemeral-storage".into(), Quantity(disk.max(0).to_string()));
+        if let Some(amount) = out.get_mut("ephemeral-storage") {
+            *amount = Quantity(disk.max(0).to_string());
+        }
         out
     }
 }

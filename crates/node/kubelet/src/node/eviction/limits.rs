@@ -20,6 +20,9 @@ type Used = BTreeMap<String, u64>;
 
 /// Evicts pods that exceed their local storage limits, and returns them.
 pub async fn enforce(deps: &ReclaimDependencies) -> Vec<Arc<PodHandle>> {
+    if !deps.config.local_storage_capacity_isolation {
+        return Vec::new();
+    }
     let mut evicted = Vec::new();
     let mut usage: Option<Vec<Usage>> = None;
     for handle in deps.pods.list() {

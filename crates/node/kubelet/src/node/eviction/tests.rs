@@ -195,3 +195,33 @@ async fn finished_pods_give_up_their_images_and_logs_before_an_eviction() {
         );
     }
 }
+
+#[tokio::test]
+async fn without_capacity_isolation_local_storage_is_neither_limited_nor_offered() {
+    for is_on in [true, false] {
+        let (root, api) = (tempfile::tempdir().unwrap(), std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+        let mut deps = node(root.path(), &api);
+        let mut flags = crate::Flags::default();
+        flags.file_settings.0.insert("localStorageCapacityIsolation".into(), is_on.into());
+        flags.apply(Arc::get_mut(&mut Arc::get_mut(&mut deps).unwrap().config).unwrap()).unwrap();
+        let pod = add_pod(&deps, "full", 0, false);
+        limits::enforce(&deps).await;
+        let offered = [deps.machine.capacity(&deps.config), deps.machine.allocatable(&deps.config)]
+            .map(|amounts| amounts.contains_key("ephemeral-storage"));
+        assert_eq!((pod.has_verdict(), offered), (is_on, [is_on; 2]));
+    }
+}
+
+#[test]
+fn subvolumes_of_one_file_system_are_one_disk() {
+    // `/proc` stands for a subvolume: its files have a device number of their own.
+    for (mounts, want) in [
+        ("", true),
+        ("2 1 0:30 /images /proc rw", true),
+        ("2 1 8:16 / /proc rw", false),
+        ("2 1 0:30 /images /proc rw\n3 2 8:16 / /proc rw", false),
+    ] {
+        let table = || Ok(MountTable(format!("{mounts}\n1 0 0:30 /root / rw\n").into()));
+        assert_eq!(same_disk_in(table, Path::new("/"), Path::new("/proc/self")), want, "{mounts}");
+    }
+}
