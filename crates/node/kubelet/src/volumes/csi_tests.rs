@@ -337,3 +337,25 @@ async fn a_pods_disk_space_and_memory_are_freed_while_its_driver_fails() {
     assert!(!state.mounted()["scratch"].path.exists());
     assert_eq!(node.file_systems(), ["ext4"]);
 }
+
+#[tokio::test]
+async fn a_volume_is_unstaged_after_its_driver_has_removed_the_staging_directory() {
+    for during_unstage in [true, false] {
+        let node = Node::new();
+        let (driver, volume) = (DiskDriver::start(&node), mounted_disk(&node));
+        node.sync(&mut PodVolumes::default(), &volume).await.unwrap();
+        let staged = staging::volumes(&node.deps.paths.root)[0].directory(&node.deps.paths.root);
+        node.mounts.mounted.lock().clear();
+        if during_unstage {
+            *driver.refuses.lock() = "UnstageVolume";
+            teardown::pod(&node.deps, "u").await.unwrap();
+            until(|| driver.count("UnstageVolume") > 0).await;
+        }
+        std::fs::remove_dir(staged).unwrap();
+        *driver.refuses.lock() = "";
+        driver.calls.lock().clear();
+        teardown::pod(&node.deps, "u").await.unwrap();
+        until_idle(&node).await;
+        assert_eq!((driver.count("UnstageVolume"), node.deps.csi.in_use()), (1, vec![]), "{during_unstage}");
+    }
+}

@@ -113,6 +113,11 @@ impl Staging {
     }
 }
 
+/// The directory alone does not tell: many drivers remove it when they unmount it, also in a call that then fails.
+pub(super) fn may_be_staged(directory: &Path) -> bool {
+    is_listed(directory) || is_listed(&directory.with_file_name(DATA))
+}
+
 /// Makes a volume's directory and its record, without which nobody would know later whose it is.
 pub fn record(directory: &Path, volume: &Volume) -> std::io::Result<()> {
     if !is_listed(directory) {
@@ -185,7 +190,7 @@ async fn unstage(csi: &Csi, volume: &Volume, directory: &Path, attempt: u64) -> 
     let root = &csi.paths.root;
     let _guard = csi.locks.lock(&volume.handle).await;
     if !csi.staging.is_latest(directory, attempt)
-        || !is_listed(directory)
+        || !may_be_staged(directory)
         || volume.is_used(root, |path| csi.mounter.is_mount_point(path))?
     {
         return Ok(());
