@@ -359,3 +359,23 @@ async fn a_volume_is_unstaged_after_its_driver_has_removed_the_staging_directory
         assert_eq!((driver.count("UnstageVolume"), node.deps.csi.in_use()), (1, vec![]), "{during_unstage}");
     }
 }
+
+#[tokio::test]
+async fn a_pod_waits_for_a_free_attachment_slot_before_it_fails() {
+    for (waited, fails) in [(0, false), (130, true)] {
+        let node = Node::new();
+        let _driver = DiskDriver::start(&node);
+        let spec = json!({"nodeAllocatableUpdatePeriodSeconds": 10});
+        node.put("/apis/storage.k8s.io/v1/csidrivers/d", json!({"metadata": {}, "spec": spec}));
+        let name = super::csi::volumes::attachment_name("h", "d", "node");
+        let attachment = json!({"metadata": {}, "spec": {"attacher": "d", "nodeName": "node", "source": {}},
+            "status": {"attached": false, "attachError": {"errorCode": 8}}});
+        node.put(&format!("/apis/storage.k8s.io/v1/volumeattachments/{name}"), attachment);
+        let volumes = node.claim(json!({"csi": {"driver": "d", "volumeHandle": "h"}}));
+        let mut handle = pod_handle("u", json!({"containers": []}));
+        Arc::get_mut(&mut handle).unwrap().seen_since -= Duration::from_secs(waited);
+        node.deps.pods.insert(handle.clone());
+        node.sync(&mut PodVolumes::default(), &volumes).await.unwrap_err();
+        assert_eq!(handle.has_verdict(), fails, "after {waited} seconds");
+    }
+}

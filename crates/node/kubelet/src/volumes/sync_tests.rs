@@ -153,6 +153,7 @@ impl Node {
         let access = ImageAccess::open(root.path(), Default::default()).unwrap();
         let images = Images::new(cri.clone(), events.clone(), Default::default(), access, 1);
         let node = Arc::new(NodeState { name: "node".into(), ..NodeState::default() });
+        let pods = Arc::new(crate::model::pods::Pods::default());
         let csi = Csi::new(
             paths.clone(),
             mounter.clone(),
@@ -160,7 +161,7 @@ impl Node {
             events.clone(),
             Arc::default(),
             node.clone(),
-            Arc::default(),
+            pods.clone(),
             Default::default(),
         );
         let deps = Dependencies {
@@ -169,7 +170,7 @@ impl Node {
             csi: Arc::new(csi),
             metrics: Arc::default(),
             node: node.clone(),
-            pods: Arc::default(),
+            pods,
             runtime: Arc::default(),
             usages: Default::default(),
             sole_users: Default::default(),

@@ -17,6 +17,8 @@ use crate::model::verdict::Verdict;
 
 /// Half of the shortest period that a CSIDriver may name.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a new pod waits on a full node: the volumes of pods that have just ended may still be detaching.
+const SLOT_WAIT: Duration = Duration::from_secs(120);
 const EXCEEDED: &str = "VolumeAttachmentLimitExceeded";
 
 /// How often a driver wants its limit updated; `None` where it never changes.
@@ -62,16 +64,15 @@ fn is_exceeded(driver: &CSIDriverSpec, status: &VolumeAttachmentStatus) -> bool 
 
 /// Ends a pod whose volume cannot be attached to this node.
 pub async fn check(csi: &Csi, pod: &Pod, driver: (&str, &CSIDriverSpec), status: &VolumeAttachmentStatus) {
-    if !is_exceeded(driver.1, status) {
+    let Some(handle) = csi.pods.get(spec::uid(pod)) else { return };
+    if !is_exceeded(driver.1, status) || handle.seen_since.elapsed() < SLOT_WAIT {
         return;
     }
     let why = status.attach_error.as_ref().and_then(|e| e.message.as_deref()).unwrap_or_default();
     let message =
         format!("Pod was rejected: Node has reached its volume attachment limit, rejecting pod. {why}");
     csi.events.warning(&pod_reference(pod), EXCEEDED, message.clone());
-    if let Some(handle) = csi.pods.get(spec::uid(pod)) {
-        handle.set_verdict(Verdict { reason: EXCEEDED.into(), message, disruption: false }, None);
-    }
+    handle.set_verdict(Verdict { reason: EXCEEDED.into(), message, disruption: false }, None);
     if let Err(error) = registration::refresh(csi, driver.0).await {
         tracing::warn!(driver = driver.0, %error, "the node's limit of volumes was not updated");
     }
