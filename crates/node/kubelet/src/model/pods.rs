@@ -195,7 +195,7 @@ impl PodHandle {
         Some((state.active_claims().or_else(expected)?, state.deferred_resize.clone()))
     }
 
-    /// The pod as of the last resize that this kubelet accepted. Operations under way may have an older one.
+    /// The pod as of the last resize that was accepted. Operations under way may have an older one.
     pub fn resized(&self) -> Option<Arc<Pod>> {
         self.state.lock().resized.clone()
     }

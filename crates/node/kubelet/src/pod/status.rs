@@ -429,6 +429,12 @@ fn container_statuses(
                     return old.clone();
                 }
             }
+            if kind != Kind::Ephemeral
+                && let Some(resources) = resources_of(i, c)
+            {
+                status.allocated_resources = resources.requests.clone();
+                status.resources = Some(resources);
+            }
             let recursive = i.observed.newest(&c.name).map(|run| run.recursively_read_only.as_slice());
             status.volume_mounts = volume_mounts(c, recursive.unwrap_or_default());
             if kind == Kind::Main {
@@ -442,6 +448,16 @@ fn container_statuses(
         out.sort_by(|a, b| a.name.cmp(&b.name));
     }
     out
+}
+
+/// What a container runs with, or would start with. The next kubelet has no other record of what is allocated.
+fn resources_of(i: &Inputs<'_>, container: &Container) -> Option<ResourceRequirements> {
+    let resources = match i.observed.newest(&container.name) {
+        Some(instance) if instance.running() || i.terminating => (i.resources)(container, instance),
+        None if i.terminating => return None,
+        _ => container.resources.clone(),
+    };
+    Some(resources.unwrap_or_default())
 }
 
 fn volume_mounts(container: &Container, recursive_paths: &[String]) -> Option<Vec<VolumeMountStatus>> {
@@ -611,11 +627,6 @@ fn of_instance(
             .filter(|o| o.restart_count == status.restart_count)
             .and_then(|o| o.last_state.clone())
             .filter(|s| s.terminated.as_ref().is_some_and(|t| t.container_id != status.container_id));
-    }
-    if kind != Kind::Ephemeral {
-        let resources = (i.resources)(container, instance).unwrap_or_default();
-        status.allocated_resources = resources.requests.clone();
-        status.resources = Some(resources);
     }
     status.state = Some(match instance.state {
         RuntimeState::Running => ContainerState {

@@ -278,6 +278,10 @@ impl Worker {
             }
         }
         let pod = Arc::new(resize_admission::as_reported(pod));
+        if pod.metadata.generation > Some(1) {
+            // The pod cgroup may still lack a resize that the previous kubelet accepted.
+            self.handle().set_resized(pod.clone());
+        }
         self.context.pod = pod.clone();
         let mut state = State::new(&pod, old, observed);
         state.crash_loop_first = self.context.deps.config.crash_loop_first;

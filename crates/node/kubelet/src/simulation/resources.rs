@@ -79,6 +79,63 @@ fn a_resize_before_a_containers_first_start_reaches_the_pods_cgroup() {
     assert_eq!(pod_limit(&sim), "80000000");
 }
 
+fn with_slow_init_container() -> Simulation {
+    let init = limited("init", Program { works: Some(45_000), ..SERVER }, "10M");
+    with_memory_cgroup(json!({"initContainers": [init], "containers": [limited("main", SERVER, "50M")]}))
+}
+
+fn resize_main_beyond_the_node(sim: &mut Simulation) {
+    let resources = json!({"requests": {"memory": "900T"}, "limits": {"memory": "900T"}});
+    let main = with(container("main", SERVER), json!({"resources": resources}));
+    sim.world().change(POD, json!({"spec": {"containers": [main]}}));
+}
+
+fn main_limit(sim: &Simulation) -> i64 {
+    let world = sim.world();
+    let run = world.runtime.runs.iter().rfind(|run| run.name == "main").unwrap();
+    run.config.linux.clone().unwrap().resources.unwrap().memory_limit_in_bytes
+}
+
+#[test]
+fn a_kubelet_restart_does_not_grant_a_resize_before_a_containers_first_start() {
+    for is_seen in [true, false] {
+        let mut sim = with_slow_init_container();
+        resize_main_beyond_the_node(&mut sim);
+        if is_seen {
+            sim.run(3000);
+        }
+        sim.kill(1);
+        sim.run(60_000);
+        assert_eq!(main_limit(&sim), 50_000_000, "{is_seen}");
+        assert!(sim.world().api.records[POD].pod["status"]["conditions"].to_string().contains("Infeasible"));
+    }
+}
+
+#[test]
+fn a_kubelet_restart_keeps_a_resize_that_was_accepted_before_a_containers_first_start() {
+    let mut sim = with_slow_init_container();
+    resize_main(&mut sim, "80M");
+    sim.kill(1);
+    sim.run(30_000);
+    assert_eq!((main_limit(&sim), pod_limit(&sim).as_str()), (80_000_000, "80000000"));
+}
+
+#[test]
+fn a_kubelet_restart_keeps_a_resize_that_was_accepted_during_a_back_off() {
+    let mut sim = with_two_containers();
+    for _ in 0..2 {
+        let run = sim.world().runtime.select(|run| run.name == "main").pop().unwrap();
+        sim.world().exit(run, 1);
+        sim.run(3000);
+    }
+    sim.world().change(POD, json!({"spec": {"containers": [limited("main", SERVER, "80M")]}}));
+    sim.run(2000);
+    sim.kill(1);
+    resize_main_beyond_the_node(&mut sim);
+    sim.run(30_000);
+    assert_eq!(main_limit(&sim), 80_000_000);
+}
+
 #[test]
 fn the_cpuset_of_an_adopted_container_is_brought_up_to_date() {
     let mut sim = Simulation::new(0);
