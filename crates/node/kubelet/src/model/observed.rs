@@ -64,9 +64,22 @@ impl Instance {
         self.state != ContainerState::Created
     }
 
+    /// A script may exit with 0 although the kernel has killed one of its processes.
+    pub fn ran_out_of_memory(&self) -> bool {
+        self.reason == "OOMKilled"
+    }
+
+    /// Whether this run of an init container has done its work.
+    pub fn has_initialized(&self) -> bool {
+        self.exited() && self.exit_code == 0 && !self.interrupted && !self.ran_out_of_memory()
+    }
+
     /// Whether the container runs again after this instance has exited.
     pub fn is_restarted(&self, pod: &Pod, container: &Container) -> bool {
         spec::restarts(pod, container, self.exit_code)
+            || self.ran_out_of_memory()
+                && spec::restart_policy(pod, container) != "Never"
+                && spec::init_containers(pod).iter().any(|init| init.name == container.name)
             || self.interrupted
                 && (spec::restart_policy(pod, container) != "Never" || self.is_outdated(container))
                 && !spec::has_finished(pod, container)

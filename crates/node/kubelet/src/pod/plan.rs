@@ -360,7 +360,7 @@ impl Context<'_> {
                     self.restart(Kind::Init, container, instance, plan);
                     false
                 }
-                ContainerState::Exited if instance.exit_code == 0 && !instance.interrupted => true,
+                ContainerState::Exited if instance.has_initialized() => true,
                 ContainerState::Exited if !instance.is_restarted(self.pod, container) => {
                     return Init::Failed;
                 }

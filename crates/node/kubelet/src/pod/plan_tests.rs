@@ -332,3 +332,16 @@ fn a_sidecar_that_has_started_once_holds_up_nobody() {
         assert_eq!(actions(pod("Never", init, json!([{"name": "a"}])), seen), want);
     }
 }
+
+#[test]
+fn an_init_container_that_ran_out_of_memory_has_failed_whatever_its_exit_code() {
+    let killed = |name| {
+        Arc::new(Instance { reason: "OOMKilled".into(), ..Instance::clone(&instance(name, Exited, 0)) })
+    };
+    let pod = |policy| pod(policy, json!([{"name": "i"}]), json!([{"name": "a"}]));
+    let again = start(Kind::Init, "i", 1);
+    for (policy, want) in [("Always", again.clone()), ("OnFailure", again), ("Never", Action::Finish)] {
+        assert_eq!(actions(pod(policy), observed(&[killed("i")])), [want], "{policy}");
+    }
+    assert_eq!(actions(pod("OnFailure"), observed(&[killed("a")])), [Action::Finish], "a main container");
+}

@@ -76,6 +76,14 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
         // Containers stopped for this reason have not failed.
         phase = if old_phase == "Pending" { "Pending" } else { "Running" };
     }
+    let mut init_runs = spec::init_containers(pod).iter().filter_map(|c| i.observed.newest(&c.name));
+    if resetting
+        && phase == "Succeeded"
+        && init_runs.any(|run| run.ran_out_of_memory() && !is_past(run, reset))
+    {
+        // The exit codes of the main containers are from before the restart.
+        phase = "Failed";
+    }
     let is_restarted = |c: &Container| i.observed.newest(&c.name).is_some_and(|run| run.is_restarted(pod, c));
     if matches!(phase, "Failed" | "Succeeded")
         && !i.terminating
@@ -605,9 +613,7 @@ fn of_instance(
         started: Some(started),
         stop_signal: super::container::stop_signal_name(instance.stop_signal).map(str::to_owned),
         ready: match kind {
-            Kind::Init if !spec::is_sidecar(container) => {
-                instance.exited() && instance.exit_code == 0 && !instance.interrupted
-            }
+            Kind::Init if !spec::is_sidecar(container) => instance.has_initialized(),
             Kind::Ephemeral => false,
             _ => running && started && (i.ready)(container, instance),
         },

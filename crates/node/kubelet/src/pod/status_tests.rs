@@ -322,3 +322,23 @@ fn a_shutdown_is_a_disruption_of_the_pods_that_it_ends_for_good() {
         assert_eq!(is_disrupted, want, "{policy} {phase} {shutting_down}");
     }
 }
+
+#[test]
+fn an_init_container_that_ran_out_of_memory_does_not_initialize_its_pod() {
+    let killed =
+        Arc::new(Instance { reason: "OOMKilled".into(), ..Instance::clone(&instance("i", Exited, 0)) });
+    let pod = |policy| spec(policy, json!([{"name": "i"}]), json!([{"name": "a"}]));
+    for (policy, terminating, phase) in [("OnFailure", false, "Pending"), ("Never", true, "Failed")] {
+        let status =
+            Case { pod: pod(policy), instances: vec![killed.clone()], terminating, ..Case::default() }
+                .status();
+        assert!(condition(&status, "Initialized").starts_with("False"), "{policy}");
+        assert_eq!(status.phase.as_deref(), Some(phase));
+        let state = status.init_container_statuses.unwrap().remove(0).state.unwrap();
+        assert_eq!(state.terminated.is_some(), terminating, "the API would take an exit code of 0 as final");
+    }
+    // An earlier release may have gone on to the main container.
+    let instances = vec![killed, instance("a", Running, 0)];
+    let status = Case { pod: pod("Never"), instances, ..Case::default() }.status();
+    assert_eq!(status.phase.as_deref(), Some("Running"));
+}
