@@ -167,7 +167,7 @@ fn security(parts: &Parts<'_>, config: &Config) -> Result<LinuxContainerSecurity
 
 pub fn config(parts: Parts<'_>, config: &Config, cgroups: &Cgroups) -> Result<ContainerConfig, Error> {
     let (pod, container) = (parts.pod, parts.container);
-    let lookup = |name: &str| parts.env.iter().find(|(n, _)| n == name).map(|(_, v)| v.clone());
+    let lookup = |name: &str| parts.edits.variable(&parts.env, name);
     let expand = |list: &Option<Vec<String>>| crate::model::env::expand_all(list.iter().flatten(), lookup);
     let mut labels = sandbox::runtime_labels(pod);
     labels.insert(cri::CONTAINER_NAME_LABEL.into(), container.name.clone());
@@ -272,12 +272,8 @@ mod tests {
             .unwrap()
     }
 
-    fn security_of(
-        pod: &Pod,
-        restarts: u32,
-        config: &Config,
-    ) -> Result<LinuxContainerSecurityContext, Error> {
-        let parts = Parts {
+    fn parts(pod: &Pod, restarts: u32) -> Parts<'_> {
+        Parts {
             pod,
             container: &spec::spec(pod).containers[0],
             restarts,
@@ -288,8 +284,28 @@ mod tests {
             users: Users::Host,
             target_id: None,
             edits: ContainerEdits::default(),
-        };
-        security(&parts, config)
+        }
+    }
+
+    fn security_of(
+        pod: &Pod,
+        restarts: u32,
+        config: &Config,
+    ) -> Result<LinuxContainerSecurityContext, Error> {
+        security(&parts(pod, restarts), config)
+    }
+
+    #[test]
+    fn a_command_can_refer_to_the_variables_of_devices() {
+        let pod = json!({"spec": {"containers": [{"name": "c", "args": ["$(CARD)", "$(MODE)"]}]}});
+        let pod = serde_json::from_value(pod).unwrap();
+        let mut parts = parts(&pod, 0);
+        parts.env = vec![("MODE".into(), "own".into())];
+        parts.edits.env = vec![("CARD".into(), "0000:03:02.1".into()), ("MODE".into(), "plugin".into())];
+        let directory = tempfile::tempdir().unwrap();
+        let cgroups = Cgroups::simulated(directory.path().join("pids"));
+        let made = config(parts, &Config::new("n", "/d", "/r"), &cgroups).unwrap();
+        assert_eq!(made.args, ["0000:03:02.1", "own"]);
     }
 
     #[test]

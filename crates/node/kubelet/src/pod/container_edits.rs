@@ -57,6 +57,11 @@ impl ContainerEdits {
         out
     }
 
+    /// What `$(name)` stands for in a container with the variables `own`, which win over those of its devices.
+    pub fn variable(&self, own: &[(String, String)], name: &str) -> Option<String> {
+        own.iter().chain(&self.env).find(|(known, _)| known == name).map(|(_, value)| value.clone())
+    }
+
     pub fn add_cdi(&mut self, names: impl IntoIterator<Item = String>) {
         for name in names {
             if !self.cdi_devices.contains(&name) {

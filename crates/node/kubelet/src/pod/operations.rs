@@ -299,6 +299,7 @@ impl PodContext {
         restarts: u32,
         pod_ips: &[String],
         env: &[(String, String)],
+        edits: &ContainerEdits,
     ) -> anyhow::Result<Vec<Mount>> {
         let config = &self.deps.config;
         let uid = spec::uid(&self.pod);
@@ -319,9 +320,7 @@ impl PodContext {
             let part = match (mount.sub_path.as_deref(), mount.sub_path_expr.as_deref()) {
                 (Some(part), _) if !part.is_empty() => part.to_owned(),
                 (_, Some(text)) if !text.is_empty() => {
-                    let known = |name: &str| {
-                        env.iter().find(|(k, _)| k == name).map(|(_, v)| v.clone()).filter(|v| !v.is_empty())
-                    };
+                    let known = |name: &str| edits.variable(env, name).filter(|v| !v.is_empty());
                     let missing_in = std::cell::Cell::new(false);
                     let part = env::expand(text, |name| {
                         let value = known(name);
@@ -575,10 +574,10 @@ impl PodContext {
             let _ = Box::pin(self.sync_volumes(observed)).await;
         }
         let env = self.environment(container, &pod_ips).await?;
-        let mounts = self.mounts(container, restarts, &pod_ips, &env).await?;
         let unclaimed = crate::resources::devices::without_claimed(&self.pod, container);
         let devices = deps.resources.devices.prepare(spec::uid(&self.pod), &unclaimed).await?;
         let mut edits = ContainerEdits::of(devices, |path| deps.volumes.paths.host_path(path));
+        let mounts = self.mounts(container, restarts, &pod_ips, &env, &edits).await?;
         edits.devices.extend(self.volume_devices(container).await?);
         edits.add_cdi(deps.resources.dra.devices(&self.pod, container)?);
         if !cdi::is_known_to(&deps.runtime.name, &deps.runtime.version) {
