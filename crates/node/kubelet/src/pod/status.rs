@@ -328,6 +328,12 @@ fn containers_ready(
     (false, "ContainersNotReady", format!("containers with unready status: {}", bracketed(&unready)))
 }
 
+/// Whether a kubelet has reported the pod's end. Others change the phase, but not this condition.
+pub fn has_own_end(status: &PodStatus) -> bool {
+    let mut ready = status.conditions.iter().flatten().filter(|c| c.type_ == "ContainersReady");
+    ready.any(|c| matches!(c.reason.as_deref(), Some("PodCompleted" | "PodFailed")))
+}
+
 fn readiness_gates(pod: &Pod, old: &PodStatus) -> Vec<String> {
     let mut unmet = Vec::new();
     for gate in spec::spec(pod).readiness_gates.as_deref().unwrap_or_default() {

@@ -254,11 +254,14 @@ impl Worker {
         let source = if self.handle().is_static {
             let mirror = update.mirror.as_ref().and_then(|m| m.decode::<Pod>().ok());
             let goes_on =
-                self.state.as_ref().is_none_or(|s| s.stage == Stage::Running && s.verdict.is_none())
-                    && spec::spec(pod).restart_policy.as_deref() == Some("Always");
+                self.state.as_ref().is_none_or(|s| s.stage == Stage::Running && s.verdict.is_none());
+            let can_finish = spec::spec(pod).restart_policy.as_deref() != Some("Always");
             mirror.and_then(|p| p.status).map(|mut status| {
                 // Others mark a mirror as failed, as when its node is deleted. That does not end the static pod.
-                status.phase.take_if(|phase| goes_on && matches!(phase.as_str(), "Failed" | "Succeeded"));
+                let has_finished = can_finish && status::has_own_end(&status);
+                status.phase.take_if(|phase| {
+                    goes_on && !has_finished && matches!(phase.as_str(), "Failed" | "Succeeded")
+                });
                 status
             })
         } else {

@@ -10,6 +10,7 @@ mod resources;
 mod rules;
 mod runtime;
 mod seeds;
+mod static_pods;
 mod world;
 
 use std::path::PathBuf;

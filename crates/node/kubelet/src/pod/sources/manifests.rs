@@ -49,12 +49,12 @@ pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: Cancell
     let mut known: BTreeMap<String, Arc<PodHandle>> = BTreeMap::new();
     // Manifests are reread periodically; each error is logged only once.
     let mut reported: BTreeSet<String> = BTreeSet::new();
-    let mut remote = Remote::default();
+    let (mut local, mut remote) = (Source::default(), Source::default());
     let mut refusals = Refusals::default();
     loop {
         let node = &deps.config.node_name;
-        let texts = path.as_deref().map(read_all).unwrap_or_default();
-        let (mut found, mut errors, _) = collect(node, texts);
+        let mut errors = path.as_deref().map(|path| local.read(node, path)).unwrap_or_default();
+        let mut found = local.pods.clone();
         if let Some(url) = &url {
             let answer = fetch(url, &deps.config.manifest_url_header).await;
             errors.extend(remote.update(node, url, answer));
@@ -98,7 +98,7 @@ pub async fn run(deps: Arc<Dependencies>, pods: Informer<Pod>, all_read: Cancell
             known.insert(uid.clone(), handle.clone());
             crate::pod::worker::start(&deps, handle);
         }
-        if url.is_none() || remote.is_read {
+        if (path.is_none() || local.is_read) && (url.is_none() || remote.is_read) {
             all_read.cancel();
         }
         let waiting = wanted > known.len();
@@ -176,23 +176,39 @@ fn read_all(path: &Path) -> Vec<Text> {
         .collect()
 }
 
-/// The pods behind the URL.
+/// The pods at the path, or behind the URL.
 #[derive(Default)]
-struct Remote {
+struct Source {
     pods: BTreeMap<String, Pod>,
     /// Whether there has been a valid answer.
     is_read: bool,
 }
 
-impl Remote {
-    /// Returns the answer's errors. Only a valid answer removes pods, because their volumes are deleted with them.
+impl Source {
+    /// Returns the answer's errors.
     fn update(&mut self, node: &str, url: &str, answer: Result<Vec<u8>, String>) -> BTreeSet<String> {
         let (pods, errors, is_complete) = collect(node, vec![("http", url.to_owned(), answer)]);
-        self.is_read |= is_complete;
-        if is_complete || self.pods.is_empty() {
+        self.replace(pods, is_complete);
+        errors
+    }
+
+    /// Returns the manifests' errors. An invalid file in a directory is skipped; a single one is an invalid answer.
+    fn read(&mut self, node: &str, path: &Path) -> BTreeSet<String> {
+        let (pods, mut errors, is_complete) = collect(node, read_all(path));
+        let is_valid = !path.is_file() || is_complete && !pods.is_empty();
+        if !is_valid && errors.is_empty() {
+            errors.insert(format!("static pods of {}: the file has no pod", path.display()));
+        }
+        self.replace(pods, is_valid);
+        errors
+    }
+
+    /// Only a valid answer removes pods, because their volumes are deleted with them.
+    fn replace(&mut self, pods: BTreeMap<String, Pod>, is_valid: bool) {
+        self.is_read |= is_valid;
+        if is_valid || self.pods.is_empty() {
             self.pods = pods;
         }
-        errors
     }
 }
 
@@ -369,7 +385,7 @@ mod tests {
 
     #[test]
     fn only_a_valid_answer_removes_the_pods_of_a_url() {
-        let mut remote = Remote::default();
+        let mut remote = Source::default();
         for (answer, pods) in [
             (Ok(list(&["a", "b"])), 2),
             (Err("status 503".to_owned()), 2),
@@ -396,7 +412,7 @@ mod tests {
 
     #[test]
     fn a_url_counts_as_read_from_its_first_valid_answer() {
-        let mut remote = Remote::default();
+        let mut remote = Source::default();
         let down = || Err("status 503".to_owned());
         for (answer, is_read) in
             [(down(), false), (Ok(list(&[""])), false), (Ok(list(&[])), true), (down(), true)]
