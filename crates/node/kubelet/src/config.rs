@@ -442,7 +442,7 @@ accepted_flags! {
     /// Upstream's logging, cAdvisor and legacy runtime flags, accepted for compatibility.
     Accepted:
     "boot-id-file", "container-hints", "containerd", "containerd-namespace", "enable-load-reader",
-    "event-storage-age-limit", "event-storage-event-limit", "experimental-allocatable-ignore-eviction",
+    "event-storage-age-limit", "event-storage-event-limit",
     "experimental-mounter-path", "global-housekeeping-interval", "housekeeping-interval",
     "log-cadvisor-usage", "log-flush-frequency", "log-text-info-buffer-size", "log-text-split-stream", "logging-format",
     "machine-id-file", "max-housekeeping-interval", "maximum-dead-containers", "maximum-dead-containers-per-container",
@@ -453,7 +453,8 @@ accepted_flags! {
 
 ignored_flags! {
     WithoutEffect:
-    "application-metrics-count-limit", "exit-on-lock-contention", "lock-file", "runonce",
+    "application-metrics-count-limit", "exit-on-lock-contention", "experimental-allocatable-ignore-eviction",
+    "lock-file", "runonce",
 }
 
 impl Flags {
@@ -561,6 +562,9 @@ impl Flags {
                 .eviction
                 .thresholds(&config.eviction_hard)
                 .map_err(|why| anyhow!("--eviction-hard: {why}"))?;
+        }
+        for signal in config.eviction.ignored_signals(&config.eviction_hard) {
+            tracing::warn!("eviction settings for {signal} have no effect: set them for nodefs or imagefs");
         }
         if !self.system_reserved.is_empty() {
             config.system_reserved = pairs(&self.system_reserved, '=')?;
@@ -745,5 +749,38 @@ mod tests {
         let matches = command.try_get_matches_from(["kubelet", "--resolv-conf="]).unwrap();
         let flags = clap::FromArgMatches::from_arg_matches(&matches).unwrap();
         assert_eq!(configured("", flags).unwrap().resolv_conf, PathBuf::new());
+    }
+
+    /// What is logged while a file and a command line are applied.
+    fn log_of(file: &str, line: &str) -> String {
+        let command = <Flags as clap::Args>::augment_args(clap::Command::new("kubelet").no_binary_name(true));
+        let matches = command.try_get_matches_from(line.split_whitespace()).unwrap();
+        let flags = clap::FromArgMatches::from_arg_matches(&matches).unwrap();
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
+        tracing::subscriber::with_default(subscriber, || configured(file, flags).unwrap());
+        std::fs::read_to_string(log).unwrap()
+    }
+
+    #[test]
+    fn the_flag_that_keeps_thresholds_allocatable_causes_a_warning() {
+        let log = log_of("", "--experimental-allocatable-ignore-eviction=true");
+        assert!(log.contains("--experimental-allocatable-ignore-eviction is not supported"), "{log}");
+    }
+
+    #[test]
+    fn each_containerfs_signal_causes_one_warning() {
+        let hard = "evictionHard: {containerfs.available: 9%, containerfs.inodesFree: 9%}";
+        let soft =
+            "evictionSoft: {containerfs.available: 9%}\nevictionSoftGracePeriod: {containerfs.available: 1m}";
+        for (file, line, want) in [
+            (hard, "", 2),
+            (soft, "", 1),
+            ("evictionMinimumReclaim: {containerfs.available: 1Gi}", "", 1),
+            ("", "--eviction-hard=containerfs.inodesFree<9%", 1),
+            (hard, "--eviction-hard=nodefs.available<9%", 0),
+        ] {
+            assert_eq!(log_of(file, line).matches("containerfs.").count(), want, "{file} {line}");
+        }
     }
 }

@@ -32,4 +32,11 @@ impl Eviction {
     pub fn thresholds(&self, hard: &Texts) -> Result<Vec<Threshold>, thresholds::Error> {
         thresholds::parse(hard, &self.soft, &self.soft_grace_period, &self.minimum_reclaim)
     }
+
+    /// The signals that are configured, but have no thresholds of their own.
+    pub(super) fn ignored_signals(&self, hard: &Texts) -> Vec<&'static str> {
+        let all = [hard, &self.soft, &self.soft_grace_period, &self.minimum_reclaim];
+        let is_set = |signal: &&str| all.iter().any(|texts| texts.contains_key(*signal));
+        thresholds::DERIVED.into_iter().filter(is_set).collect()
+    }
 }

@@ -80,7 +80,7 @@ impl Signal {
 }
 
 /// Upstream signals that follow from others: containerfs is always either nodefs or imagefs.
-const DERIVED: [&str; 2] = ["containerfs.available", "containerfs.inodesFree"];
+pub const DERIVED: [&str; 2] = ["containerfs.available", "containerfs.inodesFree"];
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Amount {
