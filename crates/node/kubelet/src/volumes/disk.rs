@@ -74,7 +74,8 @@ async fn is_empty(mounter: &Mounter, device: &str) -> Result<bool, Error> {
     match run(mounter, Path::new("blkid"), &probe).await? {
         // It has the same code for a disk that it cannot read, but then says so.
         (EMPTY, said) if said.is_empty() => Ok(true),
-        (0, _) => Ok(false),
+        // It succeeds for a blank partition too, whose entry it finds in the disk's table.
+        (0, said) => Ok(said.is_empty()),
         (code, output) => Err(Error::Exited { program: format!("blkid {device}"), code, output }),
     }
 }

@@ -317,6 +317,9 @@ async fn only_a_blank_disk_is_formatted_and_a_damaged_one_is_not_mounted() {
         (blank, 0, "ext4", "", "mkfs.ext4 -F -m0 /d; mount"),
         (blank, 0, "vfat", "", "mkfs.vfat /d; mount"),
         (blank, 0, "ext4", "noatime,ro", "mount"),
+        // A blank partition, and one with a partition table of its own.
+        ((0, ""), 0, "ext4", "", "mkfs.ext4 -F -m0 /d; mount"),
+        ((0, "DEVNAME=/d\nPTTYPE=dos"), 8, "ext4", "", "fsck -a /d; mount"),
         (unreadable, 0, "ext4", "", ""),
         (used, 1, "ext4", "", "fsck -a /d; mount"),
         (used, 4, "ext4", "", "fsck -a /d"),

@@ -276,7 +276,8 @@ impl Mounts for SlowCheck {
             self.started.notify_one();
             self.finish.notified().await;
         }
-        Ok(Output { status: ExitStatus::from_raw(0), stdout: Vec::new(), stderr: Vec::new() })
+        let said = if program == Path::new("blkid") { "TYPE=ext4" } else { "" };
+        Ok(Output { status: ExitStatus::from_raw(0), stdout: said.into(), stderr: Vec::new() })
     }
 }
 
