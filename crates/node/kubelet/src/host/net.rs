@@ -297,7 +297,10 @@ impl rustls::client::danger::ServerCertVerifier for Unchecked {
     }
 
     fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
+        let mut schemes = self.0.signature_verification_algorithms.supported_schemes();
+        // The provider lacks P-521, but no signature is checked, and a server with such a key has no other scheme.
+        schemes.push(rustls::SignatureScheme::ECDSA_NISTP521_SHA512);
+        schemes
     }
 }
 
@@ -367,5 +370,24 @@ mod tests {
         let ((), request, _) =
             tokio::try_join!(asked, answer(&first, &moved), answer(&second, "503 No")).unwrap();
         assert!(request.starts_with("GET /is%20up?a=b ") && !request.contains("accept"), "{request}");
+    }
+
+    #[tokio::test]
+    async fn a_probe_offers_the_signatures_of_all_usual_server_keys() {
+        use rustls::SignatureScheme::*;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let probe = Target { https: true, ..target("127.0.0.1", port, "/", ("Accept", "")) };
+        let server = async {
+            let stream = listener.accept().await.unwrap().0;
+            let start = tokio_rustls::LazyConfigAcceptor::new(Default::default(), stream).await.unwrap();
+            start.client_hello().signature_schemes().to_vec()
+        };
+        let (_, offered) = tokio::join!(get(&probe, Duration::from_secs(60)), server);
+        for scheme in
+            [RSA_PSS_SHA256, ECDSA_NISTP256_SHA256, ECDSA_NISTP384_SHA384, ECDSA_NISTP521_SHA512, ED25519]
+        {
+            assert!(offered.contains(&scheme), "{scheme:?}");
+        }
     }
 }
