@@ -155,12 +155,9 @@ async fn changed(watch: Option<&Watcher>) {
 /// Source, name, and the content or a read error.
 type Text = (&'static str, String, Result<Vec<u8>, String>);
 
-fn read_all(path: &Path) -> Vec<Text> {
-    let mut files: Vec<_> = if path.is_dir() {
-        std::fs::read_dir(path).into_iter().flatten().flatten().map(|e| e.path()).collect()
-    } else {
-        vec![path.to_path_buf()]
-    };
+fn read_all(path: &Path) -> std::io::Result<Vec<Text>> {
+    let mut files =
+        if path.is_file() { vec![path.to_path_buf()] } else { crate::host::files::entries(path)? };
     files.sort();
     let read = |path: &Path| -> Result<Vec<u8>, String> {
         let size = std::fs::metadata(path).map_err(|e| e.to_string())?.len();
@@ -169,11 +166,11 @@ fn read_all(path: &Path) -> Vec<Text> {
         }
         std::fs::read(path).map_err(|e| e.to_string())
     };
-    files
+    Ok(files
         .into_iter()
         .filter(|p| p.is_file() && !p.file_name().is_some_and(|n| n.to_string_lossy().starts_with('.')))
         .map(|p| ("file", p.to_string_lossy().into_owned(), read(&p)))
-        .collect()
+        .collect())
 }
 
 /// The pods at the path, or behind the URL.
@@ -194,7 +191,10 @@ impl Source {
 
     /// Returns the manifests' errors. An invalid file in a directory is skipped; a single one is an invalid answer.
     fn read(&mut self, node: &str, path: &Path) -> BTreeSet<String> {
-        let (pods, mut errors, is_complete) = collect(node, read_all(path));
+        let (pods, mut errors, is_complete) = match read_all(path) {
+            Ok(texts) => collect(node, texts),
+            Err(error) => return BTreeSet::from([format!("static pods of {}: {error}", path.display())]),
+        };
         let is_valid = !path.is_file() || is_complete && !pods.is_empty();
         if !is_valid && errors.is_empty() {
             errors.insert(format!("static pods of {}: the file has no pod", path.display()));
@@ -405,7 +405,7 @@ mod tests {
         for file in ["web.yaml.old", "web.yaml"] {
             std::fs::write(directory.path().join(file), list(&["web"])).unwrap();
         }
-        let (pods, errors, _) = collect("n", read_all(directory.path()));
+        let (pods, errors, _) = collect("n", read_all(directory.path()).unwrap());
         assert_eq!((pods.len(), errors.len()), (1, 1));
         assert!(errors.iter().all(|e| e.contains("web.yaml.old: default/web-n is ignored")), "{errors:?}");
     }
@@ -436,5 +436,22 @@ mod tests {
         let mut refusals = Refusals::default();
         let answers = [("a", 409), ("a", 403), ("a", 403), ("b", 403), ("a", 404)];
         assert_eq!(answers.map(|(uid, code)| refusals.is_news(uid, code)), [false, true, false, true, true]);
+    }
+
+    #[test]
+    fn a_path_that_cannot_be_read_keeps_its_pods_and_a_missing_one_does_not() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, mut local) = (directory.path().join("manifests"), Source::default());
+        std::fs::create_dir(&path).unwrap();
+        std::fs::write(path.join("web.yaml"), list(&["web"])).unwrap();
+        assert_eq!((local.read("n", &path).len(), local.pods.len()), (0, 1));
+        // A loop of links fails for root too, as a broken mount does.
+        std::fs::rename(&path, directory.path().join("away")).unwrap();
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        assert_eq!((local.read("n", &path).len(), local.pods.len()), (1, 1));
+        let mut restarted = Source::default();
+        assert_eq!((restarted.read("n", &path).len(), restarted.is_read), (1, false));
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!((local.read("n", &path).len(), local.pods.len()), (0, 0));
     }
 }
