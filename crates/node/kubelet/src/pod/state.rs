@@ -556,6 +556,8 @@ impl State {
             self.resize = None;
             return;
         }
+        // An error stays in the condition while the resize is tried again.
+        self.resize.get_or_insert(("PodResizeInProgress", "", String::new()));
         for (instance, container, old, resources) in differing {
             let (id, name) = (instance.id.clone(), container.name.clone());
             let retry_at = self.not_before.get(&name).copied().filter(|at| *at > now);
@@ -563,8 +565,6 @@ impl State {
             if retry_at.is_some() || !self.is_free(&Target::Container(name.clone())) {
                 continue;
             }
-            // An error stays in the condition while the resize is tried again.
-            self.resize.get_or_insert(("PodResizeInProgress", "", String::new()));
             let new = cgroup::effective(&resources, &whole);
             let operation = if resize::restarts(&container, &old, &new) {
                 let message = format!("Container {name} resize requires restart");

@@ -179,7 +179,13 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
         memory: totals.memory_limit.unwrap_or(0),
         ..pod_rules::Resources::default()
     };
-    let limits = limits.to_typed();
+    let allocated = ResourceRequirements {
+        claims: None,
+        requests: some_amounts(requests.clone()),
+        limits: some_amounts(limits.to_typed()),
+    };
+    // The pod has its old resources until a resize is applied.
+    let resources = i.resize.and_then(|_| i.old.resources.clone()).unwrap_or(allocated);
     PodStatus {
         phase: Some(phase.to_owned()),
         reason,
@@ -196,11 +202,7 @@ pub fn generate(i: &Inputs<'_>) -> PodStatus {
         start_time: i.old.start_time.clone().or(Some(Time(whole(i.now)))),
         qos_class: Some(spec::qos(pod).name().to_owned()),
         observed_generation: pod.metadata.generation,
-        resources: Some(ResourceRequirements {
-            claims: None,
-            requests: some_amounts(requests.clone()),
-            limits: some_amounts(limits),
-        }),
+        resources: Some(resources),
         allocated_resources: some_amounts(requests),
         nominated_node_name: i.old.nominated_node_name.clone(),
         resize: i.old.resize.clone(),

@@ -62,6 +62,24 @@ fn a_restart_does_not_lower_the_pods_memory_limit_below_its_usage() {
 }
 
 #[test]
+fn a_pod_reports_its_old_limit_until_all_its_containers_are_resized() {
+    let mut sim = with_two_containers();
+    let reported = |sim: &Simulation| {
+        let status = sim.world().api.records[POD].pod["status"].clone();
+        (status["resources"].clone(), status["conditions"].to_string().contains("PodResizeInProgress"))
+    };
+    let (old, _) = reported(&sim);
+    sim.world().next_faults.extend([("UpdateContainerResources", Fault::IsLate(15_000))]);
+    let containers = [limited("main", SERVER, "80M"), limited("other", SERVER, "20M")];
+    sim.world().change(POD, json!({"spec": {"containers": containers}}));
+    sim.run(5000);
+    assert_eq!(reported(&sim), (old.clone(), true));
+    sim.run(30_000);
+    let (new, is_in_progress) = reported(&sim);
+    assert!(new != old && !is_in_progress, "{new}");
+}
+
+#[test]
 fn a_slow_restart_does_not_undo_the_resize_of_another_container() {
     let mut sim = with_two_containers();
     sim.world().next_faults.extend([("CreateContainer", Fault::IsLate(15_000))]);
