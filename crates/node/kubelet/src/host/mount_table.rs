@@ -53,9 +53,17 @@ impl MountTable {
 
     /// The `major:minor` of the file system that holds `path`.
     pub fn device_of(&self, path: &Path) -> Option<&[u8]> {
-        let path = path.canonicalize().ok()?;
-        let above = self.mounts().filter(|mount| path.starts_with(&mount.point));
-        above.max_by_key(|mount| mount.point.as_os_str().len()).map(|mount| mount.device)
+        self.holding(&path.canonicalize().ok()?).map(|mount| mount.device)
+    }
+
+    /// Whether the file system at `path` stores SELinux labels. The runtime fails to relabel any other.
+    pub fn has_labels(&self, path: &Path) -> bool {
+        self.holding(&as_mounted(path)).is_some_and(|mount| mount.has_super_option("seclabel"))
+    }
+
+    fn holding(&self, resolved: &Path) -> Option<Mount<'_>> {
+        let above = self.mounts().filter(|mount| resolved.starts_with(&mount.point));
+        above.max_by_key(|mount| mount.point.as_os_str().len())
     }
 
     pub fn points_below(&self, dir: &Path) -> Vec<PathBuf> {

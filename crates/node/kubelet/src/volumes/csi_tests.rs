@@ -379,3 +379,15 @@ async fn a_pod_waits_for_a_free_attachment_slot_before_it_fails() {
         assert_eq!(handle.has_verdict(), fails, "after {waited} seconds");
     }
 }
+
+#[tokio::test]
+async fn only_a_file_system_with_labels_is_relabelled() {
+    for (kind, wanted) in [("ext4", true), ("nfs4", false)] {
+        let (node, mut state) = (Node::new(), PodVolumes::default());
+        let _driver = DiskDriver::start(&node);
+        let volumes = mounted_disk(&node);
+        node.mounts.mounted.lock()[0].1 = kind.into();
+        node.sync(&mut state, &volumes).await.unwrap();
+        assert_eq!(state.mounted()["data"].relabel, wanted, "{kind}");
+    }
+}

@@ -44,7 +44,8 @@ pub(crate) struct FakeMounts {
 impl Mounts for FakeMounts {
     fn table(&self) -> io::Result<MountTable> {
         let line = |(point, kind): &(PathBuf, String)| {
-            format!("1 2 0:3 / {} rw - {kind} none rw\n", point.display())
+            let labels = if kind == "ext4" { ",seclabel" } else { "" };
+            format!("1 2 0:3 / {} rw - {kind} none rw{labels}\n", point.display())
         };
         Ok(MountTable(self.mounted.lock().iter().map(line).collect::<String>().into_bytes()))
     }

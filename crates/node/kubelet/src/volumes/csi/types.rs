@@ -39,7 +39,8 @@ impl VolumeType for CSIVolumeSource {
         let (driver, handle) = (self.driver.clone(), volumes::inline_handle(setup.pod, name));
         let read_only = self.read_only.unwrap_or(false);
         // Labels cannot be written to a read-only file system.
-        let mounted = Mounted { relabel: !read_only, ..Mounted::new(path, read_only) };
+        let relabel = !read_only && setup.deps.mounter.table()?.has_labels(&path);
+        let mounted = Mounted { relabel, ..Mounted::new(path, read_only) };
         Ok(mounted.measured(Measure::Driver { driver, handle }))
     }
 }
@@ -71,7 +72,9 @@ impl VolumeType for Persistent<'_, CSIPersistentVolumeSource> {
         }
         let (driver, handle) = (self.source.driver.clone(), self.source.volume_handle.clone());
         // Labels cannot be written to a volume that is published read-only.
-        let relabel = self.source.read_only != Some(true) && !volumes::is_claimed_read_only(pod, self.volume);
+        let relabel = self.source.read_only != Some(true)
+            && !volumes::is_claimed_read_only(pod, self.volume)
+            && setup.deps.mounter.table()?.has_labels(&path);
         let mounted = Mounted { block, relabel, ..Mounted::new(path, false) };
         Ok(mounted.measured(Measure::Driver { driver, handle }))
     }
