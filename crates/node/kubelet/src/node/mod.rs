@@ -40,62 +40,64 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub async fn run(deps: Arc<StatusDependencies>) {
     deps.events.normal(&deps.node.reference(), "Starting", "Starting kubelet.");
-    if deps.config.register_node && !register(&deps).await {
-        return;
-    }
+    let mut is_registered = !deps.config.register_node || register(&deps).await;
+    // The Node may exist although admission fails the request, and without a lease it would lose its pods.
     let lease = deps.tasks.spawn(keep_lease(deps.clone()));
+    while !is_registered {
+        // Static pods run meanwhile, and the API server may be one of them.
+        if deps.cri.status(false).await.is_err() {
+            revive_runtime(&deps).await;
+        }
+        if !deps.tasks.pause(Duration::from_millis(500)).await {
+            return;
+        }
+        is_registered = register(&deps).await;
+    }
     keep_status(&deps).await;
     let _ = lease.await;
 }
 
-/// Creates the Node, or updates its labels if it exists. Returns false if the kubelet stops first.
+/// Creates the Node, or updates its labels if it exists. Returns whether that succeeded.
 async fn register(deps: &Arc<StatusDependencies>) -> bool {
     let nodes = deps.client.all::<Node>();
     let node = status::new_node(deps);
-    loop {
-        let attempt = async {
-            match nodes.create(&PostParams::default(), &node).await {
-                // Credentials may allow updating a Node that someone else has created, and no more.
-                Err(kube::Error::Api(status)) if matches!(status.code, 403 | 409) => {
-                    let mut patch = json!({"metadata": {"labels": node.metadata.labels, "annotations": node.metadata.annotations}});
-                    if self::status::provided_ip(&deps.config).is_none() {
-                        patch["metadata"]["annotations"][self::status::PROVIDED_IP] = Value::Null;
-                    }
-                    // A runtime may have been uninstalled.
-                    for label in RUNTIMES
-                        .iter()
-                        .map(Runtime::label)
-                        .filter(|_| deps.config.container_runtime_endpoint.is_none())
-                    {
-                        patch["metadata"]["labels"][&label] = json!(deps.config.labels.get(&label));
-                    }
-                    let params = kube::api::PatchParams::default();
-                    match nodes
-                        .patch(&deps.config.node_name, &params, &kube::api::Patch::Strategic(patch))
-                        .await
-                    {
-                        // The refusal to create it is the cause.
-                        Err(kube::Error::Api(absent)) if absent.code == 404 => Err(kube::Error::Api(status)),
-                        Ok(existing) if deps.devices.is_first_start => reset_extended(deps, existing).await,
-                        result => result,
-                    }
+    let attempt = async {
+        match nodes.create(&PostParams::default(), &node).await {
+            // Credentials may allow updating a Node that someone else has created, and no more.
+            Err(kube::Error::Api(status)) if matches!(status.code, 403 | 409) => {
+                let mut patch = json!({"metadata": {"labels": node.metadata.labels, "annotations": node.metadata.annotations}});
+                if self::status::provided_ip(&deps.config).is_none() {
+                    patch["metadata"]["annotations"][self::status::PROVIDED_IP] = Value::Null;
                 }
-                result => result,
+                // A runtime may have been uninstalled.
+                for label in RUNTIMES
+                    .iter()
+                    .map(Runtime::label)
+                    .filter(|_| deps.config.container_runtime_endpoint.is_none())
+                {
+                    patch["metadata"]["labels"][&label] = json!(deps.config.labels.get(&label));
+                }
+                let params = kube::api::PatchParams::default();
+                // Through the status, which webhooks for Nodes usually leave alone.
+                match nodes
+                    .patch_status(&deps.config.node_name, &params, &kube::api::Patch::Strategic(patch))
+                    .await
+                {
+                    // The refusal to create it is the cause.
+                    Err(kube::Error::Api(absent)) if absent.code == 404 => Err(kube::Error::Api(status)),
+                    Ok(existing) if deps.devices.is_first_start => reset_extended(deps, existing).await,
+                    result => result,
+                }
             }
-        };
-        match answered(deps, attempt).await {
-            Ok(_) => return true,
-            Err(RequestError::Unreachable) => {}
-            Err(error) => tracing::warn!(%error, "registering the node"),
+            result => result,
         }
-        // Static pods run meanwhile, and the API server may be one of them.
-        if deps.cri.status(false).await.is_err() {
-            revive_runtime(deps).await;
-        }
-        if !deps.tasks.pause(Duration::from_millis(500)).await {
-            return false;
-        }
+    };
+    match answered(deps, attempt).await {
+        Ok(_) => return true,
+        Err(RequestError::Unreachable) => {}
+        Err(error) => tracing::warn!(%error, "registering the node"),
     }
+    false
 }
 
 /// Zeroes the extended resources that a Node has from a machine that this one replaces. Pods would be scheduled for them,
@@ -232,7 +234,8 @@ async fn restore_labels(deps: &StatusDependencies, node: &Node) {
     }
     let (nodes, patch) =
         (deps.client.all::<Node>(), kube::api::Patch::Merge(json!({"metadata": {"labels": labels}})));
-    if let Err(error) = answered(deps, nodes.patch(&deps.config.node_name, &Default::default(), &patch)).await
+    if let Err(error) =
+        answered(deps, nodes.patch_status(&deps.config.node_name, &Default::default(), &patch)).await
     {
         tracing::debug!(%error, "restoring the node's labels");
     }

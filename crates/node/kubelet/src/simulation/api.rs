@@ -32,6 +32,9 @@ pub struct Api {
     pub node_watch_hangs: bool,
     /// The kubelet may not create its node.
     pub forbids_registration: bool,
+    /// Requests of this method fail for nodes, but not for their status.
+    pub fails_for_nodes: &'static str,
+    pub lease_writes: u32,
     /// The answer for any secret.
     pub secret: Value,
     /// The answer for any RuntimeClass.
@@ -194,6 +197,11 @@ impl World {
         let exists = |name: &str| self.api.records.get(name).is_some_and(|record| !record.is_gone);
         match (method, &path.split('/').skip(3).collect::<Vec<_>>()[..]) {
             _ if self.now < self.api.down_until => refusal(503),
+            (_, ["nodes"] | ["nodes", _]) if method == self.api.fails_for_nodes => refusal(500),
+            ("POST", [.., "leases"]) | ("PUT", [.., "leases", _]) => {
+                self.api.lease_writes += 1;
+                (200, object())
+            }
             ("POST", ["nodes"]) if self.api.forbids_registration => refusal(403),
             ("POST", ["nodes"]) if self.api.node.is_null() => self.store_node(object()),
             ("POST", ["nodes"]) => refusal(409),

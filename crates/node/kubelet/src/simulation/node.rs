@@ -66,3 +66,18 @@ fn a_node_stays_ready_through_a_short_restart_of_its_runtime() {
         assert_eq!(is_ready(&sim), stays_ready, "{down_for}");
     }
 }
+
+#[test]
+fn a_restarted_kubelet_keeps_its_node_alive_while_admission_fails() {
+    for (method, pods) in [("PATCH", "1"), ("POST", "110")] {
+        let mut sim = Simulation::new(0);
+        sim.run(3000);
+        sim.kill(1);
+        sim.world().api.fails_for_nodes = method;
+        sim.world().api.lease_writes = 0;
+        sim.config.max_pods = 1;
+        sim.run(3000);
+        assert!(sim.world().api.lease_writes > 0, "{method}");
+        assert_eq!(sim.world().api.node["status"]["capacity"]["pods"], pods);
+    }
+}
