@@ -136,6 +136,8 @@ pub struct Config {
     pub eviction: Eviction,
     /// Whether the node offers `ephemeral-storage`, and evicts pods that exceed their storage limits.
     pub local_storage_capacity_isolation: bool,
+    /// Whether a container that runs out of memory loses one process instead of all. With cgroup v1 it always does.
+    pub single_process_oom_kill: bool,
     pub system_reserved: BTreeMap<String, String>,
     pub kube_reserved: BTreeMap<String, String>,
     pub image_gc_high_percent: u8,
@@ -261,6 +263,7 @@ impl Config {
             .into(),
             eviction: Eviction::default(),
             local_storage_capacity_isolation: true,
+            single_process_oom_kill: false,
             system_reserved: BTreeMap::new(),
             kube_reserved: BTreeMap::new(),
             image_gc_high_percent: 85,

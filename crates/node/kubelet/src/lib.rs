@@ -263,6 +263,7 @@ fn prepare_cgroups(config: &Config, machine: &Machine) -> Cgroups {
         Cgroups::detect(config.systemd_cgroup, &config.cgroup_root, machine.memory_bytes as i64);
     cgroups.pids_max = config.pod_pids_limit;
     cgroups.cpu_quota = config.cpu_cfs_quota;
+    cgroups.single_process_oom_kill = config.single_process_oom_kill;
     cgroups.static_cpus = config.alignment.static_cpus;
     cgroups.pids_total = node::machine::pids_for_pods(config);
     let (cpu, memory) = machine.for_pods(config);

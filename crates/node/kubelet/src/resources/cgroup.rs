@@ -51,6 +51,7 @@ pub struct Cgroups {
     calls: Option<CgroupCalls>,
     /// Whether CPU limits are enforced with CFS quotas.
     pub cpu_quota: bool,
+    pub single_process_oom_kill: bool,
     /// Whether the CPU manager's policy is static.
     pub(crate) static_cpus: bool,
     /// The node's huge page sizes, in bytes.
@@ -86,6 +87,7 @@ impl Cgroups {
             pids_total: None,
             calls: None,
             cpu_quota: true,
+            single_process_oom_kill: false,
             static_cpus: false,
             hugepage_sizes: Vec::new(),
             swap: None,
@@ -429,7 +431,7 @@ impl Cgroups {
         let mut out = linux_resources(&effective(&own, &whole));
         out.hugepage_limits = hugepage_limits(&self.hugepage_sizes, &own, &whole);
         out.oom_score_adj = oom_score::adjustment(pod, container, self.memory_capacity);
-        if self.v2 {
+        if self.v2 && !self.single_process_oom_kill {
             out.unified.insert("memory.oom.group".into(), "1".into());
         }
         if !self.cpu_quota {
@@ -811,6 +813,16 @@ mod tests {
                 hugepage_limits(&[2 << 20], own, whole),
                 [HugepageLimit { page_size: "2MB".into(), limit: 0 }]
             );
+        }
+    }
+
+    #[test]
+    fn a_container_is_killed_as_a_whole_unless_single_processes_are_asked_for() {
+        for single_process_oom_kill in [false, true] {
+            let groups =
+                Cgroups { v2: true, single_process_oom_kill, ..Cgroups::detect(false, "/", 1 << 30) };
+            let unified = groups.container_resources(&Pod::default(), &Container::default()).unified;
+            assert_eq!(unified.contains_key("memory.oom.group"), !single_process_oom_kill);
         }
     }
 }
