@@ -4,7 +4,8 @@ use k8s_openapi::api::core::v1::{Container, LifecycleHandler};
 use serde::de::DeserializeOwned;
 
 use super::cri::{self, Cri, api};
-use super::{lifecycle, stopping};
+use super::{lifecycle, observer, stopping};
+use crate::model::observed::Instance;
 
 /// What [`drain`] is doing.
 pub enum Progress {
@@ -37,7 +38,14 @@ pub async fn drain(
     chosen: impl Fn(&str) -> bool,
     report: impl Fn(Progress),
 ) -> cri::Result<()> {
-    let cri = Cri::new(endpoint);
+    drain_through(Cri::new(endpoint), chosen, report).await
+}
+
+pub(crate) async fn drain_through(
+    cri: Cri,
+    chosen: impl Fn(&str) -> bool,
+    report: impl Fn(Progress),
+) -> cri::Result<()> {
     let mut containers = cri.list_containers(None).await?;
     containers.retain(|container| container.state() == api::ContainerState::Running);
     let sandboxes = cri.list_sandboxes(None).await?.into_iter();
@@ -69,6 +77,18 @@ impl Running {
         let pod = self.sandbox.metadata.as_ref().map(|meta| format!("{}/{}", meta.namespace, meta.name));
         let pod = pod.unwrap_or_default();
         let failed = &|why: String| report(Progress::Failed { pod: pod.clone(), why });
+        // If the caller dies before it removes them, the next kubelet must not take an exit code of 0 for success.
+        for container in &self.containers {
+            match cri.container_status(&container.id).await {
+                Ok(status) if status.state() == api::ContainerState::Running => {
+                    let instance =
+                        Instance { id: status.id, log_path: status.log_path, ..Instance::default() };
+                    observer::mark_interrupted(&instance).await;
+                }
+                Ok(_) => {}
+                Err(error) => failed(error.to_string()),
+            }
+        }
         let hook = |n: usize| async move {
             self.pre_stop(cri, &self.containers[n]).await.unwrap_or_else(|e| failed(e.to_string()))
         };

@@ -81,3 +81,24 @@ fn a_restarted_kubelet_keeps_its_node_alive_while_admission_fails() {
         assert_eq!(sim.world().api.node["status"]["capacity"]["pods"], pods);
     }
 }
+
+#[test]
+fn a_job_that_an_interrupted_down_has_stopped_runs_again() {
+    let mut sim = Simulation::new(0);
+    let program = Program { works: Some(600_000), failures: 0, is_missing: false, stops: Some(100) };
+    sim.world()
+        .create("job", json!({"restartPolicy": "OnFailure", "containers": [container("main", program)]}));
+    sim.run(3000);
+    sim.kill(1);
+    sim.process.block_on(async {
+        let drain =
+            crate::runtime::drain::drain_through(super::calls::connect(sim.world.clone()), |_| true, drop);
+        tokio::join!(drain, super::world::pass(&sim.world, 5000)).0.unwrap();
+    });
+    sim.run(30_000);
+    let status = sim.world().api.records["job"].pod["status"].clone();
+    assert_eq!(
+        (&status["phase"], &status["containerStatuses"][0]["restartCount"]),
+        (&json!("Running"), &json!(1))
+    );
+}
