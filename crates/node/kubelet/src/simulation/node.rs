@@ -1,7 +1,10 @@
-//! The node while its runtime is in trouble.
+//! The node while its runtime or the API is in trouble, or it is taken down.
+
+use serde_json::json;
 
 use super::calls::{self, Fault};
-use super::{Simulation, world};
+use super::runtime::Program;
+use super::{Simulation, container, world};
 
 fn is_ready(sim: &Simulation) -> bool {
     let conditions = sim.world().api.node["status"]["conditions"].clone();
@@ -91,9 +94,8 @@ fn a_job_that_an_interrupted_down_has_stopped_runs_again() {
     sim.run(3000);
     sim.kill(1);
     sim.process.block_on(async {
-        let drain =
-            crate::runtime::drain::drain_through(super::calls::connect(sim.world.clone()), |_| true, drop);
-        tokio::join!(drain, super::world::pass(&sim.world, 5000)).0.unwrap();
+        let drain = crate::runtime::drain::drain_through(calls::connect(sim.world.clone()), |_| true, drop);
+        tokio::join!(drain, world::pass(&sim.world, 5000)).0.unwrap();
     });
     sim.run(30_000);
     let status = sim.world().api.records["job"].pod["status"].clone();

@@ -391,3 +391,19 @@ async fn only_a_file_system_with_labels_is_relabelled() {
         assert_eq!(state.mounted()["data"].relabel, wanted, "{kind}");
     }
 }
+
+#[tokio::test]
+async fn a_staged_volume_is_released_after_its_driver_stops_staging() {
+    let node = Node::new();
+    let (driver, volume) = (DiskDriver::start(&node), mounted_disk(&node));
+    node.sync(&mut PodVolumes::default(), &volume).await.unwrap();
+    let root = &node.deps.paths.root;
+    node.mounts.mounted.lock()[0].0 = staging::volumes(root)[0].directory(root);
+    let mut upgraded = node.deps.csi.driver("d").unwrap();
+    upgraded.capabilities.stages = false;
+    node.deps.csi.add_driver("d", upgraded);
+    teardown::pod(&node.deps, "u").await.unwrap();
+    until_idle(&node).await;
+    assert_eq!((driver.count("UnstageVolume"), node.deps.csi.in_use()), (0, vec![]));
+    assert!(node.file_systems().is_empty());
+}

@@ -206,7 +206,14 @@ async fn unstage(csi: &Csi, volume: &Volume, directory: &Path, attempt: u64) -> 
         volume_id: volume.handle.clone(),
         staging_target_path: csi.path_for(&driver, directory),
     };
-    if let Err(status) = driver.plugin.try_call::<_, Empty>("/csi.v1.Node/NodeUnstageVolume", request).await {
+    if !driver.capabilities.stages {
+        // An earlier version of the driver staged it.
+        if csi.mounter.is_mount_point(directory)? {
+            crate::volumes::disk::unmount(&csi.mounter, directory).await.map_err(std::io::Error::other)?;
+        }
+    } else if let Err(status) =
+        driver.plugin.try_call::<_, Empty>("/csi.v1.Node/NodeUnstageVolume", request).await
+    {
         csi.staging.certain.lock().remove(directory);
         return Err(RpcError(status).into());
     }

@@ -476,7 +476,7 @@ async fn unpublish(csi: &Arc<Csi>, directory: PathBuf, record: Strings) -> Resul
     // Records of earlier releases lack the mark.
     let target = target(&directory, record.contains_key(BLOCK) || is_listed(&directory.join(BLOCK_TARGET)));
     let staging = volume.directory(&csi.paths.root);
-    let is_staged = driver.capabilities.stages && staging::may_be_staged(&staging);
+    let is_staged = staging::may_be_staged(&staging);
     let is_inline = record.get("volumeLifecycleMode").is_some_and(|mode| mode == "Ephemeral");
     // A driver that could not stage a volume has not published it either.
     if is_staged || is_inline || !driver.capabilities.stages || csi.mounter.is_mount_point(&target)? {
