@@ -233,20 +233,8 @@ async fn rotate(deps: &ReclaimDependencies, path: &Path, id: &str) -> anyhow::Re
         let _ = std::fs::rename(&rotated, path);
         return Err(error.into());
     }
-    let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
-    let prefix = format!("{}.", name.to_string_lossy());
-    let mut old: Vec<_> = std::fs::read_dir(dir)?
-        .flatten()
-        .map(|e| e.path())
-        .filter(|p| p.file_name().is_some_and(|n| n.to_string_lossy().starts_with(&prefix)))
-        .collect();
-    old.sort();
-    let keep = (deps.config.container_log_max_files.max(2) - 1) as usize;
-    let excess = old.len().saturating_sub(keep);
-    for path in &old[..excess] {
-        let _ = std::fs::remove_file(path);
-    }
-    Ok(())
+    let (log, keep) = (path.to_owned(), (deps.config.container_log_max_files.max(2) - 1) as usize);
+    Ok(blocking(move || super::rotated_logs::shrink(&log, keep)).await?)
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ pub mod eviction;
 pub mod gc;
 mod logind;
 pub mod machine;
+mod rotated_logs;
 pub mod shutdown;
 mod status;
 pub mod trial;
