@@ -100,6 +100,7 @@ pub fn start(
     let mut config = kubelet::Config::new(&node.name, &flags.data_dir, &flags.run_dir);
     config.heartbeat = crate::host::watchdog::KUBELET.clone();
     config.node_ips = node.addresses.clone();
+    config.node_ips_are_detected = flags.node_ip.is_empty();
     config.external_ips = flags.node.node_external_ip.clone();
     if let Some(directory) = &flags.default_local_storage_path {
         config.local_volumes_dir = directory.clone();

@@ -56,6 +56,8 @@ pub struct Config {
     pub node_name: String,
     /// If empty, detected from the default route; `0.0.0.0` and `::` stand for the detected address of their family.
     pub node_ips: Vec<IpAddr>,
+    /// The program that runs the kubelet chose `node_ips`, not the user.
+    pub node_ips_are_detected: bool,
     /// Reported as the node's addresses of type `ExternalIP`.
     pub external_ips: Vec<IpAddr>,
     /// Pods' volumes and state.
@@ -186,6 +188,7 @@ impl Config {
         Config {
             node_name: node_name.into(),
             node_ips: vec![],
+            node_ips_are_detected: false,
             external_ips: vec![],
             root_dir: data_dir.join("kubelet"),
             local_volumes_dir: data_dir.join("volumes"),
@@ -535,6 +538,7 @@ impl Flags {
         }
         if !self.node_ip.is_empty() {
             config.node_ips = self.node_ip.clone();
+            config.node_ips_are_detected = false;
         }
         if !self.cluster_dns.is_empty() {
             config.cluster_dns = self.cluster_dns.clone();

@@ -128,9 +128,13 @@ async fn run_with(
     remove_secrets_of_stopped_pods(&cri, &config.root_dir).await;
 
     let tasks = Tasks::new(shutdown);
+    let node_informer = client.informer_selected::<Node>(
+        Selection::all().with_fields(format!("metadata.name={}", config.node_name)),
+    );
     let node = Arc::new(NodeState {
         name: config.node_name.clone(),
-        host_ips: host::machine::node_addresses(&config.node_ips).iter().map(ToString::to_string).collect(),
+        with_provider: config.external_cloud_provider.then(|| node_informer.clone()),
+        own_ips: host::machine::node_addresses(&config.node_ips).iter().map(ToString::to_string).collect(),
         allocatable: machine.allocatable(&config),
         ..NodeState::default()
     });
@@ -158,8 +162,6 @@ async fn run_with(
         pods.clone(),
         tasks.clone(),
     ));
-    let node_informer = client
-        .informer_selected::<Node>(Selection::all().with_fields(format!("metadata.name={}", node.name)));
 
     // A part's dependencies: clones of the variables that it names, and what it alone has.
     macro_rules! give {

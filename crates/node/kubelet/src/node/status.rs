@@ -52,7 +52,8 @@ pub fn platform_labels() -> [(&'static str, &'static str); 2] {
 pub fn provided_ip(config: &Config) -> Option<String> {
     let given: Vec<String> =
         config.node_ips.iter().filter(|ip| !ip.is_unspecified()).map(ToString::to_string).collect();
-    (config.external_cloud_provider && !given.is_empty()).then(|| given.join(","))
+    (config.external_cloud_provider && !config.node_ips_are_detected && !given.is_empty())
+        .then(|| given.join(","))
 }
 
 pub fn new_node(deps: &StatusDependencies) -> Node {
@@ -96,7 +97,7 @@ pub fn new_node(deps: &StatusDependencies) -> Node {
         status: Some(NodeStatus {
             capacity: Some(deps.machine.capacity(config)),
             allocatable: Some(deps.node.allocatable.clone()),
-            addresses: Some(addresses(config, &deps.node.host_ips, None)),
+            addresses: Some(addresses(config, &deps.node.own_ips, None)),
             node_info: Some(info(deps)),
             conditions: Some(vec![condition(
                 "Ready",
@@ -308,7 +309,7 @@ pub async fn compute(
         capacity: Some(capacity),
         allocatable: Some(allocatable),
         conditions: Some(conditions),
-        addresses: Some(addresses(&deps.config, &deps.node.host_ips, old.addresses.as_deref())),
+        addresses: Some(addresses(&deps.config, &deps.node.own_ips, old.addresses.as_deref())),
         daemon_endpoints: Some(endpoints(deps)),
         node_info: Some(info(deps)),
         images: Some(if runtime.is_ok() { images(deps).await } else { Vec::new() })
@@ -448,6 +449,7 @@ mod tests {
             let node_ips = given.iter().map(|ip| ip.parse().unwrap()).collect();
             let config = Config { external_cloud_provider: true, node_ips, ..Config::new("n", "/d", "/r") };
             assert_eq!(provided_ip(&config).as_deref(), want);
+            assert_eq!(provided_ip(&Config { node_ips_are_detected: true, ..config }), None);
         }
     }
 }

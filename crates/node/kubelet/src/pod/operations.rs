@@ -92,7 +92,7 @@ impl PodContext {
     }
 
     pub(super) fn pod_ips(&self, observed: &Observed) -> Vec<String> {
-        if spec::host_network(&self.pod) { self.deps.node.host_ips.clone() } else { observed.ips().to_vec() }
+        if spec::host_network(&self.pod) { self.deps.node.host_ips() } else { observed.ips().to_vec() }
     }
 
     pub async fn sync_volumes(&self, observed: &Observed) -> Result<(), SandboxError> {
@@ -214,7 +214,7 @@ impl PodContext {
 
     /// The pod's sandboxes and containers as they are now.
     pub(super) async fn observe(&self) -> cri::Result<Observed> {
-        Observer::default().observe(&self.deps.cri, &self.deps.node.host_ips, &self.handle.uid).await
+        Observer::default().observe(&self.deps.cri, &self.deps.node.host_ips(), &self.handle.uid).await
     }
 
     /// Caches the pod's RuntimeClass, pull secrets and sources of variables, so that it restarts while the API is down.
@@ -272,7 +272,7 @@ impl PodContext {
             .deps
             .service_variables(namespace, spec::spec(&self.pod).enable_service_links.unwrap_or(true));
         let allocatable = &env::default_limits(&self.pod, &self.deps.node.allocatable);
-        let facts = env::Facts { host_ips: &self.deps.node.host_ips, pod_ips, allocatable };
+        let facts = env::Facts { host_ips: &self.deps.node.host_ips(), pod_ips, allocatable };
         Ok(env::variables(&self.pod, container, &services, &sources, &facts)?)
     }
 

@@ -223,7 +223,7 @@ impl Worker {
         }
         let deps = self.context.deps.clone();
         let mut observed =
-            self.observer.observe(&deps.cri, &deps.node.host_ips, &self.context.handle.uid).await?;
+            self.observer.observe(&deps.cri, &deps.node.host_ips(), &self.context.handle.uid).await?;
         for sandbox in &mut observed.sandboxes {
             // Its network was torn down, or never set up.
             sandbox.ready &= spec::host_network(&self.context.pod) || !sandbox.ips.is_empty();
@@ -455,7 +455,7 @@ impl Worker {
             waiting: &state.waiting,
             ready: &ready,
             started: &started,
-            host_ips: &deps.node.host_ips,
+            host_ips: &deps.node.host_ips(),
             runtime: &deps.runtime.name,
             terminating: state.stage != Stage::Running,
             verdict: state.verdict.as_ref(),

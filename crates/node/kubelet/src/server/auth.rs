@@ -14,7 +14,7 @@ use crate::model::api_error::api_message;
 pub fn tls(deps: &Dependencies) -> tls::Settings {
     let config = &deps.config;
     let mut names = vec![config.node_name.clone(), "localhost".to_owned()];
-    names.extend(deps.node.host_ips.iter().cloned());
+    names.extend(deps.node.own_ips.iter().cloned());
     tls::Settings {
         pair: config.tls.clone(),
         pair_is_requested: config.server_tls_bootstrap,

@@ -104,3 +104,22 @@ fn a_job_that_an_interrupted_down_has_stopped_runs_again() {
         (&json!("Running"), &json!(1))
     );
 }
+
+#[test]
+fn pods_get_the_addresses_that_a_cloud_provider_gave_the_node() {
+    let mut sim = Simulation::new(0);
+    sim.config.external_cloud_provider = true;
+    sim.run(3000);
+    sim.kill(1);
+    sim.world().api.node["status"]["addresses"] = json!([
+        {"type": "ExternalIP", "address": "203.0.113.1"},
+        {"type": "ExternalIP", "address": "2001:db8::1"},
+        {"type": "InternalIP", "address": "198.51.100.1"},
+    ]);
+    let program = Program { works: None, failures: 0, is_missing: false, stops: None };
+    sim.world().create("pod", json!({"hostNetwork": true, "containers": [container("main", program)]}));
+    sim.run(3000);
+    let status = sim.world().api.records["pod"].pod["status"].clone();
+    assert_eq!(status["hostIPs"], json!([{"ip": "198.51.100.1"}, {"ip": "2001:db8::1"}]));
+    assert_eq!(status["podIPs"], status["hostIPs"]);
+}

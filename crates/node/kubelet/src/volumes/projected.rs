@@ -142,7 +142,7 @@ impl Setup<'_> {
         payload: &mut Payload,
     ) -> Result<(), SetupError> {
         let allocatable = &env::default_limits(self.pod, &self.deps.node.allocatable);
-        let facts = env::Facts { host_ips: &self.deps.node.host_ips, pod_ips: self.pod_ips, allocatable };
+        let facts = env::Facts { host_ips: &self.deps.node.host_ips(), pod_ips: self.pod_ips, allocatable };
         for item in items {
             let text = if let Some(field) = &item.field_ref {
                 env::field(self.pod, &field.field_path, &facts)

@@ -136,7 +136,7 @@ impl Probes {
                 if self.running.contains_key(&key) {
                     continue;
                 }
-                let ips = if spec::host_network(pod) { &deps.node.host_ips } else { observed.ips() };
+                let ips = if spec::host_network(pod) { &deps.node.host_ips() } else { observed.ips() };
                 let task = Task {
                     deps: deps.clone(),
                     handle: handle.clone(),
