@@ -407,3 +407,19 @@ async fn a_staged_volume_is_released_after_its_driver_stops_staging() {
     assert_eq!((driver.count("UnstageVolume"), node.deps.csi.in_use()), (0, vec![]));
     assert!(node.file_systems().is_empty());
 }
+
+#[tokio::test]
+async fn only_a_pod_that_never_got_its_volume_ends_without_the_driver() {
+    for (refused, ends) in
+        [("StageVolume", true), ("GetCapabilities", true), ("PublishVolume", true), ("", false)]
+    {
+        let node = Node::new();
+        *DiskDriver::start(&node).refuses.lock() = refused;
+        let volume = node.claim(json!({"csi": {"driver": "d", "volumeHandle": "h"}}));
+        assert_eq!(node.sync(&mut PodVolumes::default(), &volume).await.is_err(), ends, "{refused}");
+        let mut dead = node.deps.csi.driver("d").unwrap();
+        dead.plugin = grpc::Plugin::new(&node.deps.paths.root.join("absent.sock"));
+        node.deps.csi.add_driver("d", dead);
+        assert_eq!(teardown::pod(&node.deps, "u").await.is_ok(), ends, "{refused}");
+    }
+}

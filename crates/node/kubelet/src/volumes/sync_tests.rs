@@ -580,8 +580,8 @@ async fn a_csi_volume_that_is_mounted_is_published_again_until_its_driver_succee
         .add_driver("d", super::csi::Driver { plugin, capabilities: Default::default(), root: None });
     let results = Arc::new(Mutex::new(vec![true, false, false]));
     let remaining = results.clone();
-    let answer = move |request| {
-        let succeeds = remaining.lock().pop() == Some(true);
+    let answer = move |request: http::Request<hyper::body::Incoming>| {
+        let succeeds = request.uri().path().ends_with("Capabilities") || remaining.lock().pop() == Some(true);
         grpc::unary(request, move |empty: super::csi::api::Empty| async move {
             if succeeds { Ok(empty) } else { Err(tonic::Status::aborted("in progress")) }
         })
@@ -661,7 +661,9 @@ async fn a_csi_volume_that_was_never_published_does_not_keep_its_pod() {
             .csi
             .add_driver("d", super::csi::Driver { plugin, capabilities: Default::default(), root: None });
         let answer = move |request: http::Request<hyper::body::Incoming>| {
-            let succeeds = publishes && request.uri().path().ends_with("/NodePublishVolume");
+            let path = request.uri().path();
+            let succeeds =
+                path.ends_with("Capabilities") || (publishes && path.ends_with("/NodePublishVolume"));
             grpc::unary(request, move |empty: super::csi::api::Empty| async move {
                 if succeeds { Ok(empty) } else { Err(tonic::Status::new(refusal, "refused")) }
             })

@@ -35,6 +35,8 @@ const REPUBLISHED: &str = "requiresRepublish";
 /// Marks volumes that the driver has not reported as published, or whose fsGroup walk has not completed. They may be
 /// mounted, but are not ready.
 const PENDING: &str = "fsGroupPending";
+/// Marks volumes that the driver was not asked to publish, or has always refused. Their pods can go without it.
+const NEVER_PUBLISHED: &str = "neverPublished";
 type Strings = BTreeMap<String, String>;
 
 fn hash(parts: &[&str]) -> String {
@@ -329,6 +331,10 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
     if !is_published {
         record.insert(PENDING.into(), "true".into());
     }
+    let is_new = !is_published && read_record(&own)?.is_none_or(|old| old.contains_key(NEVER_PUBLISHED));
+    if is_new {
+        record.insert(NEVER_PUBLISHED.into(), "true".into());
+    }
     // Written first: whatever the driver does from here on can be undone.
     write_record(&own, &record)?;
     csi.node.changed.notify_one();
@@ -385,9 +391,20 @@ async fn set_up(csi: &Arc<Csi>, pod: &Pod, wanted: Wanted, group: Option<u32>) -
         secrets: publish_secrets,
         volume_context: context,
     };
+    let before = record.clone();
+    if record.remove(NEVER_PUBLISHED).is_some() {
+        // A failed call does not say whether it reached the driver.
+        driver.plugin.call::<_, Empty>("/csi.v1.Node/NodeGetCapabilities", Empty {}).await?;
+        write_record(&own, &record)?;
+    }
     let publish =
         async move { Ok(driver.plugin.call::<_, Empty>("/csi.v1.Node/NodePublishVolume", request).await?) };
-    lock.complete(&csi.tasks, publish).await?;
+    if let Err(error) = lock.complete(&csi.tasks, publish).await {
+        if is_new && is_refusal(&error) {
+            write_record(&own, &before)?;
+        }
+        return Err(error);
+    }
     if let Some(ownership) = ownership {
         let applied = ownership.apply(&target).await;
         applied.map_err(|error| Error::FsGroup { volume: wanted.handle.clone(), error })?;
@@ -469,30 +486,38 @@ pub async fn tear_down(csi: &Arc<Csi>, uid: &str) -> Result<(), Error> {
     futures::future::join_all(calls).await.into_iter().collect()
 }
 
+fn is_refusal(error: &Error) -> bool {
+    matches!(error, Error::Driver(error) if staging::is_final(&error.0))
+}
+
 async fn unpublish(csi: &Arc<Csi>, directory: PathBuf, record: Strings) -> Result<(), Error> {
     let volume = Volume::of(&record);
-    let driver = csi.driver(&volume.driver)?;
     let _guard = csi.locks.lock(&volume.handle).await;
     // Records of earlier releases lack the mark.
     let target = target(&directory, record.contains_key(BLOCK) || is_listed(&directory.join(BLOCK_TARGET)));
     let staging = volume.directory(&csi.paths.root);
     let is_staged = staging::may_be_staged(&staging);
     let is_inline = record.get("volumeLifecycleMode").is_some_and(|mode| mode == "Ephemeral");
-    // A driver that could not stage a volume has not published it either.
-    if is_staged || is_inline || !driver.capabilities.stages || csi.mounter.is_mount_point(&target)? {
-        let request = NodeUnpublishVolumeRequest {
-            volume_id: volume.handle.clone(),
-            target_path: csi.path_for(&driver, &target),
-        };
-        let answer = driver.plugin.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request).await;
-        if let Err(error) = answer {
-            // A driver that refused to publish a volume may not know it, and refuse this for ever too.
-            let is_unpublished = record.contains_key(PENDING) && !csi.mounter.is_mount_point(&target)?;
-            if !is_unpublished || !staging::is_final(&error.0) {
-                return Err(error.into());
-            }
-            tracing::warn!(volume = volume.handle, %error, "failed to unpublish a volume whose setup had failed");
+    let call = async {
+        let driver = csi.driver(&volume.driver)?;
+        // A driver that could not stage a volume has not published it either.
+        if is_staged || is_inline || !driver.capabilities.stages || csi.mounter.is_mount_point(&target)? {
+            let request = NodeUnpublishVolumeRequest {
+                volume_id: volume.handle.clone(),
+                target_path: csi.path_for(&driver, &target),
+            };
+            driver.plugin.call::<_, Empty>("/csi.v1.Node/NodeUnpublishVolume", request).await?;
         }
+        Ok::<(), Error>(())
+    };
+    if let Err(error) = call.await {
+        // A driver that failed to publish a volume may not know it, and refuse this for ever.
+        let is_unpublished =
+            record.contains_key(NEVER_PUBLISHED) || (record.contains_key(PENDING) && is_refusal(&error));
+        if !is_unpublished || csi.mounter.is_mount_point(&target)? {
+            return Err(error);
+        }
+        tracing::warn!(volume = volume.handle, %error, "failed to unpublish a volume whose setup had failed");
     }
     if csi.mounter.is_mount_point(&target)? {
         return Err(Error::LeftMounted { driver: volume.driver, target });
