@@ -80,6 +80,7 @@ async fn run_with(
     shutdown: CancellationToken,
 ) -> Result<()> {
     config.check()?;
+    node::eviction::make_room(&config.root_dir);
     node::directories::prepare(&config)?;
     let endpoint = match &config.container_runtime_endpoint {
         Some(endpoint) => endpoint.clone(),

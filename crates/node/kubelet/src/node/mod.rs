@@ -244,10 +244,11 @@ async fn restore_labels(deps: &StatusDependencies, node: &Node) {
 
 /// If the managed containerd has exited, starts a new one, which adopts its shims.
 async fn revive_runtime(deps: &StatusDependencies) {
-    if deps.config.container_runtime_endpoint.is_none()
-        && deps.cri.version().await.is_err()
-        && let Err(error) = deps.config.containerd.ensure().await
-    {
+    if deps.config.container_runtime_endpoint.is_some() || deps.cri.version().await.is_ok() {
+        return;
+    }
+    eviction::make_room(&deps.config.root_dir);
+    if let Err(error) = deps.config.containerd.ensure().await {
         tracing::warn!(error = format!("{error:#}"), "starting containerd again");
     }
 }

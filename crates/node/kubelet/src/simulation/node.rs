@@ -123,3 +123,22 @@ fn pods_get_the_addresses_that_a_cloud_provider_gave_the_node() {
     assert_eq!(status["hostIPs"], json!([{"ip": "198.51.100.1"}, {"ip": "2001:db8::1"}]));
     assert_eq!(status["podIPs"], status["hostIPs"]);
 }
+
+#[test]
+fn a_kubelet_that_starts_on_a_full_disk_releases_its_reserve() {
+    if !prerequisites::root() {
+        return;
+    }
+    let (mut sim, mounter) = (Simulation::new(0), crate::volumes::mounter::Mounter::default());
+    let root = sim.config.root_dir.clone();
+    mounter
+        .mount(Some("tmpfs".as_ref()), &root, Some("tmpfs"), nix::mount::MsFlags::empty(), Some("size=1m"))
+        .unwrap();
+    let filled = std::fs::write(root.join("disk-reserve"), vec![0; 1 << 20]);
+    // The start ends here, before eviction could touch the file.
+    let blocked = std::fs::write(root.join("pods"), "");
+    sim.run(1);
+    let is_kept = root.join("disk-reserve").exists();
+    mounter.detach(&root, false).unwrap();
+    assert!(filled.and(blocked).is_ok() && !is_kept);
+}

@@ -199,12 +199,8 @@ async fn wait_for_end(deps: &ReclaimDependencies, victim: &PodHandle, grace: i64
         if !deps.tasks.pause(Duration::from_secs(1)).await {
             return;
         }
-        let is_full = || free_disk(root).is_some_and(|(free, ..)| free < ROOM);
-        if started_at.elapsed() > NEEDS_ROOM_AFTER && is_full() && reserve::release(root) {
-            tracing::warn!(
-                pod = victim.name,
-                "the disk is full; gave up the room that was set aside, so that pods can end"
-            );
+        if started_at.elapsed() > NEEDS_ROOM_AFTER {
+            make_room(root);
         }
     }
 }
@@ -254,6 +250,13 @@ fn runs_on(handle: &PodHandle) -> bool {
 /// A static pod would never come back, and the node needs the critical ones.
 fn may_evict(handle: &PodHandle, pod: &Pod) -> bool {
     !handle.is_static && !spec::is_critical(pod)
+}
+
+/// Releases the reserve if the disk of the kubelet's directory is too full for the runtime to start or to record an exit.
+pub fn make_room(root: &std::path::Path) {
+    if free_disk(root).is_some_and(|(free, ..)| free < ROOM) && reserve::release(root) {
+        tracing::warn!("the disk is full; gave up the room that was set aside, so that pods can end");
+    }
 }
 
 #[cfg(test)]
