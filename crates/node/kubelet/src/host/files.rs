@@ -28,6 +28,13 @@ pub fn make_private(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Whether both paths exist and lead to one file.
+pub fn is_same_file(a: &Path, b: &Path) -> bool {
+    use std::os::unix::fs::MetadataExt as _;
+    let identity = |path: &Path| path.metadata().ok().map(|meta| (meta.dev(), meta.ino()));
+    identity(a).is_some_and(|a| Some(a) == identity(b))
+}
+
 /// A path that leads to an open file, however that was renamed or replaced since.
 pub(crate) fn path_of(file: &OwnedFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()

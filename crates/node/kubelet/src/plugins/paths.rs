@@ -1,7 +1,6 @@
 //! Plugins run in pods whose manifests name `/var/lib/kubelet`, wherever this kubelet keeps its files. A host path below
 //! that means the kubelet's own directory, and plugins get paths as they see them.
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 const USUAL_ROOT: &str = "/var/lib/kubelet";
@@ -33,9 +32,8 @@ impl PluginPaths {
 
     /// Whether the pods' directories are at their usual path in the file system `top`.
     fn has_usual_name_in(&self, top: &Path) -> bool {
-        let identity = |root: &Path| root.join("pods").metadata().ok().map(|meta| (meta.dev(), meta.ino()));
-        let usual = identity(&top.join(USUAL_ROOT.trim_start_matches('/')));
-        usual.is_some() && usual == identity(&self.root)
+        let usual = top.join(USUAL_ROOT.trim_start_matches('/'));
+        crate::host::files::is_same_file(&usual.join("pods"), &self.root.join("pods"))
     }
 
     /// How a plugin sees a path of this kubelet's. `root` is from [`Self::root_named_by`].

@@ -9,17 +9,19 @@ use nix::mount::MntFlags;
 
 use super::mounter::Mounter;
 use super::{Dependencies, block, in_memory, iscsi, local, pod_dir, volume_dir};
-use crate::host::files::{blocking, entries, remove_tree};
+use crate::host::files::{blocking, entries, is_same_file, remove_tree};
 use crate::model::mounted::{Measure, Mounted};
+
+const SUBPATHS: &str = "volume-subpaths";
 
 /// Unpublishes and unmounts a pod's volumes, and removes its directory.
 pub async fn pod(deps: &Dependencies, uid: &str) -> Result<(), super::csi::Error> {
     let (mounter, root) = (deps.mounter.clone(), deps.paths.root.clone());
     // These keep a volume's file system busy, so they go before its driver unstages it.
-    let subpaths = pod_dir(&root, uid).join("volume-subpaths");
+    let subpaths = pod_dir(&root, uid).join(SUBPATHS);
     if subpaths.exists() {
         let mounter = mounter.clone();
-        blocking(move || unmount_below(&mounter, &subpaths)).await?;
+        blocking(move || unmount_subpaths(&mounter, &subpaths)).await?;
     }
     let own = {
         let (mounter, root, uid) = (mounter.clone(), root.clone(), uid.to_owned());
@@ -98,12 +100,29 @@ pub fn remove_pod_dir(mounter: &Mounter, root: &Path, uid: &str) -> io::Result<(
     if !dir.exists() {
         return Ok(());
     }
+    unmount_subpaths(mounter, &dir.join(SUBPATHS))?;
     unmount_iscsi_disks(mounter, root, uid)?;
     unmount_below(mounter, &dir)?;
     remove_mount_points(root, uid)?;
     block::unlink(root, uid)?;
     // A cancelled mount may still complete; this stops at it.
     remove_tree(&dir)
+}
+
+/// If the kubelet's directory is a bind mount, its other paths have copies of the mounts. Those with submounts are
+/// detached without propagation, so each copy has to be detached too.
+fn unmount_subpaths(mounter: &Mounter, subpaths: &Path) -> io::Result<()> {
+    if !subpaths.exists() {
+        return Ok(());
+    }
+    unmount_below(mounter, subpaths)?;
+    for mount in mounter.table()?.mounts() {
+        let is_same = |above: &&Path| above.ends_with(SUBPATHS) && is_same_file(above, subpaths);
+        if let Some(other_path) = mount.point.ancestors().find(is_same) {
+            unmount_below(mounter, other_path)?;
+        }
+    }
+    Ok(())
 }
 
 /// Fails while a file is open. A detached mount would live on unseen, and the logout would lose what it has not written.
@@ -193,6 +212,15 @@ mod tests {
 
     #[test]
     fn submounts_of_a_shared_host_path_stay_mounted() {
+        remove_a_pod_with_submounts(false);
+    }
+
+    #[test]
+    fn a_subpath_with_submounts_is_removed_from_a_bind_mounted_directory() {
+        remove_a_pod_with_submounts(true);
+    }
+
+    fn remove_a_pod_with_submounts(root_is_bound: bool) {
         let (mounter, dir) = (Mounter::default(), tempfile::tempdir().unwrap());
         let [data, host, root] = ["data", "host", "root"].map(|name| dir.path().join(name));
         fs::create_dir_all(data.join("kept")).unwrap();
@@ -202,6 +230,10 @@ mod tests {
             return report_skipped();
         }
         mount(None::<&str>, &host, None::<&str>, MsFlags::MS_SHARED, None::<&str>).unwrap();
+        if root_is_bound {
+            fs::create_dir(host.join("kubelet")).unwrap();
+            disk::bind(&mounter, &host.join("kubelet"), &root).unwrap();
+        }
         disk::bind(&mounter, &data, &host.join("sub/disk")).unwrap();
         // Twice, as when the container restarts.
         for _ in 0..2 {
