@@ -55,7 +55,8 @@ macro_rules! accepted_flags {
                         .hide(true)
                         .num_args(0..=1)
                         .action(clap::ArgAction::Append)
-                        .allow_hyphen_values(true)
+                        // Some are switches, which must not take the next flag for their value.
+                        .allow_negative_numbers(true)
                 };
                 command.args([$(
                     flag($flag)$(
@@ -139,8 +140,11 @@ mod tests {
             ("--disable-http2-serving=false", None),
             ("--disable-http2-serving", Some("--disable-http2-serving")),
             ("--tls-curve-preferences=23", Some("--tls-curve-preferences")),
+            ("--profiling --tls-curve-preferences=23", Some("--tls-curve-preferences")),
+            ("--kube-api-qps -1 --v 2", None),
         ] {
-            let error = Flags::try_parse_from(["program", flag]).err().map(|error| error.to_string());
+            let words = std::iter::once("program").chain(flag.split(' '));
+            let error = Flags::try_parse_from(words).err().map(|error| error.to_string());
             assert_eq!(error.is_some(), refused.is_some(), "{flag}: {error:?}");
             assert!(error.unwrap_or_default().contains(refused.unwrap_or_default()), "{flag}");
         }
