@@ -478,6 +478,25 @@ fn resize_pod_level(errors: &mut Errors, now: &Value, before: &Value, path: &Pat
     }
 }
 
+/// Whether a resized spec has the same containers in the same order.
+fn keeps_containers(errors: &mut Errors, new: &Value, old: &Value, path: &Path<'_>) -> bool {
+    let mut keeps = true;
+    for list in ["containers", "initContainers"] {
+        let (now, before) = (new.list(list), old.list(list));
+        if now.len() != before.len() {
+            errors.forbidden(&path.child(list), format!("{list} may not be added or removed on resize"));
+            keeps = false;
+            continue;
+        }
+        for i in (0..now.len()).filter(|&i| now[i].text("name") != before[i].text("name")) {
+            let why = format!("{list} may not be renamed or reordered on resize");
+            errors.forbidden(&path.child(list).index(i).child("name"), why);
+            keeps = false;
+        }
+    }
+    keeps
+}
+
 fn resize(new: &Value, old: &Value) -> Errors {
     let mut errors = metadata_and_spec(new);
     let path = Path::new("spec");
@@ -499,19 +518,8 @@ fn resize(new: &Value, old: &Value) -> Errors {
         let why = "Pod QOS Class may not change as a result of resizing";
         errors.invalid(&path, new.text("status.qosClass"), why);
     }
-    for list in ["containers", "initContainers"] {
-        let (now, before) = (new.at("spec").list(list), old.at("spec").list(list));
-        if now.len() != before.len() {
-            errors.forbidden(&path.child(list), format!("{list} may not be added or removed on resize"));
-            return errors;
-        }
-        if let Some(i) = now.iter().zip(before).position(|(now, was)| now.text("name") != was.text("name")) {
-            errors.forbidden(
-                &path.child(list).index(i).child("name"),
-                "containers may not be renamed or reordered on resize",
-            );
-            return errors;
-        }
+    if !keeps_containers(&mut errors, new.at("spec"), old.at("spec"), &path) {
+        return errors;
     }
     for list in ["initContainers", "containers"] {
         let (now, before) = (new.at("spec").list(list), old.at("spec").list(list));
@@ -573,6 +581,16 @@ mod tests {
             let mut errors = Errors::new();
             gated_update(&mut errors, &mut spec(now), &spec(before), &Path::ROOT);
             assert_eq!(errors.is_empty(), accepted, "{before:?} {now:?}");
+        }
+    }
+
+    #[test]
+    fn a_resize_is_refused_for_each_container_that_it_moves() {
+        let spec = |a: &str, b: &str, init: &str| json!({"containers": [{"name": a}, {"name": b}], "initContainers": [{"name": init}]});
+        for (new, want) in [(spec("a", "b", "i"), 0), (spec("b", "a", "i"), 2), (spec("b", "a", "j"), 3)] {
+            let mut errors = Errors::new();
+            let keeps = keeps_containers(&mut errors, &new, &spec("a", "b", "i"), &Path::ROOT);
+            assert_eq!((keeps, errors.len()), (want == 0, want), "{new}");
         }
     }
 
