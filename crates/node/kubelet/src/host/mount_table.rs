@@ -18,6 +18,7 @@ pub(crate) struct Mount<'a> {
     /// The directory of the file system that is shown.
     root: &'a [u8],
     pub point: PathBuf,
+    pub fs_type: &'a [u8],
     source: &'a [u8],
     super_options: &'a [u8],
 }
@@ -77,9 +78,9 @@ impl Mount<'_> {
         let mut fields = line.split(|b| *b == b' ');
         let (device, root, point) = (fields.nth(2)?, fields.next()?, unescape(fields.next()?).into());
         // A dash ends the optional fields, and the file system type follows it.
-        let mut rest = fields.skip_while(|field| *field != b"-").skip(2);
-        let (source, super_options) = (rest.next().unwrap_or_default(), rest.next().unwrap_or_default());
-        Some(Mount { device, root, point, source, super_options })
+        let mut rest = fields.skip_while(|field| *field != b"-").skip(1);
+        let [fs_type, source, super_options] = [(); 3].map(|()| rest.next().unwrap_or_default());
+        Some(Mount { device, root, point, fs_type, source, super_options })
     }
 
     pub fn source(&self) -> OsString {

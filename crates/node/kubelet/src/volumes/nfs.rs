@@ -1,6 +1,7 @@
 //! NFS volumes, mounted with the host's own tools.
 
 use std::path::Path;
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -9,9 +10,13 @@ use k8s_openapi::api::core::v1::NFSVolumeSource;
 use super::claims::mount_options;
 use super::mounter::Mounter;
 use super::setup::{Outcome, Persistent, Setup, VolumeType};
+use crate::host::mount_table::MountTable;
 use crate::model::mounted::{Measure, Mounted};
 
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long a server has to take what is cached, before the pod goes and its successor may start.
+const UNMOUNT_PATIENCE: Duration =
+    if cfg!(test) { Duration::from_millis(20) } else { Duration::from_secs(60) };
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -95,6 +100,29 @@ async fn mount(
         false => {
             let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
             Err(Error::Exited { status: output.status, arguments, output: said })
+        }
+    }
+}
+
+/// Whether an export is mounted at or below `target`.
+pub(super) fn is_below(table: &MountTable, target: &Path) -> bool {
+    table.mounts().any(|mount| matches!(mount.fs_type, b"nfs" | b"nfs4") && mount.point.starts_with(target))
+}
+
+/// As [`Mounter::detach`]. After a server's last mount has left the table, the kernel keeps the calling thread until
+/// the server has answered. That thread is left to it: a forced unmount would drop unwritten data, of other pods too.
+pub(super) fn detach(mounter: &Mounter, target: &Path, has_submounts: bool) -> nix::Result<()> {
+    let ((done, outcome), own, path) = (mpsc::channel(), mounter.clone(), target.to_owned());
+    let thread = std::thread::Builder::new().name("nfs-unmount".into());
+    thread.spawn(move || done.send(own.detach(&path, has_submounts))).map_err(|_| nix::Error::EAGAIN)?;
+    loop {
+        match outcome.recv_timeout(UNMOUNT_PATIENCE) {
+            Err(RecvTimeoutError::Timeout) if mounter.is_mount_point(target).unwrap_or(true) => {}
+            Err(RecvTimeoutError::Timeout) => {
+                tracing::warn!(path = %target.display(), "unmounted a volume whose NFS server does not answer");
+                return Ok(());
+            }
+            ended => return ended.unwrap_or(Err(nix::Error::EIO)),
         }
     }
 }

@@ -34,6 +34,8 @@ pub(crate) struct FakeMounts {
     /// What the program `mount` says when it fails.
     refusal: Mutex<Option<&'static str>>,
     pub is_busy: Mutex<bool>,
+    /// While this is held, an unmount takes effect but does not return.
+    pub storage: Mutex<()>,
     /// Every command line so far.
     commands: Mutex<Vec<String>>,
     /// The exit code and output of programs other than `mount`; by default they succeed.
@@ -67,6 +69,7 @@ impl Mounts for FakeMounts {
             return Err(nix::Error::EBUSY);
         }
         self.mounted.lock().retain(|(point, _)| point != target);
+        drop(self.storage.lock());
         Ok(())
     }
 

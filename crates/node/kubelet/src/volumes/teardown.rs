@@ -8,7 +8,7 @@ use std::path::Path;
 use nix::mount::MntFlags;
 
 use super::mounter::Mounter;
-use super::{Dependencies, block, in_memory, iscsi, local, pod_dir, volume_dir};
+use super::{Dependencies, block, in_memory, iscsi, local, nfs, pod_dir, volume_dir};
 use crate::host::files::{blocking, entries, is_same_file, remove_tree};
 use crate::model::mounted::{Measure, Mounted};
 
@@ -159,14 +159,15 @@ fn remove_mount_points(root: &Path, uid: &str) -> io::Result<()> {
 fn unmount_below(mounter: &Mounter, dir: &Path) -> io::Result<()> {
     // Detaching a mount may uncover others.
     loop {
-        let mounts = mounter.points_below(dir)?;
+        let table = mounter.table()?;
+        let mounts = table.points_below(dir);
         if mounts.is_empty() {
             return Ok(());
         }
         let contains = |outer: &Path, inner: &Path| inner != outer && inner.starts_with(outer);
         for target in mounts.iter().filter(|inner| !mounts.iter().any(|outer| contains(outer, inner))) {
-            mounter
-                .detach(target, mounts.iter().any(|inner| contains(target, inner)))
+            let detach = if nfs::is_below(&table, target) { nfs::detach } else { Mounter::detach };
+            detach(mounter, target, mounts.iter().any(|inner| contains(target, inner)))
                 .map_err(unmounting(target))?;
         }
     }
@@ -274,5 +275,29 @@ mod tests {
         let removed = remove_pod_dir(&mounter, &root, "u");
         let was_mounted = mounter.detach(&volume, false).is_ok();
         assert!(removed.is_err() && was_mounted);
+    }
+
+    #[test]
+    fn a_pod_is_removed_although_its_nfs_server_does_not_answer() {
+        use std::sync::{Arc, mpsc};
+        use std::time::Duration;
+        // A disk must have all its data before it is given to another node.
+        for (fs_type, waits) in [("nfs", false), ("nfs4", false), ("ext4", true)] {
+            let mounts = Arc::new(crate::volumes::sync_tests::FakeMounts::default());
+            let directory = tempfile::tempdir().unwrap();
+            let root = directory.path().canonicalize().unwrap();
+            let pod = pod_dir(&root, "u");
+            for point in [volume_dir(&root, "u", "nfs", "v"), pod.join("volume-subpaths/v/c/0")] {
+                fs::create_dir_all(&point).unwrap();
+                mounts.mounted.lock().push((point, fs_type.into()));
+            }
+            let (mounter, (done, outcome)) = (Mounter(mounts.clone()), mpsc::channel());
+            let silence = mounts.storage.lock();
+            let removal = std::thread::spawn(move || done.send(remove_pod_dir(&mounter, &root, "u").is_ok()));
+            let removed = outcome.recv_timeout(Duration::from_millis(if waits { 300 } else { 15_000 }));
+            assert_eq!((removed.ok(), pod.exists()), ((!waits).then_some(true), waits), "{fs_type}");
+            drop(silence);
+            removal.join().unwrap().unwrap();
+        }
     }
 }
