@@ -182,6 +182,19 @@ async fn a_volume_whose_driver_is_gone_keeps_no_other_volume_of_its_pod() {
 }
 
 #[tokio::test]
+async fn empty_dirs_are_ready_before_a_driver_that_may_write_to_them_is_called() {
+    let (node, mut state) = (Node::new(), PodVolumes::default());
+    let driver = DiskDriver::start(&node);
+    *driver.hangs_at.lock() = "PublishVolume";
+    let [disk] = node.claim(json!({"csi": {"driver": "d", "volumeHandle": "h"}}));
+    let volumes = [disk, json!({"name": "sockets", "emptyDir": {"medium": "Memory"}})];
+    tokio::select! {
+        outcome = node.sync(&mut state, &volumes) => panic!("{outcome:?}"),
+        () = until(|| driver.count("PublishVolume") > 0) => assert_eq!(node.file_systems(), ["tmpfs"]),
+    }
+}
+
+#[tokio::test]
 async fn a_volume_that_is_no_mount_is_published_once() {
     let (node, mut state) = (Node::new(), PodVolumes::default());
     let driver = Driver::start(&node, "d", &node.deps.paths.root, false).await;

@@ -109,7 +109,10 @@ impl PodVolumes {
     ) -> Result<(), Vec<Failure>> {
         let mut failures = Vec::new();
         self.resync_at = None;
-        for volume in spec::used_volumes(pod) {
+        let mut volumes = spec::used_volumes(pod);
+        // Some CSI drivers put a socket into an emptyDir of the pod.
+        volumes.sort_by_key(|volume| volume.empty_dir.is_none());
+        for volume in volumes {
             let next_resync = &mut self.resync_at;
             let mut setup = Setup { deps, handle, pod, pod_ips, tokens: &mut self.tokens, next_resync };
             let mounted = self.mounted.contains_key(&volume.name);

@@ -51,6 +51,8 @@ fn attach(mounter: &Mounter, opened: &OwnedFd, place: &Path) -> std::io::Result<
     if let Some(parent) = place.parent() {
         fs::create_dir_all(parent)?;
     }
+    // The subpath may have been of the other type before. Neither call removes what is still mounted.
+    let _ = fs::remove_file(place).or_else(|_| fs::remove_dir(place));
     if fs::metadata(&source)?.is_dir() {
         fs::create_dir_all(place)?;
     } else if !is_listed(place) {
@@ -212,6 +214,19 @@ mod tests {
             mounter.detach(top, true).unwrap();
             let Some(opened) = opened else { return prerequisites::kernel_lacks("`tracing` in debugfs") };
             assert_ne!(opened.unwrap(), outer.unwrap(), "{volume:?} {part:?}");
+        }
+    }
+
+    #[test]
+    fn a_subpath_may_change_between_file_and_directory() {
+        let mounter = Mounter(std::sync::Arc::new(crate::volumes::sync_tests::FakeMounts::default()));
+        let directory = tempfile::tempdir().unwrap();
+        let [volume, place] = ["volume", "place"].map(|name| directory.path().join(name));
+        fs::create_dir_all(volume.join("directory")).unwrap();
+        fs::write(volume.join("file"), "").unwrap();
+        for part in ["file", "directory", "file"] {
+            bind(&mounter, &volume, part, &place).unwrap();
+            assert_eq!(place.is_dir(), part == "directory");
         }
     }
 }
