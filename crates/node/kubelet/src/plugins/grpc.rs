@@ -1,8 +1,6 @@
 //! gRPC over unix sockets: a client for plugins ([`Plugin`]), and a server for calls from plugins and exporters
 //! ([`listen`] and [`serve`]).
 
-mod authority;
-
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
@@ -79,11 +77,17 @@ impl Plugin {
             grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
             let codec = tonic_prost::ProstCodec::<Req, Resp>::default();
             let path = http::uri::PathAndQuery::from_static(path);
-            Ok(grpc.unary(tonic::Request::new(request), path, codec).await?.into_inner())
+            let mut request = tonic::Request::new(request);
+            request.set_timeout(CALL_TIMEOUT);
+            Ok(grpc.unary(request, path, codec).await?.into_inner())
         };
         let started_at = std::time::Instant::now();
-        let outcome = tokio::time::timeout(CALL_TIMEOUT, work).await;
-        let outcome = outcome.unwrap_or_else(|_| Err(Status::deadline_exceeded("context deadline exceeded")));
+        let outcome = tokio::select! {
+            // tonic keeps the deadline too, but reports it as a cancellation.
+            biased;
+            () = tokio::time::sleep(CALL_TIMEOUT) => Err(Status::deadline_exceeded("context deadline exceeded")),
+            outcome = work => outcome,
+        };
         if let Some(metrics) = &self.metrics {
             metrics.record(path, outcome.as_ref().err().map(Status::code), started_at.elapsed());
         }
@@ -214,8 +218,8 @@ where
                 let answer = answer(request);
                 async move { Ok::<_, std::convert::Infallible>(answer.await) }
             });
-            let (received, sent) = stream.into_split();
-            let stream = tokio::io::join(authority::Reader::new(received), sent);
+            // Clients in Go give the socket's path as the authority.
+            let stream = transport::authority::AnyAuthority::new(stream);
             let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
                 .serve_connection(TokioIo::new(stream), service)
                 .await;
@@ -268,5 +272,26 @@ mod tests {
                 assert_eq!(head[3], HEADERS, "{case}, stream {stream}");
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_plugin_is_told_how_long_a_call_may_take() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("plugin.sock");
+        let answer = |request: Request<Incoming>| {
+            let limit = request.headers().get("grpc-timeout").map(|value| value.to_str().unwrap().to_owned());
+            unary(request, |(): ()| async { Ok(limit.unwrap_or_default()) })
+        };
+        tokio::spawn(serve(listen(&socket).unwrap(), CancellationToken::new(), answer));
+        assert_eq!(Plugin::new(&socket).call::<(), String>("/s/A", ()).await.unwrap(), "120000m");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_without_an_answer_exceeds_its_deadline() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("plugin.sock");
+        tokio::spawn(serve(listen(&socket).unwrap(), CancellationToken::new(), |_| std::future::pending()));
+        let status = Plugin::new(&socket).try_call::<(), ()>("/s/A", ()).await.unwrap_err();
+        assert_eq!(status.code(), tonic::Code::DeadlineExceeded);
     }
 }
