@@ -131,6 +131,8 @@ pub struct Metrics {
     pub resizes: ResizeMetrics,
     started_pods: Arc<Family>,
     failed_pods: Arc<Family>,
+    started_user_namespaces: Arc<Family>,
+    failed_user_namespaces: Arc<Family>,
     started_containers: Arc<Family>,
     failed_containers: Arc<Family>,
     terminated_containers: Arc<Family>,
@@ -153,7 +155,7 @@ impl Default for Metrics {
             resizes: ResizeMetrics::new(&f),
             started_pods: f.counter(
                 "kubelet_started_pods_total",
-                "[ALPHA] Number of pod sandboxes started.",
+                "[ALPHA] Number of attempts to start a pod sandbox.",
                 &[],
             ),
             failed_pods: f.counter(
@@ -161,9 +163,19 @@ impl Default for Metrics {
                 "[ALPHA] Number of failed pod sandbox starts.",
                 &[],
             ),
+            started_user_namespaces: f.counter(
+                "kubelet_started_user_namespaced_pods_total",
+                "[ALPHA] Number of attempts to start a pod with a user namespace.",
+                &[],
+            ),
+            failed_user_namespaces: f.counter(
+                "kubelet_started_user_namespaced_pods_errors_total",
+                "[ALPHA] Number of failed starts of pods with a user namespace.",
+                &[],
+            ),
             started_containers: f.counter(
                 "kubelet_started_containers_total",
-                "[ALPHA] Number of containers started.",
+                "[ALPHA] Number of attempts to start a container.",
                 &["container_type"],
             ),
             failed_containers: f.counter(
@@ -246,14 +258,24 @@ pub struct Probed<'a> {
 
 impl Metrics {
     pub fn pod_started(&self, worked: bool) {
-        if worked { &self.started_pods } else { &self.failed_pods }.inc(&[]);
+        self.started_pods.inc(&[]);
+        if !worked {
+            self.failed_pods.inc(&[]);
+        }
+    }
+
+    pub fn user_namespace_started(&self, worked: bool) {
+        self.started_user_namespaces.inc(&[]);
+        if !worked {
+            self.failed_user_namespaces.inc(&[]);
+        }
     }
 
     /// `failure` is the reason why a container waits.
     pub fn container_started(&self, kind: Kind, failure: Option<&str>) {
-        match failure {
-            None => self.started_containers.inc(&[container_type(kind)]),
-            Some(reason) => self.failed_containers.inc(&[container_type(kind), reason]),
+        self.started_containers.inc(&[container_type(kind)]);
+        if let Some(reason) = failure {
+            self.failed_containers.inc(&[container_type(kind), reason]);
         }
     }
 
@@ -423,6 +445,17 @@ mod tests {
                 r#"kubelet_terminated_containers_total{container_type="init_container",exit_code="0",reason="Completed"} 2"#,
             ]
         );
+    }
+
+    #[test]
+    fn failed_starts_are_among_all_starts() {
+        let metrics = Metrics::default();
+        for failure in [None, Some("RunContainerError")] {
+            metrics.pod_started(failure.is_none());
+            metrics.container_started(Kind::Main, failure);
+        }
+        assert_eq!([metrics.started_pods.get(&[]), metrics.failed_pods.get(&[])], [2.0, 1.0]);
+        assert_eq!(metrics.started_containers.get(&["container"]), 2.0);
     }
 
     #[test]

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use rand::seq::IteratorRandom;
 use serde::{Deserialize, Serialize};
 
+use super::plan::Action;
 use crate::model::spec;
 use crate::runtime::cri::api::{IdMapping, NamespaceMode, RuntimeHandler, UserNamespace};
 use crate::volumes::pod_dir;
@@ -86,6 +87,27 @@ impl Users {
     pub fn options(self) -> UserNamespace {
         let mode = if self == Users::Host { NamespaceMode::Node.into() } else { NamespaceMode::Pod.into() };
         UserNamespace { mode, uids: self.mappings(), gids: self.mappings() }
+    }
+}
+
+/// Follows the start of a pod with a user namespace, for the metrics. It lasts until the first container has started,
+/// because that is when the runtime maps the volumes.
+#[derive(Default)]
+pub struct Start {
+    has_new_sandbox: bool,
+}
+
+impl Start {
+    /// Whether the start has worked, if it ends with this action.
+    pub fn after(&mut self, pod: &Pod, action: &Action, worked: bool) -> Option<bool> {
+        match action {
+            Action::CreateSandbox { .. } if wanted(pod) => {
+                self.has_new_sandbox = worked;
+                (!worked).then_some(false)
+            }
+            Action::Start { .. } => std::mem::take(&mut self.has_new_sandbox).then_some(worked),
+            _ => None,
+        }
     }
 }
 
@@ -275,6 +297,24 @@ mod tests {
             fs::write(dir.path().join("subgid"), gids).unwrap();
             let got = ["a", "b"].map(|uid| allocate(&pod(uid, Some(false)), dir.path(), dir.path()).ok());
             assert_eq!(got, want.map(|first| first.map(|first| Users::Own { first })), "{uids:?} {gids:?}");
+        }
+    }
+
+    #[test]
+    fn a_start_ends_with_a_failed_sandbox_or_the_first_container() {
+        let sandbox = &Action::CreateSandbox { attempt: 0 };
+        let container = &Action::Start { kind: spec::Kind::Main, name: "c".into(), restarts: 0 };
+        let (mut own, mut shared) = (Start::default(), Start::default());
+        for (action, worked, want) in [
+            (sandbox, false, Some(false)),
+            (sandbox, true, None),
+            (container, false, Some(false)),
+            (container, true, None),
+            (sandbox, true, None),
+            (container, true, Some(true)),
+        ] {
+            assert_eq!(own.after(&pod("u", Some(false)), action, worked), want);
+            assert_eq!(shared.after(&pod("u", None), action, worked), None);
         }
     }
 }

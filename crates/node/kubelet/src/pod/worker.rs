@@ -16,7 +16,7 @@ use super::probes::Probes;
 use super::resize_admission::{self, Resize};
 use super::starts::Starts;
 use super::state::{Action, Event, Failure, ObjectId, Operation, Stage, State, View, Volumes, step};
-use super::{Dependencies, plan, status, stops};
+use super::{Dependencies, plan, status, stops, user_namespace};
 use crate::host::clock;
 use crate::model::api_error::RequestError;
 use crate::model::observed::{Instance, Observed};
@@ -39,6 +39,7 @@ struct Worker {
     state: Option<State>,
     probes: Probes,
     resize: Resize,
+    user_namespace: user_namespace::Start,
     tasks: JoinSet<Ended>,
     operations: HashMap<Id, Operation>,
     /// Containers and sandboxes whose exit event has arrived but is not yet in the runtime's status, and the number of reads so far.
@@ -83,6 +84,7 @@ async fn run(deps: Arc<Dependencies>, handle: Arc<PodHandle>, stop: Cancellation
         state: None,
         probes: Probes::default(),
         resize: Resize::default(),
+        user_namespace: Default::default(),
         tasks: JoinSet::new(),
         operations: HashMap::new(),
         expected: vec![],
@@ -401,6 +403,11 @@ impl Worker {
         };
         let Some(operation) = self.operations.remove(&id) else { return };
         let Some(mut state) = self.state.take() else { return };
+        if let Operation::Planned(action) = &operation
+            && let Some(worked) = self.user_namespace.after(&self.context.pod, action, result.is_ok())
+        {
+            self.context.deps.metrics.user_namespace_started(worked);
+        }
         if let Err(failure) = &result {
             let handle = self.handle();
             let (namespace, pod, operation) = (&handle.namespace, &handle.name, operation.name());
