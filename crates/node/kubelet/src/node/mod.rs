@@ -148,6 +148,8 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
     let mut runtime = status::RuntimeHealth::default();
     let mut unready_checks = 0u32;
     let mut known_uid: Option<String> = None;
+    // A start may take minutes, and the status has to say so meanwhile.
+    let mut revival = tokio::task::JoinSet::new();
     loop {
         let old = match deps.node_informer.get_typed("", &deps.config.node_name) {
             Some(node) => node,
@@ -197,8 +199,10 @@ async fn keep_status(deps: &Arc<StatusDependencies>) {
                 }
             }
         }
-        if runtime.is_down() {
-            revive_runtime(deps).await;
+        revival.try_join_next();
+        if runtime.is_down() && revival.is_empty() {
+            let deps = deps.clone();
+            revival.spawn(async move { revive_runtime(&deps).await });
         }
         let settled = sent.is_some() && ready && !runtime.is_down();
         unready_checks = if settled { 0 } else { unready_checks + 1 };

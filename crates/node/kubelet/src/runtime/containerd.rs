@@ -106,7 +106,7 @@ impl Containerd {
         for dir in [&self.root, &self.state, &self.cni_bin_dir, &self.cni_conf_dir, &self.registry_dir] {
             fs::create_dir_all(dir).with_context(|| format!("creating {}", dir.display()))?;
         }
-        let snapshotter = self.additions.snapshotter().unwrap_or_else(|| snapshotter::choose(&self.root));
+        let snapshotter = self.additions.snapshotter().map_or_else(|| snapshotter::choose(&self.root), Ok)?;
         crate::host::files::replace(&self.config_file(), self.config(snapshotter)?.as_bytes())?;
         // For image imports that bypass CRI.
         fs::write(self.state.join("snapshotter"), snapshotter)?;
@@ -324,7 +324,7 @@ fn is_shim_of(command: &[u8], socket: &str) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     #[test]
@@ -353,12 +353,9 @@ mod tests {
         }
     }
 
-    #[tokio::test(start_paused = true)]
-    async fn a_slow_start_is_awaited_until_the_process_ends() {
-        let directory = tempfile::tempdir().unwrap();
-        let containerd = crate::Config::new("n", directory.path(), directory.path().join("run")).containerd;
+    /// A process that passes for containerd. It never answers, and ends with its input.
+    pub(crate) fn start_silent(containerd: &Containerd) -> std::process::Child {
         containerd.make_private().unwrap();
-        // It never answers, and ends with its input.
         let program = containerd.state.join("containerd");
         std::os::unix::fs::symlink(find_program("sh").unwrap(), &program).unwrap();
         let mut child = std::process::Command::new(program).stdin(Stdio::piped()).spawn().unwrap();
@@ -367,7 +364,14 @@ mod tests {
             assert!(child.try_wait().unwrap().is_none());
             std::thread::yield_now();
         }
+        child
+    }
 
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_start_is_awaited_until_the_process_ends() {
+        let directory = tempfile::tempdir().unwrap();
+        let containerd = crate::Config::new("n", directory.path(), directory.path().join("run")).containerd;
+        let mut child = start_silent(&containerd);
         let mut start = std::pin::pin!(containerd.wait_for_start());
         let outcome = tokio::time::timeout(Duration::from_secs(240), &mut start).await;
         child.wait().unwrap();

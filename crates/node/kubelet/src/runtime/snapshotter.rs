@@ -12,18 +12,22 @@ pub const OVERLAYFS: &str = "overlayfs";
 pub const NATIVE: &str = "native";
 
 /// The snapshotter that works below `directory`.
-pub fn choose(directory: &Path) -> &'static str {
+pub fn choose(directory: &Path) -> io::Result<&'static str> {
     let place = directory.join("overlay-check");
     let outcome = try_overlay(&place);
     let _ = crate::host::files::remove_tree(&place);
     match outcome {
-        Ok(()) => OVERLAYFS,
+        Ok(()) => Ok(OVERLAYFS),
+        // With another snapshotter containerd would not find the layers that it has.
+        Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+            Err(crate::host::files::at(directory)(error))
+        }
         Err(error) => {
             tracing::warn!(
                 directory = %directory.display(), %error,
                 "overlayfs cannot be mounted here; containers get copies of their images, which takes more time and disk"
             );
-            NATIVE
+            Ok(NATIVE)
         }
     }
 }
@@ -45,4 +49,21 @@ fn try_overlay(place: &Path) -> io::Result<()> {
     let outcome = fs::remove_file(at("merged/file"));
     umount2(&at("merged"), MntFlags::MNT_DETACH)?;
     outcome
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_disk_is_not_taken_for_one_without_overlayfs() {
+        if !prerequisites::root() {
+            return;
+        }
+        let directory = tempfile::tempdir().unwrap();
+        mount(Some("tmpfs"), directory.path(), Some("tmpfs"), MsFlags::empty(), Some("nr_inodes=2")).unwrap();
+        let chosen = choose(directory.path());
+        umount2(directory.path(), MntFlags::MNT_DETACH).unwrap();
+        assert_eq!(chosen.unwrap_err().kind(), io::ErrorKind::StorageFull);
+    }
 }
