@@ -147,6 +147,8 @@ pub struct Config {
     pub image_minimum_gc_age: Duration,
     /// Images unused for this long are removed regardless of disk usage.
     pub image_maximum_gc_age: Option<Duration>,
+    /// How long the runtime has for a request other than a pull or a stream.
+    pub runtime_request_timeout: Duration,
     pub serialize_image_pulls: bool,
     /// Which images on the node a pod needs credentials for.
     pub image_access: crate::runtime::images::access::Policy,
@@ -273,6 +275,7 @@ impl Config {
             image_gc_low_percent: 80,
             image_minimum_gc_age: Duration::from_secs(120),
             image_maximum_gc_age: None,
+            runtime_request_timeout: crate::runtime::cri::DEFAULT_TIMEOUT,
             serialize_image_pulls: true,
             image_access: Default::default(),
             image_credential_provider: None,
@@ -386,7 +389,7 @@ pub struct Flags {
     #[arg(long, value_delimiter = ',', value_name = "TAINTS")]
     pub register_with_taints: Vec<String>,
     /// Whether the kubelet creates its Node object.
-    #[arg(long, value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub register_node: Option<bool>,
     /// Labels to register the node with, as comma-separated key=value.
     #[arg(long, value_delimiter = ',', value_name = "LABELS")]
@@ -428,7 +431,7 @@ pub struct Flags {
     #[arg(long, value_delimiter = ',', value_name = "RESOURCES")]
     pub kube_reserved: Vec<String>,
     /// Whether to disallow parallel image pulls.
-    #[arg(long, value_name = "BOOL")]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub serialize_image_pulls: Option<bool>,
     /// Configuration file of the image credential provider plugins.
     #[arg(long, value_name = "FILE", requires = "image_credential_provider_bin_dir")]
@@ -448,11 +451,9 @@ accepted_flags! {
     /// Upstream's logging, cAdvisor and legacy runtime flags, accepted for compatibility.
     Accepted:
     "boot-id-file", "container-hints", "containerd", "containerd-namespace", "enable-load-reader",
-    "event-storage-age-limit", "event-storage-event-limit",
-    "experimental-mounter-path", "global-housekeeping-interval", "housekeeping-interval",
+    "event-storage-age-limit", "event-storage-event-limit", "global-housekeeping-interval", "housekeeping-interval",
     "log-cadvisor-usage", "log-flush-frequency", "log-text-info-buffer-size", "log-text-split-stream", "logging-format",
-    "machine-id-file", "max-housekeeping-interval", "maximum-dead-containers", "maximum-dead-containers-per-container",
-    "minimum-container-ttl-duration", "runtime-cgroups", "storage-driver-buffer-duration", "storage-driver-db",
+    "machine-id-file", "max-housekeeping-interval", "runtime-cgroups", "storage-driver-buffer-duration", "storage-driver-db",
     "storage-driver-host", "storage-driver-password", "storage-driver-secure", "storage-driver-table", "storage-driver-user",
     "v", "vmodule",
 }
@@ -460,7 +461,8 @@ accepted_flags! {
 ignored_flags! {
     WithoutEffect:
     "application-metrics-count-limit", "exit-on-lock-contention", "experimental-allocatable-ignore-eviction",
-    "lock-file", "runonce",
+    "experimental-mounter-path", "lock-file", "maximum-dead-containers", "maximum-dead-containers-per-container",
+    "minimum-container-ttl-duration", "runonce",
 }
 
 impl Flags {
@@ -752,27 +754,45 @@ mod tests {
 
     #[test]
     fn the_flag_for_the_resolver_file_may_be_empty() {
-        let command = <Flags as clap::Args>::augment_args(clap::Command::new("kubelet"));
-        let matches = command.try_get_matches_from(["kubelet", "--resolv-conf="]).unwrap();
-        let flags = clap::FromArgMatches::from_arg_matches(&matches).unwrap();
-        assert_eq!(configured("", flags).unwrap().resolv_conf, PathBuf::new());
+        assert_eq!(configured("", parsed("--resolv-conf=")).unwrap().resolv_conf, PathBuf::new());
+    }
+
+    #[test]
+    fn a_switch_needs_no_value() {
+        for (value, want) in
+            [("", true), ("=true", true), (" true", true), ("=false", false), (" false", false)]
+        {
+            let flags = parsed(&format!("--register-node{value} --serialize-image-pulls{value}"));
+            assert_eq!([flags.register_node, flags.serialize_image_pulls], [Some(want); 2], "{value}");
+        }
+    }
+
+    fn parsed(line: &str) -> Flags {
+        let command = <Flags as clap::Args>::augment_args(clap::Command::new("kubelet").no_binary_name(true));
+        let matches = command.try_get_matches_from(line.split_whitespace()).unwrap();
+        clap::FromArgMatches::from_arg_matches(&matches).unwrap()
     }
 
     /// What is logged while a file and a command line are applied.
     fn log_of(file: &str, line: &str) -> String {
-        let command = <Flags as clap::Args>::augment_args(clap::Command::new("kubelet").no_binary_name(true));
-        let matches = command.try_get_matches_from(line.split_whitespace()).unwrap();
-        let flags = clap::FromArgMatches::from_arg_matches(&matches).unwrap();
         let log = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish();
-        tracing::subscriber::with_default(subscriber, || configured(file, flags).unwrap());
+        tracing::subscriber::with_default(subscriber, || configured(file, parsed(line)).unwrap());
         std::fs::read_to_string(log).unwrap()
     }
 
     #[test]
-    fn the_flag_that_keeps_thresholds_allocatable_causes_a_warning() {
-        let log = log_of("", "--experimental-allocatable-ignore-eviction=true");
-        assert!(log.contains("--experimental-allocatable-ignore-eviction is not supported"), "{log}");
+    fn unsupported_flags_that_would_affect_pods_cause_a_warning() {
+        for (flag, value) in [
+            ("experimental-allocatable-ignore-eviction", "true"),
+            ("experimental-mounter-path", "/mounter"),
+            ("maximum-dead-containers", "-1"),
+            ("maximum-dead-containers-per-container", "3"),
+            ("minimum-container-ttl-duration", "1h"),
+        ] {
+            let log = log_of("", &format!("--{flag}={value}"));
+            assert!(log.contains(&format!("--{flag} is not supported")), "{flag}: {log}");
+        }
     }
 
     #[test]

@@ -93,7 +93,8 @@ async fn run_with(
         }
     };
     let metrics = metrics::Metrics::default();
-    let cri = handles.cri.unwrap_or_else(|| cri::Cri::new(&endpoint)).counted(metrics.runtime.clone());
+    let cri = handles.cri.unwrap_or_else(|| cri::Cri::new(&endpoint));
+    let cri = cri.counted(metrics.runtime.clone()).with_timeout(config.runtime_request_timeout);
     let version = wait_for_runtime(&cri, &endpoint, &shutdown).await?;
     if config.container_runtime_endpoint.is_some() {
         // If the kubelet's and the runtime's cgroup drivers differed, limits would be ignored or containers fail to start.

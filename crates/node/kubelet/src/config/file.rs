@@ -52,6 +52,7 @@ struct FileConfig {
     #[serde(rename = "staticPodURLHeader")]
     static_pod_url_header: BTreeMap<String, Vec<String>>,
     http_check_frequency: Period,
+    runtime_request_timeout: Period,
     pod_logs_dir: Option<PathBuf>,
     address: Option<IpAddr>,
     port: Option<u16>,
@@ -243,7 +244,6 @@ const UNSUPPORTED: &[(&str, Kind, &str)] = &[
     ("cgroupsPerQOS", Switch, "true"),
     ("cpuManagerReconcilePeriod", Time, "10s"),
     ("qosReserved", Object, ""),
-    ("runtimeRequestTimeout", Time, "2m"),
     ("hairpinMode", Text, "promiscuous-bridge"),
     ("podCIDR", Text, ""),
     ("runOnce", Switch, ""),
@@ -459,6 +459,7 @@ fn apply_to(file: FileConfig, config: &mut Config) -> Result<()> {
     set_period!(
         file.streaming_connection_idle_timeout => streaming_idle_timeout,
         file.http_check_frequency => http_check_frequency,
+        file.runtime_request_timeout => runtime_request_timeout,
         file.container_log_monitor_interval => container_log_monitor_interval,
         file.image_minimum_gc_age => image_minimum_gc_age,
         file.node_status_report_frequency => node_status_report_frequency,
@@ -706,6 +707,14 @@ mod tests {
             [(0, 60), (100, 5)]
         );
         assert_eq!(read("").unwrap().0.healthz, Some("127.0.0.1:10248".parse().unwrap()));
+    }
+
+    #[test]
+    fn the_timeout_of_runtime_requests_can_be_set() {
+        for (text, want) in [("0s", 120), ("15m", 900)] {
+            let (config, warnings) = read(&format!("runtimeRequestTimeout: {text}")).unwrap();
+            assert_eq!((config.runtime_request_timeout.as_secs(), warnings.len()), (want, 0));
+        }
     }
 
     #[test]

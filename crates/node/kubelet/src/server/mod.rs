@@ -337,6 +337,7 @@ fn configz(deps: &Dependencies) -> Value {
         "maxPods": c.max_pods,
         "resolvConf": c.resolv_conf,
         "registerNode": c.register_node,
+        "runtimeRequestTimeout": apimachinery::duration::format(c.runtime_request_timeout),
         "serializeImagePulls": c.serialize_image_pulls,
         "evictionHard": c.eviction_hard,
         "evictionSoft": c.eviction.soft,

@@ -142,3 +142,31 @@ fn a_kubelet_that_starts_on_a_full_disk_releases_its_reserve() {
     mounter.detach(&root, false).unwrap();
     assert!(filled.and(blocked).is_ok() && !is_kept);
 }
+
+#[test]
+fn a_call_of_the_runtime_is_given_up_after_the_configured_time() {
+    for (seconds, is_retried) in [(120, false), (5, true)] {
+        let mut sim = Simulation::new(0);
+        sim.config.runtime_request_timeout = std::time::Duration::from_secs(seconds);
+        sim.world().next_faults.push(("ImageStatus", Fault::IsLate(200_000)));
+        sim.world().create("pod", json!({"containers": [container("main", Program::default())]}));
+        sim.run(60_000);
+        assert_eq!(sim.world().pod("pod")["status"]["phase"] == "Running", is_retried, "{seconds}");
+    }
+}
+
+#[test]
+fn a_node_is_reported_as_not_ready_while_it_waits_for_its_containerd_to_start() {
+    let mut sim = Simulation::new(0);
+    sim.config.container_runtime_endpoint = None;
+    // No real containerd is started: that fails at this directory.
+    sim.config.containerd.cni_bin_dir = "/dev/null/bin".into();
+    sim.run(5000);
+    sim.world().restart_runtime(100_000);
+    sim.run(28_000);
+    assert!(is_ready(&sim));
+    let mut starting = crate::runtime::containerd::tests::start_silent(&sim.config.containerd);
+    sim.run(9500);
+    starting.wait().unwrap();
+    assert!(!is_ready(&sim));
+}

@@ -35,8 +35,8 @@ pub const RESOURCES_ANNOTATION: &str = "isopod.io/resources";
 
 const SNAPSHOTS: &str = "containerd.services.snapshots.v1.Snapshots";
 
-/// The default call timeout. Image pulls have none; the caller bounds them.
-const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Image pulls have no timeout; the caller bounds them.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(120);
 /// A runtime that takes longer to report its own status is down.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
 /// Logs and command output may come in one message.
@@ -90,6 +90,7 @@ pub struct Cri {
     channel: Channel,
     socket: PathBuf,
     calls: Option<RuntimeCalls>,
+    timeout: Duration,
 }
 
 impl Cri {
@@ -107,7 +108,11 @@ impl Cri {
     }
 
     pub(crate) fn over(channel: Channel, socket: PathBuf) -> Cri {
-        Cri { channel, socket, calls: None }
+        Cri { channel, socket, calls: None, timeout: DEFAULT_TIMEOUT }
+    }
+
+    pub(crate) fn with_timeout(self, timeout: Duration) -> Cri {
+        Cri { timeout, ..self }
     }
 
     /// Enables metrics for subsequent calls.
@@ -162,7 +167,7 @@ impl Cri {
         Req: prost::Message + Send + Sync + 'static,
         Resp: prost::Message + Default + Send + Sync + 'static,
     {
-        self.call("runtime.v1.RuntimeService", method, request, Some(CALL_TIMEOUT)).await
+        self.call("runtime.v1.RuntimeService", method, request, Some(self.timeout)).await
     }
 
     async fn image<Req, Resp>(&self, method: &'static str, request: Req) -> Result<Resp>
@@ -170,7 +175,7 @@ impl Cri {
         Req: prost::Message + Send + Sync + 'static,
         Resp: prost::Message + Default + Send + Sync + 'static,
     {
-        self.call("runtime.v1.ImageService", method, request, Some(CALL_TIMEOUT)).await
+        self.call("runtime.v1.ImageService", method, request, Some(self.timeout)).await
     }
 
     async fn stream<Req, Resp>(
@@ -244,7 +249,7 @@ impl Cri {
                 "runtime.v1.RuntimeService",
                 "RunPodSandbox",
                 RunPodSandboxRequest { config: Some(config), runtime_handler },
-                Some(Duration::from_secs(240)),
+                Some(self.timeout * 2),
             )
             .await?;
         Ok(response.pod_sandbox_id)
@@ -312,7 +317,7 @@ impl Cri {
     /// Returns once the container has exited, at the latest some time after `grace` seconds.
     pub async fn stop_container(&self, id: &str, grace: i64) -> Result<()> {
         let grace = grace.max(0);
-        let limit = Duration::from_secs(grace as u64) + CALL_TIMEOUT;
+        let limit = Duration::from_secs(grace as u64) + self.timeout;
         self.call::<_, Empty>(
             "runtime.v1.RuntimeService",
             "StopContainer",
@@ -359,7 +364,7 @@ impl Cri {
 
     /// Writes a running container's state to the archive `location`. Zero `seconds` stand for the default timeout.
     pub async fn checkpoint(&self, id: &str, location: String, seconds: u32) -> Result<()> {
-        let limit = if seconds == 0 { CALL_TIMEOUT } else { Duration::from_secs(seconds.into()) };
+        let limit = if seconds == 0 { self.timeout } else { Duration::from_secs(seconds.into()) };
         let request =
             CheckpointContainerRequest { container_id: id.into(), location, timeout: limit.as_secs() as i64 };
         self.call::<_, Empty>("runtime.v1.RuntimeService", "CheckpointContainer", request, Some(limit))
@@ -381,7 +386,7 @@ impl Cri {
     ) -> Result<ExecSyncResponse> {
         // The runtime enforces the timeout, from the command's start. Its own slowness must not fail a probe.
         let seconds = timeout.map_or(0, |t| t.as_secs().max(1) as i64);
-        let limit = timeout.map(|t| t + CALL_TIMEOUT);
+        let limit = timeout.map(|t| t + self.timeout);
         self.call(
             "runtime.v1.RuntimeService",
             "ExecSync",
@@ -448,13 +453,13 @@ impl Cri {
             // Nothing else references the view, so protect it from garbage collection.
             labels: BTreeMap::from([("containerd.io/gc.root".to_owned(), "isopod".to_owned())]),
         };
-        let made: Result<SnapshotMounts> = self.call(SNAPSHOTS, "View", request, Some(CALL_TIMEOUT)).await;
+        let made: Result<SnapshotMounts> = self.call(SNAPSHOTS, "View", request, Some(self.timeout)).await;
         match made {
             Ok(made) => Ok(made.mounts),
             Err(_) => {
                 let request = SnapshotRequest { snapshotter: self.snapshotter(), key: key.into() };
                 let found: SnapshotMounts =
-                    self.call(SNAPSHOTS, "Mounts", request, Some(CALL_TIMEOUT)).await?;
+                    self.call(SNAPSHOTS, "Mounts", request, Some(self.timeout)).await?;
                 Ok(found.mounts)
             }
         }
@@ -462,7 +467,7 @@ impl Cri {
 
     pub async fn remove_snapshot(&self, key: &str) -> Result<()> {
         let request = SnapshotRequest { snapshotter: self.snapshotter(), key: key.into() };
-        self.call::<_, Empty>(SNAPSHOTS, "Remove", request, Some(CALL_TIMEOUT)).await?;
+        self.call::<_, Empty>(SNAPSHOTS, "Remove", request, Some(self.timeout)).await?;
         Ok(())
     }
 
