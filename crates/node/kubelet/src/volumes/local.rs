@@ -48,9 +48,8 @@ impl VolumeType for Persistent<'_, LocalVolumeSource> {
     async fn set_up(&self, setup: &mut Setup<'_>, name: &str) -> Outcome {
         let path = setup.dir(PLUGIN, name);
         set_up(setup.deps, setup.pod, self.volume, self.source, &path).await?;
-        if is_disk(self.source).await {
-            setup.resync_later();
-        }
+        // The claim of a directory waits for its new size too.
+        setup.resync_later();
         if let Err(error) = expand(setup.deps, setup.pod, self.claim.clone(), self.volume, self.source).await
         {
             setup.report_failed_expansion(name, &error);
@@ -79,11 +78,6 @@ fn mounts(root: &Path) -> PathBuf {
 
 async fn metadata(path: &Path) -> io::Result<std::fs::Metadata> {
     tokio::fs::metadata(path).await.map_err(crate::host::files::at(path))
-}
-
-/// Whether the volume is a disk, which can grow.
-async fn is_disk(source: &LocalVolumeSource) -> bool {
-    metadata(Path::new(&source.path)).await.is_ok_and(|meta| meta.file_type().is_block_device())
 }
 
 /// Whether a pod has the volume.

@@ -306,6 +306,13 @@ async fn a_volume_of_another_node_is_not_mounted() {
 }
 
 #[tokio::test]
+async fn a_local_directory_in_use_is_checked_for_a_new_size() {
+    let (node, directory, mut state) = (Node::new(), tempfile::tempdir().unwrap(), PodVolumes::default());
+    node.sync(&mut state, &node.claim(json!({"local": {"path": directory.path()}}))).await.unwrap();
+    assert!(state.refresh_at().is_some());
+}
+
+#[tokio::test]
 async fn a_local_directory_gets_its_mount_options() {
     let (node, directory) = (Node::new(), tempfile::tempdir().unwrap());
     let volume = node.claim(json!({"local": {"path": directory.path()}, "mountOptions": ["ro", "noexec"]}));
