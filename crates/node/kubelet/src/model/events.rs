@@ -7,26 +7,7 @@ use super::spec;
 
 /// A duration as Go prints it: `10s`, `1m20s`, `5m0s`, `350ms`, `1.5s`.
 pub fn go_duration(d: SignedDuration) -> String {
-    let nanos = d.as_nanos();
-    if nanos == 0 {
-        return "0s".into();
-    }
-    if nanos.unsigned_abs() < 1_000_000_000 {
-        let (unit, by) = match nanos.unsigned_abs() {
-            n if n >= 1_000_000 => ("ms", 1e6),
-            n if n >= 1_000 => ("µs", 1e3),
-            _ => ("ns", 1.0),
-        };
-        return format!("{}{unit}", nanos as f64 / by);
-    }
-    let seconds = d.as_secs();
-    let (hours, minutes) = (seconds / 3600, seconds / 60 % 60);
-    let rest = (seconds % 60) as f64 + f64::from(d.subsec_nanos()) / 1e9;
-    match (hours, minutes) {
-        (0, 0) => format!("{rest}s"),
-        (0, m) => format!("{m}m{rest}s"),
-        (h, m) => format!("{h}h{m}m{rest}s"),
-    }
+    apimachinery::duration::format(d.unsigned_abs())
 }
 
 pub fn pod_reference(pod: &Pod) -> ObjectReference {
@@ -56,9 +37,15 @@ mod tests {
 
     #[test]
     fn durations_are_formatted_as_in_go() {
-        for (ms, want) in
-            [(10_000, "10s"), (80_000, "1m20s"), (300_000, "5m0s"), (1500, "1.5s"), (350, "350ms"), (0, "0s")]
-        {
+        for (ms, want) in [
+            (10_000, "10s"),
+            (80_000, "1m20s"),
+            (300_000, "5m0s"),
+            (1500, "1.5s"),
+            (6972, "6.972s"),
+            (350, "350ms"),
+            (0, "0s"),
+        ] {
             assert_eq!(go_duration(SignedDuration::from_millis(ms)), want);
         }
     }

@@ -37,9 +37,13 @@ pub fn bind(mounter: &Mounter, volume: &Path, part: &str, place: &Path) -> Resul
 
 fn open(volume: &Path, part: &Path) -> std::io::Result<OwnedFd> {
     let root = automounting(|flags| nix::fcntl::open(volume, flags, Mode::empty()))?;
-    Ok(match beneath(&root, part) {
-        Err(Errno::ENOENT) => make(&root, part).and_then(|()| beneath(&root, part))?,
-        opened => opened?,
+    let opened = match beneath(&root, part) {
+        Err(Errno::ENOENT) => make(&root, part).and_then(|()| beneath(&root, part)),
+        opened => opened,
+    };
+    opened.map_err(|error| match error {
+        Errno::EXDEV => std::io::Error::other("a link leads out of the volume"),
+        other => other.into(),
     })
 }
 
@@ -141,6 +145,8 @@ mod tests {
         for part in ["absolute", "relative", "dangling", "absolute/new", "relative/new", "../host", "/"] {
             assert!(bind(&Mounter::default(), &volume, part, &place).is_err(), "{part}");
         }
+        let refusal = bind(&Mounter::default(), &volume, "relative", &place).unwrap_err().to_string();
+        assert_eq!(refusal, "failed to prepare subPath \"relative\": a link leads out of the volume");
         assert!(!place.exists() && !host.join("new").exists());
     }
 
