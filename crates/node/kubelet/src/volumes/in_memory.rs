@@ -27,7 +27,6 @@ pub fn ensure(mounter: &Mounter, path: &Path, is_in_use: bool) -> io::Result<boo
         return Ok(false);
     }
     if is_in_use && !entries(path)?.is_empty() {
-        tracing::warn!(volume = %path.display(), "this volume stays on the disk until its pod is restarted");
         return Ok(false);
     }
     remove_tree(path)?;

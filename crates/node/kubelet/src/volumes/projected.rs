@@ -81,7 +81,12 @@ impl Setup<'_> {
         let group = self.fs_group();
         let fresh = if in_memory::PLUGINS.contains(&plugin) {
             let is_in_use = self.handle.observed().running().next().is_some();
-            in_memory::ensure(&self.deps.mounter, &path, is_in_use)?
+            let fresh = in_memory::ensure(&self.deps.mounter, &path, is_in_use)?;
+            let is_adopted = is_in_use && !self.handle.volumes().contains_key(name);
+            if is_adopted && !self.deps.mounter.is_mount_point(&path)? {
+                tracing::warn!(volume = %path.display(), "this volume stays on the disk until its pod is restarted");
+            }
+            fresh
         } else {
             let fresh = !path.exists();
             fs::create_dir_all(&path)?;

@@ -775,3 +775,22 @@ async fn an_iscsi_volume_without_chap_does_not_wait_for_its_secret() {
     let outcome = node.sync(&mut PodVolumes::default(), &[json!({"name": "v", "iscsi": source})]).await;
     assert!(node.mounts.commands.lock().iter().any(|line| line.ends_with("--login")), "{outcome:?}");
 }
+
+#[tokio::test]
+async fn a_volume_that_an_earlier_release_left_on_the_disk_causes_one_warning() {
+    use crate::model::observed::{Instance, Observed};
+    let (node, mut state) = (Node::new(), PodVolumes::default());
+    std::fs::create_dir_all(super::volume_dir(&node.deps.paths.root, "u", "downward-api", "data/old"))
+        .unwrap();
+    let handle = user_of("u", &[json!({"name": "data", "downwardAPI": {}})]);
+    let running = Instance { state: crate::model::cri::ContainerState::Running, ..Instance::default() };
+    handle.set_observed(Arc::new(Observed { sandboxes: Vec::new(), instances: vec![running.into()] }));
+    let log = tempfile::NamedTempFile::new().unwrap();
+    let _logging = tracing::subscriber::set_default(
+        tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish(),
+    );
+    for _ in 0..3 {
+        state.sync(&node.deps, &handle, &handle.decode().unwrap(), &[]).await.unwrap();
+    }
+    assert_eq!(std::fs::read_to_string(log).unwrap().matches("stays on the disk").count(), 1);
+}
