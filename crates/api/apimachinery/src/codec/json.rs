@@ -340,10 +340,8 @@ impl<'a> Reader<'a> {
             Kind::Int32 | Kind::Int64 => self.integer(schema)?,
             Kind::Double => {
                 let number = self.number()?;
-                let parsed: Option<f64> = number.parse().ok();
-                match parsed.and_then(Number::from_f64) {
-                    // Whole numbers stay whole, as Go prints them.
-                    Some(_) => parse_number(number),
+                match number.parse().ok().and_then(numbers::double) {
+                    Some(value) => value,
                     None => return Err(self.mismatch(&format!("number {number}"), schema)),
                 }
             }

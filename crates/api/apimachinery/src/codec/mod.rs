@@ -282,6 +282,31 @@ mod tests {
     }
 
     #[test]
+    fn a_double_is_the_same_value_in_every_spelling_and_codec() {
+        let (group, kind) = ("apiextensions.k8s.io", "CustomResourceDefinition");
+        let schema = schema::for_kind(group, "v1", kind).unwrap();
+        for (spelled, want) in [
+            ("74", json!(74)),
+            ("74.0", json!(74)),
+            ("7.4e1", json!(74)),
+            ("-74.5", json!(-74.5)),
+            ("9007199254740991", json!(9_007_199_254_740_991_i64)),
+            ("9007199254740993", json!(9_007_199_254_740_992.0)),
+            ("10000000000000000000", json!(1e19)),
+        ] {
+            let text = r#"{"spec":{"versions":[{"schema":{"openAPIV3Schema":{"minimum":N}}}]}}"#;
+            let from_json = decode_kind(group, kind, &text.replace('N', spelled)).unwrap().value;
+            let from_protobuf = protobuf::decode(&protobuf::encode(&from_json, schema), schema).unwrap();
+            for value in [from_json, from_protobuf] {
+                assert_eq!(
+                    value["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["minimum"], want,
+                    "{spelled}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn decoding_canonicalizes_values() {
         let decoded = decode_kind(
             "",

@@ -14,7 +14,11 @@ pub(super) fn untyped(text: &str) -> Option<Value> {
     if let Ok(n) = text.parse::<i64>() {
         return Some(n.into());
     }
-    let number = text.parse::<f64>().ok()?;
+    double(text.parse().ok()?)
+}
+
+/// The one value of a double, so that `74` and `74.0` compare equal; `None` if it is not finite.
+pub(super) fn double(number: f64) -> Option<Value> {
     if is_whole(number) {
         // In range for an i64.
         return Some((number as i64).into());

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Map, Value};
 use smallvec::SmallVec;
 
-use super::{DecodeError, time};
+use super::{DecodeError, numbers, time};
 use crate::limits::DEPTH_MAX;
 use crate::schema::{self, Field, Kind, Schema};
 use crate::{duration, quantity};
@@ -298,12 +298,7 @@ fn single(item: &Item<'_>, schema: &Schema, depth: usize) -> Result<Value> {
         Kind::Int64 => Value::from(number()? as i64),
         Kind::Double => {
             let Item::Fixed64(bits) = item else { return Err(wrong()) };
-            let double = f64::from_le_bytes(*bits);
-            if double.fract() == 0.0 && double.abs() < 9e15 {
-                Value::from(double as i64)
-            } else {
-                Value::from(double)
-            }
+            numbers::double(f64::from_le_bytes(*bits)).unwrap_or_default()
         }
         Kind::Bytes => Value::String(BASE64.encode(bytes()?)),
         Kind::Quantity => {
