@@ -214,10 +214,10 @@ fn delete(data_dir: &Path, run_dir: &Path, kubeconfig: &Path) -> Result<()> {
     let mut left = data_dir::delete(data_dir)?;
     left.extend(data_dir::delete_entries(run_dir, |name| run_dir::ENTRIES.contains(&name))?);
     for path in &left {
-        print_line!("kept {}, which Isopod did not create", path.display());
+        print_line!("{}", data_dir::describe_kept(path));
     }
     if existed {
-        print_line!("deleted {}", data_dir.display());
+        print_line!("{}", data_dir::describe_deleted(data_dir));
     }
     Ok(())
 }

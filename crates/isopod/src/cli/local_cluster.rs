@@ -605,7 +605,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: crate::cli::down::Opt
             for path in
                 data_dir::delete_entries(&directory, |name| !data_dir::USER_DIRECTORIES.contains(&name))?
             {
-                print_line!("kept {}, which Isopod did not create", path.display());
+                print_line!("{}", data_dir::describe_kept(&path));
             }
         }
         let _ = std::fs::remove_dir(plan.data_dir.join("nodes"));
@@ -616,7 +616,7 @@ pub async fn down(plan: &Plan, kubeconfig: &Path, options: crate::cli::down::Opt
             // Foreign files are kept, and so is their directory.
             let _ = std::fs::remove_dir(directory);
         }
-        print_line!("deleted {}", plan.data_dir.display());
+        print_line!("{}", data_dir::describe_deleted(&plan.data_dir));
     }
     print_line!("the cluster is down");
     Ok(())

@@ -298,6 +298,22 @@ pub fn delete_entries(directory: &Path, own: impl Fn(&str) -> bool) -> Result<Ve
     Ok(left)
 }
 
+/// The line that a purge prints for an entry that it left.
+pub fn describe_kept(path: &Path) -> String {
+    let why = if path.ends_with("snapshots") {
+        "which has copies of the cluster's Secrets and keys"
+    } else {
+        "which Isopod did not create"
+    };
+    format!("kept {}, {why}", path.display())
+}
+
+/// The last line of a purge.
+pub fn describe_deleted(data_dir: &Path) -> String {
+    let part = if data_dir.exists() { "the cluster's state in " } else { "" };
+    format!("deleted {part}{}", data_dir.display())
+}
+
 /// Deletes a file or directory without entering mounts below it, which may hold foreign data.
 fn delete_tree(path: &Path) -> Result<()> {
     let mounts = crate::host::node_cleanup::mounts()?;
@@ -379,6 +395,21 @@ mod tests {
         assert_eq!(left, ["isopod.logic", "manifests", "thesis.txt", "token"].map(|name| data.join(name)));
         assert!(!data.join("etcd").exists() && !data.join("images").exists());
         assert!(data.join("manifests/web.yaml").exists());
+    }
+
+    #[test]
+    fn a_purge_says_that_snapshots_and_their_directory_remain() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path().join("data");
+        files(&data, &[MARKER, "snapshots/daily"]);
+        let (left, shown) = (delete(&data).unwrap(), data.display());
+        assert_eq!(
+            describe_kept(&left[0]),
+            format!("kept {shown}/snapshots, which has copies of the cluster's Secrets and keys")
+        );
+        assert_eq!(describe_deleted(&data), format!("deleted the cluster's state in {shown}"));
+        std::fs::remove_dir_all(&data).unwrap();
+        assert_eq!(describe_deleted(&data), format!("deleted {shown}"));
     }
 
     #[test]
