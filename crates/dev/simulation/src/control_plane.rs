@@ -1,7 +1,6 @@
-//! Starts the real components, each under the identity that it has in a cluster, and restarts those that crash.
+//! Starts the real controllers and scheduler, each under the identity that it has in a cluster, and restarts those that crash.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,27 +12,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::informers::LaggingSource;
 use crate::network::Link;
-use crate::store::MemoryStore;
-use crate::world::World;
 use crate::{chance, kubelet, trace};
 
 /// Queues that run on a timer, to notice what no event announces: a silent node, and a change of an aggregated API.
 const PERIODIC: [&str; 2] = ["node_lifecycle_controller", "garbage_collector_discovery"];
-
-/// Returns an administrator's connection once the server is ready.
-pub async fn start_api_server(world: Arc<World>) -> anyhow::Result<Link> {
-    let key = rcgen::KeyPair::generate()?;
-    let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])?.self_signed(&key)?;
-    let store = Arc::new(MemoryStore::new(world.clone()));
-    let mut config = kube_apiserver::Config::new(store, certificate.pem().into(), key.serialize_pem().into());
-    // It must listen, but nothing connects.
-    (config.bind_address, config.secure_port) = (Ipv4Addr::LOCALHOST.into(), 0);
-    config.security.advertise_address = Ipv4Addr::new(192, 0, 2, 1).into();
-    let (server, prepared) = kube_apiserver::prepare(config).await?;
-    tokio::spawn(prepared.run(CancellationToken::new()));
-    server.ready().await;
-    Ok(Link::new(world, server))
-}
 
 /// One life of a component's process.
 #[derive(Clone)]
@@ -47,8 +29,7 @@ struct Process {
 impl Process {
     fn client(&self, actor: &str, user: UserInfo) -> Client {
         let link = self.admin.of(actor, user, Some(self.life.clone()));
-        let source =
-            LaggingSource { world: link.world.clone(), server: link.server.clone(), process: self.name };
+        let source = LaggingSource { world: link.world.clone(), process: self.name };
         Client::new(link.kube(), Arc::new(source), self.informers.clone(), actor)
     }
 

@@ -11,12 +11,16 @@ use crate::state::State;
 
 /// The error names the first object that is not as desired.
 pub fn check(state: &State) -> Result<()> {
+    let ledgers =
+        state.all("Ledger").map(|ledger| (ledger.uid().to_owned(), ledger.metadata.annotations.len()));
+
     // Pods come last: the fault of a workload says more than that of its pod.
     let (pods, others): (Vec<_>, Vec<_>) = state.everything().partition(|object| object.kind == "Pod");
     others
         .iter()
         .chain(&pods)
-        .try_for_each(|object| check_object(state, object).with_context(|| object.to_string()))
+        .try_for_each(|object| check_object(state, object).with_context(|| object.to_string()))?;
+    equal("the operator's cache", &state.operator_cache, &ledgers.collect())
 }
 
 /// With a limit for each index, a failed pod is the record of its index's failures until it is replaced, which a
@@ -72,7 +76,12 @@ fn check_object(state: &State, object: &Object) -> Result<()> {
         "CronJob" => cron_job(state, object),
         "Pod" => pod(state, object),
         "PodDisruptionBudget" => budget(state, object),
-        "Service" if !object.spec["selector"].is_null() => service(state, object),
+        "Service" => service(state, object),
+        "IPAddress" => address(state, object),
+        "CustomResourceDefinition" => {
+            object.condition("Established").map(drop).context("it is not established")
+        }
+        "Ledger" | "Widget" => custom_object(state, object),
         "Endpoints" => state.named("Service", object.name()).map(drop).context("its Service is gone"),
         "PersistentVolumeClaim" | "PersistentVolume" => equal("the phase", object.phase(), "Bound"),
         "Node" => equal("the taints", items(&object.spec["taints"]), &[]),
@@ -203,7 +212,28 @@ fn budget(state: &State, budget: &Object) -> Result<()> {
     statuses(budget, &["disruptionsAllowed"], if expects_pods { (healthy - wanted).max(0) } else { 0 })
 }
 
+fn custom_object(state: &State, object: &Object) -> Result<()> {
+    let mut definitions = state.all("CustomResourceDefinition");
+    ensure!(definitions.any(|crd| crd.spec["names"]["kind"] == object.kind), "its CRD is gone");
+    Ok(())
+}
+
+fn address(state: &State, address: &Object) -> Result<()> {
+    let service =
+        state.named("Service", text(&address.spec["parentRef"]["name"])).context("its Service is gone")?;
+    equal("the cluster IP of its Service", text(&service.spec["clusterIP"]), address.name())
+}
+
 fn service(state: &State, service: &Object) -> Result<()> {
+    let address = text(&service.spec["clusterIP"]);
+    ensure!(
+        matches!(address, "" | "None") || state.named("IPAddress", address).is_some(),
+        "it has no IPAddress"
+    );
+    if service.spec["selector"].is_null() {
+        return Ok(());
+    }
+
     let endpoint = |address: &Value, ports: &Value| format!("{}:{}", text(address), ports[0]["port"]);
     let sorted = |mut endpoints: Vec<String>| {
         endpoints.sort();

@@ -1,4 +1,4 @@
-//! The source of informers: the API server's watch cache, with lag and relists. Each informer lags on its own, so a
+//! The source of informers: an API server's watch cache, with lag and relists. Each informer lags on its own, so a
 //! controller sees the kinds out of step with each other.
 
 use std::collections::VecDeque;
@@ -7,15 +7,15 @@ use std::sync::Arc;
 use client::{Resource, Selection, SourceEvent, WatchSource};
 use futures::StreamExt;
 use futures::stream::BoxStream;
-use kube_apiserver::{Handle, SourceEvent as ServerEvent, Wanted};
+use kube_apiserver::{SourceEvent as ServerEvent, Wanted};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::faults::STALE_FOR;
 use crate::world::World;
 use crate::{chance, trace};
 
 pub struct LaggingSource {
     pub world: Arc<World>,
-    pub server: Handle,
     pub process: &'static str,
 }
 
@@ -31,9 +31,8 @@ impl WatchSource for LaggingSource {
         };
         let watch = Watch {
             world: self.world.clone(),
-            server: self.server.clone(),
             name: format!("{resource} of {}", self.process),
-            events: self.server.list_watch(wanted.clone()).boxed(),
+            events: follow(&self.world, &wanted),
             wanted,
             delayed: VecDeque::new(),
         };
@@ -41,9 +40,24 @@ impl WatchSource for LaggingSource {
     }
 }
 
+/// Lists and watches at one server, and at the next when that crashes.
+fn follow(world: &Arc<World>, wanted: &Wanted) -> BoxStream<'static, ServerEvent> {
+    let connections =
+        futures::stream::repeat((world.clone(), wanted.clone())).then(|(world, wanted)| async move {
+            let server = world.any_api_server();
+
+            // A client asks for a list that is no older than what it has seen.
+            let revision = world.state.lock().revision;
+            let caught_up = server.handle.registry().cache.wait_for(revision, STALE_FOR);
+            server.life.run_until_cancelled(caught_up).await;
+
+            server.handle.list_watch(wanted).take_until(server.life.cancelled_owned())
+        });
+    connections.flatten().boxed()
+}
+
 struct Watch {
     world: Arc<World>,
-    server: Handle,
     name: String,
     wanted: Wanted,
     events: BoxStream<'static, ServerEvent>,
@@ -92,7 +106,7 @@ impl Watch {
         trace::line("fault", format_args!("{} are listed again in {gap:.3?}", self.name));
         self.delayed.clear();
         sleep(gap).await;
-        self.events = self.server.list_watch(self.wanted.clone()).boxed();
+        self.events = follow(&self.world, &self.wanted);
         let ServerEvent::Replace { items, resource_version } = self.events.next().await? else {
             trace::fail(format_args!("the watch of {} began without a list", self.name));
         };

@@ -212,7 +212,7 @@ impl Kubelet {
         if pod.has_ended() {
             let options = json!({"gracePeriodSeconds": 0, "preconditions": {"uid": pod.uid()}});
             return !pod.is_deleting()
-                || pod.metadata.deletion_grace_period_seconds == 0
+                || pod.metadata.deletion_grace_period_seconds == 0 && !pod.metadata.finalizers.is_empty()
                 || self.link.delete(&path, options).await;
         }
         if phase == pod.phase() && is_ready == pod.condition("Ready").is_some() {

@@ -1,10 +1,11 @@
-//! One seed of the control plane's simulation: the real API server, controllers and scheduler in one thread, with
+//! One seed of the control plane's simulation: the real API servers, controllers and scheduler in one thread, with
 //! simulated time, randomness, store, network, kubelets and users.
 //!
-//! `scenario` is the course of a run. `users`, `kubelet` and `provisioner` act through `network`, which injects the
+//! `scenario` is the course of a run. `users`, `kubelet`, `operator` and `provisioner` act through `network`, which injects the
 //! `faults`, as `informers` and `store` do. The store shows every write to the `world`, which checks the `invariants`;
 //! `desired` says what must hold in the end. `os` makes it all follow from the seed.
 
+mod api_servers;
 mod chance;
 mod control_plane;
 mod desired;
@@ -14,6 +15,7 @@ mod invariants;
 mod kubelet;
 mod network;
 mod object;
+mod operator;
 mod os;
 mod provisioner;
 mod scenario;

@@ -1,12 +1,13 @@
-//! The way from a client to the API server, on which requests are delayed or lost, and their senders die.
+//! The way from a client to the API servers, on which requests are delayed or lost, and their senders hang up or die.
 
 use std::io;
 use std::sync::Arc;
+use std::task::Poll;
 
 use apimachinery::user::UserInfo;
 use http::header::{CONTENT_TYPE, USER_AGENT};
 use http::{HeaderValue, Method, Request, Response};
-use kube_apiserver::{Body, Handle};
+use kube_apiserver::Body;
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -20,7 +21,6 @@ use crate::{chance, trace};
 #[derive(Clone)]
 pub struct Link {
     pub world: Arc<World>,
-    pub server: Handle,
     /// Names the client in the trace and to the invariants.
     actor: Arc<str>,
     user: UserInfo,
@@ -31,13 +31,18 @@ pub struct Link {
 
 impl Link {
     /// An administrator's connection, on which nothing is lost.
-    pub fn new(world: Arc<World>, server: Handle) -> Link {
+    pub fn new(world: Arc<World>) -> Link {
         let user = UserInfo::new("admin", &["system:masters"]);
-        Link { world, server, actor: "user".into(), user, is_reliable: true, life: None }
+        Link { world, actor: "user".into(), user, is_reliable: true, life: None }
     }
 
     pub fn named(&self, actor: &str) -> Link {
         Link { actor: actor.into(), ..self.clone() }
+    }
+
+    /// The same user's connection, with faults.
+    pub fn unreliable(&self) -> Link {
+        Link { is_reliable: false, ..self.clone() }
     }
 
     /// A component's connection, with faults.
@@ -70,22 +75,35 @@ impl Link {
         self.write(Method::DELETE, path, "application/json", options).await
     }
 
-    /// Returns whether it succeeded. A user's invalid request ends the run: it would test nothing.
+    /// Returns whether it succeeded.
     async fn write(&self, method: Method, path: &str, content_type: &str, body: Value) -> bool {
+        self.request(method, path, content_type, body).await.is_some_and(|(code, _)| code < 400)
+    }
+
+    /// Returns the answer's code and body, if one arrives. An invalid request on a reliable link ends the run: it would
+    /// test nothing.
+    pub async fn request(
+        &self,
+        method: Method,
+        path: &str,
+        content_type: &str,
+        body: Value,
+    ) -> Option<(u16, Value)> {
         let request = Request::builder().method(&method).uri(path).header(CONTENT_TYPE, content_type);
         let request = request.body(Body::full(body.to_string())).expect("paths are valid");
-        let Ok(response) = self.send(request).await else { return false };
+        let response = self.send(request).await.ok()?;
+
         let code = response.status().as_u16();
+        let answer = response.into_body().collect(usize::MAX).await.unwrap_or_default();
+        let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
         if code >= 400 {
-            let answer = response.into_body().collect(usize::MAX).await.unwrap_or_default();
-            let answer: Value = serde_json::from_slice(&answer).unwrap_or_default();
             let text = format!("{method} {path}: {code} {}", answer["message"]);
             if self.is_reliable && matches!(code, 400 | 415 | 422) {
                 trace::fail(text);
             }
             trace::line(&self.actor, text);
         }
-        code < 400
+        Some((code, answer))
     }
 
     async fn send(&self, request: Request<Body>) -> io::Result<Response<Body>> {
@@ -115,20 +133,39 @@ impl Link {
             return Err(fault("refused"));
         }
         request.headers_mut().extend(HeaderValue::from_str(&self.actor).map(|agent| (USER_AGENT, agent)));
-        let response = ACTOR.scope(self.actor.clone(), self.server.call(request, self.user.clone())).await;
+        let response = self.call(request).await;
         if is_write && self.crashes() {
             return Err(fault("crash after"));
         }
         let is_lost = is_write && self.suffers(|faults| faults.answer_lost);
         let changes_pods = path.contains("/pods") && matches!(method, Method::POST | Method::DELETE);
-        if changes_pods && (is_lost || response.status().is_server_error()) {
+        if changes_pods && (is_lost || response.as_ref().is_none_or(|r| r.status().is_server_error())) {
             self.world.state.lock().misled.insert(self.actor.to_string(), Instant::now());
         }
+        let response = response.ok_or_else(|| fault("connection closed"))?;
         if is_lost {
             return Err(fault("answer lost"));
         }
         self.travel().await;
         Ok(response)
+    }
+
+    /// Returns nothing if the client hangs up or the server crashes.
+    async fn call(&self, request: Request<Body>) -> Option<Response<Body>> {
+        let server = self.world.any_api_server();
+        let call = ACTOR.scope(self.actor.clone(), server.handle.call(request, self.user.clone()));
+        let mut call = std::pin::pin!(server.life.run_until_cancelled(call));
+        let mut waits_left =
+            if self.suffers(|faults| faults.hang_ups) { rand::random_range(0..6) } else { u32::MAX };
+
+        std::future::poll_fn(|context| match call.as_mut().poll(context) {
+            Poll::Pending if waits_left == 0 => Poll::Ready(None),
+            progress => {
+                waits_left = waits_left.saturating_sub(1);
+                progress
+            }
+        })
+        .await
     }
 
     fn suffers(&self, rate: impl FnOnce(&Faults) -> f64) -> bool {

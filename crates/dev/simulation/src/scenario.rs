@@ -9,9 +9,10 @@ use tokio::time::{Instant, sleep};
 
 use crate::control_plane::{self, Controllers};
 use crate::faults::Faults;
+use crate::network::Link;
 use crate::users::Users;
 use crate::world::World;
-use crate::{desired, provisioner, trace};
+use crate::{api_servers, desired, provisioner, trace};
 
 /// Longer than the back-offs of a work queue and of a Job together.
 const RECOVERY_MAX: Duration = Duration::from_secs(3600);
@@ -22,7 +23,8 @@ const QUIET_FOR: Duration = Duration::from_secs(330);
 /// Returns a summary of the run.
 pub async fn run(seed: u64, without: Option<String>) -> anyhow::Result<String> {
     let world = Arc::new(World::default());
-    let admin = control_plane::start_api_server(world.clone()).await?;
+    api_servers::start(&world).await?;
+    let admin = Link::new(world.clone());
     let controllers = Controllers::start(&admin, without);
     control_plane::start_scheduler(&admin);
     provisioner::start(&admin).await;

@@ -16,6 +16,10 @@ pub struct State {
     by_uid: BTreeMap<String, Arc<Object>>,
     /// When each actor last got an error for the creation or deletion of a pod that may have taken effect.
     pub misled: BTreeMap<String, Instant>,
+    /// The store's revision.
+    pub revision: u64,
+    /// How many entries the operator has seen of each ledger, by UID.
+    pub operator_cache: BTreeMap<String, usize>,
 }
 
 /// One write.

@@ -5,20 +5,26 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use crate::faults::Faults;
 use crate::invariants::Invariants;
 use crate::object::Object;
 use crate::state::{Change, State};
-use crate::{os, trace};
+use crate::{chance, os, trace};
 
 /// Several times what any seed needs.
 const WRITES_MAX: u64 = 20_000;
 /// Renewed for ever.
 const HEARTBEATS: [&str; 2] = ["/registry/leases/", "/registry/masterleases/"];
-/// Much of what the API server makes at its start, and nothing that the invariants read.
-const UNREAD: [&str; 4] =
-    ["/registry/clusterrole", "/registry/role", "/registry/flowschemas/", "/registry/apiregistration"];
+/// Locks and much of what the API server makes at its start: nothing that the invariants read.
+const UNREAD: [&str; 5] = [
+    "/registry/clusterrole",
+    "/registry/role",
+    "/registry/flowschemas/",
+    "/registry/apiregistration",
+    "/registry/isopod-locks/",
+];
 
 #[derive(Default)]
 pub struct World {
@@ -28,6 +34,16 @@ pub struct World {
     /// Marked with each change of the state.
     pub changed: watch::Sender<()>,
     pub activity: Mutex<Activity>,
+    /// Those that are ready.
+    pub api_servers: Mutex<Vec<ApiServer>>,
+}
+
+/// One life of an API server.
+#[derive(Clone)]
+pub struct ApiServer {
+    pub number: u8,
+    pub handle: kube_apiserver::Handle,
+    pub life: CancellationToken,
 }
 
 #[derive(Clone, Default)]
@@ -41,6 +57,11 @@ pub struct Activity {
 }
 
 impl World {
+    /// Chooses a server as a load balancer does.
+    pub fn any_api_server(&self) -> ApiServer {
+        chance::any(self.api_servers.lock().iter()).expect("only one of the servers crashes").clone()
+    }
+
     pub fn happens(&self, rate: impl FnOnce(&Faults) -> f64) -> bool {
         rand::random_bool(rate(&self.faults.lock()))
     }

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::sync::Mutex;
 
 /// Each subject once.
-const SEEDS: &str = "0-7";
+const SEEDS: &str = "0-9";
 const TRACE_LINES: usize = 40;
 
 struct Run {

@@ -9,12 +9,12 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 
 use super::Judged;
-use crate::faults::STALE_FOR;
+use crate::faults::{CACHE_LAG_MAX, STALE_FOR};
 use crate::object::{Object, number};
 use crate::state::{Change, State};
 
 /// The longest time from an eviction's look at the budget to its deletion of the pod.
-const EVICTION_TAKES: Duration = Duration::from_millis(100);
+const EVICTION_TAKES: Duration = CACHE_LAG_MAX.saturating_mul(4);
 
 #[derive(Default)]
 pub struct Budgets {

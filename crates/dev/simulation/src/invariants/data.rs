@@ -12,7 +12,7 @@ use crate::state::{Change, State};
 
 /// From the collector's reading of an owner to its deletion of the dependent, on a slow network. A deletion cannot have
 /// a precondition on another object, so a user who turns from deleting in the foreground to orphaning may come too late.
-const IN_FLIGHT: Duration = Duration::from_secs(1);
+const IN_FLIGHT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub struct Data {

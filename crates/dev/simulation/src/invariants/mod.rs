@@ -4,9 +4,11 @@
 mod budgets;
 mod data;
 mod jobs;
+pub mod ledgers;
 mod nodes;
 mod ordinals;
 mod rollouts;
+mod services;
 
 use std::collections::BTreeMap;
 
@@ -40,6 +42,8 @@ impl Invariants {
         let judged = &mut self.judged;
         self.data.check(state, change, judged)?;
         nodes::check(state, change, judged)?;
+        services::check(state, change, judged)?;
+        ledgers::check(change, judged)?;
         ordinals::check_members(change)?;
         self.budgets.check(state, change, judged)?;
         self.jobs.check(state, change, judged)?;

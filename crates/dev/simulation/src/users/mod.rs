@@ -1,9 +1,11 @@
 //! What users do. A seed keeps to one or two subjects, so that its few actions meet each other.
 
 mod custom_resources;
+mod ledgers;
 mod manifests;
 mod nodes;
 mod pods;
+mod services;
 mod workloads;
 
 use std::sync::Arc;
@@ -14,21 +16,24 @@ use tokio::time::sleep;
 use crate::chance::{self, one_of};
 use crate::network::Link;
 use crate::object::Object;
-use crate::{kubelet, trace};
+use crate::{kubelet, operator, trace};
+use ledgers::Ledgers;
 use manifests::{NAMESPACE, OTHER_NAMESPACE, path};
 use nodes::Nodes;
 use workloads::Workload;
 
 const ACTIONS: usize = 24;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 enum Subject {
     Workload(Workload),
     CustomResources,
+    Ledgers,
+    Services,
 }
 
 /// Consecutive seeds take these in turn as their first subject.
-const SUBJECTS: [Subject; 8] = [
+const SUBJECTS: [Subject; 10] = [
     Subject::Workload(Workload::Deployment),
     Subject::Workload(Workload::Job),
     Subject::Workload(Workload::StatefulSet),
@@ -37,12 +42,15 @@ const SUBJECTS: [Subject; 8] = [
     Subject::Workload(Workload::Deployment),
     Subject::Workload(Workload::Job),
     Subject::Workload(Workload::CronJob),
+    Subject::Ledgers,
+    Subject::Services,
 ];
 
 pub struct Users {
     admin: Link,
     subjects: [Subject; 2],
     nodes: Nodes,
+    ledgers: Ledgers,
 }
 
 fn find(admin: &Link, kind: &str, name: &str) -> Option<Arc<Object>> {
@@ -60,7 +68,11 @@ impl Users {
         let first = SUBJECTS[(seed % SUBJECTS.len() as u64) as usize];
         let subjects = [first, one_of([first, one_of(SUBJECTS)])];
         trace::line("simulation", format_args!("{subjects:?}"));
-        Users { nodes: Nodes::new(admin.clone()), admin, subjects }
+
+        if subjects.contains(&Subject::Ledgers) {
+            tokio::spawn(operator::run(admin.named("operator")));
+        }
+        Users { nodes: Nodes::new(admin.clone()), ledgers: Ledgers::default(), admin, subjects }
     }
 
     pub async fn act(&mut self) {
@@ -74,6 +86,8 @@ impl Users {
                         .delete(&path("Namespace", one_of([NAMESPACE, OTHER_NAMESPACE])), json!({}))
                         .await;
                 }
+                Subject::Ledgers => self.ledgers.act(&self.admin).await,
+                Subject::Services => services::act(&self.admin).await,
                 Subject::CustomResources => custom_resources::act(&self.admin).await,
                 Subject::Workload(workload) if !workload.exists(&self.admin) => {
                     workload.create(&self.admin).await

@@ -27,7 +27,7 @@ pub struct Nodes {
 
 /// Evicts all at once, so that they race for a budget.
 pub async fn evict(admin: &Link, pods: &[Arc<Object>]) {
-    let link = admin.named("eviction");
+    let link = admin.named("eviction").unreliable();
     let mut evictions = Vec::new();
     for pod in pods {
         let (link, path) = (&link, format!("{}/eviction", path("Pod", pod.name())));

@@ -31,6 +31,10 @@ pub async fn act(admin: &Link, nodes: &Nodes, workload: Workload) {
             stranger["metadata"]["name"] = format!("{app}-backup").into();
             admin.post(&path("Pod", ""), stranger).await;
         }
+        // A forced deletion gives up the promise that an ordinal or an index runs only once.
+        8 if matches!(workload, Workload::Deployment | Workload::DaemonSet) => {
+            admin.unreliable().delete(&path("Pod", pod.name()), json!({"gracePeriodSeconds": 0})).await;
+        }
         _ => {
             admin.delete(&path("Pod", pod.name()), json!({})).await;
         }

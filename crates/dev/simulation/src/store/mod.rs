@@ -1,19 +1,26 @@
 //! A store in memory, which shows each write to the world. The real one has a thread, and a simulation of its own.
 
+mod connection;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use parking_lot::Mutex;
 use storage::{
     Change, Error, Event, EventBatch, Expect, KeyRange, KeyValue, LeaseId, RangeRequest, RangeResponse,
-    Revision, Store, WatchStream, WriteOutcome, WriteRequest,
+    Revision, WatchStream, WriteOutcome, WriteRequest,
 };
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::trace;
+use crate::chance;
+use crate::faults::CACHE_LAG_MAX;
 use crate::world::World;
+pub use connection::Connection;
 
 tokio::task_local! {
     /// Whose request the API server is handling.
@@ -33,7 +40,11 @@ struct Contents {
     /// Every write, from revision 2 on.
     history: Vec<Event>,
     compacted: Revision,
-    watchers: Vec<(KeyRange, UnboundedSender<Result<EventBatch, Error>>)>,
+    /// They get each batch with the time of its write.
+    watchers: Vec<(KeyRange, UnboundedSender<(Instant, EventBatch)>)>,
+    /// With the signal that renews each.
+    leases: BTreeMap<LeaseId, Arc<Notify>>,
+    last_lease: LeaseId,
 }
 
 fn apply(keys: &mut Keys, event: &Event) {
@@ -80,7 +91,7 @@ impl Contents {
         };
         apply(&mut self.keys, &event);
         self.watchers.retain(|(range, watcher)| {
-            let batch = || Ok(EventBatch { events: vec![event.clone()], revision });
+            let batch = || (Instant::now(), EventBatch { events: vec![event.clone()], revision });
             !watcher.is_closed() && (!range.contains(event.key()) || watcher.unbounded_send(batch()).is_ok())
         });
         self.history.push(event);
@@ -89,22 +100,11 @@ impl Contents {
 }
 
 impl MemoryStore {
-    pub fn new(world: Arc<World>) -> MemoryStore {
-        MemoryStore { world, contents: Mutex::default() }
+    pub fn new(world: Arc<World>) -> Arc<MemoryStore> {
+        Arc::new(MemoryStore { world, contents: Mutex::default() })
     }
 
-    fn may_fail(&self, actor: &str, key: &Bytes, when: &str) -> Result<(), Error> {
-        if !self.world.happens(|faults| faults.store_fails / 2.0) {
-            return Ok(());
-        }
-        trace::line("fault", format_args!("the store fails {when} {actor} writes {key:?}"));
-        Err(Error::Unavailable("simulated".to_owned()))
-    }
-}
-
-#[async_trait::async_trait]
-impl Store for MemoryStore {
-    async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
+    fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
         let contents = self.contents.lock();
         let current = contents.revision();
         let mut kvs = match request.revision {
@@ -130,57 +130,79 @@ impl Store for MemoryStore {
         Ok(RangeResponse { kvs, more, count, revision: current })
     }
 
-    async fn write(&self, request: WriteRequest) -> Result<WriteOutcome, Error> {
-        // Lets other requests come between the API server's read and its write.
-        tokio::time::sleep(Duration::from_millis(1)).await;
-        let actor = ACTOR.try_with(Arc::clone).unwrap_or_else(|_| "kube-apiserver".into());
-        let key = request.key.clone();
-        self.may_fail(&actor, &key, "before")?;
+    fn write(&self, actor: &str, request: WriteRequest) -> Result<WriteOutcome, Error> {
         let mut contents = self.contents.lock();
-        let outcome = contents.write(request);
-        if let WriteOutcome::Written { .. } = outcome {
-            self.world.written(&actor, &key, contents.keys.get(&key).map(|kv| &kv.value));
+        if let Change::Put { lease, .. } = request.change
+            && lease != 0
+            && !contents.leases.contains_key(&lease)
+        {
+            return Err(Error::LeaseNotFound);
         }
-        self.may_fail(&actor, &key, "after")?;
+
+        let key = request.key.clone();
+        let outcome = contents.write(request);
+        if let WriteOutcome::Written { revision } = outcome {
+            self.world.state.lock().revision = revision.unsigned_abs();
+            self.world.written(actor, &key, contents.keys.get(&key).map(|kv| &kv.value));
+        }
         Ok(outcome)
     }
 
-    async fn watch(&self, range: KeyRange, from: Revision) -> Result<WatchStream, Error> {
+    fn watch(&self, range: KeyRange, from: Revision) -> Result<WatchStream, Error> {
         let mut contents = self.contents.lock();
         contents.still_has(from)?;
         let missed = &contents.history[contents.history.partition_point(|event| event.revision() < from)..];
         let events: Vec<Event> = missed.iter().filter(|event| range.contains(event.key())).cloned().collect();
         let (watcher, stream) = unbounded();
         if !events.is_empty() {
-            let _ = watcher.unbounded_send(Ok(EventBatch { events, revision: contents.revision() }));
+            let _ = watcher
+                .unbounded_send((Instant::now(), EventBatch { events, revision: contents.revision() }));
         }
         contents.watchers.push((range, watcher));
-        Ok(Box::pin(stream))
+
+        let world = self.world.clone();
+        Ok(Box::pin(stream.then(move |(written, batch)| {
+            let lags = world.happens(|faults| faults.cache_lags);
+            async move {
+                if lags {
+                    sleep_until(written + chance::up_to(CACHE_LAG_MAX / chance::one_of([1, 30]))).await;
+                }
+                Ok(batch)
+            }
+        })))
     }
 
-    async fn revision(&self) -> Result<Revision, Error> {
-        Ok(self.contents.lock().revision())
+    fn grant(self: &Arc<Self>, ttl: Duration) -> LeaseId {
+        let renewed = Arc::new(Notify::new());
+        let mut contents = self.contents.lock();
+        contents.last_lease += 1;
+        let lease = contents.last_lease;
+        contents.leases.insert(lease, renewed.clone());
+
+        let store = self.clone();
+        tokio::spawn(async move {
+            while timeout(ttl, renewed.notified()).await.is_ok() {}
+            // Its holder may have revoked it already.
+            let _ = store.revoke(lease);
+        });
+        lease
     }
 
-    async fn compact(&self, revision: Revision) -> Result<(), Error> {
-        self.contents.lock().compacted = revision;
+    fn renew(&self, lease: LeaseId) -> Result<(), Error> {
+        self.contents.lock().leases.get(&lease).ok_or(Error::LeaseNotFound)?.notify_one();
         Ok(())
     }
 
-    /// No lease ends within a run: the API server stays, and events are not stored.
-    async fn lease_grant(&self, _ttl_seconds: i64) -> Result<LeaseId, Error> {
-        Ok(1)
-    }
+    fn revoke(&self, lease: LeaseId) -> Result<(), Error> {
+        let mut contents = self.contents.lock();
+        contents.leases.remove(&lease).ok_or(Error::LeaseNotFound)?;
+        let keys: Vec<Bytes> =
+            contents.keys.values().filter(|kv| kv.lease == lease).map(|kv| kv.key.clone()).collect();
+        drop(contents);
 
-    async fn lease_keep_alive(&self, _: LeaseId) -> Result<(), Error> {
+        for key in keys {
+            self.write("store", WriteRequest { key, expect: Expect::Anything, change: Change::Delete })?;
+        }
         Ok(())
-    }
-
-    async fn lease_revoke(&self, _: LeaseId) -> Result<(), Error> {
-        Ok(())
-    }
-
-    async fn size_bytes(&self) -> Result<u64, Error> {
-        Ok(self.contents.lock().keys.values().map(|kv| kv.value.len() as u64).sum())
     }
 }
