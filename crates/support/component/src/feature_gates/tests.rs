@@ -52,7 +52,7 @@ fn a_setting_is_honoured_named_in_a_warning_or_refused() {
         (Kubelet, "RotateKubeletServerCertificate=false", Ok("always on")),
         (Proxy, "EnvFiles=false", Ok("always on")),
         (Kubelet, "AllAlpha=true", Ok("MemoryQoS")),
-        (ApiServer, "AllBeta=true", Ok("PodCertificateRequest")),
+        (ApiServer, "AllBeta=true", Ok("StorageVersionMigrator")),
         (Proxy, "Nonsense=true", Err("unrecognized feature gate: Nonsense")),
         (Kubelet, "MinimumKubeletVersion=false", Err("unrecognized feature gate: MinimumKubeletVersion")),
         (
@@ -63,7 +63,7 @@ fn a_setting_is_honoured_named_in_a_warning_or_refused() {
         (Scheduler, "WatchList=yes", Err("WatchList without true or false")),
         (Scheduler, "WatchList", Err("WatchList without true or false")),
         (Scheduler, "AllowServiceExternalIPs=false", Err("AllowServiceExternalIPs=false is not supported")),
-        (ApiServer, "PodCertificateRequest=1", Err("PodCertificateRequest=true is not supported")),
+        (ApiServer, "PodCertificateRequest=1", Ok("")),
         (ApiServer, "AllAlpha=true", Err("AllAlpha=true is not supported")),
         (ApiServer, "AllBeta=false", Err("AllBeta=false is not supported")),
         (Kubelet, "EnvFiles=false", Err("EnvFiles=false is not supported")),
