@@ -27,10 +27,12 @@ use self::versions::{Context, SamePaths};
 use crate::codec::{self, Strictness};
 use crate::schema::Schema;
 use crate::status::{Cause, FieldError, Status, quote};
+use crate::validation::ANNOTATIONS_MAX_BYTES;
 use crate::{field_path, schema};
 
 /// More updating managers than this are folded into one called `ancient-changes`.
 pub const MAX_UPDATE_MANAGERS: usize = 10;
+const ANCIENT_CHANGES: &str = "ancient-changes";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// The field manager and context of a write.
@@ -173,7 +175,18 @@ fn entries(object: &Value) -> Option<Vec<Entry>> {
         None | Some(Value::Null) => return Some(vec![]),
         Some(list) => list.as_array()?,
     };
-    list.iter().map(Entry::parse).collect()
+    parse_entries(list)
+}
+
+/// Of several entries of one manager, as a client that renames managers may send them, the last one counts.
+fn parse_entries(list: &[Value]) -> Option<Vec<Entry>> {
+    let mut entries: Vec<Entry> = Vec::with_capacity(list.len());
+    for value in list {
+        let entry = Entry::parse(value)?;
+        entries.retain(|earlier| !earlier.same_owner(&entry));
+        entries.push(entry);
+    }
+    Some(entries)
 }
 
 fn take_managed_fields(object: &mut Value) -> Option<Value> {
@@ -297,10 +310,9 @@ pub fn update_across(
         vec![]
     } else {
         let sent = match sent {
-            Some(list) if !untouched => list
-                .as_array()
-                .and_then(|l| l.iter().map(Entry::parse).collect::<Option<Vec<Entry>>>())
-                .filter(|l| !l.is_empty()),
+            Some(list) if !untouched => {
+                list.as_array().and_then(|l| parse_entries(l)).filter(|l| !l.is_empty())
+            }
             _ => None,
         };
         sent.or_else(|| live.and_then(entries)).unwrap_or_default()
@@ -310,7 +322,11 @@ pub fn update_across(
         return;
     }
     let nothing = if live.is_none() { schema.blank() } else { Value::Null };
-    give_changes(&mut managers, live.unwrap_or(&nothing), new, Context { writer, schema, versions });
+    let context = Context { writer, schema, versions };
+    if schema.is_custom() {
+        context.follow_schema(&mut managers);
+    }
+    give_changes(&mut managers, live.unwrap_or(&nothing), new, context);
     cap(&mut managers);
     put_managed_fields(new, managers);
 }
@@ -369,6 +385,8 @@ fn cap(managers: &mut Vec<Entry>) {
         return;
     }
     updaters.sort();
+    // An entry that was folded before takes in the others, so that a version never has two of them.
+    updaters.sort_by_key(|(_, manager, _)| manager != ANCIENT_CHANGES);
     let mut buckets: Vec<(String, usize)> = vec![];
     let mut gone = vec![];
     for (time, _, i) in updaters {
@@ -381,7 +399,7 @@ fn cap(managers: &mut Vec<Entry>) {
             Some((_, first)) => {
                 let fields = std::mem::take(&mut managers[i].fields);
                 let bucket = &mut managers[*first];
-                bucket.manager = "ancient-changes".into();
+                bucket.manager = ANCIENT_CHANGES.into();
                 bucket.subresource.clear();
                 bucket.time = (!time.is_empty()).then_some(time);
                 set::union(&mut bucket.fields, &fields);
@@ -437,6 +455,7 @@ pub fn apply_across(
         Some(None) => return Err(Status::internal("failed to decode managed fields")),
     };
     let before = managers.clone();
+    context.follow_schema(&mut managers);
     if managers.is_empty() && live.is_some() {
         let first = Writer { manager: "before-first-apply", ..*writer };
         give_changes(&mut managers, &schema.blank(), &base, Context { writer: &first, schema, versions });
@@ -562,13 +581,28 @@ fn last_applied_fields(live: &Value, schema: &Schema, writer: &Writer<'_>) -> Se
 }
 
 /// Keeps the annotation of client-side apply current, so that either way of applying may be used next.
+/// It is dropped if it does not fit, since server-side apply is the remedy for objects that are too large for it.
 fn refresh_last_applied(new: &mut Value, config: &Value) {
-    if new["metadata"]["annotations"][LAST_APPLIED].is_string() {
-        let mut config = config.clone();
-        if let Some(Value::Object(annotations)) = config.pointer_mut("/metadata/annotations") {
-            annotations.remove(LAST_APPLIED);
-        }
-        new["metadata"]["annotations"][LAST_APPLIED] = Value::String(format!("{config}\n"));
+    let Some(Value::Object(annotations)) = new.pointer_mut("/metadata/annotations") else { return };
+    if annotations.get(LAST_APPLIED).and_then(Value::as_str).is_none_or(str::is_empty) {
+        return;
+    }
+
+    let mut config = config.clone();
+    if let Some(Value::Object(applied)) = config.pointer_mut("/metadata/annotations") {
+        applied.remove(LAST_APPLIED);
+    }
+    annotations.insert(LAST_APPLIED.to_owned(), format!("{config}\n").into());
+
+    let size: usize =
+        annotations.iter().map(|(key, value)| key.len() + value.as_str().map_or(0, str::len)).sum();
+    if size > ANNOTATIONS_MAX_BYTES {
+        annotations.remove(LAST_APPLIED);
+    }
+    if annotations.is_empty()
+        && let Some(metadata) = new["metadata"].as_object_mut()
+    {
+        metadata.remove("annotations");
     }
 }
 

@@ -230,3 +230,105 @@ fn apply_tracks_fields_of_custom_resources() {
             "f:free": {".": {}, "f:list": {}, "f:b": {}}}})
     );
 }
+
+/// A custom resource's schema whose `spec` is a map, or else a list, with this type of merging.
+fn schema_of_spec(is_map: bool, merging: &str) -> std::sync::Arc<Schema> {
+    let spec = match is_map {
+        true => {
+            json!({"type": "object", "additionalProperties": {"type": "string"}, "x-kubernetes-map-type": merging})
+        }
+        false => json!({"type": "array", "items": {"type": "string"}, "x-kubernetes-list-type": merging}),
+    };
+    Schema::custom(&json!({"type": "object", "properties": {"spec": spec}}))
+}
+
+#[test]
+fn the_owner_of_a_member_owns_a_map_or_list_that_becomes_atomic() {
+    for (merging, first, second) in
+        [("granular", json!({"a": "1"}), json!({"b": "2"})), ("set", json!(["a"]), json!(["b"]))]
+    {
+        let granular = schema_of_spec(first.is_object(), merging);
+        let atomic = schema_of_spec(first.is_object(), "atomic");
+        let live = apply(None, &object(first), &granular, &writer("one", T1), false).unwrap();
+        let mut second = object(second);
+
+        let error = apply(Some(&live), &second, &atomic, &writer("two", T2), false).unwrap_err();
+        assert!(error.message.ends_with(r#"conflict with "one": .spec"#), "{error}");
+
+        update(Some(&live), &mut second, &atomic, &writer("two", T2));
+        assert_eq!(owned(&second, "one"), Value::Null);
+    }
+}
+
+#[test]
+fn applying_null_keeps_the_members_of_other_managers() {
+    for (merging, spec) in [("granular", json!({"a": "1"})), ("set", json!(["a"]))] {
+        let schema = schema_of_spec(spec.is_object(), merging);
+        let live = apply(None, &object(spec.clone()), &schema, &writer("one", T1), false).unwrap();
+
+        let new = apply(Some(&live), &object(Value::Null), &schema, &writer("two", T2), false).unwrap();
+        assert_eq!(new["spec"], spec);
+    }
+}
+
+#[test]
+fn reordered_elements_do_not_overtake_those_of_other_managers() {
+    let schema = schema_of_spec(false, "set");
+    let list = |letters: &str| object(json!(letters.chars().collect::<Vec<_>>()));
+    for (live, config, want) in
+        [("axb", "ba", "xba"), ("axb", "anb", "axnb"), ("axbyc", "cab", "xycab"), ("aax", "a", "ax")]
+    {
+        assert_eq!(merge(&list(live), &list(config), &schema), list(want));
+    }
+}
+
+#[test]
+fn an_update_that_removes_a_duplicate_owns_the_remaining_element() {
+    let with = |containers: Value| object(json!({"template": {"spec": {"containers": containers}}}));
+    let mut live = with(json!([{"name": "a"}, {"name": "a"}]));
+    update(None, &mut live, deployment(), &writer("one", T1));
+
+    let mut new = with(json!([{"name": "a", "image": "i"}]));
+    update(Some(&live), &mut new, deployment(), &writer("two", T2));
+    assert!(owned(&new, "two").to_string().contains("f:image"));
+}
+
+#[test]
+fn a_manager_that_is_renamed_to_another_replaces_it() {
+    let live =
+        apply(None, &applied(json!({"replicas": 1})), deployment(), &writer("one", T1), false).unwrap();
+    let live = apply(Some(&live), &applied(json!({"paused": true})), deployment(), &writer("two", T2), false)
+        .unwrap();
+
+    let mut new = live.clone();
+    new["metadata"]["managedFields"][1]["manager"] = "one".into();
+    update(Some(&live), &mut new, deployment(), &writer("editor", T2));
+    assert_eq!(owned(&new, "one"), owned(&live, "two"));
+}
+
+#[test]
+fn folding_managers_within_one_second_leaves_no_field_unowned() {
+    let mut live = object(json!({"replicas": 0}));
+    update(None, &mut live, deployment(), &writer("a", T1));
+    for i in 0..20 {
+        let mut new = live.clone();
+        new["metadata"]["labels"][format!("label{i}")] = "x".into();
+        update(Some(&live), &mut new, deployment(), &writer(&format!("a{i}"), T1));
+        live = new;
+    }
+
+    let managed = live["metadata"]["managedFields"].to_string();
+    assert_eq!(managed.matches(ANCIENT_CHANGES).count(), 1);
+    assert!((0..20).all(|i| managed.contains(&format!("f:label{i}\""))));
+}
+
+#[test]
+fn the_last_applied_annotation_is_dropped_when_it_becomes_too_large() {
+    let mut live = object(json!({}));
+    live["metadata"]["annotations"][LAST_APPLIED] = "{}".into();
+    let config = object(json!({"a": "x".repeat(ANNOTATIONS_MAX_BYTES)}));
+
+    let new = apply(Some(&live), &config, &schema_of_spec(true, "granular"), &writer("kubectl", T1), false)
+        .unwrap();
+    assert!(new["metadata"]["annotations"].is_null());
+}

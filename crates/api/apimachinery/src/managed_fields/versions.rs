@@ -68,6 +68,14 @@ impl Context<'_> {
         Ok(object)
     }
 
+    /// Adapts the managers' fields to maps and lists that have become atomic.
+    pub fn follow_schema(&self, managers: &mut [Entry]) {
+        for entry in managers {
+            let schema = self.versions.schema(&entry.api_version).unwrap_or(self.schema);
+            walk::collapse_atomic(&mut entry.fields, schema);
+        }
+    }
+
     pub fn compare(&self, old: &Value, new: &Value, schema: &Schema) -> Changes {
         let mut comparison = walk::compare(old, new, schema);
         for part in [&mut comparison.removed, &mut comparison.modified, &mut comparison.added] {

@@ -1,7 +1,7 @@
 //! Schema-driven traversals: collecting field sets, comparing, merging and removing.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
 use smallvec::SmallVec;
@@ -339,6 +339,10 @@ fn differ(old: Option<&Value>, new: Option<&Value>, schema: Option<&Schema>) -> 
                     (Membership::Same, Comparison::default())
                 } else if in_old.len() <= 1 && in_new.len() <= 1 {
                     differ(in_old.first().copied(), in_new.first().copied(), schema)
+                } else if let [only] = in_new[..] {
+                    differ(None, Some(only), schema)
+                } else if let [only] = in_old[..] {
+                    (Membership::Added, differ(Some(only), None, schema).1)
                 } else {
                     // Duplicates are owned as one.
                     let membership = match (in_old.is_empty(), in_new.is_empty()) {
@@ -367,6 +371,14 @@ fn overlay(live: Option<&Value>, config: Option<&Value>, schema: Option<&Schema>
         (None, Some(config)) => (&Value::Null, config),
         (Some(live), Some(config)) => (live, config),
     };
+
+    // Null names no member, as an empty map or list does. It must not remove the members of other managers.
+    let has_members = live.as_object().is_some_and(|map| !map.is_empty())
+        || live.as_array().is_some_and(|list| !list.is_empty());
+    if config.is_null() && has_members && !matches!(shape(schema, live), Shape::Leaf) {
+        return live.clone();
+    }
+
     match (shape(schema, config), config) {
         (Shape::Object(schema), Value::Object(theirs)) => {
             let mut out = live.as_object().cloned().unwrap_or_default();
@@ -403,14 +415,15 @@ fn overlay_list(shape: Shape<'_>, ours: &[Value], theirs: &[Value]) -> Value {
         }
     };
     let mut out = Vec::with_capacity(ours.len().max(applied.len()));
-    let mut next = applied.iter().peekable();
+    let in_live: BTreeSet<&String> = ours.iter().map(|(element, ..)| element).collect();
+    let mut next = applied.iter();
     for (element, value, _) in &ours {
         if !in_applied(element) {
             out.push((*value).clone());
             continue;
         }
-        // Everything applied up to and including this element comes now, unless it has come already.
-        if next.clone().any(|(e, ..)| e == element) {
+        // An element of both lists keeps its place only if it is the next of them in the applied order.
+        if next.clone().map(|(e, ..)| e).find(|e| in_live.contains(e)) == Some(element) {
             for (e, ..) in next.by_ref() {
                 out.push(merged(e));
                 if e == element {
@@ -476,4 +489,24 @@ pub fn with_named_fields(fields: &Set, schema: Option<&Schema>) -> Set {
         set::insert(&mut out, element.clone(), declared || set::is_member(node), children);
     }
     out
+}
+
+/// Makes the owner of any part of an atomic map or list the owner of the whole. Such parts are left from an earlier
+/// schema, in which the value was granular.
+pub(super) fn collapse_atomic(fields: &mut Set, schema: &Schema) {
+    for (element, node) in fields {
+        let Some(node) = node.as_object_mut().filter(|node| !node.is_empty()) else { continue };
+        let below = match element.strip_prefix("f:") {
+            Some(name) => schema.member(name),
+            None => schema.items(),
+        };
+
+        match below {
+            Some(below) if below.atomic() || matches!(below.kind, Kind::List(_, ListType::Atomic)) => {
+                node.clear()
+            }
+            Some(below) => collapse_atomic(node, below),
+            None => {}
+        }
+    }
 }
