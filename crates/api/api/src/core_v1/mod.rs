@@ -106,10 +106,7 @@ pub static RULES: &[Rules] = &[
         validate: service::validate,
         validate_update: service::validate_update,
         validate_status_update: service::validate_status,
-        prepare_for_create: |service| {
-            service.put("status", serde_json::json!({"loadBalancer": {}}));
-            service::agree_on_addresses(service, None);
-        },
+        prepare_for_create: service::prepare_for_create,
         prepare_for_update: service::prepare_for_update,
         name: meta::label_name,
         create_on_update: true,

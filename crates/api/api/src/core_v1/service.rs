@@ -72,7 +72,12 @@ pub fn prepare_for_update(new: &mut Value, old: &Value) {
             new.copy_from(old, "spec.ipFamilies");
         }
     }
-    if needs_node_ports(&was) && needs_node_ports(&is) {
+    // A load balancer that turns allocation off gives up the node ports that it omits.
+    let allocates = |service: &Value| match service.text("spec.type") {
+        "LoadBalancer" => service.at("spec.allocateLoadBalancerNodePorts").as_bool().unwrap_or(true),
+        kind => kind == "NodePort",
+    };
+    if allocates(old) && allocates(new) {
         keep_node_ports(new, old);
     }
     let health = |service: &Value| {
@@ -111,8 +116,24 @@ pub fn prepare_for_update(new: &mut Value, old: &Value) {
     if external(old) && !external(new) && unchanged("spec.externalTrafficPolicy", new) {
         new.remove("spec.externalTrafficPolicy");
     }
-    if was != "ExternalName" && is == "ExternalName" && unchanged("spec.internalTrafficPolicy", new) {
-        new.remove("spec.internalTrafficPolicy");
+    if is != "LoadBalancer" {
+        new.remove("status.loadBalancer.ingress");
+    }
+    drop_unused_traffic_policy(new);
+}
+
+pub fn prepare_for_create(service: &mut Value) {
+    service.put("status", json!({"loadBalancer": {}}));
+    agree_on_addresses(service, None);
+    drop_unused_traffic_policy(service);
+}
+
+/// An ExternalName Service is not proxied. An unknown policy is left for validation to refuse.
+fn drop_unused_traffic_policy(service: &mut Value) {
+    if service.text("spec.type") == "ExternalName"
+        && matches!(service.text("spec.internalTrafficPolicy"), "Cluster" | "Local")
+    {
+        service.remove("spec.internalTrafficPolicy");
     }
 }
 
@@ -718,5 +739,34 @@ mod tests {
         assert_eq!(bare.int("spec.ports"), 0);
         assert_eq!(bare["spec"]["ports"][0]["nodePort"], 30000);
         assert_eq!(bare["spec"]["clusterIP"], "10.0.0.1");
+    }
+
+    #[test]
+    fn a_load_balancer_without_allocation_gives_up_omitted_node_ports() {
+        let old = json!({"spec": {"type": "LoadBalancer", "ports": [{"port": 80, "nodePort": 30001}]}});
+        for (allocates, want) in [(true, 30001), (false, 0)] {
+            let mut new = json!({"spec": {"type": "LoadBalancer", "allocateLoadBalancerNodePorts": allocates,
+                "ports": [{"port": 80}]}});
+            prepare_for_update(&mut new, &old);
+            assert_eq!(new.list("spec.ports")[0].int("nodePort"), want);
+        }
+    }
+
+    #[test]
+    fn a_former_load_balancer_loses_its_external_addresses() {
+        let old = json!({"spec": {"type": "LoadBalancer"},
+            "status": {"loadBalancer": {"ingress": [{"ip": "192.0.2.1"}]}}});
+        let mut new = old.clone();
+        new.put("spec.type", "ClusterIP");
+
+        prepare_for_update(&mut new, &old);
+        assert_eq!(new["status"], json!({"loadBalancer": {}}));
+    }
+
+    #[test]
+    fn an_external_name_has_no_internal_traffic_policy() {
+        let mut service = json!({"spec": {"type": "ExternalName", "internalTrafficPolicy": "Cluster"}});
+        prepare_for_create(&mut service);
+        assert_eq!(service["spec"], json!({"type": "ExternalName"}));
     }
 }
