@@ -1,5 +1,6 @@
 //! Custom resource definitions.
 
+pub mod conditions;
 mod schema;
 mod validation;
 

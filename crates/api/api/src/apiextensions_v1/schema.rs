@@ -37,9 +37,7 @@ pub fn check(errors: &mut Errors, schema: &Value, path: &Path<'_>, with_status: 
     let unreadable = unreadable(schema, 0);
     let mut structure = Errors::new();
     if unreadable.is_none() {
-        structural(&mut structure, schema, Level::Root, path, 0);
-        counterparts(&mut structure, schema, Some(schema), &path.to_string(), &path.to_string(), 0);
-        structure.sort_by_cached_key(ToString::to_string);
+        structure = violations(schema, path);
         if structure.is_empty() {
             defaults(&mut structure, schema, path, false, 0);
         }
@@ -58,6 +56,15 @@ pub fn check(errors: &mut Errors, schema: &Value, path: &Path<'_>, with_status: 
     if let Some(why) = unreadable.filter(|_| errors.len() == before) {
         errors.invalid(path, "", why);
     }
+}
+
+/// Why a schema is not structural.
+pub fn violations(schema: &Value, path: &Path<'_>) -> Errors {
+    let mut structure = Errors::new();
+    structural(&mut structure, schema, Level::Root, path, 0);
+    counterparts(&mut structure, schema, Some(schema), &path.to_string(), &path.to_string(), 0);
+    structure.sort_by_cached_key(ToString::to_string);
+    structure
 }
 
 /// The error for root fields that are not allowed with the status subresource.

@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use super::conditions::{APPROVED, Approval, has_invalid_ca_bundle};
 use super::schema;
 use crate::admissionregistration_v1::client_config;
 use crate::check::{self, Errors, Report};
@@ -388,59 +389,25 @@ fn subresources(errors: &mut Errors, subresources: &Value, path: &Path<'_>) {
     }
 }
 
-const APPROVED: &str = "api-approved.kubernetes.io";
-
-/// The API approval state of a CRD in a protected Kubernetes group.
-#[derive(PartialEq)]
-enum Approval {
-    Missing,
-    Invalid,
-    /// Approved, or explicitly marked as unapproved.
-    Given,
-}
-
-impl Approval {
-    fn of(definition: &Value) -> Approval {
-        let annotation =
-            definition.at("metadata.annotations").get_or_null(APPROVED).as_str().unwrap_or_default();
-        let is_url = annotation.split_once("://").is_some_and(|(scheme, rest)| {
-            !scheme.is_empty() && !rest.split('/').next().unwrap_or_default().is_empty()
-        });
-        match annotation {
-            "" => Approval::Missing,
-            annotation if annotation.starts_with("unapproved") || is_url => Approval::Given,
-            _ => Approval::Invalid,
-        }
-    }
-}
-
 fn approval(errors: &mut Errors, definition: &Value, old: &Value) {
-    let group = definition.text("spec.group");
-    let protected = ["k8s.io", "kubernetes.io"].iter().any(|owned| {
-        group.strip_suffix(owned).is_some_and(|before| before.is_empty() || before.ends_with('.'))
-    });
-    let approval = Approval::of(definition);
-    if !protected || !old.is_null() && Approval::of(old) == approval {
+    let Some((approval, message)) = Approval::of(definition) else { return };
+    if !old.is_null() && Approval::of(old).is_some_and(|(before, _)| before == approval) {
         return;
     }
+
     let metadata = Path::new("metadata");
     let annotations = metadata.child("annotations");
     let path = annotations.key(APPROVED);
-    let see = "see https://github.com/kubernetes/enhancements/pull/1111";
     match approval {
-        Approval::Given => {}
-        Approval::Missing => errors.required(
-            &path,
-            format!("protected groups must have approval annotation {APPROVED:?}, {see}"),
-        ),
-        Approval::Invalid => errors.invalid(
-            &path,
-            definition.at("metadata.annotations").get_or_null(APPROVED).clone(),
-            format!(
-                "protected groups must have approval annotation {APPROVED:?} with either a URL or a reason starting \
-                 with \"unapproved\", {see}"
-            ),
-        ),
+        Approval::Approved | Approval::Unapproved => {}
+        Approval::Missing => errors.required(&path, message),
+        Approval::Invalid => {
+            errors.invalid(
+                &path,
+                definition.at("metadata.annotations").get_or_null(APPROVED).clone(),
+                message,
+            );
+        }
     }
 }
 
@@ -491,6 +458,14 @@ pub fn definition_update(new: &Value, old: &Value) -> Errors {
         errors.immutable_text(&SPEC.child("scope"), spec.at("scope"), was.at("scope"));
         let names = SPEC.child("names");
         errors.immutable_text(&names.child("kind"), spec.at("names.kind"), was.at("names.kind"));
+    }
+    // Applying a manifest with a placeholder again would otherwise make all objects unreadable.
+    if established && has_invalid_ca_bundle(new) && !has_invalid_ca_bundle(old) {
+        errors.invalid(
+            &SPEC.child("conversion").child("webhookClientConfig").child("caBundle"),
+            spec.text("conversion.webhook.clientConfig.caBundle"),
+            "unable to load root certificates: unable to parse bytes as PEM block",
+        );
     }
     errors.immutable_text(&SPEC.child("group"), spec.at("group"), was.at("group"));
     let plural = SPEC.child("names");
