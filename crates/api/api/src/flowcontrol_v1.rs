@@ -1,5 +1,7 @@
 //! Flow schemas and priority levels.
 
+pub mod bootstrap;
+
 use serde_json::Value;
 
 use crate::check::{self, Report};
@@ -117,6 +119,7 @@ fn validate_schema(schema: &Value) -> Errors {
         let list = path.child("rules");
         policy_rule(&mut errors, rule, &list.index(i));
     }
+    bootstrap::validate_mandatory(&mut errors, "flowschemas", schema);
     errors
 }
 
@@ -271,6 +274,12 @@ fn subject(errors: &mut Errors, subject: &Value, path: &Path<'_>) {
 }
 
 fn validate_level(level: &Value) -> Errors {
+    let mut errors = validate_level_spec(level);
+    bootstrap::validate_mandatory(&mut errors, "prioritylevelconfigurations", level);
+    errors
+}
+
+fn validate_level_spec(level: &Value) -> Errors {
     const MAX_QUEUES: i64 = 10_000_000;
     let mut errors = Errors::new();
     let path = Path::new("spec");
