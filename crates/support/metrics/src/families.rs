@@ -163,7 +163,15 @@ impl Family {
 
     /// Deletes the series whose label values match `gone`.
     pub fn forget(&self, gone: impl Fn(&[String]) -> bool) {
-        self.series.lock().retain(|values, _| !gone(values));
+        let mut series = self.series.lock();
+        series.retain(|values, _| !gone(values));
+        self.cells.lock().retain(|values, _| !gone(values));
+        self.timers.lock().retain(|values, _| !gone(values));
+    }
+
+    /// As [`Family::forget`], for a gauge of work in progress: a series stays until that work has ended.
+    pub fn forget_if_zero(&self, gone: impl Fn(&[String]) -> bool) {
+        self.series.lock().retain(|values, series| series.value != 0.0 || !gone(values));
     }
 
     /// The value of a series; for a histogram, its count.
@@ -284,6 +292,15 @@ impl Families {
         self.family(name, help, labels, Kind::Histogram(bounds))
     }
 
+    /// Deletes the series whose value of `label` is `gone`, in all families whose name begins with `prefix`.
+    pub fn forget(&self, prefix: &str, label: &str, gone: &dyn Fn(&str) -> bool) {
+        for family in self.0.lock().iter().filter(|family| family.name.starts_with(prefix)) {
+            if let Some(position) = family.labels.iter().position(|name| *name == label) {
+                family.forget(|values| values.get(position).is_some_and(|value| gone(value)));
+            }
+        }
+    }
+
     /// Resets counters and histograms; gauges keep their value.
     pub fn reset(&self) {
         for family in self.0.lock().iter().filter(|f| f.kind != Kind::Gauge) {
@@ -383,5 +400,18 @@ mod tests {
         families.counter("a_total", "As.", &["x"]).forget(|v| v[0] == "1");
         assert_eq!(families.counter("a_total", "As.", &["x"]).get(&["1"]), 0.0);
         assert_eq!(hash(b""), "");
+    }
+
+    #[test]
+    fn series_with_handles_are_forgotten_too() {
+        let families = Families::default();
+        families.gauge("a_depth", "As.", &["kind", "name"]).cell(&["x", "gone"]);
+        families.histogram("a_seconds", "As.", &["name"], &[1.0]).timer(&["gone"]).took(Duration::ZERO);
+        families.counter("b_total", "Bs.", &["name"]).inc(&["gone"]);
+
+        families.forget("a_", "name", &|name| name == "gone");
+        let mut out = String::new();
+        families.render(&mut out);
+        assert_eq!(out, "# HELP b_total Bs.\n# TYPE b_total counter\nb_total{name=\"gone\"} 1\n");
     }
 }
