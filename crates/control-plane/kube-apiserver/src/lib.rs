@@ -346,7 +346,8 @@ impl Prepared {
                 }
                 let aggregating =
                     server.aggregator.keep(access.clone(), access, clock, local, ending.clone());
-                let compacting = registry::compaction::run(registry.clone(), ending.clone());
+                let clean_up = || discovery::leftovers::forget(&server);
+                let compacting = registry::compaction::run(registry.clone(), clean_up, ending.clone());
                 let type_checking = admission::policies::type_checking::run(registry.clone(), ending.clone());
                 let definitions = registry::definitions::Controller::new(registry).run(ending.clone());
                 tokio::join!(

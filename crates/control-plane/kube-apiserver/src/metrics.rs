@@ -86,6 +86,14 @@ impl Metrics {
         self.deprecated.set(&[group, version, resource, subresource, ""], 1.0);
     }
 
+    /// Deletes the series of the resources that `is_gone` accepts by group, version and name.
+    pub fn forget_resources(&self, is_gone: &dyn Fn(&str, &str, &str) -> bool) {
+        self.requests.forget(is_gone);
+        self.deprecated.forget(|labels| is_gone(&labels[0], &labels[1], &labels[2]));
+        self.terminated.forget(|labels| is_gone(&labels[1], &labels[2], &labels[3]));
+        self.long.forget_if_zero(|labels| is_gone(&labels[1], &labels[2], &labels[3]));
+    }
+
     /// Resets the metrics.
     pub fn reset(&self) {
         self.families.reset();

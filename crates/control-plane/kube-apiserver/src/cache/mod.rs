@@ -3,12 +3,13 @@
 //! Sketch: a store event costs one parse of the object (for its attributes), one insertion into an ordered map, one
 //! slot in the resource's ring; a batch of them one send of an `Arc` per interested watcher. Watchers share the encoded
 //! frame of an event; the body is copied only to build the frame, and to send several frames at once. Memory: an object
-//! is its bytes, its attributes (~300 B) and a map entry; a ring holds at most [`resource::RING_EVENTS_MAX`] events.
+//! is its bytes, its attributes (~300 B) and a map entry; a ring is bounded in size, and expires with the store's history.
 //!
 //! One watch means one progress revision: a consistent list waits until that has passed the store's revision.
 
 pub mod events;
 pub mod resource;
+pub(crate) mod ring;
 mod subscribers;
 
 use std::collections::HashMap;
@@ -166,6 +167,11 @@ impl Cache {
         if Message::any_kept() {
             self.messages.notify_one();
         }
+    }
+
+    /// Frees the events up to `revision`. A watcher that has missed one of them must list again.
+    pub fn expire_history(&self, revision: u64) {
+        self.resources.load().values().for_each(|cache| cache.expire_history(revision));
     }
 
     /// Notified each time much memory has been freed.

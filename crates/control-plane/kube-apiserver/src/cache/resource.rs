@@ -1,6 +1,6 @@
 //! The watch cache of one resource: current objects, recent events and watchers.
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -15,14 +15,10 @@ use storage::{Event, KeyValue};
 use tokio::sync::{mpsc, watch};
 
 use super::events::{CachedEvent, EventKind, Frame, WatchBatch};
+use super::ring::Ring;
 pub use super::subscribers::Matches;
 use super::subscribers::{Subscriber, Subscribers};
 
-/// Most events a ring keeps.
-pub const RING_EVENTS_MAX: usize = 2048;
-/// Bytes of bodies beyond which a ring shrinks to [`RING_EVENTS_MIN`] events.
-const RING_BYTES_MAX: usize = 4 << 20;
-const RING_EVENTS_MIN: usize = 128;
 /// What it costs about to wake a watcher and to send it what it has not seen.
 const WATCHER_TURN: Duration = Duration::from_micros(8);
 /// The resolution of the runtime's timers.
@@ -115,12 +111,11 @@ struct State {
     objects: BTreeMap<Box<str>, Arc<Encoded>>,
     /// Keys whose stored values are [`Unreadable`].
     unreadable: BTreeSet<Box<str>>,
-    /// Keys that were deleted before [`ResourceCache::fill`] came with a listing that may still have them.
-    deleted_early: HashSet<Box<str>>,
-    ring: VecDeque<Arc<CachedEvent>>,
-    ring_bytes: usize,
-    /// The ring holds every event after this revision.
-    ring_after: u64,
+    /// The revision of the listing that the cache was filled with; `None` until then.
+    listed: Option<u64>,
+    /// The last revision of each key that changed before [`ResourceCache::fill`] came with its listing.
+    changed_early: HashMap<Box<str>, u64>,
+    ring: Ring,
     /// Revision of the newest event or listing applied.
     revision: u64,
     subscribers: Subscribers,
@@ -193,6 +188,10 @@ impl ResourceCache {
     /// Ages the cached protobuf encodings. Returns whether any remain.
     pub(super) fn age_messages(&self) -> bool {
         self.state.read().objects.values().fold(false, |any, object| object.message.grow_older() | any)
+    }
+
+    pub(super) fn expire_history(&self, revision: u64) {
+        self.state.write().ring.expire(revision);
     }
 
     /// A value that changes with every change.
@@ -273,11 +272,12 @@ impl ResourceCache {
         *state = State {
             objects,
             unreadable,
-            ring_after: revision,
+            listed: Some(revision),
             revision,
             next_subscriber,
             ..State::default()
         };
+        state.ring.start_after(revision);
         drop(state);
         self.changes.send_replace(revision);
     }
@@ -286,14 +286,14 @@ impl ResourceCache {
     pub(super) fn fill(&self, kvs: &[Arc<KeyValue>], revision: u64) {
         let start = super::ROOT.len() + self.kind.prefix.len();
         let mut state = self.state.write();
-        let mut touched = std::mem::take(&mut state.deleted_early);
-        let key_of = |e: &Arc<CachedEvent>| -> Box<str> {
-            apimachinery::object::object_key(e.object.namespace(), e.object.name()).into()
-        };
-        touched.extend(state.ring.iter().map(key_of));
+        let mut newer = std::mem::take(&mut state.changed_early);
+        newer.retain(|_, changed| *changed > revision);
+        state.objects.retain(|key, _| newer.contains_key(key));
+        state.unreadable.retain(|key| newer.contains_key(key));
+
         for kv in kvs {
             let Some(key) = key_text(&kv.key, start) else { continue };
-            if state.objects.contains_key(key) || touched.contains(key) {
+            if newer.contains_key(key) {
                 continue;
             }
             match self.readable(kv) {
@@ -305,9 +305,12 @@ impl ResourceCache {
                 }
             }
         }
-        state.ring_after =
-            state.ring_after.max(revision.min(state.ring.front().map_or(revision, |e| e.revision - 1)));
+
+        state.listed = Some(revision);
         state.revision = state.revision.max(revision);
+        // The early events lack the objects that they replaced or deleted.
+        let complete_after = state.revision;
+        state.ring.start_after(complete_after);
         drop(state);
         self.changes.send_replace(revision);
     }
@@ -327,18 +330,17 @@ impl ResourceCache {
         let mut events = Vec::with_capacity(ready.len());
         let (mut newest, mut gap) = (0, None);
         for (key, revision, put) in ready {
-            if revision <= state.revision
-                && state.objects.get(&key).is_some_and(|o| o.resource_version >= revision)
-            {
-                continue;
+            match state.listed {
+                // The store's watch can lag behind a listing.
+                Some(listed) if revision <= listed => continue,
+                Some(_) => {}
+                None => {
+                    state.changed_early.insert(key.clone(), revision);
+                }
             }
             let was_unreadable = state.unreadable.remove(&key);
             if was_unreadable || matches!(put, Change::Unreadable) {
                 gap = Some(revision);
-            }
-            let known = was_unreadable || state.objects.contains_key(&key);
-            if !known && matches!(put, Change::Delete) {
-                state.deleted_early.insert(key.clone());
             }
             let put = match put {
                 Change::Put(object) => Some(object),
@@ -375,7 +377,7 @@ impl ResourceCache {
             // No event can tell of such a change, so watchers must list again.
             state.notify();
             state.subscribers.clear();
-            state.ring_after = state.ring_after.max(revision);
+            state.ring.start_after(revision);
         }
         let later = state.publish(events);
         drop(state);
@@ -446,11 +448,8 @@ impl ResourceCache {
             Start::State => initial = select(&state.objects, &prefix, Some(&accept)),
             Start::Now => {}
             Start::After(revision) => {
-                if revision < state.ring_after {
-                    return Err(Unwatchable::TooOld { oldest: state.ring_after });
-                }
-                let from = state.ring.partition_point(|e| e.revision <= revision);
-                let frames = state.ring.range(from..).map(|event| Frame::new(event.clone())).collect();
+                let frames =
+                    state.ring.since(revision, accept).map_err(|oldest| Unwatchable::TooOld { oldest })?;
                 missed = WatchBatch::new(&frames, |event| event.kind_for(accept));
             }
         }
@@ -481,11 +480,9 @@ impl State {
     fn publish(&mut self, events: Vec<CachedEvent>) -> Option<Instant> {
         let owed = !self.held.is_empty();
         for event in events.into_iter().map(Arc::new) {
-            self.ring_bytes += event.object.body.len();
-            self.ring.push_back(event.clone());
+            self.ring.push(event.clone(), self.objects.len());
             self.held.push(Frame::new(event));
         }
-        self.shrink_ring();
         let later = self.busy_until.filter(|until| Instant::now() < *until);
         if later.is_none() {
             self.notify();
@@ -502,17 +499,6 @@ impl State {
         let notified = self.subscribers.notify(&frames);
         let turn = WATCHER_TURN * notified;
         self.busy_until = (turn > TICK).then(|| Instant::now() + turn);
-    }
-
-    fn shrink_ring(&mut self) {
-        while self.ring.len() > RING_EVENTS_MAX
-            || (self.ring_bytes > RING_BYTES_MAX && self.ring.len() > RING_EVENTS_MIN)
-        {
-            if let Some(old) = self.ring.pop_front() {
-                self.ring_bytes -= old.object.body.len();
-                self.ring_after = self.ring_after.max(old.revision);
-            }
-        }
     }
 }
 
@@ -637,10 +623,14 @@ mod tests {
         Incoming { event: Event::Put { kv: Arc::new(kv), previous: None }, at, prepared: None }
     }
 
-    fn cache() -> Arc<ResourceCache> {
+    fn unfilled() -> Arc<ResourceCache> {
         let kind =
             ResourceKind { prefix: "configmaps/".into(), fields: Arc::new(|_| Vec::new()), decoder: None };
-        let cache = Arc::new(ResourceCache::new(kind, Arc::default()));
+        Arc::new(ResourceCache::new(kind, Arc::default()))
+    }
+
+    fn cache() -> Arc<ResourceCache> {
+        let cache = unfilled();
         cache.reset(Vec::new(), 1);
         cache
     }
@@ -718,7 +708,7 @@ mod tests {
 
     #[test]
     fn an_object_deleted_while_it_is_being_listed_stays_deleted() {
-        let cache = cache();
+        let cache = unfilled();
         let Incoming { event: Event::Put { kv, .. }, at, .. } = put(2) else { unreachable!() };
         let event = Event::Delete { key: kv.key.clone(), revision: 3, previous: None };
         cache.apply([Incoming { event, at, prepared: None }]);
@@ -784,5 +774,58 @@ mod tests {
         assert_eq!(received(&mut b), [5]);
         assert_eq!(received(&mut namespace), [2, 3, 4, 5]);
         assert_eq!(asked.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn events_that_are_older_than_the_listing_bring_back_no_deleted_object() {
+        let cache = unfilled();
+        cache.apply([put(2)]);
+        cache.fill(&[], 9);
+        cache.apply([put(3)]);
+        assert!(cache.is_empty());
+    }
+
+    #[test]
+    fn no_watch_resumes_across_a_deletion_from_before_the_listing_arrived() {
+        let cache = unfilled();
+        let Incoming { event: Event::Put { kv, .. }, at, .. } = put(2) else { unreachable!() };
+        let event = Event::Delete { key: kv.key.clone(), revision: 3, previous: None };
+        cache.apply([Incoming { event, at, prepared: None }]);
+        cache.fill(&[kv], 2);
+        assert_eq!(
+            cache.watch("", None, None, Start::After(2)).err(),
+            Some(Unwatchable::TooOld { oldest: 3 })
+        );
+    }
+
+    #[test]
+    fn expired_events_are_freed_and_refuse_only_the_watchers_that_missed_them() {
+        let cache = cache();
+        cache.apply([put(2), put(3), put(4)]);
+        let object = cache.get("d/c2").unwrap();
+        let holders = Arc::strong_count(&object);
+
+        cache.expire_history(3);
+        assert_eq!(Arc::strong_count(&object), holders - 1);
+        let resume = |prefix, revision| {
+            cache.watch(prefix, None, None, Start::After(revision)).map(|mut watcher| received(&mut watcher))
+        };
+        assert_eq!(resume("d/", 2), Err(Unwatchable::TooOld { oldest: 3 }));
+        assert_eq!(resume("d/", 3), Ok(vec![4]));
+        assert_eq!(resume("elsewhere/", 1), Ok(vec![]));
+
+        cache.apply((5..=200).map(put));
+        cache.expire_history(1000);
+        assert_eq!(resume("d/", 200), Ok(vec![]));
+        assert_eq!(resume("elsewhere/", 100), Ok(vec![]));
+        assert_eq!(resume("elsewhere/", 99), Err(Unwatchable::TooOld { oldest: 100 }));
+    }
+
+    #[test]
+    fn a_large_collection_keeps_more_events() {
+        let cache = cache();
+        cache.apply((2..=10_001).map(put));
+        let refused = cache.watch("", None, None, Start::After(1)).err();
+        assert_eq!(refused, Some(Unwatchable::TooOld { oldest: 7501 }));
     }
 }

@@ -66,6 +66,11 @@ impl OpenApi {
         self.made.lock().get(path).filter(|d| d.fingerprint == fingerprint).cloned()
     }
 
+    /// Drops the documents whose path `is_gone` accepts.
+    pub fn forget(&self, is_gone: impl Fn(&str) -> bool) {
+        self.made.lock().retain(|path, _| !is_gone(path));
+    }
+
     /// Returns the cached document at `path`, for all groups or one, or generates it with `write`. `None` if `write`
     /// returns false because no such document exists.
     pub async fn document(

@@ -216,7 +216,7 @@ pub fn render(server: &Server, out: &mut String) {
             &|_| revision,
         ),
         ("watch_cache_capacity", "Capacity of the watch cache, in events.", &|_| {
-            crate::cache::resource::RING_EVENTS_MAX as u64
+            crate::cache::ring::EVENTS_MAX as u64
         }),
     ];
     for (name, help, value) in families {

@@ -3,6 +3,7 @@
 pub mod documents;
 pub mod groups;
 pub mod health;
+pub(crate) mod leftovers;
 pub mod openapi;
 mod zpages;
 
@@ -146,6 +147,7 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
             Ok(respond::text(StatusCode::OK, "metrics reset\n"))
         }
         ["metrics"] => {
+            leftovers::forget(server);
             let mut out = String::new();
             server.metrics.render(&mut out);
             server.flow_control.render(&mut out);

@@ -174,6 +174,12 @@ impl FlowControl {
         })
     }
 
+    /// Whether requests are counted under this flow schema.
+    pub fn has_schema(&self, name: &str) -> bool {
+        // A reload registers the series of a new schema before it publishes the state.
+        self.reloading.is_locked() || self.state.load().level_metrics.contains_key(name)
+    }
+
     pub fn is_on(&self) -> bool {
         self.config.enabled
     }

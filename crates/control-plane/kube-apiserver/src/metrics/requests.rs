@@ -21,6 +21,7 @@ const LEVEL_BOUNDS: &[f64] = BOUNDS.split_at(2).1;
 const SIZES: [f64; 7] = [1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
 /// The maximum number of label sets; further ones are counted as `other`.
 const SERIES_MAX: usize = 4000;
+const OTHER: &str = "other";
 
 /// The labels of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -224,12 +225,11 @@ impl Requests {
         let mut requests = self.0.lock();
         let mut wanted = Wanted(request_labels, answer.code);
         if requests.len() >= SERIES_MAX && !requests.contains_key(&wanted) {
-            let other = "other";
             wanted.0 = RequestLabels {
-                group: other,
-                version: other,
-                resource: other,
-                subresource: other,
+                group: OTHER,
+                version: OTHER,
+                resource: OTHER,
+                subresource: OTHER,
                 ..request_labels
             };
         }
@@ -242,6 +242,13 @@ impl Requests {
         if let Some(size) = answer.size.filter(|_| matches!(request_labels.verb, "GET" | "LIST")) {
             series.sizes.observe(&SIZES, size as f64);
         }
+    }
+
+    /// Deletes the series of the resources that `is_gone` accepts by group, version and name.
+    pub fn forget(&self, is_gone: &dyn Fn(&str, &str, &str) -> bool) {
+        let mut requests = self.0.lock();
+        requests.retain(|key, _| &*key.group == OTHER || !is_gone(&key.group, &key.version, &key.resource));
+        requests.shrink_to_fit();
     }
 
     pub fn reset(&self) {

@@ -1,37 +1,65 @@
-//! Forgetting old revisions, which lists in pages and watches of the store would otherwise keep for ever.
+//! Forgets old revisions, in the store and in the watch cache.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use storage::Revision;
 use tokio_util::sync::CancellationToken;
 
 use super::Registry;
 
-/// History is kept for one to two of these, as upstream's default.
-const INTERVAL: Duration = Duration::from_secs(300);
+/// History is kept for two to three of these, so for at least the five minutes that upstream promises.
+const INTERVAL: Duration = Duration::from_secs(150);
 
-/// Compacts the store to where it stood an interval ago, every interval, until `shutdown`.
-pub async fn run(registry: Arc<Registry>, shutdown: CancellationToken) {
-    let mut before = 0;
-    loop {
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = tokio::time::sleep(INTERVAL) => {}
+/// Compacts to where the store stood two intervals ago, every interval, until `shutdown`. Other periodic clean-ups go
+/// into `clean_up`, so that they do not wake an idle server again.
+pub async fn run(registry: Arc<Registry>, clean_up: impl Fn(), shutdown: CancellationToken) {
+    let mut schedule = Schedule::default();
+    while shutdown.run_until_cancelled(tokio::time::sleep(INTERVAL)).await.is_some() {
+        if let Err(error) = compact(&registry, &mut schedule).await {
+            tracing::warn!(%error, "failed to compact the store");
         }
-        let now = match registry.store.revision().await {
-            Ok(now) => now,
-            Err(error) => {
-                tracing::warn!(%error, "cannot read the store's revision");
-                continue;
-            }
-        };
-        if before > 0 && before < now {
-            match registry.store.compact(before).await {
-                // Another server of the cluster may have been here.
-                Ok(()) | Err(storage::Error::Compacted { .. }) => {}
-                Err(error) => tracing::warn!(%error, revision = before, "cannot compact the store"),
-            }
-        }
-        before = now;
+        clean_up();
+        registry.cache.freed().notify_one();
+    }
+}
+
+async fn compact(registry: &Registry, schedule: &mut Schedule) -> Result<(), storage::Error> {
+    let Some(revision) = schedule.tick(registry.store.revision().await?) else { return Ok(()) };
+    match registry.store.compact(revision).await {
+        // Another server of the cluster may have been here.
+        Ok(()) | Err(storage::Error::Compacted { .. }) => schedule.compacted = revision,
+        Err(error) => return Err(error),
+    }
+    registry.cache.expire_history(revision as u64);
+    Ok(())
+}
+
+#[derive(Default)]
+struct Schedule {
+    /// The store's revisions at the last two ticks, the older one first.
+    earlier: [Revision; 2],
+    compacted: Revision,
+}
+
+impl Schedule {
+    /// The revision to compact to, unless that is done already.
+    fn tick(&mut self, now: Revision) -> Option<Revision> {
+        let [due, next] = self.earlier;
+        self.earlier = [next, now];
+        (due > self.compacted).then_some(due)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_without_new_writes_is_compacted_once() {
+        let mut schedule = Schedule::default();
+        assert_eq!([5, 9, 9, 9].map(|now| schedule.tick(now)), [None, None, Some(5), Some(9)]);
+        schedule.compacted = 9;
+        assert_eq!(schedule.tick(9), None);
     }
 }
