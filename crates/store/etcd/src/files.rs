@@ -164,6 +164,8 @@ impl Files {
         if cache.order.len() > 2 * cache.entries.len() + 1024 {
             let Cache { entries, order, .. } = &mut *cache;
             order.retain(|position| entries.contains_key(position));
+            order.shrink_to_fit();
+            entries.shrink_to_fit();
         }
     }
 

@@ -9,6 +9,9 @@
 //! files, the cleaner copies the live values of files that are less than half used to data files. A file without live
 //! values is removed once a checkpoint that reflects this is durable. So disk is bounded by about twice what is in use
 //! and a few files, and most values are written only once.
+//!
+//! A few files are much for a small store. So each compaction also ends the current file early, and is followed by one
+//! pass of the cleaner if dead data exceeds the live data.
 
 mod entries;
 mod replicated;
@@ -49,6 +52,9 @@ const CHECKPOINT_PAUSE: Duration = Duration::from_secs(10);
 
 /// The retry delay after a background task fails.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
+
+/// How long a removed file stays open for its last readers. Only closing it frees its space.
+const REMOVED_FILE_GRACE: Duration = Duration::from_secs(60);
 
 /// The maximum bytes copied in one cleaning pass.
 const CLEAN_BYTES_MAX: u64 = 256 << 20;
@@ -123,6 +129,8 @@ struct Log {
     task: Option<Task>,
     /// Files were cleaned, and can be removed after the next checkpoint.
     just_cleaned: bool,
+    /// A compaction was swept, and the space that it has freed was not looked at yet.
+    just_compacted: bool,
     /// After a failure, when to try tasks again.
     retry_at: Option<Instant>,
     /// Files that could not be cleaned; they are skipped.
@@ -183,6 +191,7 @@ pub(crate) fn start(
         checkpoint_at: Instant::now(),
         task: None,
         just_cleaned: false,
+        just_compacted: false,
         retry_at: None,
         bad: Vec::new(),
         removed: Vec::new(),
@@ -488,11 +497,29 @@ impl Log {
         }
         self.sweep();
         self.bound_history();
-        let done = self.roll(self.shared.options.segment_bytes).and_then(|()| self.begin_task());
+        if !self.removed.is_empty() && self.checkpoint_at.elapsed() > REMOVED_FILE_GRACE {
+            self.shared.files.close(&std::mem::take(&mut self.removed));
+        }
+
+        let file_bytes_max = match self.just_compacted && self.task.is_none() && self.may_retry() {
+            true => self.small_file_bytes(),
+            false => self.shared.options.segment_bytes,
+        };
+        let done = self.roll(file_bytes_max).and_then(|()| self.begin_task());
         if let Err(error) = done {
             tracing::warn!(%error, "could not clean up the data directory");
             self.refuse_defragmenting(&format!("clean up the data directory: {error}"));
         }
+    }
+
+    /// The length below which a file is not worth having. It grows with the store, which bounds the number of files.
+    fn small_file_bytes(&self) -> u64 {
+        let segment_bytes = self.shared.options.segment_bytes;
+        (self.shared.state.read().bytes_in_use() / 16).clamp(segment_bytes / 64, segment_bytes)
+    }
+
+    fn may_retry(&self) -> bool {
+        self.retry_at.is_none_or(|at| Instant::now() >= at)
     }
 
     fn sweep(&mut self) {
@@ -501,6 +528,7 @@ impl Log {
                 let mut state = self.shared.state.write();
                 let gone = state.sweep(self.sweep_max);
                 self.shared.note(&state);
+                self.just_compacted |= state.is_swept();
                 gone
             };
             self.shared.files.forget(&gone);
@@ -585,15 +613,13 @@ impl Log {
         if self.task.is_some() {
             return Ok(());
         }
+        let just_compacted = std::mem::take(&mut self.just_compacted);
         let options = &self.shared.options;
         let recent = self.checkpoint_at.elapsed() < CHECKPOINT_PAUSE;
         let enough = options.checkpoint_bytes * if recent { 4 } else { 1 };
         let grown = self.since_checkpoint >= enough.max(self.checkpoint_bytes);
         let thorough = !self.defragmenting.is_empty();
-        if !grown
-            && !thorough
-            && (self.files.len() == 1 || self.retry_at.is_some_and(|at| Instant::now() < at))
-        {
+        if !grown && !thorough && (self.files.len() == 1 || !self.may_retry()) {
             return Ok(());
         }
         if thorough && !self.shared.state.read().is_swept() {
@@ -614,11 +640,13 @@ impl Log {
         let frees = empty_bytes >= worth.max(self.checkpoint_bytes)
             || (empty_bytes > 0 && (thorough || self.just_cleaned));
         if grown || frees {
+            self.just_compacted = just_compacted;
             return self.begin_checkpoint(empty);
         }
         // Many values are superseded soon after they are written, so delaying cleaning is worth some space.
         let (len, used) = closed.iter().fold((0, 0), |(l, u), (_, len, used)| (l + len, u + used));
-        let wasteful = len - used.min(len) > used.max(2 * segment_bytes);
+        let small = just_compacted.then(|| self.small_file_bytes());
+        let wasteful = len - used.min(len) > used.max(small.unwrap_or(2 * segment_bytes));
         let mut victims: Vec<(u32, u64, u64)> = closed
             .into_iter()
             .filter(|_| thorough || wasteful)
@@ -626,7 +654,8 @@ impl Log {
                 // However little of a file is dead, it may be a secret that must leave the disk.
                 let due = match self.rewrite_below.filter(|_| thorough) {
                     Some(below) => *number < below,
-                    None => len - used.min(len) > len / 2,
+                    // The small files of earlier passes are merged, or they would pile up.
+                    None => len - used.min(len) > len / 2 || small.is_some_and(|small| *len < small),
                 };
                 *used > 0 && due && !self.bad.contains(number)
             })
@@ -637,6 +666,9 @@ impl Log {
             copied += used;
             copied <= CLEAN_BYTES_MAX || copied == *used
         });
+        if victims.is_empty() && just_compacted && wasteful && empty_bytes > 0 {
+            return self.begin_checkpoint(empty);
+        }
         if victims.is_empty() {
             for reply in self.defragmenting.drain(..) {
                 let _ = reply.send(Ok(()));

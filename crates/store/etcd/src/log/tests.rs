@@ -25,3 +25,31 @@ async fn an_in_flight_request_is_answered_when_the_log_fails() {
     let answer = tokio::time::timeout(Duration::from_secs(10), answer).await;
     assert!(answer.expect("the reader still waits").is_err(), "a log that has failed answered a read");
 }
+
+#[tokio::test]
+async fn a_small_store_shrinks_after_each_compaction_and_keeps_few_files() {
+    let directory = tempfile::tempdir().unwrap();
+    let disk = Arc::new(Directory::open(directory.path()).unwrap());
+    let engine = Engine::open(disk, Options { sync: false, cache_bytes: 0, ..Options::default() }).unwrap();
+
+    for round in 0..8 {
+        engine.put(Put::new(format!("/kept/{round}").into(), "kept".into())).await.unwrap();
+        for len in [600_000, 600_000, 1] {
+            engine.put(Put::new("/churn".into(), vec![0; len].into())).await.unwrap();
+        }
+        engine.compact_to(engine.current_revision(), true).await.unwrap();
+
+        let shrunk = async {
+            while engine.shared.disk_bytes.load(Ordering::Relaxed) > 10_000 {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), shrunk).await.expect("the store has not shrunk");
+    }
+
+    let names = std::fs::read_dir(directory.path()).unwrap().map(|file| file.unwrap().file_name());
+    assert_eq!(names.filter_map(|name| FileName::parse(name.to_str()?)).count(), 2);
+    let request = storage::RangeRequest::new(storage::KeyRange::prefix("/kept/"));
+    let found = storage::Store::range(&engine, request).await.unwrap();
+    assert_eq!(found.kvs.iter().filter(|kv| kv.value == "kept").count(), 8);
+}
