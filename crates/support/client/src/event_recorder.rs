@@ -1,6 +1,7 @@
 //! Recording core/v1 Events.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use apimachinery::object::Encoded;
 use jiff::Timestamp;
@@ -10,6 +11,7 @@ use kube::api::{Patch, PatchParams, PostParams};
 use kube::core::request::Error as RequestError;
 use serde_json::json;
 use tokio::sync::mpsc::{self, error::TrySendError};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -21,6 +23,8 @@ use crate::path::escaped;
 pub(crate) const QUEUE: usize = 1000;
 /// The maximum size of an Event's message.
 const MESSAGE_BYTES_MAX: usize = 1024;
+/// How often the correlator is cleaned up, while it holds anything.
+const EXPIRE_INTERVAL: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EventType {
@@ -142,8 +146,21 @@ struct Writer {
 
 impl Writer {
     async fn run(mut self, mut records: mpsc::Receiver<Record>) {
-        while let Some(record) = records.recv().await {
-            self.write(record).await;
+        let mut timer = std::pin::pin!(tokio::time::sleep(EXPIRE_INTERVAL));
+        let mut has_history = false;
+        loop {
+            tokio::select! {
+                biased;
+                record = records.recv() => {
+                    let Some(record) = record else { return };
+                    self.write(record).await;
+                    has_history = true;
+                }
+                () = &mut timer, if has_history => {
+                    has_history = self.correlator.expire(Timestamp::now());
+                    timer.as_mut().reset(Instant::now() + EXPIRE_INTERVAL);
+                }
+            }
         }
     }
 
@@ -155,7 +172,8 @@ impl Writer {
         let message = match self.correlator.correlate(&occurrence, record.at) {
             Verdict::Drop => return,
             Verdict::Create { message } => message,
-            Verdict::Count { name, count, message } => {
+            Verdict::Count { first, count, message } => {
+                let name = event_name(&record.regarding, first);
                 let patch = json!({"count": count, "message": message, "lastTimestamp": Time(whole_seconds(record.at))});
                 match self
                     .send(events.patch(&escaped(&name), &PatchParams::default(), &Patch::Strategic(patch)))
@@ -174,10 +192,9 @@ impl Writer {
             }
         };
         let event = self.event(&record, &namespace, &message);
-        let name = event.metadata.name.clone().unwrap_or_default();
         let body = serde_json::to_vec(&event).map_err(RequestError::SerializeBody);
         match self.send(body.and_then(|body| events.create(&PostParams::default(), body))).await {
-            Ok(_) => self.correlator.created(&occurrence, &message, name, record.at),
+            Ok(_) => self.correlator.created(&occurrence, &message, record.at),
             // Terminating namespaces reject new events.
             Err(error) => tracing::debug!(%error, reason = record.reason, "failed to write an event"),
         }
@@ -188,11 +205,10 @@ impl Writer {
     }
 
     fn event(&self, record: &Record, namespace: &str, message: &str) -> Event {
-        let object = record.regarding.name.clone().unwrap_or_default();
         let at = Some(Time(whole_seconds(record.at)));
         Event {
             metadata: ObjectMeta {
-                name: Some(format!("{object}.{:x}", record.at.as_nanosecond())),
+                name: Some(event_name(&record.regarding, record.at)),
                 namespace: Some(namespace.to_owned()),
                 ..ObjectMeta::default()
             },
@@ -212,6 +228,10 @@ impl Writer {
             ..Event::default()
         }
     }
+}
+
+fn event_name(regarding: &ObjectReference, first: Timestamp) -> String {
+    format!("{}.{:x}", regarding.name.as_deref().unwrap_or_default(), first.as_nanosecond())
 }
 
 fn whole_seconds(at: Timestamp) -> Timestamp {
