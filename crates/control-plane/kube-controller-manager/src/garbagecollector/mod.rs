@@ -134,6 +134,9 @@ impl Collector {
             self.wake_dependents(owner.uid());
             self.wake_owners(&owner);
         }
+        if unchanged && !self.resources.are_listing() {
+            self.forget_collected_owners();
+        }
         Ok(Some(if unchanged { REDISCOVER_EVERY } else { REDISCOVER_AFTER[1] }))
     }
 
@@ -181,6 +184,19 @@ impl Collector {
     fn cached_owner(&self, object: &Encoded, owner: &apimachinery::object::Owner) -> Option<Arc<Encoded>> {
         let served = self.resources.get(&resources::kind(&owner.api_version, &owner.kind))?;
         served.cached(object.namespace(), &owner.name, &owner.uid)
+    }
+
+    /// Forgets the deleted owners that no object refers to any more.
+    fn forget_collected_owners(&self) {
+        // The lock is not held while informers are read, because their subscribers take it.
+        let mut owners: Vec<Item> = self.gone.lock().keys().cloned().collect();
+        owners.retain(|owner| self.resources.dependents(&owner.uid).is_empty());
+
+        let mut gone = self.gone.lock();
+        for owner in &owners {
+            gone.remove(owner);
+        }
+        gone.shrink_to_fit();
     }
 
     fn record_gone(&self, owner: Item, how: Gone) {
