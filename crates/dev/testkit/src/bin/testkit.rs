@@ -15,6 +15,8 @@ enum Cli {
     Substitute { manifests: Vec<PathBuf> },
     /// Deploy, roll and delete applications on simulated nodes, and print what that costs the control plane
     Workload(Box<workload::Flags>),
+    /// Create and delete applications for hours, and print how the server's memory, metrics and store develop
+    Soak(Box<workload::soak::Flags>),
     /// Print how long pods of a cluster take to become Ready
     Pods(Box<pods::Flags>),
     /// Print how soon pods are bound, on a control plane without nodes of its own
@@ -32,6 +34,10 @@ fn main() -> anyhow::Result<()> {
         Cli::Workload(flags) => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(workload::run(*flags))
+        }
+        Cli::Soak(flags) => {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(workload::soak::run(*flags))
         }
         Cli::Pods(flags) => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -18,7 +18,11 @@ impl Api {
     }
 
     pub async fn get(&self, path: &str) -> Result<Value> {
-        Ok(serde_json::from_slice(&self.open(path).await?.collect().await?.to_bytes())?)
+        Ok(serde_json::from_slice(&self.get_bytes(path).await?)?)
+    }
+
+    pub async fn get_bytes(&self, path: &str) -> Result<Bytes> {
+        Ok(self.open(path).await?.collect().await?.to_bytes())
     }
 
     pub async fn create(&self, path: &str, object: &Value) -> Result<()> {
@@ -37,7 +41,7 @@ impl Api {
 
     /// The objects of a collection, and then their changes.
     pub fn watch(&self, path: &str, field_selector: &str) -> Watch<'_> {
-        let path = format!("{path}?watch=true&fieldSelector={field_selector}");
+        let path = format!("{path}?watch=true&fieldSelector={field_selector}&allowWatchBookmarks=true");
         Watch { api: self, path, version: String::new(), body: None, buffer: Vec::new() }
     }
 
@@ -75,6 +79,9 @@ impl Watch<'_> {
                 let (kind, object) = (event["type"].take(), event["object"].take());
                 ensure!(kind != "ERROR", "watch {}: {}", self.path, object["message"]);
                 self.version = object["metadata"]["resourceVersion"].as_str().unwrap_or_default().to_owned();
+                if kind == "BOOKMARK" {
+                    continue;
+                }
                 return Ok((kind, object));
             }
             let mut body = match self.body.take() {

@@ -1,10 +1,12 @@
 //! The main benchmark: a cluster's life. Deployments with their Services and ConfigMaps are deployed on simulated nodes, rolled to a
-//! new image and deleted, beside an admission policy and a webhook for other resources. It reports the CPU time of the whole control
-//! plane, events included, and works on any Kubernetes.
+//! new image and deleted. Webhooks mutate and validate every pod, and a policy and a further webhook match other resources. It reports
+//! the CPU time of the whole control plane, events included, and works on any Kubernetes.
 
 mod api;
 mod nodes;
 mod objects;
+pub mod soak;
+mod webhook;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -37,6 +39,9 @@ pub struct Flags {
     deployments: Option<u16>,
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
     replicas: u16,
+    /// Leave out the webhooks that see pods
+    #[arg(long)]
+    no_pod_webhooks: bool,
     /// The processes of the control plane
     #[arg(long, value_name = "PID", value_delimiter = ',', required = true)]
     server_pid: Vec<u32>,
@@ -50,15 +55,18 @@ pub async fn run(flags: Flags) -> Result<()> {
 
     let target = flags.target.resolve()?;
     let pods = Arc::new(AtomicUsize::new(0));
-    let mut nodes = JoinSet::new();
+    let mut tasks = JoinSet::new();
     let api = prepare(&target).await?;
+    if !flags.no_pod_webhooks {
+        tasks.spawn(webhook::Webhook::register(&api).await?.run());
+    }
     for number in 0..flags.nodes {
-        nodes.spawn(nodes::Node::register(&target, number, pods.clone()).await?.run());
+        tasks.spawn(nodes::Node::register(&target, number, pods.clone()).await?.run());
     }
     let workload = Workload { api, pods, deployments: flags.deployments.unwrap_or(flags.nodes), flags };
     tokio::select! {
         result = workload.measure() => result,
-        Some(ended) = nodes.join_next() => ended?.context("a simulated node"),
+        Some(ended) = tasks.join_next() => ended?.context("a simulated node or the webhook"),
     }
 }
 
@@ -85,6 +93,7 @@ impl Workload {
         println!("{nodes} nodes, {} Deployments of {replicas} replicas", self.deployments);
         self.until_untainted().await?;
         let mut sum = self.phase("deploy", self.deploy()).await?;
+        self.check_admission().await?;
         sum += self.phase("roll", self.roll()).await?;
         let memory = anonymous_memory(&self.flags.server_pid)? / 1_000_000;
         sum += self.phase("delete", self.delete()).await?;
@@ -106,6 +115,12 @@ impl Workload {
         Ok(each)
     }
 
+    async fn check_admission(&self) -> Result<()> {
+        let missed = self.api.get(&format!("{CORE}/pods?limit=1&labelSelector=!{}", webhook::LABEL)).await?;
+        ensure!(self.flags.no_pod_webhooks || missed["items"][0].is_null(), "the webhook has missed a pod");
+        Ok(())
+    }
+
     fn replicas(&self) -> usize {
         usize::from(self.deployments) * usize::from(self.flags.replicas)
     }
@@ -122,9 +137,7 @@ impl Workload {
 
     async fn roll(&self) -> Result<()> {
         self.for_each(|app| async move {
-            let containers = json!([{"name": "app", "image": objects::image(app, 2)}]);
-            let patch = json!({"spec": {"template": {"spec": {"containers": containers}}}});
-            self.api.patch(&format!("{DEPLOYMENTS}/{}", objects::name(app)), &patch).await
+            self.api.patch(&format!("{DEPLOYMENTS}/{}", objects::name(app)), &objects::new_image(app)).await
         })
         .await?;
         self.until_rolled_out().await

@@ -9,7 +9,6 @@ use anyhow::Result;
 use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::CORE;
 use super::api::Api;
 use crate::load::Target;
 
@@ -46,30 +45,32 @@ impl Node {
     }
 
     async fn run_pods(&self) -> Result<()> {
-        // By name, whether the pod was stopped.
+        // By path, whether the pod was stopped.
         let mut known: HashMap<String, bool> = HashMap::new();
         let mut started = 0u8;
         let mut watch = self.api.watch("/api/v1/pods", &format!("spec.nodeName%3D{}", self.name));
         loop {
             let (kind, pod) = watch.next().await?;
             let name = pod["metadata"]["name"].as_str().unwrap_or_default();
-            let path = format!("{CORE}/pods/{name}");
+            let namespace = pod["metadata"]["namespace"].as_str().unwrap_or_default();
+            let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
             if kind == "DELETED" {
-                self.pods.fetch_sub(usize::from(known.remove(name).is_some()), Ordering::Relaxed);
+                self.pods.fetch_sub(usize::from(known.remove(&path).is_some()), Ordering::Relaxed);
                 continue;
             }
-            if !known.contains_key(name) {
-                known.insert(name.to_owned(), false);
+            if !known.contains_key(&path) {
+                known.insert(path.clone(), false);
                 self.pods.fetch_add(1, Ordering::Relaxed);
                 started = started % 250 + 1;
                 self.start(&path, &pod, started).await?;
+                if pod["spec"]["restartPolicy"] == "Never" {
+                    self.finish(&path, &pod).await?;
+                }
             }
             if !pod["metadata"]["deletionTimestamp"].is_null()
-                && known.insert(name.to_owned(), true) == Some(false)
+                && known.insert(path.clone(), true) == Some(false)
             {
-                let now = Timestamp::now();
-                let state = json!({"terminated": {"exitCode": 0, "reason": "Completed", "finishedAt": now}});
-                self.report(&path, status(&pod, "Succeeded", state, false)).await?;
+                self.finish(&path, &pod).await?;
                 self.api.delete(&format!("{path}?gracePeriodSeconds=0")).await?;
             }
         }
@@ -89,6 +90,12 @@ impl Node {
             self.report(path, status).await?;
         }
         Ok(())
+    }
+
+    async fn finish(&self, path: &str, pod: &Value) -> Result<()> {
+        let state =
+            json!({"terminated": {"exitCode": 0, "reason": "Completed", "finishedAt": Timestamp::now()}});
+        self.report(path, status(pod, "Succeeded", state, false)).await
     }
 
     async fn report(&self, path: &str, status: Value) -> Result<()> {

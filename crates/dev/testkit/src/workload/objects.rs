@@ -38,6 +38,30 @@ pub fn deployment(app: u16, replicas: u16) -> Value {
     })
 }
 
+/// The patch that rolls a Deployment to the second version.
+pub fn new_image(app: u16) -> Value {
+    json!({"spec": {"template": {"spec": {"containers": [{"name": "app", "image": image(app, 2)}]}}}})
+}
+
+pub fn job(app: u16) -> Value {
+    let pod = json!({"restartPolicy": "Never", "containers": [{"name": "app", "image": image(app, 1)}]});
+    json!({"metadata": {"name": name(app)}, "spec": {"template": {"spec": pod}}})
+}
+
+/// The CRD of the resource `widgets` in `group`.
+pub fn definition(group: &str) -> Value {
+    let spec = json!({"type": "object", "properties": {"size": {"type": "integer", "default": 1}},
+        "x-kubernetes-validations": [{"rule": "self.size > 0"}]});
+    let version = json!({"name": "v1", "served": true, "storage": true,
+        "schema": {"openAPIV3Schema": {"type": "object", "properties": {"spec": spec}}}});
+    json!({"metadata": {"name": format!("widgets.{group}")}, "spec": {"group": group, "scope": "Namespaced",
+        "names": {"plural": "widgets", "kind": "Widget"}, "versions": [version]}})
+}
+
+pub fn widget(group: &str) -> Value {
+    json!({"apiVersion": format!("{group}/v1"), "kind": "Widget", "metadata": {"name": "widget"}, "spec": {}})
+}
+
 /// A policy and a webhook that match nothing of the workload, each with its resource's name.
 pub fn admission() -> [(&'static str, Value); 3] {
     let rules = json!([{"apiGroups": ["networking.k8s.io"], "apiVersions": ["v1"], "resources": ["ingresses"],
