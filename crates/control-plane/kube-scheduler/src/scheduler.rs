@@ -6,6 +6,8 @@ mod group_attempt;
 mod group_preemption;
 mod group_topology;
 mod status_patch;
+#[cfg(test)]
+mod tests;
 mod volume_binding;
 pub(crate) mod watch;
 mod writes;
