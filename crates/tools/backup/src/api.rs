@@ -8,7 +8,7 @@ use http::{Method, StatusCode, header};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio::runtime::Handle;
-pub use undo::object::{controller, is_terminating, items, name, namespace, text, uid};
+pub use undo::object::{controller, is_terminating, name, namespace, uid};
 
 pub const NODES: &str = "/api/v1/nodes";
 pub const PODS: &str = "/api/v1/pods";
@@ -19,6 +19,16 @@ pub const SYSTEM_CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps"
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A string field; empty if it is not set.
+pub fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// A list field; empty if it is not set.
+pub fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
 
 /// For threads that belong to a Tokio runtime and may block.
 pub struct Api {

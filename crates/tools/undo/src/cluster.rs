@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 
+use api::value::Read;
 use client::Resource;
 use http::Method;
 use parking_lot::Mutex;
 use serde_json::Value;
 
-use crate::object::{items, name, namespace, text, uid};
+use crate::object::{name, namespace, uid};
 
 /// How often an update is tried while other writers get in between.
 const UPDATE_ATTEMPTS: usize = 20;
@@ -74,16 +75,17 @@ impl Cluster {
         };
         let list = self.read(&path).await?.unwrap_or_default();
 
-        let found = items(&list["resources"])
+        let found = list
+            .list("resources")
             .iter()
-            .find(|resource| resource["kind"] == kind && !text(&resource["name"]).contains('/'))
+            .find(|resource| resource["kind"] == kind && !resource.text("name").contains('/'))
             .ok_or_else(|| Error::NotServed { api_version: api_version.into(), kind: kind.into() })?;
-        Ok((Resource::new(group, version, text(&found["name"])), found["namespaced"] == true))
+        Ok((Resource::new(group, version, found.text("name")), found["namespaced"] == true))
     }
 
     /// The resource of an object, and its namespace if that resource has namespaces.
     async fn locate<'a>(&self, object: &'a Value) -> Result<(Resource, Option<&'a str>), Error> {
-        let key = (text(&object["apiVersion"]).to_owned(), text(&object["kind"]).to_owned());
+        let key = (object.text("apiVersion").to_owned(), object.text("kind").to_owned());
         let known = self.resources.lock().get(&key).cloned();
         let (resource, is_namespaced) = match known {
             Some(known) => known,

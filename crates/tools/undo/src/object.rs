@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use api::value::Read;
 use serde_json::Value;
 
 pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -41,32 +42,22 @@ impl fmt::Display for Id {
     }
 }
 
-/// A string field; empty if it is not set.
-pub fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or_default()
-}
-
-/// A list field; empty if it is not set.
-pub fn items(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
 /// The group and kind of an object or an owner reference.
 pub(crate) fn kind(object: &Value) -> (&str, &str) {
-    let group = text(&object["apiVersion"]).split_once('/').map_or("", |(group, _)| group);
-    (group, text(&object["kind"]))
+    let group = object.text("apiVersion").split_once('/').map_or("", |(group, _)| group);
+    (group, object.text("kind"))
 }
 
 pub fn name(object: &Value) -> &str {
-    text(&object["metadata"]["name"])
+    object.text("metadata.name")
 }
 
 pub fn namespace(object: &Value) -> &str {
-    text(&object["metadata"]["namespace"])
+    object.text("metadata.namespace")
 }
 
 pub fn uid(object: &Value) -> &str {
-    text(&object["metadata"]["uid"])
+    object.text("metadata.uid")
 }
 
 pub(crate) fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
@@ -74,7 +65,7 @@ pub(crate) fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
 }
 
 pub(crate) fn owners(object: &Value) -> &[Value] {
-    items(&object["metadata"]["ownerReferences"])
+    object.list("metadata.ownerReferences")
 }
 
 pub fn controller(object: &Value) -> Option<&Value> {
@@ -87,12 +78,12 @@ pub fn is_terminating(object: &Value) -> bool {
 
 pub(crate) fn is_custom(object: &Value) -> bool {
     let (group, kind) = kind(object);
-    let version = text(&object["apiVersion"]).rsplit('/').next().unwrap_or_default();
+    let version = object.text("apiVersion").rsplit('/').next().unwrap_or_default();
     apimachinery::resources::find_kind(group, version, kind).is_none()
 }
 
 pub(crate) fn has_manager(object: &Value, manager: &str) -> bool {
-    items(&object["metadata"]["managedFields"]).iter().any(|entry| entry["manager"] == manager)
+    object.list("metadata.managedFields").iter().any(|entry| entry["manager"] == manager)
 }
 
 /// Removes `fields` from the map at the JSON pointer `parent`.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use api::value::Read;
 use history::{Action, Category, Entry, Query};
 use http::Method;
 use jiff::{SignedDuration, Timestamp};
@@ -11,7 +12,7 @@ use crate::cluster::{self, Cluster};
 use crate::error::{Error, cannot};
 use crate::object::{
     CLAIM, DEFINITION, HELM_NAMESPACE, Id, NAMESPACE, annotation, has_manager, is_custom, is_terminating,
-    items, kind, namespace, text, uid,
+    kind, namespace, uid,
 };
 use crate::plan::volumes::{self, Directory, VolumeFacts};
 use crate::plan::{Facts, Present, Revert, still_terminating};
@@ -216,7 +217,7 @@ impl Survey<'_> {
         let marked: Option<Timestamp> = deletion
             .before
             .as_ref()
-            .and_then(|object| text(&object["metadata"]["deletionTimestamp"]).parse().ok());
+            .and_then(|object| object.text("metadata.deletionTimestamp").parse().ok());
         let began = marked.unwrap_or(deletion.time);
         if began < self.records.begins {
             let begins = local(self.records.begins);
@@ -383,10 +384,9 @@ impl Survey<'_> {
             let listing = async { self.cluster.request(Method::GET, &directory.list_path()?, None).await };
             match listing.await {
                 Ok(listing) => {
-                    let find = |list: &str| {
-                        items(&listing[list]).iter().find(|entry| entry["name"] == directory.name)
-                    };
-                    let in_place = find("volumes").map(|entry| text(&entry["path"]));
+                    let find =
+                        |list: &str| listing.list(list).iter().find(|entry| entry["name"] == directory.name);
+                    let in_place = find("volumes").map(|entry| entry.text("path"));
                     facts.files = in_place.or(find("trash").map(|_| "the trash")).map(str::to_owned);
                 }
                 Err(error) => {

@@ -2,15 +2,14 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use api::value::Read;
 use history::command::{clock, local_zone};
 use history::{Action, Entry};
 use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::error::Error;
-use crate::object::{
-    CLAIM, DEFINITION, Id, JOB, NAMESPACE, POD, VOLUME, has_manager, kind, owners, text, uid,
-};
+use crate::object::{CLAIM, DEFINITION, Id, JOB, NAMESPACE, POD, VOLUME, has_manager, kind, owners, uid};
 use crate::recreate;
 
 /// The field manager of a revert, until the fields are handed back. The history shows it as the client.
@@ -170,8 +169,7 @@ pub fn take_latest_runs(objects: &mut [Value], entries: &[Entry]) {
 
 /// Those of `candidates` that went with `root`: what it owned or defined, directly or not.
 pub fn dependents(root: &Value, mut candidates: Vec<Value>) -> Vec<Value> {
-    let defined = (kind(root) == DEFINITION)
-        .then(|| (text(&root["spec"]["group"]), text(&root["spec"]["names"]["kind"])));
+    let defined = (kind(root) == DEFINITION).then(|| (root.text("spec.group"), root.text("spec.names.kind")));
     let mut uids = HashSet::from([uid(root).to_owned()]);
     let mut found = Vec::new();
     candidates.retain(|object| uid(object) != uid(root));
@@ -179,7 +177,7 @@ pub fn dependents(root: &Value, mut candidates: Vec<Value>) -> Vec<Value> {
     loop {
         let (next, rest): (Vec<Value>, Vec<Value>) = candidates.into_iter().partition(|object| {
             Some(kind(object)) == defined
-                || owners(object).iter().any(|owner| uids.contains(text(&owner["uid"])))
+                || owners(object).iter().any(|owner| uids.contains(owner.text("uid")))
         });
         if next.is_empty() {
             return found;

@@ -10,11 +10,12 @@ pub mod volumes;
 
 use std::collections::BTreeMap;
 
+use api::value::Read;
 use serde_json::Value;
 
 use crate::error::Error;
 use crate::object::{
-    CLAIM, DEFINITION, Id, NAMESPACE, VOLUME, has_manager, is_terminating, kind, name, remove, text,
+    CLAIM, DEFINITION, Id, NAMESPACE, VOLUME, has_manager, is_terminating, kind, name, remove,
 };
 use crate::records::is_withheld;
 use crate::recreate::{self, Reason, is_unfinished};
@@ -100,12 +101,14 @@ impl Plan {
                 return Err(still_terminating(live));
             }
             if let Some(name) = volumes::volume_of(&stored) {
+                let id = Id::of(&stored);
                 match volumes.get(name) {
-Some(volume) => plan.add_volume(&mut stored, present.live(), volume)?,
-None => plan.warnings.push(format!(
-"{} was still waiting for the volume {name}, and returns without files. To recover them, give \
-                         --to a time at which it was bound", Id::of(&stored))),
-}
+                    Some(volume) => plan.add_volume(&mut stored, present.live(), volume)?,
+                    None => plan.warnings.push(format!(
+                        "{id} was still waiting for the volume {name}, and returns without files. To recover them, \
+                         give --to a time at which it was bound"
+                    )),
+                }
             }
             plan.add_object(stored, &present);
         }
@@ -172,19 +175,21 @@ None => plan.warnings.push(format!(
 
         match present {
             Present::Exists(_) if self.revert.as_ref().is_some_and(|revert| Id::of(&revert.live) == id) => {}
-Present::Exists(live) if !is_unfinished(&stored, live) => {
-if kind(live) == NAMESPACE {
-self.warnings.push(format!("{id} exists. Whoever has access to it now gets the Secrets and files that return"));
-}
-self.kept.push(id);
-}
+            Present::Exists(live) if !is_unfinished(&stored, live) => {
+                if kind(live) == NAMESPACE {
+                    self.warnings.push(format!(
+                        "{id} exists. Whoever has access to it now gets the Secrets and files that return"
+                    ));
+                }
+                self.kept.push(id);
+            }
             Present::NotServed if !self.objects.iter().any(defines_it) => self.losses.push(format!(
                 "{id}: the server does not serve that kind in {}. Undo the deletion of its CustomResourceDefinition first",
-                text(&stored["apiVersion"])
+                stored.text("apiVersion")
             )),
             _ if is_withheld(&stored) => self.losses.push(format!("{id}: {NO_VALUES}")),
             _ if kind(&stored) == VOLUME && !volumes::is_retained(&stored) => {
-                let claim = Id::new(CLAIM, "", text(&stored["spec"]["claimRef"]["name"]));
+                let claim = Id::new(CLAIM, "", stored.text("spec.claimRef.name"));
                 self.losses.push(format!("the volume {} by itself: undo the deletion of {claim} instead", name(&stored)));
             }
             _ => self.objects.push(stored),

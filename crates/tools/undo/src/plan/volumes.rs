@@ -1,13 +1,13 @@
 //! How a claim gets its files back. Pure.
 
+use api::value::Read;
 use client::path::segment;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use crate::error::Error;
 use crate::object::{
-    CLAIM, Id, STATEFUL_SET, annotation, controller, has_manager, is_terminating, items, kind, name,
-    namespace, text, uid,
+    CLAIM, Id, STATEFUL_SET, annotation, controller, has_manager, is_terminating, kind, name, namespace, uid,
 };
 use crate::recreate;
 
@@ -119,14 +119,14 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
     let holder = &volume["spec"]["claimRef"];
     let is_for_claim = holder["namespace"] == namespace(claim) && holder["name"] == name(claim);
     if !is_for_claim && !holder.is_null() {
-        let other = format!("{}/{}", text(&holder["namespace"]), text(&holder["name"]));
+        let other = format!("{}/{}", holder.text("namespace"), holder.text("name"));
         return lost(format!("the volume {volume_name} was given to the claim {other}"));
     }
     if facts.live.is_none() {
         return Ok(Recovery::Recreate(returning(volume, claim)));
     }
 
-    let holder_uid = text(&holder["uid"]);
+    let holder_uid = holder.text("uid");
     let is_released = !holder_uid.is_empty() && live_claim.is_none_or(|live| uid(live) != holder_uid);
     // Its provisioner may be at work on it, and would take the data from under the new claim.
     if is_terminating(volume) || is_released && !is_retained(volume) {
@@ -152,7 +152,7 @@ fn returning(stored: &Value, claim: &Value) -> Value {
     volume["spec"]["claimRef"] = reservation(&Id::of(claim));
 
     // The provisioner removes its finalizer before it deletes a volume.
-    let finalizers = items(&stored["metadata"]["finalizers"]);
+    let finalizers = stored.list("metadata.finalizers");
     let finalizer = Value::from(PROVISIONER_FINALIZER);
     if Directory::of(stored).is_some() && !finalizers.contains(&finalizer) {
         volume["metadata"]["finalizers"] = finalizers.iter().cloned().chain([finalizer]).collect();
@@ -179,14 +179,14 @@ pub fn needed_claims(workload: &Value) -> Vec<NeededClaim> {
     let claim = |name: &str, would_be_replaced| NeededClaim {
         id: Id::new(CLAIM, namespace(workload), name),
         would_be_replaced,
-        since: text(&workload["metadata"]["creationTimestamp"]).parse().unwrap_or(Timestamp::MIN),
+        since: workload.text("metadata.creationTimestamp").parse().unwrap_or(Timestamp::MIN),
     };
     let spec = &workload["spec"];
 
     let mut claims: Vec<NeededClaim> =
         [spec, &spec["template"]["spec"], &spec["jobTemplate"]["spec"]["template"]["spec"]]
             .into_iter()
-            .flat_map(|pod| items(&pod["volumes"]))
+            .flat_map(|pod| pod.list("volumes"))
             .filter_map(|volume| Some(claim(volume["persistentVolumeClaim"]["claimName"].as_str()?, false)))
             .collect();
 
@@ -194,7 +194,7 @@ pub fn needed_claims(workload: &Value) -> Vec<NeededClaim> {
         let start = spec["ordinals"]["start"].as_u64().unwrap_or(0);
         let pods = workload["status"]["replicas"].as_u64().unwrap_or(0);
         for index in 0..spec["replicas"].as_u64().unwrap_or(1).min(REPLICAS_MAX) {
-            for template in items(&spec["volumeClaimTemplates"]) {
+            for template in spec.list("volumeClaimTemplates") {
                 claims.push(claim(
                     &format!("{}-{}-{}", name(template), name(workload), start + index),
                     index < pods,

@@ -3,19 +3,20 @@
 //! A write owns the fields that it changes, whatever `managedFields` it sends. Only a second write, which changes nothing
 //! else, can hand them over. Without it, the next server-side apply would conflict and would prune nothing.
 
+use api::value::Read;
 use serde_json::{Value, json};
 
-use crate::object::{items, owners};
+use crate::object::owners;
 
 /// Sets the managers of `live` to those of `stored`, and keeps those that only `live` has, except for `own`.
 pub fn hand_back(stored: &Value, live: &mut Value, own: &str) {
-    let mut entries = items(&stored["metadata"]["managedFields"]).to_vec();
+    let mut entries = stored.list("metadata.managedFields").to_vec();
     entries.retain(|entry| entry["subresource"] != "status");
     for entry in &mut entries {
         follow_owners(entry, stored, live);
     }
 
-    for entry in items(&live["metadata"]["managedFields"]) {
+    for entry in live.list("metadata.managedFields") {
         let is_same = |other: &Value| {
             ["manager", "operation", "subresource"].iter().all(|key| other[key] == entry[key])
         };
@@ -25,7 +26,7 @@ pub fn hand_back(stored: &Value, live: &mut Value, own: &str) {
     }
     entries.retain(|entry| entry["manager"] != own);
 
-    if entries != items(&live["metadata"]["managedFields"]) {
+    if entries != live.list("metadata.managedFields") {
         // A list with one empty entry is how the API clears the field.
         live["metadata"]["managedFields"] = if entries.is_empty() { json!([{}]) } else { entries.into() };
     }

@@ -3,11 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 
+use api::value::Read;
 use serde_json::Value;
 
 use crate::object::{
     CLAIM, DEFINITION, Id, JOB, NAMESPACE, POD, SECRET, SERVICE, VOLUME, annotation, controller, is_custom,
-    is_terminating, items, kind, name, namespace, owners, text, uid,
+    is_terminating, kind, name, namespace, owners, uid,
 };
 
 /// Chains of owners are followed only so far, since they may be cycles.
@@ -65,9 +66,10 @@ pub(crate) fn stage(object: &Value) -> Stage {
 }
 
 fn has_condition(object: &Value, types: [&str; 2]) -> bool {
-    items(&object["status"]["conditions"])
+    object
+        .list("status.conditions")
         .iter()
-        .any(|condition| condition["status"] == "True" && types.contains(&text(&condition["type"])))
+        .any(|condition| condition["status"] == "True" && types.contains(&condition.text("type")))
 }
 
 /// A finished Job returns as finished. If it were left out, the next `kubectl apply` would run it again.
@@ -77,7 +79,7 @@ pub(crate) fn is_finished_job(object: &Value) -> bool {
 
 /// Whether a Job or a pod has run to its end.
 pub(crate) fn has_finished(object: &Value) -> bool {
-    is_finished_job(object) || matches!(text(&object["status"]["phase"]), "Succeeded" | "Failed")
+    is_finished_job(object) || matches!(object.text("status.phase"), "Succeeded" | "Failed")
 }
 
 fn reason_to_skip(object: &Value, services_with_selectors: &BTreeSet<Id>) -> Option<Reason> {
@@ -92,9 +94,9 @@ fn reason_to_skip(object: &Value, services_with_selectors: &BTreeSet<Id>) -> Opt
         POD => controller.is_some() || annotation(object, "kubernetes.io/config.mirror").is_some(),
         JOB => controller == Some(("batch", "CronJob")),
         // The claim of an ephemeral volume is named after its pod. One that a StatefulSet gave up is not.
-        CLAIM => owners(object).iter().any(|owner| {
-            kind(owner) == POD && name(object).starts_with(&format!("{}-", text(&owner["name"])))
-        }),
+        CLAIM => owners(object)
+            .iter()
+            .any(|owner| kind(owner) == POD && name(object).starts_with(&format!("{}-", owner.text("name")))),
         _ => controller == Some(POD),
     };
     if is_generated {
@@ -122,7 +124,7 @@ pub fn select(stored: Vec<Value>) -> Selection {
         .collect();
     let owner_of: HashMap<String, String> = stored
         .iter()
-        .filter_map(|object| Some((uid(object).to_owned(), text(&owners(object).first()?["uid"]).to_owned())))
+        .filter_map(|object| Some((uid(object).to_owned(), owners(object).first()?.text("uid").to_owned())))
         .collect();
 
     let mut selection = Selection::default();
