@@ -88,3 +88,16 @@ async fn values_reach_back_only_to_the_first_start_that_kept_them() {
 
     assert_eq!(keeping(HOUR).read(&store, &Query::default()).await.unwrap().begins, first.started);
 }
+
+#[tokio::test]
+async fn the_first_format_of_the_time_that_values_reach_back_to_stays_readable() {
+    let (store, _directory) = store();
+    let fixture = include_str!("../../tests/released/earlier-secrets-since-1.txt");
+    let (name, value) = fixture.trim_end().split_once('\n').unwrap();
+    let key = format!("/earlier/{name}").into();
+    let change = Change::Put { value: value.into(), lease: 0 };
+    Store::write(&store, WriteRequest { key, expect: Expect::Anything, change }).await.unwrap();
+
+    let page = keeping(Duration::MAX).read(&store, &Query::default()).await.unwrap();
+    assert_eq!(page.begins, Timestamp::new(1_780_000_000, 123_456_789).unwrap());
+}
