@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::error::Error;
 use crate::object::{SECRET, kind};
-use crate::secrets;
+use crate::{secrets, timeline};
 
 const PAGE_SIZE: usize = 5000;
 /// Takes the place of the data of a Secret whose values are unknown. No server would accept it as data.
@@ -76,7 +76,7 @@ impl Records {
             self.secret_gaps.extend(page.warnings);
             entries.extend(page.entries.into_iter().map(|entry| ((entry.time, entry.revision), entry)));
         }
-        Ok(entries.into_values().collect())
+        Ok(timeline::without_revoked_deletions(entries.into_values().collect()))
     }
 
     async fn read_secrets(&self, query: &Query) -> Result<Option<Page>, Error> {

@@ -9,7 +9,9 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::error::Error;
-use crate::object::{CLAIM, DEFINITION, Id, JOB, NAMESPACE, POD, VOLUME, has_manager, kind, owners, uid};
+use crate::object::{
+    CLAIM, DEFINITION, Id, JOB, NAMESPACE, POD, VOLUME, has_manager, is_terminating, kind, owners, uid,
+};
 use crate::recreate;
 
 /// The field manager of a revert, until the fields are handed back. The history shows it as the client.
@@ -33,6 +35,23 @@ pub fn id(entry: &Entry) -> Id {
 /// A time as `isopod history` prints it and `--to` reads it.
 pub fn local(time: Timestamp) -> String {
     clock(time, &local_zone())
+}
+
+/// Drops the deletions that the restore of a snapshot has taken back. The history does not record a restore, but a
+/// later write finds the same object intact.
+pub fn without_revoked_deletions(mut entries: Vec<Entry>) -> Vec<Entry> {
+    let mut last_intact: BTreeMap<String, u64> = BTreeMap::new();
+    for entry in &entries {
+        if entry.before.as_ref().is_some_and(|object| !is_terminating(object)) {
+            let revision = last_intact.entry(entry.uid.clone()).or_default();
+            *revision = entry.revision.max(*revision);
+        }
+    }
+
+    entries.retain(|entry| {
+        !entry.action.is_deletion() || last_intact.get(&entry.uid).is_none_or(|last| *last <= entry.revision)
+    });
+    entries
 }
 
 /// The write that began the deletion of the object with this UID. It found the object intact, whereas the last write
@@ -203,7 +222,18 @@ mod tests {
         let Id { group, kind, namespace, name } = Id::of(before);
         let uid = uid(before).to_owned();
         let before = (action != Action::Created).then(|| before.clone());
-        Entry { time: at(second), action, group, kind, namespace, name, uid, before, ..Entry::default() }
+        Entry {
+            time: at(second),
+            revision: second.unsigned_abs(),
+            action,
+            group,
+            kind,
+            namespace,
+            name,
+            uid,
+            before,
+            ..Entry::default()
+        }
     }
 
     #[test]
@@ -313,5 +343,23 @@ mod tests {
 
         let candidates = vec![owned.clone(), object("v1 Secret other", json!({})), widget.clone()];
         assert_eq!(dependents(&definition, candidates), [widget, owned]);
+    }
+
+    #[test]
+    fn a_deletion_that_a_snapshot_took_back_does_not_stand_in_for_a_later_one() {
+        let intact = object("v1 Namespace shop", json!({}));
+        let marked = object("v1 Namespace shop", json!({"metadata": {"deletionTimestamp": at(1)}}));
+        let entries = without_revoked_deletions(vec![
+            entry(1, Action::Deleting, &intact),
+            entry(2, Action::Deleted, &marked),
+            entry(8, Action::Deleting, &intact),
+            entry(9, Action::Deleted, &marked),
+        ]);
+
+        assert_eq!(
+            goal("shop", &entries, None, None).unwrap(),
+            Goal::Before(&entry(8, Action::Deleting, &intact))
+        );
+        assert_eq!(entries.len(), 2);
     }
 }
