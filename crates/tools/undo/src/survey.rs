@@ -201,7 +201,7 @@ impl Survey<'_> {
         let mut deleted = match (kind(&root), target.to) {
             (NAMESPACE, Some(_)) => Vec::new(),
             (NAMESPACE, None) => self.deleted_with_namespace(entries, deletion).await?,
-            _ => self.deleted_with_owner(&root, deletion).await?,
+            _ => self.deleted_with_owner(&root, entries, deletion).await?,
         };
         deleted.push(root);
         Ok(deleted)
@@ -233,12 +233,24 @@ impl Survey<'_> {
         }))
     }
 
-    async fn deleted_with_owner(&mut self, root: &Value, deletion: &Entry) -> Result<Vec<Value>, Error> {
+    async fn deleted_with_owner(
+        &mut self,
+        root: &Value,
+        entries: &[Entry],
+        deletion: &Entry,
+    ) -> Result<Vec<Value>, Error> {
         let (_, since) = self.deletions_around(namespace(root), deletion).await?;
         if is_custom(root) || kind(root) == DEFINITION {
             self.check_secrets_reach(deletion.time);
         }
-        let dependents = timeline::dependents(root, timeline::deleted(&since, None));
+
+        let caused =
+            match entries.iter().find(|entry| entry.uid == deletion.uid && entry.action == Action::Deleted) {
+                Some(end) => timeline::caused_by(end, since.clone()),
+                None => since.clone(),
+            };
+        let mut dependents = timeline::dependents(root, timeline::deleted(&caused, None));
+        timeline::take_latest_runs(&mut dependents, &since);
 
         if !namespace(root).is_empty() {
             // Who may not read the namespace learns of its absence when the creation fails.

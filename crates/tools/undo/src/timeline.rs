@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashSet};
 use api::value::Read;
 use history::command::{clock, local_zone};
 use history::{Action, Entry};
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
 use crate::error::Error;
@@ -16,6 +16,9 @@ use crate::recreate;
 
 /// The field manager of a revert, until the fields are handed back. The history shows it as the client.
 pub const REVERT_MANAGER: &str = "isopod-undo";
+
+/// Deletions that are no further apart may be the work of one command.
+pub const COMMAND_DURATION: SignedDuration = SignedDuration::from_secs(10);
 
 /// What undoing one object means.
 #[derive(Debug, PartialEq)]
@@ -184,6 +187,18 @@ pub fn take_latest_runs(objects: &mut [Value], entries: &[Entry]) {
             *object = run.clone();
         }
     }
+}
+
+/// Those of `deletions` that an owner's deletion, which ended with the write `end`, can have caused. The garbage
+/// collector may be late, but it then deletes only what existed with the owner.
+pub fn caused_by(end: &Entry, mut deletions: Vec<Entry>) -> Vec<Entry> {
+    deletions.retain(|entry| {
+        // An operator, or the same `kubectl delete -f`, may be quicker than the garbage collector.
+        let is_consequence = entry.is_automatic() || entry.time <= end.time + COMMAND_DURATION;
+        let had_owner = entry.before.as_ref().is_some_and(|object| !owners(object).is_empty());
+        entry.revision < end.revision || is_consequence && had_owner && existed(entry, end.time)
+    });
+    deletions
 }
 
 /// Those of `candidates` that went with `root`: what it owned or defined, directly or not.
@@ -361,5 +376,29 @@ mod tests {
             Goal::Before(&entry(8, Action::Deleting, &intact))
         );
         assert_eq!(entries.len(), 2);
+    }
+
+    #[test]
+    fn an_owner_brings_back_nothing_that_was_deleted_later_for_another_reason() {
+        let owner = object("apps/v1 Deployment web", json!({}));
+        let end = entry(100, Action::Deleted, &owner);
+        let collector = "system:kube-controller-manager";
+
+        for (created, deleted, user, returns) in [
+            (1, 99, "operator", true),
+            (1, 101, "operator", true),
+            (1, 9000, collector, true),
+            (1, 9000, "alice", false),
+            (8000, 9000, collector, false),
+        ] {
+            let secret = object("v1 Secret a", json!({"metadata": {"creationTimestamp": at(created)}}));
+            let deletion =
+                Entry { user: user.into(), ..entry(deleted, Action::Deleted, &owned_by(secret, &owner)) };
+            assert_eq!(
+                caused_by(&end, vec![deletion]).len(),
+                usize::from(returns),
+                "{created} {deleted} {user}"
+            );
+        }
     }
 }
