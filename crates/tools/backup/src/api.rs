@@ -38,7 +38,10 @@ pub struct Api {
 
 impl Api {
     pub fn new(config: kube::Config) -> Result<Api> {
-        Ok(Api { kube: client::connect(config.clone())?, config })
+        // By this name, `isopod history` tells a move or a restore from what a user may want to undo.
+        let mut named = config.clone();
+        named.headers.push((header::USER_AGENT, header::HeaderValue::from_static("isopod-backup")));
+        Ok(Api { kube: client::connect(named)?, config })
     }
 
     /// `None` if the object does not exist.

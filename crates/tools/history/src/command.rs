@@ -8,6 +8,7 @@ use jiff::{Timestamp, civil};
 use crate::client::{Client, Error};
 use crate::entry::{Action, Entry};
 use crate::flags::duration;
+use crate::hint;
 use crate::query::{Category, LIMIT_MAX, Query};
 
 /// Without `--since` or `--limit`.
@@ -165,8 +166,12 @@ impl Arguments {
         entries.reverse();
         notes.sort();
         notes.dedup();
-        if self.namespace.is_some() && self.output.is_none() {
-            notes.extend(crate::hint::undo(&entries, |time| clock(time, &zone)).map(|hint| printable(&hint)));
+        if self.namespace.is_some()
+            && self.output.is_none()
+            && let Some(last) = hint::last_action(&entries)
+        {
+            let context = client.page(&hint::context(last)).await?.entries;
+            notes.extend(hint::undo(last, &context, |time| clock(time, &zone)).map(|hint| printable(&hint)));
         }
         let text = match self.output {
             Some(format) => encode(&serde_json::to_value(&entries)?, format)?,

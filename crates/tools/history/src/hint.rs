@@ -1,72 +1,220 @@
-//! The `isopod undo` command that fits a listing of the history. Pure.
+//! The command that undoes the last action in a listing of the history. Pure.
 
 use apimachinery::status::qualified;
-use jiff::Timestamp;
+use jiff::{SignedDuration, Timestamp};
 
 use crate::entry::{Action, Entry};
-use crate::record::{Millis, timestamp};
+use crate::query::{Category, LIMIT_MAX, Query};
 
-/// Writes of one user with shorter pauses between them are taken for one command, such as `helm uninstall`.
-const PAUSE_MAX: Millis = 2000;
+/// Deletions by one user with shorter pauses between them are taken for one command.
+const PAUSE_MAX: SignedDuration = SignedDuration::from_secs(2);
+/// How long a command may take that waits for hooks or pods, as Helm's do.
+const COMMAND_MAX: SignedDuration = SignedDuration::from_mins(15);
 
-/// How to undo the last thing that somebody did among `entries`, which are of one namespace and oldest first.
-pub fn undo(entries: &[Entry], clock: impl Fn(Timestamp) -> String) -> Option<String> {
-    let changes = || entries.iter().rev().filter(|entry| entry.action.is_change());
-    let of_namespace = changes().find(|entry| entry.group.is_empty() && entry.kind == "Namespace");
-    if let Some(entry) = of_namespace.filter(|entry| entry.action.is_deletion()) {
-        return Some(format!("to bring back the deleted namespace: isopod undo namespace/{}", entry.name));
+/// The `isopod undo` command for one object. It is meant to be pasted into a shell, so there is none for a name with
+/// special characters, which roles may have.
+pub fn undo_command(group: &str, kind: &str, namespace: &str, name: &str) -> Option<String> {
+    let kind = qualified(&kind.to_lowercase(), group);
+    let scope = if namespace.is_empty() { String::new() } else { format!("-n {namespace} ") };
+    let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-.:_".contains(c));
+    is_plain.then(|| format!("isopod undo {scope}{kind}/{name}"))
+}
+
+/// The last thing that somebody did among `listed`, which are of one namespace and oldest first.
+pub fn last_action(listed: &[Entry]) -> Option<&Entry> {
+    let changes = || listed.iter().rev().filter(|entry| entry.action.is_change());
+    changes()
+        .find(|entry| is_namespace(entry))
+        .filter(|entry| entry.action.is_deletion())
+        .or_else(|| changes().find(|entry| !entry.is_automatic() && !entry.namespace.is_empty()))
+}
+
+/// Asks for the other writes of the command that made `last`. A listing's filters and limit may hide them.
+pub fn context(last: &Entry) -> Query {
+    Query {
+        only: vec![Category::Changes],
+        skip_system: true,
+        since: Some(last.time - COMMAND_MAX),
+        until: Some(last.time),
+        limit: LIMIT_MAX,
+        with_objects: true,
+        ..Query::object("", scope(last), "")
+    }
+}
+
+/// How to undo the command that made `last`. `context` is the answer to [`context`], newest first.
+pub fn undo(last: &Entry, context: &[Entry], clock: impl Fn(Timestamp) -> String) -> Option<String> {
+    // The steps of an undo, a restore or a volume's move cannot be taken back one by one.
+    let is_own = |entry: &Entry| entry.client.starts_with("isopod-");
+    let just_before = |entry: &Entry| clock(entry.time - SignedDuration::from_millis(1));
+    let namespace = scope(last);
+    let whole = format!("isopod undo namespace/{namespace}");
+
+    let mut writes: Vec<&Entry> = context
+        .iter()
+        .filter(|entry| entry.revision <= last.revision && !entry.is_automatic())
+        .filter(|entry| is_own(entry) || !is_controlled_pod(entry))
+        .skip_while(|entry| is_namespace(last) && !(is_namespace(entry) && entry.action == Action::Deleting))
+        .collect();
+    if let Some(&newest) = writes.first() {
+        writes.retain(|entry| entry.user == newest.user);
+    }
+    let start = start_of_deletions(&writes);
+
+    if is_namespace(last) {
+        let to = start.map(|start| format!(" --to {}", just_before(start))).unwrap_or_default();
+        return Some(format!("to bring back the deleted namespace: {whole}{to}"));
+    }
+    let mut newest = *writes.first().filter(|entry| entry.action != Action::Created && !is_own(entry))?;
+    if let Some(start) = start {
+        return Some(format!("to undo the last deletions: {whole} --to {}", just_before(start)));
     }
 
-    let by_users = || changes().filter(|entry| !entry.is_automatic() && !entry.namespace.is_empty());
-    let last = by_users()
-        .next()
-        .filter(|entry| entry.action != Action::Created && !entry.client.starts_with("isopod-"))?;
-    let mut start = last.time.as_millisecond();
-    let mut deletions = 0;
-    for entry in by_users().filter(|entry| entry.author() == last.author()) {
-        if entry.action == Action::Created || start - entry.time.as_millisecond() > PAUSE_MAX {
+    // Reverting Helm's record would leave the release pending, which blocks all upgrades.
+    if let Some((name, version)) = release(newest).filter(|_| newest.action == Action::Changed) {
+        let mut upgrade =
+            writes.iter().take_while(|entry| entry.name != newest.name || entry.action != Action::Created);
+        match upgrade.find(|entry| entry.kind == "PersistentVolumeClaim" && entry.action.is_deletion()) {
+            // A rollback would put an empty claim in its place.
+            Some(claim) => newest = claim,
+            None if version == "1" => return None,
+            None => return Some(format!("to undo the last upgrade: helm rollback -n {namespace} {name}")),
+        }
+    }
+
+    let command = undo_command(&newest.group, &newest.kind, &newest.namespace, &newest.name)?;
+    Some(format!("to undo the last change: {command} --to {}", just_before(newest)))
+}
+
+/// The first write of the deletions that `writes`, newest first, begin with; `None` unless there are several.
+fn start_of_deletions<'a>(writes: &[&'a Entry]) -> Option<&'a Entry> {
+    let mut count = 0;
+    while let Some(entry) = writes.get(count) {
+        if count > 0 && entry.time + PAUSE_MAX < writes[count - 1].time {
             break;
         }
-        start = entry.time.as_millisecond();
-        deletions += usize::from(entry.action.is_deletion());
+        match start_of_uninstall(&writes[count..]) {
+            Some(position) => count += position + 1,
+            None if entry.action.is_deletion() => count += 1,
+            None => break,
+        }
     }
+    (count > 1).then(|| writes[count - 1])
+}
 
-    let Entry { namespace, name, .. } = last;
-    if last.action.is_deletion() && deletions > 1 {
-        let time = clock(timestamp(start - 1));
-        return Some(format!("to undo the last deletions: isopod undo namespace/{namespace} --to {time}"));
-    }
-    let kind = qualified(&last.kind.to_lowercase(), &last.group);
-    let time = clock(timestamp(last.time.as_millisecond() - 1));
-    // The line is meant to be pasted into a shell, and the names of roles may have any character.
-    let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-.:_".contains(c));
-    is_plain.then(|| format!("to undo the last change: isopod undo -n {namespace} {kind}/{name} --to {time}"))
+/// If the first of `writes` is part of a `helm uninstall`, the position of the write that began that.
+fn start_of_uninstall(writes: &[&Entry]) -> Option<usize> {
+    let (name, _) = release(writes.first()?)?;
+    let (position, status) = writes.iter().enumerate().find_map(|(position, entry)| {
+        release(entry).filter(|(other, _)| *other == name)?;
+        let change = entry.changes.iter().find(|change| change.path == "metadata.labels.status")?;
+        Some((position, change.after.as_ref()?.as_str().filter(|status| *status != "uninstalled")?))
+    })?;
+    (status == "uninstalling").then_some(position)
+}
+
+/// The name and version of the Helm release whose record was written.
+fn release(entry: &Entry) -> Option<(&str, &str)> {
+    entry
+        .name
+        .strip_prefix("sh.helm.release.v1.")
+        .filter(|_| entry.group.is_empty() && entry.kind == "Secret")?
+        .rsplit_once(".v")
+}
+
+/// Such a pod needs no undo. Deleting it often just completes the deletion of its claim, which does.
+fn is_controlled_pod(entry: &Entry) -> bool {
+    let owners = entry.before.as_ref().and_then(|pod| pod["metadata"]["ownerReferences"].as_array());
+    entry.kind == "Pod" && owners.is_some_and(|owners| owners.iter().any(|owner| owner["controller"] == true))
+}
+
+fn is_namespace(entry: &Entry) -> bool {
+    entry.group.is_empty() && entry.kind == "Namespace"
+}
+
+fn scope(entry: &Entry) -> &str {
+    if is_namespace(entry) { &entry.name } else { &entry.namespace }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use serde_json::json;
 
-    #[test]
-    fn the_hint_covers_all_that_one_command_deleted() {
-        let deleted = |kind: &str, name: &str, time: Millis| Entry {
-            action: Action::Deleted,
+    use super::*;
+    use crate::diff::FieldChange;
+    use crate::record::{Millis, timestamp};
+
+    const RECORD: &str = "sh.helm.release.v1.web.v2";
+
+    fn deleted(kind: &str, name: &str, time: Millis) -> Entry {
+        Entry {
+            action: Action::Deleting,
             kind: kind.into(),
             namespace: "shop".into(),
             name: name.into(),
             time: timestamp(time),
             ..Entry::default()
-        };
+        }
+    }
+
+    fn marked(status: &str, time: Millis) -> Entry {
+        let change =
+            FieldChange { path: "metadata.labels.status".into(), before: None, after: Some(status.into()) };
+        Entry { action: Action::Changed, changes: vec![change], ..deleted("Secret", RECORD, time) }
+    }
+
+    /// The command alone, with times in milliseconds.
+    fn hint(entries: &[Entry]) -> String {
+        let context: Vec<Entry> = entries.iter().rev().cloned().collect();
+        let hint = undo(last_action(entries).unwrap(), &context, |time| time.as_millisecond().to_string());
+        hint.map(|hint| hint.split_once(": ").unwrap().1.to_owned()).unwrap_or_default()
+    }
+
+    #[test]
+    fn the_hint_covers_all_that_one_command_deleted() {
         let entries = [
             deleted("Secret", "a", 1001),
             deleted("Secret", "b", 9001),
             deleted("Secret", "c", 9500),
             deleted("Namespace", "shop", 9900),
         ];
-        let hint = |count: usize| undo(&entries[..count], |time| time.to_string()).unwrap();
 
-        assert!(hint(2).ends_with("undo -n shop secret/b --to 1970-01-01T00:00:09Z"));
-        assert!(hint(3).ends_with("undo namespace/shop --to 1970-01-01T00:00:09Z"));
-        assert!(hint(4).ends_with("undo namespace/shop"));
+        assert_eq!(hint(&entries[..2]), "isopod undo -n shop secret/b --to 9000");
+        assert_eq!(hint(&entries[..3]), "isopod undo namespace/shop --to 9000");
+        assert_eq!(hint(&entries), "isopod undo namespace/shop --to 9000");
+        assert_eq!(hint(&entries[3..]), "isopod undo namespace/shop");
+    }
+
+    #[test]
+    fn the_hint_covers_an_uninstall_that_waited() {
+        for end in [deleted("Secret", RECORD, 60_000), marked("uninstalled", 60_000)] {
+            let entries =
+                [marked("deployed", 900), marked("uninstalling", 1001), deleted("Service", "web", 1100), end];
+            assert_eq!(hint(&entries), "isopod undo namespace/shop --to 1000");
+        }
+    }
+
+    #[test]
+    fn an_upgrade_is_left_to_helm_unless_it_deleted_a_claim() {
+        let after_deleting = |kind| hint(&[deleted(kind, "a", 1001), marked("deployed", 1100)]);
+
+        assert_eq!(after_deleting("Service"), "helm rollback -n shop web");
+        assert_eq!(
+            after_deleting("PersistentVolumeClaim"),
+            "isopod undo -n shop persistentvolumeclaim/a --to 1000"
+        );
+    }
+
+    #[test]
+    fn neither_a_replaced_pod_nor_a_volume_move_is_offered() {
+        let claim = deleted("PersistentVolumeClaim", "a", 1001);
+        let before = Some(json!({"metadata": {"ownerReferences": [{"controller": true}]}}));
+        let pod = Entry { before, ..deleted("Pod", "db-0", 9000) };
+
+        assert_eq!(
+            hint(&[claim.clone(), pod.clone()]),
+            "isopod undo -n shop persistentvolumeclaim/a --to 1000"
+        );
+        assert_eq!(hint(&[claim, Entry { client: "isopod-backup".into(), ..pod }]), "");
     }
 }

@@ -34,6 +34,7 @@ pub use diff::{FieldChange, between as differences};
 pub use encryption::Encryption;
 pub use entry::{Action, Entry, Page, Past};
 pub use flags::{Flags, duration as parse_duration};
+pub use hint::undo_command;
 pub use log::Limits;
 pub use past::{existed, for_applying};
 pub use query::{Category, PATH, Query};
