@@ -77,4 +77,12 @@ pub fn brings_back_a_namespace_with_its_files(cluster: &Cluster) {
     assert_eq!(shop.field("cm/settings", "{.data}"), r#"{"puma":"only","word":"puma"}"#);
     assert!(!as_admin("-n undo-shop secret/key --yes").unwrap().contains("bGlvbg"));
     assert_eq!(shop.field("secret/key", "{.data.lion}"), "bGlvbg==");
+
+    cluster.kubectl("-n undo-shop set env statefulset/db --from configmap/settings");
+    cluster.kubectl("create clusterrole undo-shop --verb get --resource pods");
+    cluster.kubectl("-n undo-shop delete clusterrole/undo-shop configmap/settings");
+    cluster.kubectl("delete namespace undo-shop --wait=false");
+    let plan = as_admin("namespace/undo-shop --dry-run").unwrap();
+    assert!(plan.contains("create   configmap/settings"), "{plan}");
+    assert!(plan.contains("run: isopod undo clusterrole.rbac.authorization.k8s.io/undo-shop"), "{plan}");
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use api::value::Read;
+use jiff::Timestamp;
 use serde_json::Value;
 
 pub(crate) const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -58,6 +59,10 @@ pub fn namespace(object: &Value) -> &str {
 
 pub fn uid(object: &Value) -> &str {
     object.text("metadata.uid")
+}
+
+pub(crate) fn created(object: &Value) -> Timestamp {
+    object.text("metadata.creationTimestamp").parse().unwrap_or(Timestamp::MIN)
 }
 
 pub(crate) fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {

@@ -10,7 +10,7 @@ use crate::error::Error;
 use crate::object::{SECRET, kind};
 use crate::{secrets, timeline};
 
-const PAGE_SIZE: usize = 5000;
+pub const PAGE_SIZE: usize = 5000;
 /// Takes the place of the data of a Secret whose values are unknown. No server would accept it as data.
 const WITHHELD: &str = "withheld";
 

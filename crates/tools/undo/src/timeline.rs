@@ -80,8 +80,8 @@ pub fn lasting_until(time: Timestamp, mut deletions: Vec<Entry>) -> Vec<Entry> {
     deletions
 }
 
-/// The deleted claim that a workload used at `moment`, from the deletions of its name; `None` if that is `live`.
-pub fn claim_in_use_at(moment: Timestamp, deletions: &[Entry], live: Option<&Value>) -> Option<Value> {
+/// The deleted claim or ConfigMap that a workload used at `moment`, from the deletions of its name; `None` if that is `live`.
+pub fn in_use_at(moment: Timestamp, deletions: &[Entry], live: Option<&Value>) -> Option<Value> {
     let entry = match deletions.iter().find(|entry| entry.time >= moment) {
         Some(next) if existed(next, moment) => deletion(deletions, &next.uid),
         _ if live.is_some_and(|live| history::existed(live, moment.as_millisecond())) => None,
@@ -262,11 +262,7 @@ mod tests {
         let deletions = [entry(3, Action::Deleted, &claim(1)), entry(7, Action::Deleted, &claim(5))];
 
         for (moment, expected) in [(2, Some(1)), (4, Some(1)), (6, Some(5)), (8, Some(5)), (10, None)] {
-            assert_eq!(
-                claim_in_use_at(at(moment), &deletions, Some(&claim(9))),
-                expected.map(claim),
-                "{moment}"
-            );
+            assert_eq!(in_use_at(at(moment), &deletions, Some(&claim(9))), expected.map(claim), "{moment}");
         }
     }
 
@@ -275,7 +271,7 @@ mod tests {
         let claim = object("v1 PersistentVolumeClaim a", json!({}));
         let of_workload = |created: i64| {
             let deletions = vec![entry(1, Action::Deleting, &claim), entry(3, Action::Deleted, &claim)];
-            claim_in_use_at(at(9), &lasting_until(at(created), deletions), None)
+            in_use_at(at(9), &lasting_until(at(created), deletions), None)
         };
 
         assert_eq!(of_workload(2), Some(claim.clone()));

@@ -2,6 +2,7 @@
 
 mod describe;
 mod later_writes;
+pub mod references;
 mod releases;
 mod revert;
 #[cfg(test)]

@@ -178,3 +178,14 @@ fn a_plan_warns_before_it_fills_a_namespace_that_was_made_again() {
     });
     assert!(plan.contains("Whoever has access to it now"), "{plan}");
 }
+
+#[test]
+fn a_workload_requires_the_configuration_that_is_not_optional() {
+    let pod = json!({"serviceAccountName": "default",
+        "volumes": [{"secret": {"secretName": "tls"}}, {"configMap": {"name": "extra", "optional": true}}],
+        "initContainers": [{"envFrom": [{"configMapRef": {"name": "settings"}}]}]});
+    let workload = object("apps/v1 Deployment web", json!({"spec": {"template": {"spec": pod}}}));
+
+    let required: Vec<String> = references::required(&workload).iter().map(Id::to_string).collect();
+    assert_eq!(required, ["configmap/settings", "secret/tls"]);
+}

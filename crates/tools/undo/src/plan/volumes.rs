@@ -5,9 +5,10 @@ use client::path::segment;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
+use super::references::pod_specs;
 use crate::error::Error;
 use crate::object::{
-    CLAIM, Id, STATEFUL_SET, annotation, controller, has_manager, is_terminating, kind, name, namespace, uid,
+    CLAIM, Id, STATEFUL_SET, annotation, created, has_manager, is_terminating, kind, name, namespace, uid,
 };
 use crate::recreate;
 
@@ -111,8 +112,8 @@ pub fn recovery(claim: &Value, live_claim: Option<&Value>, facts: &VolumeFacts) 
     };
     if live_claim.is_some_and(|live| volume_of(live) != Some(volume_name)) {
         return lost(format!(
-            "a new claim has its name. The old files are in {place}; to use them, delete the new claim and undo with \
-             --to and a time before the first deletion"
+            "a new claim has its name. The old files are in {place}; to use them, delete the new claim and the \
+             workload that uses it, and undo the namespace with --to and a time before the first deletion"
         ));
     }
 
@@ -170,25 +171,18 @@ pub struct NeededClaim {
 
 /// The claims that the pods of a workload mount.
 pub fn needed_claims(workload: &Value) -> Vec<NeededClaim> {
-    // An old revision runs no pods.
-    if controller(workload).map(kind) == Some(("apps", "Deployment"))
-        || recreate::select::is_finished_job(workload)
-    {
-        return Vec::new();
-    }
     let claim = |name: &str, would_be_replaced| NeededClaim {
         id: Id::new(CLAIM, namespace(workload), name),
         would_be_replaced,
-        since: workload.text("metadata.creationTimestamp").parse().unwrap_or(Timestamp::MIN),
+        since: created(workload),
     };
     let spec = &workload["spec"];
 
-    let mut claims: Vec<NeededClaim> =
-        [spec, &spec["template"]["spec"], &spec["jobTemplate"]["spec"]["template"]["spec"]]
-            .into_iter()
-            .flat_map(|pod| pod.list("volumes"))
-            .filter_map(|volume| Some(claim(volume["persistentVolumeClaim"]["claimName"].as_str()?, false)))
-            .collect();
+    let mut claims: Vec<NeededClaim> = pod_specs(workload)
+        .into_iter()
+        .flat_map(|pod| pod.list("volumes"))
+        .filter_map(|volume| Some(claim(volume["persistentVolumeClaim"]["claimName"].as_str()?, false)))
+        .collect();
 
     if kind(workload) == STATEFUL_SET {
         let start = spec["ordinals"]["start"].as_u64().unwrap_or(0);

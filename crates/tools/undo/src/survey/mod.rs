@@ -1,5 +1,7 @@
 //! Gathers the facts for a plan, from the past and the present. It changes nothing.
 
+mod needs;
+
 use std::collections::BTreeSet;
 
 use api::value::Read;
@@ -44,14 +46,23 @@ struct Survey<'a> {
     facts: Facts,
     /// The time to which the undo returns.
     moment: Timestamp,
+    /// For the undo of a namespace, the first of a user's deletions that it takes back.
+    first_deletion: Option<Entry>,
 }
 
 pub async fn survey(cluster: &Cluster, records: Records, target: &Target) -> Result<Facts, Error> {
-    let mut survey =
-        Survey { cluster, records, facts: Facts::default(), moment: target.to.unwrap_or(Timestamp::MAX) };
+    let mut survey = Survey {
+        cluster,
+        records,
+        facts: Facts::default(),
+        moment: target.to.unwrap_or(Timestamp::MAX),
+        first_deletion: None,
+    };
 
     let mut deleted = survey.read_past(target).await?;
     survey.add_needed_claims(&mut deleted).await?;
+    survey.add_needed_configuration(&mut deleted).await?;
+    survey.note_cluster_wide_deletions(&deleted).await?;
 
     let selection = recreate::select(deleted);
     survey.facts.skipped = selection.skipped;
@@ -270,6 +281,7 @@ impl Survey<'_> {
         entries: &[Entry],
         deletion: &Entry,
     ) -> Result<Vec<Value>, Error> {
+        self.first_deletion = Some(deletion.clone());
         let (earlier, since) = self.deletions_around(&deletion.name, deletion).await?;
         self.check_secrets_reach(deletion.time);
 
@@ -305,6 +317,9 @@ impl Survey<'_> {
     ) -> Result<Vec<Value>, Error> {
         let since = Some(time + SignedDuration::from_millis(1));
         let inside = self.records.read(Query { since, ..query(Category::Changes, "", scope, "") }).await?;
+        self.first_deletion =
+            inside.iter().find(|entry| entry.action.is_deletion() && !entry.is_automatic()).cloned();
+
         let mut deleted = timeline::deleted(&inside, Some(time));
         deleted.retain(|object| namespace(object) == scope);
         timeline::take_latest_runs(&mut deleted, &inside);
@@ -337,40 +352,6 @@ impl Survey<'_> {
                 self.facts.warnings.push(format!("Secrets may be missing: {reason}"));
             }
         }
-    }
-
-    /// Adds the deleted claims that the returning workloads mount. A StatefulSet would replace them by empty ones.
-    async fn add_needed_claims(&mut self, deleted: &mut Vec<Value>) -> Result<(), Error> {
-        let is_only_revert = deleted.is_empty();
-        let returning = recreate::select(deleted.clone()).objects;
-        let reverted = self.facts.revert.as_ref().map(|revert| &revert.earlier);
-        let mut needed: Vec<_> = returning.iter().chain(reverted).flat_map(volumes::needed_claims).collect();
-        needed.sort_by_key(|claim| claim.since);
-        let mut known: BTreeSet<Id> = deleted.iter().map(Id::of).collect();
-
-        for claim in needed.into_iter().filter(|claim| known.insert(claim.id.clone())) {
-            let Id { kind, namespace, name, .. } = &claim.id;
-            let live = self.get(&core(kind, namespace, name)).await?;
-            match &live {
-                Some(live) if is_only_revert && !has_manager(live, recreate::MANAGER) => continue,
-                Some(live) if is_terminating(live) => return Err(still_terminating(live)),
-                _ => {}
-            }
-
-            let entries = self.records.read(query(Category::Deletions, kind, namespace, name)).await?;
-            // A claim that was gone before the workload existed may be that of the namespace's previous tenant.
-            let entries = timeline::lasting_until(claim.since, entries);
-            match timeline::claim_in_use_at(self.moment, &entries, live.as_ref()) {
-                Some(stored) => deleted.push(stored),
-                None if claim.would_be_replaced && live.is_none() => {
-                    self.facts
-                        .losses
-                        .push(format!("the files of {}: the history lacks that claim", claim.id));
-                }
-                None => {}
-            }
-        }
-        Ok(())
     }
 
     async fn read_present(&mut self, stored: Value) -> Result<(), Error> {
