@@ -100,6 +100,9 @@ pub struct SnapshotRecords {
     pub recent: Vec<ScheduledSnapshot>,
     /// The snapshots from just before most objects were deleted, oldest first. Retention spares them.
     pub held: Vec<String>,
+    /// By held snapshot, the namespaces that lost most of their objects after it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub held_for: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -107,6 +110,9 @@ pub struct ScheduledSnapshot {
     pub file: String,
     /// How many of the users' objects it has.
     pub objects: usize,
+    /// How many of those are in each of the largest namespaces.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub namespaces: BTreeMap<String, usize>,
 }
 
 /// Where a server is in its life cycle.
@@ -285,5 +291,14 @@ mod tests {
         let marker: Marker = serde_json::from_str(stored).unwrap();
         assert!(marker.rehearsal);
         assert_eq!(serde_json::to_value(marker).unwrap(), stored.parse::<serde_json::Value>().unwrap());
+    }
+
+    #[test]
+    fn the_stored_form_of_namespaces_in_snapshot_records_stays_readable() {
+        let stored = r#"{"recent": [{"file": "b", "objects": 3, "namespaces": {"shop": 2}}], "heldFor": {"a": ["shop"]}}"#;
+
+        let records: SnapshotRecords = serde_json::from_str(stored).unwrap();
+        assert_eq!(records.recent[0].namespaces["shop"], 2);
+        assert_eq!(records.held_for["a"], ["shop"]);
     }
 }
