@@ -25,6 +25,9 @@ pub const HISTORY: &str = "history";
 /// The lock and cache of `isopod backup`, and the files of a configuration that it has restored.
 pub const BACKUP_STATE: &str = "backup-state";
 
+/// The ID that the external datastore had when the server first used it.
+pub const DATASTORE_ID: &str = "datastore-id";
+
 /// The flags that `up` was given, where no unit keeps them.
 pub const UP_FLAGS: &str = "up.yaml";
 
@@ -32,6 +35,7 @@ pub const UP_FLAGS: &str = "up.yaml";
 pub const ENTRIES: &[&str] = &[
     UP_FLAGS,
     "etcd",
+    DATASTORE_ID,
     RESTORING,
     "pki",
     "containerd",

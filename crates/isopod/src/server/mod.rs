@@ -10,6 +10,7 @@ mod cluster_info;
 mod cluster_tasks;
 mod control_plane;
 pub mod credentials;
+mod datastore_id;
 mod earlier_secrets;
 mod helm_chart;
 mod history;

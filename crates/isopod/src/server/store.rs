@@ -14,7 +14,7 @@ use storage::Store;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::server::apiserver;
+use crate::server::{apiserver, datastore_id};
 use crate::settings::ServerFlags;
 
 /// The timeout for closing the store.
@@ -53,7 +53,9 @@ pub async fn open(
             key: apiserver::read(flags.datastore_keyfile.as_deref())?,
             prefix: None,
         };
-        return opened(Arc::new(etcd::remote::Remote::connect(options).await?), None, None, work, shutdown);
+        let remote = etcd::remote::Remote::connect(options).await?;
+        datastore_id::claim(&remote, &flags.data_dir).await?;
+        return opened(Arc::new(remote), None, None, work, shutdown);
     }
     if flags.is_replicated() {
         let data_dir = &flags.data_dir;
@@ -141,9 +143,11 @@ fn with_remedy(error: anyhow::Error, data_dir: &Path) -> anyhow::Error {
 }
 
 impl Opened {
-    /// Completes when the store has stopped for good: it has failed, or the other servers have removed this one.
+    /// Completes when the store has stopped for good: it has failed or was emptied, or the other servers have removed this one.
     pub async fn ended(&self) -> anyhow::Error {
-        let Some(engine) = &self.engine else { return std::future::pending().await };
+        let Some(engine) = &self.engine else {
+            return datastore_id::lost(&*self.store, &self.data_dir).await;
+        };
         tokio::select! {
             () = self.shutdown.cancelled() => anyhow!("the store's leases are no longer served"),
             () = engine.left() => life::removed(&self.data_dir),
