@@ -13,9 +13,11 @@ use crate::sandbox::{self, Sandbox};
 use crate::waiting::{until, until_true};
 use crate::writer::{self, SECRETS, Writer};
 
-const NAMES: [&str; 5] = ["a", "b", "c", "d", "worker"];
+const NAMES: [&str; 6] = ["a", "b", "c", "d", "worker", "guest"];
 /// The worker's place among the machines. Those before it are for servers.
 pub const WORKER: usize = 4;
+/// A second worker, which is in the cluster only while a volume moves to it and back.
+pub const GUEST: usize = 5;
 const LOG_LINES_SHOWN: usize = 20;
 
 pub struct Cluster {
@@ -44,7 +46,7 @@ impl Cluster {
                 at,
                 &directory,
                 program,
-                (all_nodes || at == WORKER).then_some(cgroup_root),
+                (all_nodes || at >= WORKER).then_some(cgroup_root),
             )
         };
         let machines: Vec<Machine> = (0..NAMES.len()).map(machine).collect();
@@ -71,10 +73,14 @@ impl Cluster {
             self.members.push(at);
         }
         self.join_worker();
-        let import = format!("images import {}", sandbox::images().join("busybox.tar").display());
         for at in [0, 1, 2, WORKER].into_iter().filter(|at| self.machines[*at].has_node()) {
-            until("the node's runtime", || self.machines[at].start(&import).finish());
+            self.import_image(at);
         }
+    }
+
+    pub fn import_image(&self, at: usize) {
+        let import = format!("images import {}", sandbox::images().join("busybox.tar").display());
+        until("the node's runtime", || self.machines[at].start(&import).finish());
     }
 
     /// Copies the first member's server token to the directory in which another machine's commands run.
@@ -92,10 +98,14 @@ impl Cluster {
 
     pub fn give_worker_a_token(&mut self) {
         self.kill_agent();
-        let printed = self.run(self.members[0], "token create --kubeconfig kubeconfig");
-        let token = printed.split_whitespace().find(|word| word.starts_with("K10")).expect("a token");
-        std::fs::write(self.machines[WORKER].home.join("token"), token).expect("write the token");
         self.agents_server = self.members[0];
+        self.give_token(self.agents_server, WORKER);
+    }
+
+    pub fn give_token(&self, server: usize, agent: usize) {
+        let printed = self.run(server, "token create --kubeconfig kubeconfig");
+        let token = printed.split_whitespace().find(|word| word.starts_with("K10")).expect("a token");
+        std::fs::write(self.machines[agent].home.join("token"), token).expect("write the token");
     }
 
     /// Starts the agent with the flags that it had.

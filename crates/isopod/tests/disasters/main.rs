@@ -13,7 +13,6 @@ mod sandbox;
 mod sequences;
 mod steps;
 mod upgrade;
-mod volumes;
 mod waiting;
 mod workloads;
 mod writer;
@@ -24,7 +23,6 @@ use std::process::ExitCode;
 use sandbox::Sandbox;
 
 const SEQUENCES: &str = "random_disasters_lose_nothing";
-const VOLUMES: &str = "interrupted_backups_restores_undos_and_moves_lose_no_file";
 const RELEASED: &str = "released_data_directories_and_their_snapshots_open";
 const LATE_TOKEN: &str = "an_agent_that_starts_without_a_server_uses_its_new_token_later";
 const UPGRADE: &str = "an_upgrade_and_its_rollback_disturb_nothing";
@@ -40,7 +38,7 @@ fn main() -> ExitCode {
     let filters: Vec<&String> = arguments.iter().filter(|a| !a.starts_with('-')).collect();
     let is_chosen = |name: &&str| filters.is_empty() || filters.iter().any(|f| name.contains(f.as_str()));
     let chosen: Vec<&str> =
-        [RELEASED, LATE_TOKEN, SEQUENCES, VOLUMES, UPGRADE].into_iter().filter(is_chosen).collect();
+        [RELEASED, LATE_TOKEN, SEQUENCES, UPGRADE].into_iter().filter(is_chosen).collect();
     if arguments.iter().any(|a| a == "--list") {
         chosen.iter().for_each(|name| println!("{name}: test"));
         return ExitCode::SUCCESS;
@@ -59,7 +57,6 @@ fn main() -> ExitCode {
             (RELEASED, _) => released::run(&sandbox, &tested),
             (LATE_TOKEN, _) => late_token::run(&sandbox, &tested),
             (SEQUENCES, _) => sequences::run(&sandbox, &tested),
-            (VOLUMES, _) => volumes::run(&sandbox, &tested),
             (_, Some(earlier)) => upgrade::run(&sandbox, &earlier, &tested),
             (_, None) => {
                 println!("test {name} ... ignored, scripts/upgrade-check runs it with an earlier program");

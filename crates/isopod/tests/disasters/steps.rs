@@ -29,7 +29,15 @@ pub enum Kind {
     FillDisk,
     DamageStore,
     DamageKey,
+    Backup,
+    /// Of a deleted namespace.
+    RestoreBackup,
+    Undo,
+    /// To another node and back.
+    MoveVolume,
 }
+
+const VOLUME_KINDS: [Kind; 4] = [Kind::Backup, Kind::MoveVolume, Kind::Undo, Kind::RestoreBackup];
 
 const KINDS: [Kind; 21] = {
     use Kind::*;
@@ -73,7 +81,8 @@ impl std::fmt::Debug for Step {
     }
 }
 
-/// Two to four steps. Consecutive seeds begin with each kind in turn, so that any 21 of them try all.
+/// Two to four steps of [`KINDS`], and among them an interrupted one of [`VOLUME_KINDS`]. Consecutive seeds take each
+/// kind of both in turn, so that any 21 of them try all.
 pub fn of(seed: u64) -> Vec<Step> {
     let mut random = StdRng::seed_from_u64(seed);
     let count: usize = random.random_range(2..=4);
@@ -82,5 +91,9 @@ pub fn of(seed: u64) -> Vec<Step> {
         let kind = KINDS[(number % KINDS.len() as u64) as usize];
         Step { kind, is_interrupted: random.random_ratio(1, 3), seed: random.random() }
     };
-    (0..count).map(step).collect()
+    let mut steps: Vec<Step> = (0..count).map(step).collect();
+
+    let kind = VOLUME_KINDS[(seed % VOLUME_KINDS.len() as u64) as usize];
+    steps.insert(random.random_range(0..=count), Step { kind, is_interrupted: true, seed: random.random() });
+    steps
 }

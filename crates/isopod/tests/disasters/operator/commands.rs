@@ -64,7 +64,7 @@ impl Operator<'_> {
         }
     }
 
-    fn again(&self, at: usize, line: &str) -> Result<String, String> {
+    pub(super) fn again(&self, at: usize, line: &str) -> Result<String, String> {
         let again = until("a command that is not too early", || {
             match self.cluster.finish(self.cluster.start(at, line)) {
                 // The server that the first one started had not taken its lock yet.

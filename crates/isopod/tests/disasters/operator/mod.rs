@@ -5,6 +5,7 @@ mod commands;
 mod faults;
 mod rotations;
 mod runbooks;
+mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,6 +33,8 @@ struct Saved {
     writes: Vec<String>,
     claims: Vec<Workload>,
     ca: u64,
+    /// The directory of the database's volume.
+    directory: String,
 }
 
 /// What is known about a cluster, from one sequence to the next.
@@ -49,6 +52,7 @@ pub struct Situation {
     /// All whose files must be there, and those whose claims must be, too.
     workloads: Vec<Workload>,
     claims: Vec<Workload>,
+    database: volumes::Database,
     /// How long each kind of command took last.
     durations: BTreeMap<String, Duration>,
 }
@@ -65,10 +69,12 @@ impl<'a> Operator<'a> {
         Operator { cluster, known, random: StdRng::seed_from_u64(0), interrupts: false }
     }
 
-    /// Starts the cluster, with a pod and a snapshot.
+    /// Starts the cluster, with a pod, a database, a backup and a snapshot.
     pub fn install(&mut self) {
         self.cluster.install();
+        self.install_database();
         self.conclude();
+        self.back_up();
         self.save_snapshot();
     }
 
@@ -97,6 +103,10 @@ impl<'a> Operator<'a> {
             Kind::FillDisk => self.fill_disk(),
             Kind::DamageStore => self.damage_store(),
             Kind::DamageKey => self.damage_key(),
+            Kind::Backup => self.back_up(),
+            Kind::RestoreBackup => self.restore_backup(),
+            Kind::Undo => self.undo(),
+            Kind::MoveVolume => self.move_volume(),
         }
         if self.has_quorum() {
             self.cluster.writer.await_write();
@@ -118,6 +128,7 @@ impl<'a> Operator<'a> {
         self.known.workloads.iter().for_each(Workload::assert_files);
         self.known.claims.iter().for_each(|workload| workload.assert_claim(self.cluster));
         self.cluster.machines.iter().for_each(Machine::assert_volume);
+        self.reach_database();
     }
 
     fn machine(&self, at: usize) -> &Machine {

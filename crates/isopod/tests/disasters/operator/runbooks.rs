@@ -225,7 +225,8 @@ impl Operator<'_> {
         let printed = self.run(at, "snapshot save");
         let path = printed.split_whitespace().find(|word| word.ends_with(".tar.gz")).expect("a file's name");
         std::fs::copy(path, self.cluster.directory.join("snapshot.tar.gz")).expect("copy the snapshot");
-        self.known.snapshot = Saved { writes, claims, ca: self.known.ca };
+        self.known.snapshot =
+            Saved { writes, claims, ca: self.known.ca, directory: self.known.database.directory.clone() };
     }
 
     /// "Going back to a snapshot".
@@ -256,6 +257,7 @@ impl Operator<'_> {
         let saved = self.known.snapshot.clone();
         self.cluster.writer.go_back_to(saved.writes);
         self.known.claims = saved.claims;
+        self.known.database.directory = saved.directory;
         self.run(first, &format!("snapshot restore {flags} {SNAPSHOT}"));
         self.run(first, up);
         self.gather(first, others);
