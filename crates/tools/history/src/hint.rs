@@ -33,7 +33,9 @@ pub fn last_action(listed: &[Entry]) -> Option<&Entry> {
 pub fn context(last: &Entry) -> Query {
     Query {
         only: vec![Category::Changes],
-        skip_system: true,
+        // The last write of a namespace's deletion is a controller's.
+        user: if last.is_automatic() { String::new() } else { last.user.clone() },
+        skip_system: last.is_automatic(),
         since: Some(last.time - COMMAND_MAX),
         until: Some(last.time),
         limit: LIMIT_MAX,
