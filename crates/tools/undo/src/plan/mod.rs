@@ -3,7 +3,7 @@
 mod describe;
 mod later_writes;
 pub mod references;
-mod releases;
+pub mod releases;
 mod revert;
 #[cfg(test)]
 mod tests;

@@ -1,10 +1,26 @@
-//! Which objects outside a namespace return with its Helm releases. Pure.
+//! In which state Helm releases return, and with which objects outside their namespace. Pure.
 
+use history::Entry;
 use serde_json::Value;
 
 use super::Facts;
-use crate::object::{HELM_NAMESPACE, Id, NAMESPACE, annotation, namespace};
+use crate::object::{HELM_NAMESPACE, Id, NAMESPACE, SECRET, annotation, kind, namespace, uid};
 use crate::recreate;
+
+/// Whether this is Helm's record of a release, as `helm uninstall` marks it.
+pub fn is_uninstalling(object: &Value) -> bool {
+    kind(object) == SECRET
+        && object["type"] == "helm.sh/release.v1"
+        && object["metadata"]["labels"]["status"] == "uninstalling"
+}
+
+/// The last state of `record` without that mark, among the writes of its name.
+pub fn before_uninstall(record: &Value, entries: Vec<Entry>) -> Option<Value> {
+    entries
+        .into_iter()
+        .filter_map(|entry| entry.before)
+        .rfind(|state| uid(state) == uid(record) && !is_uninstalling(state))
+}
 
 impl Facts {
     /// Those of `deleted` that return with the releases in `scope`. Any tenant can put Helm's annotation on an object

@@ -189,3 +189,17 @@ fn a_workload_requires_the_configuration_that_is_not_optional() {
     let required: Vec<String> = references::required(&workload).iter().map(Id::to_string).collect();
     assert_eq!(required, ["configmap/settings", "secret/tls"]);
 }
+
+#[test]
+fn a_release_returns_as_it_was_before_helm_began_to_uninstall_it() {
+    let record = |status: &str| {
+        object(
+            "v1 Secret a",
+            json!({"type": "helm.sh/release.v1", "metadata": {"labels": {"status": status}}}),
+        )
+    };
+    let entries = ["pending-install", "deployed", "uninstalling"]
+        .map(|status| history::Entry { before: Some(record(status)), ..Default::default() });
+
+    assert_eq!(releases::before_uninstall(&record("uninstalling"), entries.into()), Some(record("deployed")));
+}

@@ -17,8 +17,8 @@ use crate::object::{
     kind, namespace, uid,
 };
 use crate::plan::volumes::{self, Directory, VolumeFacts};
-use crate::plan::{Facts, Present, Revert, still_terminating};
-use crate::records::{Records, names_secrets};
+use crate::plan::{Facts, Present, Revert, releases, still_terminating};
+use crate::records::{Records, is_withheld, names_secrets};
 use crate::recreate;
 use crate::timeline::{self, Goal, REVERT_MANAGER, local};
 
@@ -60,6 +60,7 @@ pub async fn survey(cluster: &Cluster, records: Records, target: &Target) -> Res
     };
 
     let mut deleted = survey.read_past(target).await?;
+    survey.rewind_releases(&mut deleted).await?;
     survey.add_needed_claims(&mut deleted).await?;
     survey.add_needed_configuration(&mut deleted).await?;
     survey.note_cluster_wide_deletions(&deleted).await?;
@@ -352,6 +353,21 @@ impl Survey<'_> {
                 self.facts.warnings.push(format!("Secrets may be missing: {reason}"));
             }
         }
+    }
+
+    /// Helm marks a release before it deletes anything, and refuses to upgrade one that has the mark.
+    async fn rewind_releases(&mut self, deleted: &mut [Value]) -> Result<(), Error> {
+        for record in
+            deleted.iter_mut().filter(|object| releases::is_uninstalling(object) && !is_withheld(object))
+        {
+            let id = Id::of(record);
+            let entries =
+                self.records.read(query(Category::Changes, &id.kind, &id.namespace, &id.name)).await?;
+            if let Some(installed) = releases::before_uninstall(record, entries) {
+                *record = installed;
+            }
+        }
+        Ok(())
     }
 
     async fn read_present(&mut self, stored: Value) -> Result<(), Error> {
