@@ -13,6 +13,7 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 use tonic::Status;
+use transport::relay::{CLIENT_DRAIN_TIMEOUT, drain_and_close};
 
 use super::gateway::{self, Input};
 use crate::rpc::grpc::Body;
@@ -83,8 +84,9 @@ async fn serve(
     let upgraded = upgrade.await.map_err(|e| Error::Io(std::io::Error::other(e)))?;
     let longest = Some(member.message_bytes_max() * 2);
     let config = WebSocketConfig::default().max_message_size(longest).max_frame_size(longest);
-    let socket = WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await;
-    let (mut to_client, mut from_client) = socket.split();
+    let mut socket =
+        WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config)).await;
+    let (mut to_client, mut from_client) = (&mut socket).split();
     let (sender, receiver) = mpsc::channel::<Bytes>(MESSAGES_MAX);
     let reading = async {
         // Reading also answers pings, and detects a disconnect.
@@ -118,9 +120,13 @@ async fn serve(
         to_client.close().await
     };
     tokio::select! {
-        () = reading => Ok(()),
-        ended = answering => ended,
+        () = reading => return Ok(()),
+        ended = answering => ended?,
     }
+
+    drop((to_client, from_client));
+    drain_and_close(socket.get_mut(), CLIENT_DRAIN_TIMEOUT).await;
+    Ok(())
 }
 
 fn message(mut line: Vec<u8>) -> Message {
