@@ -4,18 +4,16 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::server::danger::ClientCertVerifier;
+use rustls::ClientConfig;
 use rustls::sign::SingleCertAndKey;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, SignatureScheme};
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls_pki_types::ServerName;
 use sha2::{Digest, Sha256};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use x509::{Authorities, ClientVerifier, Purpose};
+use x509::{Authorities, ServerVerifier};
 use x509_parser::extensions::GeneralName;
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::X509Certificate;
 
 use crate::certificates::{Certificate, names};
 
@@ -67,21 +65,23 @@ impl BackendTls {
                 Some(Arc::new(Authorities::from_pem(&pem).map_err(|_| TlsError::NoAuthority)?))
             }
         };
-        let accepted = if accepted.is_empty() {
+        let accepted: Vec<String> = if accepted.is_empty() {
             name.map(str::to_owned).into_iter().collect()
         } else {
             accepted.to_vec()
         };
-        let verifier = Verifier { authorities, accepted, signatures: ClientVerifier::deferring(vec![]) };
-        let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
-            .with_safe_default_protocol_versions()?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(verifier));
-        let mut config = match own {
-            Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.key.clone()))),
-            None => builder.with_no_client_auth(),
+
+        let verifier = match authorities {
+            None => ServerVerifier::insecure(),
+            Some(authorities) => ServerVerifier::following(move || Some(authorities.clone()))
+                .with_name_check(move |leaf| accepted.iter().any(|wanted| is_for(leaf, wanted))),
         };
+        let mut config = verifier.into_config()?;
+        if let Some(own) = own {
+            config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(own.key.clone()));
+        }
         config.resumption = rustls::client::Resumption::disabled();
+
         let name =
             name.map(|name| ServerName::try_from(name.to_owned()).map_err(|_| TlsError::Name(name.into())));
         Ok(BackendTls { config: Arc::new(config), name: name.transpose()?, id })
@@ -107,14 +107,6 @@ impl BackendTls {
     }
 }
 
-#[derive(Debug)]
-struct Verifier {
-    authorities: Option<Arc<Authorities>>,
-    accepted: Vec<String>,
-    /// Unlike the TLS library's check, it knows certificates of version 1.
-    signatures: ClientVerifier,
-}
-
 fn is_for(certificate: &X509Certificate<'_>, wanted: &str) -> bool {
     let alternatives = certificate.subject_alternative_name().ok().flatten();
     let is_other = alternatives.iter().flat_map(|all| &all.value.general_names).any(|name| match name {
@@ -130,46 +122,4 @@ fn is_for(certificate: &X509Certificate<'_>, wanted: &str) -> bool {
     let wildcard = host.split_once('.').map(|(_, parent)| format!("*.{parent}"));
     let is_host = !host.contains(':') && host.parse::<IpAddr>().is_err();
     is_other || is_host && names(certificate).into_iter().any(|name| name == host || Some(name) == wildcard)
-}
-
-impl ServerCertVerifier for Verifier {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let Some(authorities) = &self.authorities else { return Ok(ServerCertVerified::assertion()) };
-        let verified = authorities.verify(leaf, intermediates, Purpose::Server, now.as_secs() as i64);
-        verified.map_err(|error| rustls::Error::General(error.to_string()))?;
-        let (_, leaf) = X509Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
-        match self.accepted.iter().any(|wanted| is_for(&leaf, wanted)) {
-            true => Ok(ServerCertVerified::assertion()),
-            false => Err(CertificateError::NotValidForName.into()),
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signatures.verify_tls12_signature(message, certificate, signed)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.signatures.verify_tls13_signature(message, certificate, signed)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.signatures.supported_verify_schemes()
-    }
 }

@@ -7,6 +7,7 @@
 
 mod chain;
 pub mod der;
+pub mod handshake;
 mod request;
 mod server_verifier;
 mod signature;

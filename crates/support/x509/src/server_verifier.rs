@@ -6,21 +6,25 @@ use std::time::Duration;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_name};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use x509_parser::certificate::X509Certificate;
 
 use crate::chain::parsed;
-use crate::tls::{SCHEMES, check_handshake, refusal};
+use crate::handshake::{self, refusal};
 use crate::{Authorities, Error, Purpose};
 
 type CurrentAuthorities = dyn Fn() -> Option<Arc<Authorities>> + Send + Sync;
+type NameCheck = dyn Fn(&X509Certificate<'_>) -> bool + Send + Sync;
 
 /// Verifies a server's chain, name and key. Unlike the TLS library's verifier, it trusts a CA only within the CA's
 /// period of validity.
 pub struct ServerVerifier {
     /// `None` accepts any certificate.
     authorities: Option<Box<CurrentAuthorities>>,
+    /// `None` demands the name that the client connects to.
+    name_check: Option<Box<NameCheck>>,
+    checks_key: bool,
 }
 
 impl ServerVerifier {
@@ -33,12 +37,25 @@ impl ServerVerifier {
     pub fn following(
         current: impl Fn() -> Option<Arc<Authorities>> + Send + Sync + 'static,
     ) -> ServerVerifier {
-        ServerVerifier { authorities: Some(Box::new(current)) }
+        ServerVerifier { authorities: Some(Box::new(current)), name_check: None, checks_key: true }
     }
 
     /// Accepts any certificate whose key the server holds.
     pub fn insecure() -> ServerVerifier {
-        ServerVerifier { authorities: None }
+        ServerVerifier { authorities: None, name_check: None, checks_key: true }
+    }
+
+    /// Accepts any server, also one whose key is too weak to verify. For probes, which only ask whether it answers.
+    pub fn unchecked() -> ServerVerifier {
+        ServerVerifier { checks_key: false, ..ServerVerifier::insecure() }
+    }
+
+    /// Lets `check` decide whether a trusted certificate is for the right server.
+    pub fn with_name_check(
+        self,
+        check: impl Fn(&X509Certificate<'_>) -> bool + Send + Sync + 'static,
+    ) -> ServerVerifier {
+        ServerVerifier { name_check: Some(Box::new(check)), ..self }
     }
 
     /// Makes this the verifier of `config`.
@@ -59,6 +76,19 @@ impl ServerVerifier {
                 .with_no_client_auth();
         self.install(&mut config);
         Ok(config)
+    }
+
+    fn verify_key(
+        &self,
+        message: &[u8],
+        certificate: &[u8],
+        signed: &DigitallySignedStruct,
+        tls13: bool,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        match self.checks_key {
+            true => handshake::verify(message, certificate, signed, tls13),
+            false => Ok(HandshakeSignatureValid::assertion()),
+        }
     }
 }
 
@@ -113,31 +143,15 @@ impl ServerCertVerifier for ServerVerifier {
             return Err(cause.map_or_else(|| refusal(error), rustls::Error::from));
         }
 
-        verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
+        match &self.name_check {
+            None => verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?,
+            Some(check) if check(&parsed(leaf).map_err(refusal)?) => {}
+            Some(_) => return Err(CertificateError::NotValidForName.into()),
+        }
         Ok(ServerCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        check_handshake(message, certificate, signed, false).map_err(refusal)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        check_handshake(message, certificate, signed, true).map_err(refusal)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        SCHEMES.iter().map(|(scheme, ..)| *scheme).collect()
-    }
+    crate::handshake_signatures!(ServerVerifier::verify_key);
 }
 
 #[cfg(test)]

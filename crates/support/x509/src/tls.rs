@@ -1,27 +1,11 @@
 //! Client certificates in a TLS server's handshake.
 
-use rustls::client::danger::HandshakeSignatureValid;
+use rustls::DistinguishedName;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
 use rustls_pki_types::{CertificateDer, UnixTime};
 
-use crate::chain::parsed;
-use crate::signature::{self, Algorithm, Hash, KeyType, Strength};
-use crate::{Authorities, Error, Purpose};
-
-/// The schemes that peers may sign with, and the key that TLS 1.3 demands for each; it has no use for the last three.
-pub(crate) const SCHEMES: [(SignatureScheme, Algorithm, Option<KeyType>); 10] = [
-    (SignatureScheme::ECDSA_NISTP256_SHA256, Algorithm::Ecdsa(Hash::Sha256), Some(KeyType::P256)),
-    (SignatureScheme::ECDSA_NISTP384_SHA384, Algorithm::Ecdsa(Hash::Sha384), Some(KeyType::P384)),
-    (SignatureScheme::ECDSA_NISTP521_SHA512, Algorithm::Ecdsa(Hash::Sha512), Some(KeyType::P521)),
-    (SignatureScheme::ED25519, Algorithm::Ed25519, Some(KeyType::Ed25519)),
-    (SignatureScheme::RSA_PSS_SHA512, Algorithm::RsaPss(Hash::Sha512), Some(KeyType::Rsa)),
-    (SignatureScheme::RSA_PSS_SHA384, Algorithm::RsaPss(Hash::Sha384), Some(KeyType::Rsa)),
-    (SignatureScheme::RSA_PSS_SHA256, Algorithm::RsaPss(Hash::Sha256), Some(KeyType::Rsa)),
-    (SignatureScheme::RSA_PKCS1_SHA512, Algorithm::Rsa(Hash::Sha512), None),
-    (SignatureScheme::RSA_PKCS1_SHA384, Algorithm::Rsa(Hash::Sha384), None),
-    (SignatureScheme::RSA_PKCS1_SHA256, Algorithm::Rsa(Hash::Sha256), None),
-];
+use crate::handshake::refusal;
+use crate::{Authorities, Purpose};
 
 /// Asks clients for a certificate without requiring one, and checks that a client that presents one holds its key.
 #[derive(Debug)]
@@ -40,34 +24,6 @@ impl ClientVerifier {
     pub fn deferring(hints: Vec<DistinguishedName>) -> ClientVerifier {
         ClientVerifier { authorities: None, hints }
     }
-}
-
-pub(crate) fn refusal(error: Error) -> rustls::Error {
-    rustls::Error::InvalidCertificate(match error {
-        Error::Expired => CertificateError::Expired,
-        Error::WrongUsage => CertificateError::InvalidPurpose,
-        Error::CriticalExtension => CertificateError::UnhandledCriticalExtension,
-        Error::UnknownAuthority | Error::NameConstraint | Error::Policy => CertificateError::UnknownIssuer,
-        Error::UnknownAlgorithm | Error::WrongSignature(_) => CertificateError::BadSignature,
-        Error::NoRequest | Error::NoCertificate | Error::Malformed(_) => CertificateError::BadEncoding,
-    })
-}
-
-pub(crate) fn check_handshake(
-    message: &[u8],
-    certificate: &[u8],
-    signed: &DigitallySignedStruct,
-    tls13: bool,
-) -> Result<HandshakeSignatureValid, Error> {
-    let certificate = parsed(certificate)?;
-    let key = certificate.public_key();
-    let (_, algorithm, key_type) =
-        SCHEMES.into_iter().find(|(scheme, ..)| *scheme == signed.scheme).ok_or(Error::UnknownAlgorithm)?;
-    if tls13 && key_type != Some(KeyType::of(key)?) {
-        return Err(Error::UnknownAlgorithm);
-    }
-    signature::verify(key, algorithm, Strength::Current, message, signed.signature())?;
-    Ok(HandshakeSignatureValid::assertion())
 }
 
 impl ClientCertVerifier for ClientVerifier {
@@ -93,27 +49,7 @@ impl ClientCertVerifier for ClientVerifier {
         Ok(ClientCertVerified::assertion())
     }
 
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        check_handshake(message, certificate, signed, false).map_err(refusal)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        check_handshake(message, certificate, signed, true).map_err(refusal)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        SCHEMES.iter().map(|(scheme, ..)| *scheme).collect()
-    }
+    crate::handshake_signatures!();
 }
 
 #[cfg(test)]
@@ -121,7 +57,10 @@ mod tests {
     use std::sync::Arc;
 
     use rustls::sign::{CertifiedKey, SingleCertAndKey};
-    use rustls::{ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig, ServerConnection};
+    use rustls::{
+        CertificateError, ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig,
+        ServerConnection,
+    };
     use rustls_pki_types::PrivatePkcs8KeyDer;
 
     use super::*;

@@ -9,6 +9,7 @@ use base64::prelude::BASE64_STANDARD;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::Value;
+use x509::{Authorities, ServerVerifier};
 
 /// How the API server is named: by a kubeconfig, or by address, CA and token.
 #[derive(Clone, Debug, clap::Args)]
@@ -103,16 +104,13 @@ impl Access {
         let builder =
             rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
                 .with_safe_default_protocol_versions()?;
-        let builder = match &self.ca {
+        let verifier = match &self.ca {
             Some(ca) if !self.insecure => {
-                let mut roots = rustls::RootCertStore::empty();
-                for certificate in CertificateDer::pem_slice_iter(ca) {
-                    roots.add(certificate.context("certificate authority")?)?;
-                }
-                builder.with_root_certificates(roots)
+                ServerVerifier::trusting(Authorities::from_pem(ca).context("certificate authority")?)
             }
-            _ => builder.dangerous().with_custom_certificate_verifier(Arc::new(Unverified)),
+            _ => ServerVerifier::insecure(),
         };
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let mut tls = match &self.identity {
             Some((certificate, key)) => {
                 let chain = CertificateDer::pem_slice_iter(certificate)
@@ -127,44 +125,5 @@ impl Access {
         let authorization =
             self.token.map(|t| http::HeaderValue::from_str(&format!("Bearer {t}"))).transpose()?;
         Ok(Target { host, port: uri.port_u16().unwrap_or(443), tls: Arc::new(tls), authorization })
-    }
-}
-
-/// Skips verification for servers with an unknown CA: a load test discloses nothing.
-#[derive(Debug)]
-struct Unverified;
-
-impl rustls::client::danger::ServerCertVerifier for Unverified {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &rustls::pki_types::ServerName<'_>,
-        _: &[u8],
-        _: rustls::pki_types::UnixTime,
-    ) -> Result<rustls::client::danger::ServerCertVerified, rustls::Error> {
-        Ok(rustls::client::danger::ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &rustls::DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        Ok(rustls::client::danger::HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &CertificateDer<'_>,
-        _: &rustls::DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        Ok(rustls::client::danger::HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        rustls::crypto::ring::default_provider().signature_verification_algorithms.supported_schemes()
     }
 }

@@ -10,15 +10,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, anyhow, ensure};
 use parking_lot::Mutex;
+use rustls::SignatureScheme;
 use rustls::client::ResolvesClientCert;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::default_provider;
-use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{DigitallySignedStruct, SignatureScheme};
 use rustls_pki_types::pem::PemObject;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use transport::tls::Unusable;
 
 use self::clients::Clients;
@@ -100,56 +99,17 @@ pub fn peer_config(tls: &Tls) -> Result<rustls::ServerConfig> {
 /// is accepted.
 pub fn client_config(certificate: &Path, key: &Path, ca: Option<&Path>) -> Result<rustls::ClientConfig> {
     let provider = Arc::new(default_provider());
-    let builder = rustls::ClientConfig::builder_with_provider(provider.clone())
+    let builder = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13, &rustls::version::TLS12])?;
     let builder = match ca {
         Some(path) => builder.dangerous().with_custom_certificate_verifier(PeerTrust::open(path)?),
         None => {
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(AcceptAnyCertificate(provider)))
+            builder.dangerous().with_custom_certificate_verifier(Arc::new(x509::ServerVerifier::insecure()))
         }
     };
     let mut config = builder.with_client_cert_resolver(Arc::new(Reloaded::new(certificate, key)?));
     config.resumption = rustls::client::Resumption::disabled();
     Ok(config)
-}
-
-/// Accepts any certificate, for members with self-signed ones.
-#[derive(Debug)]
-struct AcceptAnyCertificate(Arc<CryptoProvider>);
-
-impl ServerCertVerifier for AcceptAnyCertificate {
-    fn verify_server_cert(
-        &self,
-        _: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
-        _: &ServerName<'_>,
-        _: &[u8],
-        _: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls12_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(message, certificate, signed, &self.0.signature_verification_algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.signature_verification_algorithms.supported_schemes()
-    }
 }
 
 /// The common name of a certificate.
@@ -297,7 +257,7 @@ mod tests {
         let acceptor = tokio_rustls::TlsAcceptor::from(Arc::new(config(&tls, &Access::default()).unwrap()));
         for _ in 0..2 {
             let (near, far) = tokio::io::duplex(1 << 16);
-            let name = ServerName::try_from("a").unwrap();
+            let name = rustls_pki_types::ServerName::try_from("a").unwrap();
             let (mut near, mut far) =
                 tokio::try_join!(connector.connect(name, near), acceptor.accept(far)).unwrap();
             // Tickets arrive with the first data.

@@ -5,20 +5,17 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use parking_lot::Mutex;
-use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::ring::default_provider;
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls::{DistinguishedName, Error};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use x509::{Authorities, ServerVerifier};
+use x509::{Authorities, ServerVerifier, handshake_signatures};
 
 use super::clients::Clients;
 
 #[derive(Debug)]
 pub struct PeerTrust {
     path: PathBuf,
-    algorithms: WebPkiSupportedAlgorithms,
     held: Mutex<Arc<Verifiers>>,
 }
 
@@ -41,9 +38,8 @@ impl Verifiers {
 
 impl PeerTrust {
     pub fn open(path: &Path) -> anyhow::Result<Arc<PeerTrust>> {
-        let (held, algorithms) =
-            (Verifiers::read(path)?, default_provider().signature_verification_algorithms);
-        Ok(Arc::new(PeerTrust { path: path.to_owned(), algorithms, held: Mutex::new(held) }))
+        let held = Verifiers::read(path)?;
+        Ok(Arc::new(PeerTrust { path: path.to_owned(), held: Mutex::new(held) }))
     }
 
     /// Members connect rarely, so each handshake compares the file.
@@ -59,33 +55,6 @@ impl PeerTrust {
         }
         held.clone()
     }
-}
-
-/// The methods that both of rustls' verifier traits have.
-macro_rules! handshake_signatures {
-    () => {
-        fn verify_tls12_signature(
-            &self,
-            message: &[u8],
-            certificate: &CertificateDer<'_>,
-            signed: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls12_signature(message, certificate, signed, &self.algorithms)
-        }
-
-        fn verify_tls13_signature(
-            &self,
-            message: &[u8],
-            certificate: &CertificateDer<'_>,
-            signed: &DigitallySignedStruct,
-        ) -> Result<HandshakeSignatureValid, Error> {
-            verify_tls13_signature(message, certificate, signed, &self.algorithms)
-        }
-
-        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            self.algorithms.supported_schemes()
-        }
-    };
 }
 
 impl ClientCertVerifier for PeerTrust {
