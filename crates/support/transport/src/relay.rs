@@ -4,11 +4,13 @@
 //! yet. Clients of exec send pings, and on a slow line megabytes are still unsent when the command ends. So a
 //! connection stays open until its peer has closed it.
 
+use std::os::fd::AsRawFd;
 use std::pin::pin;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::maybe_done;
+use futures::future::{Either, maybe_done, select};
+use netwatch::send_queue::is_sending;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -17,7 +19,12 @@ pub const CLIENT_DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a backend may take to read the last input of a client that has left.
 pub const BACKEND_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-const BUFFER_BYTES: usize = 32 << 10;
+/// The kernel has no event for a send queue that has become empty.
+const SEND_QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A buffer grows to its maximum only under load, because a proxy holds thousands of quiet connections.
+const BUFFER_BYTES_MIN: usize = 4 << 10;
+const BUFFER_BYTES_MAX: usize = 32 << 10;
 
 /// Signals the end of the stream, then discards what the peer sends until it closes too, or until `limit`.
 pub async fn drain_and_close(mut stream: impl AsyncRead + AsyncWrite + Unpin, limit: Duration) {
@@ -38,6 +45,51 @@ pub async fn relay(
         drop(backend);
         drain_and_close(client, CLIENT_DRAIN_TIMEOUT).await;
     }
+}
+
+/// Copies bytes both ways, for any protocol over TCP. When one side fails, the other gets all that it had sent, and is
+/// then closed. Unlike [`relay`] it discards no input meanwhile: a peer that only writes, as a log shipper does, would
+/// not notice that.
+pub async fn relay_tcp(
+    client: impl AsyncRead + AsyncWrite + AsRawFd,
+    backend: impl AsyncRead + AsyncWrite + AsRawFd,
+) {
+    let sockets = [client.as_raw_fd(), backend.as_raw_fd()];
+    let (mut from_client, mut to_client) = tokio::io::split(client);
+    let (mut from_backend, mut to_backend) = tokio::io::split(backend);
+
+    let input = pin!(copy_and_shut_down(&mut from_client, &mut to_backend));
+    let output = pin!(copy_and_shut_down(&mut from_backend, &mut to_client));
+    let (first, other) = match select(input, output).await {
+        Either::Left((end, other)) => (end, Either::Left(other)),
+        Either::Right((end, other)) => (end, Either::Right(other)),
+    };
+    match first {
+        End::Complete => {
+            if other.await == End::Complete {
+                return;
+            }
+        }
+        End::WriteFailed => {
+            let _ = timeout(CLIENT_DRAIN_TIMEOUT, other).await;
+        }
+        End::ReadFailed => {}
+    }
+
+    let delivered = async {
+        while sockets.into_iter().any(is_sending) {
+            tokio::time::sleep(SEND_QUEUE_POLL_INTERVAL).await;
+        }
+    };
+    let _ = timeout(CLIENT_DRAIN_TIMEOUT, delivered).await;
+}
+
+async fn copy_and_shut_down(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> End {
+    let end = copy(from, to).await;
+    if end == End::Complete && to.shutdown().await.is_err() {
+        return End::WriteFailed;
+    }
+    end
 }
 
 /// Why one direction ended.
@@ -83,7 +135,7 @@ async fn exchange(client: impl AsyncRead + AsyncWrite, backend: impl AsyncRead +
 }
 
 async fn copy(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + Unpin)) -> End {
-    let mut buffer = vec![0; BUFFER_BYTES];
+    let mut buffer = vec![0; BUFFER_BYTES_MIN];
     loop {
         let length = match from.read(&mut buffer).await {
             Ok(0) => return End::Complete,
@@ -92,6 +144,9 @@ async fn copy(from: &mut (impl AsyncRead + Unpin), to: &mut (impl AsyncWrite + U
         };
         if to.write_all(&buffer[..length]).await.is_err() || to.flush().await.is_err() {
             return End::WriteFailed;
+        }
+        if length == buffer.len() {
+            buffer.resize(BUFFER_BYTES_MAX, 0);
         }
     }
 }
@@ -147,5 +202,40 @@ mod tests {
         let (client, near) = duplex(64);
         drop(client);
         relay(near, tokio::io::join(tokio::io::repeat(0), tokio::io::sink())).await;
+    }
+
+    async fn tcp_pair() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        (near, listener.accept().await.unwrap().0)
+    }
+
+    #[tokio::test]
+    async fn a_tcp_peer_gets_the_last_bytes_of_a_closed_one_and_then_its_writes_fail() {
+        const SIZE: usize = 512 << 10;
+        for client_closes in [false, true] {
+            let (client, near) = tcp_pair().await;
+            let (backend, far) = tcp_pair().await;
+            let relaying = tokio::spawn(relay_tcp(near, far));
+            let (mut closing, mut slow) = if client_closes { (client, backend) } else { (backend, client) };
+            slow.set_nodelay(true).unwrap();
+
+            closing.write_all(&vec![0; SIZE]).await.unwrap();
+            while is_sending(closing.as_raw_fd()) {
+                tokio::task::yield_now().await;
+            }
+            drop(closing);
+
+            let mut received = 0;
+            while let Ok(length @ 1..) = slow.read(&mut [0; 1024]).await {
+                received += length;
+                let _ = slow.write_all(b"ping").await;
+                tokio::task::yield_now().await;
+            }
+
+            assert_eq!(received, SIZE);
+            relaying.await.unwrap();
+            assert!(slow.write_all(&vec![0; 16 * SIZE]).await.is_err());
+        }
     }
 }
