@@ -108,10 +108,11 @@ async fn cluster_info(server: &str, trusted: Option<Vec<Vec<u8>>>) -> Result<BTr
     let mut config = kube::Config::new(server.parse().context("the server's address")?);
     config.accept_invalid_certs = trusted.is_none();
     config.root_cert = trusted;
-    config.read_timeout = Some(Duration::from_secs(10));
-    let client = client::connect(config)?;
-    let info = kube::Api::<ConfigMap>::namespaced(client, "kube-public").get("cluster-info").await;
-    Ok(info.with_context(|| format!("read the cluster-info of {server}"))?.data.unwrap_or_default())
+    let maps = kube::Api::<ConfigMap>::namespaced(client::connect(config)?, "kube-public");
+
+    let operation = || format!("read the cluster-info of {server}");
+    let info = tokio::time::timeout(Duration::from_secs(10), maps.get("cluster-info")).await;
+    Ok(info.with_context(operation)?.with_context(operation)?.data.unwrap_or_default())
 }
 
 /// Whether the cluster-info, or the right to read it, is missing.

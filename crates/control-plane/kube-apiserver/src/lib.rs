@@ -34,8 +34,8 @@ pub mod resource;
 pub mod resource_metrics;
 pub mod security;
 pub mod server;
-pub mod server_certificates;
 mod server_id;
+mod service_reference;
 pub mod tasks;
 pub mod tokens;
 mod ttl_cache;
@@ -260,7 +260,7 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     let proxy_client = &config.security;
     let identity =
         proxy_client.proxy_client_certificate.as_deref().zip(proxy_client.proxy_client_key.as_deref());
-    let aggregator = aggregation::Aggregator::new(identity, kubelets.tasks.clone(), &metrics.families)
+    let aggregator = aggregation::Aggregator::new(identity, &metrics.families)
         .context("the front-proxy client certificate and key")?;
     let audit = match &config.audit {
         Some(config) => Some(Arc::new(audit::Audit::start(config, &metrics.families).await?)),

@@ -93,10 +93,8 @@ impl Service {
         parts.path_and_query = Some(http::uri::PathAndQuery::from_static("/"));
         config.cluster_url = Uri::from_parts(parts)?;
         config.default_retry = false;
-        config.connect_timeout = Some(TIMEOUT);
-        config.read_timeout = Some(TIMEOUT);
         let origin = config.cluster_url.to_string().trim_end_matches('/').to_owned();
-        Ok(Service { client: client::connect(config)?, origin, path })
+        Ok(Service { client: client::connect_to_webhook(config)?, origin, path })
     }
 
     /// Posts an object to the configured path and returns the response object.
@@ -174,6 +172,9 @@ fn broken(message: String, reset: bool) -> Failure {
 fn describe(error: &(dyn std::error::Error + 'static)) -> (String, bool) {
     let (mut at, mut reset) = (error, false);
     loop {
+        if let Some(outbound::Error::Tls(io)) = at.downcast_ref::<outbound::Error>() {
+            at = io;
+        }
         if let Some(io) = at.downcast_ref::<std::io::Error>() {
             reset |= io.kind() == std::io::ErrorKind::ConnectionReset;
             // An `io::Error` does not list its inner error as a source.

@@ -4,8 +4,6 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use parking_lot::RwLock;
-use rustls::SignatureScheme;
-use rustls::client::ResolvesClientCert;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
@@ -32,6 +30,10 @@ impl Renewable {
     /// `chain` and `key` are PEM.
     pub fn new(chain: &[u8], key: &[u8]) -> anyhow::Result<Arc<Renewable>> {
         Ok(Arc::new(Renewable(RwLock::new(read(chain, key)?))))
+    }
+
+    pub fn current(&self) -> Arc<CertifiedKey> {
+        self.0.read().clone()
     }
 
     pub fn renew(&self, chain: &[u8], key: &[u8]) -> anyhow::Result<()> {
@@ -103,17 +105,7 @@ impl ResolvesServerCert for ByName {
 
 impl ResolvesServerCert for Renewable {
     fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.read().clone())
-    }
-}
-
-impl ResolvesClientCert for Renewable {
-    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        Some(self.0.read().clone())
-    }
-
-    fn has_certs(&self) -> bool {
-        true
+        Some(self.current())
     }
 }
 

@@ -278,7 +278,7 @@ impl Extender {
             None => TIMEOUT,
         };
         let timeout = if timeout.is_zero() { TIMEOUT } else { timeout };
-        let client = client::connect(connection).with_context(at)?;
+        let client = client::connect_to_webhook(connection).with_context(at)?;
         Ok(Extender { config, client, timeout })
     }
 

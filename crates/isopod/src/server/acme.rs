@@ -8,12 +8,10 @@ use bytes::Bytes;
 use client::{Client, LeaderElection, LeaderElector};
 use component::Supervisor;
 use http::{Request, Response, Uri};
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Limited};
 use ingress::acme;
-use kube_apiserver::server_certificates::checked_by;
 use membership::claims::{Claims, Subject};
-use outbound::{Connector, proxy_of_environment};
-use rustls::ClientConfig;
+use outbound::{Body, Proxy, Reuse, Trust};
 
 use crate::settings::{Part, ServerFlags};
 
@@ -32,21 +30,31 @@ pub fn config(flags: &ServerFlags) -> Result<Option<acme::Config>> {
     );
     ensure!(flags.has(Part::Ingress), "--acme-email needs the built-in Ingress, which --disable leaves out");
     let directory = flags.acme_directory.as_deref().unwrap_or(LETS_ENCRYPT).to_owned();
-    let url = directory.parse().ok().filter(is_https);
-    let url =
-        url.with_context(|| format!("--acme-directory {directory} is not a URL that starts with https://"))?;
+    ensure!(
+        directory.parse().is_ok_and(|url: Uri| is_https(&url)),
+        "--acme-directory {directory} is not a URL that starts with https://"
+    );
+
     let tls = match &flags.acme_ca_file {
         Some(path) => {
             let pem = std::fs::read_to_string(path)
                 .with_context(|| format!("--acme-ca-file {}", path.display()))?;
             ensure!(pem.contains("BEGIN CERTIFICATE"), "--acme-ca-file has no PEM certificate");
-            checked_by(Some(pem.as_bytes())).context("--acme-ca-file")?
+            Trust::Bundle(pem.into_bytes()).tls_config().context("--acme-ca-file")?
         }
-        None => client::tls_config(&kube::Config::new(url)).map_err(|error| {
-            anyhow!("read the system's CAs: {error}. Install them, or set --acme-ca-file")
-        })?,
+        None => Trust::System
+            .tls_config()
+            .map_err(|error| anyhow!("{error}. Install them, or set --acme-ca-file"))?,
     };
-    let send = move |request| -> acme::Sending { Box::pin(send(request, tls.clone())) };
+    let client = outbound::Client::new(outbound::Config {
+        tls: Some(Arc::new(tls)),
+        proxy: Proxy::Environment,
+        // The CA refuses a nonce that it has seen, so it never acts twice.
+        reuse: Reuse::RepeatingAll,
+        ..Default::default()
+    });
+
+    let send = move |request| -> acme::Sending { Box::pin(send(request, client.clone())) };
     Ok(Some(acme::Config { email, directory, send: Arc::new(send) }))
 }
 
@@ -54,12 +62,11 @@ fn is_https(url: &Uri) -> bool {
     url.scheme_str() == Some("https")
 }
 
-async fn send(request: Request<Bytes>, tls: ClientConfig) -> Result<Response<Bytes>> {
+async fn send(request: Request<Bytes>, client: outbound::Client) -> Result<Response<Bytes>> {
     let url = request.uri().clone();
     ensure!(is_https(&url), "the CA names {url}, which is not HTTPS");
-    let connector = Connector::new(url.clone(), Some(tls), proxy_of_environment(&url))?;
-    let request = request.map(|body| Full::new(body).map_err(|never| match never {}).boxed_unsync());
-    let (head, body) = connector.send(request).await.with_context(|| url.to_string())?.into_parts();
+    let (head, body) =
+        client.send(request.map(Body::Whole)).await.with_context(|| url.to_string())?.into_parts();
     let body =
         Limited::new(body, RESPONSE_BYTES_MAX).collect().await.map_err(|error| anyhow!("{url}: {error}"))?;
     Ok(Response::from_parts(head, body.to_bytes()))

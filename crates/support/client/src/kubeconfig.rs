@@ -52,10 +52,15 @@ pub fn read(path: impl AsRef<Path>) -> Result<Kubeconfig, KubeconfigError> {
     Ok(kubeconfig)
 }
 
-/// How to reach the cluster of the current context. `HTTPS_PROXY` is for image pulls, and does not apply.
+/// How to reach the cluster of the current context. Its `proxy-url` applies, but `HTTPS_PROXY` does not.
 pub async fn config(kubeconfig: Kubeconfig) -> Result<kube::Config, kube::config::KubeconfigError> {
-    let names_proxy =
-        kubeconfig.clusters.iter().any(|named| named.cluster.as_ref().is_some_and(|c| c.proxy_url.is_some()));
+    let context =
+        kubeconfig.contexts.iter().find(|named| Some(&named.name) == kubeconfig.current_context.as_ref());
+    let name = context.and_then(|named| Some(&named.context.as_ref()?.cluster));
+    let cluster = kubeconfig.clusters.iter().find(|named| Some(&named.name) == name);
+    let proxy = cluster.and_then(|named| named.cluster.as_ref()?.proxy_url.as_ref());
+    let names_proxy = proxy.is_some_and(|url| !url.is_empty());
+
     let mut config = kube::Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await?;
     config.proxy_url.take_if(|_| !names_proxy);
     Ok(config)

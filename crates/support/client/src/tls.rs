@@ -14,13 +14,6 @@ pub fn tls_config(config: &kube::Config) -> Result<rustls::ClientConfig, kube::E
     Ok(tls)
 }
 
-/// The CAs that this machine trusts, except for those that cannot be parsed.
-pub fn system_authorities() -> Result<Authorities, x509::Error> {
-    let mut certificates = rustls_native_certs::load_native_certs().certs;
-    certificates.retain(|one| Authorities::new(vec![one.clone()]).is_ok());
-    Authorities::new(certificates)
-}
-
 fn verifier(config: &kube::Config) -> Result<ServerVerifier, x509::Error> {
     if config.accept_invalid_certs {
         return Ok(ServerVerifier::insecure());
@@ -32,7 +25,7 @@ fn verifier(config: &kube::Config) -> Result<ServerVerifier, x509::Error> {
     let authorities = match config.root_cert.as_deref() {
         Some([]) => return Ok(ServerVerifier::following(|| None)),
         Some(certificates) => Authorities::new(certificates.iter().cloned().map(Into::into).collect())?,
-        None => system_authorities()?,
+        None => outbound::system_authorities()?,
     };
     Ok(ServerVerifier::trusting(authorities))
 }

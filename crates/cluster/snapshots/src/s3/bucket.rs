@@ -11,9 +11,9 @@ use base64::Engine as _;
 use futures::TryStreamExt;
 use http::header::CONTENT_LENGTH;
 use http::{Request, Response};
-use http_body_util::{BodyExt, Empty, Limited, StreamBody};
+use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
-use outbound::{Body, Connector};
+use outbound::{Body, Client};
 use rusty_s3::actions::ListObjectsV2;
 use rusty_s3::actions::list_objects_v2::{ListObjectsContent, ListObjectsV2Response};
 use rusty_s3::{Credentials, S3Action};
@@ -40,7 +40,7 @@ pub struct Bucket {
     credentials: Credentials,
     /// Empty, or ends with a slash.
     folder: String,
-    connector: Connector,
+    client: Client,
     timeout: Duration,
     pub(super) backoff: Backoff,
     /// `--etcd-s3-retention`.
@@ -95,7 +95,7 @@ impl Bucket {
             bucket,
             credentials: credentials::find(flags, variable)?,
             folder,
-            connector: connection::connector(flags, origin)?,
+            client: connection::client(flags, origin)?,
             timeout: flags.etcd_s3_timeout.unwrap_or(DEFAULT_TIMEOUT),
             backoff: retry::BACKOFF,
             retention: flags.etcd_s3_retention,
@@ -147,7 +147,7 @@ impl Bucket {
             action.with_continuation_token(token);
         }
 
-        let request = Request::get(action.sign(SIGNATURE_LIFETIME).as_str()).body(empty_body())?;
+        let request = Request::get(action.sign(SIGNATURE_LIFETIME).as_str()).body(Body::empty())?;
         let page = read_text(self.send(request).await?.into_body()).await?;
         ListObjectsV2::parse_response(&with_amazon_namespace(page))
             .context("the answer is not a list of objects")
@@ -188,7 +188,7 @@ impl Bucket {
         let request = Request::put(url.as_str())
             .header("content-md5", checksum)
             .header(CONTENT_LENGTH, bytes)
-            .body(StreamBody::new(chunks.map_ok(Frame::data)).boxed_unsync())?;
+            .body(Body::stream(StreamBody::new(chunks.map_ok(Frame::data))))?;
         self.send(request).await.map(drop)
     }
 
@@ -203,7 +203,7 @@ impl Bucket {
     async fn get_object(&self, snapshot: &Path, mut file: &std::fs::File, target: &Path) -> Result<()> {
         let url =
             self.bucket.get_object(Some(&self.credentials), &self.key(snapshot)).sign(SIGNATURE_LIFETIME);
-        let request = Request::get(url.as_str()).body(empty_body())?;
+        let request = Request::get(url.as_str()).body(Body::empty())?;
         let mut body = self.send(request).await?.into_body();
 
         let writing = || format!("write {}", target.display());
@@ -224,7 +224,7 @@ impl Bucket {
     async fn delete_object(&self, snapshot: &Path) -> Result<()> {
         let url =
             self.bucket.delete_object(Some(&self.credentials), &self.key(snapshot)).sign(SIGNATURE_LIFETIME);
-        let request = Request::delete(url.as_str()).header(CONTENT_LENGTH, 0).body(empty_body())?;
+        let request = Request::delete(url.as_str()).header(CONTENT_LENGTH, 0).body(Body::empty())?;
 
         match self.send(request).await {
             // An attempt whose response was lost may have deleted the object, and not all services accept a repeat.
@@ -242,7 +242,7 @@ impl Bucket {
     }
 
     async fn send(&self, request: Request<Body>) -> Result<Response<Incoming>> {
-        let response = self.connector.send(request).await.map_err(ConnectionError)?;
+        let response = self.client.send(request).await.map_err(|error| ConnectionError(error.into()))?;
         if response.status().is_success() {
             return Ok(response);
         }
@@ -279,10 +279,6 @@ fn checksum(file: &Path) -> std::io::Result<String> {
         digest.consume(chunk);
         reader.consume(length);
     }
-}
-
-fn empty_body() -> Body {
-    Empty::<bytes::Bytes>::new().map_err(|never| -> std::io::Error { match never {} }).boxed_unsync()
 }
 
 async fn read_text(body: Incoming) -> Result<String, ConnectionError> {

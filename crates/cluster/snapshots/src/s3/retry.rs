@@ -23,9 +23,7 @@ pub struct ConnectionError(pub anyhow::Error);
 impl ConnectionError {
     /// A certificate that is not trusted will not be trusted at the next attempt either.
     fn is_transient(&self) -> bool {
-        let cause = self.0.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
-        let tls_error = cause.and_then(|cause| cause.downcast_ref::<rustls::Error>());
-        !matches!(tls_error, Some(rustls::Error::InvalidCertificate(_)))
+        !self.0.downcast_ref::<outbound::Error>().is_some_and(outbound::Error::is_untrusted)
     }
 }
 

@@ -64,13 +64,9 @@ impl Aggregator {
     }
 
     /// `identity` is the front-proxy client certificate chain and key, as PEM.
-    pub fn new(
-        identity: Option<(&[u8], &[u8])>,
-        tasks: TaskTracker,
-        families: &Families,
-    ) -> anyhow::Result<Aggregator> {
+    pub fn new(identity: Option<(&[u8], &[u8])>, families: &Families) -> anyhow::Result<Aggregator> {
         Ok(Aggregator {
-            transport: Transport::new(identity, tasks)?,
+            transport: Transport::new(identity)?,
             known: ArcSwap::default(),
             unavailable: families.gauge(
                 "aggregator_unavailable_apiservice",

@@ -1,25 +1,18 @@
-//! One HTTP/1.1 connection to a kubelet or a pod, over TLS or not, for one request.
+//! Requests to kubelets and pods.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use apimachinery::status::Status;
 use arc_swap::ArcSwap;
 use http::{Request, Response, Uri};
+use http_body::Body as _;
 use hyper::body::Incoming;
-use hyper_util::rt::TokioIo;
-use rustls_pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
-use tokio_util::task::TaskTracker;
+use outbound::{Addresses, Client, Clients, Reuse, Trust};
 
 use super::KubeletClient;
 use crate::http::Body;
 use crate::renewable::Renewable;
-use crate::server_certificates;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The destination of a proxied request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,84 +38,88 @@ impl Target {
     }
 }
 
-trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
-
-/// TLS settings for kubelets (with the server's certificate) and for others (without).
+/// The clients for kubelets (with the server's certificate) and for others (without).
 pub struct Dialer {
-    kubelet: ArcSwap<rustls::ClientConfig>,
+    kubelets: Clients,
+    kubelet_trust: ArcSwap<Trust>,
     /// The client certificate presented to kubelets.
     pub identity: Option<Arc<Renewable>>,
-    plain: Arc<rustls::ClientConfig>,
-    tasks: TaskTracker,
+    others: Client,
 }
 
-fn for_kubelets(
-    ca: Option<&[u8]>,
-    identity: Option<&Arc<Renewable>>,
-) -> anyhow::Result<Arc<rustls::ClientConfig>> {
-    let mut config = server_certificates::checked_by(ca)?;
-    if let Some(identity) = identity {
-        config.client_auth_cert_resolver = identity.clone();
-    }
-    Ok(Arc::new(config))
+/// Without a CA, kubelets are not verified, which is upstream's default.
+fn kubelet_trust(ca: Option<&[u8]>) -> anyhow::Result<Arc<Trust>> {
+    let trust = ca.map_or(Trust::Anybody, |pem| Trust::Bundle(pem.to_vec()));
+    // A malformed bundle is refused now, not at the first request.
+    trust.tls_config()?;
+    Ok(Arc::new(trust))
 }
 
 impl Dialer {
-    pub fn new(client: &KubeletClient, tasks: TaskTracker) -> anyhow::Result<Dialer> {
+    pub fn new(client: &KubeletClient) -> anyhow::Result<Dialer> {
         let identity = match (&client.certificate, &client.key) {
             (Some(certificate), Some(key)) => Some(Renewable::new(certificate, key)?),
             _ => None,
         };
-        let kubelet = ArcSwap::new(for_kubelets(client.ca.as_deref(), identity.as_ref())?);
-        let plain = server_certificates::checked_by(None)?;
-        Ok(Dialer { kubelet, identity, plain: Arc::new(plain), tasks })
+        let kubelet_trust = ArcSwap::new(kubelet_trust(client.ca.as_deref())?);
+
+        // Different users' requests do not share a connection to an application, which may keep state for it.
+        let tls = Some(Arc::new(Trust::Anybody.tls_config()?));
+        let others = Client::new(outbound::Config { tls, reuse: Reuse::Never, ..Default::default() });
+        Ok(Dialer { kubelets: Clients::default(), kubelet_trust, identity, others })
     }
 
     /// Verifies kubelets by these CAs from now on.
     pub fn trust(&self, ca: Option<&[u8]>) -> anyhow::Result<()> {
-        self.kubelet.store(for_kubelets(ca, self.identity.as_ref())?);
+        self.kubelet_trust.store(kubelet_trust(ca)?);
         Ok(())
     }
 
-    /// Sends one request and returns the response head; the connection lives as long as the response.
+    /// Sends one request and returns the response head.
     pub async fn send(
         &self,
         target: &Target,
         kubelet: bool,
         mut request: Request<Body>,
     ) -> Result<Response<Incoming>, Status> {
-        let unreachable = |why: &dyn std::fmt::Display| {
-            Status::service_unavailable(format!("error trying to reach service: {why}"))
+        let client = if kubelet {
+            let identity = self.identity.as_deref().map(Renewable::current);
+            self.kubelets.get(&self.kubelet_trust.load_full(), identity).map_err(unavailable)?
+        } else {
+            self.others.clone()
         };
-        // Requests in origin form, as servers expect them.
-        let path = request.uri().path_and_query().map_or("/", |p| p.as_str()).to_owned();
-        *request.uri_mut() = path.parse::<Uri>().map_err(|e| Status::bad_request(e.to_string()))?;
-        let connecting = async {
-            let stream = match target.checked.as_slice() {
-                [] => TcpStream::connect((target.host.as_str(), target.port)).await,
-                checked => TcpStream::connect(checked).await,
-            };
-            let stream = stream.map_err(|e| unreachable(&format!("dial tcp {}: {e}", target.authority())))?;
-            let _ = stream.set_nodelay(true);
-            let wire: Box<dyn Wire> = if target.tls {
-                let config = if kubelet { self.kubelet.load_full() } else { self.plain.clone() };
-                let name = ServerName::try_from(target.host.clone()).map_err(|e| unreachable(&e))?;
-                let connector = tokio_rustls::TlsConnector::from(config);
-                Box::new(connector.connect(name, stream).await.map_err(|e| unreachable(&e))?)
-            } else {
-                Box::new(stream)
-            };
-            hyper::client::conn::http1::handshake(TokioIo::new(wire)).await.map_err(|e| unreachable(&e))
-        };
-        let (mut sender, connection) = tokio::time::timeout(CONNECT_TIMEOUT, connecting)
-            .await
-            .map_err(|_| unreachable(&format!("dial tcp {}: i/o timeout", target.authority())))??;
-        self.tasks.spawn(async move {
-            if let Err(error) = connection.with_upgrades().await {
-                tracing::debug!(%error, "proxied connection ended");
-            }
-        });
-        sender.send_request(request).await.map_err(|e| unreachable(&e))
+
+        // A node reports its own address, which must not be able to add a port or a path to the URL.
+        if target.host.contains(['/', '?', '#', '@', '[', ']']) {
+            return Err(unavailable(format!("{:?} is not a host", target.host)));
+        }
+        if !target.checked.is_empty() {
+            request.extensions_mut().insert(Addresses::Known(target.checked.clone()));
+        }
+        let origin = format!("{}://{}", if target.tls { "https" } else { "http" }, target.authority());
+        forward(&client, &origin, request).await
     }
+}
+
+/// Sends a request, of whose URL only the path and query count, to `origin`.
+pub(crate) async fn forward(
+    client: &Client,
+    origin: &str,
+    request: Request<Body>,
+) -> Result<Response<Incoming>, Status> {
+    let (mut head, body) = request.into_parts();
+    let mut url = origin.parse::<Uri>().map_err(unavailable)?.into_parts();
+    url.path_and_query = head.uri.path_and_query().cloned();
+    head.uri = Uri::from_parts(url).map_err(|e| Status::bad_request(e.to_string()))?;
+
+    // A write must not be repeated, so it is sent as a stream, on a connection that cannot be stale.
+    let body = match head.method.is_safe() && body.is_end_stream() {
+        true => outbound::Body::empty(),
+        false => outbound::Body::stream(body),
+    };
+    client.send(Request::from_parts(head, body)).await.map_err(unavailable)
+}
+
+pub(crate) fn unavailable(why: impl std::fmt::Display) -> Status {
+    Status::service_unavailable(format!("error trying to reach service: {why}"))
 }

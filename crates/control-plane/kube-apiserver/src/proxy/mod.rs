@@ -46,7 +46,7 @@ pub struct KubeletClient {
 pub struct Kubelets {
     dialer: Dialer,
     address_types: Vec<String>,
-    /// Connections and spliced streams in progress.
+    /// Spliced streams in progress.
     pub tasks: TaskTracker,
 }
 
@@ -59,7 +59,7 @@ impl Kubelets {
         } else {
             client.address_types.clone()
         };
-        Ok(Kubelets { dialer: Dialer::new(client, tasks.clone())?, address_types, tasks })
+        Ok(Kubelets { dialer: Dialer::new(client)?, address_types, tasks })
     }
 }
 

@@ -1,20 +1,24 @@
 //! HTTP and TCP clients for probes and hooks: one request with time and size limits, and no certificate verification.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::rt::TokioIo;
+use http_body_util::{BodyExt, Limited};
+use outbound::{Addresses, Body, Client, Reuse, Timeouts};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
 
 /// How much of a response body a probe reads.
 const BODY_BYTES_MAX: usize = 10 << 10;
 const REDIRECTS_MAX: usize = 10;
 /// What a request line cannot carry.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'`');
+
+/// Probes check that a container accepts new connections, not who it is.
+static CLIENT: LazyLock<Client> = LazyLock::new(|| {
+    let tls = x509::ServerVerifier::unchecked().into_config().ok().map(Arc::new);
+    Client::new(outbound::Config { tls, reuse: Reuse::Never, timeouts: Timeouts::NONE, ..Default::default() })
+});
 
 /// Why a request or connection failed, in the words of Go's client, which users know from events.
 #[derive(Debug, thiserror::Error)]
@@ -27,16 +31,10 @@ pub enum Error {
     Timeout,
     #[error("stopped after {REDIRECTS_MAX} redirects")]
     TooManyRedirects,
-    #[error("http: server gave HTTP response to HTTPS client")]
-    NotTls,
-    #[error(transparent)]
-    Tls(std::io::Error),
-    #[error(transparent)]
-    ServerName(#[from] rustls_pki_types::InvalidDnsNameError),
     #[error(transparent)]
     Request(#[from] http::Error),
     #[error(transparent)]
-    Http(#[from] hyper::Error),
+    Send(#[from] outbound::Error),
 }
 
 #[derive(Clone)]
@@ -140,11 +138,12 @@ pub fn host_port(host: &str, port: u16) -> String {
 
 async fn once(target: &Target) -> Result<(u16, Option<String>, String), Error> {
     let address = host_port(&target.host, target.port);
-    let tcp = TcpStream::connect((target.host.as_str(), target.port))
-        .await
-        .map_err(|error| Error::Connect { address: address.clone(), error })?;
+    let scheme = if target.https { "https" } else { "http" };
     let path = utf8_percent_encode(&target.path, ESCAPED).to_string();
-    let mut request = http::Request::get(&path)
+    let url = http::Uri::builder().scheme(scheme).authority(address.as_str()).path_and_query(path).build()?;
+
+    let mut request = http::Request::get(url)
+        .extension(Addresses::Lookup(target.host.clone(), target.port))
         .header(http::header::HOST, &address)
         .header(http::header::CONNECTION, "close");
     for (name, value) in &target.headers {
@@ -174,58 +173,19 @@ async fn once(target: &Target) -> Result<(u16, Option<String>, String), Error> {
             }
         }
     }
-    let request = request.body(Empty::<Bytes>::new())?;
-    if target.https {
-        let name = rustls_pki_types::ServerName::try_from(target.host.clone())?;
-        let tls =
-            TlsConnector::from(unchecked_tls()).connect(name, tcp).await.map_err(|error| {
-                match error.get_ref().and_then(|inner| inner.downcast_ref()) {
-                    Some(rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType)) => {
-                        Error::NotTls
-                    }
-                    _ => Error::Tls(error),
-                }
-            })?;
-        send(tls, request).await
-    } else {
-        send(tcp, request).await
-    }
-}
 
-async fn send<S>(
-    stream: S,
-    request: http::Request<Empty<Bytes>>,
-) -> Result<(u16, Option<String>, String), Error>
-where
-    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
-{
-    let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-    let exchange = async {
-        let response = sender.send_request(request).await?;
-        let status = response.status().as_u16();
-        let location =
-            response.headers().get(http::header::LOCATION).and_then(|l| l.to_str().ok()).map(str::to_owned);
-        // The rest of an oversized body is not read; the status is already known.
-        let body = match Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await {
-            Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
-            Err(_) => String::new(),
-        };
-        Ok::<_, Error>((status, location, body))
+    let request = request.body(Body::empty())?;
+    let response = CLIENT.send(request).await?;
+    let status = response.status().as_u16();
+    let location =
+        response.headers().get(http::header::LOCATION).and_then(|l| l.to_str().ok()).map(str::to_owned);
+
+    // The rest of an oversized body is not read; the status is already known.
+    let body = match Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await {
+        Ok(body) => String::from_utf8_lossy(&body.to_bytes()).into_owned(),
+        Err(_) => String::new(),
     };
-    tokio::pin!(connection);
-    tokio::pin!(exchange);
-    let mut open = true;
-    loop {
-        tokio::select! {
-            result = &mut exchange => return result,
-            ended = &mut connection, if open => {
-                open = false;
-                if let Err(error) = ended {
-                    tracing::trace!(%error, "probe connection");
-                }
-            }
-        }
-    }
+    Ok((status, location, body))
 }
 
 /// Checks that a TCP connection can be established.
@@ -242,65 +202,6 @@ fn plain(error: &std::io::Error) -> String {
     match error.kind() {
         std::io::ErrorKind::ConnectionRefused => "connection refused".into(),
         _ => error.to_string(),
-    }
-}
-
-/// TLS without certificate verification: probes check availability, not identity.
-fn unchecked_tls() -> Arc<rustls::ClientConfig> {
-    static CONFIG: OnceLock<Arc<rustls::ClientConfig>> = OnceLock::new();
-    CONFIG
-        .get_or_init(|| {
-            let provider = Arc::new(rustls::crypto::ring::default_provider());
-            let verifier = Arc::new(Unchecked(provider.clone()));
-            let config = rustls::ClientConfig::builder_with_provider(provider)
-                .with_safe_default_protocol_versions()
-                .expect("ring supports the default versions")
-                .dangerous()
-                .with_custom_certificate_verifier(verifier)
-                .with_no_client_auth();
-            Arc::new(config)
-        })
-        .clone()
-}
-
-#[derive(Debug)]
-struct Unchecked(Arc<rustls::crypto::CryptoProvider>);
-
-impl rustls::client::danger::ServerCertVerifier for Unchecked {
-    fn verify_server_cert(
-        &self,
-        _: &rustls_pki_types::CertificateDer<'_>,
-        _: &[rustls_pki_types::CertificateDer<'_>],
-        _: &rustls_pki_types::ServerName<'_>,
-        _: &[u8],
-        _: rustls_pki_types::UnixTime,
-    ) -> Result<rustls::client::danger::ServerCertVerified, rustls::Error> {
-        Ok(rustls::client::danger::ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        _: &[u8],
-        _: &rustls_pki_types::CertificateDer<'_>,
-        _: &rustls::DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        Ok(rustls::client::danger::HandshakeSignatureValid::assertion())
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        _: &[u8],
-        _: &rustls_pki_types::CertificateDer<'_>,
-        _: &rustls::DigitallySignedStruct,
-    ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
-        Ok(rustls::client::danger::HandshakeSignatureValid::assertion())
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {
-        let mut schemes = self.0.signature_verification_algorithms.supported_schemes();
-        // The provider lacks P-521, but no signature is checked, and a server with such a key has no other scheme.
-        schemes.push(rustls::SignatureScheme::ECDSA_NISTP521_SHA512);
-        schemes
     }
 }
 

@@ -14,6 +14,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::api::{DeleteParams, PostParams, Preconditions};
 use nix::sys::inotify::AddWatchFlags;
+use outbound::{Proxy, Reuse, Trust};
 use tokio_util::sync::CancellationToken;
 
 use super::static_pod::{self, Manifest, Origin};
@@ -250,18 +251,21 @@ async fn fetch(url: &str, headers: &[(String, String)]) -> Result<Vec<u8>, Strin
         error.to_string()
     }
     let uri: http::Uri = url.parse().map_err(text)?;
-    let path = uri.path_and_query().map_or("/", |p| p.as_str()).to_owned();
-    let mut parts = uri.into_parts();
-    parts.path_and_query = Some(http::uri::PathAndQuery::from_static("/"));
-    let mut config = kube::Config::new(http::Uri::from_parts(parts).map_err(text)?);
-    config.connect_timeout = Some(FETCH_TIMEOUT);
-    config.read_timeout = Some(FETCH_TIMEOUT);
-    let client = client::connect(config).map_err(text)?;
-    let mut request = http::Request::get(path);
+    let tls = (uri.scheme_str() == Some("https")).then(|| Trust::System.tls_config());
+    let tls = tls.transpose().map_err(text)?.map(Arc::new);
+    let client = outbound::Client::new(outbound::Config {
+        tls,
+        proxy: Proxy::EnvironmentIfPublic,
+        reuse: Reuse::Never,
+        ..Default::default()
+    });
+
+    let mut request = http::Request::get(uri);
     for (name, value) in headers {
         request = request.header(name, value);
     }
-    let request = request.body(kube::client::Body::empty()).map_err(text)?;
+    let request = request.body(outbound::Body::empty()).map_err(text)?;
+
     let exchange = async {
         let response = client.send(request).await.map_err(text)?;
         if response.status() != http::StatusCode::OK {
