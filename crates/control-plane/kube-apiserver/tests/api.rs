@@ -7,6 +7,8 @@ mod admission;
 mod common;
 #[path = "api/health.rs"]
 mod health;
+#[path = "api/interference.rs"]
+mod interference;
 #[path = "api/limits.rs"]
 mod limits;
 #[path = "api/pod_creation.rs"]

@@ -22,7 +22,7 @@ use kube::discovery::ApiResource;
 use rustls_pki_types::PrivateKeyDer;
 use serde_json::{Value, json};
 
-use common::{Cluster, cluster};
+use common::{Cluster, cluster, until};
 
 const GROUP: &str = "stable.example.com";
 
@@ -709,15 +709,6 @@ fn coloured(colour: Value) -> Value {
 
 async fn redefine(cluster: &Cluster, patch: Value) {
     definitions(cluster).patch(THINGS, &PatchParams::default(), &Patch::Merge(patch)).await.unwrap();
-}
-
-async fn until(holds: impl AsyncFn() -> bool) {
-    let waiting = async {
-        while !holds().await {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap();
 }
 
 #[tokio::test]

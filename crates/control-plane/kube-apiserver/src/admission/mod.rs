@@ -318,7 +318,14 @@ impl Chain {
     async fn check(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
         authorization::escalation::check(&self.context.authorizers, request)?;
         resource_claims::check(&self.context, request, self.granular_claim_status)?;
-        self.run(Step::Validate, VALIDATING, request).await
+        self.run(Step::Validate, VALIDATING, request).await?;
+
+        // The namespace may have been emptied while webhooks were asked, and nothing would delete a later object.
+        const LIFECYCLE: PluginId = id("NamespaceLifecycle");
+        if request.operation == Operation::Create && self.on(LIFECYCLE) {
+            namespaces::lifecycle(&self.context, request)?;
+        }
+        Ok(())
     }
 }
 

@@ -10,8 +10,8 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::allocation::Allocation;
-use super::write::{Write, encode};
-use super::{Entry, Stored, meta, output};
+use super::write::{OwnedWrite, Write, encode};
+use super::{Entry, Stored, meta, output, uninterrupted};
 use crate::admission::versions::VersionsOf;
 use crate::interfaces::{AdmissionRequest, Operation};
 
@@ -253,6 +253,17 @@ impl Write<'_> {
         name: &str,
         options: &DeleteOptions,
     ) -> Result<Deleted, Status> {
+        self.delete_instance(namespace, name, None, options).await
+    }
+
+    /// Deletes the object with `uid` or, without one, the first that it finds. One that takes the name later stays.
+    pub(super) async fn delete_instance(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        mut uid: Option<String>,
+        options: &DeleteOptions,
+    ) -> Result<Deleted, Status> {
         let (entry, registry) = (self.entry, self.registry);
         let cache = registry.cache_of(entry)?;
         let key = entry.key(namespace, name);
@@ -262,6 +273,10 @@ impl Write<'_> {
         }
         loop {
             let stored = registry.read(cache, &key).await?.ok_or_else(missing)?;
+            if uid.get_or_insert_with(|| stored.uid().to_owned()).as_str() != stored.uid() {
+                return Err(missing());
+            }
+
             let old = output::working(entry, &stored)?;
             options.check_preconditions(entry, &old)?;
             self.admit_deletion(namespace, name, &old).await?;
@@ -276,13 +291,16 @@ impl Write<'_> {
                         let object = Encoded { resource_version: stored.resource_version, ..encoded };
                         return Ok(Deleted { object: Arc::new(object), gone });
                     }
-                    let put = self.put(&key, Some(&stored), &encoded, 0, Allocation::default()).await?;
+                    let put = if gone {
+                        let both =
+                            mark_and_remove(OwnedWrite::new(self)?, key.clone(), stored, encoded.clone());
+                        uninterrupted::run(Box::pin(both)).await?
+                    } else {
+                        self.put(&key, Some(&stored), &encoded, 0, Allocation::default()).await?
+                    };
                     match put {
                         Stored::Done { revision } => {
                             let object = Arc::new(Encoded { resource_version: revision, ..encoded });
-                            if gone {
-                                self.remove_marked(&key, &object).await?;
-                            }
                             return Ok(Deleted { object, gone });
                         }
                         changed => changed,
@@ -303,15 +321,25 @@ impl Write<'_> {
             }
         }
     }
+}
 
-    /// Its kubelet may write or remove the object meanwhile, but nobody can give it a finalizer any more.
-    async fn remove_marked(&mut self, key: &str, marked: &Arc<Encoded>) -> Result<(), Status> {
-        let mut stored = marked.clone();
-        loop {
-            match self.remove(key, &stored).await? {
-                Stored::Changed(Some(newer)) if newer.uid() == marked.uid() => stored = newer,
-                Stored::Changed(_) | Stored::Done { .. } => return Ok(()),
-            }
+/// Stores `marked` and then removes it. Stopped in between, it would leave the pod of a lost node terminating for ever.
+async fn mark_and_remove(
+    write: OwnedWrite,
+    key: String,
+    stored: Arc<Encoded>,
+    marked: Encoded,
+) -> Result<Stored, Status> {
+    let write = write.resume();
+    let outcome = write.put(&key, Some(&stored), &marked, 0, Allocation::default()).await?;
+    let Stored::Done { revision } = outcome else { return Ok(outcome) };
+
+    // Its kubelet may write or remove the object meanwhile, but nobody can give it a finalizer any more.
+    let mut current = Arc::new(Encoded { resource_version: revision, ..marked });
+    loop {
+        match write.remove(&key, &current).await? {
+            Stored::Changed(Some(newer)) if newer.uid() == stored.uid() => current = newer,
+            Stored::Changed(_) | Stored::Done { .. } => return Ok(outcome),
         }
     }
 }

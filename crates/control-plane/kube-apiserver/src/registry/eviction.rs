@@ -9,16 +9,14 @@ use serde_json::{Value, json};
 use super::budgets::{self, Refusal, Standing};
 use super::delete::DeleteOptions;
 use super::subresource::{connect, set_condition};
-use super::write::Write;
-use super::{Entry, Registry, meta, verbs};
+use super::write::{OwnedWrite, Write};
+use super::{Entry, Registry, meta, uninterrupted, verbs};
 use crate::encode::decoding::Shape;
 use crate::http::call::Call;
 use crate::http::{Body, respond};
 use crate::interfaces::{Notes, Operation};
 
 const VIOLATES: &str = "Cannot evict pod as it would violate the pod's disruption budget.";
-/// Looks at a pod that keeps changing before the client is told to come back.
-const ATTEMPTS_MAX: usize = 8;
 
 /// Deletes a pod when the disruption budgets over it allow.
 pub async fn evict(
@@ -48,21 +46,24 @@ pub async fn evict(
     admitted?;
     let mut options = DeleteOptions::from_value(&eviction["deleteOptions"])?;
     write.dry_run |= options.dry_run;
-    // Admission has seen the eviction; it does not see a deletion as well.
-    write.policy = None;
-    for _ in 0..ATTEMPTS_MAX {
+
+    loop {
         let pod = registry.read(registry.cache_of(entry)?, &entry.key(&namespace, &name)).await?;
         let pod = pod.ok_or_else(|| Status::not_found("pods", "", &name))?;
         let pod = pod.to_value().map_err(Status::internal)?;
         options.check_preconditions(entry, &pod)?;
         // A pod that takes over the name meanwhile is not meant.
         options.uid = Some(meta::text(&pod, "uid").to_owned());
-        if attempt(&mut write, &pod, options.clone()).await? {
+
+        // A budget that is charged for a pod that stays would block all evictions for minutes.
+        let owned = OwnedWrite::new(&write)?;
+        let options = options.clone();
+        let evicting = async move { attempt(&mut owned.resume(), &pod, options).await };
+        if uninterrupted::run(Box::pin(evicting)).await? {
             let success = respond::status_value(&Status { code: 201, ..Status::success() });
             return Ok(respond::value(StatusCode::CREATED, &success, call.accept(false)?));
         }
     }
-    Err(Status::too_many_requests(VIOLATES, 1))
 }
 
 /// Evicts the pod as it was read. False if it has changed since, and must be judged again.

@@ -29,7 +29,7 @@ pub mod watching;
 pub mod write;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use api::features::Features;
@@ -55,6 +55,8 @@ const SETTLE_MAX: Duration = Duration::from_millis(250);
 
 /// All objects: the resources there are, their caches, and the store beneath.
 pub struct Registry {
+    /// For writes that go on after their request is dropped.
+    this: Weak<Registry>,
     pub table: ArcSwap<Table>,
     /// Marked whenever the entries of a CRD are replaced.
     table_changed: watch::Sender<()>,
@@ -84,6 +86,18 @@ pub enum Stored {
     Changed(Option<Arc<Encoded>>),
 }
 
+/// Makes the cache forget a prepared object when its write ends, also if that is dropped.
+struct Prepared<'a> {
+    cache: &'a Cache,
+    body: &'a Bytes,
+}
+
+impl Drop for Prepared<'_> {
+    fn drop(&mut self) {
+        self.cache.forget(self.body);
+    }
+}
+
 impl Registry {
     pub fn new(
         store: Arc<dyn Store>,
@@ -104,7 +118,8 @@ impl Registry {
     ) -> Arc<Registry> {
         let cache = Cache::new(store.clone());
         let table = builtin::table(&cache, enabled, group_features);
-        Arc::new(Registry {
+        Arc::new_cyclic(|this| Registry {
+            this: this.clone(),
             table: ArcSwap::from_pointee(table),
             table_changed: watch::Sender::new(()),
             cache,
@@ -212,13 +227,14 @@ impl Registry {
     ) -> Result<Stored, Status> {
         let body = object.body.clone();
         self.cache.prepare(object);
+        let _prepared = Prepared { cache: &self.cache, body: &body };
         let request = WriteRequest {
             key: Self::store_key(cache, key),
             expect,
             change: Change::Put { value: body.clone(), lease },
         };
         let outcome = self.commit(request, effects).await;
-        let result = match outcome {
+        match outcome {
             Ok(WriteOutcome::Written { revision, .. }) => {
                 self.cache.wait_for(revision as u64, SETTLE_MAX).await;
                 Ok(Stored::Done { revision: revision as u64 })
@@ -227,9 +243,7 @@ impl Registry {
                 current.map(|kv| self.encoded(cache, key, &kv)).transpose().map(Stored::Changed)
             }
             Err(error) => Err(respond::store_error(&error)),
-        };
-        self.cache.forget(&body);
-        result
+        }
     }
 
     pub async fn remove(&self, cache: &ResourceCache, key: &str, expect: Expect) -> Result<Stored, Status> {

@@ -415,7 +415,8 @@ pub async fn delete_collection(
     write.options = value;
     let mut deleted = Vec::with_capacity(page.items.len());
     for object in &page.items {
-        let outcome = write.delete(object.namespace(), object.name(), &options).await;
+        let uid = Some(object.uid().to_owned());
+        let outcome = write.delete_instance(object.namespace(), object.name(), uid, &options).await;
         call.absorb(&mut write);
         match outcome {
             Ok(done) => deleted.push(done.object),

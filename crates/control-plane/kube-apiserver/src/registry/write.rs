@@ -33,6 +33,7 @@ use crate::security::failure;
 const CREATIONS_MAX: usize = 8;
 /// Names tried for an object with `generateName`.
 const NAMES_MAX: usize = 8;
+const AFTER_ADMISSION: &str = " after mutating admission happens";
 /// Memory a thread keeps for encoding.
 const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
@@ -94,6 +95,45 @@ impl<'a> Write<'a> {
             manager: "kube-apiserver".to_owned(),
             options: Value::Null,
             notes: Notes::default(),
+        }
+    }
+}
+
+/// An admitted write of a built-in resource that borrows nothing from its request, and so can outlive it.
+pub(super) struct OwnedWrite {
+    registry: Arc<Registry>,
+    entry: Arc<Entry>,
+    subresource: String,
+    user: UserInfo,
+    impersonator: String,
+    manager: String,
+    dry_run: bool,
+}
+
+impl OwnedWrite {
+    pub fn new(write: &Write<'_>) -> Result<OwnedWrite, Status> {
+        let Entry { group, version, resource, .. } = write.entry;
+        let entry = write.registry.table.load().find(group, version, resource).cloned();
+        let registry = write.registry.this.upgrade();
+        Ok(OwnedWrite {
+            registry: registry.ok_or_else(|| Status::service_unavailable("the server is stopping"))?,
+            entry: entry.ok_or_else(Status::no_such_resource)?,
+            subresource: write.subresource.to_owned(),
+            user: write.user.clone(),
+            impersonator: write.impersonator.clone(),
+            manager: write.manager.clone(),
+            dry_run: write.dry_run,
+        })
+    }
+
+    /// The write, which admission does not see again.
+    pub fn resume(&self) -> Write<'_> {
+        Write {
+            subresource: &self.subresource,
+            impersonator: self.impersonator.clone(),
+            manager: self.manager.clone(),
+            dry_run: self.dry_run,
+            ..Write::own(&self.registry, &self.entry, &self.user)
         }
     }
 }
@@ -229,17 +269,21 @@ impl Write<'_> {
         Ok(())
     }
 
+    /// Drops repeated owner references with a warning, in which `when` follows the finding.
+    fn drop_duplicate_owners(&mut self, object: &mut Value, when: &str) {
+        if let Some(duplicates) = meta::distinct_owners(meta::metadata(object)) {
+            self.notes.warnings.push(format!(
+                ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, \
+                 and may reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {duplicates}"
+            ));
+        }
+    }
+
     /// Stores a new object, given in its [working form](crate::resource::Resource).
     pub async fn create(&mut self, namespace: &str, mut object: Value) -> Result<Written, Status> {
         let entry = self.entry;
-        let metadata = meta::metadata(&mut object);
-        meta::wipe_system_fields(metadata);
-        if let Some(duplicates) = meta::distinct_owners(metadata) {
-            self.notes.warnings.push(format!(
-                ".metadata.ownerReferences contains duplicate entries; API server dedups owner references in 1.20+, and \
-                 may reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {duplicates}"
-            ));
-        }
+        meta::wipe_system_fields(meta::metadata(&mut object));
+        self.drop_duplicate_owners(&mut object, "");
         entry.strategy.defaults(&mut object);
         let shown = self.has_external_admission(Operation::Create);
         // Webhooks that convert want whole objects.
@@ -272,6 +316,7 @@ impl Write<'_> {
         let namespace_seen = entry.namespace_of(namespace, &name).to_owned();
         self.admit(Operation::Create, &namespace_seen, &name, &mut object, None, Phase::Mutating).await?;
         if shown {
+            self.drop_duplicate_owners(&mut object, AFTER_ADMISSION);
             entry.strategy.defaults(&mut object);
         }
         let metadata = meta::metadata(&mut object);
@@ -453,11 +498,7 @@ impl Write<'_> {
                 creations += 1;
                 match Box::pin(self.create_instead(namespace, name, &change)).await {
                     // Somebody else was first: change what they made.
-                    Err(status)
-                        if status.reason == "AlreadyExists"
-                            && !matches!(change, Change::Replace(_))
-                            && creations < CREATIONS_MAX =>
-                    {
+                    Err(status) if status.reason == "AlreadyExists" && creations < CREATIONS_MAX => {
                         current = registry.read(cache, &key).await?;
                         fresh = true;
                         continue;
@@ -470,6 +511,7 @@ impl Write<'_> {
             let settled = match &attempted {
                 Ok(new) => {
                     !meta::same(new, &old)
+                        || should_remove(entry, new, &old)
                         || registry.is_stale(cache, &key)
                         || entry.strategy.differs_from_stored(new, &stored)?
                 }
@@ -588,11 +630,7 @@ impl Write<'_> {
                     return Err(self.other_uid(namespace, name, uid, "")?);
                 }
                 let mut object = object.clone();
-                if entry.rules.expires {
-                    meta::clear(&mut object, "resourceVersion");
-                } else if meta::resource_version(&object).is_some() {
-                    return Err(missing());
-                }
+                meta::clear(&mut object, "resourceVersion");
                 self.authorize_create(namespace, name).await?;
                 self.create(namespace, object).await
             }
@@ -672,6 +710,9 @@ impl Write<'_> {
         if meta::text(&new, "name").is_empty() {
             meta::set(&mut new, "name", name);
         }
+        if matches!(change, Change::Replace(_)) {
+            self.drop_duplicate_owners(&mut new, "");
+        }
         entry.strategy.defaults(&mut new);
         if !matches!(change, Change::Apply { .. }) {
             ownership::updated(&self.owner(), old, &mut new);
@@ -680,6 +721,7 @@ impl Write<'_> {
         // The built-in plugins leave status updates unchanged.
         let may_mutate = self.subresource != "status" || self.has_external_admission(Operation::Update);
         self.admit(Operation::Update, namespace_seen, name, &mut new, Some(old), Phase::Mutating).await?;
+        self.drop_duplicate_owners(&mut new, AFTER_ADMISSION);
         if may_mutate {
             entry.strategy.defaults(&mut new);
         }

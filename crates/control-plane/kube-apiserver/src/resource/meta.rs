@@ -70,8 +70,9 @@ pub fn same(a: &Value, b: &Value) -> bool {
 fn same_managers(a: &Value, b: &Value) -> bool {
     match (a.as_array(), b.as_array()) {
         (Some(a), Some(b)) => {
-            a.len() == b.len()
-                && a.iter().zip(b).all(|(x, y)| same_members(x, y, |key, x, y| key == "time" || x == y))
+            // The entries are sorted by time, so a new time may also move one.
+            let same = |x: &Value, y: &Value| same_members(x, y, |key, x, y| key == "time" || x == y);
+            a.len() == b.len() && a.iter().all(|x| b.iter().any(|y| same(x, y)))
         }
         _ => a == b,
     }
@@ -139,5 +140,13 @@ mod tests {
             assert_eq!(same(&object, &other), want, "{other}");
             assert_eq!(same(&other, &object), want, "{other}");
         }
+    }
+
+    #[test]
+    fn a_manager_that_only_has_a_newer_time_changes_nothing() {
+        let object = |managers: Value| json!({"metadata": {"managedFields": managers}});
+        let old = object(json!([{"manager": "a", "time": "t1"}, {"manager": "b", "time": "t2"}]));
+        let new = object(json!([{"manager": "b", "time": "t2"}, {"manager": "a", "time": "t3"}]));
+        assert!(same(&new, &old));
     }
 }

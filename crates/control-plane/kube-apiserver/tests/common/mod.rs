@@ -6,6 +6,7 @@ pub mod raw;
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use etcd::{Directory, Engine, Options};
 use k8s_openapi::api::core::v1::ServiceAccount;
@@ -78,4 +79,14 @@ pub fn code(error: kube::Error) -> (u16, String) {
         kube::Error::Api(status) => (status.code, status.reason.clone()),
         other => panic!("{other}"),
     }
+}
+
+/// Waits until a condition holds.
+pub async fn until(holds: impl AsyncFn() -> bool) {
+    let waiting = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), waiting).await.unwrap();
 }

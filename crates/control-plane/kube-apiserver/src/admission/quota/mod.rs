@@ -10,7 +10,7 @@ use apimachinery::quota_usage::{self as usage, ClaimContext, extended_resource_n
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use apimachinery::object::{Encoded, object_key};
+use apimachinery::object::Encoded;
 use apimachinery::quantity::Quantity;
 use apimachinery::status::Status;
 use jiff::Timestamp;
@@ -21,7 +21,6 @@ use super::pod_resources::{Amounts, add, amounts};
 use super::{Context, refuse};
 use crate::interfaces::{AdmissionRequest, Operation};
 
-const ATTEMPTS: u32 = 4;
 /// The number of per-namespace locks to keep; beyond it, idle ones are dropped.
 const TURNS_MAX: usize = 256;
 const WRITTEN_MAX: usize = 1024;
@@ -197,13 +196,13 @@ impl Quotas {
         let turn = self.turn(request.namespace);
         let _turn = turn.lock().await;
         let mut charged: Vec<String> = Vec::new();
-        for attempt in 1..=ATTEMPTS {
+        loop {
             match Box::pin(self.attempt(context, request, &mut charged)).await {
-                Err(status) if status.reason == "Conflict" && attempt < ATTEMPTS => {}
+                // Another server or the controller has written the quota.
+                Err(status) if status.reason == "Conflict" => context.writer.catch_up().await?,
                 other => return other,
             }
         }
-        Ok(())
     }
 
     async fn attempt(
@@ -248,16 +247,6 @@ impl Quotas {
                         written.clear();
                     }
                     written.insert(stored.key(), stored);
-                }
-                Err(status) if status.reason == "Conflict" => {
-                    // Another writer updated the quota; reread it from the store.
-                    if let Ok(stored) =
-                        context.writer.read("", "resourcequotas", quota.namespace(), quota.name()).await
-                    {
-                        let key = object_key(stored.namespace(), stored.name());
-                        self.written.lock().insert(key, stored);
-                    }
-                    return Err(status);
                 }
                 Err(status) if status.code == 404 => charged.push(quota.key()),
                 Err(status) => return Err(status),
