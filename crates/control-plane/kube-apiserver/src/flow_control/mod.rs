@@ -219,6 +219,11 @@ impl FlowControl {
         let level_metrics = level_metrics.collect();
         let fresh = Arc::new(State { revisions, classes, levels, level_metrics });
         self.state.store(fresh.clone());
+
+        // A level may have gained seats.
+        for level in fresh.levels.values() {
+            self.dispatch_at(&fresh, level);
+        }
         fresh
     }
 
@@ -393,10 +398,11 @@ impl Drop for Waiting {
         if receiver.try_recv().is_ok() {
             self.level.executing.fetch_sub(self.seats, Ordering::AcqRel);
             self.level.queues.lock().done(self.queue, self.seats, Duration::ZERO);
-            self.control.dispatch(&self.level);
         } else {
             self.level.queues.lock().sweep(|sender| sender.is_closed());
         }
+        // Narrower requests may have waited behind this one.
+        self.control.dispatch(&self.level);
     }
 }
 
@@ -496,5 +502,21 @@ mod tests {
             text.contains("apiserver_flowcontrol_nominal_limit_seats{priority_level=\"small\"} 2"),
             "{text}"
         );
+    }
+
+    #[tokio::test]
+    async fn a_request_runs_when_the_wider_one_ahead_of_it_is_cancelled() {
+        let control = control(5);
+        let state = control.state();
+        let enter = |seats| {
+            Box::pin(control.enter(&state, &state.levels["small"], &state.level_metrics["small"], seats, 0))
+        };
+        let _running = enter(1).await.unwrap();
+        let mut wide = enter(2);
+        let mut narrow = enter(1);
+        assert!(futures::poll!(&mut wide).is_pending() && futures::poll!(&mut narrow).is_pending());
+
+        drop(wide);
+        assert!(narrow.await.is_ok());
     }
 }

@@ -27,6 +27,8 @@ impl<T> Default for Queue<T> {
 
 pub struct Queues<T> {
     queues: Vec<Queue<T>>,
+    /// How many of the queues take new requests. The others are left from an earlier configuration.
+    open: usize,
     hand_size: usize,
     length_max: usize,
     /// Virtual time: when the request that was dispatched last began.
@@ -36,7 +38,7 @@ pub struct Queues<T> {
 
 impl<T> Default for Queues<T> {
     fn default() -> Queues<T> {
-        Queues { queues: Vec::new(), hand_size: 1, length_max: 0, now: 0.0, waiting: 0 }
+        Queues { queues: Vec::new(), open: 0, hand_size: 1, length_max: 0, now: 0.0, waiting: 0 }
     }
 }
 
@@ -60,6 +62,7 @@ impl<T> Queues<T> {
                 self.queues.pop();
             }
         }
+        self.open = queues;
         self.hand_size = hand_size.clamp(1, queues.max(1));
         self.length_max = length_max;
     }
@@ -70,7 +73,7 @@ impl<T> Queues<T> {
 
     /// The least loaded queue in the flow's hand.
     fn choose(&self, flow: u64) -> Option<usize> {
-        let dealt = deal(flow, self.queues.len(), self.hand_size);
+        let dealt = deal(flow, self.open, self.hand_size);
         dealt.into_iter().min_by_key(|i| {
             let queue = &self.queues[*i];
             (queue.waiting.iter().map(|w| w.seats as usize).sum::<usize>() + queue.executing as usize, *i)
@@ -206,5 +209,16 @@ mod tests {
         queues.sweep(|token| *token == "narrow");
         assert_eq!(queues.waiting(), 0);
         assert!(matches!(queues.enter(0, 1, true, "next"), Entered::Runs(Some(0))));
+    }
+
+    #[test]
+    fn a_removed_queue_is_drained_and_takes_no_new_requests() {
+        let mut queues = Queues::default();
+        queues.set(1, 1, 50);
+        queues.enter(0, 1, false, "early");
+
+        queues.set(0, 1, 50);
+        assert!(matches!(queues.enter(0, 1, false, "late"), Entered::Full));
+        assert_eq!(queues.next(|_| true).unwrap().2, "early");
     }
 }
