@@ -19,16 +19,11 @@ fn stays_as_it_is(service: &Value, old: &Value) -> bool {
 }
 
 /// Sets `ipFamilies` and `ipFamilyPolicy` where they are not given. `configured` ranges are the cluster's own.
-pub(super) fn choose(
-    service: &mut Value,
-    old: Option<&Value>,
-    ranges: &[Range],
-    configured: usize,
-) -> Result<(), Status> {
+pub(super) fn choose(service: &mut Value, old: Option<&Value>, configured: &[Range]) -> Result<(), Status> {
     if old.is_some_and(|old| stays_as_it_is(service, old)) {
         return Ok(());
     }
-    let available: Vec<&str> = ranges[..configured.min(ranges.len())].iter().map(Range::family).collect();
+    let available: Vec<&str> = configured.iter().map(Range::family).collect();
     let selectorless = service["spec"]["selector"].as_object().is_none_or(serde_json::Map::is_empty);
     let special = is_headless(service) && selectorless;
     if service["spec"]["ipFamilyPolicy"].as_str().is_none_or(str::is_empty) {
@@ -129,8 +124,7 @@ mod tests {
         let object = |spec| json!({"metadata": {"namespace": "a", "name": "s"}, "spec": spec});
         let (mut service, old) = (object(spec), old.map(object));
         let ports = NumberRange { first: 30000, last: 30099, static_part: 16 };
-        let outcome =
-            service::choose(&mut service, old.as_ref(), &ranges, ranges.len(), ports, &Used::default());
+        let outcome = service::choose(&mut service, old.as_ref(), &ranges, &ranges, ports, &Used::default());
         if let Err(status) = outcome {
             return status.message;
         }

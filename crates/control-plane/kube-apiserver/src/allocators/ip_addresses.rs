@@ -12,6 +12,8 @@ use super::{NETWORKING, RESERVATION_TTL, service};
 use crate::interfaces::Writer;
 
 const RESOURCE: &str = "ipaddresses";
+const MANAGED_BY: &str = "ipaddress.kubernetes.io/managed-by";
+const MANAGER: &str = "ipallocator.k8s.io";
 
 /// Claims `ip` for the Service `owner` (`namespace/name`). Returns false if the address belongs to something else.
 pub(super) async fn claim(writer: &dyn Writer, ip: IpAddr, owner: &str) -> Result<bool, Status> {
@@ -27,18 +29,37 @@ pub(super) async fn claim(writer: &dyn Writer, ip: IpAddr, owner: &str) -> Resul
         let Some(existing) = found(writer.read(NETWORKING, RESOURCE, "", &ip.to_string()).await)? else {
             continue;
         };
-        let value = existing.to_value().map_err(Status::internal)?;
-        let Some(holder) = parent_service(&value) else { return Ok(false) };
-        if holder == owner {
-            return Ok(true);
+        // A leaked object is replaced even for the same Service, since others may delete it at any time.
+        if !delete_if_leaked(writer, ip, &existing).await? {
+            let holder = parent_service(&existing.to_value().map_err(Status::internal)?);
+            return Ok(holder.as_deref() == Some(owner));
         }
-        if existing.attributes.deleting || is_recent(&value) || is_used_by(writer, ip, &holder).await? {
-            return Ok(false);
-        }
-
-        // It was left by a server that stopped between two writes.
-        delete(writer, &existing).await?;
     }
+}
+
+/// Whether an API server has made the object.
+pub(super) fn is_managed(address: &Encoded) -> bool {
+    address.attributes.label(MANAGED_BY) == Some(MANAGER)
+}
+
+/// Deletes the object of `ip` if it was left by a server that stopped between two writes, and returns whether it was.
+pub(super) async fn delete_if_leaked(
+    writer: &dyn Writer,
+    ip: IpAddr,
+    address: &Encoded,
+) -> Result<bool, Status> {
+    let value = address.to_value().map_err(Status::internal)?;
+    if !is_managed(address) || address.attributes.deleting || is_recent(&value) {
+        return Ok(false);
+    }
+    if let Some(holder) = parent_service(&value)
+        && is_used_by(writer, ip, &holder).await?
+    {
+        return Ok(false);
+    }
+
+    delete(writer, address).await?;
+    Ok(true)
 }
 
 /// Deletes the object of `ip` if it belongs to `owner`, unless another request has stored `owner` with that address.
@@ -64,7 +85,7 @@ fn object(ip: IpAddr, owner: &str) -> Value {
             "name": ip.to_string(),
             "labels": {
                 "ipaddress.kubernetes.io/ip-family": family,
-                "ipaddress.kubernetes.io/managed-by": "ipallocator.k8s.io",
+                MANAGED_BY: MANAGER,
             },
         },
         "spec": {"parentRef": {"group": "", "resource": "services", "namespace": namespace, "name": name}},

@@ -132,22 +132,30 @@ impl ServiceAllocators {
         }
     }
 
-    /// The configured ranges and those of further ServiceCIDR objects.
+    /// The ranges of the ServiceCIDRs that are in service, the default one first, and then the configured ranges that no
+    /// ServiceCIDR names.
     fn all_ranges(&self) -> Vec<Range> {
-        let mut ranges = self.ranges.clone();
-        for object in self.objects.list(NETWORKING, "servicecidrs", None) {
-            if object.attributes.deleting || object.name() == "kubernetes" {
-                continue;
-            }
+        let mut objects = self.objects.list(NETWORKING, "servicecidrs", None);
+        objects.sort_by_key(|object| object.name() != "kubernetes");
+
+        let mut ranges: Vec<Range> = Vec::new();
+        let mut unnamed = self.ranges.clone();
+        for object in objects {
             let Ok(value) = object.to_value() else { continue };
-            for cidr in value["spec"]["cidrs"].as_array().into_iter().flatten() {
-                if let Some(net) = cidr.as_str().and_then(|c| c.parse::<IpNet>().ok())
-                    && !ranges.iter().any(|r| r.net == net.trunc())
-                {
+            let mut conditions = value["status"]["conditions"].as_array().into_iter().flatten();
+            let is_closed = object.attributes.deleting
+                || conditions.any(|c| c["type"] == "Ready" && c["status"] != "True");
+
+            for net in
+                fields::texts(&value["spec"]["cidrs"]).iter().filter_map(|cidr| cidr.parse::<IpNet>().ok())
+            {
+                unnamed.retain(|range| range.net != net.trunc());
+                if !is_closed && !ranges.iter().any(|range| range.net == net.trunc()) {
                     ranges.push(Range::new(net));
                 }
             }
         }
+        ranges.extend(unnamed);
         ranges
     }
 
@@ -186,7 +194,7 @@ impl ServiceAllocators {
         for values in lost {
             Arc::make_mut(&mut used).add(values);
         }
-        service::choose(service, old, &self.all_ranges(), self.ranges.len(), self.ports, &used)
+        service::choose(service, old, &self.all_ranges(), &self.ranges, self.ports, &used)
     }
 
     /// Reserves the chosen values in the store. If others were first, returns the values that are lost to them.
@@ -239,12 +247,28 @@ impl ServiceAllocators {
         }
     }
 
-    /// Creates missing IPAddress objects.
-    pub async fn repair(&self) {
-        for object in self.objects.list("", "services", None) {
-            let Ok(service) = object.to_value() else { continue };
-            self.restore_addresses(&service::values(&service).addresses, &object.key()).await;
+    /// Creates missing IPAddress objects, and deletes those of writes that never finished, which would keep their
+    /// ServiceCIDR from being deleted. Returns false if something is left for a later call.
+    pub async fn repair(&self) -> bool {
+        let Ok(used) = self.used() else { return false };
+        let services = self.state.lock().services.clone();
+        for (owner, (_, values)) in &services {
+            self.restore_addresses(&values.addresses, owner).await;
         }
+
+        let mut settled = true;
+        for object in self.objects.list(NETWORKING, "ipaddresses", None) {
+            let Ok(ip) = object.name().parse::<IpAddr>() else { continue };
+            if used.addresses.contains(&ip) || !ip_addresses::is_managed(&object) {
+                continue;
+            }
+            settled &=
+                ip_addresses::delete_if_leaked(&*self.writer, ip, &object).await.unwrap_or_else(|error| {
+                    tracing::warn!(%ip, %error, "failed to delete a leaked IPAddress object");
+                    false
+                });
+        }
+        settled
     }
 
     /// Creates the IPAddress objects that the stored Service `owner` lacks.
@@ -467,5 +491,49 @@ mod tests {
             );
         }
         assert_eq!(port_range(&(30000..=32767)).static_part, 86);
+    }
+
+    #[tokio::test]
+    async fn no_address_comes_from_a_default_range_that_is_being_deleted() {
+        let (objects, allocators) = allocators();
+        let metadata = json!({"name": "kubernetes", "deletionTimestamp": "2020-01-01T00:00:00Z"});
+        objects.put(
+            NETWORKING,
+            "servicecidrs",
+            json!({"metadata": metadata, "spec": {"cidrs": ["10.96.0.0/16"]}}),
+        );
+        objects.put(
+            NETWORKING,
+            "servicecidrs",
+            json!({"metadata": {"name": "next"}, "spec": {"cidrs": ["10.97.0.0/24"]}}),
+        );
+
+        let mut new = service("s", json!({}));
+        allocators.reserve(&mut new, None).await.unwrap();
+        assert!(new["spec"]["clusterIP"].as_str().unwrap().starts_with("10.97.0."));
+    }
+
+    #[tokio::test]
+    async fn repair_deletes_only_its_own_old_addresses_that_no_service_has() {
+        const OLD: &str = "2020-01-01T00:00:00Z";
+        let (objects, allocators) = allocators();
+        let now = jiff::Timestamp::now().to_string();
+        let addresses = [
+            ("10.96.0.2", OLD, "ipallocator.k8s.io", false),
+            ("10.96.0.3", now.as_str(), "ipallocator.k8s.io", true),
+            ("10.96.0.4", OLD, "another", true),
+            ("10.96.0.5", OLD, "ipallocator.k8s.io", true),
+        ];
+        for (ip, created, manager, _) in addresses {
+            let address = json!({"spec": {"parentRef": {"resource": "services", "namespace": "a", "name": "s"}},
+                "metadata": {"name": ip, "creationTimestamp": created, "labels": {"ipaddress.kubernetes.io/managed-by": manager}}});
+            objects.put(NETWORKING, "ipaddresses", address);
+        }
+        objects.lagging.lock().push(("", "services", service("s", json!({"clusterIP": "10.96.0.5"}))));
+
+        assert!(!allocators.repair().await);
+        for (ip, _, _, stays) in addresses {
+            assert_eq!(objects.get(NETWORKING, "ipaddresses", "", ip).is_some(), stays, "{ip}");
+        }
     }
 }

@@ -66,76 +66,6 @@ pub fn values(service: &Value) -> Values {
     out
 }
 
-/// Copies allocated values that an update omits, so that resubmitting the original manifest works.
-fn adopt(service: &mut Value, old: &Value) {
-    let ips = |s: &Value| kind(s) != "ExternalName";
-    if ips(service) && ips(old) {
-        let empty = |v: &Value| v.as_str().is_none_or(str::is_empty);
-        if empty(&service["spec"]["clusterIP"]) && !empty(&old["spec"]["clusterIP"]) {
-            service["spec"]["clusterIP"] = old["spec"]["clusterIP"].clone();
-        }
-        if texts(&service["spec"]["clusterIPs"]).is_empty() && !texts(&old["spec"]["clusterIPs"]).is_empty() {
-            service["spec"]["clusterIPs"] = old["spec"]["clusterIPs"].clone();
-        }
-    }
-    if needs_node_ports(service) && needs_node_ports(old) {
-        let list = |s: &Value| s["spec"]["ports"].as_array().cloned().unwrap_or_default();
-        let in_use = |ports: &[Value]| -> Vec<u16> {
-            ports.iter().map(|p| port_number(&p["nodePort"])).filter(|p| *p != 0).collect()
-        };
-        let (old_ports, new_ports) = (list(old), list(service));
-        let new_numbers = in_use(&new_ports);
-        let both: Vec<u16> = in_use(&old_ports).into_iter().filter(|p| new_numbers.contains(p)).collect();
-        let by_name: HashMap<String, u16> = old_ports
-            .iter()
-            .map(|p| (p["name"].as_str().unwrap_or_default().to_owned(), port_number(&p["nodePort"])))
-            .collect();
-        for port in service["spec"].get_mut("ports").and_then(Value::as_array_mut).into_iter().flatten() {
-            let known = by_name.get(port["name"].as_str().unwrap_or_default()).copied().unwrap_or_default();
-            if port_number(&port["nodePort"]) == 0 && known != 0 && !both.contains(&known) {
-                port["nodePort"] = json!(known);
-            }
-        }
-    }
-    if needs_health_check(service)
-        && needs_health_check(old)
-        && port_number(&service["spec"]["healthCheckNodePort"]) == 0
-        && port_number(&old["spec"]["healthCheckNodePort"]) != 0
-    {
-        service["spec"]["healthCheckNodePort"] = old["spec"]["healthCheckNodePort"].clone();
-    }
-}
-
-/// Clears fields that the Service's new type does not allow, if the update left them unchanged.
-fn drop_dependent(service: &mut Value, old: &Value) {
-    let same_ip = service["spec"]["clusterIP"] == old["spec"]["clusterIP"]
-        && service["spec"]["clusterIPs"] == old["spec"]["clusterIPs"];
-    let had_ip = kind(old) != "ExternalName";
-    let dropped_ports = may_have_node_ports(old) && !may_have_node_ports(service);
-    let dropped_health = needs_health_check(old) && !needs_health_check(service);
-    let same_health = service["spec"]["healthCheckNodePort"] == old["spec"]["healthCheckNodePort"];
-    let to_name = kind(service) == "ExternalName";
-    let old_ports = values(old).node_ports;
-    let Some(spec) = service["spec"].as_object_mut() else { return };
-    if had_ip && to_name && same_ip {
-        for field in ["clusterIP", "clusterIPs", "ipFamilies", "ipFamilyPolicy"] {
-            spec.remove(field);
-        }
-    }
-    if dropped_ports {
-        for port in spec.get_mut("ports").and_then(Value::as_array_mut).into_iter().flatten() {
-            if old_ports.contains(&port_number(&port["nodePort"]))
-                && let Some(port) = port.as_object_mut()
-            {
-                port.remove("nodePort");
-            }
-        }
-    }
-    if dropped_health && same_health {
-        spec.remove("healthCheckNodePort");
-    }
-}
-
 struct Work<'a> {
     ranges: &'a [Range],
     ports: NumberRange,
@@ -244,7 +174,8 @@ impl Work<'_> {
         if !may_have_node_ports(service) {
             return Ok(());
         }
-        let held = old.map(|o| values(o).node_ports).unwrap_or_default();
+        let mut held = old.map(|o| values(o).node_ports).unwrap_or_default();
+        held.retain(|port| *port != port_number(&service["spec"]["healthCheckNodePort"]));
         let allocate = needs_node_ports(service);
         let mut ports = service["spec"]["ports"].as_array().cloned().unwrap_or_default();
         // TCP and UDP on the same port of one service share a node port, on creation.
@@ -314,27 +245,25 @@ pub(super) fn key(service: &Value) -> String {
 }
 
 /// Fills in the values of a created or updated Service, avoiding those in `used`. Returns what must be reserved.
+/// Addresses come from `ranges`; the `configured` ranges decide which IP families there are.
 pub(super) fn choose(
     service: &mut Value,
     old: Option<&Value>,
     ranges: &[Range],
-    configured: usize,
+    configured: &[Range],
     ports: NumberRange,
     used: &Used,
 ) -> Result<Reservation, Status> {
     if !service["spec"].is_object() {
         return Ok(Reservation::default());
     }
-    if let Some(old) = old {
-        adopt(service, old);
-        drop_dependent(service, old);
-    } else if texts(&service["spec"]["clusterIPs"]).is_empty()
+    if texts(&service["spec"]["clusterIPs"]).is_empty()
         && let Some(ip) = service["spec"]["clusterIP"].as_str().filter(|ip| !ip.is_empty())
     {
         service["spec"]["clusterIPs"] = json!([ip]);
     }
     if kind(service) != "ExternalName" {
-        families::choose(service, old, ranges, configured)?;
+        families::choose(service, old, configured)?;
     }
 
     let named_ports = values(service).node_ports;
@@ -364,9 +293,10 @@ mod tests {
         let mut used = Used::default();
         if let Some(old) = &old {
             used.add(&values(&object(old.clone())));
+            api::strategy("", "services").prepare_for_update(&mut service, &object(old.clone()));
         }
         used.node_ports.insert(30001);
-        choose(&mut service, old.map(object).as_ref(), &ranges, 1, ports, &used)
+        choose(&mut service, old.map(object).as_ref(), &ranges, &ranges, ports, &used)
             .map(|_| service["spec"].clone())
             .map_err(|e| e.message)
     }
@@ -449,5 +379,14 @@ mod tests {
         assert!(name.get("clusterIP").is_none() && name["ports"][0].get("nodePort").is_none());
         let back = run(json!({"type": "ClusterIP"}), Some(json!({"type": "ExternalName"}))).unwrap();
         assert!(back["clusterIP"].is_string());
+    }
+
+    #[test]
+    fn an_update_cannot_give_the_health_check_port_to_another_port() {
+        let spec = |node_port: u16| {
+            json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local",
+            "healthCheckNodePort": 30060, "ports": [{"port": 80, "nodePort": node_port}]})
+        };
+        assert!(run(spec(30060), Some(spec(30050))).unwrap_err().contains("already allocated"));
     }
 }
