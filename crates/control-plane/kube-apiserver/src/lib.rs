@@ -95,6 +95,8 @@ pub struct Handle {
     serving: Arc<Renewable>,
     keys: Keys,
     admitting: watch::Sender<Admitting>,
+    /// What a deleted `extension-apiserver-authentication` is restored with.
+    extension_data: Arc<arc_swap::ArcSwap<serde_json::Map<String, serde_json::Value>>>,
 }
 
 impl Handle {
@@ -156,6 +158,7 @@ impl Handle {
         if let (Some(chain), Some(key)) = (&security.proxy_client_certificate, &security.proxy_client_key) {
             self.renew(Certificate::ProxyClient, chain, key)?;
         }
+        self.extension_data.store(Arc::new(security::extension_authentication(security)));
         reload::publish_cas(&self.server.registry, security).await
     }
 
@@ -283,7 +286,8 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
         .with_pod_groups(table.find("scheduling.k8s.io", "v1alpha2", "podgroups").is_some())
         .with_device_taint_rules(table.find("resource.k8s.io", "v1beta2", "devicetaintrules").is_some());
     drop(table);
-    let handle = Handle { server: server.clone(), address, serving, keys, admitting };
+    let extension_data = bootstrap.extension_data.clone();
+    let handle = Handle { server: server.clone(), address, serving, keys, admitting, extension_data };
     let (grace, delay) = (config.shutdown_grace, config.shutdown_delay);
     let prepared = Prepared { server, listener, tls, bootstrap, live_servers, grace, delay };
     Ok((handle, prepared))

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use anyhow::Context;
+use apimachinery::status::Status;
 use serde_json::Value;
 
 use crate::config::Config;
@@ -31,30 +32,30 @@ pub fn admitting(config: &Config, serving: &Arc<Renewable>, keys: &Keys) -> anyh
 
 /// Publishes the CAs with which extension servers verify their clients.
 pub async fn publish_cas(registry: &Arc<Registry>, security: &security::Config) -> anyhow::Result<()> {
-    let mut published = update_cas(registry, security).await;
-    // All servers write them at about the same time.
-    if published.is_err() {
-        published = update_cas(registry, security).await;
+    loop {
+        match update_cas(registry, security).await {
+            // All servers write them at about the same time.
+            Err(status) if status.code == 409 => {}
+            published => return published.context("publish the CAs for extension servers"),
+        }
     }
-    published.context("publish the CAs for extension servers")
 }
 
-async fn update_cas(registry: &Arc<Registry>, security: &security::Config) -> anyhow::Result<()> {
+async fn update_cas(registry: &Arc<Registry>, security: &security::Config) -> Result<(), Status> {
     let objects = Access(registry.clone());
     let stored =
         match objects.read("", "configmaps", "kube-system", "extension-apiserver-authentication").await {
-            // The next start creates it.
+            // It is about to be restored, with the new CAs.
             Err(status) if status.code == 404 => return Ok(()),
-            stored => stored.map_err(|status| anyhow::anyhow!("{}", status.message))?,
+            stored => stored?,
         };
-    let stored: Value = stored.to_value()?;
+    let stored: Value = stored.to_value().map_err(Status::internal)?;
     let mut wanted = stored.clone();
     for (key, value) in security::extension_authentication(security) {
         wanted["data"][key] = value;
     }
     if wanted != stored {
-        let updated = objects.update("", "v1", "configmaps", wanted).await;
-        updated.map_err(|status| anyhow::anyhow!("{}", status.message))?;
+        objects.update("", "v1", "configmaps", wanted).await?;
     }
     Ok(())
 }

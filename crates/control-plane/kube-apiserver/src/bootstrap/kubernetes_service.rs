@@ -95,12 +95,36 @@ fn changed(stored: &Value, wanted: &Value, members: &[&str]) -> Option<Value> {
 }
 
 impl Bootstrap {
-    pub(super) async fn ensure_kubernetes_service(&self) {
+    /// Returns false if a write has failed.
+    pub(super) async fn ensure_kubernetes_service(&self) -> bool {
+        let mut settled = true;
         for result in [self.ensure_service().await, self.ensure_endpoints().await] {
-            if let Err(error) = result {
-                tracing::warn!(%error, "the kubernetes service is not up to date");
+            match result {
+                // After a conflict, the other write brings the next pass.
+                Err(error) if !matches!(error.code, 404 | 409) => {
+                    tracing::warn!(%error, "the kubernetes service is not up to date");
+                    settled = false;
+                }
+                _ => {}
             }
         }
+        settled
+    }
+
+    /// Gives the Service this server's type and ports. Only a start does so, since servers may have different flags.
+    pub(super) async fn update_service_ports(&self) -> Result<(), Status> {
+        let Some(wanted) = service(&self.options) else { return Ok(()) };
+        let Some(stored) = self.objects.get("", "services", NAMESPACE, NAME) else { return Ok(()) };
+        let stored = stored.to_value().map_err(Status::internal)?;
+
+        let mut object = stored.clone();
+        for field in ["type", "ports"] {
+            object["spec"][field] = wanted["spec"][field].clone();
+        }
+        if object != stored {
+            self.writer.update("", "v1", "services", object).await?;
+        }
+        Ok(())
     }
 
     async fn ensure_service(&self) -> Result<(), Status> {

@@ -4,6 +4,7 @@
 //! runs only on changes.
 
 pub mod flow_control;
+mod keep;
 pub mod kubernetes_service;
 pub mod live_servers;
 pub mod rbac;
@@ -14,6 +15,7 @@ use std::time::Duration;
 
 use apimachinery::clock::Clock;
 use apimachinery::status::Status;
+use arc_swap::ArcSwap;
 use backoff::Backoff;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -28,9 +30,9 @@ use rbac::OptionalKinds;
 
 const NAMESPACES: [&str; 4] = ["kube-system", "kube-public", "kube-node-lease", "default"];
 const FLOW_CONTROL: &str = "flowcontrol.apiserver.k8s.io";
-const ATTEMPTS_MAX: u32 = 10;
-/// The minimum interval between reconciliations.
-const REST: Duration = Duration::from_secs(1);
+const NETWORKING: &str = "networking.k8s.io";
+/// After this many attempts the server reports ready, so that the cause can be removed, and goes on trying.
+const STARTUP_ATTEMPTS: u32 = 10;
 
 const SERVERS_KNOWN_WITHIN: Duration = Duration::from_secs(5);
 
@@ -60,6 +62,8 @@ pub struct Bootstrap {
     pub(crate) objects: Arc<dyn Objects>,
     pub(crate) writer: Arc<dyn Writer>,
     pub(crate) options: Options,
+    /// [`Options::extension_authentication`] with the CAs that the server has now.
+    pub(crate) extension_data: Arc<ArcSwap<serde_json::Map<String, Value>>>,
     pub(crate) clock: Clock,
     pub(crate) allocators: Option<Arc<ServiceAllocators>>,
     /// The optional kinds that the default roles cover.
@@ -88,6 +92,7 @@ impl Bootstrap {
         Bootstrap {
             objects,
             writer,
+            extension_data: Arc::new(ArcSwap::from_pointee(options.extension_authentication.clone())),
             options,
             clock,
             allocators: None,
@@ -103,7 +108,7 @@ impl Bootstrap {
         self
     }
 
-    /// Sets the allocators whose IPAddress objects are repaired at startup.
+    /// Sets the allocators whose IPAddress objects are repaired.
     pub fn with_allocators(mut self, allocators: Arc<ServiceAllocators>) -> Bootstrap {
         self.allocators = Some(allocators);
         self
@@ -129,21 +134,53 @@ impl Bootstrap {
     /// Creates missing objects, then reconciles them until shutdown.
     pub async fn run(self, shutdown: CancellationToken) {
         let started = std::time::Instant::now();
-        tokio::select! {
-            () = shutdown.cancelled() => return,
-            () = self.make() => {}
-        }
-        tracing::info!(took_ms = started.elapsed().as_millis() as u64, "default objects are in place");
+        let Some(is_complete) = shutdown.run_until_cancelled(self.make()).await else { return };
+        tracing::info!(
+            took_ms = started.elapsed().as_millis() as u64,
+            is_complete,
+            "default objects are in place"
+        );
         self.done.send_replace(true);
-        tokio::select! {
-            () = shutdown.cancelled() => {}
-            () = self.keep() => {}
+        shutdown.run_until_cancelled(self.keep(is_complete)).await;
+    }
+
+    /// Does what must precede readiness. Returns whether all [defaults](Self::ensure_defaults) were written.
+    async fn make(&self) -> bool {
+        let mut delays = Backoff::new(Duration::from_millis(50), Duration::from_millis(3200)).delays();
+        let mut is_complete = false;
+        for _ in 0..STARTUP_ATTEMPTS {
+            is_complete = self.ensure_defaults().await;
+            if is_complete {
+                break;
+            }
+            tokio::time::sleep(delays.next_delay()).await;
+        }
+        self.service_cidr_status().await;
+        self.repair_addresses().await;
+
+        // The Service should have endpoints before this server reports ready.
+        let known = tokio::time::timeout(SERVERS_KNOWN_WITHIN, async {
+            self.servers.clone().wait_for(|servers| !servers.is_empty()).await.is_ok()
+        });
+        let _ = known.await;
+        self.ensure_kubernetes_service().await;
+        if let Err(error) = self.update_service_ports().await {
+            tracing::warn!(%error, "failed to update the ports of the kubernetes service");
+        }
+        is_complete
+    }
+
+    async fn repair_addresses(&self) -> bool {
+        match &self.allocators {
+            Some(allocators) => allocators.repair().await,
+            None => true,
         }
     }
 
-    async fn make(&self) {
-        let namespaces: Vec<Item> = self.namespaces();
-        self.ensure_all(namespaces).await;
+    /// Creates or reconciles all objects but the `kubernetes` Service. Returns false if a write has failed.
+    async fn ensure_defaults(&self) -> bool {
+        let has_namespaces = self.ensure_all(self.namespaces()).await;
+
         let mut items = Vec::new();
         for default in rbac::defaults_with(self.kinds) {
             items.push(Item {
@@ -153,26 +190,12 @@ impl Bootstrap {
                 object: default.object,
             });
         }
-        for (resource, object) in flow_control::defaults() {
-            items.push(Item { group: FLOW_CONTROL, version: "v1", resource, object });
-        }
+        items.extend(flow_control_items());
         items.extend(priority_classes());
         items.push(self.service_cidr());
-        if !self.options.extension_authentication.is_empty() {
-            items.push(self.extension_authentication());
-        }
+        items.extend(self.extension_authentication());
         items.push(self.legacy_token_tracking());
-        self.ensure_all(items).await;
-        self.service_cidr_status().await;
-        if let Some(allocators) = &self.allocators {
-            allocators.repair().await;
-        }
-        // The Service should have endpoints before this server reports ready.
-        let known = tokio::time::timeout(SERVERS_KNOWN_WITHIN, async {
-            self.servers.clone().wait_for(|servers| !servers.is_empty()).await.is_ok()
-        });
-        let _ = known.await;
-        self.ensure_kubernetes_service().await;
+        self.ensure_all(items).await && has_namespaces
     }
 
     fn namespaces(&self) -> Vec<Item> {
@@ -189,20 +212,22 @@ impl Bootstrap {
         let cidrs: Vec<String> = self.options.service_cidrs.iter().map(|c| c.trunc().to_string()).collect();
         let object = json!({"apiVersion": "networking.k8s.io/v1", "kind": "ServiceCIDR",
                             "metadata": {"name": "kubernetes"}, "spec": {"cidrs": cidrs}});
-        Item { group: "networking.k8s.io", version: "v1", resource: "servicecidrs", object }
+        Item { group: NETWORKING, version: "v1", resource: "servicecidrs", object }
     }
 
-    async fn service_cidr_status(&self) {
-        let Ok(stored) = self.writer.read("networking.k8s.io", "servicecidrs", "", "kubernetes").await else {
-            return;
-        };
-        let Ok(mut object) = stored.to_value() else { return };
-        let ready = object["status"]["conditions"].as_array().into_iter().flatten();
-        if ready.into_iter().any(|c| c["type"] == "Ready")
+    /// Marks the default ServiceCIDR ready if it has this server's ranges. Returns false if that has failed.
+    async fn service_cidr_status(&self) -> bool {
+        let stored = self.objects.get(NETWORKING, "servicecidrs", "", "kubernetes");
+        let Some(mut object) = stored.and_then(|stored| stored.to_value().ok()) else { return true };
+        if object["status"]["conditions"]
+            .as_array()
+            .is_some_and(|all| all.iter().any(|c| c["type"] == "Ready"))
             || !object["metadata"]["deletionTimestamp"].is_null()
+            || object["spec"] != self.service_cidr().object["spec"]
         {
-            return;
+            return true;
         }
+
         object["status"] = json!({"conditions": [{
             "type": "Ready",
             "status": "True",
@@ -210,17 +235,18 @@ impl Bootstrap {
             "message": "Kubernetes default Service CIDR is ready",
             "lastTransitionTime": self.clock.now_rfc3339(),
         }]});
-        let result = self.writer.update("networking.k8s.io", "v1", "servicecidrs/status", object).await;
-        if let Err(error) = result {
-            tracing::warn!(%error, "the default ServiceCIDR could not be marked ready");
-        }
+        let result = self.writer.update(NETWORKING, "v1", "servicecidrs/status", object).await;
+        result
+            .inspect_err(|error| tracing::debug!(%error, "failed to mark the default ServiceCIDR ready"))
+            .is_ok()
     }
 
-    fn extension_authentication(&self) -> Item {
+    fn extension_authentication(&self) -> Option<Item> {
+        let data = self.extension_data.load_full();
         let object = json!({"apiVersion": "v1", "kind": "ConfigMap",
             "metadata": {"name": "extension-apiserver-authentication", "namespace": "kube-system"},
-            "data": self.options.extension_authentication});
-        Item { group: "", version: "v1", resource: "configmaps", object }
+            "data": *data});
+        (!data.is_empty()).then_some(Item { group: "", version: "v1", resource: "configmaps", object })
     }
 
     /// Records when legacy token tracking began; an existing date is kept.
@@ -235,24 +261,21 @@ impl Bootstrap {
         Item { group: "", version: "v1", resource: "configmaps", object }
     }
 
-    async fn ensure_all(&self, items: Vec<Item>) {
+    /// Creates or reconciles objects. Returns false if a write has failed.
+    async fn ensure_all(&self, items: Vec<Item>) -> bool {
         let mut pending: FuturesUnordered<_> = items.into_iter().map(|item| self.ensure(item)).collect();
-        while pending.next().await.is_some() {}
+        let mut settled = true;
+        while let Some(written) = pending.next().await {
+            settled &= written;
+        }
+        settled
     }
 
-    /// Creates or reconciles one object, trying again a few times.
-    async fn ensure(&self, item: Item) {
-        let mut delays = Backoff::new(Duration::from_millis(50), Duration::from_millis(3200)).delays();
-        for _ in 0..ATTEMPTS_MAX {
-            match self.try_ensure(&item).await {
-                Ok(()) => return,
-                Err(error) => {
-                    let name = item.object["metadata"]["name"].as_str().unwrap_or_default();
-                    tracing::warn!(resource = item.resource, name, %error, "failed to write a default object");
-                    tokio::time::sleep(delays.next_delay()).await;
-                }
-            }
-        }
+    async fn ensure(&self, item: Item) -> bool {
+        let Err(error) = self.try_ensure(&item).await else { return true };
+        let name = item.object["metadata"]["name"].as_str().unwrap_or_default();
+        tracing::warn!(resource = item.resource, name, %error, "failed to write a default object");
+        false
     }
 
     async fn try_ensure(&self, item: &Item) -> Result<(), Status> {
@@ -263,7 +286,8 @@ impl Bootstrap {
             let created =
                 self.writer.create(item.group, item.version, item.resource, item.object.clone()).await;
             return match created {
-                Err(status) if status.reason != "AlreadyExists" => Err(status),
+                // A resource that is not found is turned off.
+                Err(status) if status.reason != "AlreadyExists" && status.code != 404 => Err(status),
                 _ => Ok(()),
             };
         };
@@ -276,6 +300,8 @@ impl Bootstrap {
                 return Ok(());
             }
             RBAC => rbac::reconciled(&stored, &item.object),
+            FLOW_CONTROL => flow_control::reconciled(&stored, &item.object),
+            NETWORKING => with_second_family(stored, &item.object),
             "" if item.resource == "configmaps" => {
                 let mut object = stored.clone();
                 for (key, value) in item.object["data"].as_object().into_iter().flatten() {
@@ -292,90 +318,21 @@ impl Bootstrap {
             None => Ok(()),
         }
     }
+}
 
-    /// Recreates deleted objects, and keeps aggregated roles and the `kubernetes` service up to date.
-    async fn keep(&self) {
-        let mut namespaces = self.objects.changes("", "namespaces");
-        let mut roles = self.objects.changes(RBAC, "clusterroles");
-        let mut services = self.objects.changes("", "services");
-        let mut slices = self.objects.changes("discovery.k8s.io", "endpointslices");
-        let mut endpoints = self.objects.changes("", "endpoints");
-        let mut schemas = self.objects.changes(FLOW_CONTROL, "flowschemas");
-        let mut levels = self.objects.changes(FLOW_CONTROL, "prioritylevelconfigurations");
-        let mut servers = self.servers.clone();
-        let (mut of_roles, mut of_flows) = (true, true);
-        loop {
-            if std::mem::take(&mut of_roles) {
-                roles.mark_unchanged();
-                self.aggregate().await;
-            }
-            if std::mem::take(&mut of_flows) {
-                schemas.mark_unchanged();
-                levels.mark_unchanged();
-                self.flow_schema_conditions().await;
-            }
-            let mut missing = self.namespaces();
-            missing.push(self.legacy_token_tracking());
-            self.ensure_all(missing).await;
-            self.ensure_kubernetes_service().await;
-            for changes in [&mut namespaces, &mut services, &mut slices, &mut endpoints] {
-                changes.mark_unchanged();
-            }
-            let changed = tokio::select! {
-                r = namespaces.changed() => r,
-                r = roles.changed() => { of_roles = true; r }
-                r = schemas.changed() => { of_flows = true; r }
-                r = levels.changed() => { of_flows = true; r }
-                r = services.changed() => { tokio::time::sleep(REST).await; r }
-                r = slices.changed() => { tokio::time::sleep(REST).await; r }
-                r = endpoints.changed() => { tokio::time::sleep(REST).await; r }
-                Ok(()) = servers.changed() => Ok(()),
-            };
-            if changed.is_err() {
-                return;
-            }
-        }
-    }
+fn flow_control_items() -> Vec<Item> {
+    let item = |(resource, object)| Item { group: FLOW_CONTROL, version: "v1", resource, object };
+    flow_control::defaults().into_iter().map(item).collect()
+}
 
-    async fn flow_schema_conditions(&self) {
-        for schema in self.objects.list(FLOW_CONTROL, "flowschemas", None) {
-            let Ok(value) = schema.to_value() else { continue };
-            let level = value["spec"]["priorityLevelConfiguration"]["name"].as_str().unwrap_or_default();
-            let exists = self.objects.get(FLOW_CONTROL, "prioritylevelconfigurations", "", level).is_some();
-            let now = self.clock.now_rfc3339();
-            if let Some(updated) = flow_control::with_condition(&value, exists, &now)
-                && let Err(error) = self
-                    .writer
-                    .apply(
-                        FLOW_CONTROL,
-                        "v1",
-                        "flowschemas/status",
-                        updated,
-                        flow_control::CONDITIONS_MANAGER,
-                    )
-                    .await
-            {
-                tracing::debug!(%error, "failed to update a FlowSchema condition; retrying at its next change");
-            }
-        }
+/// The default ServiceCIDR of a cluster that becomes dual-stack. Its ranges cannot change in any other way.
+fn with_second_family(mut stored: Value, configured: &Value) -> Option<Value> {
+    let cidrs = &configured["spec"]["cidrs"];
+    if cidrs[1].is_null() || stored["spec"]["cidrs"] != json!([cidrs[0]]) {
+        return None;
     }
-
-    async fn aggregate(&self) {
-        let Ok(roles) = self.objects.try_list(RBAC, "clusterroles", None) else { return };
-        let roles: Vec<Value> = roles.iter().filter_map(|r| r.to_value().ok()).collect();
-        for role in &roles {
-            let Some(rules) = rbac::aggregated_rules(role, &roles) else { continue };
-            let current = role["rules"].as_array().cloned().unwrap_or_default();
-            if Value::Array(current) == rules {
-                continue;
-            }
-            let mut object = role.clone();
-            object["rules"] = rules;
-            if let Err(error) = self.writer.update(RBAC, "v1", "clusterroles", object).await {
-                tracing::debug!(%error, "failed to update an aggregated role; retrying at its next change");
-            }
-        }
-    }
+    stored["spec"]["cidrs"] = cidrs.clone();
+    Some(stored)
 }
 
 fn same_role(a: &Value, b: &Value) -> bool {
@@ -473,5 +430,21 @@ mod tests {
             let binding = objects.get(RBAC, "clusterrolebindings", "", "system:discovery").unwrap();
             assert_eq!(binding.to_value().unwrap()["roleRef"]["name"], want);
         }
+    }
+
+    #[tokio::test]
+    async fn a_start_takes_over_a_new_port_and_a_second_ip_family() {
+        let objects = Arc::new(FakeObjects::default());
+        let mut bootstrap = bootstrap(objects.clone());
+        bootstrap.make().await;
+
+        bootstrap.options.node_port = 30443;
+        bootstrap.options.service_cidrs.push("fd00::/112".parse().unwrap());
+        bootstrap.make().await;
+
+        let service = objects.get("", "services", "default", "kubernetes").unwrap().to_value().unwrap();
+        assert_eq!(service["spec"]["ports"][0]["nodePort"], 30443);
+        let ranges = objects.get(NETWORKING, "servicecidrs", "", "kubernetes").unwrap().to_value().unwrap();
+        assert_eq!(ranges["spec"]["cidrs"], json!(["10.96.0.0/16", "fd00::/112"]));
     }
 }

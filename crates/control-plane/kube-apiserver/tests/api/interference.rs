@@ -214,3 +214,26 @@ async fn servers_that_race_for_a_quota_admit_exactly_what_it_allows() {
     let count = |wanted: u16| answers.iter().filter(|(code, _)| *code == wanted).count();
     assert_eq!((count(201), count(403)), (30, 10));
 }
+
+#[tokio::test]
+async fn deleted_default_objects_come_back() {
+    let data = tempfile::tempdir().unwrap();
+    let ca = rcgen::generate_simple_self_signed(Vec::<String>::new()).unwrap().cert.pem();
+    let cluster = cluster_on(engine(&data), |config| config.security.client_ca = Some(ca.into_bytes())).await;
+    let paths = [
+        "/apis/flowcontrol.apiserver.k8s.io/v1/flowschemas/catch-all",
+        "/apis/flowcontrol.apiserver.k8s.io/v1/prioritylevelconfigurations/exempt",
+        "/apis/networking.k8s.io/v1/servicecidrs/kubernetes",
+        "/api/v1/namespaces/kube-system/configmaps/extension-apiserver-authentication",
+        "/api/v1/namespaces/kube-system/configmaps/kube-apiserver-legacy-service-account-token-tracking",
+        "/api/v1/namespaces/default/services/kubernetes",
+        "/api/v1/namespaces/default/endpoints/kubernetes",
+    ];
+
+    for path in paths {
+        until(async || send(&cluster, "DELETE", path, json!({})).await.0 == 200).await;
+    }
+    for path in paths {
+        until(async || exists(&cluster, path).await).await;
+    }
+}
