@@ -5,6 +5,8 @@
 #[path = "custom_resources/apply_versions.rs"]
 mod apply_versions;
 mod common;
+#[path = "custom_resources/life_cycle.rs"]
+mod life_cycle;
 #[path = "custom_resources/redefinition.rs"]
 mod redefinition;
 

@@ -1,5 +1,8 @@
 //! Follows the custom resource definitions: names, conditions, rows of the table, and cleaning up after a deleted one.
 
+mod names;
+mod status;
+
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,9 +10,11 @@ use std::time::Duration;
 use api::apiextensions_v1::CLEANUP_FINALIZER as CLEANUP;
 use apimachinery::object::Encoded;
 use apimachinery::status::Status;
-use serde_json::{Value, json};
+use backoff::Backoff;
+use serde_json::Value;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use self::names::{Accepted, Names};
 use super::Registry;
 use super::access::{Access, next_pass};
 use super::delete::DeleteOptions;
@@ -21,19 +26,17 @@ pub(super) const GROUP: &str = "apiextensions.k8s.io";
 pub(super) const RESOURCE: &str = "customresourcedefinitions";
 const AGGREGATION: &str = "apiregistration.k8s.io";
 const RETRY: Duration = Duration::from_millis(500);
+const CLEAN_UP_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// The resource table's entries for one CRD.
 struct Served {
-    /// uid and generation the rows were made from, and whether the definition was being deleted.
+    /// uid, generation and names that the rows were made from, and whether the definition was being deleted.
     made_from: String,
     group: String,
     resource: String,
     /// Reaches the objects even if no version is served.
     stored: Option<Arc<Entry>>,
 }
-
-/// Whether a definition's names are free, or why not.
-type Accepted = Result<(), (String, String)>;
 
 struct Known {
     resource_version: u64,
@@ -101,6 +104,7 @@ impl Controller {
     /// One pass over all definitions; false when something must be tried again.
     async fn reconcile(&mut self) -> bool {
         self.follow_api_services();
+        let revision = self.access.revision(GROUP, RESOURCE);
         let definitions = self.access.list(GROUP, RESOURCE, None);
         let mut settled = true;
         let gone: Vec<String> = self
@@ -118,15 +122,16 @@ impl Controller {
         }
         let known = |d: &Arc<Encoded>| self.known.get(d.name()).map(|k| k.outline.clone());
         let mut outlines: Vec<_> = definitions.iter().filter_map(|d| Some((d, known(d)?))).collect();
-        // CRDs whose names were already accepted take precedence.
-        outlines.sort_by_key(|(d, o)| (condition(o, "NamesAccepted") != Some("True"), d.resource_version));
+        // All servers give a contested name to the same CRD.
+        outlines.sort_by_key(|(definition, _)| definition.resource_version);
         let mut names = Names::default();
+        for (_, outline) in &outlines {
+            names.hold(outline, &outline["status"]["acceptedNames"]);
+        }
+
         for (definition, outline) in outlines {
             let accepted = match self.is_built_in(&outline) {
-                true => Err((
-                    "PluralConflict".to_owned(),
-                    format!("{} is already in use", outline["spec"]["names"]["plural"]),
-                )),
+                true => Accepted::nothing(&outline),
                 false => names.accept(&outline),
             };
             let done = self.known.get(definition.name()).and_then(|k| k.done.as_ref());
@@ -142,6 +147,10 @@ impl Controller {
                 known.done = outcome.is_ok().then_some(accepted);
             }
         }
+
+        let newest =
+            definitions.iter().map(|definition| definition.resource_version).fold(revision, u64::max);
+        self.registry.definitions_followed.send_replace(newest);
         settled
     }
 
@@ -182,47 +191,32 @@ impl Controller {
         accepted: Accepted,
     ) -> Result<(), Status> {
         let now = self.registry.clock.now_rfc3339();
-        let established_before = condition(&value, "Established") == Some("True");
-        let names_ok = accepted.is_ok();
-        let before = value.clone();
-        match accepted {
-            Ok(()) => {
-                value["status"]["acceptedNames"] = accepted_names(&value);
-                set_condition(&mut value, &now, "NamesAccepted", true, "NoConflicts", "no conflicts found");
+        let before = value["status"].clone();
+        let is_built_in = self.is_built_in(&value);
+        let has_names = status::update(&mut value, &accepted, is_built_in, &now);
+        if has_names {
+            // The other names cannot change once the CRD is established.
+            for field in ["singular", "shortNames", "listKind"] {
+                value["spec"]["names"][field] = accepted.names[field].clone();
             }
-            Err((reason, message)) => {
-                set_condition(&mut value, &now, "NamesAccepted", false, &reason, &message);
-            }
-        }
-        if names_ok || established_before && !self.is_built_in(&value) {
             self.publish(definition, &value).await?;
-            set_condition(
-                &mut value,
-                &now,
-                "Established",
-                true,
-                "InitialNamesAccepted",
-                "the initial names have been accepted",
-            );
         } else {
             // An earlier definition of this name may have been served.
             self.withdraw(definition.name());
-            set_condition(
-                &mut value,
-                &now,
-                "Established",
-                false,
-                "NotAccepted",
-                "not all names are accepted",
-            );
         }
         if meta::is_deleting(&value) {
             self.start_clean_up(definition, &value);
             return Ok(());
         }
-        if value != before {
-            let mut whole = definition.to_value().map_err(Status::internal)?;
-            whole["status"] = value["status"].take();
+
+        // Schemas are large, so they are decoded only if there may be something to write.
+        if value["status"] == before && !status::may_be_non_structural(&value) {
+            return Ok(());
+        }
+        let mut whole = definition.to_value().map_err(Status::internal)?;
+        whole["status"] = value["status"].take();
+        status::report_structure(&mut whole, &now);
+        if whole["status"] != before {
             let written = self.access.update(GROUP, "v1", &format!("{RESOURCE}/status"), whole).await;
             match written {
                 Ok(_) => {}
@@ -236,8 +230,13 @@ impl Controller {
 
     /// Puts the definition's served versions into the table.
     async fn publish(&mut self, definition: &Arc<Encoded>, value: &Value) -> Result<(), Status> {
-        let made_from =
-            format!("{}/{}/{}", definition.uid(), value["metadata"]["generation"], meta::is_deleting(value));
+        let made_from = format!(
+            "{}/{}/{}/{}",
+            definition.uid(),
+            value["metadata"]["generation"],
+            value["spec"]["names"],
+            meta::is_deleting(value)
+        );
         let name = definition.name().to_owned();
         if self.served.get(&name).is_some_and(|s| s.made_from == made_from) {
             return Ok(());
@@ -307,9 +306,10 @@ struct CleanUp {
 
 impl CleanUp {
     async fn run(&self) {
+        let mut delays = Backoff::new(RETRY, CLEAN_UP_DELAY_MAX).delays();
         while let Err(error) = self.attempt().await {
             tracing::debug!(name = self.definition.name(), %error, "the clean-up of a deleted CRD is not finished");
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(delays.next_delay()).await;
         }
     }
 
@@ -367,86 +367,10 @@ impl CleanUp {
     }
 }
 
-fn accepted_names(value: &Value) -> Value {
-    let names = &value["spec"]["names"];
-    let mut accepted = names.clone();
-    let kind = names["kind"].as_str().unwrap_or_default().to_owned();
-    for (field, usual) in [("singular", kind.to_lowercase()), ("listKind", format!("{kind}List"))] {
-        if names[field].as_str().unwrap_or_default().is_empty() {
-            accepted[field] = usual.into();
-        }
-    }
-    accepted
-}
-
-fn condition<'a>(value: &'a Value, kind: &str) -> Option<&'a str> {
-    value["status"]["conditions"].as_array()?.iter().find(|c| c["type"] == kind)?["status"].as_str()
-}
-
-fn set_condition(value: &mut Value, now: &str, kind: &str, holds: bool, reason: &str, message: &str) {
-    let status = if holds { "True" } else { "False" };
-    if !value["status"].is_object() {
-        value["status"] = json!({});
-    }
-    if !value["status"]["conditions"].is_array() {
-        value["status"]["conditions"] = json!([]);
-    }
-    let Some(conditions) = value.pointer_mut("/status/conditions").and_then(Value::as_array_mut) else {
-        return;
-    };
-    let fresh = json!({"type": kind, "status": status, "lastTransitionTime": now, "reason": reason, "message": message});
-    match conditions.iter_mut().find(|c| c["type"] == kind) {
-        Some(there)
-            if there["status"] == status && there["reason"] == reason && there["message"] == message => {}
-        Some(there) => {
-            let since =
-                if there["status"] == status { there["lastTransitionTime"].clone() } else { now.into() };
-            *there = fresh;
-            there["lastTransitionTime"] = since;
-        }
-        None => conditions.push(fresh),
-    }
-}
-
-/// The names taken within each group.
-#[derive(Default)]
-struct Names {
-    /// (group, name) of plurals, singulars and short names.
-    resources: HashMap<(String, String), ()>,
-    kinds: HashMap<(String, String), ()>,
-}
-
-impl Names {
-    /// Takes the names of a definition; says which are taken already.
-    fn accept(&mut self, value: &Value) -> Accepted {
-        let group = value["spec"]["group"].as_str().unwrap_or_default();
-        let names = accepted_names(value);
-        let mut resources = vec![("Plural", names["plural"].as_str().unwrap_or_default().to_owned())];
-        let singular = names["singular"].as_str().unwrap_or_default();
-        if singular != resources[0].1 {
-            resources.push(("Singular", singular.to_owned()));
-        }
-        resources.extend(custom::texts(&names["shortNames"]).into_iter().map(|n| ("ShortNames", n)));
-        let kinds = [("Kind", &names["kind"]), ("ListKind", &names["listKind"])]
-            .map(|(what, n)| (what, n.as_str().unwrap_or_default().to_owned()));
-        for (what, name) in &resources {
-            if self.resources.contains_key(&(group.to_owned(), name.clone())) {
-                return Err((format!("{what}Conflict"), format!("{name:?} is already in use")));
-            }
-        }
-        for (what, name) in &kinds {
-            if self.kinds.contains_key(&(group.to_owned(), name.clone())) {
-                return Err((format!("{what}Conflict"), format!("{name:?} is already in use")));
-            }
-        }
-        self.resources.extend(resources.into_iter().map(|(_, n)| ((group.to_owned(), n), ())));
-        self.kinds.extend(kinds.into_iter().map(|(_, n)| ((group.to_owned(), n), ())));
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[tokio::test]

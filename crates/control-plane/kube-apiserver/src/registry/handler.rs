@@ -7,15 +7,14 @@ use apimachinery::validation::path_segment_name;
 use bytes::Bytes;
 use http::{Method, Response};
 
-use super::access::Access;
 use super::list::{self, ListOptions};
 use super::redefinition::definition_changed;
 use super::selection::Selection;
 use super::watching::WatchOptions;
-use super::{Entry, definitions, subresource, verbs};
+use super::{Entry, subresource, verbs};
 use crate::http::call::Call;
 use crate::http::{Body, request_info};
-use crate::interfaces::{Objects, RequestInfo};
+use crate::interfaces::RequestInfo;
 use crate::server::Server;
 
 /// Refuses paths that the resource does not have. They were authorized as something else than the handler would do: a
@@ -50,11 +49,17 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
         return Err(Status::no_such_resource());
     }
 
+    let mut has_waited = false;
     loop {
         let info = &call.info;
         let Some(entry) = server.registry.current_entry(&info.group, &info.version, &info.resource).await?
         else {
-            return not_served(server, info);
+            if has_waited {
+                return not_served(server, info);
+            }
+            Box::pin(server.registry.wait_for_definition(&info.group, &info.resource)).await?;
+            has_waited = true;
+            continue;
         };
         if entry.origin.is_none() {
             return serve_entry(server, &entry, call).await;
@@ -75,11 +80,6 @@ pub async fn serve(server: &Arc<Server>, call: &mut Call) -> Result<Response<Bod
 
 fn not_served(server: &Server, info: &RequestInfo) -> Result<Response<Body>, Status> {
     let registry = &server.registry;
-
-    // If its definition cannot be read, a 404 would tell clients that its objects are gone.
-    let definition = format!("{}.{}", info.resource, info.group);
-    Access(registry.clone()).try_get(definitions::GROUP, definitions::RESOURCE, "", &definition)?;
-
     if !info.group.is_empty() && !registry.table.load().groups().any(|(known, _)| known == info.group) {
         return Ok(crate::discovery::no_such_page());
     }

@@ -60,6 +60,8 @@ pub struct Registry {
     pub table: ArcSwap<Table>,
     /// Marked whenever the entries of a CRD are replaced.
     table_changed: watch::Sender<()>,
+    /// The revision up to which the table reflects the CRDs.
+    definitions_followed: watch::Sender<u64>,
     pub cache: Arc<Cache>,
     pub store: Arc<dyn Store>,
     pub clock: Clock,
@@ -122,6 +124,7 @@ impl Registry {
             this: this.clone(),
             table: ArcSwap::from_pointee(table),
             table_changed: watch::Sender::new(()),
+            definitions_followed: watch::Sender::new(0),
             cache,
             store,
             clock,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use apimachinery::status::Status;
 
-use super::{Entry, Registry};
+use super::{Entry, Registry, definitions};
 
 /// How long a request waits for the watch cache, or for the resource table to follow a CRD.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -39,6 +39,23 @@ impl Registry {
         });
         let in_time = Box::pin(tokio::time::timeout(CATCH_UP_TIMEOUT, replaced)).await.is_ok();
         if in_time { Ok(found) } else { Err(definition_changed()) }
+    }
+
+    /// Waits until the table reflects the stored CRD of a resource, which another server may have just established.
+    /// Fails if the CRD cannot be read: a 404 would tell clients that its objects are gone.
+    pub(super) async fn wait_for_definition(&self, group: &str, resource: &str) -> Result<(), Status> {
+        let definitions = self.table.load().find_any(definitions::GROUP, definitions::RESOURCE).cloned();
+        // The group of a CRD has a dot.
+        let Some(definitions) = definitions.filter(|_| group.contains('.')) else { return Ok(()) };
+        let Some(stored) = self.read(self.cache_of(&definitions)?, &format!("{resource}.{group}")).await?
+        else {
+            return Ok(());
+        };
+
+        let mut followed = self.definitions_followed.subscribe();
+        let reflected = followed.wait_for(|revision| *revision >= stored.resource_version);
+        let in_time = tokio::time::timeout(CATCH_UP_TIMEOUT, reflected).await.is_ok();
+        if in_time { Ok(()) } else { Err(definition_changed()) }
     }
 
     /// Fails unless `entry` is still what its CRD describes. `revision` is that of the newest object that the request

@@ -172,9 +172,18 @@ async fn scale(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Resu
         let whole = Show { accept: Default::default(), ..show };
         Ok(scale.of(&whole.value(object)?))
     };
+    // The controller of a custom resource may take a missing number for any default, so it must not pass for zero.
+    let lacks_replicas = |object: &Value| !api::value::Read::has(object, scale.spec_replicas);
     if call.info.verb == "get" {
         let object = verbs::read_one(registry, entry, &call.info, &call.query).await?;
-        return Ok(respond::value(StatusCode::OK, &shown(&object)?, show.accept));
+        let object = show.value(&object)?;
+        if lacks_replicas(&object) {
+            return Err(Status::internal(format!(
+                "the spec replicas field \".{}\" does not exist",
+                scale.spec_replicas
+            )));
+        }
+        return Ok(respond::value(StatusCode::OK, &scale.of(&object), show.accept));
     }
     type Computed<'a> = Box<dyn Fn(&Value) -> Result<Value, Status> + Send + Sync + 'a>;
     let wanted: Computed<'_> = if call.info.verb == "update" {
@@ -223,6 +232,12 @@ async fn scale(registry: &Registry, entry: &Arc<Entry>, call: &mut Call) -> Resu
         let mut object = old.clone();
         entry.strategy.to_request(&mut object);
         let mut new = wanted(&scale.of(&object))?;
+        if info.verb == "patch" && lacks_replicas(&object) && new["spec"]["replicas"].is_null() {
+            return Err(Status::bad_request(format!(
+                "the spec replicas field \".{}\" cannot be empty",
+                scale.spec_replicas
+            )));
+        }
         let version = meta::text(&new, "resourceVersion");
         if !version.is_empty() && version != "0" {
             meta::set(&mut object, "resourceVersion", version);

@@ -3,11 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use apimachinery::field_path::Path;
 use apimachinery::limits::Extent;
 use apimachinery::status::Status;
+use apimachinery::validation;
 use serde_json::{Value, json};
 
 use super::client::Client;
+use crate::aggregate::aggregate;
 use crate::interfaces::Objects;
 use crate::security::failure;
 
@@ -66,7 +69,9 @@ impl Conversion {
             "request": {"uid": uid, "desiredAPIVersion": to, "objects": [object]},
         });
         let answer = self.client.post(&*self.objects, &self.client_config, &review, TIMEOUT).await;
-        converted(&object, to, &uid, &answer.map_err(|why| fail(why.to_string()))?).map_err(fail)
+        // A v1beta1 webhook need not repeat the UID.
+        let uid = (version == "v1").then_some(uid.as_str());
+        converted(&object, to, uid, &answer.map_err(|why| fail(why.to_string()))?).map_err(fail)
     }
 
     /// [`Conversion::convert`] for callers that cannot await; the thread's other tasks move to other threads meanwhile.
@@ -82,12 +87,14 @@ impl Conversion {
 
 /// Extracts the converted object from a webhook's response. Its identity must not change; its labels and annotations
 /// may.
-fn converted(object: &Value, to: &str, uid: &str, answer: &Value) -> Result<Value, String> {
+fn converted(object: &Value, to: &str, uid: Option<&str>, answer: &Value) -> Result<Value, String> {
     let response = &answer["response"];
     if !response.is_object() {
         return Err("no response provided".into());
     }
-    if response["uid"] != uid {
+    if let Some(uid) = uid
+        && response["uid"] != uid
+    {
         let got = response["uid"].as_str().unwrap_or_default();
         return Err(format!("expected response.uid={uid:?}, got {got:?}"));
     }
@@ -112,11 +119,14 @@ fn converted(object: &Value, to: &str, uid: &str, answer: &Value) -> Result<Valu
             return Err(format!("invalid metadata in object at index 0: metadata.{field} changed"));
         }
     }
+    check_labels_and_annotations(before, after)
+        .map_err(|why| format!("invalid metadata in object at index 0: {why}"))?;
+
     let mut out = one.clone();
     let mut metadata = before.clone();
     for field in ["labels", "annotations"] {
         if let Some(members) = metadata.as_object_mut() {
-            match after.get(field) {
+            match after.get(field).filter(|value| !value.is_null()) {
                 Some(value) => members.insert(field.to_owned(), value.clone()),
                 None => members.remove(field),
             };
@@ -130,6 +140,29 @@ fn converted(object: &Value, to: &str, uid: &str, answer: &Value) -> Result<Valu
     Ok(out)
 }
 
+/// Validates what a webhook has changed. No later step does, and one malformed object fails every client's list.
+fn check_labels_and_annotations(before: &Value, after: &Value) -> Result<(), String> {
+    for field in ["labels", "annotations"] {
+        let value = &after[field];
+        if value.is_null() || *value == before[field] {
+            continue;
+        }
+        if !value.as_object().is_some_and(|map| map.values().all(Value::is_string)) {
+            return Err(format!("metadata.{field} must be a map of strings"));
+        }
+
+        let path = Path::new("metadata").child(field);
+        let errors = match field {
+            "labels" => validation::labels(value, &path),
+            _ => validation::annotations(value, &path),
+        };
+        if !errors.is_empty() {
+            return Err(aggregate(&errors));
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -139,14 +172,21 @@ mod tests {
         let object = json!({"apiVersion": "g/v1", "kind": "K", "metadata": {"name": "n", "generation": 2, "labels": {"a": "b"}}});
         let answer = |object: Value| json!({"response": {"uid": "u", "result": {"status": "Success"}, "convertedObjects": [object]}});
         let good = json!({"apiVersion": "g/v2", "kind": "K", "metadata": {"name": "n", "generation": 9, "labels": {"c": "d"}}, "x": 1});
-        let out = converted(&object, "g/v2", "u", &answer(good.clone())).unwrap();
+        let out = converted(&object, "g/v2", Some("u"), &answer(good.clone())).unwrap();
         assert_eq!((&out["x"], &out["metadata"]["generation"]), (&json!(1), &json!(2)));
         assert_eq!(out["metadata"]["labels"], json!({"c": "d"}));
         let mut renamed = good.clone();
         renamed["metadata"]["name"] = json!("other");
         let mut huge = good.clone();
         huge["x"] = "x".repeat(apimachinery::limits::BYTES_MAX).into();
+        let labelled = |value: Value| {
+            let mut object = good.clone();
+            object["metadata"]["labels"]["c"] = value;
+            answer(object)
+        };
         for (answer, want) in [
+            (labelled(json!(1)), "must be a map of strings"),
+            (labelled(json!("a b")), "metadata.labels: Invalid value"),
             (answer(huge), "would be larger than"),
             (json!({}), "no response provided"),
             (json!({"response": {"uid": "x"}}), "expected response.uid"),
@@ -154,7 +194,7 @@ mod tests {
             (answer(object.clone()), "invalid groupVersion"),
             (answer(renamed), "metadata.name changed"),
         ] {
-            assert!(converted(&object, "g/v2", "u", &answer).unwrap_err().contains(want));
+            assert!(converted(&object, "g/v2", Some("u"), &answer).unwrap_err().contains(want));
         }
     }
 }

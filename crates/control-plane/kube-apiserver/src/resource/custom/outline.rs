@@ -1,5 +1,6 @@
 //! A CRD without its schemas: enough to serve its resource until the first write.
 
+use api::apiextensions_v1::conditions::APPROVED;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
@@ -54,7 +55,7 @@ struct Schema<'a> {
     open_api: Option<&'a RawValue>,
 }
 
-/// Decodes a CRD, without schemas, annotations and managed fields. `hasDefaults` marks a version's schema that may have
+/// Decodes a CRD, without schemas, most annotations and managed fields. `hasDefaults` marks a version's schema that may have
 /// defaults.
 pub fn read(definition: &[u8]) -> serde_json::Result<Value> {
     let Definition { metadata, spec, status } = serde_json::from_slice(definition)?;
@@ -73,10 +74,15 @@ pub fn read(definition: &[u8]) -> serde_json::Result<Value> {
         })
     };
     let kept = ["name", "uid", "generation", "finalizers", "deletionTimestamp"];
-    let metadata: serde_json::Map<String, Value> = kept
+    let approval = metadata["annotations"].get(APPROVED).cloned();
+    let mut metadata: serde_json::Map<String, Value> = kept
         .iter()
         .filter_map(|name| metadata.get(name).map(|value| ((*name).to_owned(), value.clone())))
         .collect();
+    if let Some(approval) = approval {
+        metadata.insert("annotations".to_owned(), json!({APPROVED: approval}));
+    }
+
     Ok(json!({
         "metadata": metadata,
         "spec": {
