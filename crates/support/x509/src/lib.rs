@@ -5,9 +5,12 @@
 
 #![forbid(unsafe_code)]
 
+mod certificate;
 mod chain;
 pub mod der;
 pub mod handshake;
+mod keys;
+pub mod pem;
 mod request;
 mod server_verifier;
 mod signature;
@@ -16,7 +19,9 @@ mod subject;
 mod testing;
 mod tls;
 
+pub use certificate::Certificate;
 pub use chain::{Authorities, Purpose};
+pub use keys::{KeyGenerationError, KeyKind, NewKey, PublicKey};
 pub use request::{AlternativeNames, Request};
 pub use server_verifier::ServerVerifier;
 pub use subject::Subject;

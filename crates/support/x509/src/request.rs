@@ -10,7 +10,7 @@ use crate::signature::{self, Algorithm, Strength};
 use crate::{Error, Subject};
 
 const WHAT: &str = "certificate request";
-const ATTRIBUTES: u8 = 0xa0;
+pub(crate) const ATTRIBUTES: u8 = 0xa0;
 const EXTENSION_REQUEST: &[u64] = &[1, 2, 840, 113549, 1, 9, 14];
 const ALTERNATIVE_NAMES: &[u64] = &[2, 5, 29, 17];
 const EMAIL: u8 = 0x81;
@@ -46,9 +46,12 @@ impl Request {
     pub fn parse(pem: &[u8]) -> Result<Request, Error> {
         let block = x509_parser::pem::parse_x509_pem(pem).ok().map(|(_, block)| block);
         let block = block.filter(|block| block.label == "CERTIFICATE REQUEST").ok_or(Error::NoRequest)?;
-        let [info, algorithm, signature] =
-            Element::only(&block.contents, WHAT)?.parts(der::SEQUENCE, WHAT)?[..]
-        else {
+        Request::from_der(&block.contents)
+    }
+
+    /// See [`Request::check_signature`].
+    pub fn from_der(bytes: &[u8]) -> Result<Request, Error> {
+        let [info, algorithm, signature] = Element::only(bytes, WHAT)?.parts(der::SEQUENCE, WHAT)?[..] else {
             return Err(Error::Malformed(WHAT));
         };
         let [_version, subject, key, attributes] = info.parts(der::SEQUENCE, WHAT)?[..] else {
@@ -118,7 +121,7 @@ fn requested_names(attributes: Element<'_>) -> Result<AlternativeNames, Error> {
 }
 
 impl AlternativeNames {
-    fn parse(bytes: &[u8]) -> Result<AlternativeNames, Error> {
+    pub(crate) fn parse(bytes: &[u8]) -> Result<AlternativeNames, Error> {
         const WHAT: &str = "alternative name";
         let mut names = AlternativeNames::default();
         for name in Element::only(bytes, WHAT)?.parts(der::SEQUENCE, WHAT)? {
