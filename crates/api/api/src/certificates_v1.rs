@@ -1,4 +1,7 @@
-//! Certificate signing requests and trust bundles.
+//! Certificate signing requests, trust bundles and the certificate requests of pods.
+
+pub(crate) mod pod_request;
+pub(crate) mod trust_bundle;
 
 use apimachinery::user::UserInfo;
 use base64::Engine;
@@ -11,6 +14,9 @@ use crate::strategy::{DEFAULT, Errors, FieldLabels, Rules, WITH_STATUS, label_no
 use crate::value::{Read, Write};
 
 pub const GROUP: &str = "certificates.k8s.io";
+const SIGNER_DOMAIN_BYTES_MAX: usize = 253;
+/// Room for `domain/namespace.name`.
+const SIGNER_BYTES_MAX: usize = 571;
 
 pub static RULES: &[Rules] = &[
     Rules {
@@ -40,6 +46,10 @@ pub static RULES: &[Rules] = &[
     Rules {
         group: GROUP,
         resource: "clustertrustbundles",
+        // The rest of the rule depends on the signer.
+        name: crate::meta::path_segment_name,
+        validate: trust_bundle::validate,
+        validate_update: trust_bundle::validate_update,
         namespaced: false,
         unconditional_update: false,
         fields: |bundle| vec![("spec.signerName", bundle.text("spec.signerName").to_owned())],
@@ -52,6 +62,11 @@ pub static RULES: &[Rules] = &[
     Rules {
         group: GROUP,
         resource: "podcertificaterequests",
+        first_status: "{}",
+        defaults: pod_request::defaults,
+        validate: pod_request::validate,
+        validate_update: pod_request::validate_update,
+        validate_status_update: pod_request::validate_status_update,
         unconditional_update: false,
         status_keeps_metadata: true,
         fields: |request| {
@@ -219,9 +234,13 @@ pub fn signer_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
         );
         return;
     };
-    for (part, labels) in [(domain, domain.split('.')), (rest, rest.split('.'))] {
-        for label in labels {
-            let messages = check::dns1123_label(label);
+    if domain.len() > SIGNER_DOMAIN_BYTES_MAX {
+        errors.too_long(path, SIGNER_DOMAIN_BYTES_MAX);
+    }
+    for (part, is_domain) in [(domain, true), (rest, false)] {
+        for label in part.split('.') {
+            let messages =
+                if is_domain { check::dns1123_label(label) } else { check::dns1123_subdomain(label) };
             if !messages.is_empty() {
                 for message in messages {
                     errors.invalid(path, part, format!("validating label {label:?}: {message}"));
@@ -232,6 +251,9 @@ pub fn signer_name(errors: &mut Errors, name: &str, path: &Path<'_>) {
     }
     if !domain.contains('.') {
         errors.invalid(path, domain, "should be a domain with at least two segments separated by dots");
+    }
+    if name.len() > SIGNER_BYTES_MAX {
+        errors.too_long(path, SIGNER_BYTES_MAX);
     }
 }
 
@@ -307,3 +329,6 @@ fn parse_certificates(text: &str) -> Result<(), String> {
     }
     if blocks == 0 { Err("must contain at least one CERTIFICATE PEM block".to_owned()) } else { Ok(()) }
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,6 +11,10 @@ pub struct Features {
     pub devices: bool,
     /// `HPAScaleToZero`: autoscalers may scale to zero replicas.
     pub scale_to_zero: bool,
+    /// ClusterTrustBundles are served. This follows from `--runtime-config`, not from a gate.
+    pub trust_bundles: bool,
+    /// PodCertificateRequests are served. This follows from `--runtime-config`, not from a gate.
+    pub pod_certificates: bool,
 }
 
 impl Features {
@@ -21,6 +25,7 @@ impl Features {
             preemption: is_on("WorkloadAwarePreemption"),
             devices: is_on("DRAWorkloadResourceClaims"),
             scale_to_zero: is_on("HPAScaleToZero"),
+            ..Features::default()
         }
     }
 }

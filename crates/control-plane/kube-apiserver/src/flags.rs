@@ -131,7 +131,7 @@ pub struct Flags {
     pub kubelet_certificate_authority: Option<PathBuf>,
     #[arg(long, value_delimiter = ',')]
     pub kubelet_preferred_address_types: Vec<String>,
-    /// `group/version=true|false`, `api/all`, `api/beta`, `api/alpha`.
+    /// `group/version[/resource]=true|false`, `api/all`, `api/beta`, `api/alpha`.
     #[arg(long, value_delimiter = ',')]
     pub runtime_config: Vec<String>,
     /// Allow requests without credentials [default: true]

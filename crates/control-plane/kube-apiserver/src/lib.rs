@@ -235,6 +235,10 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     let enabled = |group_version: &str| {
         let configured =
             |name: &str| config.runtime_config.iter().rev().find(|(k, _)| k == name).map(|(_, v)| *v);
+        // A single resource follows its version before it follows `api/beta` and the like.
+        if group_version.matches('/').count() > 1 {
+            return configured(group_version);
+        }
         configured(group_version).or_else(|| {
             let stage = ["alpha", "beta"].into_iter().find(|s| group_version.contains(s));
             configured(&format!("api/{}", stage.unwrap_or("ga"))).or_else(|| configured("api/all"))
@@ -256,7 +260,12 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
         .security
         .feature_gates
         .activate(component::feature_gates::Component::ApiServer, &metrics.families)?;
-    let group_features = config.security.group_features;
+    let serves = |name: &str| resource::builtin::is_served(&enabled, "certificates.k8s.io", "v1beta1", name);
+    let group_features = api::features::Features {
+        trust_bundles: serves("clustertrustbundles"),
+        pod_certificates: serves("podcertificaterequests"),
+        ..config.security.group_features
+    };
     let (clock, event_ttl) = (config.clock.clone(), config.event_ttl);
     let registry = Registry::with_group_features(store, clock, &enabled, group_features, event_ttl);
     let kubelets = proxy::Kubelets::new(&config.kubelet)?;
@@ -272,6 +281,7 @@ pub async fn prepare(config: Config) -> anyhow::Result<(Handle, Prepared)> {
     let server = Server::new(registry.clone(), metrics, kubelets, aggregator, &config, audit, encrypted);
     let access = Arc::new(Access(registry.clone()));
     let mut security = config.security.clone();
+    security.group_features = group_features;
     security.secure_port = address.port();
     security.clock = config.clock.clone();
     let tasks = Tasks::new(server.kubelets.tasks.clone(), registry.ending.clone());

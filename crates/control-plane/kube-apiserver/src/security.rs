@@ -211,9 +211,11 @@ pub async fn build_with_keys(
     let authorization =
         authorization::Context { clock: clock.clone(), families: families.clone(), tasks: tasks.clone() };
     let policies = config.abac_policies.as_ref().map(|(path, text)| Policies::parse(path, text));
+    let Features { trust_bundles, pod_certificates, .. } = config.group_features;
+    let kinds = bootstrap::rbac::OptionalKinds { trust_bundles, pod_certificates, ..Default::default() };
     let authorizers = authorization::Chain::new(
         &config.authorization,
-        NodeAuthorizer::new(objects.clone(), bootstrap::rbac::role_rules("system:node")),
+        NodeAuthorizer::new(objects.clone(), bootstrap::rbac::role_rules("system:node", kinds)),
         Arc::new(Rbac::new(objects.clone())),
         policies.transpose()?,
         &authorization,
@@ -266,8 +268,9 @@ pub async fn build_with_keys(
         service_cidrs: config.service_cidrs.clone(),
         extension_authentication: extension_authentication(&config),
     };
-    let bootstrap =
+    let mut bootstrap =
         Bootstrap::new(objects, writer, options, clock.clone()).with_allocators(allocators.clone());
+    bootstrap.kinds = kinds;
     let reviews = Answers {
         authenticators: authenticators.clone(),
         authorizers: authorizers.clone(),

@@ -11,6 +11,8 @@ mod health;
 mod interference;
 #[path = "api/limits.rs"]
 mod limits;
+#[path = "api/pod_certificates.rs"]
+mod pod_certificates;
 #[path = "api/pod_creation.rs"]
 mod pod_creation;
 #[path = "api/pod_deletion.rs"]

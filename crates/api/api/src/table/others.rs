@@ -319,6 +319,26 @@ pub(super) fn find(group: &str, resource: &str) -> &'static Table {
         ("certificates.k8s.io", "clustertrustbundles") => table!([NAME, text("SignerName")], |o, _| {
             vec![name(o), or(o.text("spec.signerName"), "<none>").into()]
         }),
+        ("certificates.k8s.io", "podcertificaterequests") => table!(
+            [
+                NAME,
+                text("PodName"),
+                text("ServiceAccountName"),
+                text("NodeName"),
+                text("SignerName"),
+                text("State"),
+                text("UnverifiedUserAnnotations")
+            ],
+            |o, _| vec![
+                name(o),
+                o.text("spec.podName").into(),
+                o.text("spec.serviceAccountName").into(),
+                o.text("spec.nodeName").into(),
+                o.text("spec.signerName").into(),
+                crate::certificates_v1::pod_request::outcome(o).unwrap_or("Pending").into(),
+                labels(o.at("spec.unverifiedUserAnnotations")),
+            ]
+        ),
         ("coordination.k8s.io", "leases") => table!([NAME, text("Holder"), AGE], |o, now| {
             vec![name(o), o.text("spec.holderIdentity").into(), age(o, now)]
         }),

@@ -19,7 +19,7 @@ pub(super) fn subject(object: &Value) -> Option<Subject> {
 }
 
 /// Whether the user has a verb on a signer: by its name or by its domain.
-fn may(context: &Context, request: &AdmissionRequest<'_>, verb: &str, signer: &str) -> bool {
+pub(super) fn may(context: &Context, request: &AdmissionRequest<'_>, verb: &str, signer: &str) -> bool {
     let domain = signer.split_once('/').map(|(d, _)| format!("{d}/*"));
     [Some(signer.to_owned()), domain].into_iter().flatten().any(|name| {
         let access_request = RequestInfo {

@@ -23,6 +23,7 @@ mod node_selection;
 mod owner_references;
 pub use apimachinery::pod_resources;
 mod plugins;
+mod pod_certificates;
 mod pod_groups;
 mod pod_references;
 mod pod_resize;
@@ -317,6 +318,7 @@ impl Chain {
 
     async fn check(&self, request: &mut AdmissionRequest<'_>) -> Result<(), Status> {
         authorization::escalation::check(&self.context.authorizers, request)?;
+        pod_certificates::check_answer(&self.context, request)?;
         resource_claims::check(&self.context, request, self.granular_claim_status)?;
         self.run(Step::Validate, VALIDATING, request).await?;
 

@@ -100,7 +100,7 @@ fn decide(context: &Context, node: &str, request: &AdmissionRequest<'_>) -> Resu
             Ok(())
         }
         ("certificates.k8s.io", "podcertificaterequests", _) => {
-            deny("PodCertificateRequest feature gate is disabled".into())
+            super::pod_certificates::restrict_node(context, node, request)
         }
         ("certificates.k8s.io", "certificatesigningrequests", "") if operation == Operation::Create => {
             certificate_request(node, request)

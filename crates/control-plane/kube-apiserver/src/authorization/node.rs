@@ -135,6 +135,7 @@ impl NodeAuthorizer {
                 Ok(())
             }
             ("resource.k8s.io", "resourceslices") => self.resource_slice(node, request),
+            ("certificates.k8s.io", "podcertificaterequests") => self.pod_certificate_request(node, request),
             ("", "nodes") => node_object(node, request),
             ("", "pods") => self.pod(node, request),
             _ => self.by_rules(request),
@@ -228,6 +229,23 @@ impl NodeAuthorizer {
             }
             ("", "create" | "delete") | ("status", "update" | "patch") | ("eviction", "create") => Ok(()),
             _ => Err(String::new()),
+        }
+    }
+
+    fn pod_certificate_request(&self, node: &str, request: &RequestInfo) -> Result<(), String> {
+        // Where the resource is served, the role allows creating and reading it, and none of its subresources.
+        self.by_rules(request)?;
+        match request.verb.as_str() {
+            "create" => Ok(()),
+            "get" => {
+                named(request)?;
+                let found =
+                    self.objects.get(&request.group, &request.resource, &request.namespace, &request.name);
+                let is_own = found.is_some_and(|found| found.attributes.field("spec.nodeName") == Some(node));
+                is_own.then_some(()).ok_or_else(|| unrelated(node))
+            }
+            "list" | "watch" if selects(request, "spec.nodeName", node) => Ok(()),
+            _ => Err("can only list/watch podcertificaterequests with nodeName field selector".into()),
         }
     }
 

@@ -96,7 +96,7 @@ impl Bootstrap {
             options,
             clock,
             allocators: None,
-            kinds: OptionalKinds { pod_groups: false, device_taint_rules: false },
+            kinds: OptionalKinds::default(),
             servers,
             done: watch::channel(false).0,
         }

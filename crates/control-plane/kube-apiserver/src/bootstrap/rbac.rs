@@ -113,15 +113,17 @@ fn binding(kind: &str, name: &str, words: &[&str]) -> Value {
 }
 
 /// Kinds that are off by default. As upstream, their default rules exist only if they are enabled.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct OptionalKinds {
     pub pod_groups: bool,
     pub device_taint_rules: bool,
+    pub trust_bundles: bool,
+    pub pod_certificates: bool,
 }
 
 /// All default roles and bindings; aggregated roles carry the rules they will have.
 pub fn defaults(pod_groups: bool) -> Vec<Default> {
-    defaults_with(OptionalKinds { pod_groups, device_taint_rules: false })
+    defaults_with(OptionalKinds { pod_groups, ..OptionalKinds::default() })
 }
 
 /// Like [`defaults`], with a choice of all optional kinds.
@@ -129,6 +131,8 @@ pub fn defaults_with(kinds: OptionalKinds) -> Vec<Default> {
     let is_wanted = |line: &str| {
         (kinds.pod_groups || !line.contains("podgroup"))
             && (kinds.device_taint_rules || !line.contains("devicetaintrules"))
+            && (kinds.trust_bundles || !(line.contains("trustbundle") || line.contains("trust-bundle")))
+            && (kinds.pod_certificates || !line.contains("podcertificaterequest"))
     };
     let mut out: Vec<Default> = Vec::new();
     let mut lines = TABLE.lines().filter(|l| !l.is_empty()).peekable();
@@ -169,8 +173,8 @@ fn of(defaults: &[Default], resource: &str) -> Vec<Value> {
 }
 
 /// The rules of the default cluster role `name`.
-pub fn role_rules(name: &str) -> Vec<PolicyRule> {
-    let mut roles = defaults(true).into_iter().filter(|d| d.resource == "clusterroles");
+pub fn role_rules(name: &str, kinds: OptionalKinds) -> Vec<PolicyRule> {
+    let mut roles = defaults_with(kinds).into_iter().filter(|d| d.resource == "clusterroles");
     let found = roles.find(|d| d.object["metadata"]["name"] == name);
     found.and_then(|d| serde_json::from_value(d.object["rules"].clone()).ok()).unwrap_or_default()
 }
@@ -275,6 +279,8 @@ mod tests {
         assert_eq!(count("clusterroles"), TABLE.lines().filter(|l| l.starts_with("clusterrole ")).count());
         assert!(count("clusterroles") > 60 && count("clusterrolebindings") > 45);
         assert_eq!((count("roles"), count("rolebindings")), (7, 7));
+        let role_rules =
+            |name: &str| role_rules(name, OptionalKinds { pod_groups: true, ..OptionalKinds::default() });
         let admin = role_rules("admin");
         let (edit, view) = (role_rules("edit"), role_rules("view"));
         assert!(admin.len() > edit.len() && edit.len() > view.len() && !view.is_empty());
@@ -299,7 +305,7 @@ mod tests {
     #[test]
     fn only_a_server_with_device_taint_rules_lets_controllers_read_them() {
         let rules = |device_taint_rules| {
-            let defaults = defaults_with(OptionalKinds { pod_groups: false, device_taint_rules });
+            let defaults = defaults_with(OptionalKinds { device_taint_rules, ..OptionalKinds::default() });
             let is_about = |d: &&Default| d.object.to_string().contains("devicetaintrules");
             let names = defaults.iter().filter(is_about).map(|d| d.object["metadata"]["name"].to_string());
             names.collect::<Vec<String>>()

@@ -360,6 +360,7 @@ impl Write<'_> {
     ) -> Result<Written, Status> {
         let entry = self.entry;
         entry.rules.record_requester(&mut object, self.user);
+        self.notes.warnings.extend(entry.strategy.drop_unserved(&mut object, None));
         entry.strategy.prepare_for_create(&mut object);
         if entry.rules.named_by_uid && meta::text(&object, "name").is_empty() {
             meta::set(&mut object, "name", apimachinery::names::uid());
@@ -726,6 +727,9 @@ impl Write<'_> {
             entry.strategy.defaults(&mut new);
         }
         let now = || self.registry.clock.now_rfc3339();
+        if self.subresource.is_empty() {
+            self.notes.warnings.extend(entry.strategy.drop_unserved(&mut new, Some(old)));
+        }
         entry.strategy.prepare_for_update(self.subresource, &mut new, old, &now);
         let Findings { mut errors, warnings } = entry.strategy.validate_update(self.subresource, &new, old);
         if self.subresource.is_empty() {

@@ -140,6 +140,10 @@ impl Resource for BuiltIn {
         self.rules.stamp(new, old, now);
     }
 
+    fn drop_unserved(&self, new: &mut Value, old: Option<&Value>) -> Vec<String> {
+        self.rules.drop_unserved_sources(new, old, self.features)
+    }
+
     fn validate(&self, object: &Value) -> Errors {
         let of_features = (self.rules.validate_features)(object, None, self.features);
         [of_features, self.rules.validate(object)].concat()
@@ -213,12 +217,17 @@ fn on_by_default(version: &str) -> bool {
     !version.contains("alpha") && !version.contains("beta")
 }
 
-/// The built-in resources. `enabled` overrides the default for `group/version`.
+/// `enabled` overrides the default for `group/version/resource` or, failing that, for `group/version`.
+pub fn is_served(enabled: &dyn Fn(&str) -> Option<bool>, group: &str, version: &str, resource: &str) -> bool {
+    enabled(&format!("{group}/{version}/{resource}"))
+        .or_else(|| enabled(&api_version(group, version)))
+        .unwrap_or_else(|| on_by_default(version))
+}
+
+/// The built-in resources for which [`is_served`] holds.
 pub fn table(cache: &Cache, enabled: &dyn Fn(&str) -> Option<bool>, group_features: Features) -> Table {
     let mut table = Table::default();
-    let served = |info: &ResourceInfo| {
-        enabled(&api_version(info.group, info.version)).unwrap_or_else(|| on_by_default(info.version))
-    };
+    let served = |info: &ResourceInfo| is_served(enabled, info.group, info.version, info.resource);
     let has_groups = resources::all().iter().any(|info| info.resource == "podgroups" && served(info));
     for info in resources::all().iter().filter(|info| served(info)) {
         table.insert(Arc::new(from_info(info, cache, group_features, has_groups)));

@@ -100,6 +100,10 @@ pub trait Resource: Send + Sync + 'static {
     fn prepare_for_create(&self, object: &mut Value);
     /// Restores the fields that an update of the main resource or `subresource` cannot change, and updates the generation.
     fn prepare_for_update(&self, subresource: &str, new: &mut Value, old: &Value, now: &dyn Fn() -> String);
+    /// Drops what needs an API that is not served, and returns warnings for the client. `old` is absent on create.
+    fn drop_unserved(&self, _new: &mut Value, _old: Option<&Value>) -> Vec<String> {
+        Vec::new()
+    }
     fn validate(&self, object: &Value) -> Errors;
     fn validate_update(&self, subresource: &str, new: &Value, old: &Value) -> Findings;
     /// Warnings for the client, sent as Warning headers. `old` is absent on create.

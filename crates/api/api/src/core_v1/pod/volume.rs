@@ -2,6 +2,7 @@
 
 use serde_json::Value;
 
+use crate::certificates_v1::{pod_request, trust_bundle};
 use crate::check::{self, Errors, Report};
 use crate::core_v1::persistent_volume;
 use crate::meta;
@@ -554,18 +555,7 @@ fn projected(errors: &mut Errors, source: &Value, path: &Path<'_>) {
         if let Some(part) = one.get("clusterTrustBundle").filter(|p| !p.is_null()) {
             count += 1;
             let at = from.child("clusterTrustBundle");
-            match (part.has("name"), part.has("signerName")) {
-                (true, true) => {
-                    errors.invalid(&at, part.clone(), "only one of name and signerName may be used");
-                }
-                (false, false) => errors.required(&at, "either name or signerName must be specified"),
-                (true, false) if part.has("labelSelector") => errors.invalid(
-                    &at.child("labelSelector"),
-                    part.at("labelSelector").clone(),
-                    "labelSelector must be unset if name is specified",
-                ),
-                _ => meta::label_selector(errors, part.at("labelSelector"), &at.child("labelSelector")),
-            }
+            trust_bundle::projection(errors, part, &at);
             require(errors, part, &["path"], &at);
             local_path(errors, part.text("path"), &at.child("path"));
             conflict(errors, &mut taken, part.text("path"), part.text("path"), path);
@@ -573,11 +563,7 @@ fn projected(errors: &mut Errors, source: &Value, path: &Path<'_>) {
         if let Some(part) = one.get("podCertificate").filter(|p| !p.is_null()) {
             count += 1;
             let at = from.child("podCertificate");
-            errors.one_of(
-                &at.child("keyType"),
-                part.text("keyType"),
-                &["RSA3072", "RSA4096", "ECDSAP256", "ECDSAP384", "ECDSAP521", "ED25519"],
-            );
+            pod_request::projection(errors, part, &at);
             let names = ["credentialBundlePath", "keyPath", "certificateChainPath"];
             if names.iter().all(|n| part.text(n).is_empty()) {
                 errors.required(
