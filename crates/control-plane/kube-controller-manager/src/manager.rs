@@ -73,6 +73,8 @@ const CONTROLLERS: &[(&str, Start)] = controllers! {
     "certificatesigningrequest-signing-controller" => crate::certificates::signing::run,
     "certificatesigningrequest-approving-controller" => crate::certificates::approving::run,
     "certificatesigningrequest-cleaner-controller" => crate::certificates::cleaner::run,
+    "podcertificaterequest-cleaner-controller" => crate::certificates::pod_request_cleaner::run,
+    "kube-apiserver-serving-clustertrustbundle-publisher-controller" => crate::certificates::trust_bundle_publisher::run,
     "bootstrap-signer-controller" => crate::bootstrap_tokens::run_signer,
     "token-cleaner-controller" => crate::bootstrap_tokens::run_cleaner,
 };
@@ -176,6 +178,10 @@ fn service_account(controller: &'static str) -> &'static str {
         "certificatesigningrequest-signing-controller"
         | "certificatesigningrequest-approving-controller"
         | "certificatesigningrequest-cleaner-controller" => "certificate-controller",
+        "podcertificaterequest-cleaner-controller" => "podcertificaterequestcleaner",
+        "kube-apiserver-serving-clustertrustbundle-publisher-controller" => {
+            "kube-apiserver-serving-clustertrustbundle-publisher"
+        }
         "bootstrap-signer-controller" => "bootstrap-signer",
         "token-cleaner-controller" => "token-cleaner",
         same => same,

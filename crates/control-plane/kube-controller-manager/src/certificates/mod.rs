@@ -1,11 +1,13 @@
-//! CertificateSigningRequests: automatic approval, signing and cleanup.
+//! CertificateSigningRequests: automatic approval, signing and cleanup. Also the controllers of the group's other kinds.
 
 pub(crate) mod approving;
 pub(crate) mod authority;
 pub(crate) mod cleaner;
+pub(crate) mod pod_request_cleaner;
 mod request;
 pub(crate) mod signers;
 pub(crate) mod signing;
+pub(crate) mod trust_bundle_publisher;
 
 use std::time::Duration;
 
