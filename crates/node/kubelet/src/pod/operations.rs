@@ -702,7 +702,7 @@ impl PodContext {
         for volume in spec::spec(&self.pod).volumes.iter().flatten().filter(|v| v.image.is_some()) {
             volumes::image::release(&self.deps.volumes, &self.handle.uid, &volume.name).await;
         }
-        self.deps.volumes.objects.release(&self.handle.uid);
+        self.deps.volumes.release(&self.handle.uid);
         self.deps.node.changed.notify_one();
         self.deps.resources.cgroups.remove_pod(&self.pod);
         // An evicted pod stays in the API for days, and its layers and logs may be what fills the disk.

@@ -9,6 +9,8 @@ use super::csi::Csi;
 use super::local_path::trash::Trash;
 use super::mounter::Mounter;
 use super::objects::Objects;
+use super::pod_certificates::PodCertificates;
+use super::trust_bundles::TrustBundles;
 use super::usage::Usages;
 use crate::metrics::Metrics;
 use crate::model::node::NodeState;
@@ -32,7 +34,18 @@ pub struct Dependencies {
     pub images: Arc<Images>,
     pub csi: Arc<Csi>,
     pub objects: Objects,
+    pub trust_bundles: TrustBundles,
+    pub pod_certificates: PodCertificates,
     pub usages: Usages,
     pub sole_users: SoleUsers,
     pub trash: Arc<Trash>,
+}
+
+impl Dependencies {
+    /// Stops watching and renewing what the pod's volumes project.
+    pub fn release(&self, uid: &str) {
+        self.objects.release(uid);
+        self.trust_bundles.release(&self.client, uid);
+        self.pod_certificates.release(uid);
+    }
 }

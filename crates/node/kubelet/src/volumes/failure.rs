@@ -1,6 +1,8 @@
 //! Volume setup failures and their `FailedMount` events.
 
-use super::{csi, empty_dir, host_path, image, iscsi, local, local_path, nfs, objects};
+use super::{
+    csi, empty_dir, host_path, image, iscsi, local, local_path, nfs, objects, pod_certificates, trust_bundles,
+};
 use crate::model::env;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -16,8 +18,6 @@ pub enum Step {
 pub enum SetupError {
     #[error("this kind of {0} is not supported by this kubelet")]
     UnsupportedType(&'static str),
-    #[error("projected {0} is not supported by this kubelet")]
-    UnsupportedProjection(&'static str),
     #[error("gitRepo volumes are not supported; clone into an emptyDir from an init container")]
     GitRepo,
     #[error("this kind of persistent volume cannot be used as a block device")]
@@ -44,6 +44,10 @@ pub enum SetupError {
     DownwardApi(#[from] env::Error),
     #[error(transparent)]
     Object(#[from] objects::Error),
+    #[error(transparent)]
+    TrustBundle(#[from] trust_bundles::Error),
+    #[error(transparent)]
+    PodCertificate(#[from] pod_certificates::Error),
     #[error(transparent)]
     Token(#[from] csi::tokens::Error),
     #[error(transparent)]

@@ -21,6 +21,7 @@ pub mod nested;
 pub mod nfs;
 pub mod objects;
 pub mod ownership;
+pub mod pod_certificates;
 pub(crate) mod project_quota;
 mod projected;
 mod setup;
@@ -28,6 +29,7 @@ pub mod subpath;
 #[cfg(test)]
 pub(crate) mod sync_tests;
 pub mod teardown;
+pub mod trust_bundles;
 mod types;
 pub mod usage;
 

@@ -52,11 +52,25 @@ pub enum Error {
 
 pub type Data = BTreeMap<String, Vec<u8>>;
 type Key = (Kind, String, String);
-type Users = Arc<Mutex<HashMap<String, Weak<PodHandle>>>>;
+pub(super) type Users = Arc<Mutex<HashMap<String, Weak<PodHandle>>>>;
 
-struct Watched {
-    informer: RawInformer,
-    users: Users,
+pub(super) struct Watched {
+    pub informer: RawInformer,
+    pub users: Users,
+}
+
+impl Watched {
+    /// Wakes the users at each change that the informer sees.
+    pub fn new(informer: RawInformer) -> Watched {
+        let users: Users = Arc::default();
+        let subscribers = users.clone();
+        informer.subscribe(move |_| {
+            for user in subscribers.lock().values().filter_map(Weak::upgrade) {
+                user.objects_changed();
+            }
+        });
+        Watched { informer, users }
+    }
 }
 
 pub struct Objects {
@@ -65,7 +79,7 @@ pub struct Objects {
 }
 
 /// The longest to wait for an object's first listing.
-const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl Objects {
     pub fn new(client: Client) -> Objects {
@@ -83,15 +97,7 @@ impl Objects {
         let mut watched = self.watched.lock();
         let key = (kind, namespace.to_owned(), name.to_owned());
         let entry = watched.entry(key).or_insert_with(|| {
-            let informer = self.client.raw_informer(kind.resource(), Self::selection(namespace, name));
-            let users: Users = Arc::default();
-            let subscribers = users.clone();
-            informer.subscribe(move |_| {
-                for user in subscribers.lock().values().filter_map(Weak::upgrade) {
-                    user.objects_changed();
-                }
-            });
-            Watched { informer, users }
+            Watched::new(self.client.raw_informer(kind.resource(), Self::selection(namespace, name)))
         });
         entry.users.lock().insert(pod.uid.clone(), Arc::downgrade(pod));
         entry.informer.clone()

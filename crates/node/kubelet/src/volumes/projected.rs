@@ -1,4 +1,5 @@
-//! Volumes whose files the kubelet writes: config maps, secrets, the downward API, and projections of these and of tokens.
+//! Volumes whose files the kubelet writes: config maps, secrets, the downward API, and projections of these, of tokens
+//! and of certificates.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -175,7 +176,7 @@ impl Setup<'_> {
     ) -> Result<Payload, SetupError> {
         let mut payload = Payload::new();
         let mode = source.default_mode.unwrap_or(DEFAULT_MODE);
-        for part in source.sources.iter().flatten() {
+        for (index, part) in source.sources.iter().flatten().enumerate() {
             if let Some(s) = &part.config_map {
                 self.object(Kind::ConfigMap, &s.name, s.items.as_deref(), mode, s.optional, &mut payload)
                     .await?;
@@ -188,16 +189,26 @@ impl Setup<'_> {
                 let text = self
                     .token(volume, &s.path, s.audience.as_deref().unwrap_or_default(), s.expiration_seconds)
                     .await?;
-                let owner = common_user(self.pod);
-                let mode = if owner.is_some() || self.fs_group().is_some() { 0o600 } else { mode as u32 };
-                payload.insert(s.path.clone(), File { data: text.into_bytes(), mode, owner });
-            } else if part.cluster_trust_bundle.is_some() {
-                return Err(SetupError::UnsupportedProjection("clusterTrustBundle"));
-            } else if part.pod_certificate.is_some() {
-                return Err(SetupError::UnsupportedProjection("podCertificate"));
+                payload.insert(s.path.clone(), self.private_file(text, mode));
+            } else if let Some(s) = &part.cluster_trust_bundle {
+                let text = self.deps.trust_bundles.anchors(&self.deps.client, self.handle, s).await?;
+                payload.insert(s.path.clone(), self.private_file(text, mode));
+            } else if let Some(s) = &part.pod_certificate {
+                let credential =
+                    self.deps.pod_certificates.get(self.deps, self.handle, self.pod, volume, index).await?;
+                for (path, text) in credential.files(s) {
+                    payload.insert(path, self.private_file(text, mode));
+                }
             }
         }
         Ok(payload)
+    }
+
+    /// A file that only the pod's user and group can read, if the pod names one of them.
+    fn private_file(&self, text: String, default_mode: i32) -> File {
+        let owner = common_user(self.pod);
+        let mode = if owner.is_some() || self.fs_group().is_some() { 0o600 } else { default_mode as u32 };
+        File { data: text.into_bytes(), mode, owner }
     }
 
     async fn token(

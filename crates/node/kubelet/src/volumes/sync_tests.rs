@@ -178,6 +178,8 @@ impl Node {
             pods,
             runtime: Arc::default(),
             usages: Default::default(),
+            trust_bundles: Default::default(),
+            pod_certificates: Default::default(),
             sole_users: Default::default(),
             trash: Arc::new(Trash::new(root.path().join("volumes"), Default::default())),
             paths,
