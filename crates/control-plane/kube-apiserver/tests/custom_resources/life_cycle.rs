@@ -1,5 +1,7 @@
 //! The names and conditions of CRDs.
 
+use storage::{Change, Expect, Store, WriteRequest};
+
 use super::common::{cluster_on, code, engine};
 use super::*;
 
@@ -112,4 +114,28 @@ async fn missing_replicas_do_not_pass_for_zero() {
     assert_eq!(code(scale(json!({})).await.unwrap_err()).0, 400);
     scale(json!({"spec": {"replicas": 0}})).await.unwrap();
     assert_eq!(things.get("a").await.unwrap().data["spec"]["size"], 0);
+}
+
+#[tokio::test]
+async fn a_definition_from_before_pruning_keeps_the_fields_that_its_schema_omits() {
+    let data = tempfile::tempdir().unwrap();
+    let store = engine(&data);
+    let mut old = definition(GROUP, "things", "Thing");
+    old["metadata"]["uid"] = "u".into();
+    old["spec"]["preserveUnknownFields"] = true.into();
+    old["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["spec"] = json!({"type": "object"});
+    let stored = WriteRequest {
+        key: format!("/registry/apiextensions.k8s.io/customresourcedefinitions/{THINGS}").into(),
+        expect: Expect::Absent,
+        change: Change::Put { value: old.to_string().into(), lease: 0 },
+    };
+    Store::write(&store, stored).await.unwrap();
+    let cluster = cluster_on(store, |_| {}).await;
+    until_reason(&cluster, THINGS, "Violations").await;
+
+    let things = things(&cluster, "v1");
+    things.create(&PostParams::default(), &thing("v1", "a", json!({"spec": {"size": 1}}))).await.unwrap();
+    let patched =
+        things.patch("a", &PatchParams::default(), &Patch::Merge(json!({"extra": 2}))).await.unwrap();
+    assert_eq!(patched.data, json!({"spec": {"size": 1}, "extra": 2}));
 }

@@ -45,7 +45,13 @@ impl Schemas {
 
     pub fn versions(&self) -> &[Version] {
         self.versions.get_or_init(|| {
-            let spec = self.spec();
+            let mut spec = self.spec();
+            if spec["preserveUnknownFields"] == true {
+                for version in spec["versions"].as_array_mut().into_iter().flatten() {
+                    preserve_unknown_fields(&mut version["schema"]["openAPIV3Schema"]);
+                }
+            }
+
             let group = spec["group"].as_str().unwrap_or_default();
             let version = |version: &Value| {
                 let open_api = &version["schema"]["openAPIV3Schema"];
@@ -80,6 +86,21 @@ impl Schemas {
             validator: Validator::new(&open_api),
             status_validator: status.map(Validator::new),
             rules: CelRules::new(&open_api),
+        }
+    }
+}
+
+/// Turns pruning off at every level, for a CRD from `v1beta1`, whose schema may describe only some of the fields.
+fn preserve_unknown_fields(schema: &mut Value) {
+    let Some(keywords) = schema.as_object_mut() else { return };
+    keywords.insert("x-kubernetes-preserve-unknown-fields".to_owned(), true.into());
+    for (keyword, value) in keywords {
+        match (keyword.as_str(), value) {
+            ("properties", Value::Object(properties)) => {
+                properties.values_mut().for_each(preserve_unknown_fields)
+            }
+            ("items" | "additionalProperties", nested) => preserve_unknown_fields(nested),
+            _ => {}
         }
     }
 }
