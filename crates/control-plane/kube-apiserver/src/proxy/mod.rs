@@ -3,6 +3,7 @@
 pub mod dial;
 pub mod headers;
 mod rewrite;
+mod spdy_command;
 mod target;
 
 use std::sync::Arc;
@@ -356,19 +357,32 @@ pub async fn splice(
     let client = call.upgrade.take().ok_or_else(upgrade_required)?;
     let backend = hyper::upgrade::on(&mut answer);
     let ending = call.session_end(registry.ending.clone());
+    let shutdown = registry.ending.clone();
+    let is_spdy_command = spdy_command::is_negotiated(answer.headers());
+
     tasks.spawn(async move {
-        let joined = async {
-            let (client, backend) = tokio::try_join!(client, backend)?;
-            transport::relay::relay(TokioIo::new(client), TokioIo::new(backend)).await;
-            Ok::<_, hyper::Error>(())
+        let mut ending = std::pin::pin!(ending);
+        let upgraded = tokio::select! {
+            () = &mut ending => return,
+            upgraded = futures::future::try_join(client, backend) => upgraded,
         };
+        let (client, backend) = match upgraded {
+            Ok((client, backend)) => (TokioIo::new(client), TokioIo::new(backend)),
+            Err(error) => {
+                tracing::debug!(%error, "upgrade failed");
+                return;
+            }
+        };
+
+        if is_spdy_command {
+            return spdy_command::run(client, backend, ending, &shutdown).await;
+        }
         tokio::select! {
             () = ending => {}
-            result = joined => if let Err(error) = result {
-                tracing::debug!(%error, "upgrade failed");
-            }
+            () = transport::relay::relay(client, backend) => {}
         }
     });
+
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     *response.headers_mut() = answer.headers().clone();
