@@ -5,28 +5,30 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use netwatch::local_peer::LocalPeer;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncWrite, Join};
 use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 
-/// A connection that refuses writes once the runtime has closed its end.
+pub async fn connect(address: &str) -> io::Result<Join<OwnedReadHalf, RuntimeInput>> {
+    let stream = TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    let peer = LocalPeer::of(stream.local_addr()?, stream.peer_addr()?).inspect_err(log_unknown_state).ok();
+
+    let (output, input) = stream.into_split();
+    Ok(tokio::io::join(output, RuntimeInput { stream: input, peer }))
+}
+
+/// The sending half of the connection, which refuses writes once the runtime has closed its end.
 ///
 /// A runtime closes its socket as soon as the command ends, with megabytes of output still queued if the client is slow.
 /// One more ping or keystroke would make the kernel discard them. The FIN waits behind that output, so only the state
 /// of the runtime's socket shows the close in time.
-pub struct RuntimeConnection {
-    stream: TcpStream,
+pub struct RuntimeInput {
+    stream: OwnedWriteHalf,
     peer: Option<LocalPeer>,
 }
 
-impl RuntimeConnection {
-    pub async fn connect(address: &str) -> io::Result<RuntimeConnection> {
-        let stream = TcpStream::connect(address).await?;
-        stream.set_nodelay(true)?;
-
-        let peer = LocalPeer::of(stream.local_addr()?, stream.peer_addr()?);
-        Ok(RuntimeConnection { stream, peer: peer.inspect_err(log_unknown_state).ok() })
-    }
-
+impl RuntimeInput {
     fn is_closing(&mut self) -> bool {
         let Some(peer) = &mut self.peer else { return false };
         peer.is_closing().unwrap_or_else(|error| {
@@ -41,17 +43,7 @@ fn log_unknown_state(error: &io::Error) {
     tracing::debug!(%error, "cannot read the state of the runtime's streaming socket");
 }
 
-impl AsyncRead for RuntimeConnection {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
-    }
-}
-
-impl AsyncWrite for RuntimeConnection {
+impl AsyncWrite for RuntimeInput {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.is_closing() {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
@@ -59,8 +51,9 @@ impl AsyncWrite for RuntimeConnection {
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // A TCP stream has no buffer of its own.
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -78,7 +71,7 @@ mod tests {
     async fn input_after_the_runtime_has_closed_costs_no_output() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let mut connection = RuntimeConnection::connect(&address).await.unwrap();
+        let mut connection = connect(&address).await.unwrap();
         let (mut runtime, _) = listener.accept().await.unwrap();
         connection.write_u8(1).await.unwrap();
         runtime.read_u8().await.unwrap();

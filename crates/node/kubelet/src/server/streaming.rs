@@ -17,7 +17,7 @@ use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, frame::coding::
 use transport::relay::{BACKEND_DRAIN_TIMEOUT, CLIENT_DRAIN_TIMEOUT, drain_and_close, relay};
 
 use super::idle::IdleLimited;
-use super::runtime_connection::RuntimeConnection;
+use super::runtime_connection;
 use super::spdy::{self, Event};
 use super::{Body, Dependencies, full, text};
 
@@ -122,7 +122,7 @@ async fn open(deps: &Dependencies, url: &str, headers: HeaderMap) -> Result<Answ
     let uri: http::Uri = url.parse().map_err(|e| format!("{url}: {e}"))?;
     let authority = uri.authority().ok_or("the runtime's URL has no host")?.clone();
     let tcp =
-        RuntimeConnection::connect(authority.as_str()).await.map_err(|e| format!("{authority}: {e}"))?;
+        runtime_connection::connect(authority.as_str()).await.map_err(|e| format!("{authority}: {e}"))?;
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(tcp)).await.map_err(|e| e.to_string())?;
     let stop = deps.tasks.shutdown.clone();
