@@ -63,10 +63,11 @@ impl Relay {
     }
 }
 
-async fn forward(mut client: TcpStream, address: SocketAddr) -> io::Result<()> {
-    let mut server = TcpStream::connect(address).await?;
+async fn forward(client: TcpStream, address: SocketAddr) -> io::Result<()> {
+    let server = TcpStream::connect(address).await?;
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
 
-    tokio::io::copy_bidirectional(&mut client, &mut server).await.map(drop)
+    transport::relay::relay_tcp(client, server).await;
+    Ok(())
 }

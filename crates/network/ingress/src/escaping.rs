@@ -6,10 +6,12 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes};
 use memchr::{memchr, memchr3};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Enough of a line to tell what it says about the body.
@@ -103,14 +105,15 @@ impl Scanner {
 
 /// A client's connection.
 pub struct Escaping<S> {
-    stream: S,
+    /// Shared with the connection's task, which drains it once hyper has dropped its reference.
+    stream: Arc<Mutex<S>>,
     scanner: Scanner,
     /// Read and escaped, but not yet taken.
     unread: Bytes,
 }
 
 impl<S> Escaping<S> {
-    pub fn new(stream: S) -> Escaping<S> {
+    pub fn new(stream: Arc<Mutex<S>>) -> Escaping<S> {
         Escaping { stream, scanner: Scanner::default(), unread: Bytes::new() }
     }
 }
@@ -123,7 +126,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
     ) -> Poll<io::Result<()>> {
         if self.unread.is_empty() {
             let before = buffer.filled().len();
-            ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
+            ready!(Pin::new(&mut *self.stream.lock()).poll_read(context, buffer))?;
             let Some(changed) = self.scanner.scan(&buffer.filled()[before..]) else {
                 return Poll::Ready(Ok(()));
             };
@@ -138,32 +141,28 @@ impl<S: AsyncRead + Unpin> AsyncRead for Escaping<S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Escaping<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.stream.lock()).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, parts)
+        Pin::new(&mut *self.stream.lock()).poll_write_vectored(context, parts)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        self.stream.lock().is_write_vectored()
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.stream.lock()).poll_flush(context)
     }
 
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.stream.lock()).poll_shutdown(context)
     }
 }
 

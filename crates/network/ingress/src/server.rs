@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::StartHandshake;
 use tokio_util::sync::CancellationToken;
+use transport::relay::drain_and_close;
 
 use crate::client_certificates::Presented;
 use crate::connections::{Activity, Counted};
@@ -36,6 +37,9 @@ const QUIET: Duration = Duration::from_secs(60);
 const DRAIN: Duration = Duration::from_secs(60);
 /// How long a connection stays open for a last request on shutdown. To close it at once would fail one that is on its way.
 const LINGER: Duration = Duration::from_secs(5);
+/// How long a client may go on sending after the last response. Closing earlier resets the connection, and a client that
+/// reads only after its upload would never see why it was refused.
+const REFUSED_UPLOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Listens on all addresses, of both families where the machine has them.
 pub async fn bind(port: u16) -> io::Result<TcpListener> {
@@ -176,6 +180,11 @@ fn original_destination(stream: &TcpStream, client: IpAddr) -> Option<SocketAddr
     original.ok()?.as_socket()
 }
 
+/// Whether hyper ended the connection with a response of its own, such as 431.
+fn is_refusal(error: &(dyn std::error::Error + 'static)) -> bool {
+    error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_parse)
+}
+
 pub async fn requests<S>(
     stream: S,
     entry: Arc<Entry>,
@@ -206,11 +215,20 @@ pub async fn requests<S>(
             Ok::<_, std::convert::Infallible>(response.map(|body| Counted::new(body, under_way)))
         }
     });
-    let serving = builder.serve_connection_with_upgrades(TokioIo::new(Escaping::new(stream)), service);
-    tokio::pin!(serving);
+
+    let stream = Arc::new(parking_lot::Mutex::new(stream));
+    let io = TokioIo::new(Escaping::new(stream.clone()));
+    let mut serving = Box::pin(builder.serve_connection_with_upgrades(io, service));
     tokio::select! {
         biased;
-        _ = serving.as_mut() => return,
+        needs_drain = async { serving.as_mut().await.err().is_none_or(|error| is_refusal(&*error)) } => {
+            drop(serving);
+            // The stream is still shared if the connection was upgraded.
+            if needs_drain && let Some(stream) = Arc::into_inner(stream) {
+                shutdown.run_until_cancelled(drain_and_close(stream.into_inner(), REFUSED_UPLOAD_TIMEOUT)).await;
+            }
+            return;
+        }
         () = async { shutdown.cancelled().await; tokio::time::sleep(LINGER).await } => {}
         // hyper times only the headers of HTTP/1, and only once it knows that this is the protocol.
         () = activity.idle() => if !activity.had_requests() {

@@ -1,9 +1,11 @@
 //! Connections that are passed on as they are: those of TCPRoutes, TLSRoutes and `ssl-passthrough`.
 
 use std::io;
+use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy_bidirectional};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use transport::relay::relay_tcp;
 
 use crate::backend::{Backend, Choice};
 use crate::backend_tls::BackendTls;
@@ -16,7 +18,7 @@ const QUIET: Duration = Duration::from_secs(60);
 /// Joins `client` to an endpoint of `backend`, which first gets what was `read` of the client already.
 pub async fn splice(
     proxy: &Proxy,
-    mut client: impl AsyncRead + AsyncWrite + Unpin,
+    client: impl AsyncRead + AsyncWrite + AsRawFd,
     read: &[u8],
     backend: &Backend,
     tls: Option<&BackendTls>,
@@ -27,11 +29,13 @@ pub async fn splice(
         let Ok(mut endpoint) = proxy.pool.connect(address, CONNECT_WITHIN).await else { continue };
         transport::socket::tune(&endpoint, QUIET);
         if let Some(tls) = tls {
-            let mut endpoint = tokio::time::timeout(HANDSHAKE_WITHIN, tls.connect(endpoint, None)).await??;
-            return copy_bidirectional(&mut client, &mut endpoint).await.map(drop);
+            let endpoint = tokio::time::timeout(HANDSHAKE_WITHIN, tls.connect(endpoint, None)).await??;
+            relay_tcp(client, endpoint).await;
+        } else {
+            endpoint.write_all(read).await?;
+            relay_tcp(client, endpoint).await;
         }
-        endpoint.write_all(read).await?;
-        return copy_bidirectional(&mut client, &mut endpoint).await.map(drop);
+        return Ok(());
     }
     Err(io::ErrorKind::HostUnreachable.into())
 }

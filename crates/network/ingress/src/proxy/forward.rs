@@ -228,8 +228,7 @@ fn incoming(
         pool.tasks.spawn(async move {
             let _slot = slot;
             if let (Ok(client), Ok(server)) = tokio::join!(client, server) {
-                let (mut client, mut server) = (TokioIo::new(client), TokioIo::new(server));
-                let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+                transport::relay::relay(TokioIo::new(client), TokioIo::new(server)).await;
             }
         });
     } else if switched || has_other_coding(response.headers()) {

@@ -220,6 +220,22 @@ async fn ssl_passthrough_leaves_tls_to_the_backend_unless_that_gets_around_a_res
 }
 
 #[tokio::test]
+async fn a_client_that_reads_only_after_its_upload_sees_the_refusal() {
+    const LENGTH: usize = 32 << 20;
+    let (running, api) = with_backend().await;
+    running.annotate(&api, &[("proxy-body-size", "1k")]);
+
+    let mut stream = tokio::net::TcpStream::connect(running.http).await.unwrap();
+    let head = format!("POST / HTTP/1.1\r\nHost: a.test\r\nContent-Length: {LENGTH}\r\n\r\n");
+    stream.write_all(head.as_bytes()).await.unwrap();
+    stream.write_all(&vec![0; LENGTH]).await.unwrap();
+
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    assert_eq!(status(&response), "413");
+}
+
+#[tokio::test]
 async fn proxy_body_size_refuses_longer_bodies_however_they_are_framed() {
     let (running, api) = with_backend().await;
     for (limit, length, want) in [
