@@ -231,4 +231,12 @@ mod tests {
             assert_eq!(answer.is_ok(), is_reached, "{answer:?}");
         }
     }
+
+    #[tokio::test]
+    async fn only_trusted_server_certificates_are_accepted() {
+        tls_cases::check(async |server| {
+            let _ = super::cluster_info(&server.url(), Some(super::der(&server.bundle).unwrap())).await;
+        })
+        .await;
+    }
 }

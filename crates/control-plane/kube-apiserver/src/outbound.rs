@@ -294,4 +294,20 @@ mod tests {
             assert_eq!(calls, want, "{code}");
         }
     }
+
+    #[tokio::test]
+    async fn only_trusted_server_certificates_are_accepted() {
+        tls_cases::check(async |server| {
+let ca = tempfile::NamedTempFile::new().unwrap();
+std::fs::write(ca.path(), &server.bundle).unwrap();
+            let kubeconfig = serde_json::json!({"apiVersion": "v1", "kind": "Config", "current-context": "a",
+                "clusters": [{"name": "a", "cluster": {"server": server.url(), "certificate-authority": ca.path()}}],
+                "users": [{"name": "a", "user": {"token": "secret"}}],
+                "contexts": [{"name": "a", "context": {"cluster": "a", "user": "a"}}]});
+let file = tempfile::NamedTempFile::new().unwrap();
+std::fs::write(file.path(), kubeconfig.to_string()).unwrap();
+
+let _ = Service::from_kubeconfig(file.path()).await.unwrap().post(&Value::Null, TIMEOUT).await;
+}).await;
+    }
 }

@@ -442,4 +442,16 @@ mod tests {
         assert!(chosen(answer("x", &[]), &all, true).unwrap().is_empty());
         assert!(chosen(json!({"nodeNameToMetaVictims": null}), &all, false).unwrap().is_empty());
     }
+
+    #[tokio::test]
+    async fn only_trusted_server_certificates_are_accepted() {
+        tls_cases::check(async |server| {
+            let ca = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(ca.path(), &server.bundle).unwrap();
+            let config = json!({"urlPrefix": server.url(), "tlsConfig": {"caFile": ca.path()}});
+            let extender = Extender::connect(serde_json::from_value(config).unwrap()).await.unwrap();
+            let _ = extender.ask("filter", &Value::Null).await;
+        })
+        .await;
+    }
 }

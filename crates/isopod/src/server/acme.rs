@@ -126,4 +126,20 @@ mod tests {
         }
         assert!(config(&flags_of("--acme-email=")).unwrap().is_none());
     }
+
+    #[tokio::test]
+    async fn only_trusted_server_certificates_are_accepted() {
+        tls_cases::check(async |server| {
+            let ca = tempfile::NamedTempFile::new().unwrap();
+            std::fs::write(ca.path(), &server.bundle).unwrap();
+            let url = server.url();
+            let line = format!(
+                "--acme-email a@b.test --acme-directory {url} --acme-ca-file {}",
+                ca.path().display()
+            );
+            let config = config(&flags_of(&line)).unwrap().unwrap();
+            let _ = (config.send)(Request::get(url).body(Bytes::new()).unwrap()).await;
+        })
+        .await;
+    }
 }

@@ -123,3 +123,22 @@ fn is_for(certificate: &X509Certificate<'_>, wanted: &str) -> bool {
     let is_host = !host.contains(':') && host.parse::<IpAddr>().is_err();
     is_other || is_host && names(certificate).into_iter().any(|name| name == host || Some(name) == wildcard)
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_trusted_server_certificates_are_accepted() {
+        tls_cases::check(async |server| {
+            let trust = Trust::Bundle(server.bundle.clone().into_bytes());
+            let tls = BackendTls::new(trust, Some(tls_cases::SERVICE_NAME), &[], None).unwrap();
+            let mut stream = tls.connect(TcpStream::connect(server.address).await?, None).await?;
+            stream.write_all(b"GET / HTTP/1.0\r\n\r\n").await?;
+            stream.read_u8().await
+        })
+        .await;
+    }
+}

@@ -36,3 +36,18 @@ fn tls(flags: &S3Flags) -> Result<ClientConfig> {
             .map_err(|error| anyhow!("{error}. Install them, or set --etcd-s3-endpoint-ca")),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_trusted_server_certificates_are_accepted() {
+        tls_cases::check(async |server| {
+            let flags = S3Flags { authorities: Some(server.bundle.clone()), ..S3Flags::default() };
+            let request = http::Request::get(server.url()).body(outbound::Body::empty()).unwrap();
+            let _ = client(&flags, request.uri().clone()).unwrap().send(request).await;
+        })
+        .await;
+    }
+}

@@ -45,3 +45,27 @@ impl Transport {
         forward(&client, &service.url(""), request).await
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use base64::prelude::*;
+    use serde_json::json;
+
+    use super::*;
+    use crate::security::testing::FakeObjects;
+
+    #[tokio::test]
+    async fn only_trusted_server_certificates_are_accepted() {
+        let transport = Transport::new(None).unwrap();
+        tls_cases::check(async |server| {
+            let objects = FakeObjects::default();
+            let service = json!({"metadata": {"namespace": "a", "name": "hook"},
+                "spec": {"type": "ExternalName", "externalName": "127.0.0.1"}});
+            objects.put("", "services", service);
+            let spec = json!({"service": {"namespace": "a", "name": "hook", "port": server.address.port()},
+                "caBundle": BASE64_STANDARD.encode(&server.bundle)});
+            let _ = transport.send(&objects, &spec, Request::new(Body::Empty)).await;
+        })
+        .await;
+    }
+}

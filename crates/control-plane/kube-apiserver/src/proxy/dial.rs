@@ -123,3 +123,19 @@ pub(crate) async fn forward(
 pub(crate) fn unavailable(why: impl std::fmt::Display) -> Status {
     Status::service_unavailable(format!("error trying to reach service: {why}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_trusted_server_certificates_are_accepted() {
+        let dialer = Dialer::new(&KubeletClient::default()).unwrap();
+        tls_cases::check(async |server| {
+            dialer.trust(Some(server.bundle.as_bytes())).unwrap();
+            let kubelet = Target::new(true, "127.0.0.1", server.address.port());
+            let _ = dialer.send(&kubelet, true, Request::new(Body::Empty)).await;
+        })
+        .await;
+    }
+}

@@ -141,6 +141,8 @@ async fn exchange(
 mod tests {
     use std::sync::Arc;
 
+    use base64::prelude::*;
+
     use super::*;
     use crate::security::testing::FakeObjects;
     use serde_json::json;
@@ -170,5 +172,32 @@ mod tests {
         let missing = json!({"service": {"namespace": "a", "name": "none"}});
         let error = target(objects, &missing, timeout).unwrap_err().to_string();
         assert_eq!(error, r#"Post "https://none.a.svc:443/?timeout=5s": service "none" not found"#);
+    }
+
+    #[tokio::test]
+    async fn only_trusted_server_certificates_are_accepted() {
+        let client = Client::default();
+        tls_cases::check(async |server| {
+            let _ = post(&client, server, &server.bundle).await;
+        })
+        .await;
+    }
+
+    #[tokio::test]
+    async fn calls_share_a_connection_until_the_ca_bundle_changes() {
+        let client = Client::default();
+        let server = tls_cases::Server::trusted().await;
+        for _ in 0..10 {
+            post(&client, &server, &server.bundle).await.unwrap();
+        }
+        assert_eq!(server.connections(), 1);
+
+        let other = tls_cases::Server::trusted().await;
+        post(&client, &server, &other.bundle).await.unwrap_err();
+    }
+
+    async fn post(client: &Client, server: &tls_cases::Server, bundle: &str) -> Result<Value, PostError> {
+        let config = json!({"url": server.url(), "caBundle": BASE64_STANDARD.encode(bundle)});
+        client.post(&FakeObjects::default(), &config, &json!({}), Duration::from_secs(60)).await
     }
 }

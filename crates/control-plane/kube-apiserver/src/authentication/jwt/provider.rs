@@ -218,4 +218,12 @@ mod tests {
             assert_eq!(max_age(&headers).map(|a| a.as_secs()), want, "{value}");
         }
     }
+
+    #[tokio::test]
+    async fn only_trusted_server_certificates_are_accepted() {
+        tls_cases::check(async |server| {
+            let _ = Reach::new(&server.bundle).unwrap().fetch(&server.url(), None).await;
+        })
+        .await;
+    }
 }
