@@ -208,6 +208,7 @@ impl Authenticator for Chain {
             trust.token_user(&token).is_some()
                 || self.service_accounts.as_ref().is_some_and(|accounts| accounts.recognizes(&token))
                 || self.legacy_tokens.as_ref().is_some_and(|tokens| tokens.recognizes(&token))
+                || self.jwt.as_ref().is_some_and(|(issuers, _)| issuers.admits_claims(&token))
                 || self
                     .bootstrap_tokens
                     .as_ref()

@@ -135,6 +135,23 @@ impl Issuers {
         outcome.map(Some)
     }
 
+    /// Whether the configuration still admits the token of an open session: its issuer, its audience and the rules.
+    ///
+    /// This authenticates nobody. It ignores the expiry, and the signature too, because issuers routinely withdraw a key
+    /// once its tokens have expired.
+    pub fn admits_claims(&self, token: &str) -> bool {
+        let Some(from) = untrusted_issuer(token) else { return false };
+        let Some(issuer) = self.issuers.iter().find(|i| i.config.issuer.url == from) else { return false };
+        let claims =
+            Token::parse(token).ok().and_then(|token| serde_json::from_slice::<Claims>(&token.payload).ok());
+        let Some(claims) = claims else { return false };
+
+        let expiry = claims.get("exp").and_then(Value::as_f64).unwrap_or_default();
+        let last_valid = Timestamp::from_second(expiry as i64).unwrap_or(Timestamp::MAX);
+        check(&claims, &from, &issuer.config.issuer.audiences, last_valid).is_ok()
+            && mapping::user(&issuer.config, &issuer.compiled, &claims).is_ok()
+    }
+
     /// Waits until discovery has succeeded for all issuers; the error lists those that failed.
     async fn ready(&self, ready_timeout: Duration) -> anyhow::Result<()> {
         let all = async {
@@ -403,6 +420,37 @@ mod tests {
             ),
         ] {
             assert_eq!(of(claims.clone()), want.map_err(str::to_owned), "{claims}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_sessions_token_outlives_its_expiry_but_not_its_issuer_audience_or_rules() {
+        let server = tls_cases::Server::trusted().await;
+        let claims = json!({"iss": server.url(), "aud": "x", "sub": "ann", "exp": 1});
+        let [header, payload] =
+            [json!({"alg": "RS256"}), claims].map(|part| URL_SAFE_NO_PAD.encode(part.to_string()));
+        let token = format!("{header}.{payload}.AAAA");
+        let context = Context {
+            tasks: Tasks::new(Default::default(), Default::default()),
+            clock: Clock::from_fn(Timestamp::now),
+            families: Default::default(),
+            algorithms: Vec::new(),
+            own_issuers: Vec::new(),
+        };
+
+        for (path, audience, banned, want) in [
+            ("", "x", "bob", true),
+            ("/other", "x", "bob", false),
+            ("", "y", "bob", false),
+            ("", "x", "ann", false),
+        ] {
+            let config = json!({"jwt": [{
+                "issuer": {"url": server.url() + path, "audiences": [audience]},
+                "claimMappings": {"username": {"claim": "sub", "prefix": ""}},
+                "userValidationRules": [{"expression": format!("user.username != '{banned}'")}]}]});
+            let config: AuthenticationConfiguration = serde_json::from_value(config).unwrap();
+            let issuers = Issuers::start(&config, &context).unwrap();
+            assert_eq!(issuers.admits_claims(&token), want, "{path} {audience} {banned}");
         }
     }
 }

@@ -32,6 +32,11 @@ impl Reloading {
         Ok(Arc::new(Reloading { current: ArcSwap::from_pointee(issuers), context }))
     }
 
+    /// See [`Issuers::admits_claims`].
+    pub fn admits_claims(&self, token: &str) -> bool {
+        self.current.load().admits_claims(token)
+    }
+
     /// Builds the authenticators from a file that was already read, and reloads them when it changes.
     pub fn follow(
         path: PathBuf,
