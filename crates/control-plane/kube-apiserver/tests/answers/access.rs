@@ -45,7 +45,10 @@ const OTHER_PATHS: &[&str] = &[
 /// The service accounts of kube-system that the default roles are bound to.
 fn component_accounts() -> BTreeSet<&'static str> {
     let words = include_str!("../../src/bootstrap/rbac.txt").split_whitespace();
-    words.filter_map(|word| word.strip_prefix("sa:kube-system/")).collect()
+    // These have no role unless certificates.k8s.io/v1beta1 is served.
+    let unbound = ["kube-apiserver-serving-clustertrustbundle-publisher", "podcertificaterequestcleaner"];
+    let accounts = words.filter_map(|word| word.strip_prefix("sa:kube-system/"));
+    accounts.filter(|account| !unbound.contains(account)).collect()
 }
 
 /// The objects through which a node is related to others, in the order in which they can be created.
