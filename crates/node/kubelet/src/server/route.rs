@@ -196,6 +196,7 @@ mod tests {
             ("GET /attach/n/p/uid/c", "create proxy"),
             ("GET /portForward/n/p", "create proxy"),
             ("POST /run/n/p/c", "create proxy"),
+            ("POST /volumeCopies", "create proxy"),
             ("PUT /localVolumes/v", "update proxy"),
             ("DELETE /localVolumes/v", "delete proxy"),
             ("POST /checkpoint/n/p/c", "create checkpoint"),
@@ -246,5 +247,11 @@ mod tests {
         ] {
             assert!(!call(line).route.is_public(), "{line}");
         }
+    }
+
+    #[test]
+    fn volumes_are_copied_neither_for_readers_nor_on_the_read_only_port() {
+        assert!(matches!(call("GET /volumeCopies").route, Route::WrongMethod));
+        assert!(!call("POST /volumeCopies").route.is_public());
     }
 }

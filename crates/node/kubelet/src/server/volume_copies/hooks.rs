@@ -13,6 +13,8 @@ use crate::runtime::cri::Cri;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// One pod must not hold up the backups of all others for ever.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
+/// These would stop the node's whole file system, and with it the store and the copy that the post hook waits for.
+const FREEZERS: [&str; 2] = ["fsfreeze", "xfs_freeze"];
 
 #[derive(Clone, Copy)]
 pub enum Phase {
@@ -32,22 +34,36 @@ struct Hook {
 pub async fn run(cri: &Cri, pods: &[Arc<PodHandle>], phase: Phase) -> HookOutcome {
     let mut outcome = HookOutcome::default();
     for pod in pods {
-        let Some(hook) = pod.decode().and_then(|pod| Hook::of(&pod, phase)) else { continue };
+        let Some(object) = pod.decode() else { continue };
+        let Some(hook) = Hook::of(&object, phase) else { continue };
         let what = format!(
             "the {} hook of the pod {}",
             if matches!(phase, Phase::Pre) { "pre" } else { "post" },
             pod.name
         );
 
-        // That would stop the node's whole file system, and with it the copy that the post hook waits for.
-        if hook.command.iter().any(|word| word.contains("fsfreeze")) {
-            outcome.notes.push(format!("{what} was not run, because it calls fsfreeze"));
-        } else if let Err(why) = hook.run(cri, pod).await {
+        if hook.only_freezes() {
+            outcome.notes.push(format!("{what} was not run: freezing the pod takes the place of fsfreeze"));
+            continue;
+        }
+
+        let ended = match has_unusable_hook(&object) {
+            true => Err("fsfreeze would stop the node's whole disk; remove it from both hooks".to_owned()),
+            false => hook.run(cri, pod).await,
+        };
+        if let Err(why) = ended {
             let list = if hook.may_fail { &mut outcome.notes } else { &mut outcome.failures };
             list.push(format!("{what} failed: {why}"));
         }
     }
     outcome
+}
+
+/// Whether a hook of the pod freezes a file system among other work. Then neither hook may run: a pre hook could take a
+/// lock that only the post hook releases.
+fn has_unusable_hook(pod: &Pod) -> bool {
+    let mut hooks = [Phase::Pre, Phase::Post].into_iter().filter_map(|phase| Hook::of(pod, phase));
+    hooks.any(|hook| hook.freezes() && !hook.only_freezes())
 }
 
 impl Hook {
@@ -71,6 +87,24 @@ impl Hook {
             timeout: timeout.filter(|timeout| !timeout.is_zero()).unwrap_or(DEFAULT_TIMEOUT).min(TIMEOUT_MAX),
             may_fail: get(prefix, "on-error").is_some_and(|mode| mode == "Continue"),
         })
+    }
+
+    fn freezes(&self) -> bool {
+        self.command.iter().any(|word| FREEZERS.iter().any(|freezer| word.contains(freezer)))
+    }
+
+    /// Whether it freezes or thaws a file system, and does nothing that a backup could miss.
+    fn only_freezes(&self) -> bool {
+        let script = match &self.command[..] {
+            [_, option, script] if option.starts_with('-') && option.ends_with('c') => script.clone(),
+            words => words.join(" "),
+        };
+        let commands = script.split([';', '&', '|', '\n', '(', '`']);
+        let mut programs =
+            commands.filter_map(|command| command.split_whitespace().next()?.rsplit('/').next());
+        self.freezes()
+            && programs
+                .all(|program| FREEZERS.contains(&program) || ["sync", "sleep", "true"].contains(&program))
     }
 
     async fn run(&self, cri: &Cri, pod: &PodHandle) -> Result<(), String> {
@@ -119,5 +153,23 @@ mod tests {
 
         assert_eq!(Hook::of(&pod, Phase::Pre), hook("first", &["/bin/flush now"], 30, false));
         assert_eq!(Hook::of(&pod, Phase::Post), hook("db", &["sh", "-c", "a b"], 120, true));
+    }
+
+    #[test]
+    fn a_hook_with_fsfreeze_is_dispensable_only_if_it_does_nothing_else() {
+        for (command, is_dispensable, is_unusable) in [
+            (r#"["/sbin/fsfreeze", "--unfreeze", "/data"]"#, true, false),
+            (r#"["sh", "-c", "sync && xfs_freeze -u /data || true"]"#, true, false),
+            (r#"["sh", "-c", "fsfreeze -u /data; unlock-tables"]"#, false, true),
+            ("/scripts/fsfreeze.sh", false, true),
+            ("sync", false, false),
+        ] {
+            let pod = json!({"spec": {"containers": [{"name": "db"}]},
+                "metadata": {"annotations": {"post.hook.backup.velero.io/command": command}}});
+            let pod: Pod = serde_json::from_value(pod).unwrap();
+
+            assert_eq!(Hook::of(&pod, Phase::Post).unwrap().only_freezes(), is_dispensable, "{command}");
+            assert_eq!(has_unusable_hook(&pod), is_unusable, "{command}");
+        }
     }
 }
