@@ -28,6 +28,10 @@ fn main() -> ExitCode {
     if let Some(plugin) = cni_plugin() {
         return flannel::cni::main(&plugin);
     }
+    if kubelet::copy_worker::is_this_process() {
+        set_up(LevelFilter::WARN);
+        return kubelet::copy_worker::main().map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS);
+    }
     open_files::raise_limit();
     heap::begin_startup();
     panics::end_on_thread_panic();

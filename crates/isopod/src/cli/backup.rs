@@ -12,7 +12,7 @@ use backup::settings::Settings;
 use tokio::runtime::Handle;
 
 use crate::cli::local_cluster::Plan;
-use crate::cli::{arguments, rehearsal, tools};
+use crate::cli::{arguments, rehearsal};
 use crate::host::output::print_line;
 use crate::host::run_dir::{self, Record};
 use crate::host::unit;
@@ -165,15 +165,6 @@ impl backup::Server for ThisServer {
             }
         }
         Ok(settings)
-    }
-
-    fn export_images(&self) -> Result<Option<process::Command>> {
-        if Record::read(&self.flags.run_dir)?.is_none_or(|record| record.node.is_none()) {
-            return Ok(None);
-        }
-        let endpoint = tools::endpoint(&self.flags.run_dir)?;
-        Handle::current()
-            .block_on(crate::node::images::export_imported(Path::new(endpoint.trim_start_matches("unix://"))))
     }
 }
 

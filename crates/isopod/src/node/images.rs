@@ -10,9 +10,6 @@ use tokio::process::Command;
 use crate::host::process::find_program;
 use crate::settings::ServerFlags;
 
-/// The namespace in which the CRI keeps its images.
-const NAMESPACE: &str = "k8s.io";
-
 /// The runtime's socket as a path.
 pub fn socket(flags: &ServerFlags) -> PathBuf {
     match &flags.container_runtime_endpoint {
@@ -22,14 +19,10 @@ pub fn socket(flags: &ServerFlags) -> PathBuf {
 }
 
 fn ctr(socket: &Path) -> Result<Command> {
-    let Some(program) = find_program("ctr") else {
-        bail!("ctr is missing; it comes with containerd (apt-get install containerd)")
-    };
-    let mut command = Command::new(program);
-    command.arg("--address").arg(socket).arg("--namespace").arg(NAMESPACE);
-    if let Ok(snapshotter) = std::fs::read_to_string(socket.with_file_name("snapshotter")) {
-        command.env("CONTAINERD_SNAPSHOTTER", snapshotter);
+    if find_program("ctr").is_none() {
+        bail!("ctr is missing; it comes with containerd (apt-get install containerd)");
     }
+    let mut command = Command::from(kubelet::runtime::ctr::command(socket));
     command.kill_on_drop(true);
     Ok(command)
 }
@@ -84,37 +77,6 @@ pub async fn names(socket: &Path) -> Result<Vec<String>> {
     }
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     Ok(text.lines().filter(|name| !name.starts_with("sha256:")).map(str::to_owned).collect())
-}
-
-/// A command that prints an archive of the images that no registry has supplied; `None` without any.
-pub async fn export_imported(socket: &Path) -> Result<Option<std::process::Command>> {
-    let runtime = kubelet::cri::Cri::new(&socket.to_string_lossy());
-    if runtime.version().await?.runtime_name != "containerd" {
-        return Ok(None);
-    }
-
-    // A pull also records the image under its digest.
-    let mut names = Vec::new();
-    for image in runtime.list_images().await? {
-        let was_pulled = |name: &String| {
-            let repository = name.rsplit_once(':').map(|(repository, _)| repository);
-            image.repo_digests.iter().any(|digest| digest.split('@').next() == repository)
-        };
-        names.extend(
-            image
-                .repo_tags
-                .into_iter()
-                .filter(|name| !was_pulled(name) && !name.starts_with("isopod.local/pause:")),
-        );
-    }
-    if names.is_empty() {
-        return Ok(None);
-    }
-
-    names.sort();
-    let mut command = ctr(socket)?.into_std();
-    command.args(["images", "export", "-"]).args(names);
-    Ok(Some(command))
 }
 
 /// Removes one of an image's names.

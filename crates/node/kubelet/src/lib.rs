@@ -45,6 +45,7 @@ pub use plugins::grpc;
 pub use resources::{devices, dra, pod_resources};
 pub use runtime::images::normalize as full_image_name;
 pub use runtime::{cri, pod_logs};
+pub use volume_copy::worker as copy_worker;
 pub use volumes::in_memory::remove_from_disk as remove_secrets_from_disk;
 
 use crate::host::tasks::Tasks;

@@ -144,7 +144,8 @@ pub fn read_header(input: &mut impl Read) -> io::Result<Option<(Entry, Layout)>>
     };
     let size = header.entry_size()?;
     let layout = match record("GNU.sparse.realsize") {
-        Ok(length) => read_sparse_map(input, number(length).ok_or_else(|| damaged("a file's size"))?)?,
+        _ if kind != Kind::File && size > 0 => return Err(damaged("a file's size")),
+        Ok(length) => read_sparse_map(input, number(length).ok_or_else(|| damaged("a file's size"))?, size)?,
         Err(_) => Layout { length: size, extents: std::iter::once(0..size).collect() },
     };
 
@@ -162,6 +163,12 @@ pub fn read_header(input: &mut impl Read) -> io::Result<Option<(Entry, Layout)>>
         xattrs: xattrs.collect(),
     };
     Ok(Some((entry, layout)))
+}
+
+/// Reads the rest of the mark that ends an archive. If anything else follows, a header has been overwritten by zeros.
+pub fn read_end(input: &mut impl Read) -> io::Result<()> {
+    let is_end = read_block(input)?.is_none() && input.read(&mut [0])? == 0;
+    if is_end { Ok(()) } else { Err(damaged("a header")) }
 }
 
 pub fn skip_padding(input: &mut impl Read, read: u64) -> io::Result<()> {
@@ -226,7 +233,8 @@ fn encode_sparse_map(layout: &Layout) -> io::Result<Vec<u8>> {
     Ok(map)
 }
 
-fn read_sparse_map(input: &mut impl Read, length: u64) -> io::Result<Layout> {
+/// `size` is that of the map and the data together.
+fn read_sparse_map(input: &mut impl Read, length: u64, size: u64) -> io::Result<Layout> {
     let invalid = || damaged("the map of a sparse file");
     let mut consumed = 0;
     let mut next = || -> io::Result<u64> {
@@ -252,7 +260,10 @@ fn read_sparse_map(input: &mut impl Read, length: u64) -> io::Result<Layout> {
         extents.push(start..end);
     }
     skip_padding(input, consumed)?;
-    Ok(Layout { length, extents })
+
+    let layout = Layout { length, extents };
+    let data_bytes = size.checked_sub(consumed + padding(consumed) as u64);
+    if data_bytes == Some(layout.stored_bytes()) { Ok(layout) } else { Err(invalid()) }
 }
 
 fn format_time((seconds, nanos): (i64, u32)) -> String {

@@ -1,7 +1,8 @@
-//! Copies the directories of volumes out of a node and into it, as tar archives.
+//! Copies the directories of volumes, and imported images, out of a node and into it, as tar archives.
 //!
 //! A kubelet calls [`serve`] for each connection, and a server uses [`client`] at the other end. Everything here blocks,
-//! and knows nothing of Kubernetes: the kubelet supplies that through [`Node`] and [`Users`].
+//! and knows nothing of Kubernetes: the kubelet supplies that through [`Node`] and [`Users`]. Files are read and
+//! written by a [`worker`] process.
 //!
 //! Pods control what is in a volume, and another node may have written an archive. So every path is resolved by
 //! `tree::Tree`, which follows no symbolic link and crosses no mount point.
@@ -10,8 +11,10 @@ mod archive;
 pub mod client;
 mod freezer;
 mod pack;
-pub mod priority;
+mod priority;
+pub mod process;
 mod protocol;
+mod reading;
 mod room;
 mod service;
 mod staging;
@@ -19,7 +22,10 @@ mod staging;
 mod tests;
 mod tree;
 mod unpack;
+mod users;
+pub mod worker;
 
-pub use protocol::{PROTOCOL, Placed, Report};
+pub use protocol::{Images, PROTOCOL, Placed, Report};
 pub use room::Reserve;
-pub use service::{HookOutcome, Node, Users, clean_up, serve};
+pub use service::{Node, clean_up, serve};
+pub use users::{HookOutcome, Users};

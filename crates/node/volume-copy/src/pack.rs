@@ -43,6 +43,7 @@ pub fn pack(tree: &Tree, out: impl Write) -> io::Result<Vec<String>> {
     let mut packer = Packer::new(out);
     let omissions = tree.walk(|found| {
         let content = (found.entry.kind == Kind::File).then(|| found.open()).transpose()?;
+        content.iter().try_for_each(tree::write_back)?;
         packer.add(&found.entry, content)
     })?;
     packer.finish()?;

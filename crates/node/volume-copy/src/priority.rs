@@ -7,20 +7,21 @@ const IO_PRIORITY: libc::c_int = (2 << 13) | 7;
 
 /// Lowers the priority of the calling thread, and of the threads and processes that it starts afterwards.
 pub fn lower() {
-    // SAFETY: both calls take only numbers. If one fails, the work merely keeps its priority.
-    unsafe {
-        libc::setpriority(libc::PRIO_PROCESS, 0, NICENESS);
-        libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, IO_PRIORITY);
-    }
+    set(NICENESS, IO_PRIORITY);
 }
 
-/// Runs `work` at low priority, and leaves the caller's priority as it is.
-pub fn lowered<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    std::thread::scope(|scope| {
-        let thread = scope.spawn(|| {
-            lower();
-            work()
-        });
-        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+/// Runs `work` at normal priority, in a thread that otherwise has a low one.
+pub fn raised<T>(work: impl FnOnce() -> T) -> T {
+    set(0, 0);
+    let outcome = work();
+    lower();
+    outcome
+}
+
+fn set(niceness: libc::c_int, io_priority: libc::c_int) {
+    // SAFETY: both calls take only numbers. If one fails, the work merely keeps its priority.
+    unsafe {
+        libc::setpriority(libc::PRIO_PROCESS, 0, niceness);
+        libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, io_priority);
+    }
 }

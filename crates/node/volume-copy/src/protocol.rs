@@ -5,10 +5,14 @@
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::staging::Proceed;
 use crate::tree::CHUNK_BYTES;
 
 /// The value of the `Upgrade` header that opens a connection.
@@ -17,6 +21,7 @@ pub const PROTOCOL: &str = "isopod-volume-copy/1";
 const MESSAGE: u8 = b'm';
 const DATA: u8 = b'd';
 const FRAME_BYTES_MAX: usize = 1 << 20;
+const HEARTBEAT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -28,6 +33,9 @@ pub enum Message {
     /// Asks for volumes as of one instant. For each, the answer is `Begin`, an archive and `End`.
     Read {
         paths: Vec<PathBuf>,
+        /// The fingerprints of archives that the server has. Such an archive is left out between `Begin` and `End`.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        known: Vec<u64>,
     },
     /// Asks to create a volume. The answer is `Placed`, or else `Ready`, and `Placed` after an archive and `End`.
     Write {
@@ -35,11 +43,23 @@ pub enum Message {
         bytes: u64,
         capacity: u64,
     },
+    /// The answer is `Images`.
+    ListImages,
+    /// Asks for imported images. The answer is `Begin`, an OCI archive and `End`.
+    ReadImages {
+        names: Vec<String>,
+    },
+    /// Asks to import images. The answer is `Ready`, and `End` after an OCI archive and `End`.
+    WriteImages,
+    Images(Images),
     Found {
         exists: bool,
     },
     Begin {
         bytes: u64,
+        /// As long as the volume has this fingerprint, it has the same archive.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        fingerprint: Option<u64>,
     },
     End(Report),
     Ready,
@@ -47,6 +67,14 @@ pub enum Message {
     /// Tells a busy node from one that is gone.
     Working,
     Failed(String),
+}
+
+/// The names of the images that a node has.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Images {
+    /// Those that no registry has supplied.
+    pub imported: Vec<String>,
+    pub others: Vec<String>,
 }
 
 /// How a volume was copied.
@@ -101,6 +129,41 @@ impl Connection {
         }
     }
 
+    /// Does a node's `work`, and tells the server meanwhile that it goes on. An error is also sent to the server.
+    pub fn attend<T>(&self, work: impl FnOnce(Proceed<'_>) -> io::Result<T>) -> io::Result<T> {
+        let is_abandoned = &AtomicBool::new(false);
+        let proceed = || match is_abandoned.load(Ordering::Relaxed) {
+            true => Err(io::Error::new(io::ErrorKind::BrokenPipe, "the server has closed the connection")),
+            false => Ok(()),
+        };
+
+        let outcome = std::thread::scope(|scope| {
+            let (_working, ended) = mpsc::channel::<()>();
+            scope.spawn(move || {
+                while ended.recv_timeout(HEARTBEAT) == Err(RecvTimeoutError::Timeout) {
+                    is_abandoned.fetch_or(self.send(&Message::Working).is_err(), Ordering::Relaxed);
+                }
+            });
+            work(&proceed)
+        });
+
+        if let Err(error) = &outcome
+            && self.send(&Message::Failed(error.to_string())).is_ok()
+        {
+            // Closing a connection with unread data would reset it, and could lose the message.
+            let _ = io::copy(&mut &self.stream, &mut io::sink());
+        }
+        outcome
+    }
+
+    /// Sends what `write` produces, and then the message that declares it complete.
+    pub fn send_archive(&self, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) -> io::Result<()> {
+        let mut out = self.archive_writer();
+        write(&mut out)?;
+        out.flush()?;
+        self.send(&Message::End(Report::default()))
+    }
+
     pub fn archive_writer(&self) -> impl Write + Send {
         BufWriter::with_capacity(CHUNK_BYTES, ArchiveWriter(self))
     }
@@ -133,7 +196,16 @@ impl Connection {
             self.read_exact(&mut payload)?;
             match serde_json::from_slice(&payload)? {
                 Message::Working => {}
-                Message::Failed(why) => return Err(io::Error::other(why)),
+                Message::Failed(why) => return Err(io::Error::other(printable(&why))),
+                Message::End(mut report) => {
+                    let texts = report
+                        .inconsistent
+                        .iter_mut()
+                        .chain(&mut report.failed_hooks)
+                        .chain(&mut report.notes);
+                    texts.for_each(|text| *text = printable(text));
+                    return Ok(Frame::Message(Message::End(report)));
+                }
                 message => return Ok(Frame::Message(message)),
             }
         }
@@ -146,6 +218,11 @@ impl Connection {
             _ => error,
         })
     }
+}
+
+/// An administrator's terminal shows what a node says.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }
 
 pub fn unexpected() -> io::Error {

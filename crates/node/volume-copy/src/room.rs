@@ -2,18 +2,31 @@
 
 use std::fs::File;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// What must stay free on a file system.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, serde::Serialize, serde::Deserialize)]
 pub struct Reserve {
     pub bytes: u64,
     pub inodes: u64,
 }
 
+/// A directory beside the volumes, for the files of one request.
+#[derive(serde::Serialize, serde::Deserialize)]
+pub struct WorkDir {
+    pub path: PathBuf,
+    pub reserve: Reserve,
+}
+
+impl WorkDir {
+    pub fn room(&self) -> io::Result<Room> {
+        Room::of(&self.path, |_, _| self.reserve)
+    }
+}
+
 pub struct Room {
     directory: File,
-    reserve: Reserve,
+    pub reserve: Reserve,
 }
 
 impl Room {

@@ -52,15 +52,25 @@ pub struct Survey {
     pub fingerprint: u64,
     /// Only changes after this wait are sure to alter the fingerprint.
     pub settles_in: Duration,
+    /// Whether every change is sure to alter the fingerprint, once each file has had its [`tree::write_back`].
+    pub is_conclusive: bool,
+    /// Sentences about what an archive would leave out.
+    pub omissions: Vec<String>,
 }
 
 pub fn survey(tree: &Tree, proceed: Proceed<'_>) -> io::Result<Survey> {
     let mut hasher = DefaultHasher::new();
+    // A crash can keep a file's new content and lose its new times, so no fingerprint outlasts a reboot.
+    let boot = fs::read("/proc/sys/kernel/random/boot_id").ok();
+    boot.hash(&mut hasher);
+
+    let mut is_conclusive = boot.is_some() && tree.tracks_mapped_writes()?;
     let mut bytes = 0;
     let mut settles_in = Duration::ZERO;
-    tree.walk(|found| {
+    let omissions = tree.walk(|found| {
         let stamp = Stamp::of(&found.metadata);
         (&found.entry.path, found.id(), stamp).hash(&mut hasher);
+        is_conclusive &= stamp.age() > WRITE_DURATION_MAX;
         if stamp.age() <= stamp.granularity() {
             settles_in = settles_in.max(stamp.granularity());
         }
@@ -69,7 +79,7 @@ pub fn survey(tree: &Tree, proceed: Proceed<'_>) -> io::Result<Survey> {
         }
         proceed()
     })?;
-    Ok(Survey { bytes, fingerprint: hasher.finish(), settles_in })
+    Ok(Survey { bytes, fingerprint: hasher.finish(), settles_in, is_conclusive, omissions })
 }
 
 #[derive(Clone, Copy, PartialEq)]

@@ -1,7 +1,7 @@
 //! Real directories, cgroups and GNU tar. `TMPDIR` chooses the file system.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
@@ -18,7 +18,8 @@ use crate::pack::{Packer, pack};
 use crate::room::Room;
 use crate::staging::{Pass, Staged};
 use crate::tree::Tree;
-use crate::{HookOutcome, Node, Placed, Report, Reserve, Users};
+use crate::users::{Control, RemoteUsers};
+use crate::{HookOutcome, Images, Node, Placed, Report, Reserve, Users};
 
 /// A node with the volume `v`.
 struct TestNode {
@@ -26,6 +27,9 @@ struct TestNode {
     cgroups: Vec<PathBuf>,
     reserve: Reserve,
     calls: Mutex<Vec<&'static str>>,
+    pre_hook: &'static str,
+    /// Runs in a thread, because the tests' program cannot be a worker.
+    worker: fn(UnixStream, UnixStream) -> io::Result<()>,
 }
 
 impl Node for TestNode {
@@ -45,6 +49,15 @@ impl Node for TestNode {
     fn users(&self, _: &[PathBuf]) -> Box<dyn Users + '_> {
         Box::new(self)
     }
+    fn images(&self) -> io::Result<Images> {
+        Ok(Images { imported: vec!["own:1".into()], others: vec!["pulled:1".into()] })
+    }
+    fn ctr(&self) -> Command {
+        Command::new("echo")
+    }
+    fn run_worker(&self, server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
+        (self.worker)(server, kubelet)
+    }
 }
 
 impl Users for &TestNode {
@@ -53,6 +66,7 @@ impl Users for &TestNode {
     }
     fn run_pre_hooks(&mut self) -> HookOutcome {
         self.calls.lock().push("pre");
+        self.shell(self.pre_hook);
         HookOutcome::default()
     }
     fn run_post_hooks(&mut self) -> HookOutcome {
@@ -67,7 +81,14 @@ impl Users for &TestNode {
 impl TestNode {
     fn with(script: &str) -> TestNode {
         let root = tempfile::tempdir().unwrap();
-        let node = TestNode { root, cgroups: vec![], reserve: Reserve::default(), calls: Mutex::default() };
+        let node = TestNode {
+            root,
+            cgroups: vec![],
+            reserve: Reserve::default(),
+            calls: Mutex::default(),
+            pre_hook: "",
+            worker: crate::worker::work,
+        };
         node.shell(&format!("mkdir v; cd v; {script}"));
         node
     }
@@ -90,10 +111,10 @@ impl TestNode {
 
     fn read<const N: usize>(&self, names: [&str; N]) -> [(Vec<u8>, Report); N] {
         self.ask(|stream| {
-            let mut download = Download::start(stream, names.map(PathBuf::from).into()).unwrap();
+            let mut download = Download::volumes(stream, names.map(PathBuf::from).into(), vec![]).unwrap();
             names.map(|_| {
                 let mut archive = Vec::new();
-                let (_, mut reader) = download.next_volume().unwrap();
+                let mut reader = download.next_archive().unwrap().content;
                 reader.read_to_end(&mut archive).unwrap();
                 (archive, reader.report().unwrap().clone())
             })
@@ -345,4 +366,148 @@ fn a_freeze_ends_at_its_limit_with_its_process_and_at_the_next_start() {
             until(|| !frozen.holds());
         }
     }
+}
+
+#[test]
+fn a_worker_that_dies_leaves_no_pod_frozen_and_no_post_hook_owed() {
+    let mut node = TestNode::with("");
+    node.worker = |_, kubelet| {
+        let mut users = RemoteUsers(Control::new(kubelet));
+        users.0.receive::<crate::worker::Job>()?;
+        users.run_pre_hooks()?;
+        users.set_frozen(true)
+    };
+
+    node.ask(|stream| {
+        assert!(Download::volumes(stream, vec!["v".into()], vec![]).unwrap().next_archive().is_err())
+    });
+    assert_eq!(*node.calls.lock(), ["pre", "freeze", "thaw", "post"]);
+}
+
+#[test]
+fn a_known_archive_is_left_out_until_a_file_changes() {
+    let mut node = TestNode::with("echo first >file");
+    let read = |node: &TestNode, known: Option<u64>| {
+        node.ask(|stream| {
+            let mut download = Download::volumes(stream, vec!["v".into()], Vec::from_iter(known)).unwrap();
+            let archive = download.next_archive().unwrap();
+            (archive.fingerprint, io::read_to_string(archive.content).unwrap())
+        })
+    };
+    std::thread::sleep(crate::staging::WRITE_DURATION_MAX);
+    let (known, _) = read(&node, None);
+    assert_eq!(known.is_some(), Tree::open(node.root()).unwrap().tracks_mapped_writes().unwrap());
+
+    for cgroups in [vec![], vec![node.root().join("no-cgroup")]] {
+        node.cgroups = cgroups;
+        let (fingerprint, content) = read(&node, known);
+        assert_eq!((fingerprint, content.is_empty()), (known, known.is_some()));
+    }
+
+    // The change comes after the node has first looked, and keeps the length and the time of modification.
+    node.pre_hook = "touch -r v/file time; echo later >v/file; touch -r time v/file";
+    let (fingerprint, content) = read(&node, known);
+    assert!(fingerprint.is_none() && content.contains("later"));
+}
+
+#[test]
+fn zeros_in_place_of_a_header_are_not_the_end_of_an_archive() {
+    let node = TestNode::with("echo a >a; echo b >b");
+    let [(mut archive, _)] = node.read(["v"]);
+    let last_header = archive.chunks(512).rposition(|block| block.starts_with(b"./PaxHeaders")).unwrap();
+    archive[last_header * 512..][..1024].fill(0);
+
+    assert!(node.write("new", &archive[..]).unwrap_err().to_string().contains("damaged"));
+}
+
+#[test]
+fn only_imported_images_are_exported() {
+    let node = TestNode::with("");
+    let export = |name: &str| {
+        node.ask(|stream| {
+            io::read_to_string(Download::images(stream, vec![name.into()])?.next_archive()?.content)
+        })
+    };
+
+    assert_eq!(export("own:1").unwrap(), "images export - own:1\n");
+    assert!(export("pulled:1").is_err() && export("--help").is_err());
+}
+
+const RELEASED_ARCHIVE: &[u8] = include_bytes!("../released/volume.tar");
+const RELEASED_END: &str =
+    r#"{"end":{"inconsistent":null,"inUse":false,"frozenMillis":0,"failedHooks":[],"notes":[]}}"#;
+
+fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
+    [&[kind][..], &(payload.len() as u32).to_be_bytes()[..], payload].concat()
+}
+
+fn message(json: &str) -> Vec<u8> {
+    frame(b'm', json.as_bytes())
+}
+
+/// Runs a client against a node that sends these frames.
+fn answered<T>(frames: &[Vec<u8>], client: impl FnOnce(UnixStream) -> T) -> T {
+    let (ours, mut theirs) = UnixStream::pair().unwrap();
+    theirs.write_all(&frames.concat()).unwrap();
+    client(ours)
+}
+
+#[test]
+fn the_requests_and_archives_of_the_first_release_are_served() {
+    if !prerequisites::root() {
+        return;
+    }
+    let node = TestNode::with("");
+    let ask = |frames: &[Vec<u8>]| {
+        node.ask(|mut stream| {
+            stream.write_all(&frames.concat()).unwrap();
+            stream.shutdown(std::net::Shutdown::Write).unwrap();
+            let mut answer = Vec::new();
+            stream.read_to_end(&mut answer).unwrap();
+            String::from_utf8_lossy(&answer).into_owned()
+        })
+    };
+
+    let write = message(r#"{"write":{"name":"old","bytes":1,"capacity":0}}"#);
+    let answer = ask(&[write, frame(b'd', RELEASED_ARCHIVE), message(RELEASED_END)]);
+    assert!(answer.contains(r#""ready""#) && answer.contains(r#"/old","existed":false}}"#), "{answer}");
+    assert_eq!(
+        node.shell(
+            "cd old; test -p pipe; cat link; tail -c +1048577 sparse; stat -c '%u %g %a %h %.2Y' hard"
+        ),
+        "rows\nend\n70 71 4750 2 1700000000.25"
+    );
+
+    assert!(ask(&[message(r#"{"find":{"path":"old"}}"#)]).contains(r#"{"found":{"exists":true}}"#));
+    let answer = ask(&[message(r#"{"read":{"paths":["old"]}}"#)]);
+    for part in [r#"{"begin":{"bytes":"#, "SCHILY.xattr.user.a%3Db=1\n\0", RELEASED_END] {
+        assert!(answer.contains(part), "{part}");
+    }
+}
+
+#[test]
+fn the_answers_of_the_first_release_are_understood() {
+    let frames = [
+        message(r#""working""#),
+        message(r#"{"begin":{"bytes":7}}"#),
+        frame(b'd', b"tar"),
+        message(RELEASED_END),
+    ];
+    answered(&frames, |stream| {
+        let mut download = Download::volumes(stream, vec!["v".into()], vec![1]).unwrap();
+        let archive = download.next_archive().unwrap();
+        assert_eq!((archive.bytes, archive.fingerprint), (7, None));
+        assert_eq!(io::read_to_string(archive.content).unwrap(), "tar");
+    });
+
+    let refusal = message(r#"{"failed":"unknown variant `listImages`, expected one of `find`"}"#);
+    assert_eq!(answered(&[refusal], crate::client::images).unwrap(), None);
+}
+
+#[test]
+fn a_node_neither_names_another_directory_nor_controls_the_terminal() {
+    let upload = |stream| Upload { name: "v", bytes: 0, capacity: 0 }.send(stream, &mut io::empty());
+    assert!(answered(&[message(r#"{"placed":{"path":"/volumes/v","existed":true}}"#)], upload).is_ok());
+    assert!(answered(&[message(r#"{"placed":{"path":"/pki","existed":true}}"#)], upload).is_err());
+    assert_eq!(answered(&[message(r#"{"failed":"a\u001b[2J"}"#)], upload).unwrap_err().to_string(), "a [2J");
 }

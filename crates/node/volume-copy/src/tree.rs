@@ -177,7 +177,7 @@ impl Walk {
 
 /// Whether an extended attribute means something on another node. The runtime assigns SELinux labels, and the other
 /// names are settings of one kind of file system.
-fn is_portable(name: &[u8]) -> bool {
+pub fn is_portable(name: &[u8]) -> bool {
     let local = ["security.selinux", "btrfs.", "trusted.SGI_ACL_", "system.nfs4_"];
     !name.is_empty() && !local.iter().any(|prefix| name.starts_with(prefix.as_bytes()))
 }

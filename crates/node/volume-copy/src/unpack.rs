@@ -38,7 +38,7 @@ pub fn unpack(mut input: impl Read, tree: &Tree, room: &Room) -> io::Result<()> 
         }
     }
 
-    io::copy(&mut input, &mut io::sink())?;
+    archive::read_end(&mut input)?;
     unfinished.iter().rev().try_for_each(|directory| set_metadata(tree, directory))
 }
 
@@ -89,7 +89,7 @@ fn set_metadata(tree: &Tree, entry: &Entry) -> io::Result<()> {
 
         // First, because a change of owner clears capabilities and the set-user-ID bit.
         std::os::unix::fs::chown(&path, Some(entry.uid), Some(entry.gid))?;
-        for (name, value) in &entry.xattrs {
+        for (name, value) in entry.xattrs.iter().filter(|(name, _)| tree::is_portable(name)) {
             rustix::fs::setxattr(&path, &name[..], value, XattrFlags::empty())
                 .map_err(|error| at(name, error.into()))?;
         }

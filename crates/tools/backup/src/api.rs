@@ -1,12 +1,16 @@
 //! Blocking calls of the API server, and through it of kubelets. Objects are JSON.
 
+use std::net::{SocketAddr, TcpStream};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use http::{Method, StatusCode, header};
 use hyper_util::rt::TokioIo;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::AttachParams;
 use serde_json::Value;
+use tokio::io::AsyncReadExt as _;
 use tokio::runtime::Handle;
 pub use undo::object::{controller, is_terminating, name, namespace, uid};
 
@@ -18,6 +22,8 @@ pub const SYSTEM_CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps"
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const RELAY_BUFFER_BYTES: usize = 256 << 10;
+const EXEC_ERROR_BYTES_MAX: u64 = 500;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A string field; empty if it is not set.
@@ -146,11 +152,14 @@ impl Api {
         Ok(node)
     }
 
-    /// Whether a kubelet with a certificate of this cluster answers at the node's address. One that has lost its server
-    /// can only refuse the request.
-    pub(crate) fn kubelet_answers(&self, node: &str) -> Result<bool> {
-        let request = http::Request::get(format!("{NODES}/{node}/proxy/healthz")).body(Vec::new().into())?;
-        let Ok(response) = within(PROBE_TIMEOUT, self.kube.send(request)) else { return Ok(false) };
+    /// Whether a kubelet with a certificate of this cluster is at the node's address. One that has lost its server refuses
+    /// the request, or stays silent while it tries to ask that server. Any other program fails the handshake at once.
+    pub(crate) fn kubelet_answers(&self, node: &Value) -> Result<bool> {
+        let request =
+            http::Request::get(format!("{NODES}/{}/proxy/healthz", name(node))).body(Vec::new().into())?;
+        let Ok(response) = within(PROBE_TIMEOUT, self.kube.send(request)) else {
+            return Ok(kubelet_listens(node));
+        };
         Ok(matches!(response?.status().as_u16(), 200 | 401 | 403 | 500))
     }
 
@@ -180,11 +189,49 @@ impl Api {
             relayed.set_nonblocking(true)?;
             let mut relayed = tokio::net::UnixStream::from_std(relayed)?;
             tokio::spawn(async move {
-                tokio::io::copy_bidirectional_with_sizes(&mut remote, &mut relayed, 64 << 10, 64 << 10).await
+                tokio::io::copy_bidirectional_with_sizes(
+                    &mut remote,
+                    &mut relayed,
+                    RELAY_BUFFER_BYTES,
+                    RELAY_BUFFER_BYTES,
+                )
+                .await
             });
             Ok(ours)
         };
         within(REQUEST_TIMEOUT, connecting).flatten().with_context(|| format!("cannot use node {node}"))
+    }
+
+    /// Runs a command in a container, and fails unless the command succeeds.
+    pub(crate) fn exec(
+        &self,
+        pod: &Value,
+        container: &str,
+        command: Vec<String>,
+        limit: Duration,
+    ) -> Result<()> {
+        let running = async {
+            let pods = kube::Api::<Pod>::namespaced(self.kube.clone(), namespace(pod));
+            let options = AttachParams::default().container(container).stdout(false);
+            let mut process = pods.exec(name(pod), command, &options).await?;
+            let status = process.take_status().context("the command has no status")?;
+
+            let mut printed = Vec::new();
+            if let Some(mut errors) = process.stderr() {
+                (&mut errors).take(EXEC_ERROR_BYTES_MAX).read_to_end(&mut printed).await?;
+                tokio::io::copy(&mut errors, &mut tokio::io::sink()).await?;
+            }
+
+            let status = status.await.context("the connection to the container broke")?;
+            let why = format!("{} {}", status.message.unwrap_or_default(), String::from_utf8_lossy(&printed));
+            ensure!(
+                status.status.as_deref() == Some("Success"),
+                "{}",
+                why.trim().replace(char::is_control, " ")
+            );
+            anyhow::Ok(())
+        };
+        within(limit, running)?
     }
 
     /// Creates those of the stored objects that do not exist. Returns how many it has created.
@@ -205,6 +252,16 @@ impl Api {
     }
 }
 
+fn kubelet_listens(node: &Value) -> bool {
+    let port =
+        node["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"].as_u64().unwrap_or_default() as u16;
+    let addresses =
+        items(&node["status"]["addresses"]).iter().filter(|address| address["type"] == "InternalIP");
+    addresses
+        .filter_map(|address| text(&address["address"]).parse().ok())
+        .any(|address| TcpStream::connect_timeout(&SocketAddr::new(address, port), PROBE_TIMEOUT).is_ok())
+}
+
 fn within<T>(limit: Duration, work: impl Future<Output = T>) -> Result<T> {
     let outcome = Handle::current().block_on(tokio::time::timeout(limit, work));
     outcome.ok().with_context(|| format!("no answer within {} s", limit.as_secs()))
@@ -219,7 +276,7 @@ pub fn wait_until(what: &str, limit: Duration, mut is_done: impl FnMut() -> Resu
     Ok(())
 }
 
-fn pod_path(pod: &Value) -> String {
+pub fn pod_path(pod: &Value) -> String {
     format!("/api/v1/namespaces/{}/pods/{}", namespace(pod), name(pod))
 }
 
@@ -231,4 +288,23 @@ pub fn is_ready(node: &Value) -> bool {
     items(&node["status"]["conditions"])
         .iter()
         .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_kubelet_that_accepts_connections_and_stays_silent_is_not_lost() {
+        let kubelet = TcpListener::bind("127.0.0.1:0").unwrap();
+        let node = json!({"status": {"addresses": [{"type": "InternalIP", "address": "127.0.0.1"}],
+            "daemonEndpoints": {"kubeletEndpoint": {"Port": kubelet.local_addr().unwrap().port()}}}});
+
+        assert!(kubelet_listens(&node));
+        assert!(!kubelet_listens(&json!({})));
+    }
 }

@@ -12,6 +12,8 @@ use crate::restic::{Restic, Snapshot};
 use crate::volumes::{Volume, short_hash};
 
 pub const LATEST: &str = "latest";
+/// A smaller volume is read in less time than the additional calls of restic take.
+const REUSE_BYTES_MIN: u64 = 64 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
@@ -47,12 +49,17 @@ impl Backup {
         ]
     }
 
-    pub fn volume_tags(&self, volume: &Volume, bytes: u64) -> Vec<String> {
+    pub fn volume_tags(&self, volume: &Volume, bytes: u64, fingerprint: Option<u64>) -> Vec<String> {
         [
             self.tags(),
             vec![format!("claim={volume}"), format!("volume={}", volume.name()), format!("bytes={bytes}")],
+            Vec::from_iter(fingerprint.map(|fingerprint| format!("fingerprint={fingerprint}"))),
         ]
         .concat()
+    }
+
+    pub fn images_tags(&self, node: &str) -> Vec<String> {
+        [self.tags(), vec![format!("images={node}")]].concat()
     }
 
     /// These summarize the index, so that a list of backups takes one call of restic.
@@ -112,7 +119,8 @@ impl Backup {
 
     /// Copies one of its files, which must have the length that the index gives.
     pub fn copy(&self, restic: &Restic, file: &str, bytes: u64, out: &mut dyn io::Write) -> Result<()> {
-        let copied = io::copy(&mut Progress::new(restic.read(self.snapshot(file)?)?, file, bytes), out);
+        let copied =
+            volume_copy::client::copy(Progress::new(restic.read(self.snapshot(file)?)?, file, bytes), out);
         let copied = copied.with_context(|| format!("cannot get {file} from backup {}", self.name))?;
         ensure!(copied == bytes, "backup {} is damaged: {file} has {copied} bytes, not {bytes}", self.name);
         Ok(())
@@ -150,6 +158,16 @@ impl Catalog {
 
     pub fn finished(&self) -> impl DoubleEndedIterator<Item = &Backup> {
         self.0.iter().filter(|backup| backup.state() != State::Unfinished)
+    }
+
+    /// The fingerprint and snapshot of a file in the cluster's newest backup, if it is worth saving again. After an
+    /// unfinished or partial backup there is none, because its snapshots may be truncated.
+    pub fn reusable(&self, cluster: &str, file: &str) -> Option<(u64, &Snapshot)> {
+        let newest = self.0.iter().rfind(|backup| backup.cluster == cluster)?;
+        let snapshot =
+            newest.find(file).filter(|_| matches!(newest.state(), State::Complete | State::NotConsistent))?;
+        let bytes: u64 = snapshot.tag("bytes")?.parse().ok()?;
+        (bytes >= REUSE_BYTES_MIN).then_some((snapshot.tag("fingerprint")?.parse().ok()?, snapshot))
     }
 
     /// The backup of this name. [`LATEST`] is the newest of `own_cluster`, or else of the repository's only cluster.
@@ -206,5 +224,18 @@ pub mod tests {
         let catalog = Catalog::of(snapshots);
         assert_eq!(catalog.select(LATEST, Some("a")).unwrap().name, "1");
         assert!(catalog.select(LATEST, None).is_err() && catalog.select("2", None).is_err());
+    }
+
+    #[test]
+    fn only_an_archive_of_the_clusters_last_whole_backup_is_saved_again() {
+        for (cluster, index, expected) in [
+            ("a", Some(""), Some(7)),
+            ("b", Some(""), None),
+            ("a", None, None),
+            ("a", Some("failures=1"), None),
+        ] {
+            let catalog = Catalog::of(stored(cluster, 1, "bytes=1000000000 fingerprint=7", index));
+            assert_eq!(catalog.reusable("a", "v.tar").map(|(fingerprint, _)| fingerprint), expected);
+        }
     }
 }

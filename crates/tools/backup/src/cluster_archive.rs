@@ -175,3 +175,25 @@ pub fn unpack(archive: impl Read, directory: &Path) -> Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Shortened by most objects and by the snapshot, which has fixtures of its own.
+    const RELEASED: &[u8] = include_bytes!("../released/cluster.tar");
+
+    #[test]
+    fn the_first_format_is_read_and_its_objects_are_not_unpacked() {
+        let objects = read_objects(RELEASED, |_| true).unwrap();
+        let found = objects.iter().map(|object| (text(&object["kind"]), name(object)));
+        assert!(found.eq([("Namespace", "shop"), ("PersistentVolumeClaim", "db")]));
+
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        unpack(RELEASED, directory.path()).unwrap();
+        let settings: Settings = serde_json::from_slice(&std::fs::read(path(SETTINGS)).unwrap()).unwrap();
+        assert_eq!(settings["backup-keep-daily"], ["9"]);
+        assert!(path("manifests/shop.yaml").exists() && !path(OBJECTS).exists());
+    }
+}

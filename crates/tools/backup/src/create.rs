@@ -1,27 +1,24 @@
 //! `isopod backup create`.
 
 use std::fs::File;
-use std::io;
 use std::path::Path;
-use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use jiff::Timestamp;
 use serde_json::Value;
-use volume_copy::client::{Download, exists};
+use volume_copy::client::{self, Archive, Download, exists};
 
-use crate::api::{Api, CLAIMS, NODES, PODS, VOLUMES, items, name, text};
+use crate::api::{Api, CLAIMS, NODES, PODS, VOLUMES, is_ready, name};
 use crate::catalog::{Backup, Catalog};
 use crate::config::Config;
-use crate::index::{self, Index, SavedVolume};
+use crate::index::{self, Index, SavedImages, SavedVolume};
 use crate::lock::Lock;
 use crate::output::{self, Progress, say};
-use crate::process::Process;
 use crate::restic::{Restic, WriteFailed};
 use crate::settings::Settings;
 use crate::status::Status;
 use crate::volumes::{self, Volume};
-use crate::{cluster_archive, rebind, retention};
+use crate::{cluster_archive, images, rebind, retention};
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct CreateOptions {
@@ -38,8 +35,6 @@ pub trait Server {
     /// A new snapshot of the store; `None` if that is external.
     fn snapshot(&self, api: &Api) -> Result<Option<File>>;
     fn settings(&self) -> Result<Settings>;
-    /// A command that prints an archive of the imported images; `None` if there are none.
-    fn export_images(&self) -> Result<Option<Command>>;
 }
 
 /// Makes a backup, deletes expired ones, and records the outcome in the cluster. A partial backup is an error.
@@ -58,10 +53,9 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
     let backup = Backup::begin(api.cluster_id()?, now);
     let mut run =
         Run { config, api, restic, backup, index: Index { format: index::FORMAT, ..Index::default() } };
-    let outcome = run.save(server, &lock, &status, options).and_then(|()| {
-        status.record_backup(&run.backup, &run.index, run.restic.location());
-        run.conclude(&lock)
-    });
+    let saved = run.save(server, &lock, &status, options);
+    let saved_to = saved.is_ok().then(|| run.restic.location());
+    let outcome = saved.and_then(|()| run.conclude(&lock));
 
     if outcome.as_ref().is_err_and(|error| error.is::<WriteFailed>())
         && let Err(error) = lock.check().and_then(|()| run.make_room())
@@ -69,7 +63,15 @@ pub fn create(config: &Config, api: &Api, server: &dyn Server, options: &CreateO
         say!("warning: cannot free space in the repository: {error:#}");
     }
 
-    status.record_attempt(Timestamp::now(), outcome.as_ref().err().map(|error| format!("{error:#}")));
+    let failure = outcome.as_ref().err().map(|error| format!("{error:#}"));
+    if options.if_due || status.is_usual(&run.restic.location()) {
+        if let Some(repository) = saved_to {
+            status.record_backup(&run.backup, &run.index, repository);
+        }
+        status.record_attempt(Timestamp::now(), failure);
+    } else {
+        status.record_elsewhere(saved_to, failure);
+    }
     status.follow(schedule.as_ref(), now);
     outcome.and(status.save(api))
 }
@@ -94,17 +96,15 @@ impl Run<'_> {
             !self.config.restore_marker().exists(),
             "a restore is unfinished. Repeat its command, isopod backup restore, to complete it"
         );
-        self.open_repository(status, options)?;
+        let earlier = self.open_repository(status, options)?;
         if let Err(error) = rebind::complete(self.api, lock) {
             self.index.failures.push(format!("{error:#}"));
         }
 
         // Objects before volumes: a volume without its claim does no harm, but a claim without its volume does.
         self.save_cluster(server)?;
-        self.save_volumes()?;
-        if let Err(error) = self.save_images(server) {
-            self.fail("the imported images", error)?;
-        }
+        self.save_volumes(&earlier)?;
+        self.save_images()?;
 
         // Restic does not store again what its index lists, even if the file with that data is lost.
         self.restic
@@ -115,9 +115,10 @@ impl Run<'_> {
         self.restic.save_whole(index::FILE, &tags, &serde_json::to_vec_pretty(&self.index)?)
     }
 
-    fn open_repository(&self, status: &Status, options: &CreateOptions) -> Result<()> {
-        if self.restic.snapshots()?.is_some() {
-            return self.restic.remove_stale_locks();
+    fn open_repository(&self, status: &Status, options: &CreateOptions) -> Result<Catalog> {
+        if let Some(snapshots) = self.restic.snapshots()? {
+            self.restic.remove_stale_locks()?;
+            return Ok(Catalog::of(snapshots));
         }
 
         let location = self.restic.location();
@@ -127,7 +128,7 @@ impl Run<'_> {
         );
         self.restic.init()?;
         say!("created the repository {location}. Keep a copy of its password on another machine");
-        Ok(())
+        Ok(Catalog(Vec::new()))
     }
 
     fn save_cluster(&mut self, server: &dyn Server) -> Result<()> {
@@ -148,19 +149,70 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn save_images(&mut self, server: &dyn Server) -> Result<()> {
-        self.index.not_covered.extend(images_elsewhere(&self.api.list(NODES)?, &self.config.node_name));
-        let Some(export) = server.export_images()? else { return Ok(()) };
-        let mut archive = Process::start(export, Stdio::null())?;
-        let bytes = self.restic.save(index::IMAGES_FILE, &self.backup.tags(), |out| {
-            Ok(io::copy(&mut archive, out).map(drop)?)
-        })?;
-        self.index.images_bytes = Some(bytes);
-        say!("saved the imported images: {}", output::size(bytes));
+    fn save_images(&mut self) -> Result<()> {
+        let mut nodes = self.api.list(NODES)?;
+        nodes.sort_by_key(|node| name(node) != self.config.node_name);
+        self.index.nodes = nodes.iter().map(|node| name(node).to_owned()).collect();
+
+        for node in &nodes {
+            // A node that is down and had no images of its own leaves no gap.
+            if let Err(error) = self.save_images_of(node)
+                && (error.is::<WriteFailed>() || !self.unsaved(images::reported(node)).is_empty())
+            {
+                self.miss_images(name(node), error)?;
+            }
+        }
         Ok(())
     }
 
-    fn save_volumes(&mut self) -> Result<()> {
+    /// The names without those in the archive of this server's images.
+    fn unsaved(&self, mut names: Vec<String>) -> Vec<String> {
+        let own = self.index.images.iter().find(|saved| saved.file == index::IMAGES_FILE);
+        names.retain(|name| own.is_none_or(|own| !own.names.contains(name)));
+        names
+    }
+
+    fn save_images_of(&mut self, object: &Value) -> Result<()> {
+        let node = name(object);
+        let is_own = node == self.config.node_name;
+        ensure!(is_own || is_ready(object), "the node is not Ready");
+        let Some(present) = client::images(self.api.connect(node)?)? else {
+            for image in self.unsaved(images::reported(object)) {
+                self.index.not_covered.push(format!("the image {image:?} on {node}: upgrade Isopod there"));
+            }
+            return Ok(());
+        };
+        let names = self.unsaved(present.imported);
+        if names.is_empty() {
+            return Ok(());
+        }
+
+        let file = if is_own { index::IMAGES_FILE.to_owned() } else { images::file(node) };
+        let save = || {
+            let mut download = Download::images(self.api.connect(node)?, names.clone())?;
+            let archive = Progress::new(download.next_archive()?.content, &file, 0);
+            self.restic
+                .save(&file, &self.backup.images_tags(node), |out| Ok(client::copy(archive, out).map(drop)?))
+        };
+        let bytes = match save() {
+            Ok(bytes) => bytes,
+            Err(error) => return self.miss_images(node, error),
+        };
+
+        if is_own {
+            self.index.images_bytes = Some(bytes);
+        }
+        self.index.images.push(SavedImages { node: node.to_owned(), file, bytes, names });
+        say!("saved the imported images of {node}: {}", output::size(bytes));
+        Ok(())
+    }
+
+    fn miss_images(&mut self, node: &str, error: anyhow::Error) -> Result<()> {
+        self.index.missing_images.push(node.to_owned());
+        self.fail(&format!("the imported images of {node}"), error)
+    }
+
+    fn save_volumes(&mut self, earlier: &Catalog) -> Result<()> {
         let pods = self.api.list(PODS)?;
         let coverage = volumes::coverage(&self.api.list(VOLUMES)?, &self.api.list(CLAIMS)?, &pods);
         self.index.not_covered.extend(coverage.not_covered);
@@ -176,7 +228,7 @@ impl Run<'_> {
 
         for group in volumes::groups(present, &pods) {
             let saved_before = self.index.volumes.len();
-            if let Err(error) = self.save_group(&group) {
+            if let Err(error) = self.save_group(&group, earlier) {
                 // Half of a group would be restored beside older copies of the other half.
                 self.index.volumes.truncate(saved_before);
                 self.miss(&group, error)?;
@@ -191,19 +243,35 @@ impl Run<'_> {
         Ok(())
     }
 
-    fn save_group(&mut self, group: &[Volume]) -> Result<()> {
+    fn save_group(&mut self, group: &[Volume], earlier: &Catalog) -> Result<()> {
+        let reusable: Vec<_> =
+            group.iter().map(|volume| earlier.reusable(&self.backup.cluster, &volume.file())).collect();
+        let known: Vec<u64> = reusable.iter().flatten().map(|(fingerprint, _)| *fingerprint).collect();
         let paths = group.iter().map(|volume| volume.path().into()).collect();
-        let mut download = Download::start(self.api.connect(group[0].node())?, paths)?;
+        let mut download = Download::volumes(self.api.connect(group[0].node())?, paths, known)?;
 
-        for volume in group {
-            let (expected, mut archive) = download.next_volume()?;
+        for (volume, reusable) in group.iter().zip(reusable) {
+            let Archive { bytes: expected, fingerprint, mut content } = download.next_archive()?;
             let file = volume.file();
-            let bytes = self.restic.save(&file, &self.backup.volume_tags(volume, expected), |out| {
-                Ok(io::copy(&mut Progress::new(&mut archive, &volume.to_string(), expected), out)
-                    .map(drop)?)
-            })?;
+            let tags = self.backup.volume_tags(volume, expected, fingerprint);
+            let bytes = if let Some((_, snapshot)) = reusable.filter(|(known, _)| Some(*known) == fingerprint)
+            {
+                client::copy(&mut content, &mut std::io::sink())?;
+                say!("{volume} is unchanged, and is not read again");
+                let saved = self.restic.save_again(snapshot, &tags)?;
+                saved.context(
+                    "its earlier copy cannot be used. Run isopod backup verify, and repeat the backup",
+                )?
+            } else {
+                self.restic.save(&file, &tags, |out| {
+                    let bytes =
+                        client::copy(Progress::new(&mut content, &volume.to_string(), expected), out)?;
+                    ensure!(bytes > 0, "the node sent an empty archive");
+                    Ok(())
+                })?
+            };
 
-            let report = archive.report().context("the node did not complete the archive")?.clone();
+            let report = content.report().context("the node did not complete the archive")?.clone();
             self.index.failures.extend(report.failed_hooks.iter().map(|why| format!("{volume}: {why}")));
             let saved = SavedVolume { volume: volume.clone(), file, bytes, report };
             say!("saved {}", saved.describe());
@@ -285,24 +353,4 @@ impl Run<'_> {
         expired.iter().for_each(|backup| say!("deleted the expired backup {}", backup.name));
         self.restic.run(&["prune"]).map(drop)
     }
-}
-
-/// Sentences about the images that were imported only on other nodes. They are not saved, because a restore would let a node
-/// decide what the server runs.
-fn images_elsewhere(nodes: &[Value], own: &str) -> Vec<String> {
-    fn imported(node: &Value) -> impl Iterator<Item = &str> {
-        let images = items(&node["status"]["images"]).iter().map(|image| items(&image["names"]));
-        let names =
-            images.filter(|names| !names.iter().any(|name| text(name).contains('@'))).flatten().map(text);
-        names.filter(|name| !name.starts_with("isopod.local/pause:"))
-    }
-
-    let saved: Vec<&str> = nodes.iter().filter(|node| name(node) == own).flat_map(imported).collect();
-    let mut lines = Vec::new();
-    for node in nodes {
-        for image in imported(node).filter(|image| !saved.contains(image)) {
-            lines.push(format!("the image {image:?} on {}: import it on {own} too", name(node)));
-        }
-    }
-    lines
 }

@@ -15,7 +15,17 @@ pub const FORMAT: u32 = 1;
 pub struct Index {
     pub format: u32,
     pub cluster_bytes: u64,
+    /// The length of [`IMAGES_FILE`], which is from the server that made the backup.
     pub images_bytes: Option<u64>,
+    /// The imported images of that server and of the other nodes.
+    #[serde(default)]
+    pub images: Vec<SavedImages>,
+    /// Nodes whose images could not be copied.
+    #[serde(default)]
+    pub missing_images: Vec<String>,
+    /// The names of all nodes.
+    #[serde(default)]
+    pub nodes: Vec<String>,
     pub objects: u64,
     pub volumes: Vec<SavedVolume>,
     /// Volumes that could not be copied.
@@ -34,11 +44,21 @@ pub struct SavedVolume {
     pub report: volume_copy::Report,
 }
 
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SavedImages {
+    pub node: String,
+    pub file: String,
+    pub bytes: u64,
+    pub names: Vec<String>,
+}
+
 impl Index {
     /// The names and lengths of the backup's other files.
     pub fn files(&self) -> impl Iterator<Item = (&str, u64)> {
         let volumes = self.volumes.iter().map(|saved| (saved.file.as_str(), saved.bytes));
         let images = self.images_bytes.map(|bytes| (IMAGES_FILE, bytes));
+        let elsewhere = self.images.iter().filter(|saved| saved.file != IMAGES_FILE);
+        let images = images.into_iter().chain(elsewhere.map(|saved| (saved.file.as_str(), saved.bytes)));
         std::iter::once((CLUSTER_FILE, self.cluster_bytes)).chain(images).chain(volumes)
     }
 
@@ -78,5 +98,15 @@ mod tests {
         let index: Index = serde_json::from_str(stored).unwrap();
         assert!(index.files().eq([("cluster.tar", 10), ("images.tar", 20), ("shop_db_pvc-1.tar", 3000)]));
         assert_eq!(index.volumes[0].describe(), "shop/db on a: 3 KB, frozen for 12 ms");
+    }
+
+    #[test]
+    fn the_images_of_several_nodes_are_read() {
+        let stored = r#"{"format":1,"clusterBytes":10,"imagesBytes":20,"objects":3,"missing":[],"failures":[],"notCovered":[],
+            "volumes":[],"nodes":["a","b","c"],"missingImages":["c"],"images":[
+                {"node":"a","file":"images.tar","bytes":20,"names":["x"]},{"node":"b","file":"images-b.tar","bytes":30,"names":["y"]}]}"#;
+        let index: Index = serde_json::from_str(stored).unwrap();
+        assert!(index.files().eq([("cluster.tar", 10), ("images.tar", 20), ("images-b.tar", 30)]));
+        assert_eq!((index.nodes.len(), index.missing_images.len()), (3, 1));
     }
 }

@@ -14,6 +14,7 @@ pub fn list(config: &Config, name: Option<&str>) -> Result<()> {
     if let Some(name) = name {
         let index = catalog.select(name, None)?.index(&restic)?;
         index.volumes.iter().for_each(|saved| say!("{}", saved.describe()));
+        index.images.iter().for_each(|saved| say!("images on {}: {:?}", saved.node, saved.names));
         index.failures.iter().for_each(|line| say!("FAILED: {line}"));
         index.not_covered.iter().for_each(|line| say!("not covered: {line}"));
         return Ok(());

@@ -4,10 +4,11 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use volume_copy::client::{Download, Upload, exists};
+use volume_copy::client::{self, Archive, Download, Upload, exists};
 
 use crate::api::{Api, PODS, VOLUMES, claim_path, controller, is_terminating, name, wait_until};
 use crate::config::Config;
+use crate::images;
 use crate::lock::Lock;
 use crate::output::{Progress, say};
 use crate::rebind::{self, CONTROLLER_TIMEOUT, Journal};
@@ -39,6 +40,11 @@ pub fn move_volumes(config: &Config, api: &Api, options: &MoveOptions) -> Result
         return Ok(());
     }
     check(api, &volumes, &all, &target)?;
+    for volume in &volumes {
+        if let Err(error) = copy_images(api, volume, &options.to) {
+            say!("warning: cannot copy the imported images for {volume} to {}: {error:#}", options.to);
+        }
+    }
 
     let suffix = format!("-{}", &short_hash(&[&jiff::Timestamp::now().to_string()])[..6]);
     let moved = Move { api, lock: &lock, volumes: &volumes, target: &target, suffix }.run();
@@ -127,6 +133,21 @@ fn check(api: &Api, volumes: &[Volume], all: &[Volume], target: &Value) -> Resul
     Ok(())
 }
 
+/// Gives the target the imported images that the volume's pods run.
+fn copy_images(api: &Api, volume: &Volume, target: &str) -> Result<()> {
+    let pods = users(api, std::slice::from_ref(volume))?;
+    let present = client::images(api.connect(volume.node())?)?;
+    let mut names = present.with_context(|| format!("upgrade Isopod on {}", volume.node()))?.imported;
+    names.retain(|image| pods.iter().any(|pod| images::is_used_by(image, pod)));
+
+    let names = images::lacking(api, target, names)?;
+    if names.is_empty() {
+        return Ok(());
+    }
+    let mut download = Download::images(api.connect(volume.node())?, names.clone())?;
+    images::import(api, target, &names, download.next_archive()?.content)
+}
+
 fn users(api: &Api, volumes: &[Volume]) -> Result<Vec<Value>> {
     let mut pods = api.list(PODS)?;
     pods.retain(|pod| volumes.iter().any(|volume| volume.is_used_by(pod)));
@@ -184,8 +205,10 @@ impl Move<'_> {
 
     fn copy(&self, volume: &Volume) -> Result<Volume> {
         let label = volume.to_string();
-        let mut download = Download::start(self.api.connect(volume.node())?, vec![volume.path().into()])?;
-        let (bytes, mut archive) = download.next_volume().with_context(|| format!("cannot read {volume}"))?;
+        let mut download =
+            Download::volumes(self.api.connect(volume.node())?, vec![volume.path().into()], Vec::new())?;
+        let Archive { bytes, content: mut archive, .. } =
+            download.next_archive().with_context(|| format!("cannot read {volume}"))?;
         let upload = Upload { name: &volume.new_directory(&self.suffix), bytes, capacity: volume.capacity() };
         let placed = upload
             .send(self.api.connect(name(self.target))?, &mut Progress::new(&mut archive, &label, bytes));

@@ -8,9 +8,9 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, bail, ensure};
 use serde::Deserialize;
 use serde_json::Value;
+use volume_copy::process::Process;
 
 use crate::config::Config;
-use crate::process::Process;
 
 /// The tag and the host name of all our snapshots.
 const OWNER: &str = "isopod";
@@ -30,7 +30,7 @@ impl Snapshot {
     }
 
     pub fn file(&self) -> &str {
-        self.paths.first().map_or("", |path| path.trim_start_matches('/'))
+        self.paths.first().and_then(|path| path.rsplit('/').next()).unwrap_or_default()
     }
 }
 
@@ -133,7 +133,48 @@ impl Restic {
         let mut input = tempfile::tempfile_in(&self.state_dir).context("create a temporary file")?;
         input.write_all(content).context("write a temporary file")?;
         input.rewind()?;
-        finish_backup(self.start_backup(file, tags, input.into())?, content.len() as u64)
+        finish_backup(self.start_backup(file, tags, input.into())?, content.len() as u64).map(drop)
+    }
+
+    /// Makes a new snapshot of an earlier one's tar archive, without transferring it. Returns its length, or `None` if it
+    /// must be saved anew.
+    ///
+    /// Restic takes a file's content from the parent snapshot if its length and time are the same. So it is shown an empty,
+    /// sparse file that has those.
+    pub fn save_again(&self, earlier: &Snapshot, tags: &[String]) -> Result<Option<u64>> {
+        let directory = self.state_dir.join("unchanged");
+        let saved = self.make_placeholder(earlier, &directory).ok().map(|bytes| {
+            let mut command = self.backup_command(tags);
+            command.args(["--ignore-inode", "--parent", &earlier.id, earlier.file()]).current_dir(&directory);
+            anyhow::Ok((finish_backup(spawn(command, Stdio::null())?, bytes)?, bytes))
+        });
+        let _ = std::fs::remove_dir_all(&directory);
+        let Some((id, bytes)) = saved.transpose()? else { return Ok(None) };
+
+        // If restic has read the placeholder after all, the new file is all zeros.
+        let snapshot = Snapshot { id, ..earlier.clone() };
+        let mut first = [0];
+        if self.read(&snapshot)?.read_exact(&mut first).is_ok() && first != [0] {
+            return Ok(Some(bytes));
+        }
+        self.forget(&[&snapshot]).context(WriteFailed)?;
+        Ok(None)
+    }
+
+    fn make_placeholder(&self, snapshot: &Snapshot, directory: &Path) -> Result<u64> {
+        #[derive(Deserialize)]
+        struct Listed {
+            size: u64,
+            mtime: jiff::Timestamp,
+        }
+        let listing = self.run(&["ls", "--no-lock", "--json", &snapshot.id])?;
+        let listed: Listed = serde_json::from_str(listing.lines().last().unwrap_or_default())?;
+
+        std::fs::create_dir_all(directory)?;
+        let placeholder = std::fs::File::create(directory.join(snapshot.file()))?;
+        placeholder.set_len(listed.size)?;
+        placeholder.set_modified(listed.mtime.into())?;
+        Ok(listed.size)
     }
 
     /// A snapshot's file. Restic checks each piece against its hash, and reading fails at the first that is damaged.
@@ -166,13 +207,22 @@ impl Restic {
     }
 
     fn start_backup(&self, file: &str, tags: &[String], input: Stdio) -> Result<Process> {
-        let mut arguments = vec!["backup", "--json", "--force", "--stdin", "--stdin-filename", file];
-        arguments.extend(["--host", OWNER, "--tag", OWNER]);
+        let mut command = self.backup_command(tags);
+        command.args(["--force", "--stdin", "--stdin-filename", file]);
+        spawn(command, input)
+    }
+
+    fn backup_command(&self, tags: &[String]) -> Command {
+        let mut arguments = vec!["backup", "--json", "--host", OWNER, "--tag", OWNER];
         arguments.extend(tags.iter().flat_map(|tag| ["--tag", tag]));
-        self.start(&arguments, input)
+        self.command(&arguments)
     }
 
     fn start(&self, arguments: &[&str], input: Stdio) -> Result<Process> {
+        spawn(self.command(arguments), input)
+    }
+
+    fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("restic");
         command.arg("--quiet").args(arguments).envs(&self.environment);
         // The user's shell may be set up for another repository. Progress reports would fill a pipe that nobody reads yet.
@@ -189,23 +239,26 @@ impl Restic {
         } else {
             command.arg("--no-cache");
         }
-
-        match Process::start(command, input) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                bail!("backups need the program restic. Install it (apt-get install restic)")
-            }
-            started => started.context("start restic"),
-        }
+        command
     }
 }
 
-fn finish_backup(restic: Process, bytes: u64) -> Result<()> {
+fn spawn(command: Command, input: Stdio) -> Result<Process> {
+    match Process::start(command, input) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            bail!("backups need the program restic. Install it (apt-get install restic)")
+        }
+        started => started.context("start restic"),
+    }
+}
+
+/// Returns the new snapshot's ID.
+fn finish_backup(restic: Process, bytes: u64) -> Result<String> {
     let output = io::read_to_string(restic).context(WriteFailed)?;
     let mut messages = output.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
-    let is_saved = messages
-        .any(|message| message["snapshot_id"].is_string() && message["total_bytes_processed"] == bytes);
-    ensure!(is_saved, "restic did not confirm that it has saved {bytes} bytes");
-    Ok(())
+    let summary = messages.rfind(|message| message["total_bytes_processed"] == bytes).unwrap_or_default();
+    let id = summary["snapshot_id"].as_str().map(str::to_owned);
+    id.with_context(|| format!("restic did not confirm that it has saved {bytes} bytes"))
 }
 
 /// Marks an error of the repository, as opposed to one of the data's source.
@@ -300,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn broken_streams_damage_and_wrong_passwords_are_errors() {
+    fn files_come_back_and_broken_streams_damage_and_wrong_passwords_are_errors() {
         if !prerequisites::program("restic") {
             return;
         }
@@ -319,10 +372,16 @@ mod tests {
         let [snapshot] = &restic.snapshots().unwrap().unwrap()[..] else { panic!("not one snapshot") };
         assert!(io::read_to_string(restic.read(snapshot).unwrap()).unwrap() == content);
 
+        assert_eq!(restic.save_again(snapshot, &["again=yes".into()]).unwrap(), Some(2_000_000));
+        let again =
+            restic.snapshots().unwrap().unwrap().into_iter().find(|other| other.tag("again").is_some());
+        assert!(io::read_to_string(restic.read(&again.unwrap()).unwrap()).unwrap() == content);
+
         for index in std::fs::read_dir(repository.join("index")).unwrap() {
             std::fs::remove_file(index.unwrap().path()).unwrap();
         }
         assert!(io::read_to_string(restic.read(snapshot).unwrap()).is_err());
+        assert_eq!(restic.save_again(snapshot, &[]).unwrap(), None);
 
         std::fs::write(&restic.password_file, "wrong").unwrap();
         assert!(format!("{:#}", restic.snapshots().unwrap_err()).contains("wrong password"));

@@ -11,6 +11,7 @@ use kube::api::PostParams;
 use serde_json::json;
 
 use crate::config::Config;
+use crate::restic::Restic;
 use crate::status::{CONFIG_MAP, Status};
 
 /// Timers stand still while a machine is suspended, and its clock may be set.
@@ -21,7 +22,13 @@ const START_DELAY: Duration = Duration::from_secs(60);
 /// Runs until it is dropped, which kills a backup under way. `command` is `isopod backup create --if-due`.
 pub async fn run(config: &Config, client: &Client, command: impl Fn() -> Command) -> Result<()> {
     let schedule = config.flags.schedule()?;
-    update(client, |status| status.follow(schedule.as_ref(), Timestamp::now())).await?;
+    let repository = Restic::new(config).ok().map(|restic| restic.location());
+    let announce = |status: &mut Status| {
+        status.usual_repository = repository;
+        status.follow(schedule.as_ref(), Timestamp::now());
+    };
+    update(client, announce).await?;
+
     let Some(schedule) = schedule else { return std::future::pending().await };
     tokio::time::sleep(START_DELAY).await;
 
@@ -48,7 +55,7 @@ pub async fn run(config: &Config, client: &Client, command: impl Fn() -> Command
 }
 
 async fn back_up(mut command: Command) -> Result<()> {
-    crate::process::run_in_background(&mut command);
+    volume_copy::process::run_in_background(&mut command);
     let mut command = tokio::process::Command::from(command);
     let output = command
         .stdin(Stdio::null())

@@ -34,6 +34,10 @@ pub struct Status {
     last_backup: Option<Timestamp>,
     last_success: Option<Timestamp>,
     overdue_at: Option<Timestamp>,
+    /// The servers' repository. The outcomes above are of backups to this one.
+    pub(crate) usual_repository: Option<String>,
+    /// Why the latest attempt failed, if that was made to another repository.
+    failure_elsewhere: Option<String>,
     /// Every location that has had a backup.
     repositories: BTreeSet<String>,
     /// The PersistentVolumes in the latest backup.
@@ -83,7 +87,22 @@ impl Status {
 
     pub(crate) fn record_attempt(&mut self, now: Timestamp, failure: Option<String>) {
         self.last_attempt = Some(now);
+        self.failure_elsewhere = None;
         self.failure = failure.map(|why| why.chars().take(FAILURE_CHARS_MAX).collect());
+    }
+
+    pub(crate) fn is_usual(&self, repository: &str) -> bool {
+        self.usual_repository.as_ref().is_none_or(|usual| Path::new(usual) == Path::new(repository))
+    }
+
+    /// A backup to another repository neither clears the usual one's failure nor postpones its next backup.
+    pub(crate) fn record_elsewhere(&mut self, saved_to: Option<String>, failure: Option<String>) {
+        self.repositories.extend(saved_to);
+        self.failure_elsewhere = failure.map(|why| why.chars().take(FAILURE_CHARS_MAX).collect());
+    }
+
+    fn any_failure(&self) -> Option<&String> {
+        self.failure.as_ref().or(self.failure_elsewhere.as_ref())
     }
 
     /// Notes when the next backup is overdue, for readers that do not know the schedule.
@@ -107,7 +126,7 @@ impl Status {
 
     /// What is wrong with the backups, as the rest of a sentence after "the".
     pub fn problem(&self, now: Timestamp) -> Option<String> {
-        if let Some(why) = &self.failure {
+        if let Some(why) = self.any_failure() {
             return Some(format!("latest backup failed: {why}"));
         }
         self.is_overdue(now).then(|| format!("scheduled backup is overdue; {}", self.summary()))
@@ -133,7 +152,11 @@ impl Status {
                 "When the newest complete backup began; 0 without one.",
                 last_success,
             ),
-            ("failed", "Whether the latest backup failed or is partial.", self.failure.is_some().into()),
+            (
+                "failed",
+                "Whether the latest backup failed or is partial.",
+                self.any_failure().is_some().into(),
+            ),
             (
                 "overdue",
                 "Whether a scheduled backup is more than 12 hours late.",
@@ -181,6 +204,7 @@ pub fn describe(api: &Api) -> Result<Vec<String>> {
             "PROBLEM: a volume is being moved or restored. If that command was interrupted, repeat it".into(),
         );
     }
+    lines.extend(coverage.covered.iter().filter_map(|volume| describe_left_behind(api, volume)));
 
     if status != Status::default() {
         lines.insert(0, status.summary());
@@ -188,6 +212,19 @@ pub fn describe(api: &Api) -> Result<Vec<String>> {
         lines.insert(0, "off (turn them on with --backup-repository)".into());
     }
     Ok(lines)
+}
+
+/// A line about the directory that a restore gave up as lost, if its node has come back with it.
+fn describe_left_behind(api: &Api, volume: &volumes::Volume) -> Option<String> {
+    let (node, path) = volume.left_behind()?;
+    api.ready_node(node).ok()?;
+    let is_there = volume_copy::client::exists(api.connect(node).ok()?, Path::new(path)).ok()?;
+    is_there.then(|| {
+        format!(
+            "PROBLEM: {volume} was restored from a backup, but node {node} is back with files that may be newer. \
+             Take what you need from {path}, and delete that directory"
+        )
+    })
 }
 
 #[cfg(test)]
@@ -232,5 +269,15 @@ mod tests {
 
         status.record_attempt(day(2), Some("wrong password".into()));
         assert_eq!(status.problem(day(2)).unwrap(), "latest backup failed: wrong password");
+    }
+
+    #[test]
+    fn a_backup_to_another_place_does_not_clear_the_usual_repositorys_failure() {
+        let mut status = Status { usual_repository: Some("/r".into()), ..stored() };
+        assert!(status.is_usual("/r/") && !status.is_usual("/usb"));
+
+        status.record_attempt(day(2), Some("the disk is full".into()));
+        status.record_elsewhere(Some("/usb".into()), None);
+        assert!(status.problem(day(2)).unwrap().contains("the disk is full") && status.has_used("/usb"));
     }
 }

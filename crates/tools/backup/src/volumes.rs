@@ -15,6 +15,8 @@ const HOSTNAME: &str = "kubernetes.io/hostname";
 /// As a label or an annotation of a claim, with the value `false`.
 const BACKUP: &str = "isopod.io/backup";
 const VELERO_EXCLUDE: &str = "velero.io/exclude-from-backup";
+/// On a PersistentVolume: `NODE:PATH` of the directory that a restore has replaced, because its node seemed lost.
+pub const LEFT_BEHIND: &str = "isopod.io/left-behind";
 const FILE_NAME_BYTES_MAX: usize = 255;
 
 /// A PersistentVolume of the `local-path` provisioner. It is displayed as its claim.
@@ -63,6 +65,11 @@ impl Volume {
         (text(&claim["namespace"]), text(&claim["name"]))
     }
 
+    /// The node and the path in [`LEFT_BEHIND`].
+    pub fn left_behind(&self) -> Option<(&str, &str)> {
+        self.0["metadata"]["annotations"][LEFT_BEHIND].as_str()?.split_once(':')
+    }
+
     pub fn capacity(&self) -> u64 {
         Quantity::parse(text(&self.0["spec"]["capacity"]["storage"]))
             .map_or(0, |size| size.value().max(0) as u64)
@@ -106,7 +113,17 @@ impl fmt::Display for Volume {
     }
 }
 
-fn claims_of(pod: &Value) -> impl Iterator<Item = (&str, &str)> {
+/// The spec of a pod, or of the pods that a workload makes.
+pub fn pod_spec(object: &Value) -> Option<&Value> {
+    let places = ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
+    places.into_iter().filter_map(|place| object.pointer(place)).find(|spec| spec["containers"].is_array())
+}
+
+pub fn is_pod(object: &Value) -> bool {
+    object["apiVersion"] == "v1" && object["kind"] == "Pod"
+}
+
+pub fn claims_of(pod: &Value) -> impl Iterator<Item = (&str, &str)> {
     let has_ended = matches!(text(&pod["status"]["phase"]), "Succeeded" | "Failed");
     let volumes = items(&pod["spec"]["volumes"]).iter().filter(move |_| !has_ended);
     volumes

@@ -2,6 +2,7 @@
 
 pub mod containerd;
 pub mod cri;
+pub mod ctr;
 pub mod drain;
 pub(crate) mod images;
 pub(crate) mod lifecycle;

@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::lost_volumes::{self, is_pod};
 use super::options::Options;
 use super::source::{Restore, Source};
-use crate::api::{Api, NODES, PODS, items, name, text};
+use super::{hooks, images, lost_volumes};
+use crate::api::{Api, NODES, PODS, items, name, text, uid};
 use crate::cluster_archive::{self, FILES, SETTINGS, SNAPSHOT, USER_DIRECTORIES};
 use crate::config::{Config, make_private_directory};
-use crate::index::{CLUSTER_FILE, IMAGES_FILE};
+use crate::index::{CLUSTER_FILE, IMAGES_FILE, Index};
 use crate::lock::Lock;
 use crate::output::{say, size};
 use crate::rebind;
@@ -20,7 +20,7 @@ use crate::settings::{self, Settings};
 use crate::status::Status;
 
 /// In the data directory, from where the node imports it.
-const RESTORED_IMAGES: &str = "images/from-backup.tar";
+pub const RESTORED_IMAGES: &str = "images/from-backup.tar";
 
 /// The server on this machine.
 pub trait Machine {
@@ -47,12 +47,28 @@ pub struct Unfinished {
     keeps_all_nodes: bool,
 }
 
+impl Unfinished {
+    fn save(&self, config: &Config) -> Result<()> {
+        Ok(atomic_file::write(&config.restore_marker(), serde_json::to_vec(self)?, 0o600)?)
+    }
+}
+
 pub fn unfinished(config: &Config) -> Result<Option<Unfinished>> {
     let failed = || format!("read {}", config.restore_marker().display());
     match fs::read(config.restore_marker()) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         json => serde_json::from_slice(&json.with_context(failed)?).with_context(failed),
     }
+}
+
+/// A mistyped name would let the restore take that node for lost.
+pub fn check_kept_nodes(index: &Index, options: &Options) -> Result<()> {
+    for node in &options.keep_node {
+        let mut volumes = index.volumes.iter().map(|saved| &saved.volume).chain(&index.missing);
+        let is_known = index.nodes.contains(node) || volumes.any(|volume| volume.node() == node);
+        ensure!(is_known, "--keep-node {node}: the backup knows no node of that name");
+    }
+    Ok(())
 }
 
 pub fn restore_server(
@@ -62,10 +78,6 @@ pub fn restore_server(
     options: &Options,
 ) -> Result<()> {
     machine.check_restorable(options.force)?;
-    for node in &options.keep_node {
-        let has_volumes = source.copies.iter().any(|copy| copy.saved.volume.node() == node);
-        ensure!(has_volumes, "--keep-node {node}: the backup has no volume on a node of that name");
-    }
 
     let existed = config.data_dir.exists();
     let state_dir = config.state_dir()?;
@@ -90,7 +102,7 @@ pub fn restore_server(
             kept_nodes: options.keep_node.clone(),
             keeps_all_nodes: authority() == earlier_authority,
         };
-        Ok(atomic_file::write(&config.restore_marker(), serde_json::to_vec(&marker)?, 0o600)?)
+        marker.save(config)
     });
 
     let _ = fs::remove_dir_all(&unpacked);
@@ -190,21 +202,32 @@ pub fn start_and_finish(
     let lock = &Lock::take(api, config)?;
     rebind::complete(api, lock)?;
 
+    let before = api.list(PODS)?;
     let survivors = remove_lost_nodes(config, api, options)?;
     let is_stranded = |pod: &Value| {
         let node = text(&pod["spec"]["nodeName"]);
         !node.is_empty() && node != config.node_name && !survivors.iter().any(|survivor| survivor == node)
     };
+    let restore = Restore { config, api, lock, source, options };
+    let target = options.to.as_ref().unwrap_or(&config.node_name);
+    images::restore(&restore, target, &source.workloads()?.iter().collect::<Vec<_>>());
+
+    // The hooks of pods that an earlier run has replaced do not run again.
+    let pods = source.pods()?;
+    let returns = |pod: &Value| is_stranded(pod) && before.iter().any(|live| uid(live) == uid(pod));
+    hooks::run_init(&restore, target, &hooks::due(&pods, &[], returns))?;
     for pod in api.list(PODS)?.iter().filter(|pod| is_stranded(pod)) {
         api.delete_pod(pod, Some(0))?;
     }
 
-    let restore = Restore { config, api, lock, source, options };
-    let pods = source.objects(is_pod)?;
     let plan =
         lost_volumes::plan(&restore, |volume| !survivors.iter().any(|survivor| survivor == volume.node()))?;
-    lost_volumes::execute(&restore, &plan, &pods)?;
-    options.tolerate(api.recreate(pods.into_iter().filter(is_stranded).map(rebind::unassigned).collect()))?;
+    restore.verify(&plan.lost)?;
+    let due = hooks::due(&pods, &lost_volumes::execute(&restore, &plan, &pods)?, returns);
+    let stranded = pods.iter().filter(|pod| is_stranded(pod)).cloned().map(rebind::unassigned);
+    options.tolerate(api.recreate(stranded.collect())).inspect_err(|_| hooks::warn_of_skipped(&due))?;
+    hooks::run_post(api, &due, &before)?;
+
     plan.unresolved.iter().for_each(|line| say!("warning: {line}"));
     if plan.is_incomplete {
         options.tolerate::<()>(Err(anyhow::anyhow!("some volumes were not restored")))?;
@@ -212,6 +235,7 @@ pub fn start_and_finish(
 
     // The snapshot is older than the record of its own backup.
     let mut status = Status::load(api)?;
+    status.usual_repository = Some(source.restic.location());
     status.record_backup(source.backup, &source.index, source.restic.location());
     status.record_attempt(source.backup.began, None);
     status.follow(config.flags.schedule()?.as_ref(), jiff::Timestamp::now());
@@ -229,15 +253,17 @@ fn remove_lost_nodes(config: &Config, api: &Api, options: &Options) -> Result<Ve
         address["type"] == "InternalIP" && items(&own["status"]["addresses"]).contains(address)
     };
 
-    let marker = unfinished(config)?.context("another command has finished the restore")?;
+    let mut marker = unfinished(config)?.context("another command has finished the restore")?;
+    marker.kept_nodes.extend(options.keep_node.iter().cloned());
+    marker.save(config)?;
+
     let mut survivors = Vec::new();
     for node in api.list(NODES)?.iter().filter(|node| name(node) != config.node_name) {
         let name = name(node).to_owned();
         // This machine would answer for the one whose address it has taken.
         let can_answer = !items(&node["status"]["addresses"]).iter().any(is_own);
-        let is_kept =
-            marker.keeps_all_nodes || marker.kept_nodes.contains(&name) || options.keep_node.contains(&name);
-        if is_kept || can_answer && api.kubelet_answers(&name)? {
+        let is_kept = marker.keeps_all_nodes || marker.kept_nodes.contains(&name);
+        if is_kept || can_answer && api.kubelet_answers(node)? {
             say!(
                 "node {name} keeps its volumes. Once it is Ready, or you have deleted it as lost, run the restore \
                  again without --force and --keep-node for those that are missing"
@@ -249,4 +275,38 @@ fn remove_lost_nodes(config: &Config, api: &Api, options: &Options) -> Result<Ve
         }
     }
     Ok(survivors)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_format_of_an_unfinished_restore_is_read() {
+        let stored = r#"{"backup":"20261229-094303-73d5","keptNodes":["b"],"keepsAllNodes":false}"#;
+        let marker: Unfinished = serde_json::from_str(stored).unwrap();
+        assert_eq!(marker.kept_nodes, ["b"]);
+        assert_eq!(serde_json::to_string(&marker).unwrap(), stored);
+    }
+
+    #[test]
+    fn restored_files_replace_none_that_the_machine_has() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name: &str| directory.path().join(name);
+        for name in ["saved/both", "saved/inner/lost", "present/both"] {
+            fs::create_dir_all(path(name).parent().unwrap()).unwrap();
+            fs::write(path(name), name).unwrap();
+        }
+
+        move_missing(&path("saved"), &path("present")).unwrap();
+        assert_eq!(fs::read_to_string(path("present/both")).unwrap(), "present/both");
+        assert_eq!(fs::read_to_string(path("present/inner/lost")).unwrap(), "saved/inner/lost");
+    }
+
+    #[test]
+    fn volumes_that_cannot_fit_are_refused_before_their_directory_exists() {
+        let directory = tempfile::tempdir().unwrap();
+        let refusal = check_space(&directory.path().join("data/volumes"), u64::MAX).unwrap_err();
+        assert!(refusal.to_string().starts_with("not enough space"));
+    }
 }

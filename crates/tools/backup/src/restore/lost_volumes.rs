@@ -5,16 +5,17 @@ use std::path::Path;
 use anyhow::{Result, ensure};
 use serde_json::Value;
 
-use super::source::{Restore, VolumeCopy};
-use crate::api::{Api, NODES, PODS, VOLUMES, controller, is_ready, items, name};
+use super::source::{Restore, Transfer};
+use super::{hooks, images};
+use crate::api::{Api, NODES, PODS, VOLUMES, controller, is_ready, items, name, namespace};
 use crate::output::say;
 use crate::rebind::{self, Journal};
-use crate::volumes::{Volume, is_being_reclaimed, short_hash};
+use crate::volumes::{LEFT_BEHIND, Volume, is_being_reclaimed, short_hash};
 
 #[derive(Default)]
 pub struct Plan<'a> {
-    /// Each with its copy and the node that gets it.
-    lost: Vec<(Volume, &'a VolumeCopy<'a>, Value)>,
+    /// The largest comes first.
+    pub lost: Vec<Transfer<'a>>,
     /// Sentences about volumes that may be lost, and are not restored.
     pub unresolved: Vec<String>,
     /// Whether any of those is one that backups cover.
@@ -23,14 +24,19 @@ pub struct Plan<'a> {
 
 pub fn restore_all(restore: &Restore<'_>) -> Result<()> {
     let plan = plan(restore, |_| true)?;
+    let pods = restore.source.pods()?;
+    restore.verify(&plan.lost)?;
+
+    let before = restore.api.list(PODS)?;
+    let restored = execute(restore, &plan, &pods)?;
+    images::restore_for_pending(restore)?;
+    hooks::run_post(restore.api, &hooks::due(&pods, &restored, |_| false), &before)?;
+
     if plan.lost.is_empty() && plan.unresolved.is_empty() {
         say!(
             "no volume is lost, and nothing was changed. To bring back objects or earlier files, see --namespace and --into"
         );
-        return Ok(());
     }
-
-    execute(restore, &plan, &restore.source.objects(is_pod)?)?;
     ensure!(
         plan.unresolved.is_empty(),
         "some volumes were not restored:\n  {}",
@@ -39,13 +45,9 @@ pub fn restore_all(restore: &Restore<'_>) -> Result<()> {
     Ok(())
 }
 
-pub fn is_pod(object: &Value) -> bool {
-    object["apiVersion"] == "v1" && object["kind"] == "Pod"
-}
-
-/// Finds the lost ones among the `wanted` volumes, and reads their copies.
+/// Finds the lost ones among the `wanted` volumes.
 pub fn plan<'a>(restore: &Restore<'a>, wanted: impl Fn(&Volume) -> bool) -> Result<Plan<'a>> {
-    let Restore { api, source, options, .. } = *restore;
+    let Restore { api, source, .. } = *restore;
     let mut plan = Plan::default();
     for volume in api
         .list(VOLUMES)?
@@ -84,16 +86,39 @@ pub fn plan<'a>(restore: &Restore<'a>, wanted: impl Fn(&Volume) -> bool) -> Resu
         };
         // On a node that runs, it stays beside the other volumes of its pods.
         let target = node.map_or_else(|| restore.target(volume.node()), Ok)?;
-        source.verify(copy, options)?;
         plan.lost.push((volume, copy, target));
     }
+    plan.lost.sort_by_key(|(_, copy, _)| std::cmp::Reverse(copy.saved.bytes));
     Ok(plan)
 }
 
-/// `stored_pods` are those of the backup: a pod without a controller is deleted with its Node.
-pub fn execute(restore: &Restore<'_>, plan: &Plan<'_>, stored_pods: &[Value]) -> Result<()> {
+/// `stored_pods` are those of the backup: a pod without a controller is deleted with its Node. Returns the volumes that
+/// have got the backup's files.
+pub fn execute(restore: &Restore<'_>, plan: &Plan<'_>, stored_pods: &[Value]) -> Result<Vec<Volume>> {
+    let mut restored = Vec::new();
+    send_all(restore, plan, stored_pods, &mut restored)
+        .inspect_err(|_| hooks::warn_of_skipped(&hooks::due(stored_pods, &restored, |_| false)))?;
+    Ok(restored)
+}
+
+fn send_all(
+    restore: &Restore<'_>,
+    plan: &Plan<'_>,
+    stored_pods: &[Value],
+    restored: &mut Vec<Volume>,
+) -> Result<()> {
     let Restore { api, lock, .. } = *restore;
     for (volume, copy, node) in &plan.lost {
+        // The init hook of a pod with several volumes runs before the first of them returns.
+        let mut returning = hooks::due(stored_pods, std::slice::from_ref(volume), |_| false);
+        returning.retain(|pod| !restored.iter().any(|earlier| earlier.is_used_by(pod)));
+        let neighbours = restore
+            .source
+            .workloads()?
+            .iter()
+            .filter(|workload| namespace(workload) == copy.saved.volume.claim().0);
+        images::restore(restore, name(node), &neighbours.collect::<Vec<_>>());
+
         if name(node) == volume.node() {
             // Such a pod is not stopped, because the files that it has open may be newer than the backup.
             for pod in api.list(PODS)?.iter().filter(|pod| volume.is_used_by(pod)) {
@@ -108,7 +133,8 @@ pub fn execute(restore: &Restore<'_>, plan: &Plan<'_>, stored_pods: &[Value]) ->
                 }
             }
             if !take_from_trash(api, volume)? {
-                restore.send(copy, volume, node, volume.directory())?;
+                hooks::run_init(restore, name(node), &returning)?;
+                restored.extend(restore.send(copy, volume, node, volume.directory())?);
             }
             continue;
         }
@@ -119,9 +145,14 @@ pub fn execute(restore: &Restore<'_>, plan: &Plan<'_>, stored_pods: &[Value]) ->
             volume_copy::client::exists(api.connect(name(node))?, &Path::new("/").join(volume.directory()))?;
         let directory =
             if has_original { volume.directory().to_owned() } else { volume.new_directory(&suffix) };
-        let Some(placed) = restore.send(copy, volume, node, &directory)? else {
+        let Some(mut placed) = restore.send(copy, volume, node, &directory)? else {
             continue;
         };
+        if !has_original {
+            hooks::run_init(restore, name(node), &returning)?;
+            placed.0["metadata"]["annotations"][LEFT_BEHIND] =
+                format!("{}:{}", volume.node(), volume.path()).into();
+        }
         ensure!(
             api.node(volume.node())?.is_none(),
             "node {} has come back, and keeps {volume}",
@@ -142,6 +173,14 @@ pub fn execute(restore: &Restore<'_>, plan: &Plan<'_>, stored_pods: &[Value]) ->
 
         Journal { volumes: vec![placed], released: Vec::new(), pods }.save(api, lock)?;
         rebind::complete(api, lock)?;
+        if !has_original {
+            say!(
+                "if {} still has its disk, newer files of {volume} stay there in {}",
+                volume.node(),
+                volume.path()
+            );
+            restored.push(volume.clone());
+        }
         rebind::warn_of_obstacles(volume, stored_pods, node);
     }
     Ok(())

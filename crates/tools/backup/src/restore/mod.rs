@@ -1,17 +1,19 @@
 //! `isopod backup restore`.
 //!
 //! No restore overwrites a volume: a node creates a directory only if it has none of that name, and only when all of its
-//! files have arrived. Each restore first reads all that it needs, so that a damaged repository changes nothing, and then
+//! files have arrived. Each restore reads all volumes before the first appears, so that a damaged repository changes nothing. It
 //! does whatever is still to be done, so that it can be repeated.
 
 mod cluster;
+mod hooks;
+mod images;
 mod lost_volumes;
 mod namespace;
 mod options;
 mod source;
 
 use anyhow::{Context, Result, ensure};
-pub use cluster::Machine;
+pub use cluster::{Machine, RESTORED_IMAGES};
 pub use options::Options;
 
 use crate::api::VOLUMES;
@@ -39,6 +41,7 @@ pub fn run(config: &Config, machine: &dyn Machine, options: &Options) -> Result<
             "the restore of backup {name} is unfinished. Repeat it, or run isopod down and add --force"
         );
         let source = Source::open(&restic, &catalog, catalog.select(name, None)?)?;
+        cluster::check_kept_nodes(&source.index, options)?;
         if unfinished.is_none() {
             cluster::restore_server(config, machine, &source, options)?;
         }

@@ -3,12 +3,16 @@
 use anyhow::{Result, anyhow, ensure};
 use serde_json::{Value, json};
 
-use super::lost_volumes::{self, is_pod};
-use super::source::{RESTORED_FROM, Restore, VolumeCopy};
-use crate::api::{Api, NODES, VOLUMES, claim_path, is_ready, is_terminating, items, name, namespace, text};
+use super::source::{RESTORED_FROM, Restore, Transfer, VolumeCopy};
+use super::{hooks, images, lost_volumes};
+use crate::api::{
+    Api, NODES, PODS, VOLUMES, claim_path, controller, is_ready, is_terminating, items, name, namespace, text,
+};
 use crate::output::say;
 use crate::rebind;
-use crate::volumes::{Volume, has_opted_out, short_hash, writable_without_claim};
+use crate::volumes::{
+    LEFT_BEHIND, Volume, claims_of, has_opted_out, is_pod, pod_spec, short_hash, writable_without_claim,
+};
 
 pub fn restore(restore: &Restore<'_>, from: &str) -> Result<()> {
     let Restore { api, source, options, .. } = *restore;
@@ -28,13 +32,14 @@ pub fn restore(restore: &Restore<'_>, from: &str) -> Result<()> {
     );
 
     undo::recreate::move_to_namespace(&mut objects, from, into);
-    let pods: Vec<Value> = objects.iter().filter(|object| is_pod(object)).cloned().collect();
+    let mut pods: Vec<Value> = objects.iter().filter(|object| is_pod(object)).cloned().collect();
     let mut objects = undo::recreate::select(objects).objects;
     if from != into {
         objects.retain(can_be_copied);
+        pods.retain(|pod| writable_without_claim(&pod["spec"]).is_empty());
     }
     let trash = trashed_directories(api)?;
-    let mut new_volumes = Vec::new();
+    let mut new_volumes: Vec<Transfer<'_>> = Vec::new();
     for object in &mut objects {
         if object["apiVersion"] == "v1" && object["kind"] == "PersistentVolumeClaim" {
             new_volumes.extend(plan_claim(restore, &trash, object)?);
@@ -46,12 +51,33 @@ pub fn restore(restore: &Restore<'_>, from: &str) -> Result<()> {
         volume.claim().0 == into && source.copy_of(volume.name()).is_some()
     })?;
 
+    new_volumes.sort_by_key(|(_, copy, _)| std::cmp::Reverse(copy.saved.bytes));
+    restore.verify(new_volumes.iter().chain(&lost.lost))?;
+
+    let mut restored: Vec<Volume> = Vec::new();
     for (volume, copy, node) in &new_volumes {
-        objects.extend(restore.send(copy, volume, node, &volume.new_directory(""))?.map(|placed| placed.0));
+        restored.extend(restore.send(copy, volume, node, &volume.new_directory(""))?);
         rebind::warn_of_obstacles(volume, &pods, node);
     }
-    lost_volumes::execute(restore, &lost, &pods)?;
-    let created = api.recreate(objects)?;
+    objects.extend(restored.iter().map(|placed| placed.0.clone()));
+
+    let before = api.list(PODS)?;
+    let mut absent = Vec::new();
+    for pod in pods.iter().filter(|pod| {
+        claims_of(pod).next().is_none() && !before.iter().any(|live| hooks::succeeds(live, pod))
+    }) {
+        if !has_controller(api, pod)? {
+            absent.push(name(pod));
+        }
+    }
+    let returns = |pod: &Value| absent.contains(&name(pod));
+    prepare_workloads(restore, &objects, &hooks::due(&pods, &restored, returns), &new_volumes)?;
+    restored.extend(lost_volumes::execute(restore, &lost, &pods)?);
+
+    let due = hooks::due(&pods, &restored, returns);
+    let created = api.recreate(objects).inspect_err(|_| hooks::warn_of_skipped(&due))?;
+    images::restore_for_pending(restore)?;
+    hooks::run_post(api, &due, &before)?;
 
     ensure!(
         lost.unresolved.is_empty(),
@@ -59,6 +85,53 @@ pub fn restore(restore: &Restore<'_>, from: &str) -> Result<()> {
         lost.unresolved.join("\n  ")
     );
     say!("restored the namespace {into}: created {created} objects, and changed none that existed");
+    Ok(())
+}
+
+/// Whether the controller of a stored pod exists. Then the restore does not bring that pod back.
+fn has_controller(api: &Api, pod: &Value) -> Result<bool> {
+    let Some(owner) =
+        controller(pod).filter(|owner| matches!(text(&owner["apiVersion"]), "apps/v1" | "batch/v1"))
+    else {
+        return Ok(false);
+    };
+    let plural = format!("{}s", text(&owner["kind"]).to_lowercase());
+    let path = format!(
+        "/apis/{}/namespaces/{}/{}/{}",
+        text(&owner["apiVersion"]),
+        namespace(pod),
+        client::path::segment(&plural)?,
+        client::path::segment(text(&owner["name"]))?
+    );
+    Ok(api.get(&path)?.is_some())
+}
+
+/// Imports the images of the workloads, and runs the init hooks of the `returning` pods.
+fn prepare_workloads(
+    restore: &Restore<'_>,
+    objects: &[Value],
+    returning: &[&Value],
+    new_volumes: &[Transfer<'_>],
+) -> Result<()> {
+    let workloads: Vec<&Value> = objects.iter().filter(|object| pod_spec(object).is_some()).collect();
+    let mut nodes: Vec<String> = new_volumes.iter().map(|(_, _, node)| name(node).to_owned()).collect();
+    // A pod without volumes may start on any node.
+    if nodes.is_empty() || returning.iter().any(|pod| claims_of(pod).next().is_none()) {
+        let all = restore.api.list(NODES)?;
+        nodes.extend(all.iter().filter(|node| is_ready(node)).map(|node| name(node).to_owned()));
+    }
+    for node in nodes.iter().collect::<std::collections::BTreeSet<_>>() {
+        images::restore(restore, node, &workloads);
+    }
+
+    if returning.iter().any(|pod| hooks::init_pod(pod).is_some()) {
+        let kinds = ["Namespace", "ServiceAccount", "Role", "RoleBinding", "Secret", "NetworkPolicy"];
+        let needed = objects.iter().filter(|object| {
+            kinds.contains(&text(&object["kind"])) && object["metadata"]["ownerReferences"].is_null()
+        });
+        restore.api.recreate(needed.cloned().collect())?;
+        hooks::run_init(restore, nodes.first().unwrap_or(&restore.config.node_name), returning)?;
+    }
     Ok(())
 }
 
@@ -80,9 +153,7 @@ fn trashed_directories(api: &Api) -> Result<Vec<String>> {
 
 /// Warns and returns false if the copy of a workload would write to the original's files.
 fn can_be_copied(object: &Value) -> bool {
-    let specs = ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"];
-    let shared =
-        specs.into_iter().filter_map(|path| object.pointer(path)).flat_map(writable_without_claim).next();
+    let shared = pod_spec(object).into_iter().flat_map(writable_without_claim).next();
     if let Some(place) = &shared {
         say!(
             "warning: {} is left out, because it would write to the original's {place}",
@@ -97,7 +168,7 @@ fn plan_claim<'a>(
     restore: &Restore<'a>,
     trash: &[String],
     claim: &mut Value,
-) -> Result<Option<(Volume, &'a VolumeCopy<'a>, Value)>> {
+) -> Result<Option<Transfer<'a>>> {
     let Restore { api, source, options, .. } = *restore;
     let label = format!("{}/{}", namespace(claim), name(claim));
     let original = text(&claim["spec"]["volumeName"]).to_owned();
@@ -173,13 +244,30 @@ fn new_volume<'a>(
     claim: &Value,
     copy: &'a VolumeCopy<'a>,
     origin: String,
-) -> Result<(Volume, &'a VolumeCopy<'a>, Value)> {
+) -> Result<Transfer<'a>> {
     let mut volume = copy.saved.volume.clone();
     volume.0["metadata"]["name"] = claim["spec"]["volumeName"].clone();
     volume.0["metadata"]["annotations"][RESTORED_FROM] = origin.into();
+    if let Some(annotations) = volume.0["metadata"]["annotations"].as_object_mut() {
+        annotations.remove(LEFT_BEHIND);
+    }
     volume.0["spec"]["claimRef"] = json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": namespace(claim), "name": name(claim)});
 
     let node = restore.target(volume.node())?;
-    restore.source.verify(copy, restore.options)?;
     Ok((volume, copy, node))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_copy_leaves_out_workloads_that_would_write_to_the_originals_files() {
+        for is_read_only in [true, false] {
+            let spec = json!({"volumes": [{"name": "v", "hostPath": {"path": "/srv"}}],
+                "containers": [{"volumeMounts": [{"name": "v", "readOnly": is_read_only}]}]});
+            let cron_job = json!({"spec": {"jobTemplate": {"spec": {"template": {"spec": spec}}}}});
+            assert_eq!(can_be_copied(&cron_job), is_read_only);
+        }
+    }
 }

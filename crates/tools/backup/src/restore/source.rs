@@ -1,6 +1,7 @@
 //! The backup that is being restored, and the step that all restores share: sending a volume to a node.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
+use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
 use serde_json::Value;
@@ -11,11 +12,11 @@ use crate::api::{Api, is_ready, name};
 use crate::catalog::{Backup, Catalog};
 use crate::cluster_archive;
 use crate::config::Config;
-use crate::index::{CLUSTER_FILE, Index, SavedVolume};
+use crate::index::{CLUSTER_FILE, Index, SavedImages, SavedVolume};
 use crate::lock::Lock;
 use crate::output::{Progress, say, size};
 use crate::restic::Restic;
-use crate::volumes::Volume;
+use crate::volumes::{Volume, is_pod, pod_spec};
 
 /// On a PersistentVolume: the backup and the volume that it was made from.
 pub const RESTORED_FROM: &str = "isopod.io/restored-from";
@@ -25,6 +26,9 @@ pub struct Source<'a> {
     pub backup: &'a Backup,
     pub index: Index,
     pub copies: Vec<VolumeCopy<'a>>,
+    /// The server's come first.
+    pub images: Vec<(&'a Backup, SavedImages)>,
+    workloads: OnceCell<Vec<Value>>,
 }
 
 /// A volume's archive in a backup.
@@ -62,7 +66,8 @@ impl<'a> Source<'a> {
             }
         }
         let missed = index.missing.clone();
-        let mut source = Source { restic, backup, index, copies };
+        let images = newest_images(restic, catalog, backup, &index)?;
+        let mut source = Source { restic, backup, index, copies, images, workloads: OnceCell::new() };
         source.add_origins(catalog, missed)?;
         Ok(source)
     }
@@ -101,6 +106,19 @@ impl<'a> Source<'a> {
         objects.with_context(|| format!("cannot read the objects of backup {}", self.backup.name))
     }
 
+    /// The stored pods, and the objects that make pods.
+    pub fn workloads(&self) -> Result<&[Value]> {
+        if let Some(workloads) = self.workloads.get() {
+            return Ok(workloads);
+        }
+        let workloads = self.objects(|object| pod_spec(object).is_some())?;
+        Ok(self.workloads.get_or_init(|| workloads).as_slice())
+    }
+
+    pub fn pods(&self) -> Result<Vec<Value>> {
+        Ok(self.workloads()?.iter().filter(|object| is_pod(object)).cloned().collect())
+    }
+
     /// Reads a copy once, unless the restore would go on without it anyway.
     pub fn verify(&self, copy: &VolumeCopy<'_>, options: &Options) -> Result<()> {
         if !options.partial && !copy.is_verified.replace(true) {
@@ -114,6 +132,34 @@ impl<'a> Source<'a> {
         Ok(())
     }
 }
+
+/// The backup's images, and for each node that it missed, those of the newest earlier backup.
+fn newest_images<'a>(
+    restic: &Restic,
+    catalog: &'a Catalog,
+    backup: &'a Backup,
+    index: &Index,
+) -> Result<Vec<(&'a Backup, SavedImages)>> {
+    let mut images: Vec<_> = index.images.iter().map(|saved| (backup, saved.clone())).collect();
+
+    // A Node that was deleted is known only by its volumes.
+    let deleted =
+        index.missing.iter().map(Volume::node).filter(|node| !index.nodes.iter().any(|known| known == node));
+    for node in deleted.chain(index.missing_images.iter().map(String::as_str)).collect::<BTreeSet<_>>() {
+        let mut candidates =
+            catalog.finished().filter(|other| other.cluster == backup.cluster && other.began < backup.began);
+        let has_images =
+            |other: &&Backup| other.snapshots.iter().any(|snapshot| snapshot.tag("images") == Some(node));
+        if let Some(earlier) = candidates.rfind(has_images) {
+            let saved = earlier.index(restic)?.images.into_iter().find(|saved| saved.node == node);
+            images.extend(saved.map(|saved| (earlier, saved)));
+        }
+    }
+    Ok(images)
+}
+
+/// A volume with its copy and the node that gets it.
+pub type Transfer<'a> = (Volume, &'a VolumeCopy<'a>, Value);
 
 /// A restore into a running cluster.
 pub struct Restore<'a> {
@@ -133,6 +179,12 @@ impl Restore<'_> {
         let former =
             self.api.node(former)?.filter(|node| is_ready(node) && node["spec"]["unschedulable"] != true);
         former.map_or_else(|| self.api.ready_node(&self.config.node_name), Ok)
+    }
+
+    /// Reads the copies that are to be sent in this order. The first needs no such pass: if it is damaged, its volume does
+    /// not appear, and nothing has changed.
+    pub fn verify<'t>(&self, transfers: impl IntoIterator<Item = &'t Transfer<'t>>) -> Result<()> {
+        transfers.into_iter().skip(1).try_for_each(|(_, copy, _)| self.source.verify(copy, self.options))
     }
 
     /// Unpacks a copy into a directory of a node, and returns `volume` with that place. `None` if it failed with

@@ -11,7 +11,7 @@ use http::{HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use tokio::runtime::Handle;
-use volume_copy::{HookOutcome, PROTOCOL, Reserve};
+use volume_copy::{HookOutcome, Images, PROTOCOL, Reserve};
 
 use super::{Answer, Dependencies, failed, full, refuse};
 use crate::host::files::{is_same_file, remove_tree};
@@ -21,7 +21,7 @@ use crate::volumes::{local_path, project_quota};
 
 /// Copies leave this share of a disk free beyond the eviction threshold, for what pods write meanwhile.
 const MARGIN_PERCENT: u64 = 2;
-const RELAY_BUFFER_BYTES: usize = 64 << 10;
+const RELAY_BUFFER_BYTES: usize = 256 << 10;
 
 /// Thaws the pods, and deletes the copies, that a killed kubelet has left.
 pub fn clean_up(deps: &Dependencies) {
@@ -114,6 +114,32 @@ impl volume_copy::Node for ThisNode {
             bytes: reserve([Signal::NodeFs, Signal::ImageFs], bytes),
             inodes: reserve([Signal::NodeFsInodes, Signal::ImageFsInodes], inodes),
         }
+    }
+
+    fn images(&self) -> io::Result<Images> {
+        let cri = &self.deps.cri;
+        let runtime = self.runtime.block_on(cri.version()).map_err(io::Error::other)?.runtime_name;
+
+        let mut images = Images::default();
+        for image in self.runtime.block_on(cri.list_images()).map_err(io::Error::other)? {
+            for name in image.repo_tags {
+                // A pull also records the image under its digest.
+                let repository = name.rsplit_once(':').map(|(repository, _)| repository);
+                let was_pulled =
+                    image.repo_digests.iter().any(|digest| digest.split('@').next() == repository);
+                if was_pulled || runtime != "containerd" || name.starts_with("isopod.local/pause:") {
+                    images.others.push(name);
+                } else {
+                    images.imported.push(name);
+                }
+            }
+        }
+        images.imported.sort();
+        Ok(images)
+    }
+
+    fn ctr(&self) -> std::process::Command {
+        crate::runtime::ctr::command(self.deps.cri.socket())
     }
 
     fn users(&self, directories: &[PathBuf]) -> Box<dyn volume_copy::Users + '_> {

@@ -1,14 +1,18 @@
 //! Runs a program at low priority, and never takes the end of its output for success.
 
 use std::io::{self, BufRead, BufReader, Read};
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::thread::JoinHandle;
 
+use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::signal::Signal;
 
 /// How many of the first and of the last lines of standard error go into a message.
 const ERROR_LINES: usize = 3;
+/// The most that Linux grants by default. With a pipe's usual 64 KiB, the two ends mostly wait for each other.
+const PIPE_BYTES: i32 = 1 << 20;
 
 /// Killed when it is dropped, and when the thread that started it ends.
 pub struct Process {
@@ -22,7 +26,7 @@ pub fn run_in_background(command: &mut Command) {
     // SAFETY: these are plain system calls, which touch no memory of the parent.
     unsafe {
         command.pre_exec(|| {
-            volume_copy::priority::lower();
+            crate::priority::lower();
             Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?)
         });
     }
@@ -32,6 +36,11 @@ impl Process {
     pub fn start(mut command: Command, input: Stdio) -> io::Result<Process> {
         run_in_background(&mut command);
         let mut child = command.stdin(input).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        let pipes = [child.stdin.as_ref().map(AsFd::as_fd), child.stdout.as_ref().map(AsFd::as_fd)];
+        for pipe in pipes.into_iter().flatten() {
+            let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES));
+        }
+
         let errors = child.stderr.take().map(|errors| std::thread::spawn(|| summarize(errors)));
         Ok(Process { name: command.get_program().display().to_string(), child, errors })
     }
@@ -82,4 +91,18 @@ fn summarize(errors: impl Read) -> String {
         }
     }
     lines.join("; ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_that_fails_after_its_output_is_an_error_without_its_stack_trace() {
+        let mut command = Command::new("sh");
+        command.args(["-c", "echo data; echo 'Fatal: no space left' >&2; echo main.run >&2; exit 1"]);
+
+        let output = io::read_to_string(Process::start(command, Stdio::null()).unwrap());
+        assert_eq!(output.unwrap_err().to_string(), "sh: no space left");
+    }
 }

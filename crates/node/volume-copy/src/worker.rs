@@ -1,0 +1,90 @@
+//! The low-priority process that reads or writes the files of one request, so that neither its memory nor a disk that
+//! hangs affects the kubelet.
+//!
+//! It is the kubelet's own program, whose `main` must call [`main`] if [`is_this_process`]. Its standard input is the
+//! connection to the server, and its standard output a socket to the kubelet.
+
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+
+use crate::protocol::{Connection, Message, Placed};
+use crate::reading::Reading;
+use crate::room::WorkDir;
+use crate::tree::{CHUNK_BYTES, Tree};
+use crate::unpack::unpack;
+use crate::users::{Control, RemoteUsers};
+
+const NAME: &std::ffi::CStr = c"isopod-copy";
+const ARGUMENT: &str = "--copy-volumes";
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Job {
+    Read {
+        directories: Vec<PathBuf>,
+        known: Vec<u64>,
+        /// Or why none could be made.
+        work_dir: Result<WorkDir, String>,
+    },
+    /// Fills the directory `unfinished`, and renames it to `path`.
+    Write { unfinished: WorkDir, path: PathBuf },
+}
+
+pub fn is_this_process() -> bool {
+    std::env::args_os().skip(1).eq([ARGUMENT])
+}
+
+pub fn main() -> io::Result<()> {
+    nix::sys::prctl::set_name(NAME)?;
+    let server = io::stdin().as_fd().try_clone_to_owned()?;
+    let kubelet = io::stdout().as_fd().try_clone_to_owned()?;
+    work(server.into(), kubelet.into())
+}
+
+/// Starts a worker, and waits for its end.
+pub(crate) fn run(server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
+    // This path also works after an upgrade has replaced the program's file.
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0(&*NAME.to_string_lossy()).arg(ARGUMENT);
+    command.stdin(OwnedFd::from(server)).stdout(OwnedFd::from(kubelet)).stderr(Stdio::piped());
+    crate::process::run_in_background(&mut command);
+
+    let ended = command.output()?;
+    if ended.status.success() {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("{} ({})", String::from_utf8_lossy(&ended.stderr).trim(), ended.status)))
+}
+
+pub(crate) fn work(server: UnixStream, kubelet: UnixStream) -> io::Result<()> {
+    let connection = &Connection::new(server);
+    let mut control = Control::new(kubelet);
+    let job: Job = control.receive()?;
+    connection.attend(|proceed| match job {
+        Job::Read { directories, known, work_dir } => {
+            Reading { connection, users: RemoteUsers(control), proceed }.send(&directories, &known, work_dir)
+        }
+        Job::Write { unfinished, path } => write(connection, &unfinished, &path),
+    })
+}
+
+fn write(connection: &Connection, unfinished: &WorkDir, path: &Path) -> io::Result<()> {
+    connection.send(&Message::Ready)?;
+    let tree = Tree::open(&unfinished.path)?;
+    unpack(
+        io::BufReader::with_capacity(CHUNK_BYTES, connection.archive_reader()),
+        &tree,
+        &unfinished.room()?,
+    )?;
+    tree.sync()?;
+
+    // This cannot replace a directory that has files.
+    fs::rename(&unfinished.path, path)?;
+    fs::File::open(path.join(".."))?.sync_all()?;
+    connection.send(&Message::Placed(Placed { path: path.to_owned(), existed: false }))
+}

@@ -1,0 +1,148 @@
+//! Takes imported images to the nodes that get their workloads.
+//!
+//! A node must not decide what other nodes run. So of its archive only the images are imported that were asked for, and
+//! never over one that the target has.
+
+use std::io::{self, Read, Write};
+
+use anyhow::{Context, Result};
+use serde_json::{Value, json};
+use volume_copy::client;
+
+use crate::api::{Api, items, text};
+use crate::output::say;
+use crate::volumes::{pod_spec, short_hash};
+
+const OCI_INDEX: &str = "index.json";
+const OCI_INDEX_BYTES_MAX: u64 = 4 << 20;
+const IMAGE_NAME: &str = "io.containerd.image.name";
+
+/// The name of a node's archive in the repository.
+pub fn file(node: &str) -> String {
+    format!("images-{node:.100}-{}.tar", &short_hash(&[node])[..8])
+}
+
+/// The imported images in a Node's status, which lists only the largest.
+pub fn reported(node: &Value) -> Vec<String> {
+    let images = items(&node["status"]["images"]).iter().map(|image| items(&image["names"]));
+    let names = images.filter(|names| !names.iter().any(|name| text(name).contains('@'))).flatten().map(text);
+    names.filter(|name| !name.starts_with("isopod.local/pause:")).map(str::to_owned).collect()
+}
+
+/// Whether a pod or workload names an image, given by its full name. Mirror pods do not count: nodes write those.
+pub fn is_used_by(image: &str, object: &Value) -> bool {
+    let is_mirror = object["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string();
+    let Some(spec) = pod_spec(object).filter(|_| !is_mirror) else { return false };
+
+    let containers = items(&spec["containers"]).iter().chain(items(&spec["initContainers"]));
+    let volumes = items(&spec["volumes"]).iter().map(|volume| &volume["image"]["reference"]);
+    containers.map(|container| &container["image"]).chain(volumes).map(text).any(|written| {
+        let written = written.strip_prefix("docker.io/").unwrap_or(written);
+        let short = ["", "docker.io/", "docker.io/library/"]
+            .into_iter()
+            .filter_map(|prefix| image.strip_prefix(prefix));
+        short.filter_map(|name| name.strip_prefix(written)).any(|tag| matches!(tag, "" | ":latest"))
+    })
+}
+
+/// Those of the images that a node lacks.
+pub fn lacking(api: &Api, node: &str, mut names: Vec<String>) -> Result<Vec<String>> {
+    if !names.is_empty() {
+        let present = client::images(api.connect(node)?)?
+            .context("the node cannot take images; upgrade Isopod there")?;
+        names.retain(|name| !present.imported.contains(name) && !present.others.contains(name));
+    }
+    Ok(names)
+}
+
+pub fn import(api: &Api, node: &str, names: &[String], archive: impl Read) -> Result<()> {
+    client::import_images(api.connect(node)?, |out| select(archive, names, out))?;
+    names.iter().for_each(|name| say!("imported the image {name} on {node}"));
+    Ok(())
+}
+
+/// Copies an OCI archive so that it names only these images. The runtime stores blobs by the hash of their content.
+fn select(archive: impl Read, names: &[String], out: &mut dyn Write) -> io::Result<()> {
+    let mut selected = tar::Builder::new(out);
+    let mut add = |path: &str, size: u64, content: &mut dyn Read| {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(size);
+        header.set_mode(0o444);
+        selected.append_data(&mut header, path, content)
+    };
+
+    let mut index = Value::Null;
+    let mut archive = tar::Archive::new(archive);
+    // Raw, because the crate would hold extension headers of any size in memory.
+    for entry in archive.entries()?.raw(true) {
+        let mut entry = entry?;
+        let path = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+        let hash = path.strip_prefix("blobs/sha256/").unwrap_or_default();
+        if path == OCI_INDEX {
+            index = serde_json::from_reader(entry.take(OCI_INDEX_BYTES_MAX))?;
+        } else if hash.len() == 64 && hash.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            add(&path, entry.size(), &mut entry)?;
+        }
+    }
+    io::copy(&mut archive.into_inner(), &mut io::sink())?;
+
+    let mut manifests = Vec::new();
+    for name in names {
+        let found =
+            items(&index["manifests"]).iter().find(|manifest| manifest["annotations"][IMAGE_NAME] == *name);
+        let found = found.ok_or_else(|| io::Error::other(format!("the archive lacks the image {name}")))?;
+        manifests
+            .push(json!({"mediaType": found["mediaType"], "digest": found["digest"], "size": found["size"],
+            "annotations": {IMAGE_NAME: name}}));
+    }
+    for (path, content) in [
+        (OCI_INDEX, json!({"schemaVersion": 2, "manifests": manifests}).to_string()),
+        ("oci-layout", json!({"imageLayoutVersion": "1.0.0"}).to_string()),
+    ] {
+        add(path, content.len() as u64, &mut content.as_bytes())?;
+    }
+    selected.finish()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn short_names_of_images_are_recognized() {
+        for (written, image, is_same) in [
+            ("app", "docker.io/library/app:latest", true),
+            ("docker.io/app:1", "docker.io/library/app:1", true),
+            ("me/app:1", "docker.io/me/app:1", true),
+            ("example.org/app:1", "example.org/app:1", true),
+            ("app:1", "example.org/app:1", false),
+            ("app:1", "docker.io/library/app:10", false),
+        ] {
+            let workload = json!({"spec": {"template": {"spec": {"containers": [{"image": written}]}}}});
+            assert_eq!(is_used_by(image, &workload), is_same, "{written} {image}");
+        }
+    }
+
+    #[test]
+    fn an_archive_brings_no_other_image_than_those_asked_for() {
+        let manifests =
+            ["app", "smuggled"].map(|name| json!({"annotations": {IMAGE_NAME: name, "other": "smuggled"}}));
+        let index = json!({"manifests": manifests}).to_string();
+        let blob = format!("blobs/sha256/{}", "a".repeat(64));
+        let mut archive = tar::Builder::new(Vec::new());
+        for (path, content) in [(&*blob, "a layer"), (OCI_INDEX, &*index), ("manifest.json", "smuggled")] {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(content.len() as u64);
+            archive.append_data(&mut header, path, content.as_bytes()).unwrap();
+        }
+        let archive = archive.into_inner().unwrap();
+
+        let mut selected = Vec::new();
+        select(&archive[..], &["app".into()], &mut selected).unwrap();
+        let selected = String::from_utf8_lossy(&selected);
+        assert!(
+            selected.contains("a layer") && selected.contains(r#""app""#) && !selected.contains("smuggled")
+        );
+        assert!(select(&archive[..], &["absent".into()], &mut io::sink()).is_err());
+    }
+}

@@ -1,0 +1,237 @@
+//! Velero's restore hooks, from the annotations that pods had in the backup.
+//!
+//! Such a hook typically loads a dump. So it runs only for a pod that this very command brings back, and never in one
+//! that has kept its newer data.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+
+use super::source::Restore;
+use crate::api::{Api, is_terminating, items, name, namespace, pod_path, text, uid, wait_until};
+use crate::output::say;
+use crate::volumes::{Volume, claims_of, short_hash};
+
+const EXEC_TIMEOUT: Duration = Duration::from_secs(30);
+/// Velero would wait for ever, but no backup can start meanwhile.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+
+fn annotation<'a>(pod: &'a Value, phase: &str, key: &str) -> Option<&'a str> {
+    let value = &pod["metadata"]["annotations"][format!("{phase}.hook.restore.velero.io/{key}")];
+    value.as_str().filter(|value| !value.is_empty())
+}
+
+fn command(pod: &Value, phase: &str) -> Option<Vec<String>> {
+    annotation(pod, phase, "command")
+        .map(|text| serde_json::from_str(text).unwrap_or_else(|_| vec![text.to_owned()]))
+}
+
+fn timeout(pod: &Value, phase: &str, key: &str) -> Option<Duration> {
+    annotation(pod, phase, key).and_then(apimachinery::duration::parse).filter(|limit| !limit.is_zero())
+}
+
+/// The stored pods whose hooks are due: those on a `restored` volume, and those without claims for which `returns` holds.
+pub fn due<'a>(pods: &'a [Value], restored: &[Volume], returns: impl Fn(&Value) -> bool) -> Vec<&'a Value> {
+    let is_due = |pod: &&Value| {
+        let is_mirror = pod["metadata"]["annotations"]["kubernetes.io/config.mirror"].is_string();
+        let has_ended = matches!(text(&pod["status"]["phase"]), "Succeeded" | "Failed");
+        let is_restored = restored.iter().any(|volume| volume.is_used_by(pod));
+        !is_mirror && !has_ended && (is_restored || claims_of(pod).next().is_none() && returns(pod))
+    };
+    // A pod that is being deleted counts only if it has no successor, as on a node that has died.
+    let is_replaced = |pod: &Value| {
+        is_terminating(pod) && pods.iter().any(|other| !is_terminating(other) && succeeds(other, pod))
+    };
+    pods.iter().filter(is_due).filter(|pod| !is_replaced(pod)).collect()
+}
+
+/// Whether `live` takes the place of `stored`: by its name, or as a replica with the same claims.
+pub fn succeeds(live: &Value, stored: &Value) -> bool {
+    let prefix = &stored["metadata"]["generateName"];
+    let is_replica = prefix.is_string()
+        && live["metadata"]["generateName"] == *prefix
+        && claims_of(live).eq(claims_of(stored));
+    namespace(live) == namespace(stored) && (name(live) == name(stored) || is_replica)
+}
+
+/// The pod that runs an init hook. It is one of its own, because controllers make the restored pods from their templates.
+/// Like Velero's init container, it mounts no volumes.
+pub fn init_pod(stored: &Value) -> Option<Value> {
+    let spec = &stored["spec"];
+    let context = &spec["containers"][0]["securityContext"];
+    let container = json!({
+        "name": annotation(stored, "init", "container-name").unwrap_or("restore-hook"),
+        "image": annotation(stored, "init", "container-image")?,
+        "command": command(stored, "init"),
+        "resources": {"requests": spec["containers"][0]["resources"]["requests"], "limits": spec["containers"][0]["resources"]["limits"]},
+        "securityContext": {"allowPrivilegeEscalation": false, "capabilities": {"drop": context["capabilities"]["drop"]},
+            "runAsUser": context["runAsUser"], "runAsNonRoot": context["runAsNonRoot"], "seccompProfile": context["seccompProfile"]},
+    });
+
+    let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": {"restartPolicy": "Never", "containers": [container]},
+        "metadata": {"namespace": namespace(stored), "name": format!("restore-hook-{}", &short_hash(&[name(stored)])[..10])}});
+    for field in [
+        "serviceAccountName",
+        "automountServiceAccountToken",
+        "imagePullSecrets",
+        "securityContext",
+        "tolerations",
+        "runtimeClassName",
+    ] {
+        pod["spec"][field] = spec[field].clone();
+    }
+    Some(pod)
+}
+
+/// Runs the init hooks of stored pods on a node, one after the other.
+pub fn run_init(restore: &Restore<'_>, node: &str, pods: &[&Value]) -> Result<()> {
+    for stored in pods {
+        let Some(mut pod) = init_pod(stored) else { continue };
+        pod["spec"]["nodeName"] = node.into();
+        super::images::restore(restore, node, &[&pod]);
+
+        let what = format!("the init hook of the pod {}/{}", namespace(stored), name(stored));
+        say!("running {what}");
+        let ended = run_to_end(restore.api, &pod, timeout(stored, "init", "timeout").unwrap_or(WAIT_TIMEOUT));
+        restore.options.tolerate(ended.with_context(|| format!("{what} failed")))?;
+    }
+    Ok(())
+}
+
+fn run_to_end(api: &Api, pod: &Value, limit: Duration) -> Result<()> {
+    if let Some(earlier) = api.get(&pod_path(pod))? {
+        api.delete_pod(&earlier, Some(0))?;
+    }
+    let pod = api.post(&pods_beside(pod), pod)?;
+
+    wait_until(&format!("the pod {} has ended", name(&pod)), limit, || {
+        let live = api.require(&pod_path(&pod))?;
+        ensure!(
+            live["status"]["phase"] != "Failed",
+            "see kubectl logs -n {} {}",
+            namespace(&pod),
+            name(&pod)
+        );
+        Ok(live["status"]["phase"] == "Succeeded")
+    })?;
+    api.delete_pod(&pod, None)
+}
+
+fn pods_beside(pod: &Value) -> String {
+    format!("/api/v1/namespaces/{}/pods", namespace(pod))
+}
+
+/// Runs the post hooks of stored pods in their successors. `before` are the pods that the restore found; no hook runs in
+/// a container of theirs.
+pub fn run_post(api: &Api, pods: &[&Value], before: &[Value]) -> Result<()> {
+    let mut served = Vec::new();
+    let mut failures = Vec::new();
+    for stored in pods {
+        let Some(command) = command(stored, "post") else { continue };
+        let what = format!("the post hook of the pod {}/{}", namespace(stored), name(stored));
+        say!("running {what}, once its container runs");
+
+        let container =
+            annotation(stored, "post", "container").unwrap_or(text(&stored["spec"]["containers"][0]["name"]));
+        let mut found = None;
+        let limit = timeout(stored, "post", "wait-timeout").unwrap_or(WAIT_TIMEOUT);
+        let waited = wait_until(&format!("the container {container:?} runs"), limit, || {
+            let mut live = api.list(&pods_beside(stored))?.into_iter();
+            found = live.find(|live| {
+                !served.contains(&uid(live).to_owned()) && can_run_hook(live, stored, container, before)
+            });
+            Ok(found.is_some())
+        });
+
+        let live = found.unwrap_or_default();
+        served.push(uid(&live).to_owned());
+        let limit = timeout(stored, "post", "exec-timeout").unwrap_or(EXEC_TIMEOUT);
+        match waited.and_then(|()| api.exec(&live, container, command, limit)) {
+            Ok(()) => {}
+            Err(error) if annotation(stored, "post", "on-error") == Some("Fail") => {
+                failures.push(format!("{what}: {error:#}"))
+            }
+            Err(error) => say!("warning: {what} failed: {error:#}"),
+        }
+    }
+
+    ensure!(
+        failures.is_empty(),
+        "hooks failed, and a repeated restore will not run them; use kubectl exec:\n  {}",
+        failures.join("\n  ")
+    );
+    Ok(())
+}
+
+/// Names the post hooks that a failed restore leaves to the user.
+pub fn warn_of_skipped(pods: &[&Value]) {
+    for pod in pods.iter().filter(|pod| command(pod, "post").is_some()) {
+        say!(
+            "warning: the post hook of the pod {}/{} was not run; use kubectl exec once the pod runs",
+            namespace(pod),
+            name(pod)
+        );
+    }
+}
+
+fn can_run_hook(live: &Value, stored: &Value, container: &str, before: &[Value]) -> bool {
+    fn statuses(pod: &Value) -> impl Iterator<Item = &Value> {
+        items(&pod["status"]["containerStatuses"])
+            .iter()
+            .chain(items(&pod["status"]["initContainerStatuses"]))
+    }
+    let Some(status) = statuses(live).find(|status| status["name"] == container) else { return false };
+
+    let needs_readiness =
+        matches!(annotation(stored, "post", "wait-for-ready"), Some("true" | "True" | "TRUE" | "1"));
+    let is_up = status["state"]["running"].is_object() && (status["ready"] == true || !needs_readiness);
+    succeeds(live, stored)
+        && !is_terminating(live)
+        && is_up
+        && !before.iter().flat_map(statuses).any(|old| old["containerID"] == status["containerID"])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pod(name: &str, claim: &str, container_id: &str) -> Value {
+        json!({"metadata": {"namespace": "shop", "name": name, "generateName": "db-"},
+            "spec": {"volumes": [{"persistentVolumeClaim": {"claimName": claim}}]},
+            "status": {"containerStatuses": [{"name": "db", "containerID": container_id, "state": {"running": {}}}]}})
+    }
+
+    #[test]
+    fn no_hook_is_due_on_a_volume_that_has_kept_its_files() {
+        let pods = [pod("db-0", "restored", ""), pod("db-1", "kept", "")];
+        let restored = Volume(json!({"spec": {"claimRef": {"namespace": "shop", "name": "restored"}}}));
+        assert_eq!(due(&pods, &[restored], |_| true), [&pods[0]]);
+    }
+
+    #[test]
+    fn a_post_hook_waits_for_a_new_container_on_the_same_claims() {
+        let mut stored = pod("db-a", "data", "old");
+        let before = [stored.clone()];
+        assert!(can_run_hook(&pod("db-b", "data", "new"), &stored, "db", &before));
+        assert!(!can_run_hook(&pod("db-b", "other", "new"), &stored, "db", &before));
+        assert!(!can_run_hook(&stored, &stored, "db", &before));
+
+        stored["metadata"]["annotations"]["post.hook.restore.velero.io/wait-for-ready"] = "true".into();
+        assert!(!can_run_hook(&pod("db-b", "data", "new"), &stored, "db", &before));
+    }
+
+    #[test]
+    fn an_init_hook_gets_the_pods_account_but_not_its_privileges() {
+        let mut stored = json!({"spec": {"serviceAccountName": "db", "hostPID": true,
+            "containers": [{"securityContext": {"privileged": true}}]}});
+        assert_eq!(init_pod(&stored), None);
+
+        stored["metadata"]["annotations"]["init.hook.restore.velero.io/container-image"] = "tools".into();
+        let spec = init_pod(&stored).unwrap()["spec"].take();
+        assert_eq!(spec["serviceAccountName"], "db");
+        assert!(
+            spec["hostPID"].is_null() && spec["containers"][0]["securityContext"]["privileged"].is_null()
+        );
+    }
+}

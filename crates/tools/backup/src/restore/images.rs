@@ -1,0 +1,102 @@
+//! Imports the images that restored workloads need.
+
+use anyhow::Result;
+use serde_json::Value;
+
+use super::source::Restore;
+use crate::api::{NODES, PODS, is_ready, items, name, text};
+use crate::catalog::Backup;
+use crate::images::{import, is_used_by, lacking};
+use crate::index::{IMAGES_FILE, SavedImages};
+use crate::output::say;
+use crate::volumes::is_pod;
+
+/// Gives a node the saved images that `workloads` name and it lacks. A failure is only a warning, as it must not keep
+/// data from being restored.
+pub fn restore(restore: &Restore<'_>, node: &str, workloads: &[&Value]) {
+    for (backup, saved) in &restore.source.images {
+        if let Err(error) = restore_archive(restore, backup, saved, node, workloads) {
+            say!("warning: cannot import the images of {} on {node}: {error:#}", saved.node);
+        }
+    }
+}
+
+/// Serves the pods that wait on any node: those without volumes go wherever the scheduler puts them.
+pub fn restore_for_pending(context: &Restore<'_>) -> Result<()> {
+    let mut pods = context.api.list(PODS)?;
+    let chosen = context.options.into.as_ref().or(context.options.namespace.as_ref());
+    pods.retain(|pod| {
+        pod["status"]["phase"] == "Pending"
+            && chosen.is_none_or(|chosen| pod["metadata"]["namespace"] == *chosen)
+    });
+
+    for node in context.api.list(NODES)?.iter().filter(|node| is_ready(node)).map(name) {
+        let waiting: Vec<&Value> = pods.iter().filter(|pod| pod["spec"]["nodeName"] == node).collect();
+        restore(context, node, &waiting);
+    }
+    Ok(())
+}
+
+fn restore_archive(
+    restore: &Restore<'_>,
+    backup: &Backup,
+    saved: &SavedImages,
+    node: &str,
+    workloads: &[&Value],
+) -> Result<()> {
+    let Restore { api, source, .. } = *restore;
+    let mut names = saved.names.clone();
+    names.retain(|image| workloads.iter().any(|workload| is_used_by(image, workload)));
+
+    let mut names = lacking(api, node, names)?;
+    if saved.file != IMAGES_FILE && !names.is_empty() {
+        let stored = source.workloads()?;
+        names.retain(|image| may_supply(&saved.node, image, stored));
+    }
+    if names.is_empty() {
+        return Ok(());
+    }
+    import(api, node, &names, source.restic.read(backup.snapshot(&saved.file)?)?)
+}
+
+/// A node does not supply an image that only the pods of other nodes ran, or that one of those had from a registry.
+fn may_supply(node: &str, image: &str, stored: &[Value]) -> bool {
+    let pods = stored
+        .iter()
+        .filter(|pod| is_pod(pod) && pod["status"]["phase"] != "Pending" && is_used_by(image, pod));
+    let (own, others): (Vec<&Value>, Vec<&Value>) = pods.partition(|pod| pod["spec"]["nodeName"] == node);
+
+    let mut containers = others
+        .iter()
+        .flat_map(|pod| {
+            ["containerStatuses", "initContainerStatuses"].map(|list| items(&pod["status"][list]))
+        })
+        .flatten();
+    let was_pulled =
+        containers.any(|container| container["image"] == image && text(&container["imageID"]).contains('@'));
+    others.is_empty() || !own.is_empty() && !was_pulled
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_node_does_not_supply_the_images_of_other_nodes_pods() {
+        let pod = |node: &str, phase: &str, id: &str| {
+            json!({"apiVersion": "v1", "kind": "Pod", "spec": {"nodeName": node, "containers": [{"image": "app"}]},
+                "status": {"phase": phase, "containerStatuses": [{"image": "app", "imageID": id}]}})
+        };
+        for (stored, is_allowed) in [
+            (vec![], true),
+            (vec![pod("a", "Pending", "")], true),
+            (vec![pod("a", "Running", "sha256:1"), pod("b", "Running", "sha256:1")], true),
+            (vec![pod("a", "Running", "app@sha256:1"), pod("b", "Running", "sha256:1")], false),
+            (vec![pod("a", "Running", "sha256:1")], false),
+        ] {
+            assert_eq!(may_supply("b", "app", &stored), is_allowed, "{stored:?}");
+        }
+    }
+}
