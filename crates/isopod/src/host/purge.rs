@@ -45,6 +45,11 @@ pub fn runtime_state(data_dir: &Path) -> Option<PathBuf> {
 /// Deletes Isopod's entries, then the directory if it is empty. Returns the foreign entries.
 pub fn delete(data_dir: &Path) -> Result<Vec<PathBuf>> {
     check_own(data_dir)?;
+    let restored_images = data_dir.join(backup::restore::RESTORED_IMAGES);
+    if restored_images.is_file() {
+        delete_tree(&restored_images)?;
+    }
+
     let has_users_token = !pki::node_token_file(data_dir).ends_with("token");
     let own = |name: &str| {
         let set_aside =
@@ -191,7 +196,7 @@ mod tests {
             ],
         );
 
-        std::fs::create_dir(data.join("images")).unwrap();
+        files(&data, &["images/from-backup.tar"]);
         let mut left = delete(&data).unwrap();
         left.sort();
         assert_eq!(left, ["isopod.logic", "manifests", "thesis.txt", "token"].map(|name| data.join(name)));
