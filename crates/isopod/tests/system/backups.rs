@@ -129,6 +129,7 @@ pub fn databases_outlive_all_their_machines(cluster: &Cluster) {
     m.run("d", "test ! -e data; cp ../a/password .");
     m.follow("All machines are lost");
     m.assert_served("d", "shop", &committed);
+    assert_eq!(m.run("d", "kubectl -n shop exec sqlite -- cat /data/hooks"), "pre\nrestored\n");
     m.run(
         "d",
         &format!("test -e data/manifests/kept.yaml; grep -q backup-keep-daily data/up.yaml; {DESTROY}"),
@@ -148,9 +149,9 @@ fn start_databases(m: &Nodes<'_>) {
     m.run("b", "setsid isopod agent --server https://$A:6443 --token-file ../a/data/token >agent.log 2>&1 </dev/null &");
     m.eventually("a", "kubectl get node b | grep -w Ready");
 
-    for name in ["a", "b"] {
-        m.run(name, "isopod images import $IMAGES/postgres.tar $IMAGES/sqlite.tar");
-    }
+    // Moves and restores have to take each image to the other machine.
+    m.run("a", "isopod images import $IMAGES/sqlite.tar");
+    m.run("b", "isopod images import $IMAGES/postgres.tar");
     m.run("a", "kubectl label node a not-for=postgres; kubectl label node b not-for=sqlite");
     m.eventually(
         "a",
@@ -166,6 +167,7 @@ fn start_databases(m: &Nodes<'_>) {
 fn mend_the_running_cluster(m: &Nodes<'_>, backed_up: &[Committed; 2]) {
     m.follow("Files are lost or damaged");
     m.assert_served("a", "shop-copy", backed_up);
+    assert_eq!(m.run("a", "kubectl -n shop-copy exec sqlite -- cat /data/hooks"), "pre\nrestored\n");
 
     let before_deletion = m.committed();
     m.run("a", "kubectl delete namespace shop shop-copy");

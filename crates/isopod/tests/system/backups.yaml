@@ -47,6 +47,8 @@ metadata:
   annotations:
     pre.hook.backup.velero.io/command: '["sh", "-c", "echo pre >/data/hooks"]'
     post.hook.backup.velero.io/command: '["sh", "-c", "echo post >>/data/hooks"]'
+    post.hook.restore.velero.io/command: '["sh", "-c", "echo restored >>/data/hooks"]'
+    post.hook.restore.velero.io/wait-timeout: 2m
 spec:
   terminationGracePeriodSeconds: 1
   affinity:
